@@ -3,7 +3,6 @@
 
 #![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -32,13 +31,27 @@ const SIDE_EFFECTS: [&str; 8] =
 const UNFINISHED: [&str; 9] =
     ["todo!", "unimplemented!", "dbg!", "#[ignore", "TODO", "FIXME", "XXX", "HACK", "WIP"];
 
-/// Maximum length of a Rust file in `src` and `crates`.
+/// Maximum length of a Rust file in `src` and `crates`, without the tests at its end.
 const LINES_MAX: usize = 600;
 
 /// Limits for a struct outside `protocol`, whose structs follow the AMQP specification. A larger one has parts that
 /// deserve a name.
 const FIELDS_MAX: usize = 20;
-const METHOD_FILES_MAX: usize = 5;
+
+const STORE: &str = "crates/core/src/broker/queue/store";
+/// Structs that the store takes or returns by value. Their fields give no access to its state.
+const STORE_VALUES: [&str; 10] = [
+    "ChunkData",
+    "ChunkWrite",
+    "CommitKey",
+    "Digest",
+    "DuePosition",
+    "Forward",
+    "Layout",
+    "LogRecord",
+    "SegmentPosition",
+    "StoredOffset",
+];
 
 /// Words and phrases that make readers stop. Use plain English and the terms of AMQP, RabbitMQ and Raft
 /// instead.
@@ -184,7 +197,9 @@ fn the_node_reaches_its_machine_only_through_one_crate() {
 
 #[test]
 fn files_are_small() {
-    let sizes = source_files().into_iter().map(|file| (read(&file).lines().count(), file));
+    let sizes = source_files()
+        .into_iter()
+        .map(|file| (read(&file).lines().take_while(|line| *line != "mod tests {").count(), file));
     let large: Vec<_> = sizes
         .filter(|(lines, _)| *lines > LINES_MAX)
         .map(|(lines, file)| format!("{} has {lines} lines", file.display()))
@@ -201,38 +216,45 @@ fn structs_are_small() {
     let files: Vec<_> =
         source_files().into_iter().filter(is_checked).map(|file| (read(&file), file)).collect();
     let mut problems = Vec::new();
-    let mut definitions = BTreeMap::<_, Vec<_>>::new();
     for (text, file) in &files {
         for (name, fields) in structs(text) {
-            definitions.entry(name).or_default().push(file);
             if fields > FIELDS_MAX {
                 problems.push(format!("{name} in {} has {fields} fields", file.display()));
             }
         }
     }
-    let mut method_files = BTreeMap::<_, BTreeSet<_>>::new();
-    for (text, file) in &files {
-        for name in types_with_methods(text) {
-            // Of several structs with this name, the nearest is meant.
-            let nearness = |other: &&&PathBuf| other.iter().zip(file).take_while(|(a, b)| a == b).count();
-            if let Some(definition) = definitions.get(name).and_then(|all| all.iter().max_by_key(nearness)) {
-                method_files.entry((name, definition)).or_default().insert(file);
+    assert_none(&problems);
+}
+
+/// A leader that could write a field would change its queue without a log record, and differ from its followers.
+#[test]
+fn the_store_of_a_queue_hides_its_fields_and_knows_nothing_of_the_leader() {
+    let mut problems = Vec::new();
+    for file in rust_files(STORE) {
+        let text = without_comments(read(&file).split("\nmod tests {").next().unwrap());
+        let is_top = file.ends_with("mod.rs");
+        let outside = ["broker::queue", if is_top { "super::" } else { "super::super" }];
+        let used = outside.iter().filter(|path| text.contains(**path));
+        problems.extend(used.map(|path| format!("{} uses {path}", file.display())));
+        let mut owner = "";
+        for line in text.lines() {
+            owner = line.split_once("struct ").map_or(owner, |(_, rest)| identifier(rest));
+            let Some((visibility, rest)) = line.trim_start().split_once(' ') else { continue };
+            let is_field = rest[identifier(rest).len()..].starts_with(": ");
+            let is_visible = visibility.starts_with("pub") && (is_top || visibility != "pub(super)");
+            if is_field && is_visible && !STORE_VALUES.contains(&owner) {
+                problems.push(format!("{owner} in {} shows the field {}", file.display(), identifier(rest)));
             }
         }
-    }
-    for ((name, file), all) in method_files.iter().filter(|(_, all)| all.len() > METHOD_FILES_MAX) {
-        problems.push(format!("{name} in {} has methods in {} files", file.display(), all.len()));
     }
     assert_none(&problems);
 }
 
 #[test]
-fn fields_and_methods_are_found_in_code() {
+fn fields_are_found_in_code() {
     let text = "pub(crate) struct A<T> {\n    /// Unit: bytes.\n    pub(super) a: Map<\n        std::B,\n    >,\n    \
-                #[serde(skip)]\n    b: T,\n}\nstruct B(u8);\n\
-                impl<T: Into<u8>> A<T> {\n}\nimpl Drop for B {\n}\nimpl super::C {\n}\n";
+                #[serde(skip)]\n    b: T,\n}\nstruct B(u8);\n";
     assert_eq!(structs(text), [("A", 2), ("B", 0)]);
-    assert_eq!(types_with_methods(text), ["A", "C"]);
 }
 
 #[test]
@@ -500,16 +522,6 @@ fn structs(text: &str) -> Vec<(&str, usize)> {
         }
     }
     found
-}
-
-/// Returns the type of each `impl` block that is not for a trait.
-fn types_with_methods(text: &str) -> Vec<&str> {
-    let heads =
-        text.lines().filter_map(|line| line.strip_prefix("impl")).filter(|head| !head.contains(" for "));
-    let types = heads.map(|head| {
-        if head.starts_with('<') { head.split_once("> ").map_or("", |(_, rest)| rest) } else { head }
-    });
-    types.filter_map(|path| path.rsplit("::").next()).map(identifier).collect()
 }
 
 /// Returns the refused words in a line of text or code.

@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::alone;
 use super::declarations::open;
 use super::nodes::Nodes;
+use crate::support::wire::HttpApi;
 
 const QUEUE: &str = "orders";
 /// Messages in the queue before the policy is set.
@@ -42,7 +43,7 @@ struct Observations {
 
 impl Observations {
     fn priority_of(&self, number: u64) -> Option<u8> {
-        self.has_priorities.then(|| [0, 127, 128, 255][usize::try_from(number % 4).expect("a small number")])
+        self.has_priorities.then(|| [0, 1, 126, 127][usize::try_from(number % 4).expect("a small number")])
     }
 
     fn confirmed(&self) -> usize {
@@ -126,11 +127,7 @@ async fn publish(observations: &Observations, channel: &Channel, next: &mut u64,
     while *next < end && !observations.stop.load(Ordering::Relaxed) {
         let mut open = Vec::new();
         for _ in 0..IN_FLIGHT_MAX {
-            let headers = table([
-                ("x-deduplication-header", AMQPValue::LongLongInt(next.cast_signed())),
-                ("x-producer-name", AMQPValue::LongString("shop".into())),
-                ("x-sequence-number", AMQPValue::LongLongInt(next.cast_signed())),
-            ]);
+            let headers = table([("x-deduplication-header", AMQPValue::LongLongInt(next.cast_signed()))]);
             let mut properties = BasicProperties::default().with_delivery_mode(2).with_headers(headers);
             if let Some(priority) = observations.priority_of(*next) {
                 properties = properties.with_priority(priority);
@@ -158,16 +155,6 @@ async fn publish_until_stopped(observations: Arc<Observations>, address: String)
     while !observations.stop.load(Ordering::Relaxed) {
         let (_connection, channel) = open(&address).await;
         if publish(&observations, &channel, &mut next, u64::MAX).await.is_none() {
-            sleep(Duration::from_millis(50)).await;
-        }
-    }
-}
-
-/// Publishes the initial messages again and again until `stop` is set.
-async fn repeat_until_stopped(observations: Arc<Observations>, address: String) {
-    while !observations.stop.load(Ordering::Relaxed) {
-        let (_connection, channel) = open(&address).await;
-        if publish(&observations, &channel, &mut 0, INITIAL_MESSAGES).await.is_none() {
             sleep(Duration::from_millis(50)).await;
         }
     }
@@ -249,21 +236,19 @@ fn a_policy_replicates_an_existing_queue_with_its_messages() {
     );
 }
 
-/// Migrates a queue while old messages are repeated and each node is killed. It must contain each message once.
-fn check_that_duplicates_are_dropped(arguments: FieldTable) {
+#[test]
+fn a_migration_keeps_messages_and_priorities_while_each_node_is_killed() {
     let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
-    let has_priorities = arguments.contains_key("x-max-priority");
-    let observations = Arc::new(Observations { has_priorities, ..Observations::default() });
+    let arguments = table([("x-max-priority", AMQPValue::LongInt(127))]);
+    let observations = Arc::new(Observations { has_priorities: true, ..Observations::default() });
     let addresses = nodes.addresses();
     runtime.block_on(fill(&nodes, &observations, arguments));
     nodes.await_healthy();
     let publisher = runtime.spawn(publish_until_stopped(Arc::clone(&observations), addresses[1].clone()));
-    let repeater = runtime.spawn(repeat_until_stopped(Arc::clone(&observations), addresses[0].clone()));
     runtime.block_on(observations.await_confirms(500));
     set_policy(&nodes);
-    // The old node sends the IDs after a second, and then the messages.
     for (node, pause_ms) in [(2, 500), (2, 1150), (0, 700), (1, 300)] {
         std::thread::sleep(Duration::from_millis(pause_ms));
         nodes.kill(node);
@@ -275,29 +260,29 @@ fn check_that_duplicates_are_dropped(arguments: FieldTable) {
         observations.await_confirms(500).await;
         observations.stop.store(true, Ordering::Relaxed);
         publisher.await.expect("a publisher");
-        repeater.await.expect("a publisher");
-        let (_connection, channel) = open(&addresses[0]).await;
-        let stored = usize::try_from(message_count(&channel).await).expect("a small number");
         tokio::select! {
             _ = consume(&observations, &addresses[0]) => panic!("the consumer has ended"),
             () = observations.check() => {}
         }
-        let distinct = observations.delivered.lock().expect("no client has failed").len();
-        assert_eq!(stored, distinct, "the queue must contain each message once");
     });
 }
 
 #[test]
-fn deduplication_continues_during_a_migration() {
-    check_that_duplicates_are_dropped(table([("x-message-deduplication", AMQPValue::Boolean(true))]));
-}
-
-#[test]
-fn producer_sequences_continue_during_a_migration_with_255_priorities() {
-    check_that_duplicates_are_dropped(table([
-        ("x-producer-sequences", AMQPValue::LongString("deduplicate".into())),
-        ("x-max-priority", AMQPValue::LongInt(255)),
-    ]));
+fn a_queue_that_drops_duplicates_is_not_migrated() {
+    let _alone = alone();
+    let nodes = Nodes::on_loopback(3);
+    Runtime::new().expect("a runtime").block_on(async {
+        let (_connection, channel) = open(&nodes.addresses()[2]).await;
+        declare(&channel, table([("x-message-deduplication", AMQPValue::Boolean(true))])).await;
+        publish(&Observations::default(), &channel, &mut 0, IN_FLIGHT_MAX).await.expect("the node is there");
+        set_policy(&nodes);
+        let problem = "The queue is not replicated, because it drops duplicates, and its IDs and sequence numbers cannot \
+                       move. Declare a new queue under the policy, and move the messages.";
+        HttpApi::at(&nodes.management()[0]).await_queue(QUEUE, serde_json::json!({"policy_problem": problem}));
+        nodes.await_log(2, problem);
+        publish(&Observations::default(), &channel, &mut 0, IN_FLIGHT_MAX).await.expect("the node is there");
+        assert_eq!(u64::from(message_count(&channel).await), IN_FLIGHT_MAX);
+    });
 }
 
 #[test]

@@ -1,6 +1,15 @@
 //! Transactions whose queues are in replicated groups or on other nodes.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use lapin::options::{BasicAckOptions, BasicGetOptions, BasicPublishOptions};
+use lapin::{BasicProperties, Connection, ConnectionProperties};
+
+use super::http_api::eventually;
 use super::nodes::Nodes;
+use super::{alone, metrics, rounds};
 use crate::support::wire::{Channel, Conn, Dial};
 
 const COMMIT: (u16, u16) = (90, 20);
@@ -115,4 +124,119 @@ fn a_commit_can_replace_messages_with_known_ids_in_only_one_place() {
     ch.await_ready("one", 1);
     let bodies = ["plain", "one", "other"].map(|queue| ch.pull_all(queue));
     assert_eq!(bodies, [["copy"], ["original"], ["copy"]]);
+}
+
+#[test]
+fn a_commit_to_an_unavailable_queue_has_no_effect() {
+    let mut nodes = start();
+    connect(&nodes, 2).channel(1).queue_declare("away").durable().ok();
+    let conn = connect(&nodes, 0);
+    let ch = conn.channel(2);
+    ch.confirm_select().ok();
+    for queue in ["jobs", "results"] {
+        ch.queue_declare(queue).durable().arg("x-queue-type", "quorum").ok();
+    }
+    put_confirmed(ch, "jobs", "job");
+    let worker = acknowledging(&conn, &["jobs"]);
+    for queue in ["results", "away"] {
+        worker.publish("", queue, "result").persistent().send();
+    }
+    worker.sync();
+    nodes.kill(2);
+    worker.tx_commit().expect_close(404, COMMIT, "NOT_FOUND...");
+    nodes.start_node(2);
+    nodes.await_healthy();
+    ch.await_ready("jobs", 1);
+    assert_eq!((ch.counts("results").0, ch.counts("away").0), (0, 0));
+}
+
+const ACCOUNTS: usize = 10;
+const COINS: usize = 1000;
+
+fn account(number: usize) -> String {
+    format!("account-{}", number % ACCOUNTS)
+}
+
+/// Takes messages with coins from one account and divides the coins among two others, until the connection fails.
+async fn transfer(address: &str, turns: &AtomicUsize, commits: &AtomicUsize) -> lapin::Result<()> {
+    let connection =
+        Connection::connect(&format!("amqp://{address}"), ConnectionProperties::default()).await?;
+    let channel = connection.create_channel().await?;
+    channel.tx_select().await?;
+    loop {
+        let (turn, mut coins) = (turns.fetch_add(1, Ordering::Relaxed), Vec::new());
+        for _ in 0..2 {
+            if let Some(message) = channel.basic_get(account(turn).into(), BasicGetOptions::default()).await?
+            {
+                coins.extend(String::from_utf8_lossy(&message.data).split(' ').map(str::to_owned));
+                message.ack(BasicAckOptions::default()).await?;
+            }
+        }
+        for (part, distance) in coins.chunks(coins.len().div_ceil(2).max(1)).zip([1, 2 + turn % 7]) {
+            let (to, options) = (account(turn + distance).into(), BasicPublishOptions::default());
+            channel
+                .basic_publish("".into(), to, options, part.join(" ").as_bytes(), BasicProperties::default())
+                .await?;
+        }
+        channel.tx_commit().await?;
+        commits.fetch_add(usize::from(!coins.is_empty()), Ordering::Relaxed);
+    }
+}
+
+/// Each coin has a number, so that a loss cannot hide behind a duplicate.
+#[test]
+fn transfers_between_accounts_keep_their_sum_while_nodes_are_killed() {
+    let _alone = alone();
+    let mut nodes = start();
+    let conn = connect(&nodes, 0);
+    let ch = conn.channel(1);
+    ch.confirm_select().ok();
+    for number in 0..ACCOUNTS {
+        ch.queue_declare(account(number))
+            .durable()
+            .arg("x-queue-type", "quorum")
+            .arg("x-delivery-limit", -1)
+            .ok();
+    }
+    let coins: Vec<_> = (0..COINS).map(|coin| coin.to_string()).collect();
+    for (number, purse) in coins.chunks(20).enumerate() {
+        put_confirmed(ch, &account(number), &purse.join(" "));
+    }
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let counters = Arc::new([AtomicUsize::new(0), AtomicUsize::new(0)]);
+    for address in nodes.addresses().into_iter().cycle().take(6) {
+        let counters = Arc::clone(&counters);
+        runtime.spawn(async move {
+            while transfer(&address, &counters[0], &counters[1]).await.is_err() {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        });
+    }
+    for kill in 0..rounds() * 10 {
+        let before = counters[1].load(Ordering::Relaxed);
+        eventually("more commits", || (counters[1].load(Ordering::Relaxed) > before + 50).then_some(()));
+        nodes.kill(kill % 3);
+        nodes.start_node(kill % 3);
+        nodes.await_healthy();
+    }
+    // This ends the workers in the middle of their commits, and leaves no connection that could hold a coin.
+    runtime.shutdown_background();
+    (0..3).for_each(|index| nodes.kill(index));
+    (0..3).for_each(|index| nodes.start_node(index));
+    nodes.await_healthy();
+    let conn = connect(&nodes, 0);
+    let ch = conn.channel(1);
+    let mut found = Vec::new();
+    let mut collect = || {
+        let purses = (0..ACCOUNTS).flat_map(|number| ch.pull_all(&account(number)));
+        purses.for_each(|purse| {
+            found.extend(purse.split(' ').map(|coin| coin.parse::<usize>().expect("a coin")))
+        });
+        found.len()
+    };
+    eventually("all coins", || (collect() >= COINS).then_some(()));
+    eventually("no pending commit", || (metrics::sum(&nodes, "warren_commits_pending") == 0.0).then_some(()));
+    collect();
+    found.sort_unstable();
+    assert_eq!(found, Vec::from_iter(0..COINS), "after {} commits", counters[1].load(Ordering::Relaxed));
 }

@@ -173,42 +173,35 @@ fn groups_keep_their_order_within_tenants() {
 }
 
 #[test]
-fn a_policy_applies_to_new_messages() {
+fn a_policy_waits_until_the_queue_is_empty() {
     let Some(mut broker) = Broker::own_with(SMALL_NODE) else { return };
-    let conn = broker.connect();
-    let ch = conn.channel(1);
+    let waits = "The policy changes tenants or message groups. It takes effect when the queue is empty.";
     for kind in ["classic", "quorum"] {
-        ch.queue_declare(kind).durable().arg("x-queue-type", kind).ok();
-    }
-    let offer = |ch: Channel<'_>, words| ["classic", "quorum"].map(|queue| ch.offer_words(queue, words));
-    offer(ch, "a1 a2");
-    ch.fill_log();
-    broker.kill();
-    broker.restart();
-    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
-    let ch = conn.channel(1);
-    offer(ch, "a3 a4 a5 a6");
-    api.apply_policy(json!({"tenant-header": "key"}));
-    offer(ch, "b1 b2");
-    for queue in ["classic", "quorum"] {
-        let words = ch.get_words(queue);
-        assert_eq!(words.replace("b1 ", "").replace("b2 ", ""), "a1 a2 a3 a4 a5 a6", "{queue}: {words}");
-    }
-    broker.kill();
-    broker.restart();
-    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
-    let ch = conn.channel(1);
-    offer(ch, "b3");
-    api.delete("/policies/%2F/p");
-    offer(ch, "b4");
-    broker.kill();
-    broker.restart();
-    let conn = broker.connect();
-    let ch = conn.channel(1);
-    for queue in ["classic", "quorum"] {
-        let mut words = ch.pull_all(queue);
-        words.sort_by_key(|word| word.starts_with('b'));
-        assert_eq!(words.join(" "), "a1 a2 a3 a4 a5 a6 b1 b2 b3 b4");
+        for (has_tenants, old_order, new_order) in
+            [(true, "a1 a2 a3 b1 b2", "a1 b1 a2 b2"), (false, "a1 b1 a2 b2 a3", "a1 a2 b1 b2")]
+        {
+            let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+            let ch = conn.channel(1);
+            ch.queue_declare(kind).durable().arg("x-queue-type", kind).ok();
+            ch.offer_words(kind, "a1 a2");
+            ch.fill_log();
+            if has_tenants {
+                api.apply_policy(json!({"tenant-header": "key"}));
+            } else {
+                api.delete("/policies/%2F/p");
+            }
+            ch.offer_words(kind, "a3 b1");
+            broker.kill();
+            broker.restart();
+            let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+            let ch = conn.channel(1);
+            ch.offer_words(kind, "b2");
+            api.await_queue(kind, json!({"policy_problem": waits}));
+            assert_eq!(ch.pull_all(kind).join(" "), old_order, "{kind}");
+            api.await_queue(kind, json!({"policy_problem": null}));
+            ch.offer_words(kind, "a1 a2 b1 b2");
+            assert_eq!(ch.pull_all(kind).join(" "), new_order, "{kind}");
+        }
     }
 }
 
@@ -221,7 +214,7 @@ fn a_policy_keeps_the_order_of_groups() {
     ch.offer_words("q", "a1 a2 b1");
     api.apply_policy(json!({"tenant-header": "key"}));
     ch.offer_words("q", "a3 b2 c1");
-    expect_rounds(ch, &["a1 b1", "c1"]);
+    assert_eq!(ch.get_words("q"), "a1 b1 c1");
     ch.ack(3).multiple().send();
-    expect_rounds(ch, &["a2", "b2"]);
+    assert_eq!(ch.get_words("q"), "a2 b2");
 }

@@ -296,6 +296,29 @@ fn a_stored_offset_after_a_failed_commit_skips_nothing_after_a_crash() {
 }
 
 #[test]
+fn a_commit_stores_the_offset_together_with_its_results() {
+    let Some(mut broker) = Broker::own() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    declare(ch).ok();
+    ch.queue_declare("results").durable().ok();
+    fill(ch, 0..9, 1);
+    for expected in 0..3 {
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        ch.tx_select().ok();
+        let job = consume(ch, 9, named()).deliveries(9 - expected).remove(0);
+        assert_eq!(job.text(), expected.to_string());
+        ch.publish("", "results", job.text()).persistent().send();
+        ch.ack(job.tag).send();
+        ch.tx_commit().ok();
+        broker.kill();
+        broker.restart();
+    }
+    assert_eq!(broker.connect().channel(1).pull_all("results"), ["0", "1", "2"]);
+}
+
+#[test]
 fn one_consumer_of_a_name_is_active() {
     let Some(broker) = Broker::own() else { return };
     let conn = broker.connect();

@@ -36,6 +36,7 @@ pub(crate) fn status(access: &Access) -> Result<(), CliError> {
         ("consumers", "object_totals.consumers"),
         ("messages ready", "queue_totals.messages_ready"),
         ("messages unacknowledged", "queue_totals.messages_unacknowledged"),
+        ("commits pending", "queue_totals.commits_pending"),
         ("publish rate", "message_stats.publish_details.rate"),
         ("deliver rate", "message_stats.deliver_get_details.rate"),
         ("unroutable, dropped", "message_stats.drop_unroutable"),

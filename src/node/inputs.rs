@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use super::cluster::inputs::GroupControl;
 use super::cluster::peer::{LinkState, PeerMessage};
 use super::mailbox::Mailbox;
-use crate::broker::batch::Batch;
+
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::channel::unacked::SettledDeliveries;
 use crate::broker::ids::{ConnectionId, NodeId, QueueId};
@@ -17,7 +17,7 @@ use crate::broker::topology::{self, Outcome, QueueEntry};
 use crate::node::admin::statistics::{QueueStats, TotalsByType};
 use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
 use crate::node::queues::commit::{Commit, CommitRefusal};
-use crate::node::queues::requests::{DeleteCondition, QueueRequest, QueueResponse, ReplyTo};
+use crate::node::queues::requests::{DeleteCondition, QueueRequest, ReplyTo};
 use crate::node::queues::transfer::{Origin, Refusal, TransferOutcome};
 use crate::protocol::error::AmqpError;
 
@@ -92,10 +92,10 @@ pub(crate) enum ShardInput {
     Refused(Box<Refusal>),
     /// A command of the node itself for a local queue.
     Command(QueueId, queue::QueueCommand),
-    /// Reserves sequence numbers for the messages of a transaction. The reply goes to the transactions task.
+    /// Lets queues decide their parts of a transaction. The reply goes to the transactions task.
     Reserve(Box<ReservationRequest>),
-    /// Handles inputs atomically. The responder is dropped when all their log records are durable.
-    Apply(Vec<Self>, Option<Arc<CommitResponder>>),
+    /// Commits or aborts the reserved parts.
+    FinishCommit(Vec<(QueueId, queue::QueueCommand)>),
     Create(Arc<QueueEntry>),
     /// Applies new settings to queues.
     Reconfigure(Vec<Arc<QueueEntry>>),
@@ -121,9 +121,9 @@ pub(crate) enum ShardInput {
 impl ShardInput {
     /// Returns the input for messages of a publisher.
     #[cfg(test)]
-    pub(crate) fn publish(queue: QueueId, batch: Batch, reply_to: ReplyTo) -> Self {
+    pub(crate) fn publish(queue: QueueId, batch: crate::broker::batch::Batch, reply_to: ReplyTo) -> Self {
         let source = super::queues::requests::PublishSource::Publisher;
-        Self::Request(queue, QueueRequest::Publish { batch, source }, reply_to)
+        Self::Request(queue, QueueRequest::publish(batch, source), reply_to)
     }
 
     pub(crate) fn settle(settled: SettledDeliveries) -> Self {
@@ -181,7 +181,7 @@ pub(crate) enum TransactionInput {
     /// Commits all or nothing, in queues of this node. The response is sent when the commit is durable.
     Commit(Box<Commit>, ReplyTo),
     /// A shard's reply for its part of a transaction: transaction, shard, result.
-    Reserved(u64, u16, Result<ReservationReply, CommitRefusal>),
+    Reserved(u64, u16, Result<Vec<(QueueId, queue::Reserved)>, CommitRefusal>),
     /// The log is synced up to this index.
     LogSynced(u64),
     /// Replies with a log index when the shards have received all commits up to it, and all that are logged by now.
@@ -194,38 +194,6 @@ pub(crate) struct ReservationRequest {
     pub(crate) transaction: u64,
     pub(crate) shard: u16,
     pub(crate) commit: Commit,
-}
-
-/// The shard's reply. It is empty for a commit that is only checked.
-#[derive(Debug, Default)]
-pub(crate) struct ReservationReply {
-    /// The messages with their numbers, except those for queues that no longer exist.
-    pub(crate) batches: Vec<ReservedBatch>,
-    /// For each settlement, whether it must be logged.
-    pub(crate) logged_settlements: Vec<bool>,
-    /// Targets that drop duplicates. They log their message IDs after the commit's record.
-    pub(crate) deduplicating_targets: Vec<QueueId>,
-}
-
-#[derive(Debug)]
-pub(crate) struct ReservedBatch {
-    pub(crate) queue: QueueId,
-    /// The number of the first message.
-    pub(crate) first: u64,
-    pub(crate) batch: Batch,
-    /// The queue is durable, and at least one message is persistent.
-    pub(crate) is_logged: bool,
-}
-
-/// Reports the success of a commit when the last reference is dropped.
-#[derive(Debug)]
-pub(crate) struct CommitResponder(pub(crate) ReplyTo);
-
-impl Drop for CommitResponder {
-    fn drop(&mut self) {
-        // The client may be gone; the result of the commit does not change.
-        std::mem::take(&mut self.0).respond(QueueResponse::Commit(Ok(())));
-    }
 }
 
 /// The arguments of a `queue.delete`.

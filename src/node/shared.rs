@@ -362,9 +362,17 @@ impl Shared {
         source: PublishSource,
         reply_to: ReplyTo,
     ) {
-        let bytes = batch.records.len();
-        disk_budget::spend(self, disk_budget::batch_bytes(self, target, &batch.records));
-        let request = QueueRequest::Publish { batch, source };
+        self.send_messages(target, QueueRequest::publish(batch, source), reply_to);
+    }
+
+    /// Sends a request with messages, and counts their size like [`Self::send_batch`].
+    #[inline]
+    pub(crate) fn send_messages(&self, target: TargetQueue, request: QueueRequest, reply_to: ReplyTo) {
+        let bytes = request.message_bytes();
+        disk_budget::spend(
+            self,
+            request.batch().map_or(0, |batch| disk_budget::batch_bytes(self, target, &batch.records)),
+        );
         self.shard(target).push_counted(ShardInput::Request(target.id, request, reply_to), bytes);
     }
 

@@ -201,8 +201,7 @@ impl Connection {
             // The deliveries stay with the channel, which does not settle them again.
             return self.call(&Encoder::method(90, 30));
         }
-        let acks = settlements.iter().filter(|(.., how)| *how == Settlement::Ack);
-        let commit = model.commit_sent(&messages, acks.map(|(id, place, _)| (*id, *place)));
+        let commit = model.commit_sent(&messages, &settlements);
         settlements
             .into_iter()
             .for_each(|(id, place, how)| model.settled(id, place, how, self.number, self.consumes(place)));

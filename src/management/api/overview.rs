@@ -189,6 +189,7 @@ pub(super) fn churn(nodes: &[NodeStats], histories: &Histories) -> Map<String, V
 fn queue_totals(queues: &QueueTotals, histories: &Histories) -> Map<String, Value> {
     let counts = [("messages_ready", queues.ready), ("messages_unacknowledged", queues.unacked)];
     let mut totals = with_rates(&counts, histories);
+    totals.insert("commits_pending".to_owned(), queues.pending_commits.into());
     totals.insert("messages".to_owned(), queues.messages().into());
     totals.insert("messages_details".to_owned(), json!(histories.depth_rate()));
     totals

@@ -106,6 +106,8 @@ pub(super) const FAMILIES: &[Family] = &[
 /// Writes the sums over all queues of a node.
 pub(super) fn write_totals(text: &mut Text, node: &NodeStats) {
     let totals = node.queues();
+    let help = "Committed transactions whose messages have not reached all their queues";
+    text.one("warren_", "commits_pending", Kind::Gauge, help, to_f64(totals.pending_commits));
     for family in FAMILIES {
         if let Some(total) = family.total {
             text.one("rabbitmq_", family.name, family.kind, family.help, total(&totals));

@@ -5,8 +5,7 @@
 //! committed the previous one, and only then acknowledged in the predecessor. So after a crash, each message
 //! is in the predecessor, in the successor or in both, and the order is kept. The successor places
 //! transferred messages before its own and marks them as redelivered.
-//!
-//! A queue that drops duplicates first sends its IDs and producers (`broker::queue`, module `migration`).
+
 //!
 //! The transfer continues while both queues exist, because a node that learns of the migration late may still
 //! publish to the predecessor.
@@ -23,15 +22,13 @@ use warren_machine::task;
 use crate::broker::batch;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::{Home, QueueId};
-use crate::broker::queue::{
-    ConsumerId, ConsumerSpec, Delivery, Operation, OperationResult, QueueCounts, SeqRange, wrap_migrated,
-};
+use crate::broker::queue::{ConsumerId, ConsumerSpec, Delivery, QueueCounts, SeqRange};
 use crate::broker::topology::{Command, QueueEntry};
 use crate::node::admin::events::topology::INTERNAL_USER;
 use crate::node::cluster::handle::Cluster;
 use crate::node::inputs::{ClientInput, ClientLink};
 use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{OperatorRequest, PublishSource, QueueRequest, QueueResponse};
+use crate::node::queues::requests::{PublishSource, QueueRequest, QueueResponse};
 use crate::node::queues::transfer::TaskTransfers;
 use crate::node::shared::Shared;
 
@@ -49,15 +46,23 @@ const IDLE_PERIODS_MAX: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Migrates the queues of this node until it stops.
+/// Migrates the queues of this node until it stops, and warns once about each that cannot be migrated.
 pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
     let permits = Arc::new(Semaphore::new(MIGRATIONS_MAX));
     let home = Home::Node(cluster.own_node());
-    let (mut tasks, mut started) = (JoinSet::new(), BTreeSet::new());
+    let (mut tasks, mut started, mut refused) = (JoinSet::new(), BTreeSet::new(), BTreeSet::new());
     loop {
         let needs_task =
             |queue: &QueueEntry| queue.home == home && (queue.successor.is_some() || queue.needs_migration());
         let queues = shared.topology().all_queues();
+        let warned = std::mem::take(&mut refused);
+        for queue in queues.iter().filter(|queue| queue.home == home) {
+            let Some(obstacle) = queue.migration_obstacle() else { continue };
+            refused.insert(queue.id);
+            if !warned.contains(&queue.id) {
+                tracing::warn!(vhost = %queue.vhost, queue = %queue.name, "a policy asks for replicas: {obstacle}");
+            }
+        }
         for queue in queues.iter().filter(|queue| needs_task(queue)) {
             if started.insert(queue.id) {
                 tasks.spawn(task::adopt(migrate(Arc::clone(&shared), queue.id, Arc::clone(&permits))));
@@ -149,14 +154,11 @@ impl Migration {
     /// initial messages have been transferred.
     async fn run(&self, permit: OwnedSemaphorePermit) -> Option<()> {
         self.consume().await?;
-        let (mut permit, mut idle_periods, mut are_ids_sent) = (Some(permit), 0, false);
+        let (mut permit, mut idle_periods) = (Some(permit), 0);
         loop {
             let successor = self.successor_entry()?;
             if successor.migration.is_none_or(|migration| migration.is_complete) {
                 permit = None;
-            } else if successor.drops_duplicates() && !are_ids_sent {
-                are_ids_sent = self.transfer_ids().await?;
-                continue;
             }
             match self.next(permit.is_some()).await? {
                 MigrationInput::Messages(deliveries) => {
@@ -225,37 +227,16 @@ impl Migration {
         Some(MigrationInput::Messages(deliveries))
     }
 
-    /// Seals the predecessor, and sends its IDs and producers to the successor. Returns false if that must be repeated.
-    async fn transfer_ids(&self) -> Option<bool> {
-        // Publishes that are still in flight would be rejected.
-        sleep_unless_stopped(&self.shared, IDLE_BEFORE_COMPLETE).await?;
-        let seal = OperatorRequest::Operate { operation: Operation::Seal, records: Vec::new() };
-        let response = self.shared.request(self.predecessor.target(), seal.into());
-        // The reply waits for the log, so a crash cannot lose the persistent messages whose IDs it contains.
-        let QueueResponse::Operate(result) = response.wait().await else { return None };
-        let OperationResult::Sealed(records) = result? else { return Some(false) };
-        let targets = [self.successor_entry()?.target()];
-        let mut items = batch::messages(&records).peekable();
-        while items.peek().is_some() {
-            let mut transfers = TaskTransfers::new(PublishSource::DeadLetters);
-            items.by_ref().take(BATCH_MESSAGES.into()).for_each(|item| transfers.add(&targets, &item, 0));
-            if !self.store(transfers).await? {
-                return Some(false);
-            }
-        }
-        Some(true)
-    }
-
     /// Publishes messages to the successor and acknowledges them after its confirm.
     async fn transfer(&self, deliveries: &[Delivery]) -> Option<()> {
         let targets = [self.successor_entry()?.target()];
-        let mut transfers = TaskTransfers::new(PublishSource::DeadLetters);
-        let (mut ranges, mut bytes, mut header) = (Vec::<SeqRange>::new(), 0, Vec::new());
+        let mut transfers = TaskTransfers::new(PublishSource::Migration { requeues: 0 });
+        let (mut ranges, mut bytes) = (Vec::<SeqRange>::new(), 0);
         for delivery in deliveries {
             for entry in &delivery.entries {
                 let record = delivery.data.get(entry.offset as usize..)?;
-                let (_, length) = batch::read(record)?;
-                let message = wrap_migrated(entry, &record[..length], &mut header);
+                let (message, length) = batch::read(record)?;
+                transfers.set_source(PublishSource::Migration { requeues: entry.requeues.into() });
                 transfers.add(&targets, &message, batch::copies(record));
                 bytes += length;
                 match ranges.last_mut() {
@@ -274,7 +255,7 @@ impl Migration {
 
     /// Sends records, and returns whether the successor has stored them all. A failure is reported after a delay.
     async fn store(&self, transfers: TaskTransfers) -> Option<bool> {
-        // Dead letters wait for their group as long as necessary, and a successor refuses none.
+        // Migrated messages wait for their group as long as necessary, and a successor refuses none.
         let stored = transfers.store(&self.shared, self.shared.stopped(), Duration::ZERO).await;
         let is_stored = !stored.contains(&false);
         if !is_stored {

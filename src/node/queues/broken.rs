@@ -61,9 +61,9 @@ pub(super) fn write_from_log(
     for entry in entries {
         let Some(mut queue) = queues.0.remove(&entry.id.0) else { continue };
         queue.set_options(queue_options(entry));
-        queue.finish_replay_round().into_iter().for_each(|first| batch.delete_chunk(entry.id.0, first));
+        queue.take_obsolete_chunks().into_iter().for_each(|first| batch.delete_chunk(entry.id.0, first));
         let (mut row, chunks) = (queue.follower_row(), queue.checkpoint());
-        queue.append_ids(&mut row);
+        queue.append_tables(&mut row);
         batch.put_queue(entry.id.0, &row);
         chunks.into_iter().for_each(|chunk| _ = put_chunk(&mut batch, entry.id, chunk));
     }

@@ -1,18 +1,18 @@
-//! A `tx.commit` as a request, and the order in which its parts take effect in a cluster.
+//! A `tx.commit` as a request, and how it is atomic over the nodes and groups of a cluster.
 //!
 //! A *place* is a Raft group, or a node with its queues that are not replicated. A place executes its part of a
 //! transaction as a whole, or refuses it and requeues the deliveries that it would have settled. Most transactions have
-//! one place, and need nothing more. One with several places takes four steps, each after the previous one has
-//! succeeded everywhere:
+//! one place, and need nothing more. With several, one of them decides:
 //!
-//! 1. All places check their parts, so that a full queue normally refuses the commit before it has any effect.
-//! 2. All places but one store their publishes.
-//! 3. The remaining place, which has settlements, executes its whole part.
-//! 4. The other places settle their deliveries.
+//! 1. The other places check their parts, so that a full queue refuses the commit before it has any effect.
+//! 2. The deciding place logs its own part together with the messages for all others. That is the decision.
+//! 3. The other places settle their deliveries.
+//! 4. The deciding place transfers the messages, and repeats that after each failure until their targets have them.
+//!    The targets recognise a repetition. The client gets `commit-ok` when all have arrived.
 //!
-//! The order keeps a job from being lost. A worker acknowledges a job in one group and publishes its result to another.
-//! If both were sent at once and the worker's node failed in between, the job could be gone without a result. In this
-//! order, the worst case is a result whose job is delivered again.
+//! A worker acknowledges a job in one group, and publishes its result to another. The job's group decides, so the
+//! acknowledgement and the result are in one Raft entry. If the worker's node sent each to its own place and failed in
+//! between, the job would be gone without a result, or be delivered again and get a second one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,45 +24,42 @@ use crate::broker::batch::Batch;
 use crate::broker::channel::transaction::QueuePublishes;
 use crate::broker::channel::unacked::{SettledDeliveries, Settlement};
 use crate::broker::ids::{QueueId, TargetQueue};
-use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, SeqRange};
+use crate::broker::queue::{CommitPart, CommitSettlement};
 use crate::node::errors::stopped_error;
 use crate::node::inputs::{ShardInput, TransactionInput};
 use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::node::resources::disk_budget;
 use crate::node::shared::{Shared, shutdown_error};
 use crate::protocol::error::{AmqpError, precondition_failed};
+use crate::protocol::reply_code::ReplyCode;
 
 /// Maximum duration of a commit while the node stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time for which a decided commit waits for its targets. The connection does nothing else in this time, so it
+/// would keep its other deliveries even after its client has gone.
+const TARGETS_TIMEOUT: Duration = Duration::from_secs(120);
+/// Delay before a deciding place that was not reached is asked again.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The part of a transaction for one place.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Commit {
-    /// At most one for each queue, because each is compared with the queue's limits separately.
-    pub(crate) publishes: Vec<CommitPublish>,
-    pub(crate) settlements: Vec<CommitSettlement>,
+    /// One for each queue, because each is compared with the queue's limits separately.
+    pub(crate) parts: Vec<(QueueId, CommitPart)>,
+    /// The messages for other places, if this one decides. The first queue of `parts` keeps them.
+    pub(crate) forwards: Vec<Forward>,
+    /// Identifies the forwarded messages in [`QueueRequest::AwaitCommit`].
+    pub(crate) token: u64,
     /// The place only says whether it would refuse the commit. It stores, settles and requeues nothing.
     pub(crate) is_check: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct CommitPublish {
-    pub(crate) queue: QueueId,
+pub(crate) struct Forward {
+    pub(crate) target: QueueId,
     /// `cluster::transport::wire` encodes it without a copy.
     #[serde(skip)]
     pub(crate) batch: Batch,
-    /// Total size of the bodies.
-    pub(crate) body_bytes: u64,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct CommitSettlement {
-    pub(crate) queue: QueueId,
-    /// `None` if the place has found that the channel's consumer does not hold these messages, because they were
-    /// delivered before a link broke or the leader changed.
-    pub(crate) consumer: Option<ConsumerId>,
-    pub(crate) kind: Settlement,
-    pub(crate) ranges: Vec<SeqRange>,
 }
 
 /// Reason why a place has not executed a commit.
@@ -82,46 +79,42 @@ pub(crate) enum CommitRefusal {
 impl Commit {
     /// Returns the queue that stands for the commit in requests and in errors.
     pub(crate) fn first_queue(&self) -> Option<QueueId> {
-        let published = self.publishes.first().map(|publish| publish.queue);
-        published.or_else(|| self.settlements.first().map(|settlement| settlement.queue))
+        self.parts.first().map(|(queue, _)| *queue)
+    }
+
+    pub(crate) fn batches(&self) -> impl Iterator<Item = &Batch> {
+        self.parts
+            .iter()
+            .map(|(_, part)| &part.batch)
+            .chain(self.forwards.iter().map(|forward| &forward.batch))
+    }
+
+    pub(crate) fn batches_mut(&mut self) -> impl Iterator<Item = &mut Batch> {
+        let forwarded = self.forwards.iter_mut().map(|forward| &mut forward.batch);
+        self.parts.iter_mut().map(|(_, part)| &mut part.batch).chain(forwarded)
     }
 
     pub(crate) fn message_bytes(&self) -> usize {
-        self.publishes.iter().map(|publish| publish.batch.records.len()).sum()
+        self.batches().map(|batch| batch.records.len()).sum()
     }
 
-    /// Removes and returns the settlements that must be executed before the publishes.
-    ///
-    /// A consumer retries a message by acknowledging it and publishing it again. If a queue with deduplication still had
-    /// the original when it checks the copy, it would drop the copy as a duplicate and then remove the original.
-    pub(crate) fn take_early_settlements(
-        &mut self,
-        deduplicating_targets: &[QueueId],
-    ) -> Vec<CommitSettlement> {
-        self.settlements.extract_if(.., |settlement| settlement.frees_ids_in(deduplicating_targets)).collect()
+    pub(crate) fn settlements(&self) -> impl Iterator<Item = (QueueId, &CommitSettlement)> {
+        self.parts
+            .iter()
+            .flat_map(|(queue, part)| part.settlements.iter().map(|settlement| (*queue, settlement)))
     }
 
-    /// Returns the requests that return the deliveries of a commit that has failed.
+    /// Returns the requests that return the deliveries of a commit that has failed. Messages that no consumer holds are
+    /// in their queue already.
     pub(crate) fn requeues(&self) -> impl Iterator<Item = ShardInput> {
-        let requeue = |held: &CommitSettlement| CommitSettlement { kind: Settlement::Fail, ..held.clone() };
-        self.settlements.iter().map(requeue).filter_map(CommitSettlement::into_request)
-    }
-}
-
-impl CommitSettlement {
-    fn is_final(&self) -> bool {
-        matches!(self.kind, Settlement::Ack | Settlement::Reject)
-    }
-
-    fn frees_ids_in(&self, queues: &[QueueId]) -> bool {
-        self.is_final() && queues.contains(&self.queue)
-    }
-
-    /// Returns `None` for a requeue of messages that no consumer holds, which are in their queue already.
-    pub(crate) fn into_request(self) -> Option<ShardInput> {
-        let consumer = self.consumer.or_else(|| self.is_final().then_some(BASIC_GET_CONSUMER))?;
-        let Self { queue, kind, ranges, .. } = self;
-        Some(ShardInput::Request(queue, QueueRequest::Settle { consumer, kind, ranges }, ReplyTo::None))
+        self.settlements().filter_map(|(queue, held)| {
+            let request = QueueRequest::Settle {
+                consumer: held.consumer?,
+                kind: Settlement::Fail,
+                ranges: held.ranges.clone(),
+            };
+            Some(ShardInput::Request(queue, request, ReplyTo::None))
+        })
     }
 }
 
@@ -154,15 +147,12 @@ enum Place {
     Remote(u16),
 }
 
-/// A transaction, divided by place.
-#[derive(Default)]
-struct Parts(BTreeMap<Place, Commit>);
-
 /// Commits a transaction. It is durable and visible when this returns.
 ///
 /// # Errors
-/// 406 if a queue refuses it, 404 if one has stopped or is unreachable, 320 if this node is stopping. The deliveries
-/// that it would have settled are requeued. A place that did not answer may have executed its part all the same.
+/// 406 if a queue refuses it, 404 if one has stopped or is unreachable. The deliveries that it would have settled are
+/// requeued. If the deciding place did not answer, the whole transaction may have taken effect all the same. 320 if this
+/// node is stopping, or cannot learn that a decided transaction has reached its targets.
 pub(crate) async fn commit(
     shared: &Shared,
     publishes: Vec<QueuePublishes>,
@@ -170,13 +160,19 @@ pub(crate) async fn commit(
 ) -> Result<(), AmqpError> {
     let copied = |it: &QueuePublishes| disk_budget::batch_bytes(shared, it.target, &it.batch.records);
     let copied_bytes = publishes.iter().map(copied).sum();
-    let targets = publishes.iter().map(|publishes| publishes.target);
-    let deduplicating: Vec<_> = targets.filter(|it| it.drops_duplicates).map(|target| target.id).collect();
-    let mut parts = Parts::new(shared, publishes, settled);
+    let queues = by_queue(publishes, settled);
+    let deciding = deciding_queue(shared, &queues);
+    let mut places = Places::default();
+    for (target, part) in queues {
+        places.0.entry(Place::of(shared, target)).or_default().parts.push((target.id, part));
+    }
     let steps = async {
         shared.resources.disk_budget.check(copied_bytes, || "the transaction".to_owned())?;
         disk_budget::spend(shared, copied_bytes);
-        parts.execute(shared, &deduplicating).await
+        match deciding? {
+            Some(deciding) => places.execute(shared, deciding).await,
+            None => std::mem::take(&mut places).send(shared).await,
+        }
     };
     let timeout = async {
         shared.stopped().await;
@@ -187,69 +183,89 @@ pub(crate) async fn commit(
         result = steps => result,
         () = timeout => Err(shutdown_error()),
     };
-    parts.0.iter().for_each(|(place, unsent)| place.requeue(shared, unsent.requeues()));
+    places.0.iter().for_each(|(place, unsent)| place.requeue(shared, unsent.requeues()));
     result
 }
 
-impl Parts {
-    fn new(shared: &Shared, publishes: Vec<QueuePublishes>, settled: Vec<SettledDeliveries>) -> Self {
-        let mut parts = Self::default();
-        for QueuePublishes { target, batch, body_bytes } in publishes {
-            parts.of(shared, target).publishes.push(CommitPublish { queue: target.id, batch, body_bytes });
-        }
-        for SettledDeliveries { source, settlement: kind, ranges } in settled {
-            let (queue, consumer) = (source.target.id, Some(source.consumer));
-            let settlement = CommitSettlement { queue, consumer, kind, ranges };
-            parts.of(shared, source.target).settlements.push(settlement);
-        }
+fn by_queue(
+    publishes: Vec<QueuePublishes>,
+    settled: Vec<SettledDeliveries>,
+) -> Vec<(TargetQueue, CommitPart)> {
+    let mut parts = BTreeMap::<_, (_, CommitPart)>::new();
+    for QueuePublishes { target, batch } in publishes {
+        parts.insert(target.id, (target, CommitPart { batch, settlements: Vec::new() }));
+    }
+    for SettledDeliveries { source, settlement: kind, ranges } in settled {
+        let settlement =
+            CommitSettlement { consumer: Some(source.consumer), kind, ranges, is_named: source.is_named };
         parts
+            .entry(source.target.id)
+            .or_insert_with(|| (source.target, CommitPart::default()))
+            .1
+            .settlements
+            .push(settlement);
     }
+    parts.into_values().collect()
+}
 
-    fn of(&mut self, shared: &Shared, queue: TargetQueue) -> &mut Commit {
-        let is_local = queue.shard < shared.layout.shards;
-        self.0.entry(if is_local { Place::ThisNode } else { Place::Remote(queue.shard) }).or_default()
+/// Returns the queue that keeps the messages for other places. Returns `None` if there is only one place, or all queues
+/// are deleted.
+///
+/// Its place is atomic with all publishes, so that should be the place of the settlements. It must be the place of a
+/// queue with deduplication that the transaction both settles and publishes in. Anywhere else the copy could arrive
+/// first and be dropped as a duplicate of the original, which is acknowledged afterwards.
+fn deciding_queue(
+    shared: &Shared,
+    queues: &[(TargetQueue, CommitPart)],
+) -> Result<Option<TargetQueue>, AmqpError> {
+    let place = |(target, _): &(TargetQueue, CommitPart)| Place::of(shared, *target);
+    if queues.iter().all(|queue| place(queue) == place(&queues[0])) {
+        return Ok(None);
     }
+    let settles = |part: &CommitPart| part.settlements.iter().any(CommitSettlement::is_final);
+    let replaces = |(target, part): &&(TargetQueue, CommitPart)| {
+        target.drops_duplicates && part.batch.count > 0 && settles(part)
+    };
+    let required = queues.iter().find(replaces).map(place);
+    if queues.iter().filter(replaces).any(|queue| Some(place(queue)) != required) {
+        return Err(precondition_failed(
+            "cannot commit: the transaction settles and publishes in several queues that drop duplicates, and these \
+             are not stored together; use one transaction for each of them",
+        ));
+    }
+    let topology = shared.topology();
+    let existing = queues.iter().filter(|(target, _)| topology.queue_by_id(target.id).is_some());
+    let best = existing
+        .max_by_key(|queue @ (target, part)| (Some(place(queue)) == required, target.durable, settles(part)));
+    Ok(best.map(|(target, _)| *target))
+}
 
-    /// Takes the steps of the module's header. After an error, `self` has the parts that were not sent.
-    async fn execute(&mut self, shared: &Shared, deduplicating: &[QueueId]) -> Result<(), AmqpError> {
-        if self.0.len() == 1 {
-            return std::mem::take(self).send(shared).await;
+/// The parts of a transaction that were not sent yet.
+#[derive(Default)]
+struct Places(BTreeMap<Place, Commit>);
+
+impl Places {
+    /// Takes the steps of the module's header.
+    async fn execute(&mut self, shared: &Shared, deciding: TargetQueue) -> Result<(), AmqpError> {
+        let (place, token) = (Place::of(shared, deciding), shared.next_id());
+        let others = self.0.iter().filter(|(other, _)| **other != place);
+        Self(others.map(|(other, it)| (*other, Commit { is_check: true, ..it.clone() })).collect())
+            .send(shared)
+            .await?;
+        let mut decision = Commit { token, ..self.0.remove(&place).unwrap_or_default() };
+        decision.parts.sort_by_key(|(queue, _)| *queue != deciding.id);
+        for other in self.0.values_mut() {
+            for (target, part) in other.parts.iter_mut().filter(|(_, part)| part.batch.count > 0) {
+                decision.forwards.push(Forward { target: *target, batch: std::mem::take(&mut part.batch) });
+            }
+            other.parts.retain(|(_, part)| !part.settlements.is_empty());
         }
-        let deciding = self.deciding_place(deduplicating)?;
-        self.select(|_, part| Commit { is_check: true, ..part.clone() }).send(shared).await?;
-        let publishes = self.select(|place, part| match Some(place) == deciding {
-            true => Commit::default(),
-            false => Commit { publishes: std::mem::take(&mut part.publishes), ..Commit::default() },
-        });
-        publishes.send(shared).await?;
-        let decision = deciding.and_then(|place| self.0.remove_entry(&place));
-        Self(decision.into_iter().collect()).send(shared).await?;
+        let has_forwards = !decision.forwards.is_empty();
+        Self([(place, decision)].into()).send(shared).await?;
         // The transaction has taken effect, so an error would mislead the client. A settlement that fails now only
         // causes a redelivery.
         let _ = std::mem::take(self).send(shared).await;
-        Ok(())
-    }
-
-    /// Returns the place whose settlements are atomic with its publishes, if there are any settlements.
-    ///
-    /// A place with [early settlements](Commit::take_early_settlements) must be that one. In any other, the publishes
-    /// come first, and so a copy would be dropped as a duplicate of the original that is acknowledged afterwards.
-    fn deciding_place(&self, deduplicating: &[QueueId]) -> Result<Option<Place>, AmqpError> {
-        let settling = || self.0.iter().filter(|(_, part)| !part.settlements.is_empty());
-        let mut replacing =
-            settling().filter(|(_, part)| part.settlements.iter().any(|it| it.frees_ids_in(deduplicating)));
-        let place = replacing.next().or_else(|| settling().next()).map(|(place, _)| *place);
-        if replacing.next().is_some() {
-            return Err(precondition_failed(
-                "cannot commit: the transaction settles and publishes in several queues that drop duplicates, and these \
-                 are not stored together; use one transaction for each of them",
-            ));
-        }
-        Ok(place)
-    }
-
-    fn select(&mut self, mut select: impl FnMut(Place, &mut Commit) -> Commit) -> Self {
-        Self(self.0.iter_mut().map(|(place, part)| (*place, select(*place, part))).collect())
+        if has_forwards { await_targets(shared, deciding, token).await } else { Ok(()) }
     }
 
     /// Sends all parts at once, and waits for all of them. Returns the first error.
@@ -272,7 +288,34 @@ impl Parts {
     }
 }
 
+/// Waits until the messages of a decided transaction are in their targets.
+///
+/// A failure closes the connection. After an error on its channel, a client would take the transaction for refused, and
+/// publish its messages again.
+async fn await_targets(shared: &Shared, deciding: TargetQueue, token: u64) -> Result<(), AmqpError> {
+    let arrival = async {
+        while shared.topology().queue_by_id(deciding.id).is_some() {
+            match shared.request(deciding, QueueRequest::AwaitCommit(token)).wait().await {
+                QueueResponse::Commit(result) => return result.is_ok(),
+                _ => tokio::time::sleep(RETRY_DELAY).await,
+            }
+        }
+        false
+    };
+    if tokio::time::timeout(TARGETS_TIMEOUT, arrival).await == Ok(true) {
+        return Ok(());
+    }
+    Err(AmqpError::connection(
+        ReplyCode::ConnectionForced,
+        "the transaction is committed, but one of its queues is not available; do not repeat it",
+    ))
+}
+
 impl Place {
+    fn of(shared: &Shared, queue: TargetQueue) -> Self {
+        if queue.shard < shared.layout.shards { Self::ThisNode } else { Self::Remote(queue.shard) }
+    }
+
     fn send(self, shared: &Shared, queue: QueueId, part: Box<Commit>, reply_to: ReplyTo) {
         let Self::Remote(mailbox) = self else {
             return shared.transactions.push(TransactionInput::Commit(part, reply_to));

@@ -18,7 +18,7 @@ use crate::broker::exit::Exit;
 use crate::broker::ids::{GroupId, QueueId};
 use crate::broker::named::Failure;
 use crate::broker::queue::{
-    BrowsePage, BrowseRequest, BrowsedMessage, ConsumerId, ConsumerSpec, GetReply, Operation,
+    BrowsePage, BrowseRequest, BrowsedMessage, CommitKey, ConsumerId, ConsumerSpec, GetReply, Operation,
     OperationResult, QueueCounts, SeqRange,
 };
 use crate::broker::topology::ReplayTarget;
@@ -32,6 +32,8 @@ pub(crate) enum QueueRequest {
         #[serde(skip)]
         batch: Batch,
         source: PublishSource,
+        /// Present if the leader of a group sends the messages.
+        leadership: Option<Leadership>,
     },
     Settle {
         consumer: ConsumerId,
@@ -79,6 +81,8 @@ pub(crate) enum QueueRequest {
     GiveUpDeadLetters,
     /// The part of a transaction for all queues in the same place as this one.
     Commit(Box<Commit>),
+    /// Gets its response when the transaction with this token, which the queue has decided, has reached all its targets.
+    AwaitCommit(u64),
     /// The prefetch that the consumers of a channel share has capacity again, or has changed.
     #[serde(skip)]
     Resume(ConsumerId),
@@ -87,6 +91,11 @@ pub(crate) enum QueueRequest {
 }
 
 impl QueueRequest {
+    /// Returns a request for messages that do not come from the leader of a group.
+    pub(crate) fn publish(batch: Batch, source: PublishSource) -> Self {
+        Self::Publish { batch, source, leadership: None }
+    }
+
     /// Returns the messages in the request.
     pub(crate) fn batch(&self) -> Option<&Batch> {
         match self {
@@ -117,8 +126,9 @@ impl QueueRequest {
         }
     }
 
+    /// Whether the request has messages from a [final](PublishSource::is_final) source. Most of these are dead letters.
     pub(crate) fn has_dead_letters(&self) -> bool {
-        matches!(self, Self::Publish { source, .. } if source.without_leader() == PublishSource::DeadLetters)
+        matches!(self, Self::Publish { source, .. } if source.is_final())
     }
 
     /// Whether the requester gets a [`QueueResponse`].
@@ -131,6 +141,7 @@ impl QueueRequest {
                     | Self::Counts
                     | Self::ReplayHistory { .. }
                     | Self::Commit(_)
+                    | Self::AwaitCommit(_)
                     | Self::Operator(_)
             )
     }
@@ -199,10 +210,13 @@ pub(crate) enum PublishSource {
     /// An operator's move or copy. Skips deduplication; if the queue is full or deleted, the source keeps the
     /// message.
     Transfer,
-    /// Like [`Self::DeadLetters`] or [`Self::Publisher`], from the leader of a group.
-    Leader {
-        leadership: Leadership,
-        are_dead_letters: bool,
+    /// A half message that its producer has committed.
+    HalfMessage(CommitKey),
+    /// All messages of a transaction for this queue, from the queue that has decided it.
+    Transaction(CommitKey),
+    /// Messages of the queue's predecessor, which were requeued this number of times.
+    Migration {
+        requeues: u32,
     },
     /// Like [`Self::Transfer`], from a backup. Messages of a stream name the offset that the first of them must get.
     Restore {
@@ -216,13 +230,18 @@ impl PublishSource {
         matches!(self, Self::Transfer | Self::Restore { .. })
     }
 
-    /// Returns the source that decides how a queue treats the messages.
-    pub(crate) fn without_leader(self) -> Self {
-        match self {
-            Self::Leader { are_dead_letters: true, .. } => Self::DeadLetters,
-            Self::Leader { are_dead_letters: false, .. } => Self::Publisher,
-            source => source,
-        }
+    /// Whether no client could be told of a refusal. Such messages wait for an unavailable queue as long as necessary, and
+    /// return to their source if the queue does not store them.
+    pub(crate) fn is_final(self) -> bool {
+        matches!(
+            self,
+            Self::DeadLetters | Self::HalfMessage(_) | Self::Transaction(_) | Self::Migration { .. }
+        )
+    }
+
+    /// Whether a client waits until the target has stored these committed messages.
+    pub(crate) fn is_commit(self) -> bool {
+        matches!(self, Self::HalfMessage(_) | Self::Transaction(_))
     }
 }
 
@@ -303,7 +322,7 @@ pub(crate) enum ReplyTo {
     #[default]
     None,
     Requester(oneshot::Sender<QueueResponse>),
-    /// The same for a new consumer, with the receiver of its deliveries.
+    /// A requester that starts a consumer, with the receiver of its deliveries.
     Consumer(Arc<ClientLink>, oneshot::Sender<QueueResponse>),
     /// Gets its confirms when the messages are durable.
     Publisher(Arc<ClientLink>, PendingConfirms),
@@ -318,7 +337,7 @@ impl ReplyTo {
         (Self::Requester(sender), PendingResponse::Waiting(receiver))
     }
 
-    /// The same for [`QueueRequest::Consume`].
+    /// Returns both ends for the response to [`QueueRequest::Consume`].
     pub(crate) fn consumer(client: &Arc<ClientLink>) -> (Self, PendingResponse) {
         let (sender, receiver) = oneshot::channel();
         (Self::Consumer(Arc::clone(client), sender), PendingResponse::Waiting(receiver))

@@ -68,7 +68,7 @@ impl TrackedQueue {
         }
         let chunks = self.queue.checkpoint();
         self.written_row.clone_from(&row);
-        self.queue.append_ids(&mut row);
+        self.queue.append_tables(&mut row);
         let bytes = row.len() + chunks.iter().map(ChunkWrite::length).sum::<usize>();
         cold.store_queue(id, &row, chunks);
         Some(bytes)

@@ -1,19 +1,17 @@
 //! The transactions task makes each commit a single log record, so that a crash leaves all of it or nothing.
 //!
-//! 1. It asks the shards to reserve sequence numbers for the messages ([`ShardInput::Reserve`]). If a queue
-//!    refuses its part, the commit fails: reserved numbers are released and settled deliveries are requeued.
-//! 2. Messages, with their sequence numbers, and settlements go into one log record. Commits of several
-//!    clients share a sync.
-//! 3. When the record is synced, the shards apply the commit ([`ShardInput::Apply`]), then the client gets
-//!    its reply. Requests that a client sends after the reply therefore see the whole commit. Queues with
-//!    deduplication record IDs and drop duplicates only in this step, so their clients wait until this is
-//!    logged as well.
+//! 1. It asks the shards to let their queues decide ([`ShardInput::Reserve`]). Each returns the changes that it will
+//!    make. If a queue refuses its part, the others abort theirs, and the settled deliveries are requeued.
+//! 2. All changes go into one log record. Commits of several clients share a sync.
+//! 3. When the record is synced, the shards apply the changes ([`ShardInput::FinishCommit`]), and the client gets its
+//!    reply. Requests that it sends afterwards queue up behind that input, and so see the whole commit.
+//!
+//! No message of a commit enters a queue or the cold store before the log contains the commit. Otherwise a consumer could
+//! get the result of a job that a crash then brings back. A commit that has begun completes even if its client
+//! disconnects.
 //!
 //! The task knows only the queues of this node that are not replicated. `commit.rs` divides a transaction among the nodes
 //! and groups of a cluster.
-//!
-//! No message of a commit enters a queue or the cold store before the log contains the commit. A commit that
-//! has begun completes even if its client disconnects.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -21,15 +19,13 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use warren_machine::sometimes;
 
-use super::shard::{record, take_up_to};
-use crate::broker::batch::Batch;
+use super::shard::take_up_to;
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
-use crate::broker::queue::QueueCommand;
-use crate::node::inputs::{
-    CommitResponder, ReservationReply, ReservationRequest, ReservedBatch, ShardInput, TransactionInput,
-};
-use crate::node::queues::commit::{Commit, CommitRefusal, CommitSettlement};
+use crate::broker::queue::record::{self, LogRecord};
+use crate::broker::queue::{QueueCommand, Reserved};
+use crate::node::inputs::{ReservationRequest, ShardInput, TransactionInput};
+use crate::node::queues::commit::{Commit, CommitRefusal};
 use crate::node::queues::requests::{QueueResponse, ReplyTo};
 use crate::node::shared::{Shared, TRANSACTIONS_SHARD};
 use crate::storage::{Append, LogHandle, PAYLOAD_BYTES_MAX};
@@ -54,21 +50,14 @@ pub(crate) struct Transactions {
 }
 
 struct PendingCommit {
-    /// By shard.
-    parts: BTreeMap<u16, ShardPart>,
-    is_check: bool,
+    /// The parts that queues have accepted, by shard.
+    reserved: BTreeMap<u16, Vec<(QueueId, Reserved)>>,
     /// Number of shards that have not answered.
     unanswered: usize,
     refusal: Option<CommitRefusal>,
+    /// The requests that return the deliveries after a refusal.
+    requeues: Vec<ShardInput>,
     reply_to: ReplyTo,
-}
-
-/// A shard's part of a commit.
-#[derive(Default)]
-struct ShardPart {
-    commit: Commit,
-    /// The shard's answer.
-    reserved: ReservationReply,
 }
 
 impl Transactions {
@@ -112,33 +101,46 @@ impl Transactions {
         take_up_to(&mut self.checkpoints, self.applied).for_each(|reply| _ = reply.send(self.applied));
     }
 
-    /// Asks the shards to check their parts and to reserve sequence numbers.
+    /// Asks the shards to decide their parts.
     fn begin(&mut self, commit: Commit, reply_to: ReplyTo) {
         self.last_number += 1;
-        let (Commit { publishes, settlements, is_check }, layout) = (commit, self.shared.layout);
-        let mut parts = BTreeMap::<u16, ShardPart>::new();
-        for publish in publishes {
-            parts.entry(layout.local_shard(publish.queue)).or_default().commit.publishes.push(publish);
+        let requeues = commit.requeues().filter(|_| !commit.is_check).collect();
+        let Commit { parts, mut forwards, token, is_check } = commit;
+        let mut by_shard = BTreeMap::new();
+        for (id, part) in parts {
+            // The first queue keeps the messages for other places.
+            let new =
+                || Commit { parts: Vec::new(), forwards: std::mem::take(&mut forwards), token, is_check };
+            by_shard.entry(self.shared.layout.local_shard(id)).or_insert_with(new).parts.push((id, part));
         }
-        for settled in settlements {
-            parts.entry(layout.local_shard(settled.queue)).or_default().commit.settlements.push(settled);
+        let pending = PendingCommit {
+            reserved: BTreeMap::new(),
+            unanswered: by_shard.len(),
+            refusal: None,
+            requeues,
+            reply_to,
+        };
+        for (shard, commit) in by_shard {
+            let bytes = commit.message_bytes();
+            let request = ReservationRequest { transaction: self.last_number, shard, commit };
+            self.shared.shards[usize::from(shard)]
+                .push_counted(ShardInput::Reserve(Box::new(request)), bytes);
         }
-        for (shard, part) in &parts {
-            let commit = Commit { is_check, ..part.commit.clone() };
-            let request = ReservationRequest { transaction: self.last_number, shard: *shard, commit };
-            self.shared.shards[usize::from(*shard)].push(ShardInput::Reserve(Box::new(request)));
-        }
-        let pending = PendingCommit { unanswered: parts.len(), parts, is_check, refusal: None, reply_to };
         if pending.unanswered == 0 {
             return self.decide(pending);
         }
         self.reserving.insert(self.last_number, pending);
     }
 
-    fn on_reserved(&mut self, number: u64, shard: u16, reply: Result<ReservationReply, CommitRefusal>) {
+    fn on_reserved(
+        &mut self,
+        number: u64,
+        shard: u16,
+        reply: Result<Vec<(QueueId, Reserved)>, CommitRefusal>,
+    ) {
         let Some(commit) = self.reserving.get_mut(&number) else { return };
         match reply {
-            Ok(reserved) => commit.parts.entry(shard).or_default().reserved = reserved,
+            Ok(reserved) => drop(commit.reserved.insert(shard, reserved)),
             Err(refusal) => commit.refusal = Some(refusal),
         }
         commit.unanswered -= 1;
@@ -149,32 +151,28 @@ impl Transactions {
         }
     }
 
-    /// Logs the durable changes of a commit for which all shards have answered, or refuses it.
+    /// Logs the changes of a commit for which all shards have answered, or refuses it.
     fn decide(&mut self, mut commit: PendingCommit) {
         // A queue may have stopped since its reservation. Its checkpoint (`broken.rs`) knows no reservations, so a restart
         // would ignore a later record with these numbers.
-        let mut targets = commit.parts.values().flat_map(|part| &part.commit.publishes).map(|it| it.queue);
-        let stopped = targets.find(|id| self.shared.admin.stopped.queue(*id).is_some());
-        let refusal = commit.refusal.take().or_else(|| stopped.map(CommitRefusal::Stopped));
-        if commit.is_check {
-            commit.reply_to.respond(QueueResponse::Commit(refusal.map_or(Ok(()), Err)));
-            return;
+        let mut queues = commit.reserved.values().flatten().map(|(id, _)| *id);
+        let stopped = queues.find(|id| self.shared.admin.stopped.queue(*id).is_some());
+        if let Some(refusal) = commit.refusal.take().or_else(|| stopped.map(CommitRefusal::Stopped)) {
+            return self.finish(commit, Err(refusal));
         }
-        if let Some(refusal) = refusal {
-            return self.refuse(commit, refusal);
+        let parts = commit.reserved.values_mut().flatten();
+        let changes: Vec<_> =
+            parts.filter_map(|(id, reserved)| Some((*id, reserved.changes.take()?))).collect();
+        if changes.is_empty() {
+            return self.finish(commit, Ok(()));
         }
-        let (publishes, settled) = durable_part(&commit);
-        if publishes.is_empty() && settled.is_empty() {
-            return self.apply(commit);
-        }
-        let (head, body) = record::transaction(&publishes, &settled);
+        let LogRecord { kind, head, body } = record::encode(&changes);
         if head.len() + body.len() > PAYLOAD_BYTES_MAX {
-            return self.refuse(commit, CommitRefusal::TooLarge(head.len() + body.len()));
+            return self.finish(commit, Err(CommitRefusal::TooLarge(head.len() + body.len())));
         }
         self.index += 1;
-        let (shard, index) = (TRANSACTIONS_SHARD, self.index);
-        self.appends.push(Append { shard, index, kind: record::TRANSACTION, head, body });
-        self.unsynced.push_back((index, commit));
+        self.appends.push(Append { shard: TRANSACTIONS_SHARD, index: self.index, kind, head, body });
+        self.unsynced.push_back((self.index, commit));
     }
 
     /// The log is synced up to this index, so the commits up to it are final.
@@ -183,53 +181,25 @@ impl Transactions {
             && let Some((index, commit)) = self.unsynced.pop_front()
         {
             sometimes!("a commit is synced but not applied");
-            self.apply(commit);
+            self.finish(commit, Ok(()));
             debug_assert!(index > self.applied, "commits are applied in the order of the log, and once");
             self.applied = index;
         }
     }
 
-    /// Sends the commit to the shards. The client gets its reply when those that log message IDs have synced them.
-    fn apply(&self, commit: PendingCommit) {
-        let responder = Arc::new(CommitResponder(commit.reply_to));
-        for (shard, ShardPart { mut commit, reserved }) in commit.parts {
-            let bytes = commit.message_bytes();
-            let early = commit.take_early_settlements(&reserved.deduplicating_targets);
-            let fill = |ReservedBatch { queue, first, batch, .. }| {
-                ShardInput::Command(queue, QueueCommand::FillReservation(first, batch))
-            };
-            let [early, late] = [early, commit.settlements]
-                .map(|settlements| settlements.into_iter().filter_map(CommitSettlement::into_request));
-            let inputs = early.chain(reserved.batches.into_iter().map(fill)).chain(late).collect();
-            let responder = (!reserved.deduplicating_targets.is_empty()).then(|| Arc::clone(&responder));
-            self.shared.shards[usize::from(shard)].push_counted(ShardInput::Apply(inputs, responder), bytes);
+    /// Lets the shards apply or abort their parts, and answers the client.
+    fn finish(&self, commit: PendingCommit, result: Result<(), CommitRefusal>) {
+        let command = if result.is_ok() { QueueCommand::Commit } else { QueueCommand::Abort };
+        for (shard, reserved) in commit.reserved.into_iter().filter(|(_, reserved)| !reserved.is_empty()) {
+            let commands =
+                reserved.into_iter().map(|(id, reserved)| (id, command(reserved.number))).collect();
+            self.shared.shards[usize::from(shard)].push(ShardInput::FinishCommit(commands));
         }
-    }
-
-    /// Releases the reserved numbers, and requeues the deliveries that the commit would have settled.
-    fn refuse(&self, commit: PendingCommit, refusal: CommitRefusal) {
-        for (shard, part) in commit.parts {
-            let release = |reserved: &ReservedBatch| {
-                ShardInput::Command(reserved.queue, QueueCommand::ReleaseReservation(reserved.first))
-            };
-            let inputs = part.reserved.batches.iter().map(release).chain(part.commit.requeues()).collect();
-            self.shared.shards[usize::from(shard)].push(ShardInput::Apply(inputs, None));
+        for request in commit.requeues.into_iter().filter(|_| result.is_err()) {
+            if let ShardInput::Request(id, ..) = &request {
+                self.shared.shards[usize::from(self.shared.layout.local_shard(*id))].push(request);
+            }
         }
-        commit.reply_to.respond(QueueResponse::Commit(Err(refusal)));
+        commit.reply_to.respond(QueueResponse::Commit(result));
     }
-}
-
-type DurablePart<'a> = (Vec<(QueueId, u64, &'a Batch)>, Vec<(QueueId, &'a [(u64, u64)])>);
-
-/// Returns the messages and settlements that must survive a restart.
-fn durable_part(commit: &PendingCommit) -> DurablePart<'_> {
-    let (mut publishes, mut settled) = (Vec::new(), Vec::new());
-    for ShardPart { commit, reserved } in commit.parts.values() {
-        let logged = reserved.batches.iter().filter(|reserved| reserved.is_logged);
-        publishes.extend(logged.map(|reserved| (reserved.queue, reserved.first, &reserved.batch)));
-        let logged =
-            commit.settlements.iter().zip(&reserved.logged_settlements).filter(|(_, is_final)| **is_final);
-        settled.extend(logged.map(|(settlement, _)| (settlement.queue, settlement.ranges.as_slice())));
-    }
-    (publishes, settled)
 }

@@ -28,7 +28,7 @@ use crate::broker::topology::QueueEntry;
 use crate::broker::undeliverable::Reason;
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{Leadership, PublishSource, ReplyTo};
+use crate::node::queues::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
 use crate::node::resources::disk_budget;
 use crate::node::shared::Shared;
 use crate::storage::shared_buffers::{SHARED_BYTES_MIN, share};
@@ -43,6 +43,12 @@ pub(crate) enum Origin {
     Queue(QueueId, u64, Exit),
     /// The dead letter of a publish that a full queue has refused. Its publisher has got a nack and waits no longer.
     RefusedPublish,
+    /// The queue keeps the messages of the transaction with this number for a target until the transfer is complete.
+    Forward {
+        source: QueueId,
+        number: u64,
+        target: QueueId,
+    },
     Deduplication(u64),
     HistoryReplay(u64),
     /// A number of a task that is not a shard.
@@ -182,8 +188,9 @@ pub(crate) struct TransferBatches {
 pub(crate) struct TransferBatch {
     target: TargetQueue,
     source: PublishSource,
+    leadership: Option<Leadership>,
     records: Vec<u8>,
-    /// Replaces `records` for one large message whose bytes all its targets share.
+    /// Replaces `records` if the bytes exist already: for one large message that all its targets share, or a transaction.
     shared_record: Option<Bytes>,
     persistent: u32,
     tickets: Vec<Option<Arc<Ticket>>>,
@@ -213,12 +220,15 @@ impl TransferBatches {
             let fits = |at: &usize| shared_record.is_none() && self.batches[*at].takes_more(source);
             let at = self.open.get(&target.id).copied().filter(fits).unwrap_or(self.batches.len());
             if at == self.batches.len() {
-                let capacity = std::mem::take(&mut self.expected_bytes).max(message.length());
+                let expected_bytes =
+                    if source.is_commit() { 0 } else { std::mem::take(&mut self.expected_bytes) };
+                let capacity = expected_bytes.max(message.length());
                 let records = Vec::with_capacity(if shared_record.is_some() { 0 } else { capacity });
                 let (tickets, shared_record) = (Vec::new(), shared_record.clone());
                 self.batches.push(TransferBatch {
                     target: *target,
                     source,
+                    leadership: None,
                     records,
                     shared_record,
                     persistent: 0,
@@ -235,6 +245,26 @@ impl TransferBatches {
         }
     }
 
+    /// Adds messages that must reach their target as one batch; the ticket must already count each of them.
+    pub(crate) fn add_batch(
+        &mut self,
+        source: PublishSource,
+        target: TargetQueue,
+        batch: Batch,
+        ticket: &Arc<Ticket>,
+    ) {
+        self.open.remove(&target.id);
+        self.batches.push(TransferBatch {
+            target,
+            source,
+            leadership: None,
+            records: Vec::new(),
+            shared_record: Some(batch.records),
+            persistent: batch.persistent,
+            tickets: (0..batch.count).map(|_| Some(Arc::clone(ticket))).collect(),
+        });
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.batches.is_empty()
     }
@@ -249,9 +279,8 @@ impl TransferBatches {
 }
 
 impl TransferBatch {
-    /// Whether the target writes a log record for these messages.
-    pub(crate) fn is_logged(&self) -> bool {
-        self.target.durable && self.persistent > 0
+    pub(crate) fn source(&self) -> PublishSource {
+        self.source
     }
 
     fn disk_bytes(&self, shared: &Shared) -> u64 {
@@ -277,16 +306,16 @@ impl TransferBatch {
     }
 
     /// Names the leader that sends the batch.
-    pub(crate) fn set_leadership(&mut self, leadership: Leadership) {
-        let are_dead_letters = self.source == PublishSource::DeadLetters;
-        self.source = PublishSource::Leader { leadership, are_dead_letters };
+    pub(crate) fn set_leadership(&mut self, leadership: Option<Leadership>) {
+        self.leadership = leadership;
     }
 
     pub(crate) fn send(self, shared: &Shared) {
         let count = u32::try_from(self.tickets.len()).unwrap_or(u32::MAX);
         let mut batch = Batch::new(self.records, count, self.persistent);
         batch.records = self.shared_record.unwrap_or(batch.records);
-        shared.send_batch(self.target, batch, self.source, ReplyTo::Tickets(self.tickets));
+        let request = QueueRequest::Publish { batch, source: self.source, leadership: self.leadership };
+        shared.send_messages(self.target, request, ReplyTo::Tickets(self.tickets));
     }
 }
 

@@ -76,7 +76,7 @@ pub(super) fn initial_state(membership: &Membership, addresses: &NodeAddresses) 
 fn store_queue(cold: &ColdStore, id: QueueId, queue: &mut Queue, now_ms: u64) -> Result<(), StorageError> {
     let chunks = queue.checkpoint();
     let mut row = queue.row();
-    queue.append_ids(&mut row);
+    queue.append_tables(&mut row);
     let mut batch = ColdBatch::new();
     batch.put_queue(id.0, &row);
     let mut stored = Vec::new();

@@ -138,12 +138,13 @@ pub(super) fn queue(input: &[u8]) {
         }
     }
     let [row, descriptor, chunk] = parts.map(Bytes::from);
-    let mut queue = Queue::new(options, NOW_MS);
+    let mut queue = Queue::default();
+    queue.set_options(options);
     if queue.restore_row(&row).and_then(|()| queue.restore_chunk(write.first, &descriptor)).is_none() {
         return;
     }
     queue.drop_empty();
-    queue.finish_replay_round();
+    queue.take_obsolete_chunks();
     queue.finish_recovery(None, NOW_MS);
     let mut commands = Vec::from([(); 3].map(|()| QueueCommand::Get { no_ack: true }));
     // A queue may ask for a damaged chunk again and again, so the steps are counted.

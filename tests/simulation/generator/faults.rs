@@ -20,11 +20,13 @@ const NODE_FAULTS: [&str; 12] = [
 const CLUSTER_FAULTS: [&str; 6] = ["cut", "isolate", "partition", "firewall", "reset", "move leader"];
 
 /// Each `sometimes!` in the code, with the switch that it needs and the request or fault that leads to it.
-const MARKS: [(&str, Option<&str>, &str); 15] = [
+const MARKS: [(&str, Option<&str>, &str); 17] = [
     ("a queue is asked before its deletion", Some("delete"), "delete"),
     ("a deleted queue still has its messages", Some("delete"), "delete"),
     ("moved messages are in both queues", Some("jobs"), "jobs"),
     ("a commit is synced but not applied", Some("tx"), "tx"),
+    ("a request waits for the outcome of a commit", Some("tx"), "tx"),
+    ("a decided transaction sends messages to another place", Some("tx"), "tx"),
     ("dead letters or due messages leave their queue", Some("dead letters"), "reject"),
     ("dead letters or due messages leave their queue", Some("ttl"), "publish"),
     ("dead letters or due messages leave their queue", Some("delays"), "publish"),

@@ -57,7 +57,7 @@ const FAULT_SUBJECTS: [FaultSubject; 16] = [
 
 /// With the faults that their code has to handle. Half of the seeds take one of these, the others any. Requests are in an
 /// order in which each gives the next one something to work on.
-const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 15] = [
+const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 16] = [
     (&["groups", "tenants", "slow consumers", "many consumers", "crowds", "requeue"], &[NEW_LEADERS]),
     (
         &[
@@ -84,7 +84,8 @@ const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 15] = [
     ),
     (&["dead letters", "auto-delete", "little memory", "no consumers", "consumers leave"], &[NONE]),
     (&["deduplication", "little memory", "repeats"], &[GAPS, GAPS, FAILOVERS]),
-    (&["deduplication", "backlog", "migration", "purge", "repeats"], &[NONE, SLOW_LEADERS]),
+    (&["backlog", "migration", "purge", "repeats"], &[NONE, SLOW_LEADERS]),
+    (&["tx", "many consumers", "fanout", "length"], &[FAILOVERS, CLUSTER_GAPS, LINKS]),
     (&["delays", "half messages", "fanout", "tx"], &[RESTARTS, CLUSTER_GAPS]),
     (&["large bodies", "little memory", "catch up", "bursts", "crowds"], &[POWER, FAILOVERS]),
     (&["no consumers", "full queues", "jobs", "delete", "races"], &[SLOW_TASKS, LAST_WORDS]),

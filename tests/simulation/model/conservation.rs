@@ -158,7 +158,7 @@ impl Model {
             Some(confirmed) => {
                 self.is_certainly_routed(id, queue, if is_routed_later { Time::MAX } else { confirmed })
             }
-            None => self.is_transaction_visible(id, queue) && self.is_certainly_routed(id, queue, Time::MAX),
+            None => self.is_transaction_visible(id) && self.is_certainly_routed(id, queue, Time::MAX),
         }
     }
 

@@ -375,11 +375,7 @@ impl Model {
     fn check_group_order(&self, delivery: &Delivery, queue: QueueId) -> Rule {
         let this = &self.messages[delivery.id];
         let is_direct = !this.is_half() && this.delay_ms() == 0 && !self.gets_dead_letters(queue);
-        if !self.setup.queues[queue].has(Feature::Groups)
-            || !is_direct
-            || self.may_mix_lanes(queue)
-            || self.is_migrated(queue)
-        {
+        if !self.setup.queues[queue].has(Feature::Groups) || !is_direct || self.is_migrated(queue) {
             return Ok(());
         }
         let is_wide = self.setup.queues[queue].has(Feature::WideGroups);
@@ -413,15 +409,6 @@ impl Model {
             && is_far_from_limit
             && !self.may_be_removed(id, queue)
             && !has_reason
-    }
-
-    /// docs/reference/fair-queues.md: "So a new message can pass old ones of its own tenant"
-    /// docs/reference/fair-queues.md: "its order can break once if it has messages in several lanes"
-    fn may_mix_lanes(&self, queue: QueueId) -> bool {
-        let is_first_for_groups =
-            self.setup.queues[queue].has(Feature::Groups) && self.history.has_one_policy(queue);
-        !is_first_for_groups
-            && self.history.policy_features(queue, 0).any(|feature| feature == Feature::Tenants)
     }
 
     /// Of two persistent publishes with the same ID or sequence number, a queue stores one.
@@ -459,9 +446,7 @@ impl Model {
                 };
                 spec.has(Feature::Deduplication)
                     || spec.has(Feature::Sequences)
-                    || this.confirmed.is_some_and(was_queued)
-                        && self.stays_until_acknowledged(*id, queue)
-                        && !self.is_migrated(queue)
+                    || this.confirmed.is_some_and(was_queued) && self.stays_until_acknowledged(*id, queue)
             };
             is_same
                 && is_checked(other)
@@ -475,12 +460,7 @@ impl Model {
     /// ARCHITECTURE.md: "Messages of one publisher in one queue stay in order, except after a requeue."
     fn check_order(&mut self, delivery: &Delivery, queue: QueueId) -> Rule {
         let message = &self.messages[delivery.id];
-        // docs/reference/message-groups.md: "After the policy is removed, later messages can pass them."
-        let had_groups = self.history.policy_features(queue, 0).any(|feature| feature == Feature::Groups)
-            && !self.history.has_one_policy(queue)
-            && (self.setup.queues[queue].kind == QueueType::Quorum || self.is_migrated(queue));
-        if self.may_mix_lanes(queue) || had_groups || delivery.is_redelivered || !message.is_routed_at_once()
-        {
+        if delivery.is_redelivered || !message.is_routed_at_once() {
             return Ok(());
         }
         let spec = &self.setup.queues[queue];

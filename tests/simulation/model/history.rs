@@ -340,13 +340,6 @@ impl History {
         (last.is_answered && policies.all(|(other, _)| self.latest(other) < last.sent)).then_some(features)
     }
 
-    /// Whether all policies of a queue have had the same features.
-    pub(super) fn has_one_policy(&self, queue: QueueId) -> bool {
-        let mut policies =
-            self.changes.iter().filter(|change| matches!(change.fact, Fact::Policy(of, _) if of == queue));
-        policies.next().is_some_and(|first| policies.all(|other| other.fact == first.fact))
-    }
-
     /// Returns the features of all policies that a queue may have had since `from`.
     pub(super) fn policy_features(&self, queue: QueueId, from: Time) -> impl Iterator<Item = Feature> {
         let policies = move || {

@@ -252,6 +252,8 @@ impl Model {
         }
     }
 
+    /// A node with a sound disk logs nothing alarming.
+    ///
     /// docs/internals/testing.md: "a stalled disk, and a `STATE` file that is missing after a crash of a new log, may be logged"
     pub(crate) fn logged(&mut self, line: &str, has_bad_disk: bool) {
         let is_error = line.starts_with("ERROR") && !line.contains("disk stalled");
@@ -376,11 +378,11 @@ impl Model {
         (self.messages.len() - 1, self.messages.last().unwrap())
     }
 
-    /// Takes the publishes and the acknowledgements of a transaction.
+    /// Takes the publishes and the settlements of a transaction.
     pub(crate) fn commit_sent(
         &mut self,
         ids: &[MessageId],
-        acks: impl Iterator<Item = (MessageId, Place)>,
+        settlements: &[(MessageId, Place, Settlement)],
     ) -> CommitId {
         for id in ids {
             let message = &mut self.messages[*id];
@@ -390,7 +392,12 @@ impl Model {
         self.commits.push(Commit {
             sent: now(),
             first: ids.first().copied(),
-            acks: acks.collect(),
+            acks: settlements
+                .iter()
+                .filter(|(.., how)| *how == Settlement::Ack)
+                .map(|(id, place, _)| (*id, *place))
+                .collect(),
+            settles_one_queue: settlements.windows(2).all(|pair| pair[0].1 == pair[1].1),
             is_answered: false,
         });
         self.commits.len() - 1
@@ -542,9 +549,7 @@ impl Model {
     fn may_be_refused(&self, id: MessageId) -> bool {
         let sent = self.messages[id].sent;
         let is_deleted = |queue| !self.history.is_certain(Fact::Exists(queue), sent, Time::MAX);
-        self.first_queues(id)
-            .into_iter()
-            .any(|queue| self.may_refuse(queue) || is_deleted(queue) || self.is_migrated(queue))
+        self.first_queues(id).into_iter().any(|queue| self.may_refuse(queue) || is_deleted(queue))
     }
 
     /// docs/reference/clusters.md: "Messages that a consumer had before do not count towards its prefetch."
@@ -552,7 +557,9 @@ impl Model {
         !matches!(place, Place::Queue(queue) if self.is_migrated(queue))
     }
 
+    /// docs/reference/clusters.md: "A queue that drops duplicates is not migrated"
     fn is_migrated(&self, queue: QueueId) -> bool {
-        self.features(queue, 0).any(|feature| feature == Feature::Replicated)
+        !self.setup.queues[queue].drops_duplicates()
+            && self.features(queue, 0).any(|feature| feature == Feature::Replicated)
     }
 }

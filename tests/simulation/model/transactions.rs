@@ -1,7 +1,9 @@
 //! A commit takes effect as a whole, also if its answer is lost.
 
+use std::collections::BTreeSet;
+
 use super::{Message, MessageId, Model, Place, Time, Withdrawal};
-use crate::scenario::{QueueId, QueueType};
+use crate::scenario::{Exchange, QueueType, Target};
 
 pub(crate) type CommitId = usize;
 
@@ -10,69 +12,80 @@ pub(super) struct Commit {
     /// The first message that it publishes.
     pub(super) first: Option<MessageId>,
     pub(super) acks: Vec<(MessageId, Place)>,
+    /// All its settlements are of one queue, so they are atomic with its publishes in a cluster too.
+    pub(super) settles_one_queue: bool,
     pub(super) is_answered: bool,
 }
 
 impl Model {
-    /// No acknowledged message has returned after a commit that has taken effect.
+    /// No acknowledged message has returned after a commit that has taken effect, and no other commit has acknowledged it.
     ///
-    /// docs/reference/clusters.md: "So if a node fails, messages can be there twice, but are not lost."
+    /// docs/reference/clusters.md: "So each job gives exactly one result, whichever node fails."
     pub(super) fn check_committed_acks(&mut self) {
-        let is_broken = |commit: &Commit| {
+        let has_effect = |commit: &&Commit| {
             let is_seen =
                 |message: &Message| message.transaction == commit.first && !message.copies.is_empty();
-            let has_effect =
-                commit.is_answered || commit.first.is_some() && self.messages.iter().any(is_seen);
-            self.checked_acks(commit).find(|(_, is_back)| has_effect && *is_back && self.setup.nodes == 1)
+            commit.is_answered || commit.first.is_some() && self.messages.iter().any(is_seen)
         };
-        let back = self.commits.iter().find_map(is_broken);
-        self.check(back.is_none(), || {
-            format!("a message is back after a commit of its acknowledgement: {back:?}")
+        let mut acknowledged = BTreeSet::new();
+        let twice = self.commits.iter().filter(has_effect).find_map(|commit| {
+            self.checked_acks(commit)
+                .find(|(id, place, is_back)| *is_back || !acknowledged.insert((*id, *place)))
+        });
+        self.check(twice.is_none(), || {
+            format!("a message is back after a commit of its acknowledgement: {twice:?}")
         });
     }
 
-    /// A commit that one node has refused stores nothing. In a cluster, some places may have stored their parts.
+    /// A refused commit stores nothing.
     pub(crate) fn commit_refused(&mut self, ids: &[MessageId]) {
-        for id in ids.iter().filter(|_| self.setup.nodes == 1) {
+        for id in ids {
             self.messages[*id].withdrawal = Withdrawal::Confirmed;
+            self.check(self.messages[*id].copies.is_empty(), || {
+                format!("message {id} of a refused commit was delivered")
+            });
         }
     }
 
     /// Returns the acknowledged messages that would be delivered again without the commit, and whether they were.
-    /// In a cluster, a message with several deliveries may have been acknowledged by another worker instead.
-    fn checked_acks<'m>(&'m self, commit: &'m Commit) -> impl Iterator<Item = (MessageId, bool)> + 'm {
-        commit.acks.iter().filter(|_| !self.setup.limits.is_sync_relaxed).filter_map(|(id, place)| {
+    ///
+    /// docs/reference/clusters.md: "If it settles messages of several places, those of one place are atomic with it"
+    fn checked_acks<'m>(&'m self, commit: &'m Commit) -> impl Iterator<Item = (MessageId, Place, bool)> + 'm {
+        let is_atomic =
+            !self.setup.limits.is_sync_relaxed && (self.setup.nodes == 1 || commit.settles_one_queue);
+        commit.acks.iter().filter(move |_| is_atomic).filter_map(|(id, place)| {
             let (Place::Queue(queue), message) = (*place, &self.messages[*id]) else { return None };
+            let may_be_there_twice = self.is_migrated(queue)
+                || self.setup.nodes > 1 && message.spec.to == Target::Exchange(Exchange::Deduplicating);
             let is_certain = self.setup.queues[queue].kind != QueueType::Stream
-                && (self.setup.nodes == 1 || message.copies[place].deliveries == 1)
+                && !may_be_there_twice
                 && message.is_routed_at_once()
                 && !self.may_get_moved_messages(queue)
                 && self.stays_until_acknowledged(*id, queue);
-            is_certain.then(|| (*id, message.copies[place].last_delivered > commit.sent))
+            is_certain.then(|| (*id, *place, message.copies[place].last_delivered > commit.sent))
         })
     }
 
     /// Whether a commit without an answer has taken effect, because another of its messages has arrived, or
     /// one that it has acknowledged is gone.
     ///
-    /// ARCHITECTURE.md: "A transaction takes effect in all queues of a node or in none."
-    /// docs/reference/clusters.md: "A transaction over replicated queues is atomic in each queue, not over all of them."
-    pub(super) fn is_transaction_visible(&self, id: MessageId, queue: QueueId) -> bool {
+    /// ARCHITECTURE.md: "A transaction stores all its messages or none"
+    pub(super) fn is_transaction_visible(&self, id: MessageId) -> bool {
         let message = &self.messages[id];
         let is_plain =
             |message: &Message| !message.is_half() && message.delay_ms() == 0 && !message.spec.is_transient;
         if message.transaction.is_none() || !is_plain(message) || self.setup.limits.is_sync_relaxed {
             return false;
         }
-        let is_seen = |other: &Message| match self.setup.nodes {
-            1 => !other.copies.is_empty(),
-            _ => other.copies.contains_key(&Place::Queue(queue)) && !self.may_get_moved_messages(queue),
+        // In a cluster, a message with several deliveries may have been acknowledged by another worker instead.
+        let is_gone = |(id, place, is_back): (MessageId, Place, bool)| {
+            !is_back && (self.setup.nodes == 1 || self.messages[id].copies[&place].deliveries == 1)
+        };
+        let is_seen = |other: &Message| {
+            other.transaction == message.transaction && is_plain(other) && !other.copies.is_empty()
         };
         let commit = self.commits.iter().find(|commit| commit.first == message.transaction);
-        commit.is_some_and(|commit| self.checked_acks(commit).any(|(_, is_back)| !is_back))
-            || self
-                .messages
-                .iter()
-                .any(|other| other.transaction == message.transaction && is_plain(other) && is_seen(other))
+        commit.is_some_and(|commit| self.checked_acks(commit).any(is_gone))
+            || self.messages.iter().any(is_seen)
     }
 }

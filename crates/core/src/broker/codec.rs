@@ -120,6 +120,24 @@ pub mod field_table {
     }
 }
 
+/// Encodes bytes at once. The derived code would visit each of them. For `#[serde(with)]`.
+pub(crate) mod bytes {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(crate) fn serialize<S: Serializer>(
+        bytes: &impl AsRef<[u8]>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(bytes.as_ref())
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>, T: From<Vec<u8>>>(
+        deserializer: D,
+    ) -> Result<T, D::Error> {
+        Ok(<&[u8]>::deserialize(deserializer)?.to_vec().into())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -127,7 +127,7 @@ fn check_id(headers: &[u8], name: &'static [u8]) -> Result<(), InvalidHeader> {
 #[must_use]
 pub fn id_of<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
     let name = match message.role {
-        Role::Message | Role::Reason | Role::Committed | Role::Migrated | Role::Undeliverable => return None,
+        Role::Message | Role::Reason | Role::Undeliverable => return None,
         role if role.is_transactional() => TRANSACTION_ID,
         _ => DELAY_ID,
     };
@@ -144,9 +144,9 @@ pub fn undelayed_header(header: &[u8]) -> Option<Vec<u8>> {
 
 /// Returns the content header payload of a half message after its commit. `BCC` is needed until it is routed.
 #[must_use]
-pub fn committed_header(header: &[u8], keeps_bcc: bool, buffer: Vec<u8>) -> Option<Vec<u8>> {
+pub fn committed_header(header: &[u8], keeps_bcc: bool) -> Option<Vec<u8>> {
     let is_dropped = |name: &[u8]| name.starts_with(b"x-transaction-") || name == b"BCC" && !keeps_bcc;
-    properties::replace_headers_in(buffer, header, is_dropped, &[])
+    properties::replace_headers(header, is_dropped, &[])
 }
 
 /// Returns the content header payload for a check of a half message. `count` begins with 1.

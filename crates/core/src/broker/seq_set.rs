@@ -5,12 +5,17 @@ use std::collections::BTreeMap;
 use super::queue::SeqRange;
 
 /// A set of sequence numbers, stored as ranges: the end of each range by its first number.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct SeqSet(BTreeMap<u64, u64>);
 
 impl SeqSet {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Whether the set has all numbers in `from..to`.
+    pub fn contains(&self, from: u64, to: u64) -> bool {
+        self.0.range(..=from).next_back().is_some_and(|(_, end)| to <= *end)
     }
 
     /// Returns the lowest consecutive numbers.

@@ -270,21 +270,7 @@ pub fn replace_headers(
     is_dropped: impl Fn(&[u8]) -> bool,
     added: &[u8],
 ) -> Option<Vec<u8>> {
-    replace_headers_in(
-        Vec::with_capacity(header_payload.len() + added.len()),
-        header_payload,
-        is_dropped,
-        added,
-    )
-}
-
-/// The same in a reused buffer.
-pub fn replace_headers_in(
-    mut out: Vec<u8>,
-    header_payload: &[u8],
-    is_dropped: impl Fn(&[u8]) -> bool,
-    added: &[u8],
-) -> Option<Vec<u8>> {
+    let mut out = Vec::with_capacity(header_payload.len() + added.len());
     rewrite_headers(header_payload, &mut out, |headers, out| {
         let kept = table::fields(headers).flatten().filter(|field| !is_dropped(field.name));
         kept.for_each(|field| table::put_raw(out, &field));

@@ -47,13 +47,7 @@ impl LogHandle {
     ///
     /// After the log has failed or stopped, records are dropped silently and never reported as synced.
     pub fn append(&self, records: Vec<Append>) {
-        self.running.queue.push(records, true);
-    }
-
-    /// The same, but an idle writer waits for the next call of [`Self::append`], which may have no records. One sync
-    /// then covers both.
-    pub fn append_without_write(&self, records: Vec<Append>) {
-        self.running.queue.push(records, false);
+        self.running.queue.push(records);
     }
 
     /// Releases records that are no longer needed: for each shard, those up to and including the given index.
@@ -137,7 +131,7 @@ impl LogHandle {
 
 impl ReadableLog for LogHandle {
     fn append(&self, records: Vec<Append>) {
-        self.running.queue.push(records, true);
+        self.running.queue.push(records);
     }
 
     fn read(
@@ -208,13 +202,13 @@ pub(super) enum WakeReason {
 }
 
 impl AppendQueue {
-    fn push(&self, records: Vec<Append>, wakes_writer: bool) {
+    fn push(&self, records: Vec<Append>) {
         let mut state = lock(&self.state);
         if state.is_stopped {
             return;
         }
         state.pending.extend((!records.is_empty()).then_some(records));
-        let wake = wakes_writer && !state.pending.is_empty() && std::mem::take(&mut state.is_writer_idle);
+        let wake = !state.pending.is_empty() && std::mem::take(&mut state.is_writer_idle);
         drop(state);
         if wake {
             self.wake.notify_all();

@@ -63,6 +63,9 @@ impl Row {
     ) -> Result<(), S::Error> {
         let features = stats.features.as_deref();
         let stream = features.and_then(|features| features.stream.as_ref());
+        let waits = "The policy changes tenants or message groups. It takes effect when the queue is empty.";
+        let waiting = features.filter(|features| features.is_policy_waiting).map(|_| waits.to_owned());
+        object.optional("policy_problem", self.queue.entry.migration_obstacle().or(waiting))?;
         object.optional("message_groups", features.and_then(|features| features.groups.as_ref()))?;
         object.optional("tenants", features.and_then(|features| features.tenants.as_ref()))?;
         object.optional("producers", features.and_then(|features| features.producers.as_ref()))?;

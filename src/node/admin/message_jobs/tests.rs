@@ -158,7 +158,7 @@ impl TestQueues {
             QueueRequest::Counts => {
                 reply_to.respond(QueueResponse::Counts(Some(self.queues[&id].counts())));
             }
-            QueueRequest::Publish { batch, source: PublishSource::Transfer } => {
+            QueueRequest::Publish { batch, source: PublishSource::Transfer, .. } => {
                 self.apply(id, QueueCommand::EnqueueMoved(batch));
                 self.unconfirmed.push(reply_to);
                 self.on_publish.take().into_iter().for_each(|callback| callback());

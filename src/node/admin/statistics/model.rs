@@ -309,6 +309,8 @@ pub struct QueueTotals {
     /// Body bytes of ready messages.
     pub ready_bytes: u64,
     pub consumers: u64,
+    /// Decided transactions whose messages have not reached all their queues.
+    pub pending_commits: u64,
     /// Arrival time of the oldest ready message in Unix milliseconds.
     pub oldest_ms: Option<u64>,
     pub counts: MessageCounts,
@@ -334,6 +336,7 @@ impl QueueTotals {
         self.persistent_bytes += queue.persistent_bytes;
         self.ready_bytes += queue.ready_bytes;
         self.consumers += u64::from(queue.consumers.count);
+        self.pending_commits += queue.features.as_ref().map_or(0, |features| features.pending_commits);
         self.oldest_ms = self.oldest_ms.into_iter().chain(queue.oldest_ms).min();
         self.counts.add(&queue.counts);
         self.flow.add(&queue.flow);
@@ -351,6 +354,7 @@ impl QueueTotals {
         self.persistent_bytes += other.persistent_bytes;
         self.ready_bytes += other.ready_bytes;
         self.consumers += other.consumers;
+        self.pending_commits += other.pending_commits;
         self.oldest_ms = self.oldest_ms.into_iter().chain(other.oldest_ms).min();
         self.flow.add(&other.flow);
         self.counts.add(&other.counts);

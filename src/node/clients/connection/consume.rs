@@ -107,9 +107,10 @@ impl Session {
         let timeout_ms = consumer_timeout(&consume.arguments, &entry)?;
         let spec = self.consumer_spec(number, &consume, &entry)?;
         let (id, window_bytes) = (spec.id, spec.window_bytes);
+        let is_named = spec.stream.as_ref().is_some_and(|stream| stream.name.is_some());
         let initial_timeout_ms = ack_timeout_ms(
             &self.context.shared,
-            &DeliverySource { target: entry.target(), consumer: id, timeout_ms },
+            &DeliverySource { target: entry.target(), consumer: id, timeout_ms, is_named },
         );
         let consumer_spec = Box::new(spec.clone());
         self.context.output.unmark_deliveries();
@@ -126,6 +127,7 @@ impl Session {
             target: entry.target(),
             no_ack: consume.no_ack,
             is_stream: spec.stream.is_some(),
+            is_named,
             ignores_recover: spec.stream.as_ref().is_some_and(|stream| stream.name.is_none()),
             uncredited_bytes: 0,
             window_bytes,
@@ -306,7 +308,8 @@ impl Session {
         let Some((message, _)) = batch::read(&record) else {
             return Err(AmqpError::connection(ReplyCode::InternalError, "a stored message cannot be read"));
         };
-        let source = DeliverySource { target, consumer: BASIC_GET_CONSUMER, timeout_ms: None };
+        let source =
+            DeliverySource { target, consumer: BASIC_GET_CONSUMER, timeout_ms: None, is_named: false };
         if !no_ack {
             self.ack_timeouts.schedule_check(
                 queue_ack_timeout_ms(&self.context.shared, &entry, None),

@@ -15,7 +15,7 @@ use crate::node::containment::{QueueStop, StoppedParts, contain};
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::cold::ColdLink;
-use crate::node::queues::replay::{ReplayQueues, batches_in, replay};
+use crate::node::queues::replay::{CleanStop, ReplayQueues, batches_in, replay};
 use crate::node::queues::shard::{RecordSink, ShardStart, queue_options, record};
 use crate::node::queues::spill::{CheckpointWriter, QueueMemory, TrackedQueue};
 use crate::node::shared::Shared;
@@ -44,15 +44,6 @@ pub(super) struct Replica {
     pending_entries: VecDeque<CommittedEntry>,
     checkpoint: Option<CheckpointWriter>,
     clean_stop: CleanStop,
-}
-
-/// Records of a leader that has transferred its role.
-#[derive(Default)]
-struct CleanStop {
-    /// The leader has delivered nothing after these records, and no other member has led since.
-    is_valid: bool,
-    /// For each queue, the first message of each lane that was never delivered.
-    delivered_below: BTreeMap<QueueId, Vec<u64>>,
 }
 
 impl Replica {
@@ -159,12 +150,7 @@ impl Replica {
     fn replay_record(&mut self, declared: &QueueEntries, kind: u8, payload: &bytes::Bytes) -> Option<()> {
         match kind {
             record::SESSION => self.row.table.apply(payload)?,
-            record::DELIVERED => {
-                let (queue, below) = record::read_changes(payload)?;
-                self.clean_stop.delivered_below.insert(queue, below);
-            }
-            record::CLEAN_STOP => self.clean_stop.is_valid = true,
-            record::STARTED => self.clean_stop = CleanStop::default(),
+            _ if self.clean_stop.note(shard_of(self.group), kind, payload)? => {}
             _ => {
                 let mut queues = DeclaredQueues { replica: self, declared };
                 replay(kind, payload, &batches_in(payload), &mut queues).ok()?;
@@ -178,7 +164,7 @@ impl Replica {
         let Some(queue) = self.queues.get_mut(&id) else { return };
         let obsolete = queue.change(|queue| {
             change(queue);
-            queue.finish_replay_round()
+            queue.take_obsolete_chunks()
         });
         for first in obsolete.into_iter().flatten() {
             self.cold.delete_chunk(id, first);
@@ -277,13 +263,13 @@ impl Replica {
         now_ms: u64,
     ) -> ShardStart {
         self.report_panics(declared, &shared.admin.stopped);
-        let CleanStop { is_valid, delivered_below } = std::mem::take(&mut self.clean_stop);
+        let clean_stop = std::mem::take(&mut self.clean_stop);
         let queue_of = |(id, entry): (&QueueId, &Arc<QueueEntry>)| {
             let queue = self.queues.remove(id).map(|queue| queue.into_inner());
             let mut queue = queue.unwrap_or_else(|| Queue::new(queue_options(entry), now_ms));
-            let delivered_below = delivered_below.get(id).filter(|_| is_valid);
+
             let finished = contain(|| {
-                queue.finish_recovery(delivered_below.map(Vec::as_slice), now_ms);
+                queue.finish_recovery(clean_stop.delivered_below(*id), now_ms);
                 queue.begin_consumer_recovery();
                 queue.begin_delivery_recovery();
                 queue.take_obsolete_chunks()

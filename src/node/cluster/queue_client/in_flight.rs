@@ -193,9 +193,8 @@ impl InFlight {
     pub(super) fn mark_sent_transfers(&mut self) {
         for (_, pending) in self.requests.range_mut(..self.next_unsent) {
             match &mut pending.request {
-                QueueRequest::Publish { batch, source }
-                    if source.without_leader() == PublishSource::DeadLetters =>
-                {
+                // Targets recognise committed messages by their key.
+                QueueRequest::Publish { batch, source: PublishSource::DeadLetters, .. } => {
                     batch.records = mark_as_duplicates(&batch.records);
                 }
                 QueueRequest::Deduplicate { batch, .. } => {

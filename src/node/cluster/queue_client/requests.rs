@@ -5,13 +5,13 @@ use std::sync::Arc;
 use super::QueueClient;
 use super::consumers::ConsumerState;
 use super::in_flight::PendingRequest;
-use crate::broker::batch::{self, Batch, Role};
+use crate::broker::batch::Batch;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ConsumerId, SeqRange};
 use crate::node::cluster::queue_client::request_batching::Urgency;
 use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::{PublishSource, QueueRequest, ReplyTo};
+use crate::node::queues::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
 
 impl QueueClient {
     pub(super) fn handle_request(&mut self, input: ShardInput) {
@@ -28,7 +28,9 @@ impl QueueClient {
 
     fn forward(&mut self, queue: QueueId, request: QueueRequest, reply_to: ReplyTo) {
         match request {
-            QueueRequest::Publish { batch, source } => return self.publish(queue, batch, source, reply_to),
+            QueueRequest::Publish { batch, source, leadership } => {
+                return self.publish(queue, batch, source, leadership, reply_to);
+            }
             QueueRequest::Consume(spec) => {
                 let ReplyTo::Consumer(client, _) = &reply_to else { return };
                 let request = self.consumers.add(queue, &spec, Arc::clone(client));
@@ -49,9 +51,9 @@ impl QueueClient {
                 self.unacked.discard(queue, consumer, ranges);
             }
             QueueRequest::Commit(ref commit) if !commit.is_check => {
-                for settlement in &commit.settlements {
+                for (queue, settlement) in commit.settlements() {
                     let Some(consumer) = settlement.consumer else { continue };
-                    self.unacked.discard(settlement.queue, consumer, &settlement.ranges);
+                    self.unacked.discard(queue, consumer, &settlement.ranges);
                 }
             }
             QueueRequest::Credit(consumer, bytes) => {
@@ -65,17 +67,21 @@ impl QueueClient {
         self.submit(queue, request, reply_to);
     }
 
-    fn publish(&mut self, queue: QueueId, batch: Batch, source: PublishSource, reply_to: ReplyTo) {
+    fn publish(
+        &mut self,
+        queue: QueueId,
+        batch: Batch,
+        source: PublishSource,
+        leadership: Option<Leadership>,
+        reply_to: ReplyTo,
+    ) {
         // Groups store every message.
         let batch = if self.is_replicated() { batch.into_persistent() } else { batch };
-        let is_stream =
-            source.without_leader() == PublishSource::DeadLetters || self.in_flight.is_stream(&reply_to);
-        let is_committed =
-            batch::read(&batch.records).is_some_and(|(first, _)| first.role == Role::Committed);
-        let is_deduplicated =
-            source.without_leader() == PublishSource::Publisher && matches!(reply_to, ReplyTo::Tickets(_));
-        let mut pending = PendingRequest::new(queue, QueueRequest::Publish { batch, source }, reply_to);
-        if is_committed || is_deduplicated {
+        let is_stream = source.is_final() || self.in_flight.is_stream(&reply_to);
+        let is_deduplicated = source == PublishSource::Publisher && matches!(reply_to, ReplyTo::Tickets(_));
+        let mut pending =
+            PendingRequest::new(queue, QueueRequest::Publish { batch, source, leadership }, reply_to);
+        if source.is_commit() || is_deduplicated {
             // The current round may contain the publisher's request, which waits for this one.
             pending.urgency = Urgency::Immediate;
         } else if is_stream {

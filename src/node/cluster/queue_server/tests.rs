@@ -123,7 +123,7 @@ fn requests_wait_for_the_metadata_that_their_sender_knows() {
 #[test]
 fn publishes_complete_after_the_shard_and_rejections_contain_positions() {
     let mut server = TestServer::new();
-    let publish = |ids| QueueRequest::Publish { batch: batch(ids, true), source: PublishSource::Publisher };
+    let publish = |ids| QueueRequest::publish(batch(ids, true), PublishSource::Publisher);
     server.forward(1, 0, vec![publish(0..2), publish(2..6)]);
     let mut inputs = server.shard().into_iter();
     let mut reply_to = || match inputs.next() {
@@ -149,11 +149,7 @@ fn publishes_complete_after_the_shard_and_rejections_contain_positions() {
 #[test]
 fn moved_messages_keep_their_source() {
     let mut server = TestServer::new();
-    server.forward(
-        1,
-        0,
-        vec![QueueRequest::Publish { batch: batch(0..1, true), source: PublishSource::Transfer }],
-    );
+    server.forward(1, 0, vec![QueueRequest::publish(batch(0..1, true), PublishSource::Transfer)]);
     let Some(ShardInput::Request(
         _,
         QueueRequest::Publish { source: PublishSource::Transfer, .. },
@@ -172,7 +168,7 @@ fn moved_messages_keep_their_source() {
 #[test]
 fn a_pending_dead_letter_does_not_delay_other_requests() {
     let mut server = TestServer::new();
-    let publish = |source| QueueRequest::Publish { batch: batch(0..1, true), source };
+    let publish = |source| QueueRequest::publish(batch(0..1, true), source);
     server.forward(1, 0, vec![publish(PublishSource::DeadLetters), publish(PublishSource::Publisher)]);
     let mut inputs = server.shard();
     let Some(ShardInput::Request(_, QueueRequest::Publish { .. }, ReplyTo::Publisher(client, confirm))) =
@@ -197,7 +193,7 @@ fn a_pending_dead_letter_does_not_delay_other_requests() {
 #[test]
 fn repeated_requests_are_not_executed_again() {
     let mut server = TestServer::new();
-    let publish = || QueueRequest::Publish { batch: batch(0..1, true), source: PublishSource::Publisher };
+    let publish = || QueueRequest::publish(batch(0..1, true), PublishSource::Publisher);
     server.forward(1, 0, vec![publish()]);
     assert_eq!(server.shard().len(), 1);
     server.forward(1, 0, vec![publish(), publish()]);

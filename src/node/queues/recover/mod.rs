@@ -8,7 +8,7 @@ mod salvage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::replay::{ReplayError, ReplayQueues, batches_of_entry, replay};
+use super::replay::{CleanStop, ReplayError, ReplayQueues, batches_of_entry, replay};
 use crate::broker::ids::{GroupId, Home, MailboxLayout, QueueId};
 use crate::broker::maps::Map;
 use crate::broker::queue::{MemoryPressure, Queue, SPILL_BYTES_MIN};
@@ -79,7 +79,7 @@ pub(crate) fn recover(
 #[derive(Default)]
 struct RecoveringQueue {
     queue: Queue,
-    delivered_below: Option<Vec<u64>>,
+
     hot_bytes: usize,
 }
 
@@ -121,8 +121,7 @@ struct Replay<'a> {
     /// Index up to which the cold store contains each shard.
     applied: Map<u16, u64>,
     indexes: BTreeMap<u16, u64>,
-    /// Whether the last record of each shard is a clean stop.
-    clean_stops: BTreeMap<u16, bool>,
+    clean_stop: CleanStop,
     queues: Map<u64, RecoveringQueue>,
     queue_rows: Map<u64, Box<[u8]>>,
     groups: GroupRecords,
@@ -153,7 +152,7 @@ impl<'a> Replay<'a> {
             batch: ColdBatch::new(),
             indexes: applied.iter().map(|(shard, index)| (*shard, *index)).collect(),
             applied,
-            clean_stops: BTreeMap::new(),
+            clean_stop: CleanStop::default(),
             queues: Map::default(),
             queue_rows: cold.queues().collect::<Result<_, _>>()?,
             groups: GroupRecords::default(),
@@ -185,13 +184,13 @@ impl<'a> Replay<'a> {
         if entry.shard == METADATA_SHARD && self.gaps.are_rows_incomplete() {
             return Ok(());
         }
-        if ![METADATA_SHARD, TRANSACTIONS_SHARD].contains(&entry.shard) {
-            self.clean_stops.insert(entry.shard, entry.kind == record::CLEAN_STOP);
-        }
-        if is_stored(&self.applied, &entry) {
+        let malformed = || StorageError::invalid_entry(entry.shard, entry.index, "the payload is malformed");
+        let is_of_shard = ![METADATA_SHARD, TRANSACTIONS_SHARD].contains(&entry.shard);
+        let is_done = is_of_shard
+            && self.clean_stop.note(entry.shard, entry.kind, entry.payload).ok_or_else(malformed)?;
+        if is_done || is_stored(&self.applied, &entry) {
             return Ok(());
         }
-        let malformed = || StorageError::invalid_entry(entry.shard, entry.index, "the payload is malformed");
         match entry.kind {
             record::METADATA_ROWS if entry.shard == METADATA_SHARD => self.replay_rows(&entry),
             record::METADATA_ROWS_PART if entry.shard == METADATA_SHARD => {
@@ -199,11 +198,6 @@ impl<'a> Replay<'a> {
                 let Some(rows) = self.row_parts.add(entry.index, first, last, part) else { return Ok(()) };
                 self.replay_rows(&Entry { payload: &rows, ..entry })
             }
-            record::DELIVERED => {
-                let (queue, below) = record::read_changes(entry.payload).ok_or_else(malformed)?;
-                self.change_queue(queue.0, |queue_state| queue_state.delivered_below = Some(below))
-            }
-            record::STARTED | record::CLEAN_STOP => Ok(()),
             kind => {
                 replay(kind, entry.payload, &batches_of_entry(&entry), self).map_err(|error| match error {
                     ReplayError::Storage(error) => error,
@@ -340,7 +334,7 @@ impl<'a> Replay<'a> {
             }
             self.change_queue(id, |_| {})?;
             let queue =
-                self.queues.get(&id).map(|state| &state.queue).filter(|queue| queue.counts().ready > 0);
+                self.queues.get(&id).map(|state| &state.queue).filter(|queue| queue.stored_count() > 0);
             let rows =
                 self.salvage.as_mut().zip(queue).map(|(salvage, queue)| salvage.declare(id, queue, &vhosts));
             rows.iter().flatten().for_each(|row| self.put_row(row));
@@ -404,8 +398,6 @@ impl<'a> Replay<'a> {
         topology: &Topology,
         is_replicated: &dyn Fn(Home) -> bool,
     ) -> Result<Vec<(Arc<QueueEntry>, Queue)>, StorageError> {
-        let is_clean_stop =
-            !self.clean_stops.is_empty() && self.clean_stops.values().all(|is_clean| *is_clean);
         let mut queues = Vec::new();
         for entry in topology.all_queues() {
             if is_replicated(entry.home) {
@@ -420,10 +412,10 @@ impl<'a> Replay<'a> {
             self.salvage
                 .iter_mut()
                 .for_each(|salvage| salvage.count_losses(&entry, Some(&queue_state.queue)));
-            let delivered_below = queue_state.delivered_below.filter(|_| is_clean_stop);
+            let delivered_below = self.clean_stop.delivered_below(entry.id);
             let finished = contain(|| {
                 queue_state.queue.set_options(crate::node::queues::shard::queue_options(&entry));
-                queue_state.queue.finish_recovery(delivered_below.as_deref(), self.now_ms);
+                queue_state.queue.finish_recovery(delivered_below, self.now_ms);
                 queue_state.queue.take_obsolete_chunks()
             });
             let obsolete = finished.map_err(|reason| _ = self.panics.entry(id).or_insert(reason));
@@ -510,7 +502,7 @@ fn is_stored(applied: &Map<u16, u64>, entry: &Entry<'_>) -> bool {
 /// Adds a checkpoint of one queue to a batch that is written before the queue is used.
 fn store_queue(batch: &mut ColdBatch, id: u64, queue: &mut Queue, now_ms: u64) {
     let (mut row, chunks) = (queue.row(), queue.checkpoint());
-    queue.append_ids(&mut row);
+    queue.append_tables(&mut row);
     batch.put_queue(id, &row);
     for chunk in chunks {
         let first = chunk.first;

@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
-use bytes::Bytes;
 
 use crate::broker::batch::Batch;
 use crate::broker::ids::QueueId;
@@ -21,8 +20,10 @@ use crate::broker::maps::Map;
 use crate::broker::queue::{Queue, SeqRange};
 use crate::broker::seq_set::SeqSet;
 use crate::broker::topology::{Change, QueueEntry, Row, Topology};
+use crate::node::queues::replay::batches_of_entry;
 use crate::node::queues::shard::record;
 use crate::node::shared::METADATA_SHARD;
+use crate::node::shared::TRANSACTIONS_SHARD;
 use crate::storage::cold::{ColdLosses, UnreadableChunk};
 use crate::storage::log::LostRecords;
 use crate::storage::{Entry, StorageError};
@@ -233,12 +234,16 @@ impl Salvage {
         if entry.shard == METADATA_SHARD {
             return self.suspect_declarations(Loss::Declarations);
         }
-        if ![record::ENQUEUE, record::ENQUEUE_WITH_IDS, record::TRANSACTION].contains(&entry.kind) {
+        let changes = MessageChanges::of(entry);
+        let adds_nothing = changes.is_readable && changes.published.is_empty();
+        if entry.kind != record::ENQUEUE
+            && (entry.kind != record::CHANGES || adds_nothing && entry.shard != TRANSACTIONS_SHARD)
+        {
             return;
         }
         // The payload may name a wrong queue. That is good enough for a report, but not for the offsets of streams.
-        self.add_hole(entry.kind == record::TRANSACTION);
-        let parts = MessageChanges::of(entry).published;
+        self.add_hole(entry.shard == TRANSACTIONS_SHARD);
+        let parts = changes.published;
         if parts.is_empty()
             || parts.iter().any(|(queue, _, count)| count.is_none() || !self.declared.contains(queue))
         {
@@ -301,7 +306,7 @@ impl Salvage {
         let changes = MessageChanges::of(entry);
         for (queue, first, count) in changes.published {
             let trace = self.queues.entry(queue).or_default();
-            if entry.kind != record::TRANSACTION {
+            if entry.shard != TRANSACTIONS_SHARD {
                 trace.holes_before_enqueue = self.holes;
             }
             let (end, holes) =
@@ -348,7 +353,7 @@ impl Salvage {
         if queue.has_stream_state() {
             arguments.insert("x-queue-type".into(), AMQPValue::LongString("stream".into()));
         }
-        let count = queue.counts().ready;
+        let count = queue.stored_count();
         self.report.losses.push(Loss::QueueName { vhost: vhost.clone(), queue: name.clone(), count });
         let row = Row::Queue {
             id: QueueId(id),
@@ -415,33 +420,21 @@ struct MessageChanges {
     /// Queue, first sequence number and count.
     published: Vec<(u64, u64, Option<u64>)>,
     settled: Vec<(QueueId, Vec<SeqRange>)>,
+    is_readable: bool,
 }
 
 impl MessageChanges {
     fn of(entry: &Entry<'_>) -> Self {
-        let part = |queue: u64, first: u64, records: &[u8]| {
-            let shared = entry.shared_body.filter(|_| records.is_empty()).cloned();
-            let batch = Batch::parse(shared.unwrap_or_else(|| Bytes::copy_from_slice(records)));
-            (queue, first, batch.map(|batch| u64::from(batch.count)).filter(|count| *count > 0))
-        };
-        let mut changes = Self::default();
-        match entry.kind {
-            record::ENQUEUE => {
-                let found = record::read_u64_pair(entry.payload);
-                changes.published.extend(found.map(|(queue, first, records)| part(queue, first, records)));
-            }
-            record::ENQUEUE_WITH_IDS => {
-                let found = record::read_enqueue_with_ids(entry.payload);
-                changes.published.extend(found.map(|(queue, first, _, records)| part(queue, first, records)));
-            }
-            record::SETTLE => changes.settled.extend(record::read_settle(entry.payload)),
-            record::TRANSACTION => {
-                let (published, settled) = record::read_transaction(entry.payload).unwrap_or_default();
-                let published =
-                    published.into_iter().map(|(queue, first, records)| part(queue.0, first, records));
-                changes = Self { published: published.collect(), settled };
-            }
-            _ => {}
+        // The numbers of damaged messages are still of interest.
+        let read_batch = |records: &[u8]| Some(batches_of_entry(entry)(records).unwrap_or_default());
+        let decoded = crate::broker::queue::record::decode(entry.kind, entry.payload, &read_batch);
+        let mut changes = Self { is_readable: decoded.is_some(), ..Self::default() };
+        for (queue, of_queue) in decoded.unwrap_or_default() {
+            let count = |batch: &Batch| (batch.count > 0).then_some(batch.count.into());
+            changes
+                .published
+                .extend(of_queue.appended().map(|(first, batch)| (queue.0, first, count(batch))));
+            changes.settled.push((queue, of_queue.settled().collect()));
         }
         changes
     }

@@ -8,6 +8,8 @@ use bytes::Bytes;
 
 use super::*;
 use crate::broker::batch::{Batch, Message};
+use crate::broker::queue::record::{LogRecord, encode};
+use crate::broker::queue::{Changes, CommitPart, Forwards};
 use crate::broker::queue::{Effect, GetReply, Options, QueueCommand};
 use crate::broker::topology::{self, Destination};
 use crate::node::queues::cold::read_chunk;
@@ -67,16 +69,30 @@ struct LoggedRecord {
     removed: Vec<(usize, MessageSeqs)>,
 }
 
+fn append(shard: u16, index: u64, changes: &[(QueueId, Changes)]) -> Append {
+    let LogRecord { kind, head, body } = encode(changes);
+    Append { shard, index, kind, head, body }
+}
+
+fn durable_queue() -> Queue {
+    Queue::new(Options { durable: true, ..Options::default() }, 1000)
+}
+
+/// Reserves two messages, and returns the number of the reservation.
+fn reserve(queue: &mut Queue) -> u64 {
+    let part = CommitPart { batch: batch(2), settlements: Vec::new() };
+    queue.reserve(part, Forwards::default(), 1000, &mut Vec::new()).unwrap().number
+}
+
 impl LoggedRecord {
     fn enqueue(queues: [QueueId; 2], index: u64, at: usize, first: u64, count: u64) -> Self {
-        let (head, body) = (record::enqueue(queues[at], first), batch(count).records);
-        let append = Append { shard: 1, index, kind: record::ENQUEUE, head, body };
+        let append =
+            append(1, index, &[(queues[at], Changes::for_test(0, vec![(first, batch(count))], &[]))]);
         Self { append, added: vec![(at, (first..first + count).collect())], removed: vec![] }
     }
 
     fn settle(queues: [QueueId; 2], index: u64, at: usize, first: u64, count: u64) -> Self {
-        let head = record::settle(queues[at], &[(first, count)]);
-        let append = Append { shard: 1, index, kind: record::SETTLE, head, body: Bytes::new() };
+        let append = append(1, index, &[(queues[at], Changes::for_test(0, Vec::new(), &[(first, count)]))]);
         Self { append, added: vec![], removed: vec![(at, (first..first + count).collect())] }
     }
 
@@ -87,17 +103,15 @@ impl LoggedRecord {
         publishes: &[(usize, u64, u64)],
         settled: &[(usize, u64, u64)],
     ) -> Self {
-        let batches: Vec<_> = publishes.iter().map(|(.., count)| batch(*count)).collect();
-        let parts: Vec<_> = publishes
+        // The first one gets the number of the reservation in `checkpoint_with_reservation`.
+        let stamp = reserve(&mut durable_queue()) + index - 1;
+        let added = publishes.iter().map(|&(at, first, count)| {
+            (queues[at], Changes::for_test(stamp, vec![(first, batch(count))], &[]))
+        });
+        let removed = settled
             .iter()
-            .zip(&batches)
-            .map(|((at, first, _), batch)| (queues[*at], *first, batch))
-            .collect();
-        let ranges: Vec<_> =
-            settled.iter().map(|(at, first, count)| (queues[*at], [(*first, *count)])).collect();
-        let ranges: Vec<_> = ranges.iter().map(|(queue, ranges)| (*queue, &ranges[..])).collect();
-        let (head, body) = record::transaction(&parts, &ranges);
-        let append = Append { shard: TRANSACTIONS_SHARD, index, kind: record::TRANSACTION, head, body };
+            .map(|&(at, first, count)| (queues[at], Changes::for_test(stamp, Vec::new(), &[(first, count)])));
+        let append = append(TRANSACTIONS_SHARD, index, &added.chain(removed).collect::<Vec<_>>());
         let messages = |parts: &[(usize, u64, u64)]| {
             parts.iter().map(|(at, first, count)| (*at, (*first..first + count).collect())).collect()
         };
@@ -187,16 +201,13 @@ fn a_truncated_log_contains_transactions_completely_or_not_at_all() {
 
 /// Writes a checkpoint of a queue that had reserved the sequence numbers 3 and 4 for a transaction.
 fn checkpoint_with_reservation(dir: &Path, id: QueueId, is_filled: bool) {
-    let options = Options { durable: true, ..Options::default() };
-    let mut queue = Queue::new(options, 1000);
-    let mut effects = Vec::new();
+    let (mut queue, mut effects) = (durable_queue(), Vec::new());
     queue.apply(QueueCommand::Enqueue(batch(3)), 1000, &mut effects);
-    let reserved = queue.reserve(&batch(2), 2).unwrap();
-    let first = reserved[0].0;
+    let number = reserve(&mut queue);
     queue.apply(QueueCommand::Enqueue(batch(1)), 1000, &mut effects);
-    assert_eq!(first, 3);
+
     if is_filled {
-        queue.apply(QueueCommand::FillReservation(first, batch(2)), 1000, &mut effects);
+        queue.apply(QueueCommand::Commit(number), 1000, &mut effects);
     }
     let mut write = ColdBatch::new();
     write.put_queue(id.0, &queue.row());

@@ -1,157 +1,231 @@
 //! A shard's part of a `tx.commit`.
 //!
-//! A group has one shard, and all records of a round become one Raft entry, so its leader can [`execute`] a commit at
-//! once. A node has several shards. Each of them can only [`reserve`] numbers, and the transactions task writes the record.
-//! Both make the same checks before anything takes effect.
+//! Each queue first decides its part and reserves it, and applies it only when all have agreed. A group has one shard,
+//! and all records of a round become one Raft entry, so its leader does both at once. A node has several shards. Each of
+//! them returns the changes of its queues to the transactions task, which logs them in one record.
+//!
+//! If the transaction has targets in other places, its first queue keeps their messages, and the shard transfers them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use warren_machine::sometimes;
 
 use super::Shard;
-use crate::broker::channel::unacked::Settlement;
+use crate::broker::batch::{self, Batch};
 use crate::broker::ids::QueueId;
-use crate::broker::queue::{Queue, QueueCommand};
-use crate::node::inputs::{ReservationReply, ReservationRequest, ReservedBatch, TransactionInput};
-use crate::node::queues::commit::{Commit, CommitPublish, CommitRefusal, CommitSettlement};
+use crate::broker::queue::{CommitKey, CommitPart, Forwards, PartRefusal, Queue, QueueCommand, Reserved};
+use crate::broker::topology::QueueEntry;
+use crate::node::inputs::{ReservationRequest, ShardInput, TransactionInput};
+use crate::node::queues::commit::{Commit, CommitRefusal};
+use crate::node::queues::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::node::queues::transfer::{Origin, Ticket};
 
-/// Executes a commit in a group, or refuses it and requeues its deliveries.
-pub(super) fn execute(shard: &mut Shard, mut commit: Commit, now_ms: u64) -> Result<(), CommitRefusal> {
-    debug_assert!(shard.log.is_group(), "only an entry of a group makes several records atomic");
-    let checked = check(shard, &commit, now_ms);
-    if commit.is_check {
-        return checked;
-    }
-    let result = checked.and_then(|()| {
-        let early = commit.take_early_settlements(&deduplicating_targets(shard, &commit));
-        settle(shard, early, now_ms);
-        commit.publishes.drain(..).try_for_each(|publish| enqueue(shard, publish, now_ms))
-    });
-    match result {
-        Ok(()) => settle(shard, commit.settlements, now_ms),
-        Err(_) => commit.requeues().for_each(|request| shard.handle_input(request, now_ms)),
-    }
-    result
+/// Work of a shard that waits for commits.
+#[derive(Default)]
+pub(super) struct Commits {
+    /// Inputs that need the outcome of a reserved commit, in their order, and their size.
+    held_back: Vec<ShardInput>,
+    held_back_bytes: usize,
+    /// The queues of these inputs. Their later requests wait too, so that none passes an earlier one.
+    blocked_queues: BTreeSet<QueueId>,
+    /// Once a reservation waits, all later ones do. Each shard gets them in the same order, so a transaction then only
+    /// waits for older ones. Otherwise two of them could each wait in one shard for the other's reservation.
+    is_reservation_blocked: bool,
+    /// Messages of decided transactions: their source, key and target.
+    unsent_forwards: Vec<(Arc<QueueEntry>, CommitKey, QueueId, Batch)>,
+    /// Requests of [`QueueRequest::AwaitCommit`]: the deciding queue and the token.
+    awaited: Vec<(QueueId, u64, ReplyTo)>,
 }
 
-fn settle(shard: &mut Shard, settlements: Vec<CommitSettlement>, now_ms: u64) {
-    for request in settlements.into_iter().filter_map(CommitSettlement::into_request) {
-        shard.handle_input(request, now_ms);
-    }
-}
-
-fn enqueue(shard: &mut Shard, publish: CommitPublish, now_ms: u64) -> Result<(), CommitRefusal> {
-    let CommitPublish { queue, batch, .. } = publish;
-    let count = batch.count;
-    shard.memory.batch_received(batch.records.len());
-    let Some(applied) = shard.apply(queue, QueueCommand::Enqueue(batch.into_persistent()), now_ms) else {
-        // The queue was deleted. If it has panicked instead, the leader proposes nothing of this round.
-        shard.shared.statistics.count_deleted_with_queue(count.into());
-        return Ok(());
-    };
-    let is_stored = applied.rejected.is_empty();
-    debug_assert!(is_stored, "a queue takes the messages of a transaction that it has checked");
-    is_stored.then_some(()).ok_or_else(|| CommitRefusal::Target(queue, "rejects publishes".to_owned()))
-}
-
-/// Reserves numbers for all messages of a commit, or for none, and answers the transactions task.
-pub(super) fn reserve(shard: &mut Shard, request: &ReservationRequest, now_ms: u64) {
-    let commit = &request.commit;
-    let reply = if commit.is_check {
-        check(shard, commit, now_ms).map(|()| ReservationReply::default())
-    } else {
-        check_settlements(shard, commit).and_then(|()| reserve_all(shard, commit, now_ms))
-    };
-    // Settled messages must precede their settlement in the log, or a replay would restore them. A replay also
-    // needs the tables for the new messages.
-    let mut targets = commit.publishes.iter().filter_map(|publish| shard.slots.get(&publish.queue));
-    if !commit.settlements.is_empty() || targets.any(|slot| slot.entry.settings.features.is_some()) {
-        shard.log.flush_enqueues();
-    }
-    shard.stop_panicked_queues();
-    shard.shared.transactions.push(TransactionInput::Reserved(request.transaction, request.shard, reply));
-}
-
-fn reserve_all(shard: &mut Shard, commit: &Commit, now_ms: u64) -> Result<ReservationReply, CommitRefusal> {
-    let mut batches = Vec::<ReservedBatch>::new();
-    for CommitPublish { queue, batch, body_bytes } in &commit.publishes {
-        let numbered = ask(shard, *queue, now_ms, |queue| queue.reserve(batch, *body_bytes));
-        let numbered = numbered.inspect_err(|_| {
-            for reserved in &batches {
-                shard.apply(reserved.queue, QueueCommand::ReleaseReservation(reserved.first), now_ms);
+impl Commits {
+    pub(super) fn hold_back(&mut self, input: ShardInput) {
+        sometimes!("a request waits for the outcome of a commit");
+        match &input {
+            ShardInput::Request(id, request, _) => {
+                self.blocked_queues.insert(*id);
+                self.held_back_bytes += request.message_bytes();
             }
+            _ => self.is_reservation_blocked = true,
+        }
+        self.held_back.push(input);
+    }
+
+    pub(super) fn held_back_bytes(&self) -> usize {
+        self.held_back_bytes
+    }
+
+    pub(super) fn has_unsent_forwards(&self) -> bool {
+        !self.unsent_forwards.is_empty()
+    }
+
+    pub(super) fn await_forwards(&mut self, id: QueueId, token: u64, reply_to: ReplyTo) {
+        self.awaited.push((id, token, reply_to));
+    }
+}
+
+impl Shard {
+    /// Whether an input must wait until a reserved commit has ended, see [`Queue::must_wait`].
+    #[inline]
+    pub(super) fn must_wait(&self, input: &ShardInput) -> bool {
+        let repeats_claim =
+            |id, batch| self.slots.get(id).is_some_and(|it| !it.is_stopped && it.queue.must_wait(batch));
+        let is_blocked = |id| self.commits.blocked_queues.contains(id);
+        match input {
+            ShardInput::Request(id, QueueRequest::Publish { batch, .. }, _) => {
+                is_blocked(id) || repeats_claim(id, batch)
+            }
+            ShardInput::Request(id, ..) => is_blocked(id),
+            ShardInput::Reserve(request) => {
+                self.commits.is_reservation_blocked
+                    || request
+                        .commit
+                        .parts
+                        .iter()
+                        .any(|(id, part)| is_blocked(id) || repeats_claim(id, &part.batch))
+            }
+            _ => false,
+        }
+    }
+
+    /// Executes a commit in a group, or refuses it and requeues its deliveries.
+    pub(super) fn commit_in_group(&mut self, mut commit: Commit, now_ms: u64) -> Result<(), CommitRefusal> {
+        debug_assert!(self.log.is_group(), "only an entry of a group makes several records atomic");
+        self.memory.batch_received(commit.message_bytes());
+        // Groups store every message.
+        commit
+            .parts
+            .iter_mut()
+            .for_each(|(_, part)| part.batch = std::mem::take(&mut part.batch).into_persistent());
+        let requeues: Vec<_> = commit.requeues().filter(|_| !commit.is_check).collect();
+        let reserved = self.reserve(commit, now_ms).inspect_err(|_| {
+            requeues.into_iter().for_each(|request| self.handle_input(request, now_ms));
         })?;
-        let is_durable = shard.slots.get(queue).is_some_and(|slot| slot.entry.durable);
-        batches.extend(numbered.into_iter().map(|(first, batch)| ReservedBatch {
-            queue: *queue,
-            first,
-            is_logged: is_durable && batch.persistent > 0,
-            batch,
-        }));
-    }
-    let logged_settlements = commit.settlements.iter().map(|it| is_logged(shard, it)).collect();
-    let deduplicating_targets = deduplicating_targets(shard, commit);
-    Ok(ReservationReply { batches, logged_settlements, deduplicating_targets })
-}
-
-fn check(shard: &mut Shard, commit: &Commit, now_ms: u64) -> Result<(), CommitRefusal> {
-    check_settlements(shard, commit)?;
-    let checked = commit.publishes.iter().try_for_each(|CommitPublish { queue, batch, body_bytes }| {
-        ask(shard, *queue, now_ms, |queue| queue.check_transaction(batch, *body_bytes))
-    });
-    shard.stop_panicked_queues();
-    checked
-}
-
-/// Messages of a deleted queue may be settled, because no other worker can get them.
-fn check_settlements(shard: &Shard, commit: &Commit) -> Result<(), CommitRefusal> {
-    for CommitSettlement { queue, consumer, ranges, .. } in &commit.settlements {
-        let Some(slot) = shard.slots.get(queue) else { continue };
-        if slot.is_stopped {
-            return Err(CommitRefusal::Stopped(*queue));
+        // If a queue panics here, the leader proposes nothing of this round.
+        for (id, Reserved { number, .. }) in reserved {
+            self.apply(id, QueueCommand::Commit(number), now_ms);
         }
-        if !slot.queue.may_settle_in_transaction(ranges, consumer.is_some()) {
-            return Err(CommitRefusal::Returned(*queue));
+        Ok(())
+    }
+
+    pub(super) fn reserve_for_transactions_task(&mut self, request: ReservationRequest, now_ms: u64) {
+        let ReservationRequest { transaction, shard, commit } = request;
+        self.memory.batch_received(commit.message_bytes());
+        let has_features = |id| self.slots.get(id).is_some_and(|slot| slot.queue.has_features());
+        let follows_records =
+            commit.parts.iter().any(|(id, part)| !part.settlements.is_empty() || has_features(id));
+        let reply = self.reserve(commit, now_ms);
+        // The record of the commit must follow those on which it builds. If its settlement preceded the message in the
+        // log, a replay would restore that message. A duplicate that it drops needs the first copy, and the messages of
+        // a tenant need the name of their lane.
+        if follows_records {
+            self.log.flush_enqueues();
+        }
+        self.shared.transactions.push(TransactionInput::Reserved(transaction, shard, reply));
+    }
+
+    /// Reserves the parts of all queues, or of none. A commit that is only checked reserves nothing.
+    fn reserve(&mut self, commit: Commit, now_ms: u64) -> Result<Vec<(QueueId, Reserved)>, CommitRefusal> {
+        let Commit { parts, forwards, token, is_check } = commit;
+        let batches = forwards.into_iter().map(|forward| (forward.target, forward.batch)).collect();
+        let (mut forwards, mut all) = (Forwards { token, batches }, Vec::<(QueueId, Reserved)>::new());
+        for (id, part) in parts {
+            match self.reserve_part(id, part, std::mem::take(&mut forwards), is_check, now_ms) {
+                Ok(reserved) => all.extend(reserved.map(|reserved| (id, reserved))),
+                Err(refusal) => {
+                    all.into_iter()
+                        .for_each(|(id, it)| _ = self.apply(id, QueueCommand::Abort(it.number), now_ms));
+                    return Err(refusal);
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    fn reserve_part(
+        &mut self,
+        id: QueueId,
+        part: CommitPart,
+        forwards: Forwards,
+        is_check: bool,
+        now_ms: u64,
+    ) -> Result<Option<Reserved>, CommitRefusal> {
+        let (count, is_deciding) = (part.batch.count, !forwards.batches.is_empty());
+        let decide = |queue: &mut Queue, effects: &mut _| match is_check {
+            true => queue.check_commit(&part, now_ms, effects).map(|()| None),
+            false => queue.reserve(part, forwards, now_ms, effects).map(Some),
+        };
+        match self.run_on_queue(id, now_ms, decide).map(|(result, _)| result) {
+            Some(Ok(reserved)) => Ok(reserved),
+            Some(Err(PartRefusal::Returned)) => Err(CommitRefusal::Returned(id)),
+            Some(Err(PartRefusal::Publishes(reason))) => Err(CommitRefusal::Target(id, reason)),
+            // A queue that has stopped while it was created has no slot, so only the list knows it.
+            None if self.shared.admin.stopped.queue(id).is_some() => Err(CommitRefusal::Stopped(id)),
+            None if is_deciding => Err(CommitRefusal::Target(id, "was deleted during the commit".to_owned())),
+            // No other worker can get the messages of a deleted queue, so they may be settled. The publishes count as
+            // deleted with it, as if they had arrived a moment earlier.
+            None => {
+                self.shared.statistics.count_deleted_with_queue(if is_check { 0 } else { count.into() });
+                Ok(None)
+            }
         }
     }
-    Ok(())
-}
 
-/// Asks a target whether it takes its messages. A deleted queue takes everything, and returns the default.
-fn ask<T: Default>(
-    shard: &mut Shard,
-    id: QueueId,
-    now_ms: u64,
-    question: impl FnOnce(&mut Queue) -> Result<T, String>,
-) -> Result<T, CommitRefusal> {
-    // Expired messages must not count towards the queue's limit.
-    shard.apply(id, QueueCommand::Tick, now_ms);
-    let Some(slot) = shard.slots.get_mut(&id) else {
-        // A queue that has stopped while it was created has no slot, so only the list knows it.
-        let stop = shard.shared.admin.stopped.queue(id);
-        return stop.map_or_else(|| Ok(T::default()), |_| Err(CommitRefusal::Stopped(id)));
-    };
-    let is_stopped = slot.is_stopped;
-    let answer = slot.queue.change(|queue| (!is_stopped).then(|| question(queue))).flatten();
-    shard.memory.queues.update(id, &mut slot.queue);
-    let features = slot.entry.settings.features();
-    if features.tenants.is_some() || features.producers.is_some() {
-        // Logs the lanes that tenants have just taken, and the producers that were seen, forgotten or
-        // refused. A crash may follow the commit at once.
-        shard.apply(id, QueueCommand::Tick, now_ms);
-    }
-    answer.ok_or(CommitRefusal::Stopped(id))?.map_err(|reason| CommitRefusal::Target(id, reason))
-}
-
-fn deduplicating_targets(shard: &Shard, commit: &Commit) -> Vec<QueueId> {
-    let targets = commit.publishes.iter().map(|publish| publish.queue);
-    targets.filter(|id| shard.slots.get(id).is_some_and(|slot| slot.queue.drops_duplicates())).collect()
-}
-
-/// Whether a settlement removes messages immediately and must therefore be in the commit's record.
-fn is_logged(shard: &Shard, settlement: &CommitSettlement) -> bool {
-    let entry = shard.slots.get(&settlement.queue).map(|slot| &slot.entry);
-    entry.filter(|entry| entry.durable && !entry.settings.is_stream()).is_some_and(|entry| {
-        match settlement.kind {
-            Settlement::Ack | Settlement::Migrate => true,
-            Settlement::Requeue | Settlement::Fail | Settlement::Recall | Settlement::Withdraw => false,
-            Settlement::Reject => entry.settings.dead_letter_exchange.is_none(),
+    /// Commits or aborts reserved parts, and continues with the inputs that have waited for that.
+    pub(super) fn finish_commit(&mut self, commands: Vec<(QueueId, QueueCommand)>, now_ms: u64) {
+        commands.into_iter().for_each(|(id, command)| _ = self.apply(id, command, now_ms));
+        let commits = &mut self.commits;
+        commits.blocked_queues.clear();
+        (commits.held_back_bytes, commits.is_reservation_blocked) = (0, false);
+        for input in std::mem::take(&mut commits.held_back) {
+            // After a panic the shard would continue with its next input, and the others of this list would be lost.
+            let outer = self.current_queue.take();
+            self.handle(input, now_ms);
+            self.current_queue = outer;
         }
-    })
+    }
+
+    /// Notes messages of a decided transaction, which [`Self::continue_commits`] sends.
+    pub(super) fn forward(&mut self, key: CommitKey, target: QueueId, batch: Batch) {
+        let source = self.slots.get(&key.source).map(|slot| Arc::clone(&slot.entry));
+        self.commits.unsent_forwards.extend(source.map(|source| (source, key, target, batch)));
+    }
+
+    /// Sends the messages of decided transactions, and answers the requests that wait for their arrival.
+    pub(super) fn continue_commits(&mut self, now_ms: u64) {
+        for (source, key, id, batch) in std::mem::take(&mut self.commits.unsent_forwards) {
+            let target = self.shared.topology().queue_by_id(id).map(|queue| queue.target());
+            // After a restart the node may not know a new queue yet, and must not take it for a deleted one.
+            if target.is_none()
+                && id >= self.shared.topology().next_queue_id()
+                && !self.shared.is_up_to_date(now_ms)
+            {
+                self.commits.unsent_forwards.push((source, key, id, batch));
+                continue;
+            }
+            sometimes!("a decided transaction sends messages to another place");
+            let origin = Origin::Forward { source: key.source, number: key.number, target: id };
+            let ticket = Ticket::with_sender(&self.mailbox, origin, Some(source));
+            ticket.split_target(batch.count as usize);
+            match target {
+                Some(target) => {
+                    self.transfers.batches.add_batch(PublishSource::Transaction(key), target, batch, &ticket)
+                }
+                None => batch::split_records(batch.records)
+                    .for_each(|record| Arc::clone(&ticket).refuse(id, record)),
+            }
+        }
+        for (id, token, reply_to) in std::mem::take(&mut self.commits.awaited) {
+            let result = match self.slots.get(&id) {
+                Some(slot) if slot.is_stopped => Err(CommitRefusal::Stopped(id)),
+                Some(slot) if slot.queue.is_forwarding(token) => {
+                    self.commits.awaited.extend(reply_to.is_waiting().then_some((id, token, reply_to)));
+                    continue;
+                }
+                Some(_) => Ok(()),
+                None => Err(CommitRefusal::Target(id, "was deleted during the commit".to_owned())),
+            };
+            reply_to.respond(QueueResponse::Commit(result));
+        }
+    }
 }

@@ -14,7 +14,7 @@ use super::undeliverable::{self, UndeliverableMessages};
 use super::{Shard, Slot, half_messages};
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Message};
-use crate::broker::channel::routes::RouteCache;
+
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::queue::{DeathReason, QueueCommand};
 use crate::broker::topology::QueueEntry;
@@ -47,7 +47,7 @@ pub(super) struct Transfers {
     pub(super) batches: TransferBatches,
     /// For groups: the term of this leader, and until when no other node can lead, Unix milliseconds.
     lease: Option<(Leadership, u64)>,
-    /// For groups: batches that must wait until the records up to this index are committed.
+    /// Batches that must wait until the records up to this index are safe.
     uncommitted: VecDeque<(u64, TransferBatch)>,
     /// By source queue: the target that its next dead letter waits for, and the disk space that it needs, in bytes.
     blocked: BTreeMap<QueueId, (TargetQueue, u64)>,
@@ -56,10 +56,6 @@ pub(super) struct Transfers {
     /// Queues of half messages that wait before their next checks, with their check queues.
     pub(super) paused_checks: BTreeMap<QueueId, Option<TargetQueue>>,
     targets: Vec<TargetQueue>,
-    /// Reused for the headers of committed messages.
-    pub(super) header_buffer: Vec<u8>,
-    /// Routes of committed messages, by their source queue and routing key.
-    pub(super) commit_routes: RouteCache,
 }
 
 /// Messages sent to a shard of this node although it was full. Shards always accept dead letters, and a full
@@ -129,7 +125,7 @@ impl Shard {
         now_ms: u64,
     ) {
         let tickets = match reply_to {
-            ReplyTo::Tickets(tickets) if source == PublishSource::DeadLetters => tickets,
+            ReplyTo::Tickets(tickets) if source.is_final() => tickets,
             reply_to => {
                 self.log.reject(reply_to);
                 Vec::new()
@@ -207,7 +203,8 @@ impl Shard {
     pub(super) fn transfer_retry_ms(&self, now_ms: u64) -> Option<u64> {
         let is_waiting = !self.transfers.blocked.is_empty()
             || !self.transfers.sent_while_full.is_empty()
-            || !self.transfers.paused_checks.is_empty();
+            || !self.transfers.paused_checks.is_empty()
+            || self.commits.has_unsent_forwards();
         let is_waiting = is_waiting || self.transfers.undeliverable.is_waiting();
         is_waiting
             .then_some(now_ms + RETRY_DELAY_MS)
@@ -355,7 +352,9 @@ impl Shard {
                     disk_budget::spend(&self.shared, disk_bytes);
                 }
                 ticket.split_target(count);
-                transfer.add_to(&mut self.transfers, &targets, copies, Some(&ticket), now_ms);
+                let key = seq.and_then(|seq| self.slots.get(&source.id)?.queue.commit_key(source.id, seq));
+                let way = key.map_or(PublishSource::DeadLetters, PublishSource::HalfMessage);
+                transfer.add_to(&mut self.transfers, way, &targets, copies, Some(&ticket), now_ms);
             }
             Err(failure) if pending.ticket.is_some() => {
                 self.fail_refused(source, record.clone(), failure, ticket);
@@ -375,7 +374,14 @@ impl Shard {
                 );
                 if failure == Reason::NoRoute {
                     // The targets are histories of exchanges, which also record messages that match no queue.
-                    transfer.add_to(&mut self.transfers, &targets, 0, None, now_ms);
+                    transfer.add_to(
+                        &mut self.transfers,
+                        PublishSource::DeadLetters,
+                        &targets,
+                        0,
+                        None,
+                        now_ms,
+                    );
                 }
             }
         }
@@ -428,27 +434,28 @@ impl Shard {
         self.transfers.lease = Some((leadership, until_ms));
     }
 
-    /// Sends the batches. A group waits until their causes are committed, and needs the leader lease.
+    /// Sends the batches whose causes are safe.
+    ///
+    /// A group waits until its records are committed, and needs the leader lease. Otherwise a leader that was replaced
+    /// could dead-letter a message that the next one delivers. A single node sends dead letters at once, because a crash
+    /// then only causes a second copy, which is marked. But it waits for the outcome of a half message: a crash would
+    /// make it pending again after a consumer has got it, and its producer could still roll it back.
     pub(super) fn send_transfers(&mut self, now_ms: u64) {
         let Transfers { batches, uncommitted, lease, .. } = &mut self.transfers;
         if batches.is_empty() && uncommitted.is_empty() {
             return;
         }
-        let mut ready = batches.take();
-        if self.log.is_group() {
-            uncommitted.extend(ready.drain(..).map(|batch| (self.log.last_index(), batch)));
-            if let Some((leadership, _)) = lease.filter(|(_, until_ms)| now_ms < *until_ms) {
-                ready.extend(take_up_to(uncommitted, self.log.synced_index()));
-                ready.iter_mut().for_each(|batch| batch.set_leadership(leadership));
-            }
-            if !uncommitted.is_empty() {
-                self.log.hurry();
-            }
-        } else {
-            // The outcome of a transaction must precede its message in the log.
-            if self.log.order_changes() && !ready.iter().any(TransferBatch::is_logged) {
-                self.log.flush();
-            }
+        let (mut ready, is_group) = (batches.take(), self.log.is_group());
+        let waiting =
+            ready.extract_if(.., |batch| is_group || matches!(batch.source(), PublishSource::HalfMessage(_)));
+        uncommitted.extend(waiting.map(|batch| (self.log.last_index(), batch)));
+        let leadership = lease.filter(|(_, until_ms)| now_ms < *until_ms).map(|(leadership, _)| leadership);
+        if !is_group || leadership.is_some() {
+            ready.extend(take_up_to(uncommitted, self.log.synced_index()));
+            ready.iter_mut().for_each(|batch| batch.set_leadership(leadership));
+        }
+        if !uncommitted.is_empty() {
+            self.log.hurry();
         }
         ready.into_iter().for_each(|batch| self.send_transfer_batch(batch));
     }
@@ -484,8 +491,11 @@ fn is_node_ready(shared: &Shared, disk_bytes: u64, now_ms: u64) -> bool {
     shared.is_up_to_date(now_ms) && shared.resources.disk_budget.has_room_for(disk_bytes)
 }
 
-/// Committed messages do not wait behind publishes. These may be their own commits, which are in flight until the
-/// messages have arrived.
+/// Whether a message can be sent to this target now.
+///
+/// Committed half messages do not wait for room in the mailbox of a remote target, because that would be a deadlock. If
+/// the exchange is in the same place, the mailbox may be full of commits. Each of them stays there until its message has
+/// arrived, and that message would wait for them to leave.
 fn may_transfer(shared: &Shared, source: &QueueEntry, target: TargetQueue) -> bool {
     shared.accepts_dead_letters(target)
         || source.settings.features().transactions.is_some() && !shared.has_dead_letter_backlog(target)

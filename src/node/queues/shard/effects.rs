@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
-use super::{Shard, record};
+use super::Shard;
 use crate::broker::ids::QueueId;
+use crate::broker::queue::CommitKey;
+use crate::broker::queue::record::{self, LogRecord};
 use crate::broker::queue::{ConsumerId, Effect, GetReply, QueueCommand};
 use crate::node::inputs::{ClientInput, MetadataInput, ShardInput};
 use crate::node::queues::requests::QueueResponse;
@@ -61,29 +63,18 @@ impl Shard {
                 // Written before, together with those of deliveries.
                 Effect::Trace(..) => {}
                 Effect::ReplyToGet(reply) => self.answer_get(id, reply),
-                Effect::LogEnqueue { first, records, ids, .. } if ids.is_empty() => {
-                    applied.log_index =
-                        Some(self.log.append(record::ENQUEUE, record::enqueue(id, first), records));
+                Effect::Log(changes) => {
+                    // A publisher does not wait for the removal of other messages.
+                    let is_awaited = !changes.only_settles();
+                    let LogRecord { kind, head, body } = record::encode(&[(id, changes)]);
+                    let index = self.log.append(kind, head, body);
+                    applied.log_index = applied.log_index.max(is_awaited.then_some(index));
                 }
-                Effect::LogEnqueue { first, records, ids, .. } => {
-                    let head = record::enqueue_with_ids(id, first, &ids);
-                    applied.log_index = Some(self.log.append(record::ENQUEUE_WITH_IDS, head, records));
-                }
-                Effect::LogIds(ids) => {
-                    applied.log_index =
-                        Some(self.log.append(record::IDS, record::ids(id, &ids), bytes::Bytes::new()));
+                Effect::Forward { target, number, completed_below, batch } => {
+                    self.forward(CommitKey { source: id, number, completed_below }, target, batch);
                 }
                 // The original message's record is among those logged so far.
                 Effect::DuplicatesDropped => applied.log_index = Some(self.log.last_index()),
-                Effect::LogSettle(ranges) => {
-                    self.log.append(record::SETTLE, record::settle(id, &ranges), bytes::Bytes::new());
-                }
-                Effect::LogRequeues(runs) => {
-                    self.log.append(record::REQUEUED, record::changes(id, &runs), bytes::Bytes::new());
-                }
-                Effect::LogRetries(runs) => {
-                    self.log.append(record::RETRY, record::changes(id, &runs), bytes::Bytes::new());
-                }
                 Effect::DeadLetter { seq, reason, record } => {
                     // Later dead letters stay in the queue too, to keep the order.
                     if self.transfers.pending.is_full() || !kept_dead_letters.is_empty() {

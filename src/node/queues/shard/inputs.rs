@@ -6,7 +6,7 @@ use std::vec::Drain;
 
 use tokio::sync::oneshot;
 
-use super::{Applied, Shard, Slot, commits, exchange_dedup, queue_options, statistics, undeliverable};
+use super::{Applied, Shard, Slot, exchange_dedup, queue_options, statistics, undeliverable};
 use crate::broker::batch::{self, Batch};
 use crate::broker::deduplication::Id;
 use crate::broker::exit::Exit;
@@ -90,6 +90,7 @@ impl Shard {
 
     pub(super) fn handle_input(&mut self, input: ShardInput, now_ms: u64) {
         match input {
+            input if self.must_wait(&input) => self.commits.hold_back(input),
             ShardInput::Request(id, request, reply_to) => {
                 self.for_queue(id, |shard| shard.execute(id, request, reply_to, now_ms));
             }
@@ -98,15 +99,8 @@ impl Shard {
                 self.transfers.undeliverable.add_refused(&self.shared, *refusal, now_ms);
             }
             ShardInput::Command(id, command) => drop(self.apply(id, command, now_ms)),
-            ShardInput::Reserve(reserve) => commits::reserve(self, &reserve, now_ms),
-            ShardInput::Apply(inputs, responder) => {
-                inputs.into_iter().for_each(|input| self.handle_input(input, now_ms));
-                if let Some(responder) = responder {
-                    // Dropping the responder answers the client of the commit.
-                    self.log.hurry();
-                    self.log.when_synced(move || drop(responder));
-                }
-            }
+            ShardInput::Reserve(request) => self.reserve_for_transactions_task(*request, now_ms),
+            ShardInput::FinishCommit(commands) => self.finish_commit(commands, now_ms),
             ShardInput::Create(entry) => {
                 self.for_queue(entry.id, |shard| {
                     let queue = declared_queue(&shard.shared, &entry, now_ms);
@@ -144,7 +138,14 @@ impl Shard {
             QueueResponse::Done
         };
         let response = match request {
-            QueueRequest::Publish { batch, source } => {
+            QueueRequest::Publish { mut batch, source, leadership } => {
+                if let (Some(leadership), Some(cluster)) = (leadership, &self.shared.cluster)
+                    && leadership.term < cluster.observe_term(leadership)
+                    && !source.is_commit()
+                {
+                    // The next leader may have sent these messages already.
+                    batch.records = batch::mark_as_duplicates(&batch.records);
+                }
                 return self.publish(id, batch, source, reply_to, now_ms);
             }
             QueueRequest::Settle { consumer, kind, ranges } => {
@@ -206,7 +207,8 @@ impl Shard {
                 return self.execute_for_operator(id, *request, reply_to, now_ms);
             }
             QueueRequest::GiveUpDeadLetters => return self.give_up_dead_letters(id, now_ms),
-            QueueRequest::Commit(commit) => QueueResponse::Commit(commits::execute(self, *commit, now_ms)),
+            QueueRequest::Commit(commit) => QueueResponse::Commit(self.commit_in_group(*commit, now_ms)),
+            QueueRequest::AwaitCommit(token) => return self.commits.await_forwards(id, token, reply_to),
             QueueRequest::Noop => return,
         };
         reply_to.respond(response);
@@ -253,30 +255,26 @@ impl Shard {
     fn publish(
         &mut self,
         id: QueueId,
-        mut batch: Batch,
+        batch: Batch,
         source: PublishSource,
         mut reply_to: ReplyTo,
         now_ms: u64,
     ) {
-        if let (PublishSource::Leader { leadership, .. }, Some(cluster)) = (source, &self.shared.cluster)
-            && leadership.term < cluster.observe_term(leadership)
-        {
-            // The next leader may have sent these messages already.
-            batch.records = batch::mark_as_duplicates(&batch.records);
-        }
-        let source = source.without_leader();
         let count = batch.count;
-        let dead_letters = (source == PublishSource::DeadLetters).then(|| batch.clone());
+        let dead_letters = source.is_final().then(|| batch.clone());
         self.memory.batch_received(batch.records.len());
         let command = match source {
             PublishSource::DeadLetters => QueueCommand::EnqueueDeadLetters(batch),
+            PublishSource::HalfMessage(key) => QueueCommand::EnqueueHalfMessage(batch, key),
+            PublishSource::Transaction(key) => QueueCommand::EnqueueForwarded(batch, key),
+            PublishSource::Migration { requeues } => QueueCommand::EnqueueMigrated(batch, requeues),
             // The history of an exchange has only copies, and always makes room for the latest.
             PublishSource::Transfer if self.slots.get(&id).is_some_and(|slot| slot.entry.is_history()) => {
                 QueueCommand::Enqueue(batch)
             }
             PublishSource::Transfer => QueueCommand::EnqueueMoved(batch),
             PublishSource::Restore { first_offset } => QueueCommand::EnqueueRestored(batch, first_offset),
-            _ => QueueCommand::Enqueue(batch),
+            PublishSource::Publisher => QueueCommand::Enqueue(batch),
         };
         let applied = self.apply(id, command, now_ms);
         if let Some(batch) = dead_letters.filter(|_| applied.is_none()) {
@@ -298,7 +296,7 @@ impl Shard {
             let (positions, records): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
             self.refuse(id, records, source, reply_to.split_off(count, &positions), now_ms);
         }
-        if source != PublishSource::DeadLetters
+        if !source.is_final()
             && matches!(reply_to, ReplyTo::Tickets(_))
             && let Some(index) = log_index
         {
@@ -319,6 +317,9 @@ impl Shard {
     fn transferred(&mut self, origin: Origin, outcome: TransferOutcome, now_ms: u64) {
         match origin {
             Origin::Queue(id, seq, exit) => self.settle_transferred(id, vec![seq], exit, now_ms),
+            Origin::Forward { source, number, target } => {
+                drop(self.apply(source, QueueCommand::Forwarded(number, target), now_ms))
+            }
             Origin::Deduplication(number) => {
                 let Some((record_id, publishers)) = self.exchange_dedup.finish(number) else { return };
                 if outcome != TransferOutcome::Stored {
@@ -347,14 +348,12 @@ impl Shard {
         records: Vec<(u64, bytes::Bytes)>,
         now_ms: u64,
     ) -> Option<OperationResult> {
-        self.apply(id, QueueCommand::Tick, now_ms)?;
-        let mut effects = Vec::new();
-        let to_unix_ms = |at_ms| self.shared.clock.to_unix_ms(at_ms);
-        let result =
-            self.slots.get_mut(&id)?.queue.operate(operation, records, now_ms, &to_unix_ms, &mut effects);
-        self.execute_effects(id, &mut effects, now_ms);
-        self.apply(id, QueueCommand::Tick, now_ms)?;
-        Some(result)
+        let shared = Arc::clone(&self.shared);
+        let to_unix_ms = |at_ms| shared.clock.to_unix_ms(at_ms);
+        let operate = |queue: &mut Queue, effects: &mut _| {
+            queue.operate(operation, records, now_ms, &to_unix_ms, effects)
+        };
+        Some(self.run_on_queue(id, now_ms, operate)?.0)
     }
 
     fn counts(&mut self, id: QueueId, now_ms: u64) -> Option<QueueCounts> {

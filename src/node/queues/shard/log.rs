@@ -36,8 +36,6 @@ pub(crate) struct ShardLog {
     delayed_bytes: usize,
     delayed_since_ms: Option<u64>,
     is_urgent: bool,
-    /// The last record that the log has got without a request to write it. It is still delayed.
-    ordered_index: Option<u64>,
     /// Passed to the sink and not synced: (index, bytes).
     unsynced: VecDeque<(u64, usize)>,
     unsynced_bytes: usize,
@@ -61,7 +59,7 @@ impl ShardLog {
             delayed_bytes: 0,
             delayed_since_ms: None,
             is_urgent: false,
-            ordered_index: None,
+
             unsynced: VecDeque::new(),
             unsynced_bytes: 0,
             unconfirmed: VecDeque::new(),
@@ -100,7 +98,7 @@ impl ShardLog {
         self.is_urgent = true;
     }
 
-    /// The same if this index is not synced yet.
+    /// Sends the records at the end of this round, unless the log is already synced up to this index.
     pub(super) fn hurry_up_to(&mut self, index: u64) {
         self.is_urgent |= index > self.synced;
     }
@@ -112,7 +110,7 @@ impl ShardLog {
 
     /// Sends the records unless they may be delayed, so that one sync covers more.
     pub(super) fn flush_if_due(&mut self, now_ms: u64) {
-        if !self.has_delayed() {
+        if self.delayed.is_empty() {
             (self.is_urgent, self.delayed_since_ms) = (false, None);
             return;
         }
@@ -125,44 +123,21 @@ impl ShardLog {
         }
     }
 
-    fn has_delayed(&self) -> bool {
-        !self.delayed.is_empty() || self.ordered_index.is_some_and(|index| index > self.synced)
-    }
-
-    /// Ensures that changes of tables precede the later records of all shards. They are written with the next of these.
-    /// Returns whether there were any.
-    pub(super) fn order_changes(&mut self) -> bool {
-        let has_changes = |append: &Append| [record::ENQUEUE_WITH_IDS, record::IDS].contains(&append.kind);
-        if let RecordSink::Log(log) = &self.sink
-            && self.delayed.iter().any(has_changes)
-        {
-            log.append_without_write(std::mem::take(&mut self.delayed));
-            self.ordered_index = Some(self.index);
-            self.count_as_unsynced();
-            return true;
-        }
-        false
-    }
-
-    fn count_as_unsynced(&mut self) {
-        self.unsynced_bytes += self.delayed_bytes;
-        self.unsynced.push_back((self.index, std::mem::take(&mut self.delayed_bytes)));
-    }
-
     /// Sends the records if they contain messages or tables. Settlements alone stay delayed.
     pub(super) fn flush_enqueues(&mut self) {
-        let kinds = [record::ENQUEUE, record::ENQUEUE_WITH_IDS, record::IDS];
+        let kinds = [record::ENQUEUE, record::CHANGES];
         if self.delayed.iter().any(|append| kinds.contains(&append.kind)) {
             self.flush();
         }
     }
 
     pub(crate) fn flush(&mut self) {
-        if !self.has_delayed() {
+        if self.delayed.is_empty() {
             return;
         }
-        self.count_as_unsynced();
-        (self.is_urgent, self.delayed_since_ms, self.ordered_index) = (false, None, None);
+        self.unsynced_bytes += self.delayed_bytes;
+        self.unsynced.push_back((self.index, std::mem::take(&mut self.delayed_bytes)));
+        (self.is_urgent, self.delayed_since_ms) = (false, None);
         match &mut self.sink {
             RecordSink::Log(log) => log.append(std::mem::take(&mut self.delayed)),
             RecordSink::Group(records) => records.append(&mut self.delayed),

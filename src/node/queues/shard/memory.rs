@@ -158,7 +158,7 @@ impl Shard {
         // Memory that cannot be spilled must not pause publishers indefinitely.
         let expected_bytes = memory.queues.hot_bytes().saturating_add(memory.largest_batch_bytes);
         let wait_for_disk = expected_bytes > memory.hard_limit_bytes() && memory.queues.spilling_chunks() > 0;
-        let wait_for_log = self.log.unsynced_bytes() > UNSYNCED_BYTES_MAX;
+        let wait_for_log = self.log.unsynced_bytes() + self.commits.held_back_bytes() > UNSYNCED_BYTES_MAX;
         self.mailbox.set_paused(wait_for_consumers || wait_for_disk || wait_for_log);
     }
 

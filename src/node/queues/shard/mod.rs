@@ -7,7 +7,7 @@
 //! - `transfer_routing`: their new headers and targets
 //! - `pending_transfers`: messages that wait for their transfer
 //! - `undeliverable`: messages whose transfer has failed
-//! - `commits`: checks and executes the shard's part of a `tx.commit`
+//! - `commits`: the shard's part of a `tx.commit`, and the messages that it forwards
 //! - `exchange_dedup`: exchanges with deduplication
 //! - `message_ids`: memory limit for the IDs of deduplicated messages
 //! - `history_replay`: recent messages for new bindings
@@ -113,6 +113,7 @@ pub(crate) struct Shard {
     timers: BTreeSet<(u64, QueueId)>,
     timer: Timer,
     commit_confirms: half_messages::CommitConfirms,
+    commits: commits::Commits,
     transfers: Transfers,
     exchange_dedup: ExchangeDedup,
     history_replays: HistoryReplays,
@@ -121,8 +122,7 @@ pub(crate) struct Shard {
     effects: Vec<Effect>,
     /// Queues that still need new settings.
     reconfigurations: VecDeque<Reconfiguration>,
-    /// Reused buffer for queues whose timer has fired.
-    due_queues: Vec<QueueId>,
+
     requesters: Requesters,
     /// The queue for which the shard works at the moment. A panic stops this one.
     current_queue: Option<QueueId>,
@@ -165,6 +165,7 @@ impl Shard {
             timers: BTreeSet::new(),
             timer: Timer::default(),
             commit_confirms: half_messages::CommitConfirms::default(),
+            commits: commits::Commits::default(),
             transfers: Transfers::default(),
             exchange_dedup: ExchangeDedup::default(),
             history_replays: HistoryReplays::default(),
@@ -172,7 +173,7 @@ impl Shard {
             message_ids,
             effects: Vec::new(),
             reconfigurations: VecDeque::new(),
-            due_queues: Vec::new(),
+
             requesters: Requesters::default(),
             current_queue: None,
             has_panicked: false,
@@ -375,26 +376,41 @@ impl Shard {
 
     /// Sends one tick to each queue whose timer has fired. Queues with more work continue in the next round.
     fn tick(&mut self, now_ms: u64) {
-        let mut ids = std::mem::take(&mut self.due_queues);
-        ids.extend(self.timers.iter().take_while(|(tick_at_ms, _)| *tick_at_ms <= now_ms).map(|(_, id)| *id));
-        for id in ids.drain(..) {
+        let due = self.timers.iter().take_while(|(tick_at_ms, _)| *tick_at_ms <= now_ms);
+        for id in due.map(|(_, id)| *id).collect::<Vec<_>>() {
             self.apply(id, QueueCommand::Tick, now_ms);
         }
-        self.due_queues = ids;
     }
 
-    /// Applies a command and executes its effects. Returns `None` if the queue does not exist or has stopped. A panic is
-    /// caught here already, so that the caller can still answer its requester.
+    /// Applies a command and executes its effects. Returns `None` if the queue does not exist or has stopped.
     fn apply(&mut self, id: QueueId, command: QueueCommand, now_ms: u64) -> Option<Applied> {
-        let applied = contain(|| self.apply_to_slot(id, command, now_ms));
-        applied.map_err(|reason| self.stop_queue(id, &reason)).ok().flatten()
+        Some(self.run_on_queue(id, now_ms, |queue, effects| queue.apply(command, now_ms, effects))?.1)
     }
 
-    fn apply_to_slot(&mut self, id: QueueId, command: QueueCommand, now_ms: u64) -> Option<Applied> {
+    /// Lets a queue work, and executes its effects. Returns `None` if it does not exist or has stopped. A panic is caught
+    /// here already, so that the caller can still answer its requester.
+    #[inline]
+    fn run_on_queue<T>(
+        &mut self,
+        id: QueueId,
+        now_ms: u64,
+        work: impl FnOnce(&mut Queue, &mut Vec<Effect>) -> T,
+    ) -> Option<(T, Applied)> {
+        let result = contain(|| self.run_on_slot(id, now_ms, work));
+        result.map_err(|reason| self.stop_queue(id, &reason)).ok().flatten()
+    }
+
+    #[inline]
+    fn run_on_slot<T>(
+        &mut self,
+        id: QueueId,
+        now_ms: u64,
+        work: impl FnOnce(&mut Queue, &mut Vec<Effect>) -> T,
+    ) -> Option<(T, Applied)> {
         let slot = self.slots.get_mut(&id).filter(|slot| !slot.is_stopped)?;
         let mut effects = std::mem::take(&mut self.effects);
         let evicted_before = undeliverable::evicted(slot);
-        slot.queue.apply(command, now_ms, &mut effects);
+        let result = work(&mut slot.queue, &mut effects);
         planted_panic("queue", &effects);
         let evicted = undeliverable::evicted(slot) - evicted_before;
         if evicted > 0 {
@@ -406,7 +422,7 @@ impl Shard {
         let applied = self.execute_effects(id, &mut effects, now_ms);
         self.effects = effects;
         self.update_slot(id);
-        Some(applied)
+        Some((result, applied))
     }
 
     /// Updates the queue's timer and its memory usage.
@@ -445,6 +461,7 @@ impl Shard {
 
     fn write_and_reply(&mut self, now_ms: u64) {
         self.transfer_pending(now_ms);
+        self.continue_commits(now_ms);
         self.send_undeliverable(now_ms);
         self.send_transfers(now_ms);
         self.commit_confirms.release(&self.slots, &mut self.log);
@@ -520,7 +537,7 @@ impl Shard {
     pub(crate) fn log_clean_stop(&mut self) {
         for (id, slot) in self.slots.iter().filter(|(_, slot)| slot.entry.durable && !slot.queue.is_broken())
         {
-            let head = record::changes(*id, &slot.queue.delivered_below());
+            let head = record::delivered(*id, &slot.queue.delivered_below());
             self.log.append(record::DELIVERED, head, bytes::Bytes::new());
         }
         self.log.append(record::CLEAN_STOP, Vec::new(), bytes::Bytes::new());

@@ -7,7 +7,7 @@ use crate::broker::arguments::{Features, TransactionSettings};
 use crate::broker::batch::{Batch, Message, Role};
 use crate::broker::deduplication::Deduplication;
 use crate::broker::ids::MailboxLayout;
-use crate::broker::queue::{Options, Priorities};
+use crate::broker::queue::Options;
 use crate::broker::topology::{self, Topology};
 use crate::config::Config;
 use crate::node::clock::Clock;
@@ -16,7 +16,7 @@ use crate::node::queues::requests::{DeleteCondition, Leadership, PublishSource, 
 use crate::node::queues::transfer::{Origin, Ticket, TransferOutcome};
 use crate::protocol::properties::{Properties, encode_header};
 use crate::protocol::table;
-use crate::storage::{ColdStore, Log, LogOptions, LogPosition};
+use crate::storage::{ColdStore, Log, LogOptions};
 
 const NOW_MS: u64 = 1_000_000;
 const MIB: usize = 1 << 20;
@@ -222,7 +222,7 @@ fn a_deleted_queue_refuses_all_messages_that_their_source_can_take_back() {
         let reports = Arc::new(Mailbox::new(usize::MAX));
         let reply_to = ReplyTo::Tickets(vec![Some(Ticket::new(&reports, Origin::Task(0)))]);
         let batch = Batch::of([Message { header: &[0; 14], ..Message::default() }]);
-        test.shard.handle(ShardInput::Request(id, QueueRequest::Publish { batch, source }, reply_to), NOW_MS);
+        test.shard.handle(ShardInput::Request(id, QueueRequest::publish(batch, source), reply_to), NOW_MS);
         test.round(NOW_MS);
         let mut inputs = Vec::new();
         reports.take(&mut inputs);
@@ -372,35 +372,6 @@ fn commits_are_confirmed_with_their_outcomes_and_settled_with_one_log_record() {
 }
 
 #[test]
-fn changes_are_written_with_the_records_of_another_shard_or_after_their_delay() {
-    let (dir, (sender, synced)) = (tempfile::tempdir().unwrap(), std::sync::mpsc::channel());
-    let log = Log::recover(dir.path(), &LogOptions::default(), &mut |_| Ok(()), false).unwrap();
-    let on_synced = move |positions: &[LogPosition]| {
-        positions.iter().for_each(|position| sender.send((position.shard, position.index)).unwrap());
-    };
-    let log = log.start(Box::new(on_synced), Box::new(drop));
-    let [mut source, mut target] =
-        [1, 2].map(|number| ShardLog::new(number, RecordSink::Log(log.clone()), 0));
-    let next_synced = || synced.recv_timeout(std::time::Duration::from_secs(60)).unwrap();
-    let change = |source: &mut ShardLog| {
-        source.append(record::IDS, Vec::new(), Default::default());
-        source.order_changes();
-        source.flush_if_due(NOW_MS);
-    };
-    change(&mut source);
-    target.append(record::ENQUEUE, Vec::new(), Default::default());
-    target.flush();
-    assert_eq!(BTreeSet::from([next_synced(), next_synced()]), BTreeSet::from([(1, 1), (2, 1)]));
-    source.synced(1);
-    source.flush_if_due(NOW_MS);
-    assert_eq!(source.due_at_ms(), None);
-    change(&mut source);
-    source.flush_if_due(source.due_at_ms().unwrap());
-    assert_eq!(next_synced(), (1, 2));
-    log.stop();
-}
-
-#[test]
 fn transaction_checks_wait_for_the_log() {
     let (mut test, _) = TestShard::new();
     let id = test.add_half_queue();
@@ -430,21 +401,6 @@ fn an_idle_exchange_forgets_outcomes_after_a_day() {
     for (hours, ready) in [(23, 0), (25, 1)] {
         test.request(id, Role::Half, b"", NOW_MS + hours * 3_600_000);
         assert_eq!(test.counts(id), (ready, 0));
-    }
-}
-
-#[test]
-fn a_committed_message_and_its_key_are_one_log_record() {
-    let (mut test, _) = TestShard::new();
-    let id = test.add_source("target");
-    for priorities in [None, Some(Priorities::QUORUM)] {
-        let queue = Queue::new(Options { durable: true, priorities, ..Options::default() }, NOW_MS);
-        test.shard.insert(Arc::clone(&test.shard.slots[&id].entry), queue);
-        let message =
-            Message { header: &[0; 14], role: Role::Committed, persistent: true, ..Message::default() };
-        let before = test.shard.log.last_index();
-        test.shard.apply(id, QueueCommand::EnqueueDeadLetters(Batch::of([message; 2])), NOW_MS);
-        assert_eq!((test.counts(id), test.shard.log.last_index()), ((1, 0), before + 1));
     }
 }
 

@@ -4,16 +4,17 @@ use std::sync::Arc;
 
 use super::dead_letters::Transfers;
 use super::undeliverable;
-use crate::broker::batch::{self, Message, Role};
+use crate::broker::batch::{self, Message};
 use crate::broker::dead_letter::{Death, automatic_deaths_after, dead_letter_header, visited_queues};
 use crate::broker::exit::Exit;
 use crate::broker::ids::TargetQueue;
-use crate::broker::queue::{DeathReason, commit_key};
+use crate::broker::queue::DeathReason;
 use crate::broker::topology::{
     QueueEntry, RouteError, RouteInfo, RouteQuery, VhostQueue, remove_repeated_keys,
 };
 use crate::broker::undeliverable::{Reason, Undeliverable};
 use crate::broker::{delay, named};
+use crate::node::queues::requests::PublishSource;
 use crate::node::queues::transfer::Ticket;
 use crate::node::shared::Shared;
 use crate::protocol::properties::{self, Properties};
@@ -39,8 +40,8 @@ enum Cause<'a> {
     /// In a queue without a dead-letter exchange.
     DeliveryLimit,
     DelayOver,
-    /// With the key by which targets recognise the message.
-    Commit(u64),
+    /// A half message.
+    Commit,
 }
 
 impl<'a> Transfer<'a> {
@@ -68,7 +69,7 @@ impl<'a> Transfer<'a> {
             Cause::DeadLetter { .. } => Exit::DeadLettered,
             Cause::DeliveryLimit => Exit::Undeliverable(Reason::DeliveryLimit),
             Cause::DelayOver => Exit::Due,
-            Cause::Commit(_) => Exit::Committed,
+            Cause::Commit => Exit::Committed,
         }
     }
 
@@ -86,7 +87,7 @@ impl<'a> Transfer<'a> {
                 ..self.original
             },
             Cause::DeliveryLimit => self.original,
-            Cause::DelayOver | Cause::Commit(_) => delay::release_message(&self.original, header, now_ms),
+            Cause::DelayOver | Cause::Commit => delay::release_message(&self.original, header, now_ms),
         }
     }
 
@@ -109,7 +110,7 @@ impl<'a> Transfer<'a> {
                 .original
                 .due_at_ms
                 .filter(|_| is_orphan && matches!(self.cause, Cause::DelayOver)),
-            is_uncommitted: is_orphan && matches!(self.cause, Cause::Commit(_)),
+            is_uncommitted: is_orphan && matches!(self.cause, Cause::Commit),
             ..undeliverable::describe(shared, source, reason, &routed, now_ms)
         };
         // The message may have reached a delayed exchange through other exchanges.
@@ -121,29 +122,22 @@ impl<'a> Transfer<'a> {
     pub(super) fn add_to(
         self,
         transfers: &mut Transfers,
+        source: PublishSource,
         targets: &[TargetQueue],
         copies: u32,
         ticket: Option<&Arc<Ticket>>,
         now_ms: u64,
     ) {
         let (header, message) = (&self.header[..], self.message(now_ms));
-        transfers.add(targets, &self.marked(message), copies, ticket);
+        transfers.batches.add(source, targets, &message, copies, ticket);
         if !self.delay_queues.is_empty() {
-            let with_bcc = matches!(self.cause, Cause::Commit(_))
-                .then(|| named::committed_header(self.original.header, true, Vec::new()))
+            let with_bcc = matches!(self.cause, Cause::Commit)
+                .then(|| named::committed_header(self.original.header, true))
                 .flatten();
             let message = Message { header: with_bcc.as_deref().unwrap_or(header), ..message };
             let delayed =
                 delay::delay_message(&message, delay::delay_ms(properties::headers(header)).unwrap_or(0));
-            transfers.add(&self.delay_queues, &self.marked(delayed), copies, ticket);
-        }
-        transfers.header_buffer = self.header;
-    }
-
-    fn marked<'m>(&self, message: Message<'m>) -> Message<'m> {
-        match self.cause {
-            Cause::Commit(key) => Message { role: Role::Committed, enqueued_ms: key, ..message },
-            Cause::DeadLetter { .. } | Cause::DeliveryLimit | Cause::DelayOver => message,
+            transfers.batches.add(source, &self.delay_queues, &delayed, copies, ticket);
         }
     }
 }
@@ -167,10 +161,7 @@ impl Transfers {
         let (header, cause) = if is_delay_over {
             (delay::released_header(original.header), Cause::DelayOver)
         } else {
-            (
-                named::committed_header(original.header, false, std::mem::take(&mut self.header_buffer)),
-                Cause::Commit(commit_key(source.id, &original)),
-            )
+            (named::committed_header(original.header, false), Cause::Commit)
         };
         let Some(header) = header else {
             return Some(Transfer::failed(original, cause, Reason::InvalidHeaders));
@@ -233,17 +224,7 @@ impl Transfers {
         is_delay_over: bool,
         targets: &mut Vec<TargetQueue>,
     ) -> Result<RouteInfo, RouteError> {
-        let is_cached = message.role.is_transactional() && !has_more_keys(message);
-        let (version, source) = (shared.topology_version(), entry.id.0.to_le_bytes());
-        if is_cached && let Some(index) = self.commit_routes.find(version, &source, message.routing_key) {
-            targets.extend(self.commit_routes.get(index).into_iter().flat_map(|route| route.iter()));
-            // The routes of delayed exchanges are never cached.
-            return Ok(RouteInfo::default());
-        }
         let routed = route(shared, &entry.vhost, exchange, message, is_delay_over, targets);
-        if is_cached && routed.as_ref().is_ok_and(|routed| routed.is_cacheable) {
-            self.commit_routes.insert(targets.as_slice().into());
-        }
         let steps = routed.as_ref().map_or(shared.config.limits.routing_steps_max, |routed| routed.steps);
         self.count_routing_steps(steps);
         routed
@@ -263,10 +244,6 @@ fn failure_of(routed: &Result<RouteInfo, RouteError>, targets: &[TargetQueue]) -
 
 /// Headers with more routing keys.
 const KEY_LISTS: [&[u8]; 2] = [b"CC", b"BCC"];
-
-fn has_more_keys(message: &Message<'_>) -> bool {
-    table::fields(properties::headers(message.header)).flatten().any(|field| KEY_LISTS.contains(&field.name))
-}
 
 /// Finds the queues for a message by its routing key and its `CC` and `BCC` headers.
 pub(crate) fn route(

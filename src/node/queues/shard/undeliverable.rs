@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::Slot;
 use super::transfer_routing::routing_keys;
 use crate::broker::arguments::Overflow;
-use crate::broker::batch::{self, Message, Role};
+use crate::broker::batch::{self, Message};
 use crate::broker::delay;
 use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
@@ -108,10 +108,6 @@ impl UndeliverableMessages {
         let queue =
             shared.topology().queue_by_id(target).filter(may_be_full).map(|queue| queue.name.to_string());
         let reason = if queue.is_some() { Reason::TargetFull } else { Reason::TargetDeleted };
-        if message.role == Role::Committed {
-            // Its arrival time was the key by which targets recognise it.
-            message.enqueued_ms = now_ms;
-        }
         // On the way to a delayed exchange, the due time is the end of the delay and not of the time to live.
         let is_delayed = queue.is_none() && delay::delay_ms(properties::headers(message.header)).is_some();
         let due_at_ms = message.due_at_ms.take_if(|_| is_delayed);

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use amq_protocol::types::FieldTable;
+use serde::{Deserialize, Serialize};
 
 use super::settings::MergedArguments;
 use super::text;
@@ -17,7 +18,7 @@ pub(crate) const PROPERTIES: &[&str] = &["routing_key", "user_id", "app_id", "co
 /// Longer values are cut where they serve as names.
 const NAME_BYTES_MAX: usize = 255;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeySettings {
     pub key: MessageKey,
     /// Maximum number of unacknowledged messages with one key; 0 means no limit.
@@ -25,7 +26,7 @@ pub struct KeySettings {
 }
 
 /// The part of a message that identifies its group or tenant.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MessageKey {
     Header(Box<str>),
     RoutingKey,

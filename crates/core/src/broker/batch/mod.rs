@@ -44,7 +44,7 @@ pub enum Role {
     Message = 0,
     /// A delayed message with an `x-delay-id`.
     Named = 1,
-    /// The same; it replaces the other messages with its ID.
+    /// A delayed message that replaces the other messages with its ID.
     Replacement = 2,
     /// Request to remove the delayed messages with an ID.
     Cancel = 3,
@@ -58,11 +58,6 @@ pub enum Role {
     Rollback = 7,
     /// Follows a request whose publisher wants to know why it has failed, see [`super::named::Failure`].
     Reason = 8,
-    /// A committed message between its exchange and a target queue. Instead of an arrival time it has a number by
-    /// which the queue recognises a repetition.
-    Committed = 9,
-    /// Contains a message, an ID or a producer on the way from a migrated queue to its successor.
-    Migrated = 10,
     /// Contains a message that the broker could not place, see [`super::undeliverable`].
     Undeliverable = 11,
 }
@@ -79,8 +74,7 @@ impl Role {
             6 => Self::Commit,
             7 => Self::Rollback,
             8 => Self::Reason,
-            9 => Self::Committed,
-            10 => Self::Migrated,
+
             11 => Self::Undeliverable,
             _ => Self::Message,
         }
@@ -408,18 +402,6 @@ impl Batch {
         let mut records = Vec::from(self.records);
         set_flag(&mut records, PERSISTENT);
         Self { publisher: self.publisher, ..Self::new(records, self.count, self.count) }
-    }
-
-    /// Makes ordinary messages of those with [`Role::Committed`]. Copies the records only if they are shared.
-    #[must_use]
-    pub fn into_arrived(self, now_ms: u64) -> Self {
-        let mut records = Vec::from(self.records);
-        change_records(&mut records, |record, _| {
-            record[8..16].copy_from_slice(&now_ms.to_le_bytes());
-            record[17] = Role::Message as u8;
-            set_copies(record, 0);
-        });
-        Self::new(records, self.count, self.persistent)
     }
 
     /// Removes and returns the messages before the first one that `belongs` does not accept.

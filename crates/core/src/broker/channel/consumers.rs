@@ -19,6 +19,8 @@ pub struct ChannelConsumer {
     pub no_ack: bool,
     /// Deliveries get a header with their offset.
     pub is_stream: bool,
+    /// The consumer reads a stream under a name.
+    pub is_named: bool,
     /// An unnamed consumer of a stream keeps its deliveries after `basic.recover`.
     pub ignores_recover: bool,
     /// Delivered bytes that were not yet credited to the queue.
@@ -153,6 +155,7 @@ mod tests {
     fn consumer(id: ConsumerId) -> ChannelConsumer {
         ChannelConsumer {
             is_stream: false,
+            is_named: false,
             ignores_recover: false,
             id,
             tag: Bytes::from(format!("tag{id}")),

@@ -26,7 +26,6 @@ struct PublishBuffer {
     records: Vec<u8>,
     count: u32,
     persistent: u32,
-    body_bytes: u64,
 }
 
 /// Publishes of a transaction to one queue.
@@ -34,8 +33,6 @@ struct PublishBuffer {
 pub struct QueuePublishes {
     pub target: TargetQueue,
     pub batch: Batch,
-    /// Total size of the bodies.
-    pub body_bytes: u64,
 }
 
 impl QueuePublishes {
@@ -44,7 +41,6 @@ impl QueuePublishes {
         let (one, other) = (&self.batch, &later.batch);
         let records = [&one.records[..], &other.records].concat();
         self.batch = Batch::new(records, one.count + other.count, one.persistent + other.persistent);
-        self.body_bytes += later.body_bytes;
     }
 }
 
@@ -59,13 +55,7 @@ pub struct TransactionContent {
 
 impl Transaction {
     /// Adds a message that `encode` writes.
-    pub fn append(
-        &mut self,
-        target: TargetQueue,
-        persistent: bool,
-        body_length: usize,
-        encode: impl FnOnce(&mut Vec<u8>),
-    ) {
+    pub fn append(&mut self, target: TargetQueue, persistent: bool, encode: impl FnOnce(&mut Vec<u8>)) {
         let at = *self.index_by_queue.entry(target.id).or_insert(self.buffers.len());
         if at == self.buffers.len() {
             self.buffers.push(PublishBuffer {
@@ -74,7 +64,6 @@ impl Transaction {
                 records: Vec::new(),
                 count: 0,
                 persistent: 0,
-                body_bytes: 0,
             });
         }
         let Some(buffer) = self.buffers.get_mut(at) else { return };
@@ -86,7 +75,6 @@ impl Transaction {
         self.bytes += buffer.records.len() - before;
         buffer.count += 1;
         buffer.persistent += u32::from(persistent);
-        buffer.body_bytes += body_length as u64;
     }
 
     /// Adds a mandatory message that no queue receives. It is returned to the publisher at the commit.
@@ -118,7 +106,7 @@ impl Transaction {
             let mut records = join(buffer.full, buffer.records);
             batch::set_arrival_time(&mut records, now_ms);
             let batch = Batch::new(records, buffer.count, buffer.persistent);
-            QueuePublishes { target: buffer.target, batch, body_bytes: buffer.body_bytes }
+            QueuePublishes { target: buffer.target, batch }
         });
         TransactionContent { publishes: publishes.collect(), unroutable }
     }
@@ -146,7 +134,7 @@ mod tests {
 
     fn publish(transaction: &mut Transaction, queue: u64, message: &Message<'_>) {
         let target = TargetQueue { id: QueueId(queue), shard: 0, durable: true, drops_duplicates: false };
-        transaction.append(target, message.persistent, message.body.len(), |records| message.encode(records));
+        transaction.append(target, message.persistent, |records| message.encode(records));
     }
 
     #[test]
@@ -164,7 +152,7 @@ mod tests {
         let queues: Vec<_> = content.publishes.iter().map(|publishes| publishes.target.id.0).collect();
         assert_eq!(queues, [7, 3]);
         let first = &content.publishes[0];
-        assert_eq!((first.batch.count, first.batch.persistent, first.body_bytes), (2, 2, 2));
+        assert_eq!((first.batch.count, first.batch.persistent), (2, 2));
         assert_eq!(Batch::parse(first.batch.records.clone()).map(|batch| batch.count), Some(2));
     }
 

@@ -1,16 +1,27 @@
 //! Deduplication: drops messages whose ID header repeats that of an earlier message.
 
 mod former_places;
-mod id_cache;
 
 use std::sync::Arc;
 
 use ring::digest;
+use serde::{Deserialize, Serialize};
 
 use crate::protocol::table;
 
 pub use former_places::{former_queues, has_passed_exchange, with_former_place};
-pub use id_cache::{IdCache, Lifetime, NEVER_MS};
+
+/// Expiry of IDs that stay until newer IDs replace them.
+pub const NEVER_MS: u64 = u64::MAX;
+
+/// How long a message with the same ID is a duplicate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Lifetime {
+    /// Until this time, Unix milliseconds.
+    UntilMs(u64),
+    /// While the message with this number is in the queue.
+    WhileQueued(u64),
+}
 
 /// Default header that contains the message ID.
 pub const DEFAULT_HEADER: &str = "x-deduplication-header";

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use super::segment::Segment;
 use super::states::MessageStates;
+use super::store::{Segment, start_of_lane};
 
 /// The range of messages for one page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,21 +63,23 @@ pub struct BrowsePage {
 impl BrowsePage {
     pub(super) fn new(states: &MessageStates, request: BrowseRequest) -> Self {
         let lanes = states.lanes();
-        let mut page = Self { ends: lanes.iter().map(|lane| lane.next_seq).collect(), ..Self::default() };
-        if !lanes.is_split() {
-            // Numbers jump at a restart, so older messages seem to be in other lanes.
-            page.ends
-                .extend(lanes.iter().flat_map(|lane| super::lanes::ends_of_earlier_lanes(lane.next_seq)));
+        let mut page = Self { ends: lanes.iter().map(|lane| lane.next_seq()).collect(), ..Self::default() };
+        if states.store.layout().is_stream {
+            // The offsets of a stream may extend over the numbers of several lanes.
+            let ends = std::iter::successors(Some(lanes.get(0).next_seq()), |end| {
+                start_of_lane(*end).checked_sub(1)
+            });
+            page.ends = ends.collect();
         }
         let (mut skip, mut bytes) = (request.skip, 0);
         for lane in (lanes.lane_of(request.from)..lanes.count()).map(|lane| lanes.get(lane)) {
-            for segment in lane.segments.range(lane.position_from(request.from)..) {
-                let is_complete = segment.first >= request.from;
-                if is_complete && u64::from(segment.alive) <= skip {
-                    skip -= u64::from(segment.alive);
+            for segment in lane.segments().range(lane.position_from(request.from)..) {
+                let is_complete = segment.first() >= request.from;
+                if is_complete && u64::from(segment.alive()) <= skip {
+                    skip -= u64::from(segment.alive());
                     continue;
                 }
-                let mut next = segment.next_alive(request.from.max(segment.first));
+                let mut next = segment.next_alive(request.from.max(segment.first()));
                 while let Some(seq) = next {
                     next = segment.next_alive(seq + 1);
                     if skip > 0 {
@@ -103,7 +105,7 @@ impl BrowsePage {
 impl BrowsedMessage {
     pub(super) fn find(states: &MessageStates, seqs: &[u64]) -> Vec<Self> {
         let found = seqs.iter().filter_map(|seq| {
-            let segment = states.messages.segment_of(*seq).filter(|segment| !segment.is_settled(*seq))?;
+            let segment = states.store.segment_of(*seq).filter(|segment| !segment.is_settled(*seq))?;
             Some(Self::new(states, segment, *seq))
         });
         found.collect()
@@ -113,10 +115,10 @@ impl BrowsedMessage {
         let (state, requeues) = (states.message_state(seq), segment.requeues(seq));
         let record = match segment.share_record(seq) {
             Some(record) => RecordLocation::InMemory(record),
-            None => RecordLocation::InChunk(segment.first, segment.position(seq)),
+            None => RecordLocation::InChunk(segment.first(), segment.position(seq)),
         };
         let is_requeued = states.was_returned(seq) || state == MessageState::Delayed || requeues > 0;
-        let redelivered = is_requeued || seq < states.lanes().containing(seq).redelivered_below;
+        let redelivered = is_requeued || seq < states.marks_at(seq).redelivered_below;
         Self { seq, state, redelivered, requeues, record }
     }
 }
@@ -124,12 +126,12 @@ impl BrowsedMessage {
 /// Returns the lowest number from `from` on for which [`is_before_ends`] is true. It may be in a later lane.
 #[must_use]
 pub fn first_before_ends(from: u64, ends: &[u64]) -> Option<u64> {
-    let first_in_lane = |end: &u64| Some(from.max(super::lanes::start_of_lane(*end))).filter(|seq| seq < end);
+    let first_in_lane = |end: &u64| Some(from.max(start_of_lane(*end))).filter(|seq| seq < end);
     ends.iter().filter_map(first_in_lane).min()
 }
 
 /// Whether a message existed when the queue returned these [`BrowsePage::ends`].
 #[must_use]
 pub fn is_before_ends(seq: u64, ends: &[u64]) -> bool {
-    ends.iter().any(|end| super::lanes::is_same_lane(*end, seq) && seq < *end)
+    ends.iter().any(|end| start_of_lane(*end) == start_of_lane(seq) && seq < *end)
 }

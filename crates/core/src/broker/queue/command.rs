@@ -5,18 +5,22 @@
 
 use bytes::Bytes;
 
-use super::delivery::Dispatcher;
+use super::admission::Way;
+use super::kinds::Kind;
 use super::pending_deletion::PendingDeletion;
-use super::segment::StoreState;
-use super::tables::Change;
-use super::ways::Way;
+use super::store::{Change, StoreState};
 use super::{
-    ConsumerId, ConsumerSpec, DeathReason, DueMessages, Effect, Options, Queue, SeqRange, Settlement,
+    CommitKey, ConsumerId, ConsumerSpec, DeathReason, DueMessages, Effect, GetReply, Options, Queue,
+    SeqRange, Settlement,
 };
 use crate::broker::batch::Batch;
-use crate::broker::deduplication::Id;
+use crate::broker::deduplication::{Id, Lifetime};
 use crate::broker::exit::Exit;
+use crate::broker::ids::QueueId;
 use crate::broker::trace::Event;
+
+/// A command expires no more messages when its log record has this size. Each check of a half message adds a copy.
+const LOGGED_BYTES_PER_STEP: usize = 16 << 20;
 
 /// Maximum number of messages that one command expires, counts or drops in addition to its own. This takes a
 /// fraction of a millisecond.
@@ -33,6 +37,13 @@ pub enum QueueCommand {
     EnqueueMoved(Batch),
     /// Enqueue messages from a backup. In a stream they begin at this offset, or are rejected if it was used.
     EnqueueRestored(Batch, Option<u64>),
+    /// Enqueue a committed half message, unless it has arrived before. A full queue cannot reject it.
+    EnqueueHalfMessage(Batch, CommitKey),
+    /// Enqueue the messages of a transaction that another place has decided, unless they have arrived before. A full
+    /// queue cannot reject them.
+    EnqueueForwarded(Batch, CommitKey),
+    /// Enqueue messages of the predecessor that have this requeue count.
+    EnqueueMigrated(Batch, u32),
     /// Leave this many offsets of a stream unused, and log that. Other queues ignore it.
     SkipOffsets(u64),
     /// Add an ID to the cache: the ID, its expiry, and whether it survives a restart.
@@ -41,11 +52,12 @@ pub enum QueueCommand {
     ForgetIds(usize),
     /// Return copies of all ready messages. The number identifies the replay.
     ReplayHistory(u64),
-    /// Enqueue the messages for the reservation that starts with this number, see [`Queue::reserve`]. The log
-    /// already contains them.
-    FillReservation(u64, Batch),
-    /// Cancel the reservation that starts with this number.
-    ReleaseReservation(u64),
+    /// Apply the part of a transaction that [`Queue::reserve`] has given this number.
+    Commit(u64),
+    /// Drop a reserved part. Its deliveries stay unacknowledged.
+    Abort(u64),
+    /// The target has stored the messages of an [`Effect::Forward`] with this number, or they were undeliverable.
+    Forwarded(u64, QueueId),
     /// Acknowledge, reject or requeue deliveries. Requeued messages get their old positions.
     Settle(Settlement, ConsumerId, Vec<SeqRange>),
     /// Add a consumer. The caller has checked [`Queue::may_consume`].
@@ -107,6 +119,9 @@ impl QueueCommand {
             Self::Enqueue(batch)
             | Self::EnqueueDeadLetters(batch)
             | Self::EnqueueMoved(batch)
+            | Self::EnqueueHalfMessage(batch, _)
+            | Self::EnqueueForwarded(batch, _)
+            | Self::EnqueueMigrated(batch, _)
             | Self::EnqueueRestored(batch, _) => Some(batch),
             _ => None,
         }
@@ -115,10 +130,9 @@ impl QueueCommand {
 
 impl Queue {
     /// Executes a command and appends its effects.
-    pub fn apply(&mut self, command: QueueCommand, now_ms: u64, effects: &mut Vec<Effect>) {
-        let is_tick = matches!(command, QueueCommand::Tick);
-        let mut command =
-            if self.has_features() { self.before_command(command, now_ms, effects) } else { command };
+    pub fn apply(&mut self, mut command: QueueCommand, now_ms: u64, effects: &mut Vec<Effect>) {
+        let (start, is_tick) = (effects.len(), matches!(command, QueueCommand::Tick));
+        self.begin_command(now_ms, effects);
         let arrived = command.new_messages().map(|batch| {
             *batch = self.adapt_batch(std::mem::take(batch));
             u64::from(batch.count)
@@ -133,135 +147,212 @@ impl Queue {
             self.expire(now_ms, effects);
             self.serve_consumers(effects);
         }
-        // Deliver before enforcing the limits, which may be 0.
-        if self.are_deliveries_recovering || self.may_have_duplicates() {
+        self.finish_command(start, arrived.unwrap_or(0), now_ms, effects);
+        if !is_tick {
+            self.counters.record(self.has_ready_consumer(), now_ms);
+        }
+    }
+
+    /// Executes a request that has a result, as one command. Due messages expire first, so that they do not count.
+    pub(super) fn answer<T>(
+        &mut self,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+        request: impl FnOnce(&mut Self, &mut Vec<Effect>) -> T,
+    ) -> T {
+        let start = effects.len();
+        self.begin_command(now_ms, effects);
+        self.expire(now_ms, effects);
+        let result = request(self, effects);
+        self.states.end_retries(now_ms, effects);
+        self.serve_consumers(effects);
+        self.finish_command(start, 0, now_ms, effects);
+        result
+    }
+
+    #[inline]
+    fn begin_command(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+        if std::mem::take(&mut self.is_starting) {
+            self.start(now_ms, effects);
+        }
+        if self.has_features() {
+            self.before_command(now_ms);
+        }
+    }
+
+    /// Enforces the limits, and puts the log record before the effects of the command, which begin at `start`.
+    #[inline]
+    fn finish_command(&mut self, start: usize, arrived: u64, now_ms: u64, effects: &mut Vec<Effect>) {
+        // The limits follow the deliveries, because they may be 0.
+        if self.are_deliveries_recovering {
             self.is_enforcing_limits = true;
         } else if self.is_enforcing_limits || self.dead_letters.has_many(&self.states) {
-            self.enforce_limits(arrived.unwrap_or(0), effects);
+            self.enforce_limits(arrived, effects);
         } else {
             self.drop_excess(u64::MAX, effects);
         }
         // The chunk that a replay waits for may have been deleted.
-        self.history_replays.advance(&mut self.states.messages, effects);
+        self.history_replays.advance(&mut self.states, effects);
         self.dead_letters.continue_sending(&mut self.states, effects);
         if self.has_features() {
             self.after_command(now_ms, effects);
         }
-        self.report_settled(effects);
+        if let Some(changes) = self.states.store.take_changes() {
+            effects.insert(start, Effect::Log(changes));
+        }
+        effects.extend(self.states.store.take_obsolete_chunks().into_iter().map(Effect::DeleteChunk));
+        self.drop_idle_lanes();
         if self.has_pending_deletion() {
             self.continue_deletion(now_ms, effects);
         }
-        if !is_tick {
-            self.counters.record(self.has_ready_consumer(), now_ms);
-        }
         #[cfg(all(debug_assertions, feature = "small-limits"))]
         super::invariants::check(&self.states);
-        debug_assert_eq!(self.flow().remaining(), self.states.messages.alive, "every exit must be counted");
+        debug_assert_eq!(self.flow().remaining(), self.states.store.alive(), "every exit must be counted");
         debug_assert_eq!(
-            self.states.messages.alive,
+            self.states.store.alive(),
             self.states.ready() + self.states.unacked() + self.states.withheld().len() as u64,
             "every message must be ready, unacknowledged or withheld"
         );
     }
 
+    /// Followers would not know which lanes their leader has dropped, and tenants plan with the numbers of theirs.
+    #[inline]
+    pub(super) fn drop_idle_lanes(&mut self) {
+        if !self.options.replicated && self.states.store.layout().tenants.is_none() {
+            self.states.store.drop_idle_lanes();
+        }
+    }
+
     fn execute(&mut self, command: QueueCommand, now_ms: u64, effects: &mut Vec<Effect>) {
+        use QueueCommand as Command;
         match command {
-            QueueCommand::Synced | QueueCommand::Tick => {}
-            QueueCommand::Enqueue(batch) => self.enqueue_published(batch, now_ms, effects),
-            QueueCommand::EnqueueDeadLetters(batch) => self.enqueue_transferred(batch, now_ms, effects),
-            QueueCommand::EnqueueMoved(batch) => self.admit_from_operator(Way::Job, batch, now_ms, effects),
-            QueueCommand::SkipOffsets(count) => {
-                if let Some(next) = self.skip_offsets(count) {
-                    self.tables.change(&mut self.states, &self.options, Change::SkipOffsets(next));
-                }
+            Command::Tick => {}
+            Command::Enqueue(batch) if self.options.is_delay_queue => {
+                self.enqueue_with_requests(batch, now_ms, effects)
             }
-            QueueCommand::EnqueueRestored(batch, offset) => {
-                self.enqueue_restored(batch, offset, now_ms, effects);
+            Command::Enqueue(batch) => self.admit(Way::Publish, batch, 0, now_ms, effects),
+            Command::EnqueueDeadLetters(batch) => self.admit(Way::DeadLetter, batch, 0, now_ms, effects),
+            Command::EnqueueMoved(batch) => self.admit(Way::Job, batch, 0, now_ms, effects),
+            Command::EnqueueRestored(batch, offset) => self.enqueue_restored(batch, offset, now_ms, effects),
+            Command::EnqueueHalfMessage(batch, key) => {
+                self.enqueue_committed(Way::Commit, key, batch, now_ms, effects)
             }
-            QueueCommand::FillReservation(first, batch) => {
-                self.counters.messages.publish += u64::from(batch.count);
-                self.fill_reservation(first, &batch, now_ms, effects);
+            Command::EnqueueForwarded(batch, key) => {
+                self.enqueue_committed(Way::DecidedTransaction, key, batch, now_ms, effects)
             }
-            QueueCommand::ReleaseReservation(first) => {
-                self.states.reservations.take(first);
+            Command::EnqueueMigrated(batch, requeues) => {
+                self.enqueue_migrated(&batch, requeues, now_ms, effects)
             }
-            QueueCommand::Settle(settlement, consumer, ranges) => {
-                self.counters.messages.ack +=
-                    self.settling().settle(settlement, consumer, &ranges, now_ms, effects);
+            Command::SkipOffsets(count) => drop(self.skip_offsets(count)),
+            Command::Commit(number) => self.commit(number, now_ms, effects),
+            Command::Abort(number) => self.abort(number),
+            Command::Forwarded(number, target) => {
+                self.states.store.record(&Change::Forwarded(number, target))
             }
-            QueueCommand::Consume(spec) => {
-                self.pending_deletion = None;
-                self.consumers.add(spec);
+            Command::Settle(kind, consumer, ranges) => self.settle(kind, consumer, &ranges, now_ms, effects),
+            Command::Consume(spec) => self.add_consumer(spec, now_ms, effects),
+            Command::Suspend(consumer) => self.consumers.suspend(consumer),
+            Command::Cancel(consumer) => self.cancel_consumer(consumer, now_ms),
+            Command::RecoverDeliveries(consumer, ranges) => self.recover_deliveries(consumer, &ranges),
+            Command::DeliveriesRecovered => self.are_deliveries_recovering = false,
+            Command::ConsumersRecovered => self.finish_consumer_recovery(now_ms),
+            Command::Credit(consumer, bytes) => {
+                self.change_consumer(consumer, |all| all.credit(consumer, bytes))
             }
-            QueueCommand::Suspend(consumer) => self.consumers.suspend(consumer),
-            QueueCommand::Cancel(consumer) => {
-                if self.consumers.cancel(consumer, &self.options) {
-                    self.check_last_consumer(now_ms);
-                }
+            Command::Resume(consumer) => self.change_consumer(consumer, |all| all.resume(consumer)),
+            Command::SetPrefetch(consumer, prefetch) => {
+                self.change_consumer(consumer, |all| all.set_prefetch(consumer, prefetch))
             }
-            QueueCommand::RecoverDeliveries(consumer, ranges) => self.recover_deliveries(consumer, &ranges),
-            QueueCommand::DeliveriesRecovered => self.are_deliveries_recovering = false,
-            QueueCommand::ConsumersRecovered => {
-                if self.consumers.finish_recovery() {
-                    self.check_last_consumer(now_ms);
-                }
+            // Clients of a stream get an error for these two.
+            Command::Get { .. } if self.options.is_stream() => {
+                effects.push(Effect::ReplyToGet(GetReply::Empty))
             }
-            QueueCommand::Credit(consumer, bytes) => self.consumers.credit(consumer, bytes),
-            QueueCommand::Resume(consumer) => self.consumers.resume(consumer),
-            QueueCommand::SetPrefetch(consumer, prefetch) => self.consumers.set_prefetch(consumer, prefetch),
-            QueueCommand::Get { no_ack } => {
+            Command::Purge if self.options.is_stream() => {}
+            Command::Get { no_ack } => {
                 self.mark_used(now_ms);
                 self.consumers.push_get(no_ack);
             }
-            QueueCommand::RecordId(id, expires_at_ms, is_durable) => {
-                self.ids.record(&self.options, id, expires_at_ms, is_durable, effects);
+            Command::Purge => self.purge(),
+            Command::RecordId(id, expires_at_ms, is_durable) => {
+                let (lifetime, is_durable) =
+                    (Lifetime::UntilMs(expires_at_ms), is_durable && self.options.durable);
+                self.states.store.record(&Change::Id { id, lifetime, is_durable });
             }
-            QueueCommand::ForgetIds(bytes_max) => self.ids.forget(&self.options, bytes_max, effects),
-            QueueCommand::ReplayHistory(number) => {
-                self.history_replays.start(&mut self.states.messages, number, effects);
-            }
-            QueueCommand::Purge => {
-                self.states.purge();
-                self.clear_ids(effects);
-            }
-            QueueCommand::Touch => self.mark_used(now_ms),
-            QueueCommand::SetOptions(options) => {
-                self.change_options(*options, now_ms);
-                self.check_stored_publishes(effects);
-            }
-            QueueCommand::ResumeDeadLetters => self.dead_letters.resume(),
-            QueueCommand::DeadLettered(seqs, exit) => self.states.dead_lettered(seqs, exit),
-            QueueCommand::SettleClaimed(seqs, exit) => self.states.settle_claimed(&seqs, exit),
-            QueueCommand::ReleaseClaims(seqs) => self.states.release_claims(&seqs, effects),
-            QueueCommand::ChunkLoaded(first, chunk) => self.chunk_loaded(first, &chunk, now_ms, effects),
-            QueueCommand::ChunkLost(first) => self.states.messages.chunk_lost(first),
-            QueueCommand::DueMessagesLoaded(messages) => self.due_loading.receive(messages),
+            Command::ForgetIds(bytes_max) => self.forget_ids(bytes_max),
+            Command::ReplayHistory(number) => self.history_replays.start(&mut self.states, number, effects),
+            Command::Touch => self.mark_used(now_ms),
+            Command::SetOptions(options) => self.change_options(*options, now_ms),
+            Command::Synced => self.kind.stream_mut().into_iter().for_each(|stream| stream.synced()),
+            Command::ResumeDeadLetters => self.dead_letters.resume(),
+            Command::DeadLettered(seqs, exit) => self.settle_dead_letters(seqs, exit, effects),
+            Command::SettleClaimed(seqs, exit) => self.states.settle_claimed(&seqs, exit),
+            Command::ReleaseClaims(seqs) => self.states.release_claims(&seqs, effects),
+            Command::ChunkLoaded(first, chunk) => self.chunk_loaded(first, &chunk, now_ms, effects),
+            Command::ChunkLost(first) => self.states.store.chunk_lost(first),
+            Command::DueMessagesLoaded(messages) => self.due_loading.receive(messages),
         }
     }
 
-    pub(super) fn serve_consumers(&mut self, effects: &mut Vec<Effect>) {
-        if self.has_overdue_messages || self.are_deliveries_recovering {
-            return;
-        }
-        let Self { options, states, consumers, counters, served_slots, features, .. } = self;
-        let mut dispatcher = Dispatcher { options, states, consumers, counters, served_slots };
-        if !features.delivers() {
-            dispatcher.serve(effects);
-        } else if let Some(keyed) = &mut features.keyed {
-            keyed.serve(&mut dispatcher, effects);
+    #[inline]
+    pub(super) fn settle(
+        &mut self,
+        kind: Settlement,
+        id: ConsumerId,
+        ranges: &[SeqRange],
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.with_stream(|stream, queue| stream.settle(queue, id, ranges, kind, now_ms)).is_none() {
+            self.counters.messages.ack += self.settle_deliveries(kind, id, ranges, now_ms, effects);
         }
     }
 
-    /// Logs settled messages and deletes chunks without messages.
-    fn report_settled(&mut self, effects: &mut Vec<Effect>) {
-        if !self.states.messages.settled.is_empty() {
-            let ranges = std::mem::take(&mut self.states.messages.settled);
-            if self.options.durable {
-                effects.push(Effect::LogSettle(ranges));
+    fn add_consumer(&mut self, spec: ConsumerSpec, now_ms: u64, effects: &mut Vec<Effect>) {
+        self.pending_deletion = None;
+        if self.options.is_stream() {
+            self.with_stream(|stream, queue| stream.add_consumer(queue, spec, now_ms, effects));
+        } else {
+            self.consumers.add(spec);
+        }
+    }
+
+    fn cancel_consumer(&mut self, id: ConsumerId, now_ms: u64) {
+        let is_stream = self.with_stream(|stream, queue| stream.cancel(queue, id, now_ms)).is_some();
+        if !is_stream && self.consumers.cancel(id, &self.options) {
+            self.check_last_consumer(now_ms);
+        }
+    }
+
+    fn finish_consumer_recovery(&mut self, now_ms: u64) {
+        if self.consumers.finish_recovery() {
+            self.check_last_consumer(now_ms);
+        }
+        self.with_stream(|stream, queue| stream.elect_all(queue, now_ms));
+    }
+
+    /// Makes a change after which the consumer may be able to receive more.
+    #[inline]
+    fn change_consumer(&mut self, id: ConsumerId, change: impl FnOnce(&mut super::QueueConsumers)) {
+        change(&mut self.consumers);
+        self.kind.stream_mut().into_iter().for_each(|stream| stream.wake(id));
+    }
+
+    /// Also forgets all IDs, so that purged messages can be published again.
+    fn purge(&mut self) {
+        if let Some(groups) = self.kind.groups() {
+            groups.all_states_changed(&mut self.states);
+        }
+        self.states.purge();
+        self.forget_ids(0);
+    }
+
+    fn settle_dead_letters(&mut self, seqs: Vec<u64>, exit: Exit, effects: &mut Vec<Effect>) {
+        if exit == Exit::DeadLettered && self.options.settings().is_traced {
+            for seq in seqs.iter().filter(|seq| self.states.withheld().contains(seq)) {
+                self.states.trace(&self.options, Event::DeadLettered, *seq, effects);
             }
         }
-        effects.extend(self.states.messages.obsolete_chunks.drain(..).map(Effect::DeleteChunk));
-        self.states.messages.drop_idle_lanes();
+        self.states.dead_lettered(seqs, exit);
     }
 
     /// Returns when the queue needs the next [`QueueCommand::Tick`], Unix milliseconds.
@@ -270,7 +361,7 @@ impl Queue {
         if self.are_deliveries_recovering {
             return None;
         }
-        if self.is_enforcing_limits && self.can_enforce_limits() && !self.may_have_duplicates()
+        if self.is_enforcing_limits && self.can_enforce_limits()
             || self.dead_letters.can_continue(&self.states)
         {
             return Some(0);
@@ -311,8 +402,7 @@ impl Queue {
             }
             // The segment has only the arrival time of its first message. The chunk contains that of this
             // message.
-            let messages = &mut self.states.messages;
-            if messages.position(seq).is_some_and(|at| messages.ensure_hot(at, effects)) {
+            if self.states.store.position(seq).is_some_and(|at| self.states.ensure_hot(at, effects)) {
                 self.expire_ready(seq, now_ms, effects);
             }
         }
@@ -324,7 +414,11 @@ impl Queue {
 
     /// Whether the step has reached its limit. In that case overdue messages remain.
     fn is_step_over(&mut self, left: &mut u64) -> bool {
-        self.has_overdue_messages = *left == 0 || self.dead_letters.must_wait(&self.states);
+        let is_record_full = self.options.is_delay_queue
+            && left.is_multiple_of(8)
+            && *left < MESSAGES_PER_STEP
+            && self.states.store.unlogged_bytes() > LOGGED_BYTES_PER_STEP;
+        self.has_overdue_messages = *left == 0 || is_record_full || self.dead_letters.must_wait(&self.states);
         *left = left.saturating_sub(1);
         self.has_overdue_messages
     }
@@ -333,22 +427,6 @@ impl Queue {
         let expires_ms =
             self.options.expires_ms.filter(|_| self.consumers.len() == 0 && !self.has_pending_deletion())?;
         Some(self.last_used_ms.saturating_add(expires_ms))
-    }
-
-    /// Expires a message if it is ready. Unacknowledged messages do not expire (RabbitMQ: Time-To-Live).
-    fn expire_ready(&mut self, seq: u64, now_ms: u64, effects: &mut Vec<Effect>) {
-        if !self.states.is_ready(seq) {
-            return;
-        }
-        if self.options.settings().transactions.is_some() {
-            if let Some((copy, effect)) = self.named().check_half_message(seq, now_ms, effects) {
-                self.enqueue_copy(&copy, now_ms, effects);
-                effects.push(effect);
-            }
-            return;
-        }
-        self.states.messages.trace(&self.options, Event::Expired, seq, effects);
-        self.dead_letters.remove_ready(&mut self.states, seq, DeathReason::Expired, effects);
     }
 
     /// Performs one step towards the new limits. It may also drop as many messages as have just arrived, so
@@ -374,11 +452,11 @@ impl Queue {
     fn drop_excess(&mut self, mut max: u64, effects: &mut Vec<Effect>) {
         while max > 0 && self.states.limits().must_drop(self.states.limited_count()) {
             let of_tenant =
-                self.features.tenants().and_then(|tenants| tenants.oldest_of_largest(&mut self.states));
+                self.kind.tenants().and_then(|tenants| tenants.oldest_of_largest(&mut self.states));
             let next = of_tenant.or_else(|| self.states.next_ready());
             // A message in a retry delay keeps its place in the queue. If it were spared, a queue full of such
             // messages would drop each new one right after confirming it.
-            let from = of_tenant.map_or(0, |(_, seq)| self.states.lanes().containing(seq).base);
+            let from = of_tenant.map_or(0, |(_, seq)| self.states.lanes().containing(seq).base());
             let delayed = self.states.end_first_retry(from..next.map_or(u64::MAX, |(_, seq)| seq), effects);
             let Some((at, seq)) = delayed.or(next) else {
                 return;
@@ -386,9 +464,9 @@ impl Queue {
             if self.options.dead_letters
                 || delayed.is_some()
                 || !self.states.requeued().is_empty()
-                || self.options.features.is_some()
+                || self.has_features()
             {
-                self.states.messages.trace(&self.options, Event::Dropped, seq, effects);
+                self.states.trace(&self.options, Event::Dropped, seq, effects);
                 self.dead_letters.remove_ready(&mut self.states, seq, DeathReason::MaxLength, effects);
                 max -= 1;
             } else {
@@ -426,80 +504,43 @@ impl Queue {
             && (self.has_overdue_messages
                 || self.is_outpaced()
                 || self.due_loading.is_behind(now_ms)
-                || self
-                    .states
-                    .messages
-                    .segments()
-                    .any(|segment| segment.is_loading && segment.must_be_read()))
-    }
-
-    /// Whether a transaction may settle these messages. `is_held` says whether its consumer has them, as far as the
-    /// caller knows.
-    ///
-    /// After a change of the leader or a broken link, two workers can have the same job. If both could commit, the job
-    /// would have two results, so a message must still be unacknowledged. A commit that was in flight during the change
-    /// reaches the new leader before the report of its deliveries. These messages are ready then, and have not been
-    /// given to anyone else while the leader still waits for such reports.
-    #[must_use]
-    pub fn may_settle_in_transaction(&self, ranges: &[SeqRange], is_held: bool) -> bool {
-        let mut seqs = ranges.iter().flat_map(|(first, count)| *first..first.saturating_add(*count));
-        if self.options.is_stream() {
-            // Settling removes nothing from a stream.
-            true
-        } else if is_held {
-            seqs.all(|seq| self.states.is_unacked(seq))
-        } else {
-            self.are_deliveries_recovering && seqs.all(|seq| self.states.is_ready(seq))
-        }
-    }
-
-    /// Enqueues messages at their reserved numbers. The caller has logged them.
-    fn fill_reservation(&mut self, first: u64, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) {
-        let reservation = self.states.reservations.take(first);
-        debug_assert_eq!(reservation.map(|reservation| reservation.count), Some(batch.count.into()));
-        if reservation.is_none() {
-            return;
-        }
-        self.expire(now_ms, effects);
-        self.states.fill(first, batch, self.has_ready_consumer());
-        let mut duplicates = self.check_stored(first, batch, now_ms, effects);
-        if self.has_features() {
-            duplicates.extend(self.named().repeated_half_messages(first, batch));
-            duplicates.sort_unstable();
-            duplicates.dedup();
-            self.on_arrival(first, batch, now_ms, effects);
-        }
-        self.states.finish_fill(first, batch, &duplicates);
-        // Deliver before expiring messages, because the time to live may be 0.
-        self.serve_consumers(effects);
-        self.states.record_due_times(first, batch);
+                || self.states.store.segments().any(|segment| segment.is_loading() && segment.must_be_read()))
     }
 
     /// Makes messages unacknowledged that the previous leader delivered to a consumer.
     fn recover_deliveries(&mut self, consumer: ConsumerId, ranges: &[SeqRange]) {
-        if !self.are_deliveries_recovering {
+        let is_stream =
+            self.with_stream(|stream, queue| stream.recover_deliveries(queue, consumer, ranges)).is_some();
+        if is_stream || !self.are_deliveries_recovering {
             return;
         }
         for (first, length) in ranges {
             for seq in self.states.recover_range(*first, first.saturating_add(*length)) {
-                self.features.recover_delivery(seq);
+                self.kind.keyed_mut().into_iter().for_each(|keyed| keyed.recover_delivery(seq));
             }
         }
         self.consumers.recover_unacked(consumer, ranges.iter().map(|(_, length)| length).sum());
     }
 
     fn chunk_loaded(&mut self, first: u64, chunk: &Bytes, now_ms: u64, effects: &mut Vec<Effect>) {
-        let Some(at) = self.states.messages.load_chunk(first, chunk) else {
-            return self.states.messages.chunk_lost(first);
+        if let Some(stream) = self.kind.stream_mut() {
+            stream.chunk_loaded(&mut self.states, first);
+        }
+        let Some(at) = self.states.store.load_chunk(first, chunk) else {
+            return self.states.store.chunk_lost(first);
         };
         let has_dead_letters = self.dead_letters.send_from_chunk(&self.states, at, effects);
-        let Some(segment) = self.states.messages.get(at) else { return };
+        let Some(segment) = self.states.store.get(at) else { return };
         let has_requeued = self.states.requeued().has_any_in(first, segment.end());
-        let stored = segment.store_state == StoreState::Stored;
-        self.history_replays.advance(&mut self.states.messages, effects);
+        let stored = segment.store_state() == StoreState::Stored;
+        self.history_replays.advance(&mut self.states, effects);
         self.states.record_segment_due_times(at);
-        if stored && !self.features.delivers() && !has_requeued && !has_dead_letters {
-            self.cold_storage().unload_unless_next(at, now_ms);
+        if stored
+            && matches!(self.kind, Kind::InOrder | Kind::Waiting(_))
+            && !has_requeued
+            && !has_dead_letters
+        {
+            self.unload_unless_next(at, now_ms);
         }
     }
 }

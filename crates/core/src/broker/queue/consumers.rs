@@ -5,11 +5,13 @@
 //! active one, and an auto-delete queue is not deleted.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::Options;
 use super::effect::DeliveryEntry;
 use super::prefetch::SharedPrefetch;
+use super::store::Segment;
 use super::turns::Turns;
 use crate::broker::arguments::StreamConsumer;
 use crate::broker::maps::Map;
@@ -28,6 +30,25 @@ pub(super) trait MessageSource {
     /// Takes up to `max` messages, and stops after the one that reaches `bytes`. Returns the length of their
     /// records. Takes none if the messages must be processed one by one.
     fn take_run(&mut self, max: u64, bytes: u64, entries: &mut Vec<DeliveryEntry>) -> u64;
+}
+
+/// Appends the entries for a [`Segment::plain_run`] of first deliveries. Returns their number and the range of their
+/// records.
+#[inline]
+pub(super) fn take_plain_run(
+    segment: &Segment,
+    seqs: Range<u64>,
+    bytes: u64,
+    entries: &mut Vec<DeliveryEntry>,
+) -> Option<(u64, Range<u32>)> {
+    let (offsets, end) = segment.plain_run(seqs.clone(), bytes)?;
+    entries.extend(seqs.zip(offsets).map(|(seq, &offset)| DeliveryEntry {
+        seq,
+        offset,
+        redelivered: false,
+        requeues: 0,
+    }));
+    Some((offsets.len() as u64, *offsets.first()?..end))
 }
 
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]

@@ -11,10 +11,10 @@ use bytes::BytesMut;
 
 use super::Options;
 use super::effect::{DeathReason, Effect};
-use super::lanes::SegmentPosition;
-use super::segment::{Segment, to_usize};
 use super::states::MessageStates;
-use super::tables::QueueTables;
+use super::store::SegmentPosition;
+use super::store::{Segment, to_usize};
+
 use crate::broker::batch;
 
 /// Maximum number of a queue's dead letters and delayed messages that are in flight to their targets.
@@ -37,6 +37,8 @@ pub(super) struct DeadLetters {
     pending: PendingDeadLetters,
     /// Time of the restart or leader change; 0 for a new queue.
     recovered_ms: u64,
+    /// Commits with lower numbers are from before that time.
+    first_commit: u64,
     /// Whether the queue has a dead-letter exchange.
     is_enabled: bool,
     is_delay_queue: bool,
@@ -129,8 +131,8 @@ impl PendingDeadLetters {
 }
 
 impl DeadLetters {
-    pub(super) fn set_recovered(&mut self, now_ms: u64) {
-        self.recovered_ms = now_ms;
+    pub(super) fn set_recovered(&mut self, now_ms: u64, first_commit: u64) {
+        (self.recovered_ms, self.first_commit) = (now_ms, first_commit);
     }
 
     pub(super) fn set_checks_paused(&mut self, is_paused: bool) {
@@ -163,20 +165,25 @@ impl DeadLetters {
         &self,
         states: &MessageStates,
         options: &Options,
-        tables: &QueueTables,
+
         seq: u64,
         reason: DeathReason,
         record: &[u8],
     ) -> bool {
-        if let Some(was_released) = tables.was_released_before_recovery(options, seq) {
-            return was_released;
+        if options.settings().transactions.is_some() {
+            // A half message leaves only after its commit, whose number says when that was.
+            return states
+                .store
+                .tables()
+                .released()
+                .get(&seq)
+                .is_some_and(|number| *number < self.first_commit);
         }
         let was_due = |(message, _): (batch::Message<'_>, usize)| {
             let by_queue_ms = options.message_ttl_ms.map(|ttl_ms| message.enqueued_ms.saturating_add(ttl_ms));
             by_queue_ms.into_iter().chain(message.due_at_ms).any(|at_ms| self.was_due_before_recovery(at_ms))
         };
-        let lanes = states.lanes();
-        seq < lanes.get(lanes.lane_of(seq)).redelivered_below
+        seq < states.marks_at(seq).redelivered_below
             && (reason != DeathReason::Expired || batch::read(record).is_some_and(was_due))
     }
 
@@ -232,7 +239,7 @@ impl DeadLetters {
         reason: DeathReason,
         effects: &mut Vec<Effect>,
     ) {
-        let segment = states.messages.segment_of(seq).filter(|_| self.pending.is_empty());
+        let segment = states.store.segment_of(seq).filter(|_| self.pending.is_empty());
         match segment.and_then(|segment| segment.share_record(seq)) {
             Some(record) => effects.push(Effect::DeadLetter { seq, reason, record }),
             None => self.pending.push(seq, reason),
@@ -240,17 +247,17 @@ impl DeadLetters {
     }
 
     /// Adds a ready message to the pending dead letters.
-    pub(super) fn send_later(&mut self, states: &mut MessageStates, seq: u64) {
+    pub(super) fn send_later(&mut self, states: &mut MessageStates, seq: u64, reason: DeathReason) {
         states.withhold_ready(seq);
-        self.pending.push(seq, DeathReason::Expired);
+        self.pending.push(seq, reason);
     }
 
     /// Whether pending dead letters can be sent now, without waiting for a chunk that is already loading.
     pub(super) fn can_continue(&self, states: &MessageStates) -> bool {
         let first = self.pending.first().filter(|_| !self.is_postponed && self.may_send(states));
         first.is_some_and(|(seq, _)| {
-            let segment = states.messages.segment_of(seq);
-            segment.is_none_or(|segment| !segment.is_loading || !must_load(segment, seq))
+            let segment = states.store.segment_of(seq);
+            segment.is_none_or(|segment| !segment.is_loading() || !must_load(segment, seq))
         })
     }
 
@@ -262,7 +269,7 @@ impl DeadLetters {
         }
         self.send_pending(states, DEAD_LETTERS_PER_STEP, COPIED_BYTES_PER_STEP, effects);
         for at in self.next_chunks(states, None) {
-            states.messages.ensure_hot(at, effects);
+            states.ensure_hot(at, effects);
         }
     }
 
@@ -274,9 +281,9 @@ impl DeadLetters {
         effects: &mut Vec<Effect>,
     ) -> bool {
         let is_idle = self.pending.is_empty() || self.is_postponed;
-        let Some(segment) = states.messages.get(at).filter(|_| !is_idle) else { return false };
-        let (first, end) = (segment.first, segment.end());
-        let (max, before) = (to_usize(segment.alive).max(DEAD_LETTERS_PER_STEP), effects.len());
+        let Some(segment) = states.store.get(at).filter(|_| !is_idle) else { return false };
+        let (first, end) = (segment.first(), segment.end());
+        let (max, before) = (to_usize(segment.alive()).max(DEAD_LETTERS_PER_STEP), effects.len());
         // With a limit of bytes, the later messages of this chunk could overtake others.
         self.send_pending(states, max, usize::MAX, effects);
         if self.next_chunks(states, Some(at)).contains(&at) {
@@ -306,7 +313,7 @@ impl DeadLetters {
         for _ in 0..max {
             let Some((seq, reason)) = self.pending.first().filter(|_| bytes_left > 0) else { return };
             // Skip messages that were settled in the meantime or cannot be read.
-            let segment = states.messages.segment_of(seq).filter(|_| states.withheld().contains(&seq));
+            let segment = states.store.segment_of(seq).filter(|_| states.withheld().contains(&seq));
             if segment.is_some_and(|segment| must_load(segment, seq)) {
                 return;
             }
@@ -346,7 +353,7 @@ impl DeadLetters {
 
 /// Sends a dead letter if it is in memory and was not settled in the meantime.
 fn send_if_loaded(states: &MessageStates, seq: u64, reason: DeathReason, effects: &mut Vec<Effect>) {
-    let segment = states.messages.segment_of(seq).filter(|_| states.withheld().contains(&seq));
+    let segment = states.store.segment_of(seq).filter(|_| states.withheld().contains(&seq));
     let record = segment.and_then(|segment| segment.share_record(seq));
     effects.extend(record.map(|record| Effect::DeadLetter { seq, reason, record }));
 }
@@ -356,9 +363,9 @@ fn segments_with(states: &MessageStates, run: DeadLetterRun) -> impl Iterator<It
     let lane = states.lanes().lane_of(run.first);
     let state = states.lanes().get(lane);
     let start = state.position_from(run.first);
-    let segments = state.segments.range(start..).take_while(move |segment| segment.first < run.end());
+    let segments = state.segments().range(start..).take_while(move |segment| segment.first() < run.end());
     let positions = segments.enumerate().filter(move |(_, segment)| {
-        let (from, to) = (run.first.max(segment.first), run.end().min(segment.end()));
+        let (from, to) = (run.first.max(segment.first()), run.end().min(segment.end()));
         states.withheld().range(from..to).next().is_some()
     });
     positions.map(move |(index, _)| SegmentPosition { lane, index: start + index })
@@ -366,8 +373,8 @@ fn segments_with(states: &MessageStates, run: DeadLetterRun) -> impl Iterator<It
 
 /// Whether a segment must be loaded to send the dead letters of a run.
 fn must_load_any(states: &MessageStates, at: SegmentPosition, run: DeadLetterRun) -> bool {
-    states.messages.get(at).is_some_and(|segment| {
-        let (from, to) = (run.first.max(segment.first), run.end().min(segment.end()));
+    states.store.get(at).is_some_and(|segment| {
+        let (from, to) = (run.first.max(segment.first()), run.end().min(segment.end()));
         states.withheld().range(from..to).any(|seq| must_load(segment, *seq))
     })
 }

@@ -11,13 +11,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::bits::BitSet;
-use super::chunk::records_in_part;
-use super::due_index::{DueIndex, DuePosition};
-use super::due_times::DueTime;
-use super::lanes::SegmentPosition;
-use super::segment::{Segment, to_usize};
 use super::states::MessageStates;
+use super::store::BitSet;
+use super::store::DueTime;
+use super::store::SegmentPosition;
+use super::store::records_in_part;
+use super::store::{DueIndex, DuePosition};
+use super::store::{Segment, to_usize};
 use super::{Effect, MemoryPressure};
 use crate::broker::batch;
 
@@ -29,7 +29,7 @@ const LOADED_MS_MAX: u64 = 60_000;
 const KEPT_MS_MIN: u64 = 2 * LOAD_AHEAD_MS;
 /// Maximum size of the messages that a request returns.
 const LOAD_BYTES_MAX: usize = if crate::HAS_SMALL_LIMITS { 2048 } else { 4 * 1024 * 1024 };
-/// The same while memory is short.
+/// Maximum size of the messages that a request returns while memory is short.
 const LOAD_BYTES_UNDER_PRESSURE: usize = if crate::HAS_SMALL_LIMITS { 1024 } else { 512 * 1024 };
 /// Maximum number of loaded messages that the queue adds at once. Adding a whole response would take tens of
 /// milliseconds, in which no due message could leave.
@@ -254,13 +254,13 @@ impl<'r> DueSearch<'r> {
 impl DueAdvance {
     fn apply(self, states: &mut MessageStates) {
         let Self { first, from, to, record } = self;
-        let Some(at) = states.messages.position_of_first(first) else { return };
-        let Some(segment) = states.messages.get(at).filter(|segment| !segment.is_hot()) else { return };
+        let Some(at) = states.store.position_of_first(first) else { return };
+        let Some(segment) = states.store.get(at).filter(|segment| !segment.is_hot()) else { return };
         // A message that is not ready is loaded with its chunk when it is requeued.
         let record = record.filter(|_| states.is_ready(from.due.1));
         let record = record.map(|record| (segment.position(from.due.1), record));
         states.due_times.extend(record.is_some().then_some(from.due));
-        states.messages.change_due_index(at, |index| {
+        states.store.change_due_index(at, |index| {
             // If the position has changed, earlier messages have left memory in the meantime.
             if index.next() == from {
                 index.set_next(to);
@@ -304,10 +304,10 @@ impl DueLoading {
             return;
         }
         let until_ms = now_ms.saturating_add(LOADED_MS_MAX);
-        let chunks = states.messages.segments().filter_map(|segment| {
+        let chunks = states.store.segments().filter_map(|segment| {
             let next = segment.next_unloaded().filter(|next| next.due.0 <= until_ms)?;
-            let parts = Arc::clone(segment.due_index.as_ref()?.parts());
-            Some(DueChunk { first: segment.first, parts, next, settled: segment.settled.clone() })
+            let parts = Arc::clone(segment.due_index()?.parts());
+            Some(DueChunk { first: segment.first(), parts, next, settled: segment.settled().clone() })
         });
         let request =
             DueRequest { until_ms, bytes_max: load_bytes_max(memory_pressure), chunks: chunks.collect() };
@@ -320,9 +320,9 @@ impl DueLoading {
     fn find_next_unloaded(&mut self, states: &MessageStates) {
         let next_of = |segment: &Segment| {
             let (due_at_ms, seq) = segment.next_unloaded()?.due;
-            Some((due_at_ms, seq.max(segment.first)))
+            Some((due_at_ms, seq.max(segment.first())))
         };
-        self.next = states.messages.segments().filter_map(next_of).min();
+        self.next = states.store.segments().filter_map(next_of).min();
     }
 
     pub(super) fn receive(&mut self, response: Box<DueMessages>) {
@@ -344,8 +344,8 @@ impl DueLoading {
 
     /// Prepares the search for due messages after a recovery.
     pub(super) fn reset(&mut self, states: &mut MessageStates) {
-        for at in states.messages.positions() {
-            states.messages.change_due_index(at, DueIndex::reset);
+        for at in states.store.positions() {
+            states.store.change_due_index(at, DueIndex::reset);
         }
         *self = Self::default();
         self.find_next_unloaded(states);
@@ -359,7 +359,7 @@ impl DueLoading {
         at: SegmentPosition,
         now_ms: u64,
     ) {
-        let Some(segment) = states.messages.get(at) else { return };
+        let Some(segment) = states.store.get(at) else { return };
         let keep_until = self.keep_until(memory_pressure, now_ms);
         let (mut kept, mut next) = (Vec::new(), None);
         // In order, so that consecutive removals use the same part of the tree.
@@ -376,7 +376,7 @@ impl DueLoading {
         kept.sort_unstable();
         let kept = segment.copy_records(&kept);
         states.drop_bytes(at);
-        states.messages.change_due_index(at, |index| {
+        states.store.change_due_index(at, |index| {
             kept.into_iter().for_each(|(position, record)| index.insert_record(position, record));
             next.into_iter().for_each(|due| index.rewind(due));
         });
@@ -401,8 +401,7 @@ impl DueLoading {
         states: &mut MessageStates,
         memory_pressure: MemoryPressure,
     ) {
-        let indexes =
-            || states.messages.segments().filter_map(|segment| Some((segment, segment.due_index.as_ref()?)));
+        let indexes = || states.store.segments().filter_map(|segment| Some((segment, segment.due_index()?)));
         let bytes_max = load_bytes_max(memory_pressure);
         if indexes().map(|(_, index)| index.record_bytes()).sum::<usize>() <= 2 * bytes_max {
             return;
@@ -410,7 +409,7 @@ impl DueLoading {
         let loaded = indexes().flat_map(|(segment, index)| {
             let loaded = index.loaded();
             loaded.map(|(due_at_ms, position, length)| {
-                ((due_at_ms, segment.first + u64::from(position)), length)
+                ((due_at_ms, segment.first() + u64::from(position)), length)
             })
         });
         // Dead letters in flight stay.
@@ -425,9 +424,9 @@ impl DueLoading {
         let kept = loaded.iter().take_while(fits).count().max(1);
         for (due, _) in loaded.iter().skip(kept) {
             states.due_times.remove(*due);
-            let Some(at) = states.messages.position(due.1) else { continue };
-            let position = states.messages.get(at).map_or(0, |segment| segment.position(due.1));
-            states.messages.change_due_index(at, |index| index.release_record(position, *due));
+            let Some(at) = states.store.position(due.1) else { continue };
+            let position = states.store.get(at).map_or(0, |segment| segment.position(due.1));
+            states.store.change_due_index(at, |index| index.release_record(position, *due));
         }
         let next = loaded.get(kept).map(|(due, _)| *due);
         self.next = self.next.into_iter().chain(next).min();

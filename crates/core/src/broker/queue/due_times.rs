@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-/// Due time in Unix milliseconds, and message number.
-pub(super) type DueTime = (u64, u64);
+use super::store::DueTime;
 
 /// Distance between the first entry and the origin: half the range of 32 bits, so that later entries can be
 /// smaller or larger.

@@ -5,19 +5,12 @@ use serde::{Deserialize, Serialize};
 
 use super::consumers::ConsumerId;
 use super::due_loading::DueRequest;
+use super::store::Changes;
+use crate::broker::batch::Batch;
 use crate::broker::exit::Exit;
+use crate::broker::ids::QueueId;
 use crate::broker::trace;
 use crate::broker::undeliverable::Reason;
-
-/// Consecutive message numbers: the first and the count.
-pub type SeqRange = (u64, u64);
-
-/// Consecutive messages with the same requeue count: first number, number of messages, requeue count.
-pub type RequeueRun = (u64, u64, u32);
-
-/// Consecutive messages whose retry delay ends at the same time: first number, number of messages, Unix
-/// milliseconds.
-pub type RetryRun = (u64, u64, u64);
 
 /// Reason for dead-lettering a message, as in `x-death` (RabbitMQ: Dead Letter Exchanges).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -137,26 +130,18 @@ pub enum Effect {
     Notify(Box<Notice>),
     /// Reply to the oldest unanswered `basic.get`.
     ReplyToGet(GetReply),
-    /// Log messages that must survive a restart.
-    LogEnqueue {
-        /// Number of the first message.
-        first: u64,
-        /// Number of messages.
-        count: u32,
-        records: Bytes,
-        /// Changes of tables and message IDs for [`super::Queue::replay_ids`]; usually empty.
-        ids: Bytes,
-    },
-    /// Log changes of the tables and the ID cache.
-    LogIds(Vec<u8>),
+    /// Append one record to the log. It is the first effect of its command, so that all others can wait for it.
+    Log(Changes),
     /// Duplicates were dropped. They can be confirmed when everything logged so far is safe.
     DuplicatesDropped,
-    /// Log settled messages.
-    LogSettle(Vec<SeqRange>),
-    /// Log requeue counts.
-    LogRequeues(Vec<RequeueRun>),
-    /// Log the ends of retry delays.
-    LogRetries(Vec<RetryRun>),
+    /// Send the messages of a decided transaction to a queue in another place, as soon as everything logged so far is
+    /// safe. Then send [`super::QueueCommand::Forwarded`]. `completed_below` is that of the [`super::CommitKey`].
+    Forward {
+        target: QueueId,
+        number: u64,
+        completed_below: u64,
+        batch: Batch,
+    },
     /// Publish a message to the dead-letter exchange, then send [`super::QueueCommand::DeadLettered`].
     DeadLetter {
         /// Message number in this queue.

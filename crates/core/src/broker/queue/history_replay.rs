@@ -2,8 +2,8 @@
 //! the exchange's internal queue. Internal queues have no priorities, so all messages are in the first lane.
 
 use super::Effect;
-use super::lanes::SegmentPosition;
-use super::messages::Messages;
+use super::states::MessageStates;
+use super::store::SegmentPosition;
 
 /// The oldest request first.
 #[derive(Debug, Default)]
@@ -19,29 +19,29 @@ struct HistoryReplay {
 }
 
 impl HistoryReplays {
-    pub(super) fn start(&mut self, messages: &mut Messages, number: u64, effects: &mut Vec<Effect>) {
-        self.0.push(HistoryReplay { number, next: 0, end: messages.lanes.get(0).next_seq });
-        self.advance(messages, effects);
+    pub(super) fn start(&mut self, states: &mut MessageStates, number: u64, effects: &mut Vec<Effect>) {
+        self.0.push(HistoryReplay { number, next: 0, end: states.lanes().get(0).next_seq() });
+        self.advance(states, effects);
     }
 
     /// Returns the messages that are in memory, in order, and requests the next chunk.
     #[inline]
-    pub(super) fn advance(&mut self, messages: &mut Messages, effects: &mut Vec<Effect>) {
-        self.0.retain_mut(|replay| !replay.advance(messages, effects));
+    pub(super) fn advance(&mut self, states: &mut MessageStates, effects: &mut Vec<Effect>) {
+        self.0.retain_mut(|replay| !replay.advance(states, effects));
     }
 }
 
 impl HistoryReplay {
     /// Returns whether the replay is complete.
-    fn advance(&mut self, messages: &mut Messages, effects: &mut Vec<Effect>) -> bool {
+    fn advance(&mut self, states: &mut MessageStates, effects: &mut Vec<Effect>) -> bool {
         while let Some((index, seq)) =
-            messages.lanes.get(0).next_alive(self.next).filter(|(_, seq)| *seq < self.end)
+            states.lanes().get(0).next_alive(self.next).filter(|(_, seq)| *seq < self.end)
         {
             let at = SegmentPosition { lane: 0, index };
-            if !messages.ensure_hot(at, effects) {
+            if !states.ensure_hot(at, effects) {
                 return false;
             }
-            let record = messages.get(at).and_then(|segment| segment.share_record(seq));
+            let record = states.store.get(at).and_then(|segment| segment.share_record(seq));
             effects.extend(record.map(|record| Effect::HistoryMessage(self.number, record)));
             self.next = seq + 1;
         }

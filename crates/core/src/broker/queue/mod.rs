@@ -1,66 +1,46 @@
 //! One queue as a state machine: receives commands and returns effects.
 //!
-//! [`Queue`] owns the parts and decides the order in which they work. No part knows the queue. A step that needs
-//! several parts, such as a delivery, is an object that borrows them for one call.
-//!
-//! The queue itself:
+//! A queue has two halves. `store` has everything durable, and changes only through one function, which a leader, a
+//! follower and a restart share. Everything else in this folder is the leader: it decides what to change, and keeps what
+//! needs no log, such as the consumers and which messages they have. It is derived from the store after each recovery.
 //!
 //! - `command`, `effect`: requests to the queue and to its caller; `operations`: requests of operators
 //! - `options`: settings from the declaration and policies
-//! - `publishing`: the steps of new messages into the queue; `ways`: which checks apply to which messages
-//! - `recovery`: checkpoints, restarts and followers
-//! - `features`: where optional features join in
+//! - `store`: the messages and tables; `recovery`: replays them, and makes the queue a leader
+//! - `kinds`: ordinary queues, groups and tenants, streams, and the queues of exchanges
 //!
-//! Its parts:
+//! New messages:
 //!
-//! - `states`: the messages, and which of them are ready, unacknowledged or withheld; length limits
-//! - `messages`, `segment`, `bits`, `requeues`, `body_lengths`: messages in memory and data about each
-//! - `lanes`, `priorities`: one lane per priority; `migration`: messages and IDs of a predecessor
-//! - `reservation`: message numbers for open transactions
-//! - `consumers`, `turns`, `prefetch`: consumer capacity and order
-//! - `delivery`, `settling`: from ready to unacknowledged, and from there on
-//! - `invariants`: what must hold after each command
-//! - `due_times`, `due_index`, `due_loading`: expiry, and loading from the cold store before it
-//! - `dead_letters`: sends dead letters in order
-//! - `pending_deletion`: an automatic deletion that waits for dead letters
-//! - `duplicates`: deduplication
+//! - `admission`: their checks; `duplicates`, `producers`: IDs and sequence numbers
+//! - `publishing`, `priorities`: their lanes; `commits`: transactions; `migration`: messages of a predecessor
+//!
+//! Messages in the queue:
+//!
+//! - `states`: which are ready, unacknowledged or withheld; length limits
+//! - `consumers`, `turns`, `prefetch`: consumer capacity and order; `settling`: what follows a delivery
+//! - `due_times`, `due_loading`: expiry, and loading from the cold store before it
+//! - `dead_letters`: sends dead letters in order; `pending_deletion`: an automatic deletion that waits for them
 //! - `history_replay`: copies of all messages for new bindings
-//! - `cold_storage`, `chunk`, `row`: spilling and its formats
-//! - `browse`, `counters`, `sizes`, `digest`: views for operators
-//!
-//! Optional features:
-//!
-//! - `tables`: their durable state; `recent`: its entries that are forgotten after some time
-//! - `stream`: consumers that do not remove messages
-//! - `keyed`: message groups and tenants
-//! - `producers`: producer sequences
-//! - `named`: delayed messages with an ID, and half messages
+//! - `cold_storage`: which messages leave memory
+//! - `browse`, `counters`, `sizes`: views for operators; `invariants`: what must hold after each command
 
-mod bits;
-mod body_lengths;
+mod admission;
 mod browse;
-mod chunk;
 mod cold_storage;
 mod command;
+mod commits;
 mod consumers;
 mod counters;
 mod dead_letters;
-mod delivery;
-mod digest;
-mod due_index;
 mod due_loading;
 mod due_times;
 mod duplicates;
 mod effect;
-mod features;
 mod history_replay;
 #[cfg(any(test, all(debug_assertions, feature = "small-limits")))]
 mod invariants;
-mod keyed;
-mod lanes;
-mod messages;
+mod kinds;
 mod migration;
-mod named;
 mod operations;
 mod options;
 mod pending_deletion;
@@ -68,21 +48,14 @@ mod prefetch;
 mod priorities;
 mod producers;
 mod publishing;
-mod recent;
 mod recovery;
-mod requeues;
-mod reservation;
-mod row;
-mod segment;
 mod settling;
 mod sizes;
 mod states;
-mod stream;
-mod tables;
+mod store;
 #[cfg(test)]
 mod tests;
 mod turns;
-mod ways;
 
 use serde::{Deserialize, Serialize};
 
@@ -90,19 +63,16 @@ pub use browse::{
     BrowsePage, BrowseRequest, BrowsedMessage, MessageState, RecordLocation, first_before_ends,
     is_before_ends,
 };
-pub use chunk::{ChunkData, chunk_fits, join_parts, part_count, records_in_chunk};
-pub use cold_storage::{ChunkWrite, MemoryPressure, SPILL_BYTES_MIN};
+pub use cold_storage::{MemoryPressure, SPILL_BYTES_MIN};
 pub use command::QueueCommand;
+pub use commits::{CommitPart, CommitSettlement, Forwards, PartRefusal, Reserved};
 pub use consumers::{ConsumerId, ConsumerSpec};
-pub use digest::Digest;
 pub use due_loading::{DueMessages, DueRequest};
-pub use effect::{
-    DeathReason, Delivery, DeliveryEntry, Effect, GetReply, Notice, RequeueRun, RetryRun, SeqRange,
+pub use effect::{DeathReason, Delivery, DeliveryEntry, Effect, GetReply, Notice};
+pub use kinds::{
+    FeatureStats, GroupInfo, GroupStats, OffsetInfo, StreamStats, TenantInfo, TenantStats, WaitingStats,
 };
-pub use features::FeatureStats;
-pub use keyed::{GroupInfo, GroupStats, TenantInfo, TenantStats};
-pub use migration::{MigrationState, wrap_migrated};
-pub use named::{WaitingStats, commit_key};
+pub use migration::{MIGRATED_PRIORITY_MAX, MigrationState};
 pub use operations::{Operation, OperationResult};
 pub use options::Options;
 pub use prefetch::SharedPrefetch;
@@ -110,40 +80,45 @@ pub use priorities::Priorities;
 pub use producers::{ProducerInfo, ProducerStats};
 pub use settling::Settlement;
 pub use sizes::Sizes;
-pub use stream::{OffsetInfo, StreamStats};
+pub use store::{
+    Changes, ChunkData, ChunkWrite, CommitKey, Digest, SeqRange, chunk_fits, join_parts, part_count, record,
+    records_in_chunk,
+};
 
 use super::counts::MessageCounts;
 use super::exit::{Exit, MessageFlow};
-use cold_storage::ColdStorage;
+use commits::PendingCommit;
 use consumers::QueueConsumers;
 use counters::Counters;
 use dead_letters::DeadLetters;
 use due_loading::DueLoading;
-use duplicates::MessageIds;
-use features::FeatureState;
 use history_replay::HistoryReplays;
+use kinds::Kind;
 use pending_deletion::PendingDeletion;
-use settling::Settler;
+use producers::ProducerWatch;
 use states::MessageStates;
-use tables::QueueTables;
+use store::Store;
 
 /// Consumer ID for messages that were fetched with `basic.get`.
 pub const BASIC_GET_CONSUMER: ConsumerId = 0;
 
+/// The default is a queue that can [replay](Self::replay) records. It executes commands only after
+/// [`Self::finish_recovery`].
 #[derive(Debug, Default)]
 pub struct Queue {
     options: Options,
     states: MessageStates,
     consumers: QueueConsumers,
     dead_letters: DeadLetters,
-    ids: MessageIds,
+
     history_replays: HistoryReplays,
     due_loading: DueLoading,
     counters: Counters,
-    /// Durable state of features.
-    tables: QueueTables,
-    /// Their other state.
-    features: FeatureState,
+    kind: Kind,
+    /// Present if the queue has producer sequences.
+    producers: Option<Box<ProducerWatch>>,
+    /// Transactions that are decided and wait for the log, the oldest first.
+    commits: Vec<PendingCommit>,
     /// Reused buffer for deliveries.
     served_slots: Vec<usize>,
     last_used_ms: u64,
@@ -157,8 +132,10 @@ pub struct Queue {
     /// Clients may still have deliveries of the previous leader that count as ready here. Until they are
     /// known, nothing is delivered, expired or dropped.
     are_deliveries_recovering: bool,
-    /// The features must be adapted to the options before the next command.
-    are_features_outdated: bool,
+    /// No command has run yet. The first one completes the start, because only a command can log.
+    is_starting: bool,
+    /// The options ask for a layout that must wait until the queue is empty.
+    is_layout_waiting: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -177,22 +154,27 @@ pub struct QueueCounts {
 impl Queue {
     #[must_use]
     pub fn new(options: Options, now_ms: u64) -> Self {
-        let mut queue = Self { last_used_ms: now_ms, ..Self::default() };
-        queue.set_options(options);
+        Self::lead(Store::default(), options, None, now_ms)
+    }
+
+    /// Derives a leader from its store: for a new queue, after a restart, and after a change of the leader.
+    fn lead(mut store: Store, options: Options, delivered_below: Option<&[u64]>, now_ms: u64) -> Self {
+        store.begin_leading(options.durable, now_ms);
+        let states = MessageStates::new(store, &options, delivered_below, now_ms);
+        let mut queue = Self { states, last_used_ms: now_ms, is_starting: true, ..Self::default() };
+        queue.consumers.set_single_active(options.single_active_consumer, options.is_quorum);
+        queue.store_options(options);
+        queue.due_loading.reset(&mut queue.states);
+        if !queue.states.chunks_without_lengths().is_empty() {
+            queue.states.count_bytes_later();
+        }
         queue
     }
 
-    /// Sets the options of a new or recovering queue. Must be called before [`Self::finish_recovery`] and
-    /// before the first delivery.
+    /// Sets the options of a queue that still replays. They decide how it spills, and never what it contains.
     pub fn set_options(&mut self, options: Options) {
-        if options.priorities.is_some() || options.migration != MigrationState::None {
-            self.states.messages.lanes.set_halved(options.has_halved_lanes());
-            self.states.messages.lanes.split();
-        }
-        self.consumers.set_single_active(options.single_active_consumer, options.is_quorum);
         self.states.set_limits(&options);
-        self.store_options(options);
-        self.reconfigure_features();
+        self.options = options;
     }
 
     /// Applies new options, for example from a policy. New limits are enforced in steps.
@@ -203,13 +185,13 @@ impl Queue {
         }
         self.states.change_limits(&options);
         self.store_options(options);
-        self.configure_features(now_ms);
+        self.configure_kind(now_ms);
+        self.configure_producers(now_ms);
     }
 
     fn store_options(&mut self, options: Options) {
-        self.states.messages.lanes.set_keep_idle(options.replicated);
         self.is_enforcing_limits = true;
-        self.ids.resize(&options);
+
         self.dead_letters.configure(&options);
         self.options = options;
     }
@@ -279,9 +261,9 @@ impl Queue {
 
     /// Reads what each command needs, so that it is in the processor's cache. Has no other effect.
     pub fn prefetch(&self) {
-        let last = self.states.lanes().get(0).segments.back();
+        let last = self.states.lanes().get(0).segments().back();
         // These fields may be in different cache lines.
-        let last = last.map(|last| (last.first, last.span, last.offsets.len(), last.bytes().len()));
+        let last = last.map(|last| (last.first(), last.span(), last.bytes().len()));
         let timers = (self.due_loading.next_load_ms(&self.states), self.states.retries().len());
         let states = (self.states.ready(), self.states.withheld().len(), self.states.requeued().is_empty());
         let counts =
@@ -298,12 +280,12 @@ impl Queue {
     /// Returns how many messages have entered the queue since it was created or recovered, and why they have left.
     #[must_use]
     pub fn flow(&self) -> MessageFlow {
-        self.states.messages.flow()
+        self.states.flow()
     }
 
     /// Counts a message that the queue has refused, and that was undeliverable as its dead letter.
     pub fn count_undeliverable(&mut self, reason: super::undeliverable::Reason) {
-        self.states.messages.pass_through(Exit::Undeliverable(reason), 1);
+        self.states.pass_through(Exit::Undeliverable(reason), 1);
     }
 
     /// Returns the fraction of time in which messages could be delivered immediately (RabbitMQ: Consumer
@@ -327,7 +309,7 @@ impl Queue {
     /// Whether the message with this number is not settled.
     #[must_use]
     pub fn contains(&self, seq: u64) -> bool {
-        self.states.messages.is_alive(seq)
+        self.states.store.is_alive(seq)
     }
 
     #[must_use]
@@ -347,26 +329,6 @@ impl Queue {
         self.states.claim(seqs)
     }
 
-    /// Whether the queue drops messages with repeated IDs.
-    #[must_use]
-    pub fn drops_duplicates(&self) -> bool {
-        self.options.deduplication.is_some()
-            || self.options.settings().producers.is_some()
-            || self.options.settings().transactions.is_some()
-    }
-
-    /// Whether a message with this ID is a duplicate.
-    #[must_use]
-    pub fn has_seen_id(&self, id: &[u8], now_ms: u64) -> bool {
-        self.ids.contains(&self.states, id, now_ms)
-    }
-
-    /// Returns the approximate memory for message IDs.
-    #[must_use]
-    pub fn id_bytes(&self) -> usize {
-        self.ids.memory_bytes()
-    }
-
     /// Whether publishers should wait, because messages above a limit arrive faster than they can be dead-lettered.
     #[must_use]
     pub fn is_outpaced(&self) -> bool {
@@ -377,7 +339,7 @@ impl Queue {
     /// only afterwards were not, so most of a backlog of delays is unaffected.
     #[must_use]
     pub fn may_have_sent(&self, seq: u64, reason: DeathReason, record: &[u8]) -> bool {
-        self.dead_letters.may_have_sent(&self.states, &self.options, &self.tables, seq, reason, record)
+        self.dead_letters.may_have_sent(&self.states, &self.options, seq, reason, record)
     }
 
     /// Stops sending dead letters and loading chunks for them, because their targets are full.
@@ -400,17 +362,5 @@ impl Queue {
     #[inline]
     fn has_ready_consumer(&self) -> bool {
         self.consumers.any_ready(&self.options)
-    }
-
-    #[inline]
-    fn settling(&mut self) -> Settler<'_> {
-        let Self { options, states, consumers, dead_letters, .. } = self;
-        Settler { options, states, consumers, dead_letters }
-    }
-
-    fn cold_storage(&mut self) -> ColdStorage<'_> {
-        let Self { options, states, consumers, tables, due_loading, features, .. } = self;
-        let (stream, memory_pressure) = (features.stream.as_deref_mut(), self.memory_pressure);
-        ColdStorage { options, states, consumers, tables, due_loading, stream, memory_pressure }
     }
 }

@@ -1,9 +1,13 @@
-//! Requests of operators for the features of a queue. They travel between nodes as JSON.
+//! Requests of operators for the features of a queue, and their execution. They travel between nodes as JSON.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::kinds::offset_of;
+use super::{Effect, Queue};
 use super::{FeatureStats, GroupInfo, OffsetInfo, ProducerInfo, TenantInfo};
 use crate::broker::arguments::StreamStart;
+use crate::broker::batch::Role;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
@@ -34,8 +38,6 @@ pub enum Operation {
     Reschedule(String, u64),
     /// Send a check for the half message with this ID.
     Check(String),
-    /// Reject all further publishes, and return the IDs and producers for the successor.
-    Seal,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -53,8 +55,75 @@ pub enum OperationResult {
     Groups(Vec<GroupInfo>),
     Tenants(Vec<TenantInfo>),
     Producers(Vec<ProducerInfo>),
-    /// Records to send to the successor as dead letters.
-    Sealed(Vec<u8>),
+}
+
+impl Queue {
+    /// Executes an operation and appends its effects. `records` answer [`OperationResult::NeedsRecords`].
+    /// `to_unix_ms` converts the times in the result.
+    pub fn operate(
+        &mut self,
+        operation: Operation,
+        records: Vec<(u64, Bytes)>,
+        now_ms: u64,
+        to_unix_ms: &dyn Fn(u64) -> u64,
+        effects: &mut Vec<Effect>,
+    ) -> OperationResult {
+        let result = self.answer(now_ms, effects, |queue, effects| {
+            queue.execute_operation(operation, records, now_ms, to_unix_ms, effects)
+        });
+        result.unwrap_or(OperationResult::NotFound)
+    }
+
+    fn execute_operation(
+        &mut self,
+        operation: Operation,
+        records: Vec<(u64, Bytes)>,
+        now_ms: u64,
+        to_unix_ms: &dyn Fn(u64) -> u64,
+        effects: &mut Vec<Effect>,
+    ) -> Option<OperationResult> {
+        use OperationResult as Result;
+        Some(match operation {
+            Operation::Statistics => Result::Statistics(self.feature_stats(now_ms, to_unix_ms)?),
+            Operation::Locate { since_ms, tenant } => {
+                let since = since_ms.filter(|_| self.options.is_stream()).map(StreamStart::TimeMs);
+                let all = since.map_or(0, |since| offset_of(&self.states, since))..u64::MAX;
+                let of_tenant = tenant.and_then(|name| self.kind.tenants()?.seqs_of(&self.states, &name));
+                Result::Range(of_tenant.unwrap_or(all))
+            }
+            Operation::Offsets => Result::Offsets(self.stream_offsets(now_ms)?),
+            Operation::SetOffset(name, start) => {
+                self.with_stream(|stream, queue| stream.set_offset(queue, name, start, now_ms))?
+            }
+            Operation::Groups(count) => Result::Groups(self.kind.groups()?.list(count, to_unix_ms)),
+            Operation::Tenants(count) => {
+                Result::Tenants(self.kind.tenants()?.list(&self.states, count, now_ms))
+            }
+            Operation::Producers(count) => Result::Producers(self.list_producers(count, now_ms, to_unix_ms)?),
+            Operation::Producer(name) => {
+                Result::Producers(vec![self.describe_producer(name.as_bytes(), now_ms, to_unix_ms)?])
+            }
+            Operation::ForgetProducer(name) => {
+                self.forget_producer(name.into()).then_some(Result::Done(1))?
+            }
+            Operation::ReleaseRetries(seqs) => Result::Done(
+                seqs.into_iter().filter(|seq| self.states.shorten_retry(*seq, now_ms)).count() as u64,
+            ),
+            Operation::Cancel(id) => self.request_by_operator(Role::Cancel, &id, now_ms, effects),
+            Operation::Commit(id) => self.request_by_operator(Role::Commit, &id, now_ms, effects),
+            Operation::Rollback(id) => self.request_by_operator(Role::Rollback, &id, now_ms, effects),
+            Operation::Reschedule(id, _) | Operation::Check(id) if records.is_empty() => {
+                self.find_waiting(&id)
+            }
+            Operation::Reschedule(_, delay_ms) => {
+                let waiting = records
+                    .iter()
+                    .filter(|(seq, record)| self.reschedule(*seq, record, delay_ms, now_ms, effects));
+                Result::Done(waiting.count() as u64)
+            }
+            Operation::Check(_) => self.check_now(records, effects),
+        })
+    }
 }
 
 /// Returns the `count` items with the lowest keys, in order. There may be a million others.

@@ -73,9 +73,16 @@ impl Options {
         self.is_quorum || self.is_stream() || self.settings().producers.is_some()
     }
 
-    /// Returns `None` if the queue ignores priorities.
-    pub(super) fn lane_priorities(&self) -> Option<Priorities> {
-        self.priorities.filter(|_| self.settings().groups.is_none())
+    /// Returns the number of IDs that the queue remembers.
+    pub(super) fn id_count_max(&self) -> usize {
+        self.deduplication.as_ref().map(|settings| settings.size).or(self.id_cache_size).unwrap_or(0)
+    }
+
+    /// Whether the queue checks new messages for repeated IDs or sequence numbers.
+    pub(super) fn drops_duplicates(&self) -> bool {
+        self.deduplication.is_some()
+            || self.settings().producers.is_some()
+            || self.settings().transactions.is_some()
     }
 
     pub(super) fn detects_gaps(&self) -> bool {

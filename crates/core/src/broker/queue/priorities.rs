@@ -28,8 +28,8 @@ impl Priorities {
 
 /// The messages of one priority in a batch.
 #[derive(Default)]
-pub(super) struct PrioritySummary {
-    pub(super) priority: u8,
+struct PrioritySummary {
+    priority: u8,
     bytes: usize,
     count: u32,
     persistent: u32,
@@ -45,7 +45,7 @@ pub(super) fn split_by_priority(batch: &Batch, priorities: Priorities) -> Vec<(u
 }
 
 /// Returns a summary for each priority in the batch.
-pub(super) fn summarize_priorities(batch: &Batch, priorities: Priorities) -> Vec<PrioritySummary> {
+fn summarize_priorities(batch: &Batch, priorities: Priorities) -> Vec<PrioritySummary> {
     let mut parts: Vec<PrioritySummary> = Vec::with_capacity(1);
     let mut records: &[u8] = &batch.records;
     let mut last = 0;
@@ -72,7 +72,7 @@ fn summary_index(parts: &mut Vec<PrioritySummary>, priority: u8) -> usize {
 }
 
 /// Copies the records into one batch per priority.
-pub(super) fn split(batch: &Batch, priorities: Priorities, parts: &[PrioritySummary]) -> Vec<(u8, Batch)> {
+fn split(batch: &Batch, priorities: Priorities, parts: &[PrioritySummary]) -> Vec<(u8, Batch)> {
     let mut batches: Vec<_> = parts.iter().map(|part| Vec::with_capacity(part.bytes)).collect();
     let mut records: &[u8] = &batch.records;
     let mut last = 0;

@@ -2,11 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::consumers::QueueConsumers;
-use super::dead_letters::DeadLetters;
-use super::segment::Segment;
-use super::states::MessageStates;
-use super::{ConsumerId, DeathReason, Effect, Options, RequeueRun, SeqRange};
+use super::Queue;
+use super::store::Change;
+use super::{ConsumerId, DeathReason, Effect, SeqRange};
 use crate::broker::arguments::RequeueCause;
 use crate::broker::exit::Exit;
 use crate::broker::trace::Event;
@@ -30,18 +28,10 @@ pub enum Settlement {
     Migrate,
 }
 
-/// Settles the deliveries of one command.
-pub(super) struct Settler<'q> {
-    pub(super) options: &'q Options,
-    pub(super) states: &'q mut MessageStates,
-    pub(super) consumers: &'q mut QueueConsumers,
-    pub(super) dead_letters: &'q mut DeadLetters,
-}
-
-impl Settler<'_> {
-    /// Returns the number of messages that count as acknowledged.
+impl Queue {
+    /// Settles deliveries of a queue that is no stream. Returns the number of messages that count as acknowledged.
     #[inline]
-    pub(super) fn settle(
+    pub(super) fn settle_deliveries(
         &mut self,
         settlement: Settlement,
         consumer: ConsumerId,
@@ -49,6 +39,7 @@ impl Settler<'_> {
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) -> u64 {
+        self.note_settlement(settlement, ranges, effects);
         let count = match settlement {
             Settlement::Reject if self.options.dead_letters => self.dead_letter(ranges, effects),
             Settlement::Reject => self.remove(ranges, Exit::Rejected),
@@ -60,7 +51,7 @@ impl Settler<'_> {
             // Recalled deliveries do not count as failed. Otherwise an unstable link between two nodes could use up the
             // delivery limit of a message.
             Settlement::Recall => {
-                self.for_each_unacked(ranges, |settler, seq| settler.states.requeue_delivery(seq, effects))
+                self.for_each_unacked(ranges, |queue, seq| queue.states.requeue_delivery(seq, effects))
             }
         };
         // In a replicated queue all of `ranges` free the consumer's capacity, because a previous leader may have
@@ -80,8 +71,8 @@ impl Settler<'_> {
                 count += self.states.settle_deliveries(first, end, exit);
             } else {
                 self.settle_ready(first, end, exit);
-                count += self.for_each_unacked(&[(first, length)], |settler, seq| {
-                    settler.states.settle_deliveries(seq, seq + 1, exit);
+                count += self.for_each_unacked(&[(first, length)], |queue, seq| {
+                    queue.states.settle_deliveries(seq, seq + 1, exit);
                 });
             }
         }
@@ -98,74 +89,64 @@ impl Settler<'_> {
         let cause =
             if settlement == Settlement::Fail { RequeueCause::Failed } else { RequeueCause::Returned };
         let limit = self.options.requeue_limit().filter(|_| settlement != Settlement::Withdraw);
-        let (mut runs, mut retries) = (Vec::new(), Vec::new());
-        let count = self.for_each_unacked(ranges, |settler, seq| {
+        self.for_each_unacked(ranges, |queue, seq| {
             if let Some(limit) = limit
-                && !settler.count_requeue(seq, limit, &mut runs)
+                && !queue.count_requeue(seq, limit)
             {
-                settler.states.messages.trace(settler.options, Event::Dropped, seq, effects);
-                return settler.remove_delivery(seq, DeathReason::DeliveryLimit, effects);
+                queue.states.trace(&queue.options, Event::Dropped, seq, effects);
+                return queue.remove_delivery(seq, DeathReason::DeliveryLimit, effects);
             }
-            let requeues = settler.states.messages.requeues(seq).max(1);
-            let Some(delay_ms) = settler.options.retry.and_then(|retry| retry.delay_ms(cause, seq, requeues))
+            let requeues = queue.states.store.requeues(seq).max(1);
+            let Some(delay_ms) = queue.options.retry.and_then(|retry| retry.delay_ms(cause, seq, requeues))
             else {
-                return settler.states.requeue_delivery(seq, effects);
+                return queue.states.requeue_delivery(seq, effects);
             };
             let due_at_ms = now_ms.saturating_add(delay_ms);
-            settler.states.delay_redelivery(seq, due_at_ms);
-            if settler.is_logged(seq) {
-                extend_runs(&mut retries, seq, due_at_ms);
-            }
-        });
-        if !runs.is_empty() {
-            effects.push(Effect::LogRequeues(runs));
-        }
-        if !retries.is_empty() {
-            effects.push(Effect::LogRetries(retries));
-        }
-        count
+            queue.states.delay_redelivery(seq, due_at_ms);
+        })
     }
 
-    /// Ends retry delays now. Returns how many of the messages had one.
-    pub(super) fn release_retries(&mut self, seqs: &[u64], now_ms: u64, effects: &mut Vec<Effect>) -> u64 {
-        let (mut count, mut retries) = (0, Vec::new());
-        for seq in seqs.iter().copied() {
-            if self.states.shorten_retry(seq, now_ms) {
-                count += 1;
-                if self.is_logged(seq) {
-                    extend_runs(&mut retries, seq, now_ms);
+    /// Tells tenants, groups and traces about deliveries that are about to be settled.
+    #[inline]
+    fn note_settlement(&mut self, settlement: Settlement, ranges: &[SeqRange], effects: &mut Vec<Effect>) {
+        if self.kind.keyed().is_none() && !self.options.settings().is_traced {
+            return;
+        }
+        let event = match settlement {
+            Settlement::Ack | Settlement::Migrate => Event::Acknowledged,
+            Settlement::Reject => Event::Rejected,
+            _ => Event::Requeued,
+        };
+        for seq in self.states.delivered_seqs(ranges) {
+            self.states.watch.state_changed(seq);
+            if self.states.is_unacked(seq) {
+                if let Some(tenants) = self.kind.tenants_mut() {
+                    tenants.end_delivery(seq);
                 }
+                self.states.trace(&self.options, event, seq, effects);
             }
         }
-        if !retries.is_empty() {
-            effects.push(Effect::LogRetries(retries));
-        }
-        count
     }
 
-    /// Counts a requeue and adds it to `runs` if it must be logged. Returns false if the limit is exceeded
-    /// (RabbitMQ: Quorum Queues, Poison Message Handling).
-    fn count_requeue(&mut self, seq: u64, limit: u64, runs: &mut Vec<RequeueRun>) -> bool {
-        let count = self.states.messages.requeues(seq).saturating_add(1);
-        if u64::from(count) > limit {
-            return false;
+    /// Counts a requeue. Returns false if the limit is exceeded (RabbitMQ: Quorum Queues, Poison Message Handling).
+    fn count_requeue(&mut self, seq: u64, limit: u64) -> bool {
+        let count = self.states.store.requeues(seq).saturating_add(1);
+        let is_allowed = u64::from(count) <= limit;
+        if is_allowed {
+            self.states.store.record(&Change::Requeued((seq, 1), count));
         }
-        self.states.messages.record_requeues(seq, seq + 1, count);
-        if self.is_logged(seq) {
-            extend_runs(runs, seq, count);
-        }
-        true
+        is_allowed
     }
 
     /// Dead-letters an unacknowledged message. Without a dead-letter exchange it leaves in the same way, as an
     /// undeliverable message.
     fn remove_delivery(&mut self, seq: u64, reason: DeathReason, effects: &mut Vec<Effect>) {
         self.states.withhold_delivery(seq);
-        self.dead_letters.send(self.states, seq, reason, effects);
+        self.dead_letters.send(&self.states, seq, reason, effects);
     }
 
     fn dead_letter(&mut self, ranges: &[SeqRange], effects: &mut Vec<Effect>) -> u64 {
-        let reject = |settler: &mut Self, seq| settler.remove_delivery(seq, DeathReason::Rejected, effects);
+        let reject = |queue: &mut Self, seq| queue.remove_delivery(seq, DeathReason::Rejected, effects);
         let count = self.for_each_unacked(ranges, reject);
         self.reject_ready(ranges, effects);
         count
@@ -174,7 +155,7 @@ impl Settler<'_> {
     /// Returns how many messages in `ranges` were unacknowledged. Clients can send wrong or repeated ranges.
     fn for_each_unacked(&mut self, ranges: &[SeqRange], mut work: impl FnMut(&mut Self, u64)) -> u64 {
         let mut count = 0;
-        for seq in self.states.messages.delivered_seqs(ranges) {
+        for seq in self.states.delivered_seqs(ranges) {
             if self.states.is_unacked(seq) {
                 count += 1;
                 work(self, seq);
@@ -200,26 +181,13 @@ impl Settler<'_> {
         for (first, length) in ranges {
             let end = first.saturating_add(*length);
             for seq in self.states.ready_in(*first, end) {
-                self.dead_letters.remove_ready(self.states, seq, DeathReason::Rejected, effects);
+                self.dead_letters.remove_ready(&mut self.states, seq, DeathReason::Rejected, effects);
             }
             for seq in self.states.withheld().range(*first..end).copied().collect::<Vec<_>>() {
                 if self.states.cancel_retry(seq) {
-                    self.dead_letters.send(self.states, seq, DeathReason::Rejected, effects);
+                    self.dead_letters.send(&self.states, seq, DeathReason::Rejected, effects);
                 }
             }
         }
-    }
-
-    /// Whether the requeue count and the retry delay of a message must survive a restart.
-    fn is_logged(&self, seq: u64) -> bool {
-        self.options.durable && self.states.messages.segment_of(seq).is_some_and(Segment::has_persistent)
-    }
-}
-
-/// Adds a message to runs of consecutive messages with the same value.
-fn extend_runs<T: PartialEq>(runs: &mut Vec<(u64, u64, T)>, seq: u64, value: T) {
-    match runs.last_mut() {
-        Some((first, length, last)) if *last == value && *first + *length == seq => *length += 1,
-        Some(_) | None => runs.push((seq, 1, value)),
     }
 }

@@ -1,8 +1,8 @@
 //! Size statistics of a queue, summed over its segments without reading chunks.
 
 use super::Options;
-use super::segment::Segment;
 use super::states::MessageStates;
+use super::store::Segment;
 use crate::protocol::properties::Properties;
 
 /// Size of a queue. Each segment knows the size of its bodies, also in the cold store. Only if some of its messages
@@ -25,17 +25,17 @@ pub struct Sizes {
 
 impl Sizes {
     pub(super) fn new(states: &MessageStates, options: &Options) -> Self {
-        if states.messages.alive == 0 {
+        if states.store.alive() == 0 {
             return Self::default();
         }
         let mut sizes = Self::default();
-        for segment in states.messages.segments().filter(|segment| segment.alive > 0) {
-            let alive = u64::from(segment.alive);
-            let persistent = proportion(alive, u64::from(segment.persistent), u64::from(segment.span));
+        for segment in states.store.segments().filter(|segment| segment.alive() > 0) {
+            let alive = u64::from(segment.alive());
+            let persistent = proportion(alive, u64::from(segment.persistent()), u64::from(segment.span()));
             sizes.persistent.0 += persistent;
             let (measured_count, measured_bytes) = segment.measure();
             let bytes = proportion(measured_bytes, alive, measured_count.into());
-            sizes.ready_bytes += segment.ready_bytes(states, bytes);
+            sizes.ready_bytes += ready_bytes(segment, states, bytes);
             sizes.bytes += bytes;
             sizes.persistent.1 += proportion(bytes, persistent, alive);
             if segment.is_hot() {
@@ -59,30 +59,18 @@ impl Sizes {
     }
 }
 
-impl Segment {
-    /// Returns the number and total body size of the unsettled messages, or the last such measurement if their lengths
-    /// are only in the cold store.
-    pub(super) fn measure(&self) -> (u32, u64) {
-        if self.measured.0 != self.alive && self.knows_body_lengths() {
-            (self.alive, self.body_bytes())
-        } else {
-            self.measured
-        }
+/// Returns the part of `bytes`, the size of all unsettled bodies, that belongs to ready messages.
+fn ready_bytes(segment: &Segment, states: &MessageStates, bytes: u64) -> u64 {
+    let are_undelivered = segment.first() >= states.cursor(segment.first())
+        && states.withheld().range(segment.first()..segment.end()).next().is_none();
+    if are_undelivered || states.ready() == states.store.alive() {
+        return bytes;
     }
-
-    /// Returns the part of `bytes`, the size of all unsettled bodies, that belongs to ready messages.
-    fn ready_bytes(&self, states: &MessageStates, bytes: u64) -> u64 {
-        let are_undelivered = self.first >= states.messages.cursor(self.first)
-            && states.withheld().range(self.first..self.end()).next().is_none();
-        if are_undelivered || states.ready() == states.messages.alive {
-            return bytes;
-        }
-        let ready = self.alive().filter(|seq| states.is_ready(*seq));
-        if self.knows_body_lengths() {
-            ready.map(|seq| self.body_length(seq)).sum()
-        } else {
-            proportion(bytes, ready.count() as u64, self.alive.into())
-        }
+    let ready = segment.alive_seqs().filter(|seq| states.is_ready(*seq));
+    if segment.knows_body_lengths() {
+        ready.map(|seq| segment.body_length(seq)).sum()
+    } else {
+        proportion(bytes, ready.count() as u64, segment.alive().into())
     }
 }
 

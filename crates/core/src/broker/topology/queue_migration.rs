@@ -10,8 +10,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::arguments::{Features, QueueSettings};
+use crate::broker::arguments::QueueSettings;
 use crate::broker::ids::{Home, NodeId, QueueId};
+use crate::broker::queue::MIGRATED_PRIORITY_MAX;
 
 use super::queues::{Queues, is_replicated};
 use super::{Change, Outcome, QueueEntry};
@@ -26,14 +27,36 @@ pub struct MigrationState {
 }
 
 impl QueueEntry {
-    /// Returns whether a policy asks for replicas of this queue with a single replica.
+    /// Returns whether a policy asks for replicas of this queue with a single replica, and the queue can get them.
     #[must_use]
     pub fn needs_migration(&self) -> bool {
+        self.lacks_replicas() && self.migration_obstacle().is_none()
+    }
+
+    fn lacks_replicas(&self) -> bool {
         matches!(self.home, Home::Node(_))
             && self.durable
             && self.delay_queue_of.is_none()
             && self.successor.is_none()
             && is_replicated(&self.settings, self.durable, self.effective_policy.as_deref())
+    }
+
+    /// Returns why the queue keeps its single replica although a policy asks for more, as a sentence for operators.
+    #[must_use]
+    pub fn migration_obstacle(&self) -> Option<String> {
+        let reason = match self.settings.max_priority {
+            _ if !self.lacks_replicas() => return None,
+            _ if self.drops_duplicates() => {
+                "it drops duplicates, and its IDs and sequence numbers cannot move".to_owned()
+            }
+            Some(max) if max > MIGRATED_PRIORITY_MAX => {
+                format!("x-max-priority is above {MIGRATED_PRIORITY_MAX}")
+            }
+            Some(_) | None => return None,
+        };
+        Some(format!(
+            "The queue is not replicated, because {reason}. Declare a new queue under the policy, and move the messages."
+        ))
     }
 
     /// Returns whether the queue has deduplication or producer sequences.
@@ -43,14 +66,12 @@ impl QueueEntry {
     }
 
     /// Returns the entry of the predecessor, if its node still belongs to the cluster. It keeps only the
-    /// settings that decide which messages are duplicates, when they expire and where they are dead-lettered.
+    /// settings that decide when messages expire and where they are dead-lettered.
     fn predecessor(&self, queues: &Queues) -> Option<Arc<Self>> {
         let (id, node) = self.migration?.predecessor?;
         let home = Home::Node(node);
-        let producers = self.settings.features().producers;
+
         let settings = QueueSettings {
-            deduplication: self.settings.deduplication.clone(),
-            features: producers.map(|_| Box::new(Features { producers, ..Features::default() })),
             message_ttl_ms: self.settings.message_ttl_ms,
             dead_letter_exchange: self.settings.dead_letter_exchange.clone(),
             dead_letter_routing_key: self.settings.dead_letter_routing_key.clone(),

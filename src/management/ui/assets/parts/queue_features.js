@@ -67,7 +67,8 @@ export function featureTabs(page, queue) {
     return { load, list: () => present().map((feature) => [feature.name, feature.label, () => view(feature)]) };
 }
 
-export const featureWarnings = ({ missed_messages: missed, message_groups: groups, producers }) => [
+export const featureWarnings = ({ missed_messages: missed, message_groups: groups, producers, policy_problem: problem }) => [
+    problem && notice('policy', problem),
     missed > 0 &&
         notice(
             'missed',

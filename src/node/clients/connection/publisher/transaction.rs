@@ -91,11 +91,10 @@ impl Publisher {
         }
         let encode = |records: &mut Vec<u8>| message.encode(records);
         for target in delay_queues {
-            transaction
-                .append(*target, delayed.persistent, delayed.body.len(), |records| delayed.encode(records));
+            transaction.append(*target, delayed.persistent, |records| delayed.encode(records));
         }
         for target in targets {
-            transaction.append(*target, message.persistent, message.body.len(), encode);
+            transaction.append(*target, message.persistent, encode);
         }
         if is_returned {
             transaction.append_unroutable(encode);

@@ -557,10 +557,7 @@ pub(super) fn publish(bodies: &[&str]) -> QueueRequest {
             Message { routing_key: b"q", header: &[0; 14], body: body.as_bytes(), ..Message::default() };
         message.encode(&mut records);
     }
-    QueueRequest::Publish {
-        batch: Batch::parse(Bytes::from(records)).unwrap(),
-        source: PublishSource::Publisher,
-    }
+    QueueRequest::publish(Batch::parse(Bytes::from(records)).unwrap(), PublishSource::Publisher)
 }
 
 pub(super) fn consume(id: u64, is_recovered: bool) -> QueueRequest {

@@ -42,12 +42,12 @@ fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
     shared.shard(target).take(&mut sent);
     let mut bodies = Vec::new();
     for input in sent {
-        let ShardInput::Request(_, QueueRequest::Publish { batch, source }, ReplyTo::Tickets(tickets)) =
+        let ShardInput::Request(_, QueueRequest::Publish { batch, source, .. }, ReplyTo::Tickets(tickets)) =
             input
         else {
             panic!("{input:?}")
         };
-        assert_eq!(source.without_leader(), PublishSource::DeadLetters);
+        assert_eq!(source, PublishSource::DeadLetters);
         let mut records = &batch.records[..];
         while let Some((message, length)) = read(records) {
             bodies.extend_from_slice(message.body);
@@ -67,9 +67,8 @@ fn dead_letters_of_a_former_leader_are_marked_as_duplicates() {
     let mut session = Session::new(leader);
     for (body, term) in [("a", 100), ("b", 101), ("c", 100), ("d", 101)] {
         let QueueRequest::Publish { batch, .. } = publish(&[body]) else { panic!() };
-        let source =
-            PublishSource::Leader { leadership: Leadership { group: 1, term }, are_dead_letters: true };
-        session.request(&cluster, leader, queue, QueueRequest::Publish { batch, source });
+        let (source, leadership) = (PublishSource::DeadLetters, Some(Leadership { group: 1, term }));
+        session.request(&cluster, leader, queue, QueueRequest::Publish { batch, source, leadership });
     }
     session.request(&cluster, leader, queue, consume(5, false));
     cluster.advance(500);

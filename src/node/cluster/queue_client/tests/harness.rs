@@ -11,6 +11,7 @@ use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::NodeId;
 use crate::broker::queue::{BASIC_GET_CONSUMER, Delivery, DeliveryEntry, GetReply, SeqRange};
+use crate::broker::queue::{CommitPart, CommitSettlement};
 use crate::node::cluster::inputs::{GroupInput, QueueClientInput};
 use crate::node::cluster::peer::LinkState;
 use crate::node::cluster::queue_client::QueueClient;
@@ -19,7 +20,7 @@ use crate::node::cluster::queue_client::sender::BUSY_RETRY_MS;
 use crate::node::cluster::queue_requests::{QueueHome, RequestBatch, Response, ResponseBatch};
 use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
 use crate::node::mailbox::Mailbox;
-use crate::node::queues::commit::{Commit, CommitPublish, CommitRefusal, CommitSettlement};
+use crate::node::queues::commit::{Commit, CommitRefusal};
 use crate::node::queues::requests::{
     DedupRequest, PendingResponse, PublishSource, QueueRequest, QueueResponse, ReplyTo,
 };
@@ -174,11 +175,7 @@ fn publishes_contain_their_source() {
         PublishSource::Transfer,
         PublishSource::DeadLetters,
     ]) {
-        test.request(ShardInput::Request(
-            QUEUE,
-            QueueRequest::Publish { batch: batch(0..1, true), source },
-            reply_to,
-        ));
+        test.request(ShardInput::Request(QUEUE, QueueRequest::publish(batch(0..1, true), source), reply_to));
     }
     test.round(0);
     let sent = test.sent_batches(2).remove(0);
@@ -320,10 +317,10 @@ fn unsupported_requests_are_answered() {
 }
 
 fn commit(test: &TestClient) -> PendingResponse {
-    let publishes = vec![CommitPublish { queue: QUEUE, batch: batch(0..2, true), body_bytes: 0 }];
     let settlement =
-        CommitSettlement { queue: QUEUE, consumer: Some(8), kind: Settlement::Ack, ranges: vec![(5, 1)] };
-    let commit = Commit { publishes, settlements: vec![settlement], is_check: false };
+        CommitSettlement { consumer: Some(8), kind: Settlement::Ack, ranges: vec![(5, 1)], is_named: false };
+    let part = CommitPart { batch: batch(0..2, true), settlements: vec![settlement] };
+    let commit = Commit { parts: vec![(QUEUE, part)], ..Commit::default() };
     let (reply_to, response) = ReplyTo::requester();
     test.request(ShardInput::Request(QUEUE, QueueRequest::Commit(Box::new(commit)), reply_to));
     response

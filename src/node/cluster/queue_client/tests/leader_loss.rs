@@ -178,7 +178,7 @@ fn dead_letters_wait_for_an_unreachable_home_node() {
     let reply_to = ReplyTo::Tickets(vec![Some(ticket)]);
     test.request(ShardInput::Request(
         QUEUE,
-        QueueRequest::Publish { batch: batch(0..1, true), source: PublishSource::DeadLetters },
+        QueueRequest::publish(batch(0..1, true), PublishSource::DeadLetters),
         reply_to,
     ));
     test.round(0);
@@ -227,7 +227,7 @@ fn dead_letters_for_a_removed_node_are_returned() {
     let reply_to = ReplyTo::Tickets(vec![Some(alone), Some(one_of_two)]);
     test.request(ShardInput::Request(
         queue,
-        QueueRequest::Publish { batch: batch(0..2, true), source: PublishSource::DeadLetters },
+        QueueRequest::publish(batch(0..2, true), PublishSource::DeadLetters),
         reply_to,
     ));
     test.round(5_000);
@@ -308,7 +308,7 @@ fn dead_letters_stay_in_their_queue_when_too_many_wait_for_a_node() {
         let reply_to = ReplyTo::Tickets(vec![Some(ticket)]);
         test.request(ShardInput::Request(
             QUEUE,
-            QueueRequest::Publish { batch: batch(0..1, true), source: PublishSource::DeadLetters },
+            QueueRequest::publish(batch(0..1, true), PublishSource::DeadLetters),
             reply_to,
         ));
         test.round(0);
@@ -334,7 +334,7 @@ fn dead_letters_keep_their_number_after_a_leader_change() {
     test.request(ShardInput::Request(QUEUE, QueueRequest::Counts, ReplyTo::Requester(oneshot::channel().0)));
     test.request(ShardInput::Request(
         QUEUE,
-        QueueRequest::Publish { batch: batch(0..1, true), source: PublishSource::DeadLetters },
+        QueueRequest::publish(batch(0..1, true), PublishSource::DeadLetters),
         ReplyTo::Tickets(vec![Some(ticket)]),
     ));
     test.round(0);

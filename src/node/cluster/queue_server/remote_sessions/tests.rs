@@ -21,7 +21,7 @@ fn publish() -> QueueRequest {
 fn publish_of(body: &[u8]) -> QueueRequest {
     let mut records = Vec::new();
     Message { body, persistent: true, ..Message::default() }.encode(&mut records);
-    QueueRequest::Publish { batch: Batch::new(records, 1, 1), source: PublishSource::Publisher }
+    QueueRequest::publish(Batch::new(records, 1, 1), PublishSource::Publisher)
 }
 
 fn settle() -> QueueRequest {
@@ -240,7 +240,7 @@ fn dead_letters(bodies: &[&[u8]]) -> QueueRequest {
         Message { body, persistent: true, ..Message::default() }.encode(&mut records);
     }
     let count = u32::try_from(bodies.len()).unwrap();
-    QueueRequest::Publish { batch: Batch::new(records, count, count), source: PublishSource::DeadLetters }
+    QueueRequest::publish(Batch::new(records, count, count), PublishSource::DeadLetters)
 }
 
 fn bodies(batch: &Batch) -> Vec<Vec<u8>> {
@@ -258,7 +258,7 @@ fn take_dead_letters(sessions: &mut RemoteSessions) -> (Batch, Vec<Arc<Ticket>>)
     assert_eq!(inputs.len(), 1);
     let Some(ShardInput::Request(
         _,
-        QueueRequest::Publish { batch, source: PublishSource::DeadLetters },
+        QueueRequest::Publish { batch, source: PublishSource::DeadLetters, .. },
         ReplyTo::Tickets(tickets),
     )) = inputs.pop()
     else {

@@ -101,7 +101,7 @@ fn request_bytes(request: &ForwardedRequest) -> usize {
     let bytes = match &request.operation {
         QueueRequest::Settle { ranges, .. } => ranges.len() * 16,
         QueueRequest::Commit(commit) => {
-            let ranges: usize = commit.settlements.iter().map(|settlement| settlement.ranges.len()).sum();
+            let ranges: usize = commit.settlements().map(|(_, settlement)| settlement.ranges.len()).sum();
             commit.message_bytes() + ranges * 16
         }
         request => request.message_bytes(),

@@ -13,7 +13,7 @@ pub(super) fn encode_requests(out: &mut FrameBuffer, requests: &[ForwardedReques
     for request in requests {
         out.value(request);
         if let QueueRequest::Commit(commit) = &request.operation {
-            commit.publishes.iter().for_each(|publish| encode_batch(out, &publish.batch));
+            commit.batches().for_each(|batch| encode_batch(out, batch));
         } else if let Some(batch) = request.operation.batch() {
             encode_batch(out, batch);
         }
@@ -36,10 +36,10 @@ pub(super) fn decode_requests(from: &mut FrameReader<'_>) -> Result<Vec<Forwarde
                 check_ranges(ranges)?;
             }
             QueueRequest::Commit(commit) => {
-                for publish in &mut commit.publishes {
-                    publish.batch = decode_batch(from)?;
+                for batch in commit.batches_mut() {
+                    *batch = decode_batch(from)?;
                 }
-                commit.settlements.iter().try_for_each(|settlement| check_ranges(&settlement.ranges))?;
+                commit.settlements().try_for_each(|(_, settlement)| check_ranges(&settlement.ranges))?;
             }
             _ => {}
         }

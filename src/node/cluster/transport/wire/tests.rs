@@ -12,6 +12,7 @@ use crate::broker::batch::{Batch, Message};
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::codec::DecodeError;
 use crate::broker::ids::QueueId;
+use crate::broker::queue::{CommitKey, CommitPart, CommitSettlement};
 use crate::broker::queue::{ConsumerSpec, Delivery, DeliveryEntry, GetReply, QueueCounts};
 use crate::broker::topology::ReplayTarget;
 use crate::node::clients::replies::RemoteReply;
@@ -19,7 +20,7 @@ use crate::node::cluster::peer::{MetadataProgress, PeerMessage, SnapshotPiece};
 use crate::node::cluster::queue_requests::{
     ForwardedRequest, QueueHome, RequestBatch, Response, ResponseBatch,
 };
-use crate::node::queues::commit::{Commit, CommitPublish, CommitRefusal, CommitSettlement};
+use crate::node::queues::commit::{Commit, CommitRefusal, Forward};
 use crate::node::queues::requests::Leadership;
 use crate::node::queues::requests::{
     ConsumeError, DedupRequest, DeleteCondition, DeleteError, PublishSource, QueueRequest, QueueResponse,
@@ -127,11 +128,13 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
         PublishSource::Publisher,
         PublishSource::DeadLetters,
         PublishSource::Transfer,
-        PublishSource::Leader { leadership: Leadership { group: 3, term: 300 }, are_dead_letters: true },
+        PublishSource::Transaction(CommitKey { source: QueueId(3), number: 300, completed_below: 200 }),
+        PublishSource::Migration { requeues: 2 },
     ]);
     let publish = (vec(0..6000usize, 0..5), source).prop_map(|(bodies, source)| QueueRequest::Publish {
         batch: Batch { publisher: 7, ..batch(&bodies) },
         source,
+        leadership: (source == PublishSource::DeadLetters).then_some(Leadership { group: 3, term: 300 }),
     });
     let delete = any::<(bool, bool, Option<u64>)>().prop_map(|(if_unused, if_empty, idle_since_ms)| {
         QueueRequest::Delete(DeleteCondition { if_unused, if_empty, idle_since_ms, check_only: if_empty })
@@ -150,10 +153,22 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
     let commit = (vec(vec(0..6000usize, 0..3), 0..3), any::<(Option<u64>, bool)>()).prop_map(
         |(batches, (consumer, is_check))| {
             let (queue, kind) = (QueueId(3), Settlement::Ack);
-            let publish = |bodies: Vec<usize>| CommitPublish { queue, batch: batch(&bodies), body_bytes: 9 };
-            let publishes = batches.into_iter().map(publish).collect();
-            let settlements = vec![CommitSettlement { queue, consumer, kind, ranges: vec![(5, 2)] }];
-            QueueRequest::Commit(Box::new(Commit { publishes, settlements, is_check }))
+            let settlements =
+                vec![CommitSettlement { consumer, kind, ranges: vec![(5, 2)], is_named: is_check }];
+            let part = |bodies: &Vec<usize>| {
+                (queue, CommitPart { batch: batch(bodies), settlements: settlements.clone() })
+            };
+            let forwards = batches
+                .iter()
+                .skip(1)
+                .map(|bodies| Forward { target: queue, batch: batch(bodies) })
+                .collect();
+            QueueRequest::Commit(Box::new(Commit {
+                parts: batches.iter().map(part).collect(),
+                forwards,
+                token: 9,
+                is_check,
+            }))
         },
     );
     prop_oneof![
@@ -420,7 +435,7 @@ fn large_batches_are_not_copied_and_small_ones_are_marked_loose() {
     let mut frames = FrameBuffer::default();
     let request = ForwardedRequest {
         queue: QueueId(1),
-        operation: QueueRequest::Publish { batch: batch.clone(), source: PublishSource::Publisher },
+        operation: QueueRequest::publish(batch.clone(), PublishSource::Publisher),
     };
     let request_batch = RequestBatch {
         session: 1,

@@ -32,6 +32,8 @@ pub struct DeliverySource {
     pub consumer: ConsumerId,
     /// `x-consumer-timeout` of the consumer in milliseconds; 0 disables it, `None` uses that of the queue.
     pub timeout_ms: Option<u64>,
+    /// The consumer reads a stream under a name.
+    pub is_named: bool,
 }
 
 /// Result of a check for acknowledgement timeouts.

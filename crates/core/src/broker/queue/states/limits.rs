@@ -5,11 +5,12 @@
 
 use super::{MessageStates, remove_due_time};
 use crate::broker::arguments::Overflow;
-use crate::broker::batch::{self, Batch, Message};
+use crate::broker::batch::{self, Batch};
 use crate::broker::exit::Exit;
 use crate::broker::queue::command::MESSAGES_PER_STEP;
-use crate::broker::queue::lanes::SegmentPosition;
-use crate::broker::queue::segment::Segment;
+use crate::broker::queue::store::Change;
+use crate::broker::queue::store::Segment;
+use crate::broker::queue::store::SegmentPosition;
 use crate::broker::queue::{DeliveryEntry, Effect, Options};
 
 /// Limits of a queue and its usage.
@@ -87,9 +88,7 @@ impl MessageStates {
             self.limits.ready_bytes = ready_bytes;
         } else {
             let is_counted = !self.limits.counts_bytes();
-            for lane in self.messages.lanes.iter_mut() {
-                lane.uncounted_below = if is_counted { 0 } else { lane.next_seq };
-            }
+            self.set_uncounted(!is_counted);
         }
     }
 
@@ -101,7 +100,9 @@ impl MessageStates {
     /// Returns the number and body size of ready and reserved messages. The size is tracked only with a limit
     /// of bytes.
     pub(in crate::broker::queue) fn usage_with_reservations(&self) -> (u64, u64) {
-        let (count, bytes) = self.reservations.usage();
+        let reserved = || self.store.reserved_changes().filter_map(Change::appended).map(|(_, batch)| batch);
+        let count: u64 = reserved().map(|batch| u64::from(batch.count)).sum();
+        let bytes: u64 = reserved().filter(|_| self.limits.counts_bytes()).map(body_bytes).sum();
         (self.limited_count() + count, self.limits.ready_bytes + bytes)
     }
 
@@ -113,7 +114,7 @@ impl MessageStates {
             if self.next_uncounted().is_some() {
                 return None;
             }
-            let body_length = |seq: &u64| Some(self.messages.segment_of(*seq)?.body_length(*seq));
+            let body_length = |seq: &u64| Some(self.store.segment_of(*seq)?.body_length(*seq));
             bytes += self.claims.keys().filter_map(body_length).sum::<u64>();
         }
         Some((count + self.claims.len() as u64, bytes))
@@ -122,26 +123,6 @@ impl MessageStates {
     /// Whether messages must be dropped now.
     pub(in crate::broker::queue) fn has_excess(&self) -> bool {
         self.limited_count() > 0 && self.limits.must_drop(self.limited_count())
-    }
-
-    /// Removes the longest run from the start of `rest` whose messages either all fit or all exceed a limit.
-    /// `usage` is the number and body size of the messages before them, and `has_share` is a further limit for each.
-    pub(in crate::broker::queue) fn split_fitting(
-        &self,
-        rest: &mut Batch,
-        usage: (u64, u64),
-        mut has_share: impl FnMut(&Message<'_>) -> bool,
-    ) -> (Batch, bool) {
-        let ((mut ready, mut bytes), mut first) = (usage, None);
-        let run = rest.split_while(|message| {
-            let with_message = (ready.saturating_add(1), bytes.saturating_add(message.body.len() as u64));
-            let fits = !self.limits.exceeded_by(with_message.0, with_message.1) && has_share(message);
-            if fits {
-                (ready, bytes) = with_message;
-            }
-            *first.get_or_insert(fits) == fits
-        });
-        (run, first.unwrap_or(true))
     }
 
     /// Drops up to `max` messages of one segment that were never delivered, starting with `first`. Their
@@ -153,8 +134,8 @@ impl MessageStates {
         first: u64,
         mut max: u64,
     ) -> u64 {
-        let Some(segment) = self.messages.get(at) else { return 0 };
-        let uncounted_below = self.messages.lanes.get(at.lane).uncounted_below;
+        let Some(segment) = self.store.get(at) else { return 0 };
+        let uncounted_below = self.marks_of(at.lane).uncounted_below;
         let next_withheld = self.withheld.range(first..).next().copied();
         let end = next_withheld.unwrap_or(u64::MAX).min(segment.end());
         let (mut next, mut dropped_below, delayed) = (Some(first), first, self.retries.len());
@@ -170,17 +151,17 @@ impl MessageStates {
             dropped_below = seq + 1;
             next = segment.next_alive(dropped_below);
         }
-        self.messages.settle(first, dropped_below, Exit::DropHead);
-        self.messages.lanes.get_mut(at.lane).cursor = dropped_below;
+        self.settle(first, dropped_below, Exit::DropHead);
+        self.marks_mut(at.lane).cursor = dropped_below;
         max
     }
 
     /// Updates the byte count for a message that has become ready, or is no longer ready.
     pub(super) fn count_body(&mut self, seq: u64, is_ready: bool) {
-        if !self.limits.counts_bytes() || seq < self.lanes().containing(seq).uncounted_below {
+        if !self.limits.counts_bytes() || seq < self.marks_at(seq).uncounted_below {
             return;
         }
-        let segment = self.messages.segment_of(seq);
+        let segment = self.store.segment_of(seq);
         let bytes = segment.map_or(0, |segment| segment.body_length(seq));
         if is_ready {
             self.limits.ready_bytes += bytes;
@@ -191,17 +172,15 @@ impl MessageStates {
 
     /// Adds the bodies of a batch to the byte count.
     pub(super) fn count_batch(&mut self, batch: &Batch) {
-        let lengths = batch::messages(&batch.records).map(|message| message.body.len() as u64);
-        self.limits.ready_bytes += lengths.sum::<u64>();
+        self.limits.ready_bytes += body_bytes(batch);
     }
 
     /// Subtracts the bodies of delivered messages from the byte count. `data` contains their records.
     #[inline]
     pub(in crate::broker::queue) fn uncount_deliveries(&mut self, entries: &[DeliveryEntry], data: &[u8]) {
         if self.limits.counts_bytes() {
-            let lanes = &self.messages.lanes;
             let counted =
-                entries.iter().filter(|entry| entry.seq >= lanes.containing(entry.seq).uncounted_below);
+                entries.iter().filter(|entry| entry.seq >= self.marks_at(entry.seq).uncounted_below);
             let records = counted.filter_map(|entry| data.get(usize::try_from(entry.offset).ok()?..));
             self.limits.remove_ready_bytes(records.map(|record| u64::from(batch::body_length(record))).sum());
         }
@@ -210,15 +189,15 @@ impl MessageStates {
     /// Recalculates the byte count. No message may be in delivery.
     pub(super) fn recount_ready_bytes(&mut self) {
         if self.limits.counts_bytes() {
-            self.limits.ready_bytes = self.messages.segments().map(Segment::body_bytes).sum();
+            self.limits.ready_bytes = self.store.segments().map(Segment::body_bytes).sum();
         }
     }
 
-    /// Returns the chunks that must be loaded before the byte count is known. They were written by an earlier
-    /// version or before the queue had a limit of bytes.
+    /// Returns the chunks that must be loaded before the byte count is known. They were written before the
+    /// queue had a limit of bytes.
     pub(in crate::broker::queue) fn chunks_without_lengths(&self) -> Vec<u64> {
-        let segments = self.messages.segments().filter(|segment| !segment.knows_body_lengths());
-        segments.filter(|_| self.limits.counts_bytes()).map(|segment| segment.first).collect()
+        let segments = self.store.segments().filter(|segment| !segment.knows_body_lengths());
+        segments.filter(|_| self.limits.counts_bytes()).map(|segment| segment.first()).collect()
     }
 
     /// Counts bodies that are older than the limit of bytes, starting with those delivered last. Once they
@@ -227,9 +206,9 @@ impl MessageStates {
         let mut left = MESSAGES_PER_STEP;
         while left > 0 && !self.has_excess() {
             let Some(at) = self.next_uncounted() else { return };
-            let is_measured = self.messages.get(at).is_some_and(|segment| segment.knows_body_lengths());
+            let is_measured = self.store.get(at).is_some_and(|segment| segment.knows_body_lengths());
             if !is_measured {
-                self.messages.ensure_hot(at, effects);
+                self.ensure_hot(at, effects);
                 return;
             }
             left = self.count_bodies_in(at, left);
@@ -238,25 +217,28 @@ impl MessageStates {
 
     /// Counts bodies in one segment. Returns how many more messages this step may count.
     fn count_bodies_in(&mut self, at: SegmentPosition, left: u64) -> u64 {
-        let Some(segment) = self.messages.get(at) else { return 0 };
-        let end = self.messages.lanes.get(at.lane).uncounted_below.min(segment.end());
-        let from = end.saturating_sub(left).max(segment.first);
+        let Some(segment) = self.store.get(at) else { return 0 };
+        let end = self.marks_of(at.lane).uncounted_below.min(segment.end());
+        let from = end.saturating_sub(left).max(segment.first());
         let counted = (from..end).filter(|seq| self.is_ready(*seq) || self.retries.contains(*seq));
         let bytes: u64 = counted.map(|seq| segment.body_length(seq)).sum();
         self.limits.ready_bytes += bytes;
-        self.messages.lanes.get_mut(at.lane).uncounted_below = from;
+        self.marks_mut(at.lane).uncounted_below = from;
         left - (end - from)
     }
 
     /// Returns the last segment, in the order of delivery, with bodies that are not counted yet.
     fn next_uncounted(&self) -> Option<SegmentPosition> {
-        let lanes = &self.messages.lanes;
+        let lanes = self.lanes();
         (0..lanes.count()).rev().find_map(|lane| {
             let state = lanes.get(lane);
-            let below = state.uncounted_below;
+            let below = self.marks(state).uncounted_below;
             // The last segment of a lane may be empty.
             let has_uncounted = |index: &usize| {
-                state.segments.get(*index).is_some_and(|segment| segment.first < below && segment.span > 0)
+                state
+                    .segments()
+                    .get(*index)
+                    .is_some_and(|segment| segment.first() < below && segment.span() > 0)
             };
             let index = (0..=state.position_from(below)).rev().find(has_uncounted)?;
             Some(SegmentPosition { lane, index })
@@ -267,33 +249,39 @@ impl MessageStates {
     pub(in crate::broker::queue) fn finish_counting(&mut self) -> bool {
         let is_counted = self.next_uncounted().is_none();
         if is_counted {
-            self.messages.lanes.iter_mut().for_each(|lane| lane.uncounted_below = 0);
+            self.set_uncounted(false);
         }
         is_counted
     }
 
     /// Whether older bodies can be counted without waiting for a chunk.
     pub(in crate::broker::queue) fn can_count_bodies(&self) -> bool {
-        let segment = self.next_uncounted().and_then(|at| self.messages.get(at));
-        segment.is_some_and(|segment| !segment.is_loading)
+        let segment = self.next_uncounted().and_then(|at| self.store.get(at));
+        segment.is_some_and(|segment| !segment.is_loading())
     }
 
     /// Drops the data of a segment that the cold store has.
     pub(in crate::broker::queue) fn drop_bytes(&mut self, at: SegmentPosition) {
-        let counts_bytes = self.limits.counts_bytes();
-        self.messages.change(at, |segment| {
-            if counts_bytes && !segment.has_body_lengths() {
-                segment.record_body_lengths();
-                // The next checkpoint saves the body lengths.
-                segment.is_dirty = true;
-            }
-            segment.unload();
-        });
+        self.store.unload(at, self.limits.counts_bytes());
     }
 
     /// Restarts the byte count, so that the queue counts the existing bodies while it runs.
     pub(in crate::broker::queue) fn count_bytes_later(&mut self) {
         self.limits.ready_bytes = 0;
-        self.messages.lanes.iter_mut().for_each(|lane| lane.uncounted_below = lane.next_seq);
+        self.set_uncounted(true);
     }
+
+    /// Says for the bodies of all present messages whether they are missing in the byte count.
+    fn set_uncounted(&mut self, are_uncounted: bool) {
+        for lane in 0..self.lanes().count() {
+            let below = if are_uncounted { self.lanes().get(lane).next_seq() } else { 0 };
+            if self.marks_of(lane).uncounted_below != below {
+                self.marks_mut(lane).uncounted_below = below;
+            }
+        }
+    }
+}
+
+fn body_bytes(batch: &Batch) -> u64 {
+    batch::messages(&batch.records).map(|message| message.body.len() as u64).sum()
 }

@@ -1,7 +1,8 @@
-//! The messages of a queue and their states. Only this module changes a state, and it keeps the counts.
+//! The leader's view of the messages in its store: which are ready, unacknowledged or withheld. Only this module
+//! changes a state, and it keeps the counts. None of it is logged: after a recovery all messages are ready.
 //!
 //! Each message has a number. Messages below the cursor were delivered at least once, or are withheld from
-//! delivery. With priorities, each lane has its own cursor:
+//! delivery. Each lane has its own cursor:
 //!
 //! ```text
 //!    settled | requeued (ready) | unacknowledged | withheld     cursor     ready
@@ -11,16 +12,18 @@
 //! `alive` = `ready` + `unacked` + `withheld` is true after every command. Withheld messages are being
 //! dead-lettered, are in a retry delay, or are claimed by an operator.
 //!
+//! - `cursors`: how far each lane was delivered
 //! - `order`: the next ready message, and its assignment to a consumer
 //! - `requeued`: the ready messages below the cursor
 //! - `withheld`: retry delays and claims
 //! - `limits`: length limits and the size of ready bodies
-//! - `replay`: states after a restart or leader change
+//! - `recovery`: the states after a restart or leader change
 //! - `watch`: changes of states for message groups and tenants
 
+mod cursors;
 mod limits;
 mod order;
-mod replay;
+mod recovery;
 mod requeued;
 mod watch;
 mod withheld;
@@ -30,13 +33,16 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) use order::DeliveredSpan;
 
 use super::due_times::DueTimes;
-use super::lanes::{Lanes, SegmentPosition};
-use super::messages::Messages;
-use super::reservation::Reservations;
-use super::segment::Segment;
+use super::store::Segment;
+use super::store::Store;
+use super::store::{Lanes, SegmentPosition};
 use super::{Effect, MessageState};
+use super::{Options, SeqRange};
 use crate::broker::batch::{self, Batch};
 use crate::broker::exit::Exit;
+use crate::broker::exit::MessageFlow;
+use crate::broker::trace::Event;
+use cursors::Cursors;
 use limits::Limits;
 use requeued::Requeued;
 use watch::Watch;
@@ -44,9 +50,7 @@ use withheld::Retries;
 
 #[derive(Debug, Default)]
 pub(super) struct MessageStates {
-    pub(super) messages: Messages,
-    /// Message numbers for open transactions.
-    pub(super) reservations: Reservations,
+    pub(super) store: Store,
     /// Due times of ready messages in memory.
     pub(super) due_times: DueTimes,
     pub(super) watch: Watch,
@@ -59,12 +63,16 @@ pub(super) struct MessageStates {
     /// Messages in `withheld` that an operator moves, and whether each was delivered before.
     claims: BTreeMap<u64, bool>,
     limits: Limits,
+    cursors: Cursors,
+    /// Messages that have entered since the recovery, and the exits that have occurred. Most queues know one or two.
+    entered: u64,
+    exits: Vec<(Exit, u64)>,
 }
 
 impl MessageStates {
     #[inline]
     pub(super) fn lanes(&self) -> &Lanes {
-        &self.messages.lanes
+        self.store.lanes()
     }
 
     #[inline]
@@ -99,31 +107,31 @@ impl MessageStates {
 
     /// Whether a message can be delivered now.
     pub(super) fn is_ready(&self, seq: u64) -> bool {
-        let is_undelivered = seq >= self.messages.cursor(seq) && !self.withheld.contains(&seq);
-        (is_undelivered || self.requeued.contains(seq)) && self.messages.is_alive(seq)
+        let is_undelivered = seq >= self.cursor(seq) && !self.withheld.contains(&seq);
+        (is_undelivered || self.requeued.contains(seq)) && self.store.is_alive(seq)
     }
 
     pub(super) fn is_unacked(&self, seq: u64) -> bool {
-        let is_delivered = seq < self.messages.cursor(seq) && !self.requeued.contains(seq);
-        is_delivered && !self.withheld.contains(&seq) && self.messages.is_alive(seq)
+        let is_delivered = seq < self.cursor(seq) && !self.requeued.contains(seq);
+        is_delivered && !self.withheld.contains(&seq) && self.store.is_alive(seq)
     }
 
     /// Whether all unsettled messages in `from..to` are unacknowledged. Clients can send wrong ranges, which
     /// must not settle ready messages.
     pub(super) fn is_all_unacked(&self, from: u64, to: u64) -> bool {
-        to <= self.messages.cursor(from)
+        to <= self.cursor(from)
             && (from >= to
                 || !self.requeued.has_any_in(from, to) && self.withheld.range(from..to).next().is_none())
     }
 
     /// Whether a ready message was delivered before.
     pub(super) fn was_returned(&self, seq: u64) -> bool {
-        self.requeued.was_delivered(seq) == Some(true)
+        self.requeued.was_delivered(seq)
     }
 
     /// Whether a message will never be delivered again.
     pub(super) fn has_left(&self, seq: u64) -> bool {
-        !self.messages.is_alive(seq)
+        !self.store.is_alive(seq)
             || self.withheld.contains(&seq) && !self.retries.contains(seq) && !self.claims.contains_key(&seq)
     }
 
@@ -132,7 +140,7 @@ impl MessageStates {
             MessageState::Delayed
         } else if self.withheld.contains(&seq) {
             MessageState::DeadLettering
-        } else if seq >= self.messages.cursor(seq) || self.requeued.contains(seq) {
+        } else if seq >= self.cursor(seq) || self.requeued.contains(seq) {
             MessageState::Ready
         } else {
             MessageState::Unacked
@@ -150,39 +158,72 @@ impl MessageStates {
         count.saturating_sub(self.retries.len())
     }
 
-    /// Adds ready messages to a lane and returns their first number.
+    /// Makes messages ready that the store has just added. Those of a commit count as requeued if the cursor has passed
+    /// their numbers in the meantime.
     #[inline]
-    pub(super) fn push(&mut self, lane: usize, batch: &Batch, has_ready_consumer: bool) -> u64 {
-        let first = self.messages.push(lane, batch, self.ready == 0 && has_ready_consumer);
-        self.ready += u64::from(batch.count);
-        if self.limits.counts_bytes() {
+    pub(super) fn add_ready(&mut self, first: u64, batch: &Batch) {
+        let (count, marks) = (u64::from(batch.count), self.marks_at(first));
+        self.entered += count;
+        self.ready += count;
+        if self.limits.counts_bytes() && first >= marks.uncounted_below {
             self.count_batch(batch);
         }
-        first
-    }
-
-    /// Adds ready messages at reserved numbers. [`Self::finish_fill`] must follow.
-    pub(super) fn fill(&mut self, first: u64, batch: &Batch, has_ready_consumer: bool) {
-        self.messages.fill(first, batch, self.ready == 0 && has_ready_consumer);
-        self.ready += u64::from(batch.count);
-        if self.limits.counts_bytes() && first >= self.lanes().containing(first).uncounted_below {
-            self.count_batch(batch);
+        if first < marks.cursor {
+            (first..first + count).for_each(|seq| self.put_back(seq, false));
         }
     }
 
-    /// Drops the duplicates of a filled reservation. The other messages count as requeued if the cursor has passed
-    /// them.
-    pub(super) fn finish_fill(&mut self, first: u64, batch: &Batch, duplicates: &[u64]) {
-        for seq in duplicates.iter().copied() {
-            self.count_body(seq, false);
-            self.drop_ready(seq, seq + 1, Exit::Duplicate);
+    /// Settles `from..to`, which must be in one lane. Returns how many of the messages were unsettled.
+    ///
+    /// This is the one exit of a queue: no other code removes a message, so each one is counted with its reason.
+    #[inline]
+    fn settle(&mut self, from: u64, to: u64, exit: Exit) -> u64 {
+        let count = self.store.settle(from, to);
+        self.count_exit(exit, count);
+        count
+    }
+
+    /// Settles consecutive numbers together, so that a segment does not compact the rest of them first. Lanes have no
+    /// adjacent numbers. Returns how many of the messages were unsettled.
+    fn settle_runs(&mut self, seqs: &[u64], exit: Exit) -> u64 {
+        let runs = seqs.chunk_by(|seq, next| seq + 1 == *next);
+        runs.map(|run| self.settle(run[0], run[0] + run.len() as u64, exit)).sum()
+    }
+
+    fn count_exit(&mut self, exit: Exit, count: u64) {
+        match self.exits.iter_mut().find(|(known, _)| *known == exit) {
+            Some((_, sum)) => *sum += count,
+            None if count > 0 => self.exits.push((exit, count)),
+            None => {}
         }
-        if first < self.messages.cursor(first) {
-            for seq in first..first + u64::from(batch.count) {
-                if self.messages.is_alive(seq) {
-                    self.put_back(seq, false);
-                }
-            }
+    }
+
+    /// Counts messages that leave without having been stored.
+    pub(super) fn pass_through(&mut self, exit: Exit, count: u64) {
+        self.entered += count;
+        self.count_exit(exit, count);
+    }
+
+    pub(super) fn flow(&self) -> MessageFlow {
+        let mut flow = MessageFlow::default();
+        flow.enter(self.entered);
+        self.exits.iter().for_each(|(exit, count)| flow.leave(*exit, *count));
+        flow
+    }
+
+    /// Returns the message numbers in these ranges that were delivered at least once.
+    pub(super) fn delivered_seqs(&self, ranges: &[SeqRange]) -> impl Iterator<Item = u64> + use<> {
+        let ranges = ranges
+            .iter()
+            .map(|(first, length)| *first..first.saturating_add(*length).min(self.cursor(*first)));
+        ranges.collect::<Vec<_>>().into_iter().flatten()
+    }
+
+    #[inline]
+    pub(super) fn trace(&self, options: &Options, event: Event, seq: u64, effects: &mut Vec<Effect>) {
+        if options.settings().is_traced {
+            let record = self.store.segment_of(seq).and_then(|segment| segment.share_record(seq));
+            effects.push(Effect::Trace(event, seq, record));
         }
     }
 
@@ -194,7 +235,7 @@ impl MessageStates {
 
     /// Updates the state for a message that is no longer ready.
     fn withdraw_ready(&mut self, seq: u64) {
-        if let Some(segment) = self.messages.segment_of(seq) {
+        if let Some(segment) = self.store.segment_of(seq) {
             remove_due_time(segment, seq, &mut self.due_times);
         }
         self.count_body(seq, false);
@@ -211,18 +252,13 @@ impl MessageStates {
     /// Settles a ready message.
     pub(super) fn discard_ready(&mut self, seq: u64, exit: Exit) {
         self.withdraw_ready(seq);
-        self.messages.settle(seq, seq + 1, exit);
+        self.settle(seq, seq + 1, exit);
     }
 
     /// Settles the ready messages in `from..to`, which must not be requeued. Leaves due times and the byte count to
     /// the caller.
     pub(super) fn drop_ready(&mut self, from: u64, to: u64, exit: Exit) {
-        self.ready -= self.messages.settle(from, to, exit);
-    }
-
-    /// Removes the messages in `from..to` during a replay, in which all messages are ready.
-    pub(super) fn replay_settle(&mut self, from: u64, to: u64) {
-        self.ready -= self.messages.replay_settle(from, to);
+        self.ready -= self.settle(from, to, exit);
     }
 
     /// Makes an unacknowledged message ready again.
@@ -242,7 +278,7 @@ impl MessageStates {
     /// Settles `from..to`, which must contain no ready or withheld messages. Returns how many were unsettled.
     #[inline]
     pub(super) fn settle_deliveries(&mut self, from: u64, to: u64, exit: Exit) -> u64 {
-        let count = self.messages.settle(from, to, exit);
+        let count = self.settle(from, to, exit);
         self.unacked -= count;
         count
     }
@@ -251,34 +287,33 @@ impl MessageStates {
     pub(super) fn purge(&mut self) {
         self.purge_retries();
         for seq in std::mem::take(&mut self.requeued).iter() {
-            self.ready -= self.messages.settle(seq, seq + 1, Exit::Purged);
+            self.ready -= self.settle(seq, seq + 1, Exit::Purged);
         }
-        (0..self.messages.lanes.count()).for_each(|lane| self.purge_lane(lane));
+        (0..self.store.lanes().count()).for_each(|lane| self.purge_lane(lane));
         self.limits.ready_bytes = 0;
         self.due_times.clear();
     }
 
     fn purge_lane(&mut self, lane: usize) {
-        let lane = self.messages.lanes.get_mut(lane);
-        let end = lane.next_seq;
-        let mut from = std::mem::replace(&mut lane.cursor, end);
-        for withheld in self.withheld.range(from..end) {
-            self.ready -= self.messages.settle(from, *withheld, Exit::Purged);
+        let end = self.lanes().get(lane).next_seq();
+        let mut from = std::mem::replace(&mut self.marks_mut(lane).cursor, end).min(end);
+        while let Some(&withheld) = self.withheld.range(from..end).next() {
+            self.ready -= self.settle(from, withheld, Exit::Purged);
             from = withheld + 1;
         }
-        self.ready -= self.messages.settle(from, end, Exit::Purged);
+        self.ready -= self.settle(from, end, Exit::Purged);
     }
 
     /// Settles dead letters that their targets have stored.
     pub(super) fn dead_lettered(&mut self, mut seqs: Vec<u64>, exit: Exit) {
         seqs.retain(|seq| self.withheld.remove(seq));
-        self.messages.settle_runs(&seqs, exit);
+        self.settle_runs(&seqs, exit);
     }
 
     /// Records the due times of the ready messages in a batch.
     pub(super) fn record_due_times(&mut self, first: u64, batch: &Batch) {
-        let segment = self.messages.segment_of(first);
-        if !segment.is_some_and(|segment| segment.has_due_times) {
+        let segment = self.store.segment_of(first);
+        if !segment.is_some_and(|segment| segment.has_due_times()) {
             return;
         }
         for (seq, message) in (first..).zip(batch::messages(&batch.records)) {
@@ -290,17 +325,17 @@ impl MessageStates {
 
     /// Records the due time of a requeued message. Requests its chunk if the message is not in memory.
     pub(super) fn record_due_time(&mut self, seq: u64, effects: &mut Vec<Effect>) {
-        let Some(at) = self.messages.position(seq) else { return };
-        let Some(segment) = self.messages.get(at).filter(|segment| segment.has_due_times) else { return };
-        if segment.record(seq).is_some() || self.messages.ensure_hot(at, effects) {
-            let due_at_ms = self.messages.get(at).and_then(|segment| segment.message(seq)?.due_at_ms);
+        let Some(at) = self.store.position(seq) else { return };
+        let Some(segment) = self.store.get(at).filter(|segment| segment.has_due_times()) else { return };
+        if segment.record(seq).is_some() || self.ensure_hot(at, effects) {
+            let due_at_ms = self.store.get(at).and_then(|segment| segment.message(seq)?.due_at_ms);
             self.due_times.extend(due_at_ms.map(|due_at_ms| (due_at_ms, seq)));
         }
     }
 
     /// Records the due times of all ready messages in a loaded segment.
     pub(super) fn record_segment_due_times(&mut self, at: SegmentPosition) {
-        let Some(segment) = self.messages.get(at) else { return };
+        let Some(segment) = self.store.get(at) else { return };
         let due_times = segment.due_times().filter(|(_, seq)| self.is_ready(*seq)).collect::<Vec<_>>();
         self.due_times.extend(due_times);
     }
@@ -308,7 +343,7 @@ impl MessageStates {
 
 /// Removes the due time of a message that is no longer ready. Only ready messages expire.
 fn remove_due_time(segment: &Segment, seq: u64, due_times: &mut DueTimes) {
-    if segment.has_due_times
+    if segment.has_due_times()
         && let Some(due_at_ms) = segment.message(seq).and_then(|message| message.due_at_ms)
     {
         due_times.remove((due_at_ms, seq));

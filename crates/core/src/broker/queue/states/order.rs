@@ -6,10 +6,11 @@ use std::ops::Range;
 
 use super::{MessageStates, Requeued, remove_due_time};
 use crate::broker::exit::Exit;
+use crate::broker::queue::consumers::take_plain_run;
 use crate::broker::queue::consumers::{MessageSource, QueueConsumers};
 use crate::broker::queue::due_times::DueTimes;
-use crate::broker::queue::lanes::{Lane, SegmentPosition};
-use crate::broker::queue::segment::{Segment, StoreState};
+use crate::broker::queue::store::{Lane, SegmentPosition};
+use crate::broker::queue::store::{Segment, StoreState};
 use crate::broker::queue::{DeliveryEntry, MigrationState, Options};
 
 /// Maximum number of withheld messages that are skipped to find the oldest ready one.
@@ -65,7 +66,7 @@ impl MessageSource for UndeliveredMessages<'_> {
     fn take_run(&mut self, max: u64, bytes: u64, entries: &mut Vec<DeliveryEntry>) -> u64 {
         let Some(first) = self.next.filter(|seq| *seq >= self.redelivered_below) else { return 0 };
         let end = self.end.min(first.saturating_add(max));
-        let Some((count, records)) = self.segment.take_plain_run(first..end, bytes, entries) else {
+        let Some((count, records)) = take_plain_run(self.segment, first..end, bytes, entries) else {
             return 0;
         };
         self.delivered.add(records.clone(), count);
@@ -113,7 +114,7 @@ impl MessageStates {
         options: &Options,
     ) -> Option<(SegmentPosition, u64)> {
         if options.migration == MigrationState::InProgress {
-            return self.next_ready_in(|lane| options.is_migrated_lane(lane.base));
+            return self.next_ready_in(|lane| options.is_migrated_lane(lane.base()));
         }
         self.next_ready()
     }
@@ -126,19 +127,19 @@ impl MessageStates {
     /// Returns the next ready message in the lanes for which `accepts` returns true.
     #[inline]
     fn next_ready_in(&mut self, accepts: impl Fn(&Lane) -> bool) -> Option<(SegmentPosition, u64)> {
-        let lanes = &self.messages.lanes;
+        let lanes = self.lanes();
         let requeued = self.requeued.iter().find(|seq| accepts(lanes.containing(*seq)));
         // Requeued messages precede the others of their lane, but lanes of higher priority come first.
         let lanes_before = requeued.map_or_else(|| lanes.count(), |seq| lanes.lane_of(seq));
         for lane in 0..lanes_before {
-            if accepts(self.messages.lanes.get(lane))
+            if accepts(self.store.lanes().get(lane))
                 && let Some(next) = self.next_undelivered(lane)
             {
                 return Some(next);
             }
         }
         let seq = requeued?;
-        self.messages.position(seq).map(|at| (at, seq))
+        self.store.position(seq).map(|at| (at, seq))
     }
 
     /// Returns the oldest ready message of a lane and its segment.
@@ -146,9 +147,9 @@ impl MessageStates {
         &mut self,
         lane: usize,
     ) -> Option<(SegmentPosition, u64)> {
-        let state = self.messages.lanes.get(lane);
-        match self.requeued.first_from(state.base).filter(|seq| *seq < state.cursor) {
-            Some(seq) => self.messages.position(seq).map(|at| (at, seq)),
+        let state = self.store.lanes().get(lane);
+        match self.requeued.first_from(state.base()).filter(|seq| *seq < self.marks(state).cursor) {
+            Some(seq) => self.store.position(seq).map(|at| (at, seq)),
             None => self.next_undelivered(lane),
         }
     }
@@ -156,11 +157,11 @@ impl MessageStates {
     /// Returns the next message of a lane that was never delivered. Moves the cursor past withheld messages.
     fn next_undelivered(&mut self, lane: usize) -> Option<(SegmentPosition, u64)> {
         loop {
-            let (at, seq) = self.messages.next_undelivered(lane)?;
+            let (at, seq) = self.first_undelivered(lane)?;
             if self.withheld.is_empty() || !self.withheld.contains(&seq) {
                 return Some((at, seq));
             }
-            self.messages.lanes.get_mut(lane).cursor = seq + 1;
+            self.marks_mut(lane).cursor = seq + 1;
             if !self.has_left(seq) {
                 self.watch.examine(seq);
             }
@@ -169,12 +170,12 @@ impl MessageStates {
 
     /// Returns the next ready message of a lane.
     pub(in crate::broker::queue) fn head_of<'q>(&self, lane: &'q Lane) -> Option<(&'q Segment, u64)> {
-        let requeued = self.requeued.first_from(lane.base).filter(|seq| *seq < lane.cursor);
-        let mut from = requeued.unwrap_or(lane.cursor);
+        let cursor = self.marks(lane).cursor;
+        let mut from = self.requeued.first_from(lane.base()).filter(|seq| *seq < cursor).unwrap_or(cursor);
         for _ in 0..HEADS_SEARCHED_MAX {
             let (index, seq) = lane.next_alive(from)?;
             if !self.withheld.contains(&seq) {
-                return lane.segments.get(index).map(|segment| (segment, seq));
+                return lane.segments().get(index).map(|segment| (segment, seq));
             }
             from = seq + 1;
         }
@@ -184,15 +185,15 @@ impl MessageStates {
     /// Returns the next expiry by the queue's time to live. The oldest message of each lane is a candidate.
     pub(in crate::broker::queue) fn next_ttl_expiry(&mut self, options: &Options) -> Option<(u64, u64)> {
         let ttl_ms = options.message_ttl_ms.filter(|_| self.ready > 0)?;
-        (0..self.messages.lanes.count()).filter_map(|lane| self.next_ttl_expiry_of(lane, ttl_ms)).min()
+        (0..self.store.lanes().count()).filter_map(|lane| self.next_ttl_expiry_of(lane, ttl_ms)).min()
     }
 
     /// Returns `None` while the chunk is loading, because the message cannot be processed before.
     fn next_ttl_expiry_of(&mut self, lane: usize, ttl_ms: u64) -> Option<(u64, u64)> {
         let (at, seq) = self.oldest_ready_of(lane)?;
-        let segment = self.messages.get(at).filter(|segment| !segment.is_loading)?;
+        let segment = self.store.get(at).filter(|segment| !segment.is_loading())?;
         let enqueued_ms =
-            if segment.is_hot() { segment.message(seq)?.enqueued_ms } else { segment.first_enqueued_ms };
+            if segment.is_hot() { segment.message(seq)?.enqueued_ms } else { segment.first_enqueued_ms() };
         Some((ttl_expiry_ms(enqueued_ms, ttl_ms), seq))
     }
 
@@ -204,8 +205,8 @@ impl MessageStates {
         seq: u64,
         served: &mut Vec<usize>,
     ) -> Option<(u64, DeliveredSpan)> {
-        let (segment, lane) = (self.messages.get(at)?, self.messages.lanes.get(at.lane));
-        let (first, hint) = (segment.first, u64::from(segment.alive));
+        let (segment, lane) = (self.store.get(at)?, self.marks_of(at.lane));
+        let (first, hint) = (segment.first(), u64::from(segment.alive()));
         let span = if seq >= lane.cursor {
             let next_withheld = self.withheld.range(seq..).next().copied();
             let mut run = UndeliveredMessages {
@@ -219,7 +220,7 @@ impl MessageStates {
             };
             consumers.serve(&mut run, hint, served);
             let (cursor, span) = (run.cursor, run.delivered);
-            self.messages.lanes.get_mut(at.lane).cursor = cursor;
+            self.marks_mut(at.lane).cursor = cursor;
             span
         } else {
             let mut run = RequeuedMessages {
@@ -240,44 +241,43 @@ impl MessageStates {
     /// Records the delivery of a requeued message, or of the next one of its lane. Returns whether it was delivered
     /// before.
     pub(in crate::broker::queue) fn take_one(&mut self, at: SegmentPosition, seq: u64, no_ack: bool) -> bool {
-        if let Some(segment) = self.messages.get(at) {
+        if let Some(segment) = self.store.get(at) {
             remove_due_time(segment, seq, &mut self.due_times);
         }
         self.count_body(seq, false);
-        let lane = self.messages.lanes.get_mut(at.lane);
-        let redelivered = seq < lane.cursor && self.requeued.remove(seq) || seq < lane.redelivered_below;
-        lane.cursor = lane.cursor.max(seq + 1);
+        let marks = self.marks_of(at.lane);
+        let redelivered = seq < marks.cursor && self.requeued.remove(seq) || seq < marks.redelivered_below;
+        self.marks_mut(at.lane).cursor = marks.cursor.max(seq + 1);
         self.ready -= 1;
         self.unacked += 1;
         if no_ack {
-            self.unacked -= self.messages.settle(seq, seq + 1, Exit::NoAck);
+            self.unacked -= self.settle(seq, seq + 1, Exit::NoAck);
         }
         redelivered
     }
 
     /// Moves the cursor past the next message of a lane without delivering it.
     pub(in crate::broker::queue) fn pass(&mut self, lane: usize, seq: u64, is_ready: bool) {
-        let lane = self.messages.lanes.get_mut(lane);
-        lane.cursor = seq + 1;
+        self.marks_mut(lane).cursor = seq + 1;
         if is_ready {
-            self.requeued.insert(seq, seq < lane.redelivered_below);
+            self.requeued.insert(seq, seq < self.marks_of(lane).redelivered_below);
         }
     }
 
     pub(in crate::broker::queue) fn settle_each(&mut self, mut seqs: Vec<u64>) {
         seqs.sort_unstable();
-        self.unacked -= self.messages.settle_runs(&seqs, Exit::NoAck);
+        self.unacked -= self.settle_runs(&seqs, Exit::NoAck);
     }
 
     /// Drops delivered messages from memory if the cold store has them.
     pub(in crate::broker::queue) fn unload_behind_cursor(&mut self, options: &Options, first: u64) {
-        let Some(at) = self.messages.position_of_first(first) else { return };
-        let cursor = self.messages.lanes.get(at.lane).cursor;
-        let can_unload = self.messages.get(at).is_some_and(|segment| {
-            segment.store_state == StoreState::Stored
+        let Some(at) = self.store.position_of_first(first) else { return };
+        let cursor = self.marks_of(at.lane).cursor;
+        let can_unload = self.store.get(at).is_some_and(|segment| {
+            segment.store_state() == StoreState::Stored
                 && segment.is_hot()
                 && segment.end() <= cursor
-                && !self.requeued.has_any_in(segment.first, segment.end())
+                && !self.requeued.has_any_in(segment.first(), segment.end())
         });
         // The trace entry for an acknowledgement needs the IDs of its message.
         if can_unload && !options.settings().is_traced {

@@ -11,8 +11,9 @@ use std::ops::Range;
 
 use super::MessageStates;
 use crate::broker::exit::Exit;
-use crate::broker::queue::lanes::SegmentPosition;
-use crate::broker::queue::segment::Segment;
+use crate::broker::queue::store::Change;
+use crate::broker::queue::store::Segment;
+use crate::broker::queue::store::SegmentPosition;
 use crate::broker::queue::{BrowsedMessage, Effect, MessageState};
 
 /// Messages in a retry delay, by message number and by the end of the delay.
@@ -81,7 +82,7 @@ impl MessageStates {
         for seq in seqs.iter().copied() {
             if self.claims.remove(&seq).is_some() {
                 self.withheld.remove(&seq);
-                self.messages.settle(seq, seq + 1, exit);
+                self.settle(seq, seq + 1, exit);
                 self.watch.state_changed(seq);
             }
         }
@@ -98,7 +99,7 @@ impl MessageStates {
     /// Makes a withheld message ready again at its old position. Its body must be in the byte count.
     fn release_withheld(&mut self, seq: u64, was_delivered: bool, effects: &mut Vec<Effect>) {
         self.withheld.remove(&seq);
-        if seq < self.messages.cursor(seq) {
+        if seq < self.cursor(seq) {
             self.put_back(seq, was_delivered);
         }
         self.ready += 1;
@@ -107,7 +108,7 @@ impl MessageStates {
 
     pub(in crate::broker::queue) fn delay_redelivery(&mut self, seq: u64, due_at_ms: u64) {
         self.count_body(seq, true);
-        self.messages.record_retry(seq, due_at_ms);
+        self.store.record(&Change::Retry((seq, 1), due_at_ms));
         self.withhold_delivery(seq);
         self.retries.insert(seq, due_at_ms);
     }
@@ -116,7 +117,7 @@ impl MessageStates {
     pub(in crate::broker::queue) fn shorten_retry(&mut self, seq: u64, now_ms: u64) -> bool {
         let is_delayed = self.retries.remove(seq);
         if is_delayed {
-            self.messages.record_retry(seq, now_ms);
+            self.store.record(&Change::Retry((seq, 1), now_ms));
             self.retries.insert(seq, now_ms);
         }
         is_delayed
@@ -145,7 +146,7 @@ impl MessageStates {
         effects: &mut Vec<Effect>,
     ) -> Option<(SegmentPosition, u64)> {
         let seq = *self.retries.due_by_seq.range(seqs).next()?.0;
-        let at = self.messages.position(seq)?;
+        let at = self.store.position(seq)?;
         self.retries.remove(seq);
         self.release_withheld(seq, true, effects);
         Some((at, seq))
@@ -155,13 +156,13 @@ impl MessageStates {
     pub(super) fn purge_retries(&mut self) {
         for seq in std::mem::take(&mut self.retries).due_by_seq.into_keys() {
             self.withheld.remove(&seq);
-            self.messages.settle(seq, seq + 1, Exit::Purged);
+            self.settle(seq, seq + 1, Exit::Purged);
         }
     }
 
     /// Restores unfinished delays after a replay.
     pub(super) fn restore_retries(&mut self, now_ms: u64) {
-        for (seq, due_at_ms) in self.messages.segments().flat_map(Segment::retries).collect::<Vec<_>>() {
+        for (seq, due_at_ms) in self.store.segments().flat_map(Segment::retries).collect::<Vec<_>>() {
             if due_at_ms > now_ms && self.is_ready(seq) {
                 self.withheld.insert(seq);
                 self.retries.insert(seq, due_at_ms);
@@ -177,7 +178,7 @@ impl MessageStates {
             self.withheld.remove(&seq);
             self.claims.remove(&seq);
             self.cancel_retry(seq);
-            self.messages.settle(seq, seq + 1, exit);
+            self.settle(seq, seq + 1, exit);
         }
     }
 }

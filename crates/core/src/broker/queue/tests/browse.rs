@@ -3,6 +3,7 @@
 use super::*;
 use crate::broker::batch::{Batch, Message};
 use crate::broker::exit::Exit;
+use crate::broker::queue::Changes;
 use crate::broker::queue::Priorities;
 use crate::broker::queue::{BrowseRequest, MessageState};
 
@@ -109,7 +110,7 @@ fn settled_claims_are_logged() {
     let mut queue = filled(Options { durable: true, ..Options::default() }, &[0; 4]);
     assert_eq!(queue.claim(&[1, 2]), [1, 2]);
     let effects = apply(&mut queue, QueueCommand::SettleClaimed(vec![1, 2, 3], Exit::Moved));
-    assert!(effects.contains(&Effect::LogSettle(vec![(1, 2)])), "{effects:?}");
+    assert!(effects.contains(&Effect::Log(Changes::for_test(0, Vec::new(), &[(1, 2)]))), "{effects:?}");
     assert_eq!(seqs(&queue, ALL), [0, 3]);
     apply(&mut queue, QueueCommand::ReleaseClaims(vec![1, 2]));
     assert_eq!(queue.counts().ready, 2, "settled messages must not return");
@@ -137,7 +138,7 @@ fn a_late_acknowledgement_settles_a_claimed_message() {
     assert_eq!(queue.claim(&[1]), [1]);
     // The consumer had received the message from a previous leader.
     let effects = apply(&mut queue, QueueCommand::Settle(Settlement::Ack, BASIC_GET_CONSUMER, vec![(1, 1)]));
-    assert!(effects.contains(&Effect::LogSettle(vec![(1, 1)])), "{effects:?}");
+    assert!(effects.contains(&Effect::Log(Changes::for_test(0, Vec::new(), &[(1, 1)]))), "{effects:?}");
     assert_eq!(queue.dead_letters.in_flight(&queue.states), 1);
     apply(&mut queue, QueueCommand::ReleaseClaims(vec![1]));
     assert_eq!((queue.counts().ready, seqs(&queue, ALL)), (1, vec![0, 2]));

@@ -19,11 +19,11 @@ impl TestQueue {
 
     fn check_counts(&self) {
         let states = &self.queue.states;
-        let has_few_lanes = states.messages.lanes.count() <= 3 || self.options.replicated;
-        assert!(states.messages.alive > 0 || has_few_lanes, "empty lanes must be dropped");
+        let has_few_lanes = states.store.lanes().count() <= 3 || self.options.replicated;
+        assert!(states.store.alive() > 0 || has_few_lanes, "empty lanes must be dropped");
         let limited = self.was_limited;
         // A message that was dropped while it was not in memory leaves its due time in the set.
-        let is_dropped = |seq: u64| !states.messages.is_alive(seq) || states.withheld().contains(&seq);
+        let is_dropped = |seq: u64| !states.store.is_alive(seq) || states.withheld().contains(&seq);
         let expires = |seq: u64| states.is_ready(seq) || limited && is_dropped(seq);
         assert!(states.due_times.all(expires), "only ready messages may have due times");
     }
@@ -34,7 +34,7 @@ impl TestQueue {
         let (queue, dead_letters) = (&self.queue, self.options.dead_letters);
         let (mut left, mut dropped) = (Vec::new(), Vec::new());
         for (seq, expected) in &mut self.model {
-            let state = if !queue.states.messages.is_alive(*seq) {
+            let state = if !queue.states.store.is_alive(*seq) {
                 ExpectedState::Settled
             } else if queue.states.is_ready(*seq) {
                 ExpectedState::Ready
@@ -77,14 +77,14 @@ impl TestQueue {
         }
         let alive =
             self.model.values().filter(|expected| expected.state != ExpectedState::Settled).count() as u64;
-        assert_eq!(alive, queue.states.messages.alive, "the queue contains unknown messages");
+        assert_eq!(alive, queue.states.store.alive(), "the queue contains unknown messages");
         self.check_drops(&left, &dropped);
     }
 
     /// Sizes must be exact, unless messages of a segment were settled while it was not in memory.
     fn check_sizes(&self) {
-        let mut segments = self.queue.states.messages.segments();
-        if segments.all(|segment| segment.is_hot() || segment.measured.0 == segment.alive) {
+        let mut segments = self.queue.states.store.segments();
+        if segments.all(|segment| segment.accounting().0) {
             let alive = self.model.values().filter(|expected| expected.state != ExpectedState::Settled);
             let bytes: u64 = alive.map(|expected| u64::from(body_length(&expected.record))).sum();
             assert_eq!(self.queue.sizes().bytes, bytes);
@@ -95,8 +95,8 @@ impl TestQueue {
     /// settled ones.
     fn check_requeues(&self) {
         let mut counted = 0;
-        for segment in self.queue.states.messages.segments() {
-            for seq in segment.alive() {
+        for segment in self.queue.states.store.segments() {
+            for seq in segment.alive_seqs() {
                 let (expected, requeues) = (&self.model[&seq], segment.requeues(seq));
                 let uncounted = if self.options.retry.is_some() { u64::MAX } else { 0 };
                 let limit = self.options.delivery_limit.unwrap_or(uncounted);
@@ -108,8 +108,7 @@ impl TestQueue {
                 counted += usize::from(requeues > 0);
             }
         }
-        let bytes: usize =
-            self.queue.states.messages.segments().map(|segment| segment.requeues.bytes()).sum();
+        let bytes: usize = self.queue.states.store.segments().map(|segment| segment.accounting().1).sum();
         assert_eq!(bytes, counted * 32, "only requeued messages may use memory");
     }
 

@@ -3,7 +3,7 @@
 use super::test_queue::{ExpectedState, TestQueue, message};
 use super::{Options, bodies, default_queue, test_queue};
 use crate::broker::batch::Message;
-use crate::broker::queue::segment::StoreState;
+use crate::broker::queue::store::StoreState;
 use crate::broker::queue::{BASIC_GET_CONSUMER, GetReply, Settlement};
 
 const ALL: usize = usize::MAX;
@@ -22,10 +22,10 @@ fn hot(queue: &TestQueue) -> Vec<u64> {
     queue
         .queue
         .states
-        .messages
+        .store
         .segments()
         .filter(|segment| segment.is_hot())
-        .map(|segment| segment.first)
+        .map(|segment| segment.first())
         .collect()
 }
 
@@ -116,8 +116,8 @@ fn spilling_frees_the_wanted_bytes_and_starts_with_the_newest() {
 fn spilling_searches_only_as_far_as_necessary() {
     let mut queue = default_queue();
     queue.publish_segments(&(0..10).collect::<Vec<_>>());
-    let mut candidates = |bytes_to_free| -> Vec<_> {
-        queue.queue.cold_storage().spill_candidates(bytes_to_free).into_iter().map(|at| at.index).collect()
+    let candidates = |bytes_to_free| -> Vec<_> {
+        queue.queue.spill_candidates(bytes_to_free).into_iter().map(|at| at.index).collect()
     };
     assert_eq!(candidates(30 * 1024), [9, 8]);
     assert_eq!(candidates(ALL), [9, 8, 7, 6, 5, 4, 3], "the next messages must stay");
@@ -205,7 +205,7 @@ fn a_checkpoint_writes_only_new_data() {
     queue.finish_writes(ALL);
     assert_eq!(queue.cold.keys().copied().collect::<Vec<_>>(), [0], "transient messages must not be written");
     let segment = |queue: &TestQueue| {
-        queue.queue.states.messages.segments().next().map(|segment| (segment.store_state, segment.is_hot()))
+        queue.queue.states.store.segments().next().map(|segment| (segment.store_state(), segment.is_hot()))
     };
     assert_eq!(segment(&queue), Some((StoreState::Stored, true)));
     queue.get();

@@ -159,7 +159,7 @@ fn deliveries_without_acknowledgement_are_settled_at_once() {
     assert_eq!(queue.queue.counts().unacked, 0);
     assert_eq!(
         queue.queue.hot_bytes(),
-        queue.queue.states.messages.segments().map(|s| s.hot_bytes()).sum::<usize>()
+        queue.queue.states.store.segments().map(|s| s.hot_bytes()).sum::<usize>()
     );
 }
 

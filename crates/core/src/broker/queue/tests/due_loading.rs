@@ -127,7 +127,7 @@ fn messages_that_are_due_soon_stay_in_memory() {
     publish_delayed(&mut queue, &[500, 100_000].repeat(20));
     queue.spill_under(MemoryPressure::High, ALL);
     queue.finish_writes(ALL);
-    assert!(queue.queue.states.messages.segments().all(|segment| !segment.is_hot()));
+    assert!(queue.queue.states.store.segments().all(|segment| !segment.is_hot()));
     queue.advance(500);
     assert_eq!((queue.dead_letters.len(), queue.loads.len(), queue.due_loads.len()), (20, 0, 0));
 }
@@ -144,7 +144,7 @@ fn an_unacknowledged_message_in_the_cold_store_expires_after_a_requeue() {
     assert_eq!(queue.queue.counts().ready, 0);
     queue.settle(Settlement::Requeue, BASIC_GET_CONSUMER, &[0]);
     queue.answer_loads();
-    assert_eq!(queue.queue.states.messages.alive, 0);
+    assert_eq!(queue.queue.states.store.alive(), 0);
 }
 
 #[test]

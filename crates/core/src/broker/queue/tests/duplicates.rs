@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::disk;
 use super::test_queue::message;
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Batch, Message};
@@ -56,14 +57,12 @@ fn ids_of(records: &[u8]) -> Vec<i32> {
     ids
 }
 
-/// Returns the IDs of logged messages in order, and 0 for each time that duplicates were dropped.
+/// Returns the IDs of logged messages in order, followed by 0 for each time that duplicates were dropped.
 fn logged(effects: &[Effect]) -> Vec<i32> {
-    let ids = effects.iter().map(|effect| match effect {
-        Effect::LogEnqueue { records, .. } => ids_of(records),
-        Effect::DuplicatesDropped => vec![0],
-        _ => Vec::new(),
-    });
-    ids.flatten().collect()
+    assert!(disk::records(effects).count() <= 1, "a command must have one record");
+    let batches = disk::records(effects).flat_map(|changes| changes.appended());
+    let dropped = effects.iter().filter(|effect| **effect == Effect::DuplicatesDropped).map(|_| 0);
+    batches.flat_map(|(_, batch)| ids_of(&batch.records)).chain(dropped).collect()
 }
 
 /// Fetches all ready messages.
@@ -88,15 +87,15 @@ fn get_reply(effects: Vec<Effect>) -> GetReply {
 #[test]
 fn duplicates_are_dropped_at_any_position_in_a_batch() {
     let mut queue = Queue::new(options(), 1000);
-    assert_eq!(logged(&publish(&mut queue, &[1, 2, 1, 3])), [1, 2, 0, 3]);
-    assert_eq!(logged(&publish(&mut queue, &[3, 3, 4])), [0, 4]);
+    assert_eq!(logged(&publish(&mut queue, &[1, 2, 1, 3])), [1, 2, 3, 0]);
+    assert_eq!(logged(&publish(&mut queue, &[3, 3, 4])), [4, 0]);
     // Messages without an ID are never duplicates.
     let plain = batch(&[0, 0], true);
     assert_eq!(logged(&apply(&mut queue, QueueCommand::Enqueue(plain))), [0, 0]);
     assert_eq!(take_all(&mut queue), [1, 2, 3, 4, 0, 0]);
     assert_eq!(
         logged(&publish(&mut queue, &[2, 5])),
-        [0, 5],
+        [5, 0],
         "IDs of fetched messages must stay in the cache"
     );
 }
@@ -139,7 +138,7 @@ fn moved_messages_are_not_checked_for_duplicates() {
     let rejected = |effect: &Effect| matches!(effect, Effect::PublishRejected { position: 2, count: 1, .. });
     assert!(effects.iter().any(rejected), "length limits must apply to moved messages");
     assert_eq!(take_all(&mut queue), [1, 1, 2]);
-    assert_eq!(logged(&publish(&mut queue, &[2, 3])), [0, 3], "their IDs must be cached");
+    assert_eq!(logged(&publish(&mut queue, &[2, 3])), [3, 0], "their IDs must be cached");
 }
 
 #[test]
@@ -147,39 +146,42 @@ fn a_purge_clears_the_id_cache() {
     let mut queue = Queue::new(options(), 1000);
     publish(&mut queue, &[1]);
     let effects = apply(&mut queue, QueueCommand::Purge);
-    assert!(effects.iter().any(|effect| matches!(effect, Effect::LogIds(_))));
+    assert!(disk::records(&effects).any(|changes| !changes.only_settles()));
     assert_eq!(logged(&publish(&mut queue, &[1])), [1]);
     let without_ids = apply(&mut Queue::new(options(), 1000), QueueCommand::Purge);
-    assert!(!without_ids.iter().any(|effect| matches!(effect, Effect::LogIds(_))));
+    assert_eq!(without_ids, []);
 }
 
 #[test]
 fn queues_without_deduplication_have_no_overhead() {
     let mut queue = Queue::new(Options { durable: true, ..Options::default() }, 1000);
     let effects = publish(&mut queue, &[1, 1]);
-    assert!(matches!(&effects[..], [Effect::LogEnqueue { count: 2, ids, .. }] if ids.is_empty()));
-    assert!(!queue.ids.has_cache());
+    assert!(matches!(&effects[..], [Effect::Log(changes)] if changes.list().len() == 1));
+    assert!(!queue.has_features());
     let row = queue.row();
     assert!(row.len() < 10, "{row:?}");
 }
 
 /// Recovers a queue from a row and the effects logged after it.
-fn restart(row: Option<&[u8]>, log: &[Effect]) -> Queue {
-    let mut queue = Queue::default();
-    row.iter().for_each(|row| queue.restore_row(row).unwrap());
-    for effect in log {
-        match effect {
-            Effect::LogEnqueue { first, records, ids, .. } => {
-                queue.replay_ids(ids).unwrap();
-                queue.replay_enqueue(*first, &Batch::parse(records.clone()).unwrap());
-            }
-            Effect::LogIds(ids) => queue.replay_ids(ids).unwrap(),
-            _ => {}
-        }
-    }
+fn restart(row: Option<&[u8]>, log: &[Effect], options: Options) -> Queue {
+    let mut queue = disk::restore(row, &Default::default());
+    disk::records(log).for_each(|changes| disk::replay(&mut queue, changes));
+    queue.set_options(options);
     queue.finish_recovery(None, 1000);
-    queue.set_options(options());
     queue
+}
+
+/// Evictions were not logged, so a replay kept every ID of the log, and then evicted those of queued messages.
+#[test]
+fn a_replay_keeps_no_more_ids_than_the_leader() {
+    let deduplication = Some(Deduplication { size: 3, ..Deduplication::default() });
+    let (mut queue, mut replayed) =
+        (Queue::new(Options { deduplication, ..options() }, 1000), Queue::default());
+    for id in 1..20 {
+        disk::records(&publish(&mut queue, &[id])).for_each(|changes| disk::replay(&mut replayed, changes));
+        assert_eq!(replayed.id_bytes(), queue.id_bytes());
+    }
+    assert_eq!(replayed.states.store.tables().ids().len(), 3);
 }
 
 #[test]
@@ -189,21 +191,21 @@ fn ids_are_recovered_from_the_log_and_the_row() {
     log.extend(apply(&mut queue, QueueCommand::Enqueue(batch(&[3], false))));
     assert!(queue.needs_checkpoint());
     let mut row = queue.row();
-    queue.append_ids(&mut row);
+    queue.append_tables(&mut row);
     queue.checkpoint();
     assert!(!queue.needs_checkpoint(), "IDs must be written once");
     log.extend(publish(&mut queue, &[4]));
-    let (all, rest) = (restart(None, &log), restart(Some(&row), &log[log.len() - 1..]));
-    for mut queue in [all, rest, restart(Some(&row), &log)] {
+    let (all, rest) = (restart(None, &log, options()), restart(Some(&row), &log[log.len() - 1..], options()));
+    for mut queue in [all, rest, restart(Some(&row), &log, options())] {
         assert_eq!(
             logged(&publish(&mut queue, &[1, 2, 3, 4, 5])),
-            [0, 3, 0, 5],
+            [3, 5, 0, 0],
             "the ID of the transient message 3 must be gone"
         );
     }
-    let mut plain = restart(Some(&row), &log);
-    plain.set_options(Options::default());
-    assert!(!plain.ids.has_cache());
+    let mut plain = restart(Some(&row), &log, Options::default());
+    apply(&mut plain, QueueCommand::Tick);
+    assert_eq!(plain.id_bytes(), 0);
 }
 
 fn options_while_queued() -> Options {
@@ -214,7 +216,7 @@ fn options_while_queued() -> Options {
 #[test]
 fn an_id_is_free_again_when_its_message_has_left_the_queue() {
     let mut queue = Queue::new(options_while_queued(), 1000);
-    assert_eq!(logged(&publish(&mut queue, &[1, 1, 2, 3])), [1, 0, 2, 3]);
+    assert_eq!(logged(&publish(&mut queue, &[1, 1, 2, 3])), [1, 2, 3, 0]);
     let mut fetch = || match get_reply(apply(&mut queue, QueueCommand::Get { no_ack: false })) {
         GetReply::Message { seq, .. } => seq,
         GetReply::Empty => panic!("no message"),
@@ -234,25 +236,12 @@ fn an_id_is_free_again_when_its_message_has_left_the_queue() {
 fn ids_of_queued_messages_are_recovered() {
     let mut queue = Queue::new(options_while_queued(), 1000);
     let mut log = publish(&mut queue, &[1, 2]);
-    let GetReply::Message { seq, .. } = get_reply(apply(&mut queue, QueueCommand::Get { no_ack: true }))
-    else {
-        panic!("no message")
-    };
+    log.extend(apply(&mut queue, QueueCommand::Get { no_ack: true }));
     let mut row = queue.row();
-    queue.append_ids(&mut row);
+    queue.append_tables(&mut row);
     log.extend(publish(&mut queue, &[3]));
     for row in [None, Some(&*row)] {
-        let mut recovered = Queue::default();
-        row.iter().for_each(|row| recovered.restore_row(row).unwrap());
-        for effect in &log {
-            if let Effect::LogEnqueue { first, records, ids, .. } = effect {
-                recovered.replay_ids(ids).unwrap();
-                recovered.replay_enqueue(*first, &Batch::parse(records.clone()).unwrap());
-            }
-        }
-        recovered.replay_settle(&[(seq, 1)]);
-        recovered.finish_recovery(None, 1000);
-        recovered.set_options(options_while_queued());
+        let mut recovered = restart(row, &log, options_while_queued());
         // Without chunks, messages from before the row are gone.
         let expected = if row.is_some() { vec![1, 2, 0] } else { vec![1, 0] };
         assert_eq!(logged(&publish(&mut recovered, &[1, 2, 3])), expected);
@@ -333,7 +322,7 @@ fn first_bytes(record: &Bytes) -> i32 {
 fn recorded_ids_expire() {
     let mut queue = Queue::new(Options { durable: true, id_cache_size: Some(2), ..Options::default() }, 1000);
     let record_id = |id: u8, is_durable| QueueCommand::RecordId([id].into(), 2000, is_durable);
-    assert!(matches!(apply(&mut queue, record_id(1, true))[..], [Effect::LogIds(_)]));
+    assert!(matches!(apply(&mut queue, record_id(1, true))[..], [Effect::Log(_)]));
     assert!(apply(&mut queue, record_id(2, false)).is_empty());
     assert!(queue.has_seen_id(&[1], 1999) && queue.has_seen_id(&[2], 1999) && !queue.has_seen_id(&[1], 2000));
     apply(&mut queue, record_id(3, true));

@@ -1,12 +1,13 @@
 //! Length limits.
 
 use super::checks::expiry_of;
-use super::test_queue::{ExpectedMessage, ExpectedState, StoreEvent, TestQueue, message};
+use super::test_queue::{ExpectedMessage, ExpectedState, TestQueue, message};
 use super::{Options, bodies, test_queue};
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Batch, Message};
-use crate::broker::queue::body_lengths::BodyLengths;
-use crate::broker::queue::segment::Segment;
+use crate::broker::queue::store::Change;
+use crate::broker::queue::store::Segment;
+use crate::broker::queue::store::without_body_lengths;
 use crate::broker::queue::{
     BASIC_GET_CONSUMER, ChunkWrite, DeathReason, Effect, MemoryPressure, Queue, QueueCommand, Settlement,
 };
@@ -182,7 +183,7 @@ fn dropped_messages_are_logged_as_settled_and_do_not_expire() {
     let mut queue = test_queue(Options { durable: true, ..length_limit(1) });
     queue.publish_expiring(1, 50);
     queue.publish_bodies(&[2]);
-    assert!(matches!(queue.events.last(), Some(StoreEvent::Settle(ranges)) if *ranges == [(0, 1)]));
+    assert_eq!(queue.logged().last(), Some(&Change::Settle((0, 1))));
     assert_eq!(queue.queue.next_due_at_ms(), None);
 }
 
@@ -236,7 +237,7 @@ fn body_lengths_are_known_after_a_restart() {
     assert_eq!(queue.seqs(ExpectedState::Settled), [0, 1, 2, 3]);
     assert!(
         queue.loads.is_empty()
-            && queue.queue.states.messages.segments().next().is_some_and(|segment| !segment.is_hot())
+            && queue.queue.states.store.segments().next().is_some_and(|segment| !segment.is_hot())
     );
     queue.drain();
 }
@@ -244,9 +245,7 @@ fn body_lengths_are_known_after_a_restart() {
 #[test]
 fn chunks_without_body_lengths_are_loaded_once() {
     let without_lengths = |chunk: &mut ChunkWrite| {
-        let mut segment = Segment::restore(chunk.first, &chunk.descriptor).unwrap();
-        segment.body_lengths = BodyLengths::Unknown;
-        chunk.descriptor = segment.descriptor();
+        chunk.descriptor = without_body_lengths(&chunk.descriptor);
     };
     let (mut queue, _) = restarted(&bytes_limit(209), without_lengths);
     assert_eq!(
@@ -276,10 +275,7 @@ fn chunks_without_body_lengths_are_loaded_once() {
 fn body_lengths_are_stored_only_with_a_limit_of_bytes() {
     let (queue, chunk) = restarted(&length_limit(30), |_| {});
     let segment = Segment::restore(chunk.first, &chunk.descriptor).unwrap();
-    assert_eq!(
-        (segment.body_lengths, queue.queue.states.chunks_without_lengths()),
-        (BodyLengths::Unknown, vec![])
-    );
+    assert_eq!((segment.knows_body_lengths(), queue.queue.states.chunks_without_lengths()), (false, vec![]));
 }
 
 #[test]
@@ -317,7 +313,7 @@ fn rejected_messages_are_not_logged() {
     let mut queue = test_queue(options);
     queue.publish_bodies(&[1, 2]);
     queue.publish_bodies(&[3]);
-    assert!(matches!(&queue.events[..], [StoreEvent::Enqueue(0, records)] if records.len() < 60));
+    assert!(matches!(&queue.logged()[..], [Change::Append { first: 0, batch, .. }] if batch.count == 1));
     let mut effects = Vec::new();
     let mut records = Vec::new();
     message(&[9], 1000).encode(&mut records);

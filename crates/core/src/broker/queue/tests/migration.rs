@@ -4,7 +4,6 @@ use super::*;
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{Message, read};
 use crate::broker::queue::Priorities;
-use crate::broker::queue::migration::{MIGRATED_PRIORITY_MAX, MigratedItem};
 
 const NOW_MS: u64 = 1000;
 
@@ -18,6 +17,10 @@ fn migrating_queue(options: Options) -> Queue {
 
 fn consumer() -> QueueCommand {
     QueueCommand::Consume(test_queue::consumer(7, 0))
+}
+
+fn migrated(batch: Batch) -> QueueCommand {
+    QueueCommand::EnqueueMigrated(batch, 0)
 }
 
 fn batch(bodies: &[u8]) -> Batch {
@@ -83,9 +86,9 @@ fn migrated_messages_are_delivered_first_and_marked_as_redelivered() {
         "",
         "more migrated messages may follow"
     );
-    assert_eq!(apply_and_show(&mut queue, QueueCommand::EnqueueDeadLetters(batch(b"ab"))), "AB");
+    assert_eq!(apply_and_show(&mut queue, migrated(batch(b"ab"))), "AB");
     assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"z"))), "");
-    assert_eq!(apply_and_show(&mut queue, QueueCommand::EnqueueDeadLetters(batch(b"c"))), "C");
+    assert_eq!(apply_and_show(&mut queue, migrated(batch(b"c"))), "C");
     assert_eq!(apply_and_show(&mut queue, complete(Options::default())), "xyz");
     assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"v"))), "v");
     assert_eq!(apply_and_show(&mut queue, QueueCommand::EnqueueDeadLetters(batch(b"w"))), "w");
@@ -93,51 +96,23 @@ fn migrated_messages_are_delivered_first_and_marked_as_redelivered() {
 
 #[test]
 fn migrated_messages_precede_others_of_the_same_priority() {
-    [2, MIGRATED_PRIORITY_MAX, MIGRATED_PRIORITY_MAX + 1, u8::MAX]
-        .into_iter()
-        .for_each(check_order_with_priorities);
+    [2, MIGRATED_PRIORITY_MAX].into_iter().for_each(check_order_with_priorities);
 }
 
 fn check_order_with_priorities(highest: u8) {
     let options = || Options { priorities: Some(Priorities::up_to(highest)), ..Options::default() };
     let mut queue = migrating_queue(options());
     assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(with_priorities(b"xyz", highest))), "");
-    assert_eq!(
-        apply_and_show(&mut queue, QueueCommand::EnqueueDeadLetters(with_priorities(b"bc", highest - 1))),
-        ""
-    );
+    assert_eq!(apply_and_show(&mut queue, migrated(with_priorities(b"bc", highest - 1))), "");
     assert_eq!(
         apply_and_show(&mut queue, QueueCommand::Get { no_ack: true }),
         "B",
         "more migrated messages of the highest priority may follow"
     );
-    assert_eq!(
-        apply_and_show(&mut queue, QueueCommand::EnqueueDeadLetters(with_priorities(b"a", highest))),
-        ""
-    );
+    assert_eq!(apply_and_show(&mut queue, migrated(with_priorities(b"a", highest))), "");
     assert_eq!(apply_and_show(&mut queue, complete(options())), "");
     assert_eq!(apply_and_show(&mut queue, consumer()), "AxyCz");
     assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(with_priorities(b"v", 0))), "v");
-}
-
-#[test]
-fn halved_lanes_keep_their_ends_and_delivery_marks() {
-    let options = || Options { priorities: Some(Priorities::up_to(u8::MAX)), ..Options::default() };
-    let mut queue = migrating_queue(options());
-    apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"xy")));
-    apply_and_show(&mut queue, QueueCommand::EnqueueDeadLetters(batch(b"a")));
-    apply_and_show(&mut queue, complete(options()));
-    let page = queue.browse(BrowseRequest { from: 0, skip: 0, messages_max: 9, bytes_max: usize::MAX });
-    assert_eq!(page.messages.iter().filter(|message| is_before_ends(message.seq, &page.ends)).count(), 3);
-    for expected in ["A", "x"] {
-        assert_eq!(apply_and_show(&mut queue, QueueCommand::Get { no_ack: false }), expected);
-    }
-    let mut restarted = Queue::new(queue.options.clone(), NOW_MS);
-    for (seq, body) in page.messages.iter().map(|message| message.seq).zip([b"a", b"x", b"y"]) {
-        restarted.replay_enqueue(seq, &batch(body));
-    }
-    restarted.finish_recovery(Some(&queue.delivered_below()), NOW_MS);
-    assert_eq!(apply_and_show(&mut restarted, consumer()), "AXy");
 }
 
 #[test]
@@ -151,7 +126,7 @@ fn requeued_migrated_messages_are_delivered_during_the_migration() {
     let mut queue = migrating_queue(options());
     apply_and_show(&mut queue, consumer());
     assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(with_priorities(b"xy", 5))), "");
-    assert_eq!(apply_and_show(&mut queue, QueueCommand::EnqueueDeadLetters(with_priorities(b"a", 1))), "A");
+    assert_eq!(apply_and_show(&mut queue, migrated(with_priorities(b"a", 1))), "A");
     let all = BrowseRequest { from: 0, skip: 0, messages_max: 9, bytes_max: usize::MAX };
     let seqs: Vec<_> = queue.browse(all).messages.iter().map(|message| message.seq).collect();
     let [x, _, a] = seqs[..] else { panic!("{seqs:?}") };
@@ -168,7 +143,7 @@ fn get_returns_only_migrated_messages_during_the_migration() {
     let get = || QueueCommand::Get { no_ack: true };
     apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"x")));
     assert_eq!(apply_and_show(&mut queue, get()), "-");
-    apply_and_show(&mut queue, QueueCommand::EnqueueDeadLetters(batch(b"a")));
+    apply_and_show(&mut queue, migrated(batch(b"a")));
     assert_eq!(apply_and_show(&mut queue, get()), "A");
     assert_eq!(apply_and_show(&mut queue, get()), "-");
     apply_and_show(&mut queue, complete(Options::default()));
@@ -180,7 +155,7 @@ fn a_full_queue_accepts_migrated_messages() {
     let options = || Options { max_length: Some(2), overflow: Overflow::RejectPublish, ..Options::default() };
     let mut queue = migrating_queue(options());
     assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"xyz"))), "!");
-    assert_eq!(apply_and_show(&mut queue, QueueCommand::EnqueueDeadLetters(batch(b"ab"))), "");
+    assert_eq!(apply_and_show(&mut queue, migrated(batch(b"ab"))), "");
     assert_eq!(queue.counts().ready, 4);
     assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"v"))), "!");
 }
@@ -191,11 +166,7 @@ fn a_full_queue_accepts_late_messages_of_the_predecessor() {
     let mut queue = migrating_queue(options());
     apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"x")));
     apply_and_show(&mut queue, complete(options()));
-    for (seq, body) in [(0, b"a"), (1, b"b")] {
-        let (mut header, records) = (Vec::new(), batch(body).records);
-        let late = Batch::of([MigratedItem::Message { seq, requeues: 0 }.to_message(&mut header, &records)]);
-        assert_eq!(apply_and_show(&mut queue, QueueCommand::EnqueueDeadLetters(late)), "");
-    }
+    assert_eq!(apply_and_show(&mut queue, migrated(batch(b"ab"))), "");
     assert_eq!(
         (queue.counts().ready, apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"y")))),
         (3, "!".to_owned())
@@ -207,7 +178,7 @@ fn migrated_messages_are_dropped_first() {
     let options = || Options { max_length: Some(2), ..Options::default() };
     let mut queue = migrating_queue(options());
     apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"wxyz")));
-    apply_and_show(&mut queue, QueueCommand::EnqueueDeadLetters(batch(b"ab")));
+    apply_and_show(&mut queue, migrated(batch(b"ab")));
     assert_eq!(queue.next_due_at_ms(), None, "there must be nothing left to do");
     apply_and_show(&mut queue, complete(options()));
     assert_eq!(apply_and_show(&mut queue, consumer()), "yz");
@@ -225,19 +196,15 @@ fn a_new_leader_keeps_the_order() {
     let mut effects = Vec::new();
     for command in [
         QueueCommand::Enqueue(batch(b"x")),
-        QueueCommand::EnqueueDeadLetters(batch(b"a")),
+        migrated(batch(b"a")),
         QueueCommand::Enqueue(batch(b"y")),
-        QueueCommand::EnqueueDeadLetters(batch(b"b")),
+        migrated(batch(b"b")),
     ] {
         leader.apply(command, NOW_MS, &mut effects);
     }
-    for effect in effects {
-        if let Effect::LogEnqueue { first, records, .. } = effect {
-            follower.replay_enqueue(first, &Batch::parse(records).unwrap());
-        }
-    }
+    disk::records(&effects).for_each(|changes| disk::replay(&mut follower, changes));
     follower.finish_recovery(None, NOW_MS);
     assert_eq!(apply_and_show(&mut follower, consumer()), "AB");
-    assert_eq!(apply_and_show(&mut follower, QueueCommand::EnqueueDeadLetters(batch(b"c"))), "C");
+    assert_eq!(apply_and_show(&mut follower, migrated(batch(b"c"))), "C");
     assert_eq!(apply_and_show(&mut follower, complete(Options::default())), "XY");
 }

@@ -1,10 +1,11 @@
 //! Tests of the queue: single behaviours, and random histories that are compared with a simple model.
 //!
 //! - `test_queue`: a queue with simulated consumers, clock, log and cold store
+//! - `disk`: the way of changes through the log, and of a queue through the cold store
 //! - `model`, `checks`: random histories, and the invariants after every command
 //! - `recovery`: crashes during random histories
 //! - `replica`: followers of random histories that become the leader
-//! - `features`: streams, groups, tenants, producer sequences, named messages, and their migration
+//! - `features`: streams, groups, tenants, producer sequences, named messages, and all of them together
 
 mod browse;
 mod checks;
@@ -12,6 +13,7 @@ mod cold;
 mod dead_letters;
 mod delays;
 mod delivery;
+mod disk;
 mod due_loading;
 mod duplicates;
 mod expiry;

@@ -305,7 +305,7 @@ impl TestQueue {
         self.consume(id, |spec| spec.no_ack = true);
         self.finish_all_work();
         self.complete_dead_letters(usize::MAX);
-        assert_eq!((self.queue.states.messages.alive, self.seqs(ExpectedState::Ready)), (0, vec![]));
+        assert_eq!((self.queue.states.store.alive(), self.seqs(ExpectedState::Ready)), (0, vec![]));
         assert!(self.cold.is_empty(), "all chunks must be deleted");
     }
 }

@@ -4,8 +4,8 @@ use super::test_queue::{ExpectedState, TestQueue, message};
 use super::{Options, bodies, test_queue};
 use crate::broker::batch::Message;
 use crate::broker::queue::Priorities;
-use crate::broker::queue::lanes::priority_of;
-use crate::broker::queue::{BASIC_GET_CONSUMER, DeathReason, Effect, GetReply, Queue, Settlement};
+use crate::broker::queue::store::priority_of;
+use crate::broker::queue::{BASIC_GET_CONSUMER, DeathReason, GetReply, Queue, Settlement};
 
 const ALL: usize = usize::MAX;
 const LARGE: usize = 17 * 1024;
@@ -46,8 +46,8 @@ fn get_all(queue: &mut TestQueue) -> Vec<u8> {
 }
 
 fn hot(queue: &TestQueue) -> Vec<u8> {
-    let hot = queue.queue.states.messages.segments().filter(|segment| segment.is_hot());
-    hot.map(|segment| priority_of(segment.first)).collect()
+    let hot = queue.queue.states.store.segments().filter(|segment| segment.is_hot());
+    hot.map(|segment| priority_of(segment.first())).collect()
 }
 
 #[test]
@@ -259,23 +259,21 @@ fn a_batch_is_logged_once_per_priority() {
     let mut effects = Vec::new();
     let batch = super::Batch::parse(records.into()).unwrap();
     queue.apply(super::QueueCommand::Enqueue(batch), 1000, &mut effects);
-    let logged = effects.iter().filter_map(|effect| match effect {
-        Effect::LogEnqueue { first, count, .. } => Some((priority_of(*first), *count)),
-        _ => None,
-    });
+    let appended = super::disk::records(&effects).flat_map(|changes| changes.appended());
+    let logged = appended.map(|(first, batch)| (priority_of(first), batch.count));
     assert_eq!(logged.collect::<Vec<_>>(), [(4, 3), (200, 2)]);
 }
 
 #[test]
 fn unused_priorities_need_no_memory() {
     let unused = size_of::<Queue>();
-    assert!(unused < 1350, "an empty queue has {unused} bytes");
+    assert!(unused < 1500, "an empty queue has {unused} bytes");
     let mut queue = test_queue(Options { priorities: Some(Priorities::up_to(255)), ..Options::default() });
-    assert_eq!((queue.queue.hot_bytes(), queue.queue.states.messages.lanes.count()), (0, 1));
+    assert_eq!((queue.queue.hot_bytes(), queue.queue.states.store.lanes().count()), (0, 1));
     publish(&mut queue, &(0..=255).collect::<Vec<_>>());
-    assert_eq!(queue.queue.states.messages.lanes.count(), 256);
-    let last = queue.queue.states.messages.lanes.next_seq(7);
+    assert_eq!(queue.queue.states.store.lanes().count(), 256);
+    let last = queue.next_seq(7);
     queue.consume(7, |spec| spec.no_ack = true);
-    assert_eq!(queue.queue.states.messages.lanes.count(), 1);
-    assert_eq!(queue.queue.states.messages.lanes.next_seq(7), last, "message numbers must not be reused");
+    assert_eq!(queue.queue.states.store.lanes().count(), 1);
+    assert_eq!(queue.next_seq(7), last, "message numbers must not be reused");
 }

@@ -1,6 +1,8 @@
 //! Recovery after crashes from the log and the cold store.
 
+use super::disk;
 use crate::broker::queue::MemoryPressure;
+use crate::broker::queue::store::Change;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -8,7 +10,7 @@ use proptest::prelude::*;
 
 use super::model::{Step, options, step};
 use super::test_queue::{ExpectedMessage, ExpectedState, StoreEvent, TestQueue};
-use crate::broker::batch::{self, Batch};
+use crate::broker::batch::{self};
 use crate::broker::queue::Priorities;
 use crate::broker::queue::{BASIC_GET_CONSUMER, ChunkWrite, Options, Queue, Settlement};
 
@@ -45,12 +47,7 @@ impl DiskState {
                 StoreEvent::DeleteChunk(first) if at < last || deletions >> (at % 64) & 1 == 1 => {
                     disk.chunks.remove(first);
                 }
-                StoreEvent::DeleteChunk(_)
-                | StoreEvent::Enqueue(..)
-                | StoreEvent::Settle(_)
-                | StoreEvent::Requeues(_)
-                | StoreEvent::Retries(_)
-                | StoreEvent::Transaction(..) => {}
+                StoreEvent::DeleteChunk(_) | StoreEvent::Log(_) | StoreEvent::Transaction(..) => {}
             }
         }
         disk.log.extend_from_slice(events);
@@ -75,13 +72,7 @@ impl DiskState {
         now_ms: u64,
         spill_interval: usize,
     ) -> TestQueue {
-        let mut queue = Queue::default();
-        if let Some(row) = &self.row {
-            queue.restore_row(row).unwrap();
-        }
-        for (first, chunk) in &self.chunks {
-            queue.restore_chunk(*first, &chunk.descriptor).unwrap();
-        }
+        let mut queue = disk::restore(self.row.as_deref(), &self.chunks);
         for (at, event) in self.uncovered_events().iter().enumerate() {
             if at % spill_interval == spill_interval - 1 {
                 for write in queue.spill(usize::MAX, MemoryPressure::High, now_ms) {
@@ -89,15 +80,7 @@ impl DiskState {
                     queue.chunk_stored(write.first, true, now_ms);
                 }
             }
-            match event {
-                StoreEvent::Enqueue(first, records) | StoreEvent::Transaction(first, records) => {
-                    queue.replay_enqueue(*first, &Batch::parse(records.clone()).unwrap());
-                }
-                StoreEvent::Settle(ranges) => queue.replay_settle(ranges),
-                StoreEvent::Requeues(runs) => queue.replay_requeues(runs),
-                StoreEvent::Retries(runs) => queue.replay_retries(runs),
-                StoreEvent::Chunk(_) | StoreEvent::Checkpoint(..) | StoreEvent::DeleteChunk(_) => {}
-            }
+            event.changes().into_iter().for_each(|changes| disk::replay(&mut queue, changes));
         }
         queue.set_options(options.clone());
         queue.finish_recovery(delivered_below, now_ms);
@@ -140,20 +123,13 @@ impl DiskState {
     /// Returns the persistent messages that were logged and not settled.
     fn expected(&self) -> BTreeMap<u64, Bytes> {
         let mut messages = BTreeMap::new();
-        for event in &self.log {
-            match event {
-                StoreEvent::Enqueue(first, records) | StoreEvent::Transaction(first, records) => {
-                    messages.extend(persistent(*first, records));
+        for change in self.changes() {
+            match change {
+                Change::Append { first, batch, .. } => messages.extend(persistent(*first, &batch.records)),
+                Change::Settle((first, count)) => {
+                    messages.retain(|seq, _| !(*first..first + count).contains(seq))
                 }
-                StoreEvent::Settle(ranges) => {
-                    let settled = ranges.iter().flat_map(|(first, count)| *first..first + count);
-                    settled.for_each(|seq| drop(messages.remove(&seq)));
-                }
-                StoreEvent::Requeues(_)
-                | StoreEvent::Retries(_)
-                | StoreEvent::Chunk(_)
-                | StoreEvent::Checkpoint(..)
-                | StoreEvent::DeleteChunk(_) => {}
+                _ => {}
             }
         }
         messages
@@ -161,22 +137,28 @@ impl DiskState {
 
     /// Returns the end of the last logged retry delay of a message.
     fn retry_end_ms(&self, seq: u64) -> Option<u64> {
-        let runs = self.log.iter().filter_map(|event| match event {
-            StoreEvent::Retries(runs) => Some(runs),
+        let ends = self.changes().filter_map(|change| match *change {
+            Change::Retry((first, count), due_at_ms) if (first..first + count).contains(&seq) => {
+                Some(due_at_ms)
+            }
             _ => None,
         });
-        let runs = runs.flatten().filter(|(first, count, _)| (*first..first + count).contains(&seq));
-        runs.map(|(_, _, due_at_ms)| *due_at_ms).max()
+        ends.max()
     }
 
     /// Returns the last logged requeue count of a message.
     fn requeues(&self, seq: u64) -> u32 {
-        let runs = self.log.iter().filter_map(|event| match event {
-            StoreEvent::Requeues(runs) => Some(runs),
+        let counts = self.changes().filter_map(|change| match *change {
+            Change::Requeued((first, count), requeues) if (first..first + count).contains(&seq) => {
+                Some(requeues)
+            }
             _ => None,
         });
-        let runs = runs.flatten().filter(|(first, count, _)| (*first..first + count).contains(&seq));
-        runs.map(|(_, _, returns)| *returns).max().unwrap_or(0)
+        counts.max().unwrap_or(0)
+    }
+
+    fn changes(&self) -> impl Iterator<Item = &Change> {
+        self.log.iter().filter_map(StoreEvent::changes).flat_map(|changes| changes.list())
     }
 }
 
@@ -201,8 +183,7 @@ fn is_delivered_below(seq: u64, marks: &[u64]) -> bool {
 
 /// Whether the later run uses only new message numbers.
 fn is_ahead(later: &TestQueue, earlier: &TestQueue) -> bool {
-    let next = |queue: &TestQueue, priority| queue.queue.states.messages.lanes.next_seq(priority);
-    (0..=u8::MAX).all(|priority| next(later, priority) > next(earlier, priority))
+    (0..=u8::MAX).all(|priority| later.next_seq(priority) > earlier.next_seq(priority))
 }
 
 fn run(queue: &mut TestQueue, steps: Vec<Step>) {
@@ -343,7 +324,7 @@ fn small_logged_batches_before_a_chunk_share_a_segment() {
     queue.finish_writes(usize::MAX);
     let disk = DiskState::crash(&DiskState::default(), &queue.events, usize::MAX, 0);
     let recovered = disk.recover(durable(), None, 2000);
-    assert!(recovered.queue.states.messages.segments().count() <= 3);
+    assert_eq!(recovered.queue.states.store.segments().next().unwrap().span(), 50);
 }
 
 #[test]
@@ -387,7 +368,7 @@ fn numbers_of_transient_messages_are_not_reused() {
     queue.publish(&[transient; 10]);
     let disk = DiskState::crash(&DiskState::default(), &queue.events, 0, 0);
     let recovered = disk.recover(durable(), Some(&[0]), 1001);
-    assert!(recovered.queue.states.messages.lanes.next_seq(0) > 11);
+    assert!(recovered.next_seq(0) > 11);
     assert_eq!(recovered.queue.counts().ready, 1);
 }
 

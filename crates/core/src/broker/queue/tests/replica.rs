@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
+use super::disk;
 use super::model::{Step, options, step};
 use super::test_queue::{ExpectedMessage, ExpectedState, StoreEvent, TestQueue, message, read_chunk, split};
 use super::{Options, bodies, test_queue};
 use crate::broker::arguments::{RetrySettings, RetryType};
-use crate::broker::batch::{Batch, Message};
+use crate::broker::batch::Message;
 use crate::broker::exit::Exit;
 use crate::broker::queue::Priorities;
 use crate::broker::queue::{
@@ -38,20 +39,11 @@ impl Follower {
     /// Replays up to `max` events.
     fn follow_up_to(&mut self, events: &[StoreEvent], max: usize) {
         let end = self.replayed.saturating_add(max).min(events.len());
-        for event in &events[self.replayed..end] {
-            match event {
-                StoreEvent::Enqueue(first, records) => {
-                    self.queue.replay_enqueue(*first, &Batch::parse(records.clone()).unwrap());
-                }
-                StoreEvent::Settle(ranges) => self.queue.replay_settle(ranges),
-                StoreEvent::Requeues(runs) => self.queue.replay_requeues(runs),
-                StoreEvent::Retries(runs) => self.queue.replay_retries(runs),
-                StoreEvent::Transaction(..) => panic!("replicated queues do not support transactions"),
-                StoreEvent::Chunk(_) | StoreEvent::Checkpoint(..) | StoreEvent::DeleteChunk(_) => {}
-            }
+        for changes in events[self.replayed..end].iter().filter_map(StoreEvent::changes) {
+            disk::replay(&mut self.queue, changes);
         }
         self.replayed = end;
-        for first in self.queue.finish_replay_round() {
+        for first in self.queue.take_obsolete_chunks() {
             self.chunks.remove(&first);
         }
     }
@@ -64,7 +56,7 @@ impl Follower {
     }
 
     fn checkpoint(&mut self) {
-        self.row = Some(self.queue.follower_row());
+        self.row = Some(disk::with_tables(self.queue.follower_row(), &mut self.queue));
         for write in self.queue.checkpoint() {
             self.write(&write);
             self.queue.chunk_stored(write.first, false, 0);
@@ -81,13 +73,7 @@ impl Follower {
     /// Recovers the follower from its cold store. It must then replay the events after the last checkpoint
     /// again.
     fn rebuild(&mut self, options: &Options) {
-        self.queue = Queue::default();
-        if let Some(row) = &self.row {
-            self.queue.restore_row(row).unwrap();
-        }
-        for (first, chunk) in &self.chunks {
-            self.queue.restore_chunk(*first, &chunk.descriptor).unwrap();
-        }
+        self.queue = disk::restore(self.row.as_deref(), &self.chunks);
         self.queue.set_options(options.clone());
         self.replayed = self.checkpointed;
     }
@@ -117,7 +103,7 @@ impl Follower {
             };
             // The last requeue of a message that exceeded the delivery limit is not counted.
             let requeues = if expected.state == ExpectedState::Withheld {
-                queue.queue.states.messages.requeues(*seq)
+                queue.queue.states.store.requeues(*seq)
             } else {
                 expected.requeues
             };
@@ -130,9 +116,9 @@ impl Follower {
 
     /// Becomes the leader. The clients still have all deliveries of the previous one, and their nodes report
     /// them.
-    fn take_over_with_deliveries(mut self, leader: &TestQueue) -> TestQueue {
-        self.queue.begin_delivery_recovery();
+    fn take_over_with_deliveries(self, leader: &TestQueue) -> TestQueue {
         let mut next = self.take_over(leader);
+        next.queue.begin_delivery_recovery();
         next.specs.clone_from(&leader.specs);
         let mut unacked = BTreeMap::<_, Vec<_>>::new();
         for (seq, expected) in &leader.model {
@@ -159,7 +145,7 @@ fn replicated() -> impl Strategy<Value = Options> {
     options(true).prop_map(|options| Options { replicated: true, ..options })
 }
 
-/// Replicated queues store only persistent messages and do not support transactions.
+/// Replicated queues store only persistent messages, and their commits take effect at once.
 fn replicated_step() -> impl Strategy<Value = Step> {
     step().prop_map(|step| match step {
         Step::Publish { count, size, after_ms, priorities, .. } => {
@@ -228,7 +214,7 @@ fn an_ack_settles_deliveries_of_the_previous_leader() {
     next.model.values_mut().take(2).for_each(|expected| expected.state = ExpectedState::Settled);
     next.apply(QueueCommand::Settle(Settlement::Ack, 7, vec![(0, 2)]));
     assert_eq!(next.queue.counts(), QueueCounts { ready: 2, ..QueueCounts::default() });
-    assert!(matches!(&next.events[..], [StoreEvent::Settle(ranges)] if *ranges == [(0, 2)]));
+    assert!(matches!(&next.events[..], [StoreEvent::Log(changes)] if changes.settled().eq([(0, 2)])));
     next.consume(8, |_| {});
     assert_eq!(bodies(&next.take_delivered()), [3, 4]);
     // The message was delivered to another consumer in the meantime.
@@ -270,7 +256,7 @@ fn an_ack_of_the_previous_leaders_delivery_settles_expired_messages() {
     assert_eq!(next.dead_letters.len(), 3);
     mark_all_settled(&mut next);
     next.apply(QueueCommand::Settle(Settlement::Ack, 7, vec![(0, 3)]));
-    assert!(matches!(next.events.last(), Some(StoreEvent::Settle(ranges)) if *ranges == [(0, 3)]));
+    assert!(matches!(next.events.last(), Some(StoreEvent::Log(changes)) if changes.settled().eq([(0, 3)])));
     // Late results of the dead letters have no effect.
     next.apply(QueueCommand::DeadLettered(vec![0], Exit::DeadLettered));
     assert_eq!((next.dead_letters.len(), next.queue.dead_letters.in_flight(&next.queue.states)), (3, 0));
@@ -333,8 +319,8 @@ fn a_consumer_keeps_its_deliveries_and_its_prefetch_on_the_next_leader() {
     leader.now_ms += 400;
     let mut follower = Follower::new(&leader.options);
     follower.follow(&leader.events);
-    follower.queue.begin_delivery_recovery();
     let mut next = follower.take_over(&leader);
+    next.queue.begin_delivery_recovery();
     next.now_ms += 200;
     next.consume(8, |_| {});
     next.consume(7, |spec| (spec.prefetch, spec.is_recovered) = (2, true));
@@ -412,12 +398,9 @@ fn a_follower_with_a_long_history_stays_small() {
         leader.publish_segments(&[body]);
         follower.follow(&leader.events);
     }
-    assert_eq!(follower.digest(), Digest::default());
+    assert_eq!(follower.digest().alive, 0);
     assert!(follower.queue.hot_bytes() < 64 * 1024, "{}", follower.queue.hot_bytes());
-    assert!(
-        follower.queue.states.messages.settled.is_empty()
-            && follower.queue.states.messages.segments().count() <= 1
-    );
+    assert!(follower.queue.states.store.segments().count() <= 1);
     assert_eq!(follower.queue.states.due_times.len(), 0);
 }
 

@@ -1,8 +1,10 @@
 //! Requeue counts and delivery limits.
 
-use super::test_queue::{ExpectedState, StoreEvent, TestQueue, message};
+use super::test_queue::{ExpectedState, TestQueue, message};
 use super::{Options, default_queue, test_queue};
 use crate::broker::batch::{Batch, Message};
+use crate::broker::queue::Changes;
+use crate::broker::queue::store::Change;
 use crate::broker::queue::{
     BASIC_GET_CONSUMER, DeathReason, DeliveryEntry, Effect, GetReply, Queue, QueueCommand, QueueCounts,
     Settlement,
@@ -34,9 +36,8 @@ fn the_delivery_limit_is_the_number_of_requeues() {
     assert_eq!(queue.dead_letters, [(0, DeathReason::DeliveryLimit)], "it stays until it is kept elsewhere");
     queue.complete_dead_letters(1);
     assert_eq!((queue.seqs(ExpectedState::Settled), queue.queue.counts()), (vec![0], QueueCounts::default()));
-    let requeues = |count| StoreEvent::Requeues(vec![(0, 1, count)]);
-    let expected = [requeues(1), requeues(2), StoreEvent::Settle(vec![(0, 1)])];
-    assert_eq!(format!("{:?}", &queue.events[1..]), format!("{expected:?}"));
+    let requeues = |count| Change::Requeued((0, 1), count);
+    assert_eq!(queue.logged()[1..], [requeues(1), requeues(2), Change::Settle((0, 1))]);
 }
 
 #[test]
@@ -124,7 +125,7 @@ fn requeues_of_persistent_messages_are_logged_in_runs() {
     queue.cancel(7);
     queue.settle(Settlement::Requeue, 7, &[1, 2, 4]);
     assert!(
-        matches!(queue.events.last(), Some(StoreEvent::Requeues(runs)) if *runs == [(1, 2, 1), (4, 1, 1)]),
+        queue.logged().ends_with(&[Change::Requeued((1, 2), 1), Change::Requeued((4, 1), 1)]),
         "{:?}",
         queue.events
     );
@@ -152,12 +153,16 @@ fn a_checkpoint_saves_new_requeue_counts() {
     }
     recovered.restore_chunk(0, &descriptor).unwrap();
     // The log may contain lower or higher counts than the chunk, and counts of settled messages.
-    recovered.replay_requeues(&[(0, 1, 1), (1, u64::MAX, 3)]);
-    recovered.replay_settle(&[(1, 1)]);
-    recovered.replay_requeues(&[(1, 1, 4)]);
+    let changes = vec![
+        Change::Requeued((0, 1), 1),
+        Change::Requeued((1, u64::MAX), 3),
+        Change::Settle((1, 1)),
+        Change::Requeued((1, 1), 4),
+    ];
+    recovered.replay(&Changes::of(changes));
     recovered.set_options(limited(5));
     recovered.finish_recovery(None, 2000);
-    assert_eq!((recovered.states.messages.requeues(0), recovered.states.messages.requeues(1)), (1, 0));
+    assert_eq!((recovered.states.store.requeues(0), recovered.states.store.requeues(1)), (1, 0));
     let mut effects = Vec::new();
     recovered.apply(QueueCommand::Get { no_ack: false }, 2000, &mut effects);
     assert_eq!(effects, [Effect::LoadChunk(0)]);

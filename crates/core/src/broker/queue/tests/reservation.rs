@@ -10,10 +10,10 @@ use super::{bodies, default_queue, test_queue};
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Batch};
 use crate::broker::queue::Priorities;
-use crate::broker::queue::{Options, QueueCommand, Settlement};
+use crate::broker::queue::{CommitPart, Forwards, Options, QueueCommand, Reserved, Settlement};
 
-/// The messages of a transaction in batches with their first numbers.
-struct ReservedTransaction(Vec<(u64, Batch)>);
+/// The messages of a transaction in batches with their first numbers, and its reservation.
+struct ReservedTransaction(Vec<(u64, Batch)>, Reserved);
 
 impl ReservedTransaction {
     fn records(&self) -> impl Iterator<Item = Bytes> + '_ {
@@ -70,16 +70,27 @@ impl TestQueue {
     }
 
     fn reserve(&mut self, records: Bytes) -> bool {
+        // Due messages expire first, and do not count towards the limits.
+        self.advance(0);
         let count = split(&records).len() as u64;
-        let bytes = split(&records).iter().map(|record| u64::from(batch::body_length(record))).sum();
+        let bytes = split(&records).iter().map(|record| u64::from(batch::body_length(record))).sum::<u64>();
         let usage = self.usage_with_reserved();
         let fits = !self.exceeds_limits((usage.0 + count, usage.1 + bytes));
-        let numbered = self.queue.reserve(&Batch::parse(records).unwrap(), bytes).ok();
-        if !self.queue.is_enforcing_limits {
+        let was_at_rest = !self.queue.is_enforcing_limits && !self.queue.has_overdue_messages;
+        let (batch, mut effects) = (Batch::parse(records).unwrap(), Vec::new());
+        let before = self.queue.states.store.reserved_changes().count();
+        let part = CommitPart { batch, settlements: Vec::new() };
+        let reserved = self.queue.reserve(part, Forwards::default(), self.now_ms, &mut effects).ok();
+        let appended = self.queue.states.store.reserved_changes().skip(before).filter_map(|it| it.appended());
+        let batches = appended.map(|(first, batch)| (first, batch.clone())).collect();
+        let numbered = reserved.map(|reserved| ReservedTransaction(batches, reserved));
+        self.last_delivered.clear();
+        effects.into_iter().for_each(|effect| self.carry_out(effect));
+        if was_at_rest {
             assert_eq!(numbered.is_some(), fits || self.options.overflow == Overflow::DropHead);
         }
         let is_accepted = numbered.is_some();
-        self.transactions.pending.extend(numbered.map(ReservedTransaction));
+        self.transactions.pending.extend(numbered);
         self.check();
         is_accepted
     }
@@ -88,16 +99,13 @@ impl TestQueue {
         let pending = &mut self.transactions.pending;
         if !pending.is_empty() {
             let open = pending.swap_remove(pick % pending.len());
-            if self.options.durable {
-                let logged = open.0.iter().map(|(first, batch)| (*first, batch.records.clone()));
-                self.events.extend(logged.map(|(first, records)| StoreEvent::Transaction(first, records)));
-            }
+            self.events.extend(open.1.changes.clone().map(StoreEvent::Transaction));
             self.transactions.committed.push_back(open);
         }
     }
 
     pub(super) fn fill(&mut self) -> bool {
-        let Some(ReservedTransaction(numbered)) = self.transactions.committed.pop_front() else {
+        let Some(ReservedTransaction(numbered, reserved)) = self.transactions.committed.pop_front() else {
             return false;
         };
         for (first, batch) in numbered {
@@ -105,9 +113,9 @@ impl TestQueue {
                 let due_at_ms = batch::read(&record).unwrap().0.due_at_ms;
                 self.model.insert(seq, ExpectedMessage::new(record, due_at_ms));
             }
-            self.transactions.filled += usize::from(self.options.durable);
-            self.apply(QueueCommand::FillReservation(first, batch));
         }
+        self.transactions.filled += usize::from(reserved.changes.is_some());
+        self.apply(QueueCommand::Commit(reserved.number));
         true
     }
 
@@ -115,7 +123,7 @@ impl TestQueue {
         let pending = &mut self.transactions.pending;
         if !pending.is_empty() {
             let open = pending.swap_remove(pick % pending.len());
-            open.0.iter().for_each(|(first, _)| self.apply(QueueCommand::ReleaseReservation(*first)));
+            self.apply(QueueCommand::Abort(open.1.number));
         }
     }
 
@@ -124,7 +132,7 @@ impl TestQueue {
             self.release(0);
         }
         while self.fill() {}
-        assert!(self.queue.states.reservations.iter().next().is_none());
+        assert!(self.queue.states.store.reserved().next().is_none());
     }
 
     /// Reserves numbers for messages with these one-byte bodies.
@@ -183,7 +191,7 @@ fn failed_transactions_leave_no_messages() {
     queue.release(0);
     queue.consume(7, |spec| spec.no_ack = true);
     assert_eq!(bodies(&queue.take_delivered()), [1, 3]);
-    assert_eq!(queue.queue.states.messages.alive, 0);
+    assert_eq!(queue.queue.states.store.alive(), 0);
 }
 
 #[test]
@@ -195,7 +203,7 @@ fn consecutive_transactions_share_a_segment() {
         queue.commit_and_fill();
         queue.commit_and_fill();
     }
-    assert_eq!(queue.queue.states.messages.segments().count(), 1);
+    assert_eq!(queue.queue.states.store.segments().count(), 1);
     queue.drain();
 }
 

@@ -1,9 +1,10 @@
 //! Delayed retry.
 
-use super::test_queue::{ExpectedState, StoreEvent, TestQueue, message};
+use super::test_queue::{ExpectedState, TestQueue, message};
 use super::{Options, test_queue};
 use crate::broker::arguments::{RetrySettings, RetryType};
 use crate::broker::batch::Message;
+use crate::broker::queue::store::Change;
 use crate::broker::queue::{BASIC_GET_CONSUMER, DeathReason, GetReply, Queue, QueueCounts, Settlement};
 
 fn retrying(kind: RetryType) -> Options {
@@ -33,11 +34,11 @@ fn the_retry_delay_grows_with_each_requeue() {
         queue.advance(1);
         assert_eq!(queue.queue.counts(), QueueCounts { ready: 1, ..QueueCounts::default() });
     }
-    let retries = queue.events.iter().filter_map(|event| match event {
-        StoreEvent::Retries(runs) => Some(runs[0]),
-        _ => None,
-    });
-    assert_eq!(retries.collect::<Vec<_>>(), [(0, 1, 1100), (0, 1, 1300), (0, 1, 1550), (0, 1, 1800)]);
+    let retries = queue.logged().into_iter().filter(|change| matches!(change, Change::Retry(..)));
+    assert_eq!(
+        retries.collect::<Vec<_>>(),
+        [1100, 1300, 1550, 1800].map(|due_at_ms| Change::Retry((0, 1), due_at_ms))
+    );
 }
 
 #[test]

@@ -1,9 +1,10 @@
 //! Settlement, purges and memory usage.
 
-use super::test_queue::{ExpectedState, StoreEvent, message};
+use super::test_queue::{ExpectedState, message};
 use super::{Options, bodies, dead_lettering_queue, default_queue, test_queue};
 use crate::broker::batch::Message;
 use crate::broker::exit::Exit;
+use crate::broker::queue::store::Change;
 use crate::broker::queue::{BASIC_GET_CONSUMER, DeathReason, QueueCommand, QueueCounts, Settlement};
 
 #[test]
@@ -45,20 +46,15 @@ fn rejected_messages_are_dropped_without_a_dead_letter_exchange() {
 
 #[test]
 fn a_dead_letter_stays_until_its_targets_have_stored_it() {
-    let mut queue = dead_lettering_queue();
-    queue.options.durable = true;
-    queue.queue.set_options(queue.options.clone());
+    let mut queue = test_queue(Options { durable: true, dead_letters: true, ..Options::default() });
     queue.publish_bodies(&[1]);
     queue.get();
     queue.settle(Settlement::Reject, BASIC_GET_CONSUMER, &[0]);
     assert_eq!(queue.dead_letters, [(0, DeathReason::Rejected)]);
     assert_eq!(queue.queue.counts(), QueueCounts { dead_lettering: 1, ..QueueCounts::default() });
-    assert!(matches!(queue.events[..], [StoreEvent::Enqueue(..)]), "nothing may be settled yet");
+    assert!(matches!(queue.logged()[..], [Change::Append { .. }]), "nothing may be settled yet");
     queue.complete_dead_letters(1);
-    let [StoreEvent::Enqueue(..), StoreEvent::Settle(ranges)] = &queue.events[..] else {
-        panic!("{:?}", queue.events)
-    };
-    assert_eq!(*ranges, [(0, 1)]);
+    assert_eq!(queue.logged()[1..], [Change::Settle((0, 1))]);
     queue.apply(QueueCommand::DeadLettered(vec![0], Exit::DeadLettered));
 }
 
@@ -99,10 +95,7 @@ fn only_persistent_messages_of_durable_queues_are_logged() {
     queue.publish_bodies(&[1]);
     queue.get();
     queue.settle(Settlement::Ack, BASIC_GET_CONSUMER, &[1]);
-    let [StoreEvent::Enqueue(1, _), StoreEvent::Settle(ranges)] = &queue.events[..] else {
-        panic!("{:?}", queue.events)
-    };
-    assert_eq!(*ranges, [(1, 1)]);
+    assert!(matches!(queue.logged()[..], [Change::Append { first: 1, .. }, Change::Settle((1, 1))]));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use crate::broker::exit::Exit;
 use crate::broker::queue::MemoryPressure;
+use crate::broker::queue::store::Change;
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -12,24 +13,28 @@ use super::reservation::Transactions;
 use crate::broker::arguments::{Overflow, RequeueCause};
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::queue::{
-    BASIC_GET_CONSUMER, ChunkData, ChunkWrite, ConsumerId, ConsumerSpec, DeathReason, Delivery, DueRequest,
-    Effect, GetReply, Options, Queue, QueueCommand, RequeueRun, RetryRun, SeqRange, Settlement,
-    SharedPrefetch, join_parts, part_count,
+    BASIC_GET_CONSUMER, Changes, ChunkData, ChunkWrite, ConsumerId, ConsumerSpec, DeathReason, Delivery,
+    DueRequest, Effect, GetReply, Options, Queue, QueueCommand, Settlement, SharedPrefetch, join_parts,
+    part_count,
 };
 
 /// Writes to the log and the cold store, in order.
 #[derive(Clone, Debug)]
 pub(super) enum StoreEvent {
-    Enqueue(u64, Bytes),
-    Settle(Vec<SeqRange>),
-    Requeues(Vec<RequeueRun>),
-    Retries(Vec<RetryRun>),
+    Log(Changes),
     /// A committed transaction. Its messages may not be enqueued yet.
-    Transaction(u64, Bytes),
+    Transaction(Changes),
     Chunk(ChunkWrite),
     /// Row, chunks, and number of events and transactions that the checkpoint covers.
     Checkpoint(Vec<u8>, Vec<ChunkWrite>, usize, usize),
     DeleteChunk(u64),
+}
+
+impl StoreEvent {
+    /// Returns the content of a log record.
+    pub(super) fn changes(&self) -> Option<&Changes> {
+        if let Self::Log(changes) | Self::Transaction(changes) = self { Some(changes) } else { None }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,14 +133,7 @@ impl TestQueue {
         match effect {
             Effect::Deliver(delivery) => self.deliver(&delivery),
             Effect::ReplyToGet(reply) => self.record_get_reply(reply),
-            Effect::LogEnqueue { first, count, records, ids } => {
-                assert!(ids.is_empty(), "only queues with deduplication may log IDs");
-                assert_eq!(Batch::parse(records.clone()).map(|batch| batch.count), Some(count));
-                self.events.push(StoreEvent::Enqueue(first, records));
-            }
-            Effect::LogSettle(ranges) => self.events.push(StoreEvent::Settle(ranges)),
-            Effect::LogRequeues(runs) => self.events.push(StoreEvent::Requeues(runs)),
-            Effect::LogRetries(runs) => self.events.push(StoreEvent::Retries(runs)),
+            Effect::Log(changes) => self.events.push(StoreEvent::Log(changes)),
             Effect::DeadLetter { seq, reason, record } => {
                 assert_eq!(self.model[&seq].record, record);
                 self.dead_letters.push((seq, reason));
@@ -212,9 +210,8 @@ impl TestQueue {
             self.options.priorities.map_or(0, |priorities| priorities.of(message.priority))
         };
         let priorities = messages.iter().map(priority_of);
-        let mut next: BTreeMap<_, _> = priorities
-            .map(|priority| (priority, self.queue.states.messages.lanes.next_seq(priority)))
-            .collect();
+        let mut next: BTreeMap<_, _> =
+            priorities.map(|priority| (priority, self.next_seq(priority))).collect();
         let mut accepted = Vec::new();
         let was_at_rest = !self.queue.is_enforcing_limits && !self.queue.has_overdue_messages;
         self.last_delivered.clear();
@@ -244,6 +241,21 @@ impl TestQueue {
         }
         self.check();
         self.check_limits();
+    }
+
+    /// Returns all logged changes.
+    pub(super) fn logged(&self) -> Vec<Change> {
+        self.events
+            .iter()
+            .filter_map(StoreEvent::changes)
+            .flat_map(|changes| changes.list())
+            .cloned()
+            .collect()
+    }
+
+    /// Returns the number that the next message with this priority gets.
+    pub(super) fn next_seq(&self, priority: u8) -> u64 {
+        self.queue.states.store.next_seq(self.options.lane_base(priority, false))
     }
 
     /// Publishes a batch of persistent messages with these one-byte bodies.
@@ -374,7 +386,7 @@ impl TestQueue {
 
     /// `covered_events` is the number of events that the checkpoint covers.
     pub(super) fn checkpoint(&mut self, covered_events: usize) {
-        let row = self.queue.row();
+        let row = super::disk::with_tables(self.queue.row(), &mut self.queue);
         let writes = self.queue.checkpoint();
         for write in writes.clone() {
             if !write.parts.is_empty() {

@@ -110,34 +110,14 @@ fn only_eligible_queues_are_migrated_and_only_once() {
     let eligible: Vec<_> =
         topology.all_queues().into_iter().filter(|queue| queue.needs_migration()).collect();
     let eligible: Vec<_> = eligible.iter().map(|queue| &*queue.name).collect();
-    assert_eq!(eligible, ["priorities", "many priorities", "ids", "plain"]);
+    assert_eq!(eligible, ["priorities", "plain"]);
+    let refused = topology.all_queues().into_iter().filter(|queue| queue.migration_obstacle().is_some());
+    assert!(refused.map(|queue| queue.name.to_string()).eq(["many priorities", "ids"]));
     for queue in topology.all_queues() {
         let outcome = topology.apply(Command::StartMigration { id: queue.id }).unwrap();
         assert_eq!(outcome.created, eligible.contains(&&*queue.name), "{}", queue.name);
         assert!(!topology.apply(Command::StartMigration { id: queue.id }).unwrap().created, "only once");
     }
-}
-
-#[test]
-fn a_predecessor_keeps_its_ids_and_producers() {
-    let mut topology = topology_on(1);
-    let arguments = [
-        ("x-message-deduplication", AMQPValue::Boolean(true)),
-        ("x-producer-sequences", string("deduplicate")),
-    ];
-    for command in [
-        Command::CreateVhost { name: "/".to_owned() },
-        with_flag(queue_with("q", table(&arguments)), "durable"),
-        mirror_policy("^q"),
-        Command::StartMigration { id: QueueId(1) },
-    ] {
-        topology.apply(command).unwrap();
-    }
-    let predecessor = topology.queue_by_id(QueueId(1)).unwrap();
-    assert!(predecessor.successor.is_some());
-    assert!(
-        predecessor.settings.deduplication.is_some() && predecessor.settings.features().producers.is_some()
-    );
 }
 
 #[test]

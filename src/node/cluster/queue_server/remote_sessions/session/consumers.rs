@@ -6,10 +6,10 @@ use std::task::Context;
 use super::{ShardRequest, ToShard};
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, Delivery, GetReply, SeqRange};
+use crate::broker::queue::{BASIC_GET_CONSUMER, CommitSettlement, ConsumerId, Delivery, GetReply, SeqRange};
 use crate::node::cluster::queue_server::remote_sessions::UnackedDeliveries;
 use crate::node::inputs::ShardInput;
-use crate::node::queues::commit::{Commit, CommitSettlement};
+use crate::node::queues::commit::Commit;
 use crate::node::queues::requests::{PendingResponse, QueueRequest, QueueResponse, ReplyTo};
 
 #[derive(Debug, Default)]
@@ -92,22 +92,24 @@ impl SessionConsumers {
     /// Separates the settlements of messages that the commit's consumers do not hold here. The others belong to the
     /// commit from now on, which settles or requeues them, so the end of the attempt must not requeue them too.
     pub(super) fn find_holders(&mut self, commit: &mut Commit) {
-        for settlement in std::mem::take(&mut commit.settlements) {
-            let CommitSettlement { queue, consumer, kind, ranges } = settlement;
-            let (held, others) = match consumer {
-                Some(consumer) => self.unacked.remove(queue, consumer, ranges),
-                None => (Vec::new(), ranges),
-            };
-            if let Some(consumer) = consumer.filter(|_| commit.is_check && !held.is_empty()) {
-                self.unacked.add_ranges(queue, consumer, &held);
+        for (queue, part) in &mut commit.parts {
+            for CommitSettlement { consumer, kind, ranges, is_named } in std::mem::take(&mut part.settlements)
+            {
+                let (held, others) = match consumer {
+                    Some(consumer) => self.unacked.remove(*queue, consumer, ranges),
+                    None => (Vec::new(), ranges),
+                };
+                if let Some(consumer) = consumer.filter(|_| commit.is_check && !held.is_empty()) {
+                    self.unacked.add_ranges(*queue, consumer, &held);
+                }
+                let both = [(consumer, held), (None, others)].into_iter().filter(|(_, it)| !it.is_empty());
+                part.settlements.extend(both.map(|(consumer, ranges)| CommitSettlement {
+                    consumer,
+                    kind,
+                    ranges,
+                    is_named,
+                }));
             }
-            let parts = [(consumer, held), (None, others)].into_iter().filter(|(_, it)| !it.is_empty());
-            commit.settlements.extend(parts.map(|(consumer, ranges)| CommitSettlement {
-                queue,
-                consumer,
-                kind,
-                ranges,
-            }));
         }
     }
 

@@ -300,11 +300,7 @@ impl RemoteSession {
         let first = self.publishes.begin(number, batch.count);
         let reply_to = self.dead_letters.begin(number, first, positions.into_iter());
         self.progress.request_mark();
-        send(ShardInput::Request(
-            queue,
-            QueueRequest::Publish { batch, source: PublishSource::DeadLetters },
-            reply_to,
-        ));
+        send(ShardInput::Request(queue, QueueRequest::publish(batch, PublishSource::DeadLetters), reply_to));
     }
 
     fn is_pending(&self, number: u64) -> bool {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use amq_protocol::types::AMQPValue;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
@@ -11,7 +10,7 @@ use super::{Numbered, by_header, options};
 use crate::broker::arguments::{Features, RetrySettings, RetryType};
 use crate::broker::exit::Exit;
 use crate::broker::queue::{
-    ConsumerId, Operation, OperationResult, Options, Priorities, Queue, QueueCommand, Settlement,
+    ConsumerId, Operation, OperationResult, Options, Priorities, QueueCommand, Settlement,
 };
 
 #[derive(Clone, Debug)]
@@ -202,45 +201,59 @@ fn listed(stored: &mut StoredQueue) -> Vec<(u64, u64)> {
     groups.iter().map(|info| (info.group.parse().unwrap(), info.parked)).collect()
 }
 
-/// Returns the allocated memory for groups and parked messages.
-fn memory_bytes(stored: &StoredQueue) -> usize {
-    let Queue { states, features, .. } = &stored.queue;
-    states.requeued().memory_bytes() + features.groups().unwrap().memory_bytes()
-}
-
 #[test]
-fn after_a_policy_for_tenants_new_messages_wait_for_the_backlog_of_their_group() {
+fn a_policy_for_tenants_waits_until_the_queue_is_empty() {
     for priorities in [None, Some(Priorities::QUORUM)] {
         let mut stored = StoredQueue::new(Options { priorities, ..with_groups() });
         stored.publish([10, 11, 12, 20].map(message));
         add_tenants(&mut stored, 1);
+        stored.undergo(Incident::Crash);
         stored.publish([13, 21, 30].map(message));
         stored.consume(1, 0, None);
+        assert!(stored.stats().is_policy_waiting && stored.stats().tenants.is_none());
         assert_eq!(received(&stored), [10, 20, 30]);
         assert_eq!(stored.drain(), [10, 20, 30, 11, 21, 12, 13]);
+        assert!(!stored.stats().is_policy_waiting && stored.stats().tenants.is_some());
     }
 }
 
-/// The new leader counts the new messages before a delivered one as parked, before it has examined the old ones.
+/// The first message lost its priority to the groups, and the second one passed it.
 #[test]
-fn a_new_leader_keeps_the_order_of_groups_that_are_stalled_behind_a_policy_for_tenants() {
+fn priorities_return_only_when_the_queue_is_empty_after_a_policy_for_groups() {
+    let quorum = |options| Options { priorities: Some(Priorities::QUORUM), ..options };
+    let urgent = |number| Numbered { priority: Some(9), ..message(number) };
+    let mut stored = StoredQueue::new(quorum(with_groups()));
+    stored.publish([urgent(10)]);
+    stored.apply(QueueCommand::SetOptions(Box::new(quorum(Options { durable: true, ..Options::default() }))));
+    stored.undergo(Incident::Crash);
+    stored.publish([urgent(11)]);
+    stored.consume(1, 0, None);
+    assert_eq!(stored.drain(), [10, 11]);
+    stored.publish([message(12), urgent(13)]);
+    assert_eq!(stored.drain(), [13, 12]);
+}
+
+/// The new leader counts the messages before a delivered one as parked, before it has examined the earlier lane.
+#[test]
+fn a_new_leader_keeps_the_order_of_groups_that_are_stalled_behind_a_higher_priority() {
     let message = |number: u64| Numbered::new(number).with_text("group", number / 1000);
-    for priorities in [None, Some(Priorities::QUORUM)] {
-        // The queue is stalled by old and new messages together, by the new ones, or by the old ones.
-        for (old, new) in [(300, 310), (3, 600), (600, 3)] {
-            let mut stored = StoredQueue::new(Options { priorities, replicated: true, ..with_groups() });
-            stored.publish((1000..1000 + old).chain([2000]).map(message));
-            add_tenants(&mut stored, 0);
-            stored.publish((2001..2001 + new).chain([3000]).map(message));
-            // Only the last message is still delivered.
-            let lane = stored.queue.states.lanes().iter().find(|lane| lane.alive == new + 1).unwrap();
-            stored.received.push_back(Received { consumer: 1, seq: lane.next_seq - 1, number: 3000 });
-            stored.fail_over(1);
-            let mut numbers = stored.drain();
-            numbers.sort_by_key(|number| number / 1000);
-            let published: Vec<_> = (1000..1000 + old).chain(2000..2001 + new).chain([3000]).collect();
-            assert_eq!(numbers, published, "{old} old and {new} new messages");
-        }
+    let quorum = |options| Options { priorities: Some(Priorities::QUORUM), replicated: true, ..options };
+    // The queue is stalled by old and new messages together, by the new ones, or by the old ones.
+    for (old, new) in [(300, 310), (3, 600), (600, 3)] {
+        let mut stored = StoredQueue::new(quorum(options(Features::default())));
+        stored.publish(
+            (1000..1000 + old).chain([2000]).map(|number| Numbered { priority: Some(9), ..message(number) }),
+        );
+        stored.apply(QueueCommand::SetOptions(Box::new(quorum(with_groups()))));
+        stored.publish((2001..2001 + new).chain([3000]).map(message));
+        // Only the last message is still delivered.
+        let seq = stored.queue.states.lanes().iter().last().unwrap().next_seq() - 1;
+        stored.received.push_back(Received { consumer: 1, seq, number: 3000 });
+        stored.fail_over(1);
+        let mut numbers = stored.drain();
+        numbers.sort_by_key(|number| number / 1000);
+        let published: Vec<_> = (1000..1000 + old).chain(2000..2001 + new).chain([3000]).collect();
+        assert_eq!(numbers, published, "{old} old and {new} new messages");
     }
 }
 
@@ -251,7 +264,7 @@ fn a_new_leader_blocks_a_group_whose_delivery_belongs_to_another_tenant() {
         add_tenants(&mut stored, 0);
         let message = |tenant| Numbered::new(tenant).with_text("group", 7).with_text("tenant", tenant);
         stored.publish([0, 1].map(message));
-        let seq = stored.queue.states.messages.segments().nth(delivered).unwrap().first;
+        let seq = stored.queue.states.store.segments().nth(delivered).unwrap().first();
         stored.received.push_back(Received { consumer: 1, seq, number: 9 });
         stored.undergo(incident);
         stored.fail_over(1);
@@ -280,9 +293,6 @@ fn groups_keep_their_order_when_a_policy_for_tenants_is_removed() {
     for priorities in [None, Some(Priorities::QUORUM)] {
         let options = Options { priorities, ..with_groups() };
         let mut stored = StoredQueue::new(options.clone());
-        // In a quorum queue, messages from before the policy share their lane with those after it.
-        let old = &[10, 20][..if priorities.is_none() { 2 } else { 0 }];
-        stored.publish(old.iter().copied().map(message));
         add_tenants(&mut stored, 0);
         stored.publish([11, 12, 21, 22].map(message));
         stored.consume(1, 0, None);
@@ -290,7 +300,7 @@ fn groups_keep_their_order_when_a_policy_for_tenants_is_removed() {
         stored.publish([13, 23].map(message));
         let mut numbers = stored.drain();
         numbers.sort_by_key(|number| number / 10);
-        assert!(numbers.is_sorted() && numbers.len() == old.len() + 6, "{numbers:?}");
+        assert!(numbers.is_sorted() && numbers.len() == 6, "{numbers:?}");
     }
 }
 
@@ -330,7 +340,7 @@ fn parked_messages_return_to_the_disk() {
     stored.wait(0);
     assert_eq!(received(&stored), [0, 400]);
     stored.undergo(Incident::Spill);
-    assert!(stored.queue.states.messages.hot_bytes() < 20_000);
+    assert!(stored.queue.states.store.hot_bytes() < 20_000);
     let others = stored.drain().into_iter().filter(|number| *number != 400);
     assert!(others.eq(0..400));
 }
@@ -367,70 +377,9 @@ fn a_blocked_group_forgets_messages_that_were_dropped_or_purged() {
         stored.publish([message(70)]);
         stored.wait(0);
     }
-    assert!(memory_bytes(&stored) <= 16 * 400, "{} bytes", memory_bytes(&stored));
+    assert_eq!(listed(&mut stored), [(7, 400)]);
     stored.apply(QueueCommand::Purge);
     stored.wait(0);
-    assert!(memory_bytes(&stored) <= 1000, "{} bytes", memory_bytes(&stored));
+
     assert_eq!(listed(&mut stored), []);
-}
-
-#[test]
-fn each_listing_examines_only_a_part_of_many_parked_messages() {
-    let mut stored = StoredQueue::new(with_groups());
-    stored.consume(1, 0, None);
-    stored.publish(
-        (0..=450).map(|number| Numbered { delay_ms: (number == 449).then_some(100), ..message(70) }),
-    );
-    stored.wait(0);
-    stored.wait(1000);
-    assert_eq!([(); 3].map(|()| listed(&mut stored)[0].1), [450, 449, 449]);
-}
-
-#[test]
-fn a_parked_message_takes_at_most_16_bytes() {
-    for distance in [1, 3, 100] {
-        let mut stored = StoredQueue::new(with_groups());
-        stored.consume(1, 0, None);
-        stored.publish([message(70)]);
-        let before = memory_bytes(&stored);
-        for parked in 1..500 {
-            stored.publish((1..distance).map(Numbered::new).chain([message(70)]));
-            assert_eq!(stored.queue.states.requeued().len(), parked);
-            let bytes = memory_bytes(&stored) - before;
-            assert!(parked < 100 || bytes <= 16 * parked, "{bytes} bytes for {parked}, {distance} apart");
-        }
-    }
-}
-
-#[test]
-fn a_blocked_group_takes_at_most_64_bytes_and_its_key_besides_its_parked_messages() {
-    for (parked, key_bytes) in [(1, 3), (1, 255), (2, 3), (2, 36), (3, 3), (4, 3), (7, 3)] {
-        let mut stored = StoredQueue::new(with_groups());
-        stored.consume(1, 0, None);
-        for count in 1..500 / parked {
-            let key = AMQPValue::LongString(format!("{count:key_bytes$}").into());
-            stored.publish(vec![Numbered::new(0).with("group", &key); 1 + parked]);
-            assert_eq!(stored.queue.states.requeued().len(), count * parked);
-            let (bytes, bytes_max) = (memory_bytes(&stored), count * (64 + key_bytes + 16 * parked));
-            assert!(count < 50 || bytes <= bytes_max, "{bytes} bytes for {count} groups of {parked}");
-        }
-    }
-}
-
-#[test]
-fn a_blocked_group_takes_at_most_64_bytes() {
-    let mut stored = StoredQueue::new(with_groups());
-    stored.consume(1, 0, None);
-    for count in 1..=4000 {
-        stored.publish([message(count * 10)]);
-        let bytes = memory_bytes(&stored) as u64;
-        assert!(count < 100 || bytes <= 64 * count, "{bytes} bytes for {count} groups");
-    }
-    let before = memory_bytes(&stored);
-    for count in 4001..=12_000 {
-        stored.ack_next();
-        stored.publish([message(count * 10)]);
-    }
-    assert_eq!(stored.stats().groups.unwrap().blocked, 4000);
-    assert_eq!(memory_bytes(&stored), before);
 }

@@ -2,12 +2,13 @@
 //! and crashes.
 
 mod groups;
-mod migration;
+
 mod named;
 mod producers;
 mod stored_queue;
 mod streams;
 mod tenants;
+mod together;
 mod ways;
 
 use amq_protocol::types::AMQPValue;

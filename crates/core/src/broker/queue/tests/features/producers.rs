@@ -9,7 +9,8 @@ use super::stored_queue::{Incident, StoredQueue, incident};
 use super::{Numbered, by_header, options};
 use crate::broker::arguments::{Features, Overflow, ProducerSettings, SequenceMode};
 use crate::broker::batch::Batch;
-use crate::broker::queue::{Effect, Notice, Operation, OperationResult, Options, ProducerInfo, QueueCommand};
+use crate::broker::queue::{CommitPart, Forwards, PartRefusal};
+use crate::broker::queue::{Effect, Notice, Operation, OperationResult, Options, ProducerInfo};
 
 fn queue(producers_max: u64, max_length: Option<u64>) -> StoredQueue {
     let producers = Some(ProducerSettings { mode: SequenceMode::DetectGaps, producers_max });
@@ -75,14 +76,13 @@ proptest! {
 #[test]
 fn a_crash_cannot_separate_messages_from_their_numbers() {
     let numbers = [1, 2, 1001, 3, 1002];
-    for records in 0..=5 {
+    for lost in 0..5 {
         let mut stored = queue(2, None);
-        stored.publish(numbers.map(message));
-        stored.log.truncate(records);
-        stored.undergo(Incident::Crash);
+        numbers.into_iter().for_each(|number| drop(stored.publish([message(number)])));
+        stored.undergo(Incident::PowerFailure(lost));
         stored.publish(numbers.map(message));
         stored.consume(1, 0, None);
-        assert_eq!(stored.drain(), numbers, "after {records} log records");
+        assert_eq!(stored.drain(), numbers, "without {lost} log records");
     }
 }
 
@@ -175,9 +175,8 @@ fn commits_of_two_connections_show_that_a_name_is_shared() {
         // The second connection only repeats a commit at first.
         for (publisher, number, connections) in [(7, 0, 1), (7, 2, 1), (8, 2, 1), (8, 4, 2)] {
             let batch = Batch { publisher, ..stored.batch([number, number + 1].map(message)) };
-            for (first, part) in stored.queue.reserve(&batch, 0).unwrap() {
-                stored.apply(QueueCommand::FillReservation(first, part));
-            }
+            let reserved = stored.reserve(CommitPart { batch, settlements: Vec::new() }, Forwards::default());
+            stored.finish_commit(reserved.unwrap());
             assert_eq!(only_producer(&mut stored).connections, connections);
         }
         assert_eq!(
@@ -194,9 +193,9 @@ fn a_refused_transaction_gives_its_reason_to_the_client_and_once_a_minute_to_the
     stored.publish([message(1)]);
     for (wait_ms, is_logged) in [(0, true), (59_000, false), (1000, true)] {
         stored.wait(wait_ms);
-        let refused = stored.queue.reserve(&stored.batch([2, 7001].map(message)), 0);
-        assert_eq!(refused.err(), Some(format!("refuses a producer: {reason}")));
-        stored.apply(QueueCommand::Tick);
+        let part = CommitPart { batch: stored.batch([2, 7001].map(message)), settlements: Vec::new() };
+        let refused = stored.reserve(part, Forwards::default());
+        assert_eq!(refused.err(), Some(PartRefusal::Publishes(format!("refuses a producer: {reason}"))));
         let notice = Effect::Notify(Box::new(Notice::ProducerRefused("7".to_owned(), reason)));
         assert_eq!(std::mem::take(&mut stored.other_effects), Vec::from_iter(is_logged.then_some(notice)));
     }

@@ -1,4 +1,6 @@
-//! A queue with a log and a cold store. Unlike `TestQueue` it expects no particular order of deliveries.
+//! A queue with a log, a cold store and a follower. Unlike `TestQueue` it expects no particular order of deliveries.
+//!
+//! After each command the follower must equal the queue, and so must the queue after each crash.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,7 +10,9 @@ use super::{Numbered, number_of};
 use crate::broker::arguments::StreamConsumer;
 use crate::broker::batch::Batch;
 use crate::broker::exit::Exit;
+use crate::broker::queue::tests::disk;
 use crate::broker::queue::tests::test_queue::{consumer, load_due_messages, read_chunk, store_chunk};
+use crate::broker::queue::{Changes, CommitPart, Forwards, PartRefusal, Reserved};
 use crate::broker::queue::{
     ChunkWrite, ConsumerId, ConsumerSpec, Effect, FeatureStats, MemoryPressure, Operation, OperationResult,
     Options, Queue, QueueCommand, Settlement,
@@ -20,6 +24,8 @@ pub(super) enum Incident {
     Spill,
     Checkpoint,
     Crash,
+    /// A crash that loses this number of log records, as far as they are not synced.
+    PowerFailure(usize),
     /// This number of milliseconds passes, and the disk answers all requests.
     Wait(u64),
 }
@@ -48,7 +54,12 @@ pub(super) struct StoredQueue {
     /// Numbers of the messages that were dead-lettered or have left their exchange.
     pub(super) sent: Vec<u64>,
     pub(super) other_effects: Vec<Effect>,
-    pub(super) log: Vec<Effect>,
+    pub(super) log: Vec<Changes>,
+    /// The state after each of these records, unless it was too large to compare.
+    outlines: Vec<Option<String>>,
+    /// The cold store depends on this number of records, so a crash cannot lose them.
+    synced: usize,
+    follower: Queue,
     /// Length of the log after the last checkpoint.
     checkpointed: usize,
     row: Option<Vec<u8>>,
@@ -67,12 +78,33 @@ impl StoredQueue {
     pub(super) fn apply(&mut self, command: QueueCommand) {
         let mut effects = Vec::new();
         self.queue.apply(command, self.now_ms, &mut effects);
-        let queue = &self.queue;
-        assert_eq!(
-            queue.states.messages.alive,
-            queue.states.ready() + queue.states.unacked() + queue.states.withheld().len() as u64
+        self.finish_command(effects);
+    }
+
+    fn finish_command(&mut self, effects: Vec<Effect>) {
+        assert!(
+            disk::records(effects.get(1..).unwrap_or_default()).next().is_none(),
+            "one record must come first"
         );
         effects.into_iter().for_each(|effect| self.carry_out(effect));
+        if let Some(outline) = self.outline(&self.queue) {
+            crate::broker::queue::invariants::check(&self.queue.states);
+            assert_eq!(Some(outline), self.outline(&self.follower), "the follower differs");
+        }
+    }
+
+    /// A queue that is not replicated skips message numbers without a log record.
+    fn outline(&self, queue: &Queue) -> Option<String> {
+        let is_small = self.queue.stored_count() + self.queue.states.store.tables().producers().count() < 200;
+        let outline = (is_small && self.log.len() < 1000).then(|| queue.outline())?;
+        let length = if self.queue.options.replicated { None } else { outline.find("next numbers") };
+        Some(outline[..length.unwrap_or(outline.len())].to_owned())
+    }
+
+    fn append(&mut self, changes: Changes) {
+        disk::replay(&mut self.follower, &changes);
+        self.log.push(changes);
+        self.outlines.push(self.outline(&self.follower));
     }
 
     fn carry_out(&mut self, effect: Effect) {
@@ -84,11 +116,7 @@ impl StoredQueue {
                     number: number_of(&delivery.data[entry.offset as usize..]),
                 }));
             }
-            Effect::LogEnqueue { .. }
-            | Effect::LogIds(_)
-            | Effect::LogSettle(_)
-            | Effect::LogRequeues(_)
-            | Effect::LogRetries(_) => self.log.push(effect),
+            Effect::Log(changes) => self.append(changes.clone()),
             Effect::DeadLetter { record, .. } => {
                 self.sent.push(number_of(record));
                 self.requests.push_back(effect);
@@ -96,7 +124,10 @@ impl StoredQueue {
             Effect::LoadChunk(_) | Effect::LoadDueMessages(_) | Effect::AwaitSync => {
                 self.requests.push_back(effect);
             }
-            Effect::DeleteChunk(first) => drop(self.chunks.remove(first)),
+            Effect::DeleteChunk(first) => {
+                self.chunks.remove(first);
+                self.synced = self.log.len();
+            }
             _ => self.other_effects.push(effect),
         }
     }
@@ -112,11 +143,22 @@ impl StoredQueue {
         rejected.collect()
     }
 
-    /// Commits a transaction without logging its messages. Returns whether the queue accepts it.
+    /// Commits a transaction with these messages. Returns whether the queue accepts it.
     pub(super) fn commit(&mut self, messages: impl IntoIterator<Item = Numbered>) -> bool {
-        let Ok(parts) = self.queue.reserve(&self.batch(messages), 0) else { return false };
-        parts.into_iter().for_each(|(first, part)| self.apply(QueueCommand::FillReservation(first, part)));
-        true
+        let part = CommitPart { batch: self.batch(messages), settlements: Vec::new() };
+        self.reserve(part, Forwards::default()).map(|reserved| self.finish_commit(reserved)).is_ok()
+    }
+
+    pub(super) fn reserve(&mut self, part: CommitPart, forwards: Forwards) -> Result<Reserved, PartRefusal> {
+        let mut effects = Vec::new();
+        let reserved = self.queue.reserve(part, forwards, self.now_ms, &mut effects);
+        self.finish_command(effects);
+        reserved
+    }
+
+    pub(super) fn finish_commit(&mut self, reserved: Reserved) {
+        reserved.changes.into_iter().for_each(|changes| self.append(changes));
+        self.apply(QueueCommand::Commit(reserved.number));
     }
 
     pub(super) fn batch(&self, messages: impl IntoIterator<Item = Numbered>) -> Batch {
@@ -151,7 +193,7 @@ impl StoredQueue {
     pub(super) fn inspect(&mut self, operation: Operation) -> OperationResult {
         let mut effects = Vec::new();
         let result = self.queue.operate(operation, Vec::new(), self.now_ms, &|at_ms| at_ms, &mut effects);
-        effects.into_iter().for_each(|effect| self.carry_out(effect));
+        self.finish_command(effects);
         result
     }
 
@@ -187,23 +229,31 @@ impl StoredQueue {
         match incident {
             Incident::Wait(time_ms) => self.wait(time_ms),
             Incident::Crash => self.crash(),
+            Incident::PowerFailure(lost) => {
+                // The outline before the first record is not known.
+                let kept = self.log.len().saturating_sub(lost).max(self.synced).max(1);
+                self.log.truncate(kept);
+                self.outlines.truncate(kept);
+                self.crash();
+            }
             Incident::Spill => {
                 let writes = self.queue.spill(usize::MAX, MemoryPressure::High, self.now_ms);
                 self.store(writes, true);
             }
             Incident::Checkpoint => {
-                let row = self.row.insert(self.queue.row());
-                self.queue.append_ids(row);
+                self.row = Some(disk::with_tables(self.queue.row(), &mut self.queue));
                 let writes = self.queue.checkpoint();
                 self.store(writes, false);
                 // As in the broker, the replay may begin before the checkpoint.
                 self.log.drain(..self.checkpointed);
-                self.checkpointed = self.log.len();
+                self.outlines.drain(..self.checkpointed);
+                (self.checkpointed, self.synced) = (self.log.len(), self.log.len());
             }
         }
     }
 
     fn store(&mut self, writes: Vec<ChunkWrite>, is_spilling: bool) {
+        self.synced = self.log.len();
         for write in writes {
             if is_spilling || !write.parts.is_empty() {
                 self.queue.chunk_stored(write.first, is_spilling, self.now_ms);
@@ -224,26 +274,19 @@ impl StoredQueue {
     }
 
     fn crash(&mut self) {
-        let options = std::mem::take(&mut self.queue).options;
-        let queue = &mut self.queue;
-        self.row.iter().for_each(|row| queue.restore_row(row).unwrap());
-        self.chunks.iter().for_each(|(first, chunk)| queue.restore_chunk(*first, &chunk.descriptor).unwrap());
-        for effect in &self.log {
-            match effect {
-                Effect::LogEnqueue { first, records, ids, .. } => {
-                    assert!(ids.is_empty() || queue.replay_ids(ids).is_some());
-                    queue.replay_enqueue(*first, &Batch::parse(records.clone()).unwrap());
-                }
-                Effect::LogIds(ids) => queue.replay_ids(ids).unwrap(),
-                Effect::LogSettle(ranges) => queue.replay_settle(ranges),
-                Effect::LogRequeues(runs) => queue.replay_requeues(runs),
-                Effect::LogRetries(runs) => queue.replay_retries(runs),
-                other => panic!("not a log record: {other:?}"),
-            }
+        let recover = || {
+            let mut queue = disk::restore(self.row.as_deref(), &self.chunks);
+            self.log.iter().for_each(|changes| disk::replay(&mut queue, changes));
+            queue.set_options(self.queue.options.clone());
+            queue
+        };
+        let (queue, follower) = (recover(), recover());
+        if let Some((expected, actual)) = self.outlines.last().cloned().flatten().zip(self.outline(&queue)) {
+            assert_eq!(actual, expected, "the recovered queue differs");
         }
+        (self.queue, self.follower, self.synced) = (queue, follower, self.log.len());
         self.now_ms += 1;
-        queue.set_options(options);
-        queue.finish_recovery(None, self.now_ms);
+        self.queue.finish_recovery(None, self.now_ms);
         self.requests.clear();
         self.received.clear();
         self.apply(QueueCommand::Tick);

@@ -8,6 +8,7 @@ use proptest::sample::Index;
 use super::stored_queue::{Incident, StoredQueue, incident};
 use super::{Numbered, options};
 use crate::broker::arguments::{Features, StreamConsumer, StreamSettings, StreamStart};
+use crate::broker::queue::{CommitPart, Forwards};
 use crate::broker::queue::{Operation, OperationResult, QueueCommand, Settlement};
 
 fn stream(age_max_ms: Option<u64>, bytes_max: Option<u64>) -> StoredQueue {
@@ -117,8 +118,9 @@ fn messages_on_disk_are_deleted_by_age_and_a_slow_consumer_is_reported() {
 fn the_newest_chunk_stays_after_a_failed_transaction() {
     let mut stored = stream(Some(60_000), None);
     stored.publish([Numbered::new(1)]);
-    let (first, _) = stored.queue.reserve(&stored.batch([Numbered::new(2)]), 0).unwrap().remove(0);
-    stored.apply(QueueCommand::ReleaseReservation(first));
+    let part = CommitPart { batch: stored.batch([Numbered::new(2)]), settlements: Vec::new() };
+    let reserved = stored.reserve(part, Forwards::default()).unwrap();
+    stored.apply(QueueCommand::Abort(reserved.number));
     stored.wait(80_000);
     stored.consume(1, 1, Some(named()));
     assert_eq!(stored.drain(), [1]);
@@ -145,7 +147,7 @@ fn publish_quarters(stored: &mut StoredQueue, count: u64) {
 }
 
 fn hot_segments(stored: &StoredQueue) -> usize {
-    stored.queue.states.messages.segments().filter(|segment| segment.is_hot()).count()
+    stored.queue.states.store.segments().filter(|segment| segment.is_hot()).count()
 }
 
 #[test]
@@ -186,7 +188,7 @@ fn skipped_offsets_stay_unused_after_a_crash_and_in_the_row_of_a_follower() {
     stored.undergo(Incident::Crash);
     let mut follower = crate::broker::queue::Queue::default();
     follower.restore_row(&stored.queue.follower_row()).unwrap();
-    assert_eq!(follower.states.lanes().get(0).next_seq, 103);
+    assert_eq!(follower.states.lanes().get(0).next_seq(), 103);
     stored.publish([Numbered::new(3)]);
     stored.consume(1, 10, Some(from(StreamStart::Offset(0))));
     stored.wait(0);

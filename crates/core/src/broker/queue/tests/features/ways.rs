@@ -5,9 +5,8 @@ use amq_protocol::types::AMQPValue;
 use super::stored_queue::StoredQueue;
 use super::{Numbered, by_header, options};
 use crate::broker::arguments::{Features, Overflow, ProducerSettings, SequenceMode};
-use crate::broker::batch::Batch;
 use crate::broker::deduplication::{DEFAULT_HEADER, Deduplication};
-use crate::broker::queue::migration::MigratedItem;
+
 use crate::broker::queue::{MigrationState, Options, QueueCommand};
 
 const GUIDE: &str = include_str!("../../../../../../../docs/reference/ways-into-a-queue.md");
@@ -28,14 +27,14 @@ fn migrated_messages_meet_the_checks_of_the_table() {
     ];
     let row = GUIDE.lines().find_map(|line| line.strip_prefix("| migration |")).unwrap();
     for (options, cell) in columns.into_iter().zip(row.split('|').map(str::trim)) {
+        if options.drops_duplicates() {
+            assert_eq!(cell, "no migration");
+            continue;
+        }
         let mut stored = StoredQueue::new(Options { migration: MigrationState::InProgress, ..options });
         let message = Numbered::new(0).with_text(DEFAULT_HEADER, 0).with_text("x-producer-name", 0);
-        let record = stored.batch([message.with("x-sequence-number", &AMQPValue::LongInt(1))]).records;
-        let migrated = |seq| MigratedItem::Message { seq, requeues: 0 };
-        for item in [MigratedItem::EndOfIds, migrated(1), migrated(2)] {
-            let batch = Batch::of([item.to_message(&mut Vec::new(), &record)]);
-            stored.apply(QueueCommand::EnqueueDeadLetters(batch));
-        }
+        let batch = stored.batch([message.with("x-sequence-number", &AMQPValue::LongInt(1))]);
+        (0..2).for_each(|_| stored.apply(QueueCommand::EnqueueMigrated(batch.clone(), 0)));
         let outcome = match (
             stored.queue.counts().ready,
             stored.queue.options.overflow,

@@ -1,0 +1,398 @@
+//! Queues with message groups or tenants, which choose their messages one by one. They support the options of an ordinary
+//! queue, but ignore priorities.
+//!
+//! Tenants decide which lane has its turn. Groups decide whether the next message of the lane may be delivered.
+//! A message that must wait for its group is *parked*: the cursor passes it, and it counts as requeued. Expiry,
+//! limits, purges and claims therefore need not know about groups.
+//!
+//! - `groups`: the order within each group
+//! - `tenants`: the lane of each tenant
+
+mod groups;
+mod tenants;
+
+use std::collections::{BTreeSet, VecDeque};
+
+pub(in crate::broker::queue) use groups::Groups;
+pub use groups::{GroupInfo, GroupStats};
+pub use tenants::{TenantInfo, TenantStats};
+pub(in crate::broker::queue) use tenants::{TenantShares, Tenants};
+
+use crate::broker::arguments::KeySettings;
+use crate::broker::maps::Map;
+use crate::broker::queue::states::MessageStates;
+use crate::broker::queue::store::{SegmentPosition, priority_of, to_u32};
+use crate::broker::queue::{
+    BASIC_GET_CONSUMER, ConsumerId, Delivery, DeliveryEntry, Effect, MigrationState, Options, Queue,
+};
+use groups::Admission;
+
+/// Messages that one command examines before other queues have their turn.
+const MESSAGES_PER_STEP: u32 = if crate::HAS_SMALL_LIMITS { 100 } else { 8192 };
+/// A queue with this many parked messages examines no new ones. Simulated clients publish far fewer than unit tests.
+const PARKED_MAX: usize = match (cfg!(test), crate::HAS_SMALL_LIMITS) {
+    (true, _) => 500,
+    (false, true) => 8,
+    (false, false) => 1_000_000,
+};
+/// Smaller records are copied into one delivery per consumer, because they come from many segments.
+const SHARED_RECORD_BYTES: u32 = 4096;
+/// A delivery begins with room for the expected records, up to this size.
+const RESERVED_BYTES_MAX: usize = 16 * 1024;
+
+#[derive(Debug, Default)]
+pub(in crate::broker::queue) struct KeyedDelivery {
+    groups: Option<Groups>,
+    tenants: Option<Tenants>,
+    /// Deliveries of the previous leader whose groups are not known yet.
+    recovered: BTreeSet<u64>,
+    /// The lanes that may still have a message in this round, in the order in which they are served.
+    round: VecDeque<usize>,
+    /// The lane that had the last turn.
+    last_lane: usize,
+    examined: u32,
+    /// Messages may be deliverable although the last command has not delivered them.
+    has_more: bool,
+}
+
+/// A message that may be delivered now.
+struct Choice {
+    at: SegmentPosition,
+    seq: u64,
+    admission: Admission,
+}
+
+/// Reason why there is no such message.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NoChoice {
+    Empty,
+    /// A chunk is being loaded, or the step is over.
+    NotYet,
+}
+
+impl KeyedDelivery {
+    pub(in crate::broker::queue) fn serve(&mut self, queue: &mut Queue, effects: &mut Vec<Effect>) {
+        (self.examined, self.has_more) = (0, false);
+        if let Some(groups) = &mut self.groups {
+            groups.update(&mut queue.states);
+            groups.resume_consumers(queue);
+        }
+        if self.recovered.is_empty() || self.block_recovered_groups(queue, effects) {
+            self.deliver(queue, effects);
+            self.answer_gets(queue, effects);
+        }
+    }
+
+    /// Reads the groups of all recovered deliveries, because a ready message of any lane may belong to one of them.
+    /// Returns false while a chunk is being loaded. If it is damaged, the group stays unknown, so no message is safe to
+    /// deliver until the consumer settles this one.
+    #[cold]
+    fn block_recovered_groups(&mut self, queue: &mut Queue, effects: &mut Vec<Effect>) -> bool {
+        while let Some(seq) = self.recovered.first().copied() {
+            if let Some(groups) = self.groups.as_mut().filter(|_| queue.states.is_unacked(seq))
+                && let Some(at) = queue.states.store.position(seq)
+            {
+                if !queue.states.ensure_hot(at, effects) {
+                    return false;
+                }
+                groups.admit(queue, at, seq, false, false);
+            }
+            self.recovered.pop_first();
+        }
+        true
+    }
+
+    fn deliver(&mut self, queue: &mut Queue, effects: &mut Vec<Effect>) {
+        if queue.states.ready() == 0 || !queue.consumers.any_ready(&queue.options) {
+            return;
+        }
+        self.start_round(queue);
+        let mut deliveries = Deliveries::default();
+        while queue.consumers.next_ready().is_some()
+            && let Ok(choice) = self.choose(queue, false, effects)
+        {
+            if let Some((consumer, no_ack)) = deliveries.add(queue, &choice, effects) {
+                self.delivered(queue, &choice, (!no_ack).then_some(consumer));
+            }
+        }
+        deliveries.finish(effects);
+    }
+
+    fn answer_gets(&mut self, queue: &mut Queue, effects: &mut Vec<Effect>) {
+        while let Some(no_ack) = queue.consumers.next_get() {
+            self.start_round(queue);
+            match self.choose(queue, true, effects) {
+                Ok(choice) => {
+                    queue.answer_get(choice.at, choice.seq, no_ack, effects);
+                    self.delivered(queue, &choice, (!no_ack).then_some(BASIC_GET_CONSUMER));
+                }
+                Err(NoChoice::Empty) => queue.answer_empty(effects),
+                Err(NoChoice::NotYet) => return,
+            }
+            queue.consumers.pop_get();
+        }
+    }
+
+    fn start_round(&mut self, queue: &Queue) {
+        self.round.clear();
+        if queue.options.paused {
+            return;
+        }
+        // The first lane has the messages of a predecessor, which are older than all others.
+        self.round.push_back(0);
+        if queue.options.migration != MigrationState::InProgress {
+            let lanes = queue.states.lanes();
+            let start = if self.tenants.is_some() { (self.last_lane + 1).min(lanes.count()) } else { 1 };
+            self.round
+                .extend((start..lanes.count()).chain(1..start).filter(|lane| lanes.get(*lane).alive() > 0));
+        }
+    }
+
+    /// Whether the lane with this base takes turns. Other lanes come first, one after the other.
+    fn takes_turns(&self, base: u64) -> bool {
+        self.tenants.is_some() && base > 0
+    }
+
+    /// Returns the next message, and removes lanes that have none from the round.
+    fn choose(
+        &mut self,
+        queue: &mut Queue,
+        is_get: bool,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Choice, NoChoice> {
+        let mut reason = NoChoice::Empty;
+        while let Some(lane) = self.round.pop_front() {
+            let takes_turns = self.takes_turns(queue.states.lanes().get(lane).base());
+            match self.choose_in(queue, lane, is_get, effects) {
+                Ok(choice) => {
+                    if takes_turns {
+                        self.round.push_back(lane);
+                    } else {
+                        self.round.push_front(lane);
+                    }
+                    return Ok(choice);
+                }
+                // Other tenants need not wait for the disk.
+                Err(NoChoice::NotYet) if takes_turns => reason = NoChoice::NotYet,
+                Err(NoChoice::NotYet) => return Err(NoChoice::NotYet),
+                Err(NoChoice::Empty) => {}
+            }
+        }
+        Err(reason)
+    }
+
+    fn choose_in(
+        &mut self,
+        queue: &mut Queue,
+        lane: usize,
+        is_get: bool,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Choice, NoChoice> {
+        let base = queue.states.lanes().get(lane).base();
+        if self.tenants.as_ref().is_some_and(|tenants| tenants.is_at_limit(priority_of(base)))
+            && self.takes_turns(base)
+        {
+            return Err(NoChoice::Empty);
+        }
+        while self.examined < MESSAGES_PER_STEP {
+            let cursor = queue.states.marks_of(lane).cursor;
+            let (at, seq, is_ready) = match queue.states.watch.first_candidate(base..cursor) {
+                Some(seq) => (queue.states.store.position(seq), seq, queue.states.requeued().contains(seq)),
+                None => {
+                    let (at, seq) = queue.states.first_undelivered(lane).ok_or(NoChoice::Empty)?;
+                    if is_stalled(&queue.states, &queue.options) && self.stalls_at(queue, base) {
+                        return Err(NoChoice::Empty);
+                    }
+                    read_ahead(&mut queue.states, at, effects);
+                    (Some(at), seq, !queue.states.withheld().contains(&seq))
+                }
+            };
+            self.examined += 1;
+            if let Some(at) = at.filter(|_| is_ready || self.groups.is_some() && !queue.states.has_left(seq))
+            {
+                if !queue.states.ensure_hot(at, effects) {
+                    return Err(NoChoice::NotYet);
+                }
+                let admission = match &mut self.groups {
+                    Some(groups) => groups.admit(queue, at, seq, is_ready, is_get),
+                    None => Some(Admission::default()),
+                };
+                if let Some(admission) = admission {
+                    return Ok(Choice { at, seq, admission });
+                }
+            }
+            if seq < cursor {
+                queue.states.watch.remove_candidate(seq);
+            } else {
+                queue.states.pass(lane, seq, is_ready);
+            }
+        }
+        self.has_more = true;
+        Err(NoChoice::NotYet)
+    }
+
+    /// Whether a stalled queue examines no new message of the lane with this base.
+    ///
+    /// A lane that comes first then ends the round, because its other messages may precede any later one of their
+    /// groups. The ready messages of later lanes wait for it, so they do not count. A new leader may have many.
+    #[cold]
+    fn stalls_at(&mut self, queue: &Queue, base: u64) -> bool {
+        if self.takes_turns(base) {
+            return true;
+        }
+        let (requeued, lanes) = (queue.states.requeued(), queue.states.lanes());
+        let later = self.round.iter().map(|lane| lanes.get(*lane));
+        let later: usize = later.map(|lane| requeued.count_in(lane.base()..lane.next_seq())).sum();
+        let is_stalled = requeued.len() - later >= PARKED_MAX;
+        if is_stalled {
+            self.round.clear();
+        }
+        is_stalled
+    }
+
+    /// `holder` is `None` if the message needs no acknowledgement.
+    fn delivered(&mut self, queue: &mut Queue, choice: &Choice, holder: Option<ConsumerId>) {
+        queue.states.watch.remove_candidate(choice.seq);
+        self.last_lane = choice.at.lane;
+        if let Some(tenants) = &mut self.tenants {
+            tenants.count_delivery(choice.seq, holder.is_some());
+        }
+        if let Some(groups) = &mut self.groups {
+            groups.delivered(&mut queue.states, choice.seq, choice.admission, holder);
+        }
+    }
+
+    /// Handles the messages that have left after the deliveries of a command.
+    pub(in crate::broker::queue) fn update(&mut self, states: &mut MessageStates) {
+        if let Some(groups) = &mut self.groups {
+            self.has_more |= groups.update(states);
+        }
+        // Without consumers no candidate is examined.
+        while let Some(seq) = states.watch.first_candidate(..).filter(|seq| !states.store.is_alive(*seq)) {
+            states.watch.remove_candidate(seq);
+        }
+    }
+
+    pub(in crate::broker::queue) fn has_more(&self) -> bool {
+        self.has_more
+    }
+}
+
+/// Requests the next chunk of a lane, unless the messages are large.
+#[inline]
+fn read_ahead(states: &mut MessageStates, at: SegmentPosition, effects: &mut Vec<Effect>) {
+    let cursor = states.marks_of(at.lane).cursor;
+    let segment = states.store.get(at);
+    if segment.is_some_and(|segment| cursor <= segment.first() && segment.is_hot() && !segment.is_large()) {
+        states.ensure_hot(SegmentPosition { index: at.index + 1, ..at }, effects);
+    }
+}
+
+/// Records and entries for each consumer.
+#[derive(Default)]
+struct Deliveries(Map<ConsumerId, (Vec<u8>, Vec<DeliveryEntry>)>);
+
+impl Deliveries {
+    /// Assigns a message to a consumer. Returns the consumer and its `no_ack` flag.
+    fn add(
+        &mut self,
+        queue: &mut Queue,
+        choice: &Choice,
+        effects: &mut Vec<Effect>,
+    ) -> Option<(ConsumerId, bool)> {
+        let Choice { at, seq, admission } = *choice;
+        let segment = queue.states.store.get(at)?;
+        let record = segment.record(seq)?;
+        let (consumer, no_ack) = queue.consumers.assign_one(admission.consumer(), to_u32(record.len()))?;
+        // A channel receives its messages in order, also if it has several consumers (AMQP 0-9-1, section 4.7).
+        if queue.consumers.has_shared_channel() && !self.0.contains_key(&consumer) {
+            self.finish(effects);
+        }
+        let (data, entries) = self.0.entry(consumer).or_insert_with(|| {
+            let new = queue.states.ready().saturating_sub(queue.states.requeued().len() as u64);
+            let count = queue.consumers.share_of(consumer, new).min(RESERVED_BYTES_MAX / record.len());
+            (Vec::with_capacity(count * record.len()), Vec::with_capacity(count))
+        });
+        let shared =
+            (to_u32(record.len()) >= SHARED_RECORD_BYTES).then(|| segment.share_record(seq)).flatten();
+        let (offset, requeues) = (to_u32(data.len()), segment.entry_requeues(seq));
+        if shared.is_none() {
+            data.extend_from_slice(record);
+        }
+        let (first, end) = (segment.first(), segment.end());
+        let entry =
+            DeliveryEntry { seq, offset, redelivered: queue.states.take_one(at, seq, no_ack), requeues };
+        let counts = &mut queue.counters.messages;
+        *(if no_ack { &mut counts.deliver_no_ack } else { &mut counts.deliver }) += 1;
+        counts.redeliver += u64::from(entry.redelivered);
+        if seq + 1 == end {
+            queue.states.unload_behind_cursor(&queue.options, first);
+        }
+        match shared {
+            Some(data) => {
+                self.finish(effects);
+                let entries = vec![DeliveryEntry { offset: 0, ..entry }];
+                effects.push(Effect::Deliver(Delivery { consumer, data, entries }));
+            }
+            None => entries.push(entry),
+        }
+        Some((consumer, no_ack))
+    }
+
+    fn finish(&mut self, effects: &mut Vec<Effect>) {
+        for (consumer, (mut data, mut entries)) in
+            self.0.drain().filter(|(_, (_, entries))| !entries.is_empty())
+        {
+            // A slow consumer may keep many deliveries waiting.
+            data.shrink_to(2 * data.len());
+            entries.shrink_to(2 * entries.len());
+            effects.push(Effect::Deliver(Delivery { consumer, data: data.into(), entries }));
+        }
+    }
+}
+
+impl KeyedDelivery {
+    pub(super) fn groups(&self) -> Option<&Groups> {
+        self.groups.as_ref()
+    }
+
+    pub(super) fn tenants(&self) -> Option<&Tenants> {
+        self.tenants.as_ref()
+    }
+
+    pub(super) fn tenants_mut(&mut self) -> Option<&mut Tenants> {
+        self.tenants.as_mut()
+    }
+
+    pub(super) fn set_time(&mut self, now_ms: u64) {
+        self.groups.iter_mut().for_each(|groups| groups.set_time(now_ms));
+        self.tenants.iter_mut().for_each(|tenants| tenants.update_rates(now_ms));
+    }
+
+    /// Counts a delivery of the previous leader.
+    pub(in crate::broker::queue) fn recover_delivery(&mut self, seq: u64) {
+        self.tenants.iter_mut().for_each(|tenants| tenants.count_delivery(seq, true));
+        self.recovered.extend(self.groups.is_some().then_some(seq));
+    }
+
+    /// Follows the settings for groups, and the tenants of the store's layout.
+    pub(super) fn configure(&mut self, groups: Option<KeySettings>, states: &mut MessageStates, now_ms: u64) {
+        states.watch.start();
+        if groups.is_none() {
+            states.watch.reset_changed(false);
+        }
+        self.groups = groups.map(|settings| Groups::configure(self.groups.take(), settings, states));
+        let tenants = states.store.layout().tenants.clone();
+        self.tenants =
+            tenants.map(|settings| Tenants::configure(self.tenants.take(), settings, states, now_ms));
+        let passed = states.withheld().iter().filter(|seq| **seq < states.cursor(**seq));
+        let candidates: Vec<_> = states.requeued().iter().chain(passed.copied()).collect();
+        candidates.into_iter().for_each(|seq| states.watch.examine(seq));
+        self.set_time(now_ms);
+    }
+}
+
+/// Whether no more messages can be parked.
+pub(in crate::broker::queue) fn is_stalled(states: &MessageStates, options: &Options) -> bool {
+    states.requeued().len() >= PARKED_MAX && options.settings().groups.is_some()
+}

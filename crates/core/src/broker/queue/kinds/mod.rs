@@ -1,0 +1,267 @@
+//! The kinds of queues. All share the store, the states of messages and the consumers. They differ in which message a
+//! consumer gets next, and in what happens when a message is due.
+//!
+//! | Kind | Delivery | A message that is due | Selected by |
+//! |---|---|---|---|
+//! | `in_order` | by priority and arrival | expires | default |
+//! | `keyed` | as groups and tenants allow | expires | `x-message-group-header`, `x-tenant-header` |
+//! | `stream` | each consumer reads all | has no due time | `x-queue-type: stream` |
+//! | `waiting` | none | is routed, or checked | the internal queue of an exchange |
+
+mod in_order;
+mod keyed;
+mod stream;
+mod waiting;
+
+use serde::{Deserialize, Serialize};
+
+pub(super) use keyed::TenantShares;
+pub use keyed::{GroupInfo, GroupStats, TenantInfo, TenantStats};
+pub(super) use stream::offset_of;
+pub use stream::{OffsetInfo, StreamStats};
+pub use waiting::WaitingStats;
+
+use super::store::{Change, Layout};
+use super::{DeathReason, Effect, ProducerStats, Queue};
+use crate::broker::trace::Event;
+use keyed::{Groups, KeyedDelivery, Tenants, is_stalled};
+use stream::Stream;
+use waiting::FailedResolutions;
+
+/// The state that only a leader of this kind has.
+#[derive(Debug, Default)]
+pub(super) enum Kind {
+    #[default]
+    InOrder,
+    Keyed(Box<KeyedDelivery>),
+    Stream(Box<Stream>),
+    Waiting(Box<FailedResolutions>),
+}
+
+impl Kind {
+    #[inline]
+    pub(super) fn keyed(&self) -> Option<&KeyedDelivery> {
+        if let Self::Keyed(keyed) = self { Some(keyed) } else { None }
+    }
+
+    #[inline]
+    pub(super) fn keyed_mut(&mut self) -> Option<&mut KeyedDelivery> {
+        if let Self::Keyed(keyed) = self { Some(keyed) } else { None }
+    }
+
+    #[inline]
+    pub(super) fn stream(&self) -> Option<&Stream> {
+        if let Self::Stream(stream) = self { Some(stream) } else { None }
+    }
+
+    #[inline]
+    pub(super) fn stream_mut(&mut self) -> Option<&mut Stream> {
+        if let Self::Stream(stream) = self { Some(stream) } else { None }
+    }
+
+    pub(super) fn groups(&self) -> Option<&Groups> {
+        self.keyed()?.groups()
+    }
+
+    #[inline]
+    pub(super) fn tenants(&self) -> Option<&Tenants> {
+        self.keyed()?.tenants()
+    }
+
+    #[inline]
+    pub(super) fn tenants_mut(&mut self) -> Option<&mut Tenants> {
+        self.keyed_mut()?.tenants_mut()
+    }
+}
+
+/// Statistics of the features that a queue uses.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FeatureStats {
+    pub stream: Option<StreamStats>,
+    pub groups: Option<GroupStats>,
+    pub tenants: Option<TenantStats>,
+    pub producers: Option<ProducerStats>,
+    /// Present in the queues of exchanges.
+    pub waiting: Option<WaitingStats>,
+    /// A policy has changed tenants or groups, and waits until the queue is empty.
+    pub is_policy_waiting: bool,
+    /// See [`Queue::pending_commits`].
+    pub pending_commits: u64,
+}
+
+impl Queue {
+    /// Whether the queue has tables or may get them. Other queues skip a few steps of each command.
+    #[inline]
+    #[must_use]
+    pub fn has_features(&self) -> bool {
+        self.options.features.is_some() || self.states.store.has_tables() || self.options.is_delay_queue
+    }
+
+    /// Makes the layout and the kind follow the options, after a recovery or a change of the policy.
+    pub(super) fn configure_kind(&mut self, now_ms: u64) {
+        self.configure_layout();
+        let (layout, groups) = (self.states.store.layout(), self.options.settings().groups.clone());
+        self.kind = match std::mem::take(&mut self.kind) {
+            kind @ (Kind::Stream(_) | Kind::Waiting(_)) => kind,
+            _ if layout.is_stream => Kind::Stream(Box::default()),
+            _ if self.options.is_delay_queue => Kind::Waiting(Box::default()),
+            _ if groups.is_none() && layout.tenants.is_none() => {
+                self.states.watch.stop();
+                Kind::InOrder
+            }
+            old => {
+                let mut keyed = if let Kind::Keyed(keyed) = old { keyed } else { Box::default() };
+                keyed.configure(groups, &mut self.states, now_ms);
+                Kind::Keyed(keyed)
+            }
+        };
+        self.with_stream(Stream::configure);
+    }
+
+    /// Changes the way in which new messages get their lanes, as far as no order can break.
+    ///
+    /// Order holds only within a lane. Suppose that "created" waits in the queue, a policy adds tenants, and "paid"
+    /// arrives for the same tenant. It gets a lane of its own, and is delivered first. The same happens if tenants are
+    /// removed, or if a queue begins to respect the priorities that it has ignored for its groups. So these changes wait
+    /// until the queue is empty. Ignoring priorities is safe at any time, because new messages then follow all others.
+    fn configure_layout(&mut self) {
+        let (settings, current) = (self.options.settings(), self.states.store.layout());
+        let ignores_priorities = settings.groups.is_some() && self.options.priorities.is_some();
+        let wanted = Layout {
+            is_stream: settings.stream.is_some(),
+            ignores_priorities,
+            tenants: settings.tenants.clone(),
+        };
+        let mut next = wanted.clone();
+        if !self.states.store.is_empty() {
+            next.ignores_priorities |= current.ignores_priorities;
+            if current.tenants.as_ref().map(|it| &it.key) != wanted.tenants.as_ref().map(|it| &it.key) {
+                next.tenants.clone_from(&current.tenants);
+            }
+        }
+        self.is_layout_waiting = next != wanted;
+        if next != *current {
+            self.states.store.record(&Change::Configure(next));
+        }
+    }
+
+    /// Delivers ready messages as far as consumers have capacity.
+    #[inline]
+    pub(super) fn serve_consumers(&mut self, effects: &mut Vec<Effect>) {
+        if self.has_overdue_messages || self.are_deliveries_recovering {
+            return;
+        }
+        match std::mem::take(&mut self.kind) {
+            Kind::InOrder => self.serve_in_order(effects),
+            Kind::Keyed(mut keyed) => {
+                keyed.serve(self, effects);
+                self.kind = Kind::Keyed(keyed);
+            }
+            // The readers of a stream take their turns once, at the end of the command.
+            kind @ (Kind::Stream(_) | Kind::Waiting(_)) => self.kind = kind,
+        }
+    }
+
+    /// Handles a message whose time has come. Unacknowledged messages do not expire (RabbitMQ: Time-To-Live).
+    pub(super) fn expire_ready(&mut self, seq: u64, now_ms: u64, effects: &mut Vec<Effect>) {
+        match self.kind {
+            _ if !self.states.is_ready(seq) => {}
+            Kind::Waiting(_) if self.options.settings().transactions.is_some() => {
+                self.check_half_message(seq, now_ms, effects)
+            }
+            // A delayed message leaves its exchange in the same way as a dead letter.
+            Kind::InOrder | Kind::Keyed(_) | Kind::Waiting(_) => {
+                self.states.trace(&self.options, Event::Expired, seq, effects);
+                self.dead_letters.remove_ready(&mut self.states, seq, DeathReason::Expired, effects);
+            }
+            Kind::Stream(_) => debug_assert!(false, "only retention removes messages from a stream"),
+        }
+    }
+
+    /// Does the work of features that precedes each command.
+    pub(super) fn before_command(&mut self, now_ms: u64) {
+        if self.is_layout_waiting && self.states.store.is_empty() {
+            self.configure_kind(now_ms);
+        }
+        if let Some(keyed) = self.kind.keyed_mut() {
+            keyed.set_time(now_ms);
+        }
+        if self.states.store.tables().has_old_outcomes(now_ms) {
+            self.states.store.record(&Change::ForgetOutcomes(now_ms));
+        }
+    }
+
+    /// Does the work of features that follows each command.
+    pub(super) fn after_command(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+        let may_deliver = self.may_deliver();
+        self.with_stream(|stream, queue| stream.work(queue, may_deliver, now_ms, effects));
+        if let Some(keyed) = self.kind.keyed_mut() {
+            keyed.update(&mut self.states);
+        }
+        if let Some(watch) = &mut self.producers {
+            watch.report(self.states.store.tables().producers(), now_ms, effects);
+        }
+        self.forget_ids(usize::MAX);
+    }
+
+    /// Returns when a feature needs the next tick.
+    #[inline]
+    pub(super) fn features_due_at_ms(&self) -> Option<u64> {
+        if !self.has_features() {
+            return None;
+        }
+        let has_keyed_work =
+            self.kind.keyed().is_some_and(KeyedDelivery::has_more) && !self.has_overdue_messages;
+        if self.is_starting || has_keyed_work || self.is_layout_waiting && self.states.store.is_empty() {
+            return Some(0);
+        }
+        let stream_ms = self.kind.stream().map(|stream| stream.due_at_ms(self.may_deliver()));
+        stream_ms.into_iter().chain(self.producers.as_ref().and_then(|watch| watch.due_at_ms())).min()
+    }
+
+    /// Returns the stored offsets of a stream, also of one that has not executed a command yet.
+    #[must_use]
+    pub fn stream_offsets(&self, now_ms: u64) -> Option<Vec<OffsetInfo>> {
+        let idle = Stream::default();
+        self.options.is_stream().then(|| self.kind.stream().unwrap_or(&idle).offsets(&self.states, now_ms))
+    }
+
+    /// Whether the stream can store an offset under this name.
+    #[must_use]
+    pub fn accepts_consumer_name(&self, name: &str) -> bool {
+        stream::accepts_name(self.states.store.tables(), name)
+    }
+
+    fn may_deliver(&self) -> bool {
+        !self.options.paused && !self.are_deliveries_recovering
+    }
+
+    /// Lets the stream work on the rest of the queue. Returns `None` if the queue is of another kind.
+    #[inline]
+    pub(super) fn with_stream<T>(&mut self, work: impl FnOnce(&mut Stream, &mut Self) -> T) -> Option<T> {
+        self.kind.stream()?;
+        let mut kind = std::mem::take(&mut self.kind);
+        let result = kind.stream_mut().map(|stream| work(stream, self));
+        self.kind = kind;
+        result
+    }
+
+    /// Returns `None` if the queue uses no feature. `to_unix_ms` converts times of the node for operators.
+    #[must_use]
+    pub fn feature_stats(&self, now_ms: u64, to_unix_ms: &dyn Fn(u64) -> u64) -> Option<Box<FeatureStats>> {
+        let Self { options, states, kind, .. } = self;
+        let failed = if let Kind::Waiting(failed) = kind { Some(&**failed) } else { None };
+        self.has_features().then(|| {
+            Box::new(FeatureStats {
+                stream: kind.stream().map(|stream| stream.stats(states, to_unix_ms)),
+                groups: kind.groups().map(|groups| groups.stats(states, is_stalled(states, options))),
+                tenants: kind.tenants().map(|tenants| tenants.stats(states, now_ms)),
+                producers: self.producer_stats(),
+                waiting: options.is_delay_queue.then(|| WaitingStats::new(states, failed, to_unix_ms)),
+                is_policy_waiting: self.is_layout_waiting,
+                pending_commits: self.pending_commits(),
+            })
+        })
+    }
+}

@@ -1,0 +1,259 @@
+//! Streams: queues whose consumers do not remove messages (RabbitMQ: Streams).
+//!
+//! All messages stay ready until retention settles them, and their numbers are their offsets. The queue's own cursor
+//! never moves; each consumer has one.
+//!
+//! A stream has no time to live, dead letters, priorities, groups or tenants, and its declaration refuses them.
+//!
+//! - `reader`: the position of one consumer, and its deliveries
+//! - `names`: named consumers and their stored offsets
+//! - `retention`: deletes old messages, and chooses those that leave memory
+
+mod names;
+mod reader;
+mod retention;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use serde::{Deserialize, Serialize};
+
+pub use names::OffsetInfo;
+pub(in crate::broker::queue) use names::accepts_name;
+
+use crate::broker::arguments::StreamStart;
+use crate::broker::batch::Batch;
+use crate::broker::queue::states::MessageStates;
+use crate::broker::queue::store::{Change, SegmentPosition};
+use crate::broker::queue::{ConsumerId, ConsumerSpec, Effect, Queue, SeqRange, Settlement};
+use names::Names;
+use reader::Reader;
+use retention::Retention;
+
+/// Messages that one command examines for all consumers together, before other queues have their turn.
+const MESSAGES_PER_STEP: u64 = 32 * 1024;
+
+#[derive(Debug, Default)]
+pub(in crate::broker::queue) struct Stream {
+    readers: BTreeMap<ConsumerId, Reader>,
+    /// Consumers that may be able to continue, in the order of their turns.
+    turns: VecDeque<ConsumerId>,
+    /// Consumers that wait for new messages or for a chunk.
+    waiting: Vec<ConsumerId>,
+    names: Names,
+    retention: Retention,
+    /// First offsets of the batches that are not synced. After a crash these offsets would be given to other messages.
+    unsynced: VecDeque<u64>,
+    missed: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamStats {
+    pub first_offset: u64,
+    /// The last offset that consumers can receive; -1 before the first message, as in RabbitMQ.
+    pub committed_offset: i64,
+    /// Arrival time of the oldest message, Unix milliseconds.
+    pub first_timestamp: Option<u64>,
+    pub segments: u64,
+    /// The size that `x-max-length-bytes` limits.
+    pub stream_bytes: u64,
+    /// Messages that retention has deleted before a named consumer received them, since the leader took over.
+    pub missed_messages: u64,
+}
+
+impl Stream {
+    pub(super) fn configure(&mut self, queue: &mut Queue) {
+        // A consumer may have started after messages that a crash has lost. Their offsets must not be used again.
+        let stored = queue.states.store.tables().offsets().values().map(|stored| stored.offset);
+        let next = stored.fold(queue.options.settings().stream.map_or(0, |it| it.initial_offset), u64::max);
+        if next > queue.states.lanes().get(0).next_seq() {
+            queue.states.store.record(&Change::SkipTo(next));
+        }
+        self.retention.check_now();
+    }
+
+    /// Keeps logged messages from the consumers until they are synced.
+    pub(in crate::broker::queue) fn hide_until_synced(&mut self, first: u64, effects: &mut Vec<Effect>) {
+        self.unsynced.push_back(first);
+        effects.push(Effect::AwaitSync);
+    }
+
+    /// The oldest hidden batch is safe in the log.
+    pub(in crate::broker::queue) fn synced(&mut self) {
+        self.unsynced.pop_front();
+        self.wake_waiting();
+    }
+
+    /// Notes a chunk that is about to be loaded.
+    pub(in crate::broker::queue) fn chunk_loaded(&mut self, states: &mut MessageStates, first: u64) {
+        self.retention.add_loaded(states, first, self.readers.len());
+        self.wake_waiting();
+    }
+
+    /// Takes over deliveries of the previous leader.
+    pub(in crate::broker::queue) fn recover_deliveries(
+        &mut self,
+        queue: &mut Queue,
+        id: ConsumerId,
+        ranges: &[SeqRange],
+    ) {
+        let count = self.readers.get_mut(&id).map_or(0, |reader| reader.recover(ranges));
+        queue.consumers.recover_unacked(id, count);
+    }
+
+    pub(in crate::broker::queue) fn add_consumer(
+        &mut self,
+        queue: &mut Queue,
+        mut spec: ConsumerSpec,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(arguments) = spec.stream.take() else { return };
+        let (id, offset, name) = (spec.id, offset_of(&queue.states, arguments.start), arguments.name.clone());
+        if !matches!(arguments.start, StreamStart::TimeMs(_)) {
+            effects.push(Effect::StreamPosition(id, offset));
+        }
+        self.readers.insert(id, Reader::new(id, *arguments, offset));
+        if let Some(name) = &name {
+            self.names.join(name, &spec);
+        }
+        queue.consumers.add(spec);
+        if let Some(name) = &name {
+            self.elect(queue, name, now_ms);
+        }
+        self.wake(id);
+    }
+
+    pub(in crate::broker::queue) fn settle(
+        &mut self,
+        queue: &mut Queue,
+        id: ConsumerId,
+        ranges: &[SeqRange],
+        settlement: Settlement,
+        now_ms: u64,
+    ) {
+        let requeues = !matches!(settlement, Settlement::Ack | Settlement::Reject);
+        let Some(reader) = self.readers.get_mut(&id) else { return };
+        let count = reader.settle(ranges, requeues);
+        queue.consumers.release(id, count);
+        queue.counters.messages.ack += if requeues { 0 } else { count };
+        if let Some(name) = reader.name().filter(|_| reader.is_paused()).map(str::to_owned) {
+            self.elect(queue, &name, now_ms);
+        }
+        self.names.store_soon(now_ms);
+        self.wake(id);
+    }
+
+    pub(in crate::broker::queue) fn wake(&mut self, id: ConsumerId) {
+        if self.readers.get_mut(&id).is_some_and(Reader::enter_turns) {
+            self.turns.push_back(id);
+        }
+    }
+
+    pub(in crate::broker::queue) fn wake_waiting(&mut self) {
+        while let Some(id) = self.waiting.pop() {
+            self.readers.get_mut(&id).into_iter().for_each(Reader::end_waiting);
+            self.wake(id);
+        }
+    }
+
+    fn remove_reader(&mut self, id: ConsumerId) {
+        self.readers.remove(&id);
+        self.waiting.retain(|other| *other != id);
+    }
+
+    /// Counts new messages.
+    pub(in crate::broker::queue) fn add(&mut self, first: u64, batch: &Batch) {
+        self.retention.add(first, batch);
+        self.wake_waiting();
+    }
+
+    /// Returns the offset from which consumers must not receive messages yet.
+    fn visible_end(&self, states: &MessageStates) -> u64 {
+        let reserved = states.store.reserved().map(|seqs| seqs.start);
+        reserved.chain(self.unsynced.front().copied()).fold(retained_offsets(states).end, u64::min)
+    }
+
+    /// Delivers messages, and does everything else that is due.
+    pub(in crate::broker::queue) fn work(
+        &mut self,
+        queue: &mut Queue,
+        may_deliver: bool,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        let (end, mut examined) = (self.visible_end(&queue.states), 0);
+        while examined < MESSAGES_PER_STEP
+            && may_deliver
+            && let Some(id) = self.turns.pop_front()
+        {
+            let Some(reader) = self.readers.get_mut(&id) else { continue };
+            let turn = reader.take_turn(queue, end, effects);
+            self.missed += turn.missed;
+            examined += turn.examined;
+            self.waiting.extend(turn.begins_waiting.then_some(id));
+            if turn.examined + turn.missed > 0 {
+                self.names.store_soon(now_ms);
+                self.wake(id);
+            }
+        }
+        self.store_due_offsets(queue, now_ms);
+        if self.retention.enforce(queue, end, now_ms) {
+            // A consumer may wait for a chunk that no longer exists.
+            self.wake_waiting();
+        }
+    }
+
+    pub(in crate::broker::queue) fn due_at_ms(&self, may_deliver: bool) -> u64 {
+        if !self.turns.is_empty() && may_deliver {
+            0
+        } else {
+            self.retention.due_at_ms().min(self.names.due_at_ms())
+        }
+    }
+
+    pub(in crate::broker::queue) fn spill_candidates(
+        &mut self,
+        states: &MessageStates,
+        bytes: usize,
+    ) -> Vec<SegmentPosition> {
+        self.retention.spill_candidates(states, bytes)
+    }
+
+    pub(in crate::broker::queue) fn stats(
+        &self,
+        states: &MessageStates,
+        to_unix_ms: &dyn Fn(u64) -> u64,
+    ) -> StreamStats {
+        let first_offset = retained_offsets(states).start;
+        StreamStats {
+            first_offset,
+            committed_offset: i64::try_from(self.visible_end(states)).unwrap_or(i64::MAX) - 1,
+            first_timestamp: states.store.arrival_ms(first_offset).map(to_unix_ms),
+            segments: states.lanes().get(0).segments().len() as u64,
+            stream_bytes: self.retention.bytes(),
+            missed_messages: self.missed,
+        }
+    }
+}
+
+/// Returns the offsets of the retained messages and of those in commits that have not ended.
+fn retained_offsets(states: &MessageStates) -> std::ops::Range<u64> {
+    let lane = states.lanes().get(0);
+    let first = lane.next_alive(0).map_or(lane.next_seq(), |(_, first)| first);
+    states.store.reserved().map(|seqs| seqs.start).fold(first, u64::min)..lane.next_seq()
+}
+
+/// Returns the offset for a start. For a time it is the start of a segment, so that no chunk must be read.
+pub(in crate::broker::queue) fn offset_of(states: &MessageStates, start: StreamStart) -> u64 {
+    let (all, segments) = (retained_offsets(states), &states.lanes().get(0).segments());
+    let offset = match start {
+        StreamStart::Offset(offset) => offset,
+        StreamStart::BeforeEnd(count) => all.end.saturating_sub(count),
+        StreamStart::TimeMs(at_ms) => {
+            let earlier =
+                segments.partition_point(|segment| segment.span() > 0 && segment.first_enqueued_ms() < at_ms);
+            segments.get(earlier.saturating_sub(1)).map_or(0, |segment| segment.first())
+        }
+    };
+    offset.clamp(all.start, all.end)
+}

@@ -1,0 +1,251 @@
+//! Named consumers of a stream. One consumer of a name is active, and its offset is stored.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Stream, offset_of, retained_offsets};
+use crate::broker::arguments::StreamStart;
+use crate::broker::queue::states::MessageStates;
+use crate::broker::queue::store::{Change, StoredOffset, Tables};
+use crate::broker::queue::{CommitSettlement, ConsumerId, ConsumerSpec, OperationResult, Queue};
+
+/// Changed offsets are stored after this time.
+const STORE_DELAY_MS: u64 = 200;
+/// Interval for marking offsets as used, and for deleting those that were not.
+const CLEANUP_INTERVAL_MS: u64 = 3_600_000;
+const UNUSED_MS_MAX: u64 = 30 * 24 * 3_600_000;
+/// All offsets are in memory and in each checkpoint.
+const NAMES_MAX: usize = 100_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Names {
+    in_use: BTreeMap<String, Name>,
+    store_at_ms: u64,
+    cleanup_at_ms: u64,
+}
+
+#[derive(Debug, Default)]
+struct Name {
+    /// It may have been cancelled: its channel can acknowledge deliveries until another consumer takes over.
+    active: Option<ConsumerId>,
+    /// The highest priority first, then the oldest.
+    members: Vec<Member>,
+}
+
+#[derive(Debug)]
+struct Member {
+    id: ConsumerId,
+    priority: i32,
+    /// It received messages from the previous leader.
+    was_active: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OffsetInfo {
+    pub name: String,
+    /// The lowest offset that was not acknowledged.
+    pub offset: u64,
+    /// Number of messages from there on.
+    pub lag: u64,
+    /// Age of the oldest of them.
+    pub lag_seconds: u64,
+    /// The active consumer.
+    pub consumer: Option<ConsumerId>,
+}
+
+impl Names {
+    pub(super) fn join(&mut self, name: &str, spec: &ConsumerSpec) {
+        let ConsumerSpec { id, priority, was_active, .. } = *spec;
+        let members = &mut self.in_use.entry(name.to_owned()).or_default().members;
+        let at =
+            members.partition_point(|other| (other.priority, other.was_active) >= (priority, was_active));
+        members.insert(at, Member { id, priority, was_active });
+    }
+
+    pub(super) fn store_soon(&mut self, now_ms: u64) {
+        if !self.in_use.is_empty() {
+            self.store_at_ms = self.store_at_ms.min(now_ms + STORE_DELAY_MS);
+        }
+    }
+
+    pub(super) fn due_at_ms(&self) -> u64 {
+        self.store_at_ms
+    }
+}
+
+impl Stream {
+    /// Whether a named consumer still has the messages that its transaction settles, and no other one has committed them.
+    ///
+    /// A new leader, or the next consumer of the name, begins again at the stored offset. If a worker could still commit
+    /// what it had received before, these messages would get a second result.
+    pub(in crate::broker::queue) fn holds(
+        &self,
+        states: &MessageStates,
+        settlement: &CommitSettlement,
+    ) -> bool {
+        let reader = settlement.consumer.and_then(|id| self.readers.get(&id));
+        let Some((reader, name)) = reader.and_then(|reader| Some((reader, reader.name()?))) else {
+            return false;
+        };
+        let reserved = states.store.reserved_changes().filter_map(|change| match change {
+            Change::AdvanceOffset(other, stored) if other == name => Some(*stored),
+            _ => None,
+        });
+        let done =
+            reserved.chain(states.store.tables().stored_offset(name)).map(|it| it.offset).max().unwrap_or(0);
+        settlement.ranges.iter().all(|range| range.0 >= done && reader.has_delivered(*range))
+    }
+
+    /// Returns the changes that store the offsets of named consumers after these settlements.
+    pub(in crate::broker::queue) fn offset_changes(
+        &self,
+        settlements: &[CommitSettlement],
+        now_ms: u64,
+    ) -> Vec<Change> {
+        let mut finals = BTreeMap::<_, Vec<_>>::new();
+        for settlement in settlements.iter().filter(|settlement| settlement.is_final()) {
+            finals.entry(settlement.consumer).or_default().extend_from_slice(&settlement.ranges);
+        }
+        let changes = finals.into_iter().filter_map(|(id, ranges)| {
+            let reader = self.readers.get(&id?)?;
+            let stored = StoredOffset { offset: reader.offset_after(&ranges), used_ms: now_ms };
+            Some(Change::AdvanceOffset(reader.name()?.to_owned(), stored))
+        });
+        changes.collect()
+    }
+
+    pub(in crate::broker::queue) fn cancel(&mut self, queue: &mut Queue, id: ConsumerId, now_ms: u64) {
+        queue.consumers.remove(id);
+        let name = self.readers.get(&id).and_then(|reader| reader.name()).unwrap_or_default().to_owned();
+        let Some(state) = self.names.in_use.get_mut(&name) else { return self.remove_reader(id) };
+        state.members.retain(|member| member.id != id);
+        if state.active == Some(id) {
+            self.store_offset(queue, &name, id, now_ms);
+        } else {
+            self.remove_reader(id);
+        }
+        self.elect(queue, &name, now_ms);
+    }
+
+    pub(in crate::broker::queue) fn elect_all(&mut self, queue: &mut Queue, now_ms: u64) {
+        for name in self.names.in_use.keys().cloned().collect::<Vec<_>>() {
+            self.elect(queue, &name, now_ms);
+        }
+    }
+
+    /// Activates the first consumer of a name. One that is still there first settles its deliveries.
+    pub(super) fn elect(&mut self, queue: &mut Queue, name: &str, now_ms: u64) {
+        let Some(state) = self.names.in_use.get(name) else { return };
+        let may_start = |member: &&Member| member.was_active || !queue.consumers.are_recovering();
+        let (old, new) = (state.active, state.members.iter().find(may_start).map(|member| member.id));
+        if let Some(id) = old.filter(|_| old != new) {
+            let is_cancelled = queue.consumers.can_receive(id).is_none();
+            let Some(reader) = self.readers.get_mut(&id) else { return };
+            reader.set_paused(true);
+            if reader.has_unacked() && !(is_cancelled && new.is_some()) {
+                return;
+            }
+            self.store_offset(queue, name, id, now_ms);
+            if is_cancelled {
+                self.remove_reader(id);
+            }
+        }
+        if let Some((id, reader)) = new.and_then(|id| Some((id, self.readers.get_mut(&id)?))) {
+            reader.set_paused(false);
+            if let Some(stored) = queue.states.store.tables().stored_offset(name).filter(|_| old != new) {
+                reader.move_to(stored.offset);
+            }
+            self.store_offset(queue, name, id, now_ms);
+            self.wake(id);
+        }
+        match self.names.in_use.get_mut(name) {
+            Some(state) if !state.members.is_empty() => state.active = new,
+            Some(_) | None => drop(self.names.in_use.remove(name)),
+        }
+    }
+
+    fn store_offset(&self, queue: &mut Queue, name: &str, id: ConsumerId, now_ms: u64) {
+        let Some(offset) = self.readers.get(&id).map(|reader| reader.offset_after(&[])) else { return };
+        let is_current =
+            |stored: StoredOffset| stored.offset >= offset && now_ms < stored.used_ms + CLEANUP_INTERVAL_MS;
+        if !queue.states.store.tables().stored_offset(name).is_some_and(is_current) {
+            queue
+                .states
+                .store
+                .record(&Change::AdvanceOffset(name.to_owned(), StoredOffset { offset, used_ms: now_ms }));
+        }
+    }
+
+    pub(super) fn store_due_offsets(&mut self, queue: &mut Queue, now_ms: u64) {
+        if now_ms < self.names.store_at_ms {
+            return;
+        }
+        for (name, state) in &self.names.in_use {
+            state.active.into_iter().for_each(|id| self.store_offset(queue, name, id, now_ms));
+        }
+        // The first cleanup waits for one interval, so that consumers can return after a long stop of the broker.
+        if (1..=now_ms).contains(&self.names.cleanup_at_ms) {
+            let unused = queue
+                .states
+                .store
+                .tables()
+                .offsets()
+                .iter()
+                .filter(|(_, stored)| stored.used_ms + UNUSED_MS_MAX < now_ms);
+            for name in unused.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+                queue.states.store.record(&Change::SetOffset(name, None));
+            }
+        }
+        if self.names.cleanup_at_ms <= now_ms {
+            self.names.cleanup_at_ms = now_ms + CLEANUP_INTERVAL_MS;
+        }
+        self.names.store_at_ms = self.names.cleanup_at_ms;
+    }
+
+    pub(in crate::broker::queue) fn offsets(&self, states: &MessageStates, now_ms: u64) -> Vec<OffsetInfo> {
+        let all = retained_offsets(states);
+        let describe = |(name, stored): (&String, &StoredOffset)| {
+            let next = stored.offset.clamp(all.start, all.end);
+            let arrived_ms = states.store.arrival_ms(next);
+            OffsetInfo {
+                name: name.clone(),
+                offset: stored.offset,
+                lag: all.end - next,
+                lag_seconds: arrived_ms.map_or(0, |at_ms| now_ms.saturating_sub(at_ms) / 1000),
+                consumer: self.names.in_use.get(name).and_then(|state| state.active),
+            }
+        };
+        states.store.tables().offsets().iter().map(describe).collect()
+    }
+
+    /// Stores an offset for an operator, or deletes it.
+    pub(in crate::broker::queue) fn set_offset(
+        &self,
+        queue: &mut Queue,
+        name: String,
+        start: Option<StreamStart>,
+        now_ms: u64,
+    ) -> OperationResult {
+        if self.names.in_use.contains_key(&name) {
+            return OperationResult::Conflict(format!("a consumer uses the name '{name}': stop it first"));
+        }
+        if start.is_none() && queue.states.store.tables().stored_offset(&name).is_none() {
+            return OperationResult::NotFound;
+        }
+        if !accepts_name(queue.states.store.tables(), &name) {
+            return OperationResult::Conflict(format!(
+                "the stream has {NAMES_MAX} offsets: delete unused ones"
+            ));
+        }
+        let stored =
+            start.map(|start| StoredOffset { offset: offset_of(&queue.states, start), used_ms: now_ms });
+        queue.states.store.record(&Change::SetOffset(name, stored));
+        OperationResult::Done(1)
+    }
+}
+
+/// Whether the stream can store an offset under this name.
+pub(in crate::broker::queue) fn accepts_name(tables: &Tables, name: &str) -> bool {
+    tables.offsets().len() < NAMES_MAX || tables.offsets().contains_key(name)
+}

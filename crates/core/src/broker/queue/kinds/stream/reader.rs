@@ -1,0 +1,255 @@
+//! The position of one consumer in a stream, and its deliveries.
+
+use std::ops::Range;
+
+use super::retained_offsets;
+use crate::broker::arguments::{StreamConsumer, StreamStart};
+use crate::broker::queue::Queue;
+use crate::broker::queue::consumers::MessageSource;
+use crate::broker::queue::consumers::take_plain_run;
+use crate::broker::queue::store::Segment;
+use crate::broker::queue::store::SegmentPosition;
+use crate::broker::queue::{ConsumerId, Delivery, DeliveryEntry, Effect, Notice, SeqRange};
+use crate::broker::seq_set::SeqSet;
+
+#[derive(Debug)]
+pub(super) struct Reader {
+    id: ConsumerId,
+    arguments: StreamConsumer,
+    /// The next offset to examine.
+    cursor: u64,
+    /// Messages are skipped until one has this arrival time or a later one; 0 after that.
+    start_ms: u64,
+    unacked: SeqSet,
+    /// Messages that a named consumer receives again.
+    requeued: SeqSet,
+    /// A named consumer that is on standby, is being replaced, or was cancelled.
+    is_paused: bool,
+    is_in_turns: bool,
+    is_waiting: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Turn {
+    /// If above 0, the reader may be able to continue.
+    pub(super) examined: u64,
+    /// Deleted messages that a named consumer has passed.
+    pub(super) missed: u64,
+    /// The reader needs new messages or a chunk, and did not before.
+    pub(super) begins_waiting: bool,
+}
+
+impl Reader {
+    pub(super) fn new(id: ConsumerId, arguments: StreamConsumer, cursor: u64) -> Self {
+        let start_ms = if let StreamStart::TimeMs(at_ms) = arguments.start { at_ms } else { 0 };
+        let (unacked, requeued, is_paused) = (SeqSet::default(), SeqSet::default(), arguments.name.is_some());
+        Self {
+            id,
+            arguments,
+            cursor,
+            start_ms,
+            unacked,
+            requeued,
+            is_paused,
+            is_in_turns: false,
+            is_waiting: false,
+        }
+    }
+
+    pub(super) fn name(&self) -> Option<&str> {
+        self.arguments.name.as_deref()
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
+    pub(super) fn set_paused(&mut self, is_paused: bool) {
+        self.is_paused = is_paused;
+    }
+
+    pub(super) fn has_unacked(&self) -> bool {
+        !self.unacked.is_empty()
+    }
+
+    /// Returns false if the reader is in the turns already.
+    pub(super) fn enter_turns(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_in_turns, true)
+    }
+
+    pub(super) fn end_waiting(&mut self) {
+        self.is_waiting = false;
+    }
+
+    pub(super) fn move_to(&mut self, offset: u64) {
+        (self.cursor, self.start_ms, self.requeued) = (offset, 0, SeqSet::default());
+    }
+
+    pub(super) fn has_delivered(&self, (first, count): SeqRange) -> bool {
+        self.unacked.contains(first, first.saturating_add(count))
+    }
+
+    /// Returns the lowest offset that is not acknowledged, if these messages are.
+    pub(super) fn offset_after(&self, acknowledged: &[SeqRange]) -> u64 {
+        let mut unacked = self.unacked.clone();
+        acknowledged
+            .iter()
+            .for_each(|(first, count)| unacked.remove(*first, first.saturating_add(*count), drop));
+        let open = unacked.first().into_iter().chain(self.requeued.first());
+        open.map(|range| range.start).fold(self.cursor, u64::min)
+    }
+
+    /// Returns how many of the messages were unacknowledged.
+    pub(super) fn settle(&mut self, ranges: &[SeqRange], requeues: bool) -> u64 {
+        let mut settled = 0;
+        for (first, count) in ranges {
+            self.unacked.remove(*first, first.saturating_add(*count), |(first, count)| {
+                settled += count;
+                if requeues && self.arguments.name.is_some() {
+                    self.requeued.insert(first, first + count);
+                }
+            });
+        }
+        settled
+    }
+
+    /// Adds deliveries of the previous leader, and returns their number. A named consumer receives them again
+    /// instead, because only its stored offset says what it had requeued.
+    pub(super) fn recover(&mut self, ranges: &[SeqRange]) -> u64 {
+        if self.name().is_some() {
+            return 0;
+        }
+        ranges.iter().for_each(|(first, count)| self.unacked.insert(*first, first.saturating_add(*count)));
+        ranges.iter().map(|(_, count)| count).sum()
+    }
+
+    /// Delivers messages of one segment, below the offset `end`.
+    pub(super) fn take_turn(&mut self, queue: &mut Queue, end: u64, effects: &mut Vec<Effect>) -> Turn {
+        self.is_in_turns = false;
+        if self.is_paused || queue.consumers.can_receive(self.id) != Some(true) {
+            return Turn::default();
+        }
+        let missed = self.skip_deleted(retained_offsets(&queue.states).start, effects);
+        let requeued = self.requeued.first();
+        let range = requeued.clone().unwrap_or(self.cursor..end);
+        let next = queue.states.lanes().get(0).next_alive(range.start).filter(|(_, seq)| *seq < range.end);
+        let at = next.map(|(index, _)| SegmentPosition { lane: 0, index });
+        let Some(at) = at.filter(|at| queue.states.ensure_hot(*at, effects)) else {
+            return Turn {
+                examined: 0,
+                missed,
+                begins_waiting: !std::mem::replace(&mut self.is_waiting, true),
+            };
+        };
+        let reached = self.deliver(queue, at, range.clone(), requeued.is_some(), effects);
+        let examined = reached - range.start;
+        // Only for fast consumers. The next chunks of many slow ones would displace those that are in use.
+        if queue.states.store.get(at).is_some_and(|segment| examined * 2 >= segment.span().into()) {
+            queue.states.read_ahead(at, effects);
+        }
+        match requeued {
+            Some(_) => self.requeued.remove(range.start, reached, drop),
+            None => self.cursor = reached,
+        }
+        Turn { examined, missed, begins_waiting: false }
+    }
+
+    /// Moves to the oldest retained message. Returns the number of messages that a named consumer has missed.
+    fn skip_deleted(&mut self, first: u64, effects: &mut Vec<Effect>) -> u64 {
+        let mut count = first.saturating_sub(self.cursor);
+        self.cursor += count;
+        self.requeued.remove(0, first, |(_, removed)| count += removed);
+        let Some(name) = self.name().filter(|_| count > 0) else { return 0 };
+        effects.push(Effect::Notify(Box::new(Notice::MissedMessages { consumer: name.to_owned(), count })));
+        count
+    }
+
+    /// Returns the offset at which the reader continues.
+    fn deliver(
+        &mut self,
+        queue: &mut Queue,
+        at: SegmentPosition,
+        range: Range<u64>,
+        redelivered: bool,
+        effects: &mut Vec<Effect>,
+    ) -> u64 {
+        let Some(segment) = queue.states.store.get(at) else { return range.start };
+        let (next, end) = (range.start, range.end.min(segment.end()));
+        let mut source = Matches {
+            segment,
+            next,
+            end,
+            arguments: &self.arguments,
+            start_ms: &mut self.start_ms,
+            redelivered,
+        };
+        source.seek(next);
+        let mut entries = queue.consumers.serve_only(self.id, &mut source);
+        let reached = source.next;
+        let last = entries.last().and_then(|entry| segment.locate(entry.seq));
+        if let (Some(from), Some((offset, length))) = (entries.first().map(|entry| entry.offset), last) {
+            entries.iter_mut().for_each(|entry| entry.offset -= from);
+            self.unacked.extend(entries.iter().map(|entry| entry.seq));
+            queue.counters.messages.deliver += entries.len() as u64;
+            queue.counters.messages.redeliver += if redelivered { entries.len() as u64 } else { 0 };
+            let data = segment.share(from, offset + length);
+            effects.push(Effect::DeliverCopies(Delivery { consumer: self.id, data, entries }));
+        }
+        reached
+    }
+}
+
+/// The messages of a segment that a reader wants.
+struct Matches<'a> {
+    segment: &'a Segment,
+    /// A match, or `end`.
+    next: u64,
+    end: u64,
+    arguments: &'a StreamConsumer,
+    start_ms: &'a mut u64,
+    redelivered: bool,
+}
+
+impl Matches<'_> {
+    fn seek(&mut self, mut from: u64) {
+        self.next = loop {
+            let Some(seq) = self.segment.next_alive(from).filter(|seq| *seq < self.end) else {
+                break self.end;
+            };
+            if let Some(message) =
+                self.segment.message(seq).filter(|message| message.enqueued_ms >= *self.start_ms)
+            {
+                *self.start_ms = 0;
+                if self.arguments.accepts(message.header) {
+                    break seq;
+                }
+            }
+            from = seq + 1;
+        };
+    }
+}
+
+impl MessageSource for Matches<'_> {
+    fn is_empty(&self) -> bool {
+        self.next >= self.end
+    }
+
+    fn take(&mut self) -> Option<(DeliveryEntry, u32)> {
+        let seq = self.next;
+        let (offset, length) = self.segment.locate(seq)?;
+        self.seek(seq + 1);
+        Some((DeliveryEntry { seq, offset, redelivered: self.redelivered, requeues: 0 }, length))
+    }
+
+    fn take_run(&mut self, max: u64, bytes: u64, entries: &mut Vec<DeliveryEntry>) -> u64 {
+        if self.redelivered || !self.arguments.filter.is_empty() {
+            return 0;
+        }
+        let end = self.end.min(self.next.saturating_add(max));
+        let Some((count, records)) = take_plain_run(self.segment, self.next..end, bytes, entries) else {
+            return 0;
+        };
+        self.seek(self.next + count);
+        u64::from(records.end - records.start)
+    }
+}

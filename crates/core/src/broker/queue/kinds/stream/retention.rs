@@ -1,0 +1,131 @@
+//! Deletes the oldest segments of a stream, and chooses those that leave memory.
+
+use std::collections::VecDeque;
+
+use crate::broker::batch::Batch;
+use crate::broker::exit::Exit;
+use crate::broker::queue::Queue;
+use crate::broker::queue::states::MessageStates;
+use crate::broker::queue::store::SegmentPosition;
+use crate::broker::queue::store::StoreState;
+
+const CHECK_INTERVAL_MS: u64 = 10_000;
+/// Maximum number of segments that one command deletes.
+const SEGMENTS_PER_STEP: usize = 256;
+/// Loaded chunks that stay in memory: the one that a consumer reads, and those that are read ahead.
+const LOADED_CHUNKS_PER_CONSUMER: usize = 3;
+/// Further ones for consumers that are a little behind another. A single consumer is faster without them, because
+/// its few buffers stay in the processor's cache.
+const SHARED_CHUNKS: usize = 32;
+
+#[derive(Debug, Default)]
+pub(super) struct Retention {
+    /// Length of all records.
+    bytes: u64,
+    /// When the length is counted again, and old messages are deleted even without a command.
+    check_at_ms: u64,
+    has_excess: bool,
+    /// Segments below this offset are in memory only if they were loaded.
+    hot_from: u64,
+    /// First offsets of the loaded segments, in the order of loading.
+    loaded: VecDeque<u64>,
+}
+
+impl Retention {
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(super) fn check_now(&mut self) {
+        self.check_at_ms = 0;
+    }
+
+    pub(super) fn due_at_ms(&self) -> u64 {
+        if self.has_excess { 0 } else { self.check_at_ms }
+    }
+
+    pub(super) fn add(&mut self, first: u64, batch: &Batch) {
+        self.bytes += batch.records.len() as u64;
+        self.hot_from = self.hot_from.min(first);
+    }
+
+    /// Deletes segments that exceed a limit. The one with the last message before `end` stays. Returns whether it
+    /// has deleted any.
+    pub(super) fn enforce(&mut self, queue: &mut Queue, end: u64, now_ms: u64) -> bool {
+        let Some(settings) = queue.options.settings().stream else { return false };
+
+        let is_check_due = now_ms >= self.check_at_ms;
+        if is_check_due {
+            self.check_at_ms = now_ms + CHECK_INTERVAL_MS;
+            self.bytes = queue.states.store.segments().map(|segment| segment.extent().0).sum();
+        }
+        let mut deleted = 0;
+        while deleted < SEGMENTS_PER_STEP
+            && let lane = queue.states.lanes().get(0)
+            && let Some(oldest) = lane.segments().front()
+        {
+            let (bytes, last_ms) = oldest.extent();
+            let is_too_large = settings.bytes_max.is_some_and(|max| self.bytes > max);
+            let is_too_old =
+                settings.age_max_ms.is_some_and(|max_ms| now_ms.saturating_sub(last_ms) > max_ms);
+            // Failed transactions leave offsets without a message.
+            let is_newest = || lane.next_alive(oldest.end()).is_none_or(|(_, next)| next >= end);
+            if oldest.alive() == 0 || !is_too_large && !is_too_old || is_newest() {
+                break;
+            }
+            queue.states.drop_ready(oldest.first(), oldest.end(), Exit::Retention);
+            self.bytes = self.bytes.saturating_sub(bytes);
+            deleted += 1;
+        }
+        self.has_excess = deleted == SEGMENTS_PER_STEP;
+        let age_max_ms = settings.age_max_ms.filter(|_| is_check_due && !self.has_excess);
+        let has_trimmed = age_max_ms
+            .is_some_and(|max_ms| trim_oldest(&mut queue.states, end, now_ms.saturating_sub(max_ms)));
+        deleted > 0 || has_trimmed
+    }
+
+    /// Notes a chunk that is about to be loaded, and drops earlier ones.
+    pub(super) fn add_loaded(&mut self, states: &mut MessageStates, first: u64, consumers: usize) {
+        let shared = if consumers > 1 { SHARED_CHUNKS } else { 0 };
+        let excess = self.loaded.len().saturating_sub(shared + LOADED_CHUNKS_PER_CONSUMER * consumers);
+        for first in self.loaded.drain(..excess) {
+            let is_stored = |at: &SegmentPosition| {
+                states.store.get(*at).is_some_and(|segment| segment.store_state() == StoreState::Stored)
+            };
+            if let Some(at) = states.store.position_of_first(first).filter(is_stored) {
+                states.drop_bytes(at);
+            }
+        }
+        self.loaded.push_back(first);
+    }
+
+    /// Returns segments of about this size: the oldest published ones, because most consumers read the newest, then
+    /// the loaded ones.
+    pub(super) fn spill_candidates(&mut self, states: &MessageStates, bytes: usize) -> Vec<SegmentPosition> {
+        let lane = states.lanes().get(0);
+        let first_hot =
+            lane.segments().range(lane.position_from(self.hot_from)..).find(|segment| segment.is_hot());
+        self.hot_from = first_hot.map_or(lane.next_seq(), |segment| segment.first());
+        let published = (lane.position_from(self.hot_from)..lane.segments().len())
+            .map(|index| SegmentPosition { lane: 0, index });
+        let loaded = self.loaded.iter().filter_map(|first| states.store.position_of_first(*first));
+        states.store.take_spillable(published.chain(loaded), bytes)
+    }
+}
+
+/// Deletes the messages of the oldest segment that arrived before `kept_from_ms`, except the last one before `end`.
+/// Returns whether it has deleted any. A quiet stream may need years to fill a segment, so deleting only whole ones
+/// would never apply its maximum age.
+fn trim_oldest(states: &mut MessageStates, end: u64, kept_from_ms: u64) -> bool {
+    let lane = states.lanes().get(0);
+    let Some(oldest) = lane.segments().front() else { return false };
+    let (_, last_ms) = oldest.extent();
+    let is_old = |seq: u64| oldest.message(seq).map_or(last_ms, |message| message.enqueued_ms) < kept_from_ms;
+    let has_successor = |seq: u64| lane.next_alive(seq + 1).is_some_and(|(_, next)| next < end);
+    let Some(last) = oldest.alive_seqs().take_while(|seq| is_old(*seq) && has_successor(*seq)).last() else {
+        return false;
+    };
+    let first = oldest.first();
+    states.drop_ready(first, last + 1, Exit::Retention);
+    true
+}

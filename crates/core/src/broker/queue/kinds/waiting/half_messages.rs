@@ -1,0 +1,138 @@
+//! Transactional messages (RocketMQ: Transactional Message).
+//!
+//! A half message is due at its next check, and is then stored again with a new due time. A commit logs the outcome
+//! and releases the message. After a failure the message is sent again, and its target queues recognise it.
+
+use bytes::Bytes;
+
+use super::Refusal;
+use crate::broker::batch::{self, Batch, Message, Role};
+use crate::broker::exit::Exit;
+use crate::broker::named::{self, Failure};
+use crate::broker::queue::kinds::Kind;
+use crate::broker::queue::store::{Change, NameHash};
+use crate::broker::queue::{DeathReason, Effect, Notice, OperationResult, Queue};
+use crate::broker::report_timer::ReportTimer;
+use crate::protocol::properties;
+
+/// Due time of messages in doubt.
+pub(super) const NEVER_MS: u64 = 1 << 62;
+
+/// Publishers without confirms do not notice these failures, so they are logged.
+#[derive(Debug, Default)]
+pub(in crate::broker::queue) struct FailedResolutions {
+    count: u64,
+    reports: ReportTimer,
+}
+
+impl FailedResolutions {
+    pub(super) fn count(&self) -> u64 {
+        self.count
+    }
+}
+
+impl Queue {
+    /// Whether a half message with this ID is pending or was resolved.
+    pub(in crate::broker::queue) fn knows_half_message(&self, hash: NameHash) -> bool {
+        self.states.store.tables().outcome(hash).is_some() || self.states.store.named(hash).next().is_some()
+    }
+
+    pub(super) fn resolve(
+        &mut self,
+        hash: NameHash,
+        resolution: Role,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        let half = self.states.store.named(hash).next();
+        match (self.states.store.tables().outcome(hash), half.filter(|seq| self.states.is_ready(*seq))) {
+            (Some(outcome), _) if outcome == resolution => {}
+            (Some(_), _) => return Err(self.fail_resolution(Failure::Conflict, now_ms, effects)),
+            (None, None) => return Err(self.fail_resolution(Failure::NotFound, now_ms, effects)),
+            (None, Some(seq)) => {
+                self.states.store.record(&Change::Outcome(hash.entry(resolution), now_ms));
+                if resolution == Role::Commit {
+                    let number = self.states.store.issue_stamp();
+                    self.states.store.record(&Change::Release { seq, number });
+                    self.dead_letters.send_later(&mut self.states, seq, DeathReason::Expired);
+                } else {
+                    self.states.discard_ready(seq, Exit::RolledBack);
+                }
+            }
+        }
+        effects.extend(half.filter(|seq| self.states.withheld().contains(seq)).map(Effect::AwaitTransfer));
+        Ok(())
+    }
+
+    fn fail_resolution(&mut self, failure: Failure, now_ms: u64, effects: &mut Vec<Effect>) -> Refusal {
+        let Kind::Waiting(failed) = &mut self.kind else { return Refusal::Failed(failure) };
+        failed.count += 1;
+        if failed.reports.is_due(now_ms) {
+            effects.push(Effect::Notify(Box::new(Notice::FailedResolutions(failed.count))));
+        }
+        Refusal::Failed(failure)
+    }
+
+    /// Handles a half message that is due: sends its next check, or reports that it is in doubt.
+    pub(in crate::broker::queue) fn check_half_message(
+        &mut self,
+        seq: u64,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(record) = self.states.store.segment_of(seq).and_then(|segment| segment.share_record(seq))
+        else {
+            return self.states.record_due_time(seq, effects);
+        };
+        let Some(((half, _), settings)) =
+            batch::read(&record).zip(self.options.settings().transactions.as_ref())
+        else {
+            return;
+        };
+        let checks = batch::copies(&record);
+        if settings.check_queue.is_some() && u64::from(checks) < settings.checks_max {
+            let due_at_ms = Some(now_ms.saturating_add(settings.check_interval_ms));
+            self.replace_waiting(seq, &Message { due_at_ms, ..half }, checks + 1, now_ms, effects);
+            effects.push(Effect::Check(record, checks + 1));
+        } else {
+            let in_doubt = Message { due_at_ms: Some(NEVER_MS), role: Role::InDoubt, ..half };
+            self.replace_waiting(seq, &in_doubt, checks, now_ms, effects);
+            let id = String::from_utf8_lossy(named::id_of(&half).unwrap_or_default()).into_owned();
+            effects.push(Effect::Notify(Box::new(Notice::InDoubt(id))));
+        }
+    }
+
+    /// Sends an additional check. It does not count, because applications take the count for the age of a transaction.
+    pub(in crate::broker::queue) fn check_now(
+        &self,
+        records: Vec<(u64, Bytes)>,
+        effects: &mut Vec<Effect>,
+    ) -> OperationResult {
+        if self.options.settings().transactions.as_ref().is_none_or(|settings| settings.check_queue.is_none())
+        {
+            return OperationResult::Conflict("the exchange has no transaction-check-queue".to_owned());
+        }
+        let count = records.len() as u64;
+        for (_, record) in records {
+            let checks = batch::copies(&record).max(1);
+            effects.push(Effect::Check(record, checks));
+        }
+        OperationResult::Done(count)
+    }
+
+    /// Returns a committed message as a delayed one. In the exchange that it was published to, it may have an
+    /// `x-delay-id` and replace others. Its publisher may have no permission for other exchanges.
+    pub(in crate::broker::queue) fn delay_committed(&mut self, batch: &Batch) -> Batch {
+        let Some((mut message, _)) = batch::read(&batch.records) else { return Batch::default() };
+        let role = named::delay_role(properties::headers(message.header));
+        let is_own = self.options.settings().exchange.as_deref().map(str::as_bytes) == Some(message.exchange);
+        message.role = role.ok().filter(|role| is_own && !role.is_request()).unwrap_or_default();
+        if let Some(hash) = NameHash::of(&message).filter(|_| message.role == Role::Replacement) {
+            self.removable(hash)
+                .into_iter()
+                .flatten()
+                .for_each(|seq| self.states.discard_ready(seq, Exit::Replaced));
+        }
+        Batch::of([message])
+    }
+}

@@ -1,0 +1,236 @@
+//! The internal queue of an exchange, in which delayed messages and half messages wait, and the requests that change them.
+//! It has no consumers and no options of its own.
+//!
+//! Requests arrive as records among the messages, so they keep their order and are confirmed and repeated like
+//! publishes. Each takes effect at once, without reading the disk.
+//!
+//! - `half_messages`: commits, rollbacks and checks
+
+mod half_messages;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+pub(in crate::broker::queue) use half_messages::FailedResolutions;
+
+use crate::broker::batch::{self, Batch, Message, Role};
+use crate::broker::exit::{Exit, MessageFlow};
+use crate::broker::named::Failure;
+use crate::broker::queue::admission::Way;
+use crate::broker::queue::states::MessageStates;
+use crate::broker::queue::store::{Change, NameHash, Segment};
+use crate::broker::queue::{DeathReason, Effect, OperationResult, Queue};
+
+/// Reason why a request has no effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Refusal {
+    Failed(Failure),
+    /// It is not known yet whether the message has left. The request should be repeated.
+    Undecided,
+}
+
+/// Returns an operator's result for [`Refusal::Undecided`].
+fn undecided() -> OperationResult {
+    OperationResult::Conflict("the message is being moved or loaded: try again".to_owned())
+}
+
+/// Statistics of the delayed messages or the half messages of an exchange.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WaitingStats {
+    /// Messages with a due time.
+    pub pending: u64,
+    pub in_doubt: u64,
+    /// Unix milliseconds. If the message is on disk, it may have been cancelled.
+    pub next_due_at_ms: Option<u64>,
+    /// Commits and rollbacks that have failed since the leader took over.
+    pub failed_resolutions: u64,
+    pub flow: MessageFlow,
+}
+
+impl WaitingStats {
+    pub(in crate::broker::queue) fn new(
+        states: &MessageStates,
+        failed: Option<&FailedResolutions>,
+        to_unix_ms: &dyn Fn(u64) -> u64,
+    ) -> Self {
+        let in_doubt = states.store.in_doubt().min(states.ready());
+        let on_disk = states.store.segments().filter_map(Segment::next_unloaded).map(|next| next.due);
+        let next = on_disk.chain(states.due_times.first()).min().filter(|_| states.ready() > in_doubt);
+        Self {
+            pending: states.ready() - in_doubt,
+            in_doubt,
+            next_due_at_ms: next.map(|(at_ms, _)| to_unix_ms(at_ms)),
+            failed_resolutions: failed.map_or(0, FailedResolutions::count),
+            flow: states.flow(),
+        }
+    }
+}
+
+impl Queue {
+    /// Enqueues the messages of a publisher, and executes the requests among them.
+    pub(in crate::broker::queue) fn enqueue_with_requests(
+        &mut self,
+        mut rest: Batch,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        let count = rest.count;
+        while rest.count > 0 {
+            let position = count - rest.count;
+            let run =
+                rest.split_while(|message| matches!(message.role, Role::Message | Role::Named | Role::Half));
+            if run.count > 0 {
+                self.admit(Way::Publish, run, position, now_ms, effects);
+                continue;
+            }
+            let mut is_first = true;
+            let request =
+                rest.split_while(|message| std::mem::take(&mut is_first) || message.role == Role::Reason);
+            if self.execute_request(&request, position, now_ms, effects) {
+                self.enqueue(request, now_ms, effects);
+            }
+            // The confirm of a repeated request waits for the first one.
+            effects.push(Effect::DuplicatesDropped);
+        }
+    }
+
+    /// Executes a request, which may be followed by its reasons. `position` is that in the original batch. Returns
+    /// whether the request is a replacement that must be enqueued.
+    fn execute_request(
+        &mut self,
+        request: &Batch,
+        position: u32,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let Some((message, _)) = batch::read(&request.records) else { return false };
+        let Some(hash) = NameHash::of(&message) else { return false };
+        let has_reasons = request.count > 1;
+        let result = match message.role {
+            Role::Cancel => self.cancel_waiting(hash, has_reasons),
+            Role::Replacement => self
+                .removable(hash)
+                .map(|seqs| seqs.into_iter().for_each(|seq| self.states.discard_ready(seq, Exit::Replaced))),
+            Role::Commit | Role::Rollback => self.resolve(hash, message.role, now_ms, effects),
+            _ => Ok(()),
+        };
+        self.verify_leadership(result);
+        let rejected = match result {
+            Ok(()) => None,
+            Err(Refusal::Failed(failure)) if has_reasons => Some(position + failure as u32),
+            // A publisher must be able to repeat a cancellation.
+            Err(Refusal::Failed(_)) if message.role == Role::Cancel => None,
+            Err(_) => Some(position),
+        };
+        effects.extend(rejected.map(|position| Effect::PublishRejected {
+            position,
+            count: 1,
+            records: Bytes::new(),
+        }));
+        result.is_ok() && message.role == Role::Replacement
+    }
+
+    /// A leader that was replaced does not know the newest messages. An empty log record makes its answer wait for a
+    /// majority.
+    fn verify_leadership(&mut self, result: Result<(), Refusal>) {
+        if self.options.replicated && result == Err(Refusal::Failed(Failure::NotFound)) {
+            self.states.store.record(&Change::Nothing);
+        }
+    }
+
+    pub(in crate::broker::queue) fn request_by_operator(
+        &mut self,
+        role: Role,
+        id: &str,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) -> OperationResult {
+        let hash = NameHash::new(id.as_bytes());
+        let result = if role == Role::Cancel {
+            self.cancel_waiting(hash, true)
+        } else {
+            self.resolve(hash, role, now_ms, effects)
+        };
+        self.verify_leadership(result);
+        match result {
+            Ok(()) => OperationResult::Done(1),
+            Err(Refusal::Failed(Failure::NotFound)) => OperationResult::NotFound,
+            Err(Refusal::Failed(failure)) => OperationResult::Conflict(failure.reply_text(role).to_owned()),
+            Err(Refusal::Undecided) => undecided(),
+        }
+    }
+
+    /// Returns the messages with an ID that have not begun to leave.
+    fn removable(&self, hash: NameHash) -> Result<Vec<u64>, Refusal> {
+        let mut seqs: Vec<_> = self.states.store.named(hash).collect();
+        if seqs.iter().any(|seq| self.states.is_claimed(*seq)) {
+            return Err(Refusal::Undecided);
+        }
+        seqs.retain(|seq| self.states.is_ready(*seq));
+        Ok(seqs)
+    }
+
+    /// Asks for the records of the messages that wait under an ID.
+    pub(in crate::broker::queue) fn find_waiting(&self, id: &str) -> OperationResult {
+        self.removable(NameHash::new(id.as_bytes()))
+            .map_or_else(|_| undecided(), OperationResult::NeedsRecords)
+    }
+
+    /// Removes the messages with an ID. With `is_reported`, success promises that no consumer gets them.
+    fn cancel_waiting(&mut self, hash: NameHash, is_reported: bool) -> Result<(), Refusal> {
+        let mut cancelled = Vec::new();
+        for seq in self.removable(hash)? {
+            if !is_reported || !self.may_have_left(seq).ok_or(Refusal::Undecided)? {
+                cancelled.push(seq);
+            }
+        }
+        cancelled.iter().for_each(|seq| self.states.discard_ready(*seq, Exit::Cancelled));
+        if cancelled.is_empty() { Err(Refusal::Failed(Failure::NotFound)) } else { Ok(()) }
+    }
+
+    /// Whether a message may have been routed before the restart or leader change. Returns `None` until the messages
+    /// that were due then are loaded.
+    fn may_have_left(&self, seq: u64) -> Option<bool> {
+        let segment = self.states.store.segment_of(seq)?;
+        if let Some(record) = segment.record(seq) {
+            return Some(self.may_have_sent(seq, DeathReason::Expired, record));
+        }
+        segment
+            .next_unloaded()
+            .is_none_or(|next| !self.dead_letters.was_due_before_recovery(next.due.0))
+            .then_some(false)
+    }
+
+    /// Replaces a ready message by a copy with another due time. Both changes are in the record of one command, so a
+    /// crash leaves exactly one of the two.
+    fn replace_waiting(
+        &mut self,
+        seq: u64,
+        message: &Message<'_>,
+        copies: u32,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        let mut record = Vec::new();
+        message.encode(&mut record);
+        batch::set_copies(&mut record, copies);
+        self.states.discard_ready(seq, Exit::Rescheduled);
+        self.add_messages(Batch::new(record, 1, 1), now_ms, effects);
+    }
+
+    /// Gives a message a new delay. Returns false if it is not waiting any more.
+    pub(in crate::broker::queue) fn reschedule(
+        &mut self,
+        seq: u64,
+        record: &[u8],
+        delay_ms: u64,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let due_at_ms = Some(now_ms.saturating_add(delay_ms.min(half_messages::NEVER_MS)) + 1);
+        let is_waiting = self.states.is_ready(seq) && !self.may_have_sent(seq, DeathReason::Expired, record);
+        let Some((message, _)) = batch::read(record).filter(|_| is_waiting) else { return false };
+        self.replace_waiting(seq, &Message { due_at_ms, ..message }, batch::copies(record), now_ms, effects);
+        true
+    }
+}

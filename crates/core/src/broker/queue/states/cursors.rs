@@ -1,0 +1,82 @@
+//! How far the leader has come in each lane.
+
+use super::MessageStates;
+use crate::broker::queue::store::{Lane, SegmentPosition};
+
+#[derive(Clone, Copy, Debug)]
+pub(in crate::broker::queue) struct LaneMarks {
+    /// First message number that this leader has neither delivered nor passed.
+    pub(in crate::broker::queue) cursor: u64,
+    /// Messages below this number may have been delivered before a restart or leader change.
+    pub(in crate::broker::queue) redelivered_below: u64,
+    /// Bodies below this number are not yet included in the byte count, because the limit for bytes is newer than the
+    /// messages.
+    pub(super) uncounted_below: u64,
+}
+
+impl LaneMarks {
+    fn at_start(base: u64) -> Self {
+        Self { cursor: base, redelivered_below: base, uncounted_below: 0 }
+    }
+}
+
+/// Sorted by the base of the lane. An entry outlives its lane, which continues with higher numbers if it is used again.
+#[derive(Debug, Default)]
+pub(super) struct Cursors(Vec<(u64, LaneMarks)>);
+
+impl Cursors {
+    #[inline]
+    fn find(&self, base: u64) -> Result<usize, usize> {
+        self.0.binary_search_by_key(&base, |(base, _)| *base)
+    }
+}
+
+impl MessageStates {
+    #[inline]
+    pub(in crate::broker::queue) fn marks(&self, lane: &Lane) -> LaneMarks {
+        self.cursors
+            .find(lane.base())
+            .map_or_else(|_| LaneMarks::at_start(lane.base()), |at| self.cursors.0[at].1)
+    }
+
+    /// Returns the marks of the lane that contains a message.
+    #[inline]
+    pub(in crate::broker::queue) fn marks_at(&self, seq: u64) -> LaneMarks {
+        self.marks(self.lanes().containing(seq))
+    }
+
+    #[inline]
+    pub(in crate::broker::queue) fn marks_of(&self, lane: usize) -> LaneMarks {
+        self.marks(self.lanes().get(lane))
+    }
+
+    #[inline]
+    pub(super) fn marks_mut(&mut self, lane: usize) -> &mut LaneMarks {
+        let base = self.lanes().get(lane).base();
+        let at = self.cursors.find(base).unwrap_or_else(|at| {
+            self.cursors.0.reserve_exact(1);
+            self.cursors.0.insert(at, (base, LaneMarks::at_start(base)));
+            at
+        });
+        &mut self.cursors.0[at].1
+    }
+
+    /// Returns the first number in a message's lane that was never delivered.
+    #[inline]
+    pub(in crate::broker::queue) fn cursor(&self, seq: u64) -> u64 {
+        self.marks_at(seq).cursor
+    }
+
+    /// Returns the first message of a lane that the cursor has not passed, and its segment. It may be withheld.
+    #[inline]
+    pub(in crate::broker::queue) fn first_undelivered(&self, lane: usize) -> Option<(SegmentPosition, u64)> {
+        let state = self.lanes().get(lane);
+        let cursor = Some(self.marks(state).cursor).filter(|cursor| *cursor < state.next_seq())?;
+        state.next_alive(cursor).map(|(index, seq)| (SegmentPosition { lane, index }, seq))
+    }
+
+    /// Lets all present messages of a lane count as delivered before.
+    pub(in crate::broker::queue) fn mark_redelivered(&mut self, lane: usize) {
+        self.marks_mut(lane).redelivered_below = self.lanes().get(lane).next_seq();
+    }
+}

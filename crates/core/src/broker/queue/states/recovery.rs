@@ -1,0 +1,77 @@
+//! Derives the states of messages after a restart or leader change.
+
+use super::MessageStates;
+use crate::broker::queue::Options;
+use crate::broker::queue::store::{Change, Store, start_of_lane};
+
+/// Three times as many messages as a queue can receive in a millisecond.
+const SEQS_PER_MS: u64 = 1 << 15;
+/// 2025-01-01, Unix milliseconds. 41 bits are enough for 69 years from this date.
+const EPOCH_MS: u64 = 1_735_689_600_000;
+const MS_SINCE_EPOCH_MAX: u64 = (1 << 41) - 1;
+
+impl MessageStates {
+    /// All messages are ready, except those in a retry delay. `delivered_below` has a number for each lane if the last
+    /// leader has stopped cleanly. Otherwise any message may have been delivered.
+    pub(in crate::broker::queue) fn new(
+        store: Store,
+        options: &Options,
+        delivered_below: Option<&[u64]>,
+        now_ms: u64,
+    ) -> Self {
+        let mut states = Self { ready: store.alive(), entered: store.alive(), store, ..Self::default() };
+        states.set_limits(options);
+        for index in 0..states.lanes().count() {
+            let lane = states.lanes().get(index);
+            let clean =
+                delivered_below.and_then(|all| all.iter().find(|mark| start_of_lane(**mark) == lane.base()));
+            let below = clean.map_or(lane.next_seq(), |mark| lane.next_seq().min(*mark));
+            if lane.alive() > 0 {
+                states.marks_mut(index).redelivered_below = below;
+            }
+        }
+        states.restore_retries(now_ms);
+        states.store.positions().into_iter().for_each(|at| states.record_segment_due_times(at));
+        states
+    }
+
+    /// Makes sure that new messages get higher numbers than all before the restart.
+    ///
+    /// The log does not contain the numbers of transient messages, but operators may have seen them. A job that names
+    /// such a number would move or delete another message. The gap is larger than any run can use.
+    pub(in crate::broker::queue) fn skip_used_seqs(&mut self, now_ms: u64) {
+        let since_ms = now_ms.wrapping_sub(EPOCH_MS) & MS_SINCE_EPOCH_MAX;
+        self.store.record(&Change::SkipInAllLanes(since_ms * SEQS_PER_MS));
+    }
+
+    /// Makes the ready messages in `from..to` unacknowledged, and returns their numbers.
+    pub(in crate::broker::queue) fn recover_range(&mut self, from: u64, to: u64) -> Vec<u64> {
+        self.move_cursor_to(from, to);
+        let seqs = self.ready_in(from, to);
+        seqs.iter().for_each(|seq| self.withdraw_ready(*seq));
+        self.unacked += seqs.len() as u64;
+        seqs
+    }
+
+    /// Moves the cursor of the lane that contains `first` up to `end`. Ready messages that it passes count as
+    /// requeued.
+    fn move_cursor_to(&mut self, first: u64, end: u64) {
+        let lane = self.store.lanes().lane_of(first);
+        let state = self.store.lanes().get(lane);
+        let (mut from, end) = (self.marks(state).cursor, end.min(state.next_seq()));
+        while let Some((_, seq)) = state.next_alive(from).filter(|(_, seq)| *seq < end) {
+            if !self.withheld.contains(&seq) {
+                self.requeued.insert(seq, true);
+            }
+            self.watch.examine(seq);
+            from = seq + 1;
+        }
+        let state = self.marks_mut(lane);
+        state.cursor = state.cursor.max(end);
+    }
+
+    pub(in crate::broker::queue) fn ready_in(&self, from: u64, to: u64) -> Vec<u64> {
+        let end = to.min(self.lanes().containing(from).next_seq());
+        (from..end).filter(|seq| self.is_ready(*seq)).collect()
+    }
+}

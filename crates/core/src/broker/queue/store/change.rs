@@ -1,0 +1,302 @@
+//! The changes of a queue's durable state, and the one function that applies them.
+//!
+//! To add durable state, add a field to [`super::Tables`], a variant here, and its arm in [`Store::apply`]. Logging,
+//! replay, checkpoints and the comparison of replicas follow from that.
+
+use serde::{Deserialize, Serialize};
+
+use super::names::NameEntry;
+use super::{CommitKey, Forward, Layout, SeqRange, Store, StoredOffset};
+use crate::broker::batch::Batch;
+use crate::broker::codec;
+use crate::broker::deduplication::{Id, Lifetime};
+use crate::broker::ids::QueueId;
+
+/// Times are Unix milliseconds. The order of the variants is part of the log's format, so new ones go to the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Change {
+    /// Adds messages with consecutive numbers. Those of a commit may be lower than the numbers of existing messages.
+    Append {
+        first: u64,
+        /// The body of the log record has the messages, so that they are not copied.
+        #[serde(skip)]
+        batch: Batch,
+        /// A consumer will probably get the messages at once, so a copy in memory would be wasted.
+        #[serde(skip)]
+        is_passing: bool,
+    },
+    /// Removes messages, with all entries of tables that last as long as they do.
+    Settle(SeqRange),
+    /// Raises the requeue count of messages to this value. Without it, a message that crashes its consumer together
+    /// with the broker would never reach its delivery limit.
+    Requeued(SeqRange, u32),
+    /// Sets the end of the retry delay of messages. The last change applies, because an operator may shorten a delay.
+    Retry(SeqRange, u64),
+    /// Leaves the message numbers of a lane below this one unused. In a stream they are offsets, and a consumer that
+    /// has stored one must not find another message under it later.
+    SkipTo(u64),
+    /// Leaves this many numbers at the start of every lane unused. It is not logged, because each restart does it again.
+    SkipInAllLanes(u64),
+    /// Changes nothing. A leader logs it to learn that a majority still follows it.
+    Nothing,
+    /// Says how messages are sorted into lanes from now on. It can lag behind the policy, so a new leader could not tell
+    /// it from the options.
+    Configure(Layout),
+    /// Remembers the ID of a message. It is in the same record as the message. If a crash could separate them, the
+    /// publisher's repetition would be stored twice, or be dropped although the first message is lost.
+    Id {
+        #[serde(with = "codec::bytes")]
+        id: Id,
+        lifetime: Lifetime,
+        /// The ID of a transient message is lost together with its message.
+        is_durable: bool,
+    },
+    /// Forgets this ID and all older ones. If evictions were not logged, a replay would keep all IDs of the log in
+    /// memory, and a follower would evict others than its leader.
+    ForgetIdsThrough(#[serde(with = "codec::bytes")] Id),
+    /// A producer was seen at a time, with these new sequence numbers and this many repeated ones. Like an ID, a number
+    /// is in the same record as its message.
+    Sequences {
+        producer: Vec<u8>,
+        numbers: Vec<SeqRange>,
+        duplicates: u64,
+        at_ms: u64,
+    },
+    ForgetProducer(Vec<u8>),
+    ForgetProducers,
+    /// The lane with this priority belongs to a tenant. After a restart the tenant would otherwise get another lane, and
+    /// its new messages could pass the old ones.
+    LaneTenant(u8, Vec<u8>),
+    /// Sets or deletes the offset of a named stream consumer.
+    SetOffset(String, Option<StoredOffset>),
+    /// Moves the offset of a named stream consumer, but never backwards. The record of a commit can precede an older
+    /// offset in the log, which would otherwise make the consumer process the committed messages again.
+    AdvanceOffset(String, StoredOffset),
+    /// A half message was committed or rolled back at a time. The first outcome is final.
+    Outcome(NameEntry, u64),
+    /// Forgets the outcomes that are too old at this time. Clients may then use their IDs again, and a new leader whose
+    /// clock is behind must not apply an old outcome to a new half message.
+    ForgetOutcomes(u64),
+    /// The half message `seq` must be sent to its targets as the commit `number`, also after a failure.
+    Release {
+        seq: u64,
+        number: u64,
+    },
+    /// A commit has rejected this message, which stays until it has been dead-lettered or dropped. Without this change a crash in
+    /// between would deliver it again, although the commit's publishes are stored.
+    Rejected(u64),
+    /// Keeps messages of a commit for a queue in another place. They are in the record that decides the commit, so no
+    /// failure can leave its settlements without them.
+    Forward(Forward),
+    /// The target has stored the messages of the commit with this number.
+    Forwarded(u64, QueueId),
+    /// The messages of another queue's commit have arrived at a time. They are in the same record, so that a repetition
+    /// is dropped exactly if they are stored.
+    Arrived(CommitKey, u64),
+}
+
+/// The changes of one command, which become one log record.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Changes {
+    /// Numbers the records that change tables, and those of commits; otherwise 0. A row names the stamps that it
+    /// contains. Messages need none, because they have their own numbers.
+    pub(super) stamp: u64,
+    pub(super) list: Vec<Change>,
+}
+
+impl Changes {
+    /// Returns a record with these new messages and settlements. A `stamp` above 0 makes it that of a commit.
+    #[cfg(any(test, feature = "small-limits"))]
+    #[must_use]
+    pub fn for_test(stamp: u64, appended: Vec<(u64, Batch)>, settled: &[SeqRange]) -> Self {
+        let appended = appended.into_iter().map(|(first, batch)| Change::append(first, batch));
+        Self { stamp, list: appended.chain(settled.iter().copied().map(Change::Settle)).collect() }
+    }
+
+    /// Returns the new messages, with the number of the first one in each batch.
+    pub fn appended(&self) -> impl Iterator<Item = (u64, &Batch)> {
+        self.list.iter().filter_map(Change::appended)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn of(list: Vec<Change>) -> Self {
+        Self { stamp: 0, list }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn list(&self) -> &[Change] {
+        &self.list
+    }
+
+    /// Returns the removed messages.
+    pub fn settled(&self) -> impl Iterator<Item = SeqRange> {
+        self.list
+            .iter()
+            .filter_map(|change| if let Change::Settle(range) = change { Some(*range) } else { None })
+    }
+
+    /// Whether the record only removes messages. If it is lost, they are merely delivered again.
+    #[must_use]
+    pub fn only_settles(&self) -> bool {
+        self.stamp == 0 && self.settled().count() == self.list.len()
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.list.is_empty()
+    }
+}
+
+impl Change {
+    pub(crate) fn append(first: u64, batch: Batch) -> Self {
+        Self::Append { first, batch, is_passing: false }
+    }
+
+    #[inline]
+    pub(crate) fn appended(&self) -> Option<(u64, &Batch)> {
+        if let Self::Append { first, batch, .. } = self { Some((*first, batch)) } else { None }
+    }
+
+    /// Whether applying the change a second time could undo a later one.
+    #[inline]
+    pub(super) fn needs_stamp(&self) -> bool {
+        use Change::{Append, Nothing, Requeued, Retry, Settle, SkipTo};
+        !matches!(self, Append { .. } | Settle(_) | Requeued(..) | Retry(..) | SkipTo(_) | Nothing)
+    }
+
+    /// Whether a restart does without the change, whatever the store contains.
+    pub(super) fn is_transient(&self) -> bool {
+        match self {
+            Self::Append { batch, .. } => batch.persistent == 0,
+            Self::Id { is_durable, .. } => !is_durable,
+            other => matches!(other, Self::SkipInAllLanes(_)),
+        }
+    }
+
+    /// Extends the range of this change if `next` does the same to the following messages.
+    #[inline]
+    pub(super) fn absorb(&mut self, next: &Self) -> bool {
+        let ((first, count), (next_first, next_count)) = match (self, next) {
+            (Self::Settle(range), Self::Settle(next)) => (range, *next),
+            (Self::Requeued(range, value), Self::Requeued(next, same)) if value == same => (range, *next),
+            (Self::Retry(range, value), Self::Retry(next, same)) if value == same => (range, *next),
+            _ => return false,
+        };
+        let is_adjacent = *first + *count == next_first;
+        *count += if is_adjacent { next_count } else { 0 };
+        is_adjacent
+    }
+}
+
+impl Store {
+    /// The only function that changes the durable state. Returns whether a restart needs the change.
+    pub(super) fn apply(&mut self, change: &Change) -> bool {
+        let end = |(first, count): &SeqRange| first.saturating_add(*count);
+        match change {
+            Change::Append { first, batch, is_passing } => self.insert(*first, batch, *is_passing),
+            Change::Settle(range) => {
+                let had_entries =
+                    self.tables.as_mut().is_some_and(|it| it.remove_messages(range.0..end(range)));
+                self.are_tables_unsaved |= had_entries;
+                return self.remove(range.0, end(range)) || had_entries;
+            }
+            Change::Requeued(range, count) => {
+                return self
+                    .change_range(range.0, end(range), |it| it.record_requeues(range.0, end(range), *count));
+            }
+            Change::Retry(range, due_at_ms) => {
+                return self.change_range(range.0, end(range), |it| {
+                    it.record_retry(range.0, end(range), *due_at_ms)
+                });
+            }
+            Change::SkipTo(next) => self.lanes.skip_to(*next),
+            Change::SkipInAllLanes(count) => self.lanes.raise_floor(*count),
+            Change::Nothing => {}
+            Change::Configure(layout) => {
+                if layout.is_stream {
+                    self.lanes.join();
+                }
+                let tables = self.tables_mut();
+                tables.layout.clone_from(layout);
+                tables.lane_tenants.retain(|_, _| layout.tenants.is_some());
+            }
+            Change::Id { id, lifetime, is_durable } => {
+                self.tables_mut().ids.insert(id, *lifetime, *is_durable)
+            }
+            Change::ForgetIdsThrough(id) => return self.tables_mut().ids.forget_through(id),
+            Change::Sequences { producer, numbers, duplicates, at_ms } => {
+                self.tables_mut().producers.record(producer, numbers, *duplicates, *at_ms);
+            }
+            Change::ForgetProducer(name) => self.tables_mut().producers.forget(name),
+            Change::ForgetProducers => self.tables_mut().producers = super::Producers::default(),
+            Change::LaneTenant(lane, name) => {
+                drop(self.tables_mut().lane_tenants.insert(*lane, name.clone()))
+            }
+            Change::SetOffset(name, Some(offset)) => {
+                _ = self.tables_mut().offsets.insert(name.clone(), *offset)
+            }
+            Change::SetOffset(name, None) => drop(self.tables_mut().offsets.remove(name)),
+            Change::AdvanceOffset(name, new) => {
+                let stored = self.tables_mut().offsets.entry(name.clone()).or_insert(*new);
+                *stored = (*stored).max(*new);
+            }
+            Change::Outcome([hash @ .., role], at_ms) => {
+                self.tables_mut().outcomes.insert(*hash, *role, *at_ms)
+            }
+            Change::ForgetOutcomes(at_ms) => self.tables_mut().outcomes.forget_old(*at_ms),
+            Change::Release { seq, number } => self.tables_mut().release(*seq, *number),
+            Change::Rejected(seq) => drop(self.tables_mut().rejected.insert(*seq)),
+            Change::Forward(forward) => {
+                self.tables_mut().forwards.insert((forward.number, forward.target), forward.clone());
+            }
+            Change::Forwarded(number, target) => drop(self.tables_mut().forwards.remove(&(*number, *target))),
+            Change::Arrived(key, at_ms) => self.tables_mut().add_arrival(*key, *at_ms),
+        }
+        !change.is_transient()
+    }
+}
+
+/// Returns one change of each kind, for the tests of the formats.
+#[cfg(test)]
+pub(super) fn examples() -> Vec<Change> {
+    use crate::broker::arguments::{KeySettings, MessageKey};
+    let tenants = Some(KeySettings { key: MessageKey::Header("t".into()), unacked_max: 2 });
+    let offset = StoredOffset { offset: 1, used_ms: 2 };
+    vec![
+        Change::Settle((1, 2)),
+        Change::Requeued((3, 4), 5),
+        Change::Retry((6, 7), 8),
+        Change::SkipTo(9),
+        Change::SkipInAllLanes(10),
+        Change::Nothing,
+        Change::Configure(Layout { is_stream: false, ignores_priorities: true, tenants }),
+        Change::Id { id: b"old"[..].into(), lifetime: Lifetime::UntilMs(11), is_durable: true },
+        Change::Id { id: b"new"[..].into(), lifetime: Lifetime::WhileQueued(12), is_durable: true },
+        Change::ForgetIdsThrough(b"old"[..].into()),
+        Change::ForgetProducers,
+        Change::Sequences {
+            producer: b"p".to_vec(),
+            numbers: vec![(5, 2), (11, 1), (3, 1)],
+            duplicates: 4,
+            at_ms: 13,
+        },
+        Change::ForgetProducer(b"gone".to_vec()),
+        Change::LaneTenant(8, b"t".to_vec()),
+        Change::SetOffset("gone".to_owned(), None),
+        Change::AdvanceOffset("name".to_owned(), offset),
+        Change::Outcome([16; 12], 17_000),
+        Change::ForgetOutcomes(18_000),
+        Change::Release { seq: 19, number: 20 },
+        Change::Rejected(21),
+        Change::Forward(Forward { number: 22, target: QueueId(23), token: 24, records: vec![25].into() }),
+        Change::Forwarded(26, QueueId(27)),
+        Change::Arrived(CommitKey { source: QueueId(28), number: 30, completed_below: 29 }, 31_000),
+    ]
+}
+
+#[test]
+fn the_format_is_unchanged() {
+    let encode = |change: &Change| codec::encode(1, change);
+    let changes = proptest::sample::select(examples());
+    crate::golden::check("queue-change", changes, encode, |bytes| codec::decode(1, bytes).ok());
+}

@@ -1,0 +1,206 @@
+//! The durable state of a queue besides its messages. A checkpoint saves all of it in the queue's row.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::ids::Ids;
+use super::outcomes::Outcomes;
+use super::{NameHash, Producers};
+use crate::broker::arguments::KeySettings;
+use crate::broker::batch::Role;
+use crate::broker::codec;
+use crate::broker::ids::QueueId;
+
+/// A queue recognises repeated commits of this many other queues, those that have sent one most recently.
+const COMMIT_SOURCES_MAX: usize = 4096;
+/// Limits the commits of one source that are remembered while an older one waits for an unavailable target.
+const COMMITS_PER_SOURCE_MAX: usize = 100_000;
+
+/// The way in which new messages are sorted into lanes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Layout {
+    /// A stream has one lane, so that its offsets can use all bits of a message number.
+    pub(crate) is_stream: bool,
+    /// The queue has priorities, but they would break the order of its message groups.
+    pub(crate) ignores_priorities: bool,
+    /// Each tenant has a lane.
+    pub(crate) tenants: Option<KeySettings>,
+}
+
+impl Layout {
+    pub(super) const PLAIN: Self = Self { is_stream: false, ignores_priorities: false, tenants: None };
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct StoredOffset {
+    /// The lowest offset that was not acknowledged.
+    pub(crate) offset: u64,
+    /// Time of the last use, Unix milliseconds.
+    pub(crate) used_ms: u64,
+}
+
+/// Identifies committed messages that one queue sends to another: a half message, or a part of a transaction.
+///
+/// The source repeats them after each failure until it has logged their arrival. The target must store them only once,
+/// however late the repetition comes, so it cannot simply remember the latest keys. Instead the source says which of its
+/// commits it will never need again, and the target remembers all others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommitKey {
+    pub source: QueueId,
+    /// Rises with each commit of the source.
+    pub number: u64,
+    /// All commits of the source with lower numbers have reached their targets.
+    pub completed_below: u64,
+}
+
+/// The messages of a decided transaction for one queue in another place.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Forward {
+    /// See [`CommitKey::number`].
+    pub(crate) number: u64,
+    pub(crate) target: QueueId,
+    /// The number by which the client's node asks whether the commit is complete.
+    pub(crate) token: u64,
+    #[serde(with = "codec::bytes")]
+    pub(crate) records: Bytes,
+}
+
+/// The commits that have arrived from one queue.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Arrivals {
+    completed_below: u64,
+    numbers: BTreeSet<u64>,
+    last_ms: u64,
+}
+
+/// All collections are ordered, so that equal tables have equal encodings.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Tables {
+    pub(super) layout: Layout,
+    pub(super) ids: Ids,
+    pub(super) producers: Producers,
+    /// The tenant that took each lane when it was empty, by the priority of the lane.
+    pub(super) lane_tenants: BTreeMap<u8, Vec<u8>>,
+    pub(super) offsets: BTreeMap<String, StoredOffset>,
+    pub(super) outcomes: Outcomes,
+    /// The numbers of the commits of half messages that are still here, by message number and in their own order.
+    released: BTreeMap<u64, u64>,
+    release_numbers: BTreeSet<u64>,
+    pub(super) rejected: BTreeSet<u64>,
+    pub(super) forwards: BTreeMap<(u64, QueueId), Forward>,
+    arrivals: BTreeMap<QueueId, Arrivals>,
+}
+
+impl Tables {
+    pub(crate) fn ids(&self) -> &Ids {
+        &self.ids
+    }
+
+    pub(crate) fn producers(&self) -> &Producers {
+        &self.producers
+    }
+
+    pub(crate) fn lane_tenants(&self) -> &BTreeMap<u8, Vec<u8>> {
+        &self.lane_tenants
+    }
+
+    pub(crate) fn offsets(&self) -> &BTreeMap<String, StoredOffset> {
+        &self.offsets
+    }
+
+    pub(crate) fn stored_offset(&self, name: &str) -> Option<StoredOffset> {
+        self.offsets.get(name).copied()
+    }
+
+    pub(crate) fn outcome(&self, hash: NameHash) -> Option<Role> {
+        self.outcomes.get(&hash.0).map(Role::from_number)
+    }
+
+    pub(crate) fn has_old_outcomes(&self, now_ms: u64) -> bool {
+        self.outcomes.has_old(now_ms)
+    }
+
+    /// Returns the committed half messages, with the numbers of their commits.
+    pub(crate) fn released(&self) -> &BTreeMap<u64, u64> {
+        &self.released
+    }
+
+    /// Returns the messages that a commit has rejected, and that are not dead-lettered yet.
+    pub(crate) fn rejected(&self) -> &BTreeSet<u64> {
+        &self.rejected
+    }
+
+    /// Returns the messages that other queues have not stored yet, the oldest commit first.
+    pub(crate) fn forwards(&self) -> impl Iterator<Item = &Forward> {
+        self.forwards.values()
+    }
+
+    pub(crate) fn has_arrived(&self, key: CommitKey) -> bool {
+        let has =
+            |known: &Arrivals| key.number < known.completed_below || known.numbers.contains(&key.number);
+        self.arrivals.get(&key.source).is_some_and(has)
+    }
+
+    /// Returns the messages that have entries in a table.
+    pub(crate) fn messages(&self) -> impl Iterator<Item = u64> {
+        self.ids.messages().chain(self.released.keys().copied()).chain(self.rejected.iter().copied())
+    }
+
+    pub(super) fn oldest_commit(&self) -> Option<u64> {
+        let forwarded = self.forwards.keys().next().map(|(number, _)| *number);
+        forwarded.into_iter().chain(self.release_numbers.first().copied()).min()
+    }
+
+    pub(super) fn release(&mut self, seq: u64, number: u64) {
+        self.released.insert(seq, number);
+        self.release_numbers.insert(number);
+    }
+
+    pub(super) fn add_arrival(&mut self, key: CommitKey, at_ms: u64) {
+        let known = self.arrivals.entry(key.source).or_default();
+        known.completed_below = known.completed_below.max(key.completed_below);
+        known.last_ms = known.last_ms.max(at_ms);
+        known.numbers.insert(key.number);
+        while known.numbers.first().is_some_and(|oldest| *oldest < known.completed_below)
+            || known.numbers.len() > COMMITS_PER_SOURCE_MAX
+        {
+            known.numbers.pop_first();
+        }
+        if self.arrivals.len() > COMMIT_SOURCES_MAX
+            && let Some((&oldest, _)) = self.arrivals.iter().min_by_key(|(_, known)| known.last_ms)
+        {
+            self.arrivals.remove(&oldest);
+        }
+    }
+
+    /// Removes the entries of settled messages. Returns whether a restart would have had any of them.
+    pub(super) fn remove_messages(&mut self, seqs: Range<u64>) -> bool {
+        let mut had_any = self.ids.remove_messages(seqs.clone());
+        while let Some((&seq, &number)) = self.released.range(seqs.clone()).next() {
+            self.released.remove(&seq);
+            had_any |= self.release_numbers.remove(&number);
+        }
+        while let Some(&seq) = self.rejected.range(seqs.clone()).next() {
+            had_any |= self.rejected.remove(&seq);
+        }
+        had_any
+    }
+}
+
+#[test]
+fn the_format_is_unchanged() {
+    let tables = || {
+        let mut store = super::Store::default();
+        super::change::examples().iter().for_each(|change| store.record(change));
+        store.tables.unwrap()
+    };
+    crate::golden::check(
+        "queue-tables",
+        proptest::strategy::LazyJust::new(tables),
+        |tables| codec::encode(1, tables),
+        |bytes| codec::decode(1, bytes).ok(),
+    );
+}
