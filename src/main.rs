@@ -198,7 +198,8 @@ async fn serve(
     };
     let file_limits = FileLimits::acquire();
     let start_error = |error: StartError| error.to_string();
-    let listeners = HttpListeners::open(&config, tls.as_ref(), file_limits).map_err(start_error)?;
+    let listeners =
+        HttpListeners::open(&config, tls.as_ref(), file_limits).map_err(|error| error.to_string())?;
     listeners.write_addresses(&mut config);
     let unavailable = |listeners| management::start_unavailable(listeners, management_threads);
     let (management, metrics) = (unavailable(listeners.management), unavailable(listeners.metrics));

@@ -18,6 +18,10 @@ const LAYERS: [&str; 7] = [
     "src/management",
 ];
 
+/// The folders of `src/node` in their order. Each may use only itself and those before it.
+const FLOORS: [&str; 10] =
+    ["base", "queues", "cluster", "metadata", "maintenance", "clients", "shovels", "admin", "demo", "start"];
+
 /// The commands of the program. They are no part of the library and use nodes only over HTTP.
 const CLI: &str = "cli";
 
@@ -123,6 +127,25 @@ fn layers_use_only_themselves_and_those_before_them() {
                     problems.push(format!("{} uses {named}", file.display()));
                 }
             }
+        }
+    }
+    assert_none(&problems);
+}
+
+#[test]
+fn floors_of_the_node_use_only_themselves_and_those_before_them() {
+    let is_known = |path: &PathBuf| FLOORS.contains(&name(path)) || name(path) == "mod.rs";
+    let unknown = entries("src/node").into_iter().filter(|path| !is_known(path));
+    let mut problems: Vec<_> = unknown.map(|path| format!("{} is no floor", path.display())).collect();
+    for (rank, floor) in FLOORS.iter().enumerate() {
+        for file in rust_files(&format!("src/node/{floor}")) {
+            // With this, `src/node` takes the place of the crate. Its exports are for other layers only.
+            let text = without_comments(&read(&file))
+                .replace("crate::", "other::")
+                .replace("other::node::", "crate::");
+            let used = layers_named(&text, depth(&file) - 1);
+            let above = used.iter().filter(|used| !FLOORS[..=rank].contains(used) && **used != "lock");
+            problems.extend(above.map(|used| format!("{} uses {used}", file.display())));
         }
     }
     assert_none(&problems);

@@ -1,38 +1,33 @@
-//! A running node: drives the state machines of `broker` and `protocol` with tasks, sockets, a clock and a
-//! disk.
+//! A running node: drives the state machines of `broker` and `protocol` with tasks, sockets, a clock and a disk.
 //!
-//! - `start`: starts and stops a node; `upgrade`: switches to the formats of a new release
-//! - `clients`: connections of clients, login and TLS
-//! - `queues`: the tasks that own queues, transactions, and storage with recovery
-//! - `metadata`: declarations of exchanges, queues, users and other objects
-//! - `cluster`: connects several nodes to one broker
-//! - `admin`: what operators use: statistics, events, logs, message jobs, and the interface for the HTTP API
-//! - `shovels`: tasks that move messages between brokers
-//! - `demo`: the shop of `warren demo`
-//! - `resources`: limits for memory, disk space and file descriptors
-//! - `shared`, `concurrent_map`, `inputs`, `mailbox`: state shared by the tasks, and messages between them
-//! - `clock`, `clock_monitor`, `timer`: time
-//! - `errors`: errors for queues that do not respond; `containment`: limits the damage of a panic
+//! The folders are floors. Each uses only those above it in this list, which `tests/tidy.rs` enforces:
+//!
+//! | Floor | Content | Its handle |
+//! |---|---|---|
+//! | `base` | time, mailboxes and their inputs, the topology, limits, counters and events | `Shared` |
+//! | `queues` | the tasks that own queues, transactions, the threads of the cold store | |
+//! | `cluster` | connects several nodes to one broker | `Cluster` |
+//! | `metadata` | declarations of exchanges, queues, users and other objects | |
+//! | `maintenance` | background tasks: checkpoints, scrubbing, alarms | |
+//! | `clients` | connections of clients, and their logins | `Clients` |
+//! | `shovels` | tasks that move messages between brokers | `Shovels` |
+//! | `admin` | statistics, logs, message jobs, and the interface for the HTTP API | `Admin` |
+//! | `demo` | the shop of `warren demo` | |
+//! | `start` | recovers, starts and stops a node | |
+//!
+//! `start` creates the handles, and gives each task those that it uses. Where a floor needs something of a later one, it
+//! sends an input to a mailbox, or calls a function that `start` has given it.
 
 mod admin;
+mod base;
 mod clients;
-mod clock;
-mod clock_monitor;
 mod cluster;
-mod concurrent_map;
-mod containment;
 mod demo;
-mod errors;
-mod inputs;
-mod mailbox;
+mod maintenance;
 mod metadata;
 mod queues;
-mod resources;
-mod shared;
 mod shovels;
 mod start;
-mod timer;
-mod upgrade;
 
 use warren_machine::sync::lock;
 
@@ -40,7 +35,7 @@ pub use admin::control::{ClusterAdmin, Control, ControlError, NO_CONNECTION, New
 pub use admin::control::{
     ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, QueueDetail, QueueInfo, QueueState,
 };
-pub use admin::events::log_lines::{LineWriter, LogLines};
+pub use admin::logging::log_lines::{LineWriter, LogLines};
 pub use admin::logging::{
     ClientLineLimit, LogFilter, LogOutput, Logging, OutputLine, RecentLine, TextFields,
 };
@@ -58,17 +53,19 @@ pub use admin::message_jobs::job_request::{
     TransferDestination,
 };
 pub use admin::message_jobs::undeliverable::UndeliverableGroup;
-pub use admin::statistics;
 pub use admin::testing::{AdvanceError, TestAlarm, TestControl};
+pub use base::connections::slots::ConnectionSlot;
+pub use base::resources::machine::{FileLimits, memory_bytes};
+pub use base::statistics;
+pub use base::tls::{PeerCertificate, ReloadOutcome, Tls, TlsSession};
 pub(crate) use clients::auth::{HashingAlgorithm, StoredHash};
 pub use clients::auth::{
     Identity, LoginAttempts, LoginError, LoginProtocol, LoginSource, ObjectKind, Requester, rabbitmq_hash,
 };
-pub use clients::connection_slots::ConnectionSlot;
+pub use clients::bound_socket::ListenError;
 pub use clients::control_socket::control_socket_path;
 pub use clients::http_listeners::{HttpClient, HttpConnection, HttpListener, HttpListeners, HttpStream};
 pub use clients::proxy::read as read_proxy_header;
-pub use clients::tls::{PeerCertificate, ReloadOutcome, Tls, TlsSession};
 pub use cluster::decode_peer_bytes;
 pub(crate) use cluster::manager::admin_requests::AdminRequest;
 pub use cluster::manager::cluster_status::{
@@ -76,10 +73,9 @@ pub use cluster::manager::cluster_status::{
 };
 pub use cluster::manager::join_command::join_cluster;
 pub use cluster::repair::is_repair_due;
+pub use cluster::upgrade::NodeVersions;
 pub use demo::{DEMO_DEFINITIONS, start_demo_traffic};
 pub use metadata::proposals::NO_MAJORITY;
-pub use queues::recover::{Loss, SalvageReport};
-pub use resources::machine::{FileLimits, memory_bytes};
 pub use shovels::status::{ShovelState, ShovelStatus};
+pub use start::recover::{Loss, SalvageReport};
 pub use start::{CheckResult, Node, StartError, check_directory};
-pub use upgrade::NodeVersions;

@@ -2,38 +2,63 @@
 //!
 //! - `control`: the interface for the HTTP API
 //! - `message_jobs`: publish, fetch, search, move, copy and delete messages
-//! - `statistics`: metrics, rates and histories
-//! - `events`, `logging`: events, and the log
+//! - `collector`, `sampler`: collect the statistics of this node, and keep their history
+//! - `node_requests`: asks other nodes for all of this
+//! - `logging`: the log
+//! - `upgrade`: finalizes an upgrade when its time has come
 //! - `testing`: the clock, resets and alarms of a temporary broker
 
+pub(crate) mod collector;
 pub(crate) mod control;
-pub(crate) mod events;
 pub(crate) mod logging;
 pub(crate) mod message_jobs;
-pub mod statistics;
+pub(crate) mod node_requests;
+pub(crate) mod sampler;
 pub(crate) mod testing;
+pub(crate) mod upgrade;
 
 use std::sync::{Arc, OnceLock};
 
-use super::containment::StoppedParts;
-use events::emit::ListenerCache;
-use events::tracing::TracedVhosts;
+use tokio::sync::Mutex;
+
+use super::base::shared::Shared;
+use super::clients::Clients;
+use super::cluster::handle::Cluster;
+use super::shovels::supervisor::Shovels;
 use logging::Logging;
 use message_jobs::jobs::MessageJobs;
-use testing::TestLocks;
 
-/// The tools that operators have switched on or started.
-#[derive(Debug, Default)]
+/// The handle for the requests of operators, which can concern all parts of a node.
+#[derive(Debug)]
 pub(crate) struct Admin {
-    /// Whether events are published.
-    pub(crate) event_listeners: ListenerCache,
+    shared: Arc<Shared>,
+    cluster: Option<Arc<Cluster>>,
+    pub(crate) clients: Arc<Clients>,
+    pub(crate) shovels: Arc<Shovels>,
     /// Log filters of the process, if it has set them.
     pub(crate) logging: OnceLock<Arc<Logging>>,
-    /// Vhosts with the firehose tracer enabled.
-    pub(crate) tracing: TracedVhosts,
     /// Jobs that move, copy or delete messages.
     pub(crate) message_jobs: MessageJobs,
-    /// Queues, groups and tasks that need an operator.
-    pub(crate) stopped: StoppedParts,
-    pub(crate) testing: TestLocks,
+    /// Held while a test advances the clock or resets the broker.
+    test_request: Mutex<()>,
+}
+
+impl Admin {
+    pub(crate) fn new(shovels: Arc<Shovels>, cluster: Option<Arc<Cluster>>) -> Self {
+        Self {
+            shared: Arc::clone(&shovels.clients.shared),
+            cluster,
+            clients: Arc::clone(&shovels.clients),
+            shovels,
+            logging: OnceLock::new(),
+            message_jobs: MessageJobs::default(),
+            test_request: Mutex::default(),
+        }
+    }
+
+    #[cfg(test)]
+    fn of_single_node(shared: &Arc<Shared>) -> Arc<Self> {
+        let clients = Arc::new(Clients::new(Arc::clone(shared), None));
+        Arc::new(Self::new(Arc::new(Shovels::new(clients)), None))
+    }
 }

@@ -13,14 +13,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Mutex, RwLock, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::control::{Control, ControlError, NO_CONNECTION};
 use crate::broker::topology::{Command, UserLimits};
-use crate::node::inputs::{ClientInput, ClientLink, MetadataInput, ShardInput};
-use crate::node::resources::resource_alarm::Resource;
-use crate::node::shared::Shared;
+use crate::node::admin::Admin;
+use crate::node::base::inputs::{ClientInput, ClientLink, MetadataInput, ShardInput};
+use crate::node::base::resources::resource_alarm::Resource;
+use crate::node::base::shared::Shared;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
@@ -42,22 +43,6 @@ const DELIVERY_AGE_ROUNDING_MS: u64 = 20;
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for connections and message jobs to end.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// Locks that order the requests of tests.
-#[derive(Debug, Default)]
-pub(crate) struct TestLocks {
-    /// Held during an advance or a reset.
-    request: Mutex<()>,
-    /// Held for writing during a reset.
-    logins: RwLock<()>,
-}
-
-impl TestLocks {
-    /// Waits for the end of a reset. A client that reconnects at once would otherwise find no vhost.
-    pub(crate) async fn wait_for_reset(&self) {
-        drop(self.logins.read().await);
-    }
-}
 
 /// An alarm that tests can start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,6 +67,7 @@ pub enum AdvanceError {
 #[derive(Clone)]
 pub struct TestControl {
     shared: Arc<Shared>,
+    admin: Arc<Admin>,
 }
 
 /// The next times at which something happens, if the node is left alone.
@@ -91,8 +77,8 @@ struct DueTimes {
 }
 
 impl TestControl {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared }
+    pub(super) fn new(admin: Arc<Admin>) -> Self {
+        Self { shared: Arc::clone(&admin.shared), admin }
     }
 
     /// Moves the node's time forward. Returns when everything that became due has reached its queue.
@@ -100,7 +86,7 @@ impl TestControl {
     /// # Errors
     /// If the advance is too long, or has too many due times.
     pub async fn advance(&self, by_ms: u64) -> Result<(), AdvanceError> {
-        let _request = self.shared.admin.testing.request.lock().await;
+        let _request = self.admin.test_request.lock().await;
         let clock = &self.shared.clock;
         if by_ms > ADVANCE_MS_MAX {
             return Err(AdvanceError::TooLong);
@@ -167,7 +153,7 @@ impl TestControl {
 
     fn open_connections(&self) -> Vec<Arc<ClientLink>> {
         let ids: Vec<_> = self.shared.statistics.connections.iter().map(|record| record.id).collect();
-        ids.iter().filter_map(|id| Some(Arc::clone(self.shared.clients.links.get(id)?.value()))).collect()
+        ids.iter().filter_map(|id| Some(Arc::clone(self.shared.connections.links.get(id)?.value()))).collect()
     }
 
     /// Returns the next timer of a queue, or `u64::MAX`.
@@ -202,7 +188,7 @@ impl TestControl {
 
     /// Closes all connections, without waiting for their clients to answer. Those of a test that has ended never do.
     pub async fn close_connections(&self, reason: &str) {
-        let links = &self.shared.clients.links;
+        let links = &self.shared.connections.links;
         let open = self.open_connections();
         let text = format!("broker forced connection closure with reason '{reason}'");
         let error = AmqpError::connection(ReplyCode::ConnectionForced, text);
@@ -221,18 +207,18 @@ impl TestControl {
         kept_users: &[&str],
         restore: impl Future<Output = T>,
     ) -> Result<T, ControlError> {
-        let shared = &self.shared;
-        let _request = shared.admin.testing.request.lock().await;
-        let _logins = shared.admin.testing.logins.write().await;
-        let jobs = &shared.admin.message_jobs;
+        let Self { shared, admin } = self;
+        let _request = admin.test_request.lock().await;
+        let _logins = admin.clients.logins.reset.write().await;
+        let jobs = &admin.message_jobs;
         jobs.list().iter().for_each(|job| job.cancel());
         self.close_connections("reset").await;
         self.set_alarm(TestAlarm::Memory, false);
         self.set_alarm(TestAlarm::Disk, false);
-        let control = Control::new(Arc::clone(shared));
+        let control = Control::new(Arc::clone(admin));
         for command in self.deletions(kept_users) {
             if let Command::DeleteVhost { name } = &command {
-                shared.admin.tracing.set(name, false);
+                shared.events.tracing.set(name, false);
             }
             control.apply(command).await?;
         }
@@ -241,10 +227,10 @@ impl TestControl {
         // A shard that still delayed a log record until a time in the skipped future would never write it.
         self.ask_shards().await;
         shared.clock.rewind();
-        shared.logins.attempts.clear();
+        admin.clients.logins.attempts.clear();
         shared.statistics.clear();
         let restored = restore.await;
-        shared.shovels.notify_change();
+        admin.shovels.notify_change();
         Ok(restored)
     }
 

@@ -42,6 +42,19 @@ impl BoundSocket {
     }
 }
 
+/// The node cannot listen on an address. The text is the setting that changes it.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot listen on {0}: {reason}", reason = listen_reason(.1, .2))]
+pub struct ListenError(pub(crate) SocketAddr, pub(crate) &'static str, pub(crate) io::Error);
+
+fn listen_reason(setting: &str, error: &io::Error) -> String {
+    if error.kind() == io::ErrorKind::AddrInUse {
+        format!("the port is in use by another process; choose another with {setting}")
+    } else {
+        error.to_string()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::auth::{Identity, LoginSource};
-use super::tls::TlsSession;
+use crate::node::base::tls::TlsSession;
 
 /// Addresses and transport of a client connection.
 #[derive(Clone, Debug)]

@@ -16,12 +16,12 @@ use warren_machine::net::{TcpListener, TcpStream};
 
 use super::bound_socket::BoundSocket;
 use super::connection::ByteStream;
-use super::connection_slots::{ConnectionSlot, ConnectionSlots};
 use super::control_socket::{ControlSocket, control_socket_path};
-use super::tls::Tls;
 use crate::config::Config;
-use crate::node::resources::machine::FileLimits;
-use crate::node::start::StartError;
+use crate::node::base::connections::slots::{ConnectionSlot, ConnectionSlots};
+use crate::node::base::resources::machine::FileLimits;
+use crate::node::base::tls::Tls;
+use crate::node::clients::bound_socket::ListenError;
 
 /// Delay after a failed accept, for instance when the process has no file descriptors left.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -85,7 +85,7 @@ impl HttpListeners {
     ///
     /// # Errors
     /// If an address is in use or not available on this machine.
-    pub fn open(config: &Config, tls: Option<&Arc<Tls>>, limits: FileLimits) -> Result<Self, StartError> {
+    pub fn open(config: &Config, tls: Option<&Arc<Tls>>, limits: FileLimits) -> Result<Self, ListenError> {
         let (management, metrics) = (&config.management, &config.metrics);
         let management_specs = [
             (management.bind, "management.bind or --management-bind", None),
@@ -118,12 +118,12 @@ impl HttpListeners {
 /// Configured address, name of its setting, and TLS certificates.
 type ListenerSpec<'a> = (Option<SocketAddr>, &'static str, Option<&'a Arc<Tls>>);
 
-fn open_all(specs: [ListenerSpec<'_>; 2], connections_max: usize) -> Result<Vec<HttpListener>, StartError> {
+fn open_all(specs: [ListenerSpec<'_>; 2], connections_max: usize) -> Result<Vec<HttpListener>, ListenError> {
     let mut listeners = Vec::new();
     for (bind, setting, tls) in specs {
         let Some(bind) = bind else { continue };
         let opened = BoundSocket::bind(bind).and_then(|socket| Ok((socket.address(), socket.listen()?)));
-        let (address, listener) = opened.map_err(|error| StartError::Listen(bind, setting, error))?;
+        let (address, listener) = opened.map_err(|error| ListenError(bind, setting, error))?;
         let slots = ConnectionSlots::new(connections_max);
         let socket = ListeningSocket::Tcp(listener, tls.cloned());
         listeners.push(HttpListener { socket, address: address.to_string(), slots });

@@ -9,18 +9,20 @@ use warren_machine::net::{TcpListener, TcpStream};
 use warren_machine::task;
 
 use super::proxy;
+use crate::node::base::connections::slots::ConnectionSlot;
+use crate::node::base::shared::Shared;
+use crate::node::base::tls::{Tls, TlsSession};
+use crate::node::clients::Clients;
 use crate::node::clients::client_endpoint::ClientEndpoint;
 use crate::node::clients::connection::{self, Socket};
-use crate::node::clients::connection_slots::ConnectionSlot;
-use crate::node::clients::tls::{Tls, TlsSession};
-use crate::node::shared::Shared;
 
 /// Delay after a failed accept, for instance when no file descriptors are left.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts connections until the node stops.
 #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
-pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener, tls: Option<Arc<Tls>>) {
+pub(crate) async fn run(clients: Arc<Clients>, listener: TcpListener, tls: Option<Arc<Tls>>) {
+    let shared = &clients.shared;
     loop {
         let (socket, peer) = tokio::select! {
             biased;
@@ -34,7 +36,7 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener, tls: Option<
                 }
             },
         };
-        let Some(slot) = shared.clients.slots.take().map(Arc::new) else {
+        let Some(slot) = clients.slots.take().map(Arc::new) else {
             tracing::warn!(
                 %peer,
                 connections_max = shared.config.listener.connections_max,
@@ -42,9 +44,9 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener, tls: Option<
             );
             continue;
         };
-        let (shared, tls) = (Arc::clone(&shared), tls.clone());
+        let (clients, tls) = (Arc::clone(&clients), tls.clone());
         task::spawn(async move {
-            let mut serving = pin!(serve(shared, socket, peer, tls, Arc::clone(&slot)));
+            let mut serving = pin!(serve(clients, socket, peer, tls, Arc::clone(&slot)));
             // `ConnectionSlot::run` would also check the slot after the login, and cause cache misses on each wake-up.
             let is_replaced = tokio::select! {
                 biased;
@@ -65,15 +67,16 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener, tls: Option<
 }
 
 async fn serve(
-    shared: Arc<Shared>,
+    clients: Arc<Clients>,
     socket: TcpStream,
     peer: SocketAddr,
     tls: Option<Arc<Tls>>,
     slot: Arc<ConnectionSlot>,
 ) {
+    let shared = &clients.shared;
     let timeout = Duration::from_millis(shared.live_config.load().listener.handshake_timeout_ms);
-    match tokio::time::timeout(timeout, prepare(&shared, socket, peer, tls)).await {
-        Ok(Some((socket, endpoint))) => connection::run(shared, socket, endpoint, slot).await,
+    match tokio::time::timeout(timeout, prepare(shared, socket, peer, tls)).await {
+        Ok(Some((socket, endpoint))) => connection::run(clients, socket, endpoint, slot).await,
         Ok(None) => {}
         Err(_) => tracing::info!(%peer, "connection closed: the PROXY or TLS handshake timed out"),
     }

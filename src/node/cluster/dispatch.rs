@@ -1,5 +1,6 @@
 //! Routes messages from other nodes to the tasks that handle them.
 
+use crate::node::cluster::inputs::MetadataGroupInput;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -10,24 +11,22 @@ use super::inputs::{GroupInput, ManagerInput, QueueClientInput};
 use super::peer::{LinkState, PeerMessage, SnapshotPiece};
 use super::queue_requests::{QueueHome, RequestBatch, ResponseBatch};
 use crate::broker::ids::{GroupId, METADATA_GROUP, NodeId};
+use crate::node::base::shared::Shared;
 use crate::node::cluster::transport::PeerHandler;
-use crate::node::inputs::MetadataInput;
-use crate::node::shared::Shared;
 
 /// Passes messages from other nodes to the tasks. Before the tasks run, all messages are ignored.
 #[derive(Debug, Default)]
-pub(crate) struct Dispatcher(OnceLock<Arc<Shared>>);
+pub(crate) struct Dispatcher(OnceLock<(Arc<Shared>, Arc<Cluster>)>);
 
 impl Dispatcher {
     /// Sets the running tasks.
-    pub(crate) fn set_tasks(&self, shared: &Arc<Shared>) {
+    pub(crate) fn set_tasks(&self, shared: &Arc<Shared>, cluster: &Arc<Cluster>) {
         // Later calls have no effect.
-        let _ = self.0.set(Arc::clone(shared));
+        let _ = self.0.set((Arc::clone(shared), Arc::clone(cluster)));
     }
 
     fn tasks(&self) -> Option<(&Shared, &Cluster)> {
-        let shared = self.0.get()?;
-        Some((shared, shared.cluster.as_deref()?))
+        self.0.get().map(|(shared, cluster)| (&**shared, &**cluster))
     }
 }
 
@@ -45,20 +44,22 @@ impl PeerHandler for Dispatcher {
             }
             PeerMessage::Leadership(groups) => {
                 for (group, term) in groups {
-                    dispatch_leadership(shared, cluster, from, group, term);
+                    dispatch_leadership(cluster, from, group, term);
                 }
             }
             PeerMessage::Raft(..)
             | PeerMessage::Snapshot(_)
             | PeerMessage::Propose(..)
             | PeerMessage::ProposalRejected(..)
-            | PeerMessage::MetadataProgress(_) => shared.metadata.push(MetadataInput::Peer(from, message)),
+            | PeerMessage::MetadataProgress(_) => {
+                cluster.metadata.push(MetadataGroupInput::Peer(from, message))
+            }
             PeerMessage::AdminRequest(number, request) => {
                 cluster.manager.push(ManagerInput::PeerRequest(from, number, request));
             }
             PeerMessage::DiskSpace(space) => shared.disk_space_reported(from, Some(space)),
             PeerMessage::DirectReply(reply) => {
-                shared.clients.replies.deliver_remote(shared.clock.now_ms(), &reply);
+                shared.connections.replies.deliver_remote(shared.clock.now_ms(), &reply);
             }
             PeerMessage::AdminResponse(number, answer) => {
                 cluster.manager.push(ManagerInput::PeerResponse(number, answer));
@@ -78,7 +79,7 @@ impl PeerHandler for Dispatcher {
             }
         }
         cluster.queue_server.push(QueueServerInput::Link(node, state));
-        shared.metadata.push(MetadataInput::Link(node, state));
+        cluster.metadata.push(MetadataGroupInput::Link(node, state));
         cluster.manager.push(ManagerInput::Link(node, state));
     }
 
@@ -108,9 +109,9 @@ fn dispatch_responses(cluster: &Cluster, batch: ResponseBatch) {
     }
 }
 
-fn dispatch_leadership(shared: &Shared, cluster: &Cluster, node: NodeId, group: GroupId, term: u64) {
+fn dispatch_leadership(cluster: &Cluster, node: NodeId, group: GroupId, term: u64) {
     if group == METADATA_GROUP {
-        shared.metadata.push(MetadataInput::Peer(node, PeerMessage::Leadership(vec![(group, term)])));
+        cluster.metadata.push(MetadataGroupInput::Peer(node, PeerMessage::Leadership(vec![(group, term)])));
     } else if let Some(queue_client) = cluster.queue_clients.get(&QueueHome::Group(group)) {
         queue_client.push(QueueClientInput::Leader(Some(node), term));
     }

@@ -5,15 +5,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use super::metadata_command::{MetadataCommand, MetadataReply};
+use super::peer::PeerMessage;
 use super::peer::{LinkState, SnapshotPiece};
 use super::queue_requests::{RequestBatch, ResponseBatch};
 use crate::broker::ids::{GroupId, NodeId, QueueId};
 use crate::broker::topology::QueueEntry;
+use crate::node::base::inputs::ShardInput;
 use crate::node::cluster::groups::LoadedReplica;
 use crate::node::cluster::groups::snapshot_transfer::SnapshotEvent;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 use crate::node::cluster::manager::cluster_status::GroupMember;
-use crate::node::inputs::ShardInput;
+use crate::protocol::error::AmqpError;
 use crate::replication::MembersChange;
 
 /// Inputs of a group's task (`tasks/group`).
@@ -102,7 +105,7 @@ pub(crate) enum ManagerInput {
 }
 
 /// Inputs of a queue client (`tasks/queue_client`), besides the requests in its mailbox of
-/// [`crate::node::inputs::ShardInput`].
+/// [`crate::node::base::inputs::ShardInput`].
 #[derive(Debug)]
 pub(crate) enum QueueClientInput {
     Responses(ResponseBatch),
@@ -111,4 +114,24 @@ pub(crate) enum QueueClientInput {
     Link(NodeId, LinkState),
     /// Waiting requests may be sent; see [`crate::node::cluster::queue_client::request_batching`].
     MaySend,
+}
+
+/// Inputs of the metadata task in a cluster, besides those that it has on a single node too.
+#[derive(Debug)]
+pub(crate) enum MetadataGroupInput {
+    /// A message from another node.
+    Peer(NodeId, PeerMessage),
+    /// State of the link to another node.
+    Link(NodeId, LinkState),
+    /// A change of the cluster's metadata. Replies when this node has applied it.
+    Propose(Box<MetadataCommand>, oneshot::Sender<Result<MetadataReply, AmqpError>>),
+    /// Control requests for the metadata group.
+    Control(GroupControl),
+    /// The log is synced up to this index of the metadata group's records.
+    LogSynced(u64),
+    /// The data of the last checkpoint is durable. Replies with the index up to which the group's log records
+    /// can be deleted.
+    Flushed(oneshot::Sender<u64>),
+    /// The snapshot with this number is installed and durable.
+    SnapshotInstalled(u64),
 }

@@ -7,12 +7,12 @@
 //! - `groups`: one task for each Raft group that owns queues
 //! - `queue_client`, `queue_server`: access to queues on other nodes; `queue_requests`: the requests
 //! - `queue_migration`: moves messages when a queue is migrated to a replicated type
-//! - `snapshots`: reads, sends and stores snapshots for members that are too far behind
+//! - `snapshots`: sends and receives snapshots for members that are too far behind
 //! - `repair`: restarts a node whose cold store must be rebuilt
 //! - `rescue`: keeps the messages of a replica that has more than the group's leader
 //! - `manager`: administers the cluster, on request and automatically
-//! - `placement`: zones, and the number of replicas that they allow
-//! - `handle`, `inputs`, `members`: state of a node in a cluster, inputs of the tasks, list of nodes
+//! - `upgrade`: switches to the formats of a new release
+//! - `handle`, `inputs`: the mailboxes of the tasks, and their inputs; `metadata_command`: the entries of group 0
 //!
 //! The replicated declarations are in `node/metadata`.
 
@@ -22,9 +22,8 @@ pub(crate) mod groups;
 pub(crate) mod handle;
 pub(crate) mod inputs;
 pub(crate) mod manager;
-pub(crate) mod members;
+pub(crate) mod metadata_command;
 pub(crate) mod peer;
-pub(crate) mod placement;
 pub(crate) mod queue_client;
 pub(crate) mod queue_migration;
 pub(crate) mod queue_requests;
@@ -34,6 +33,7 @@ pub(crate) mod repair;
 pub(crate) mod rescue;
 pub(crate) mod snapshots;
 pub(crate) mod transport;
+pub(crate) mod upgrade;
 
 /// Decodes bytes in each format that another node can send, and drops the results. It exists for the fuzz targets, to
 /// which these types are not visible.
@@ -42,5 +42,5 @@ pub fn decode_peer_bytes(bytes: &bytes::Bytes) {
     let _ = transport::handshake::Challenge::decode(bytes);
     let _ = transport::wire::decode(bytes, bytes.len());
     let _ = groups::row::GroupRow::decode(bytes);
-    let _ = super::metadata::replicated_state::MetadataEntry::decode_all(bytes);
+    let _ = metadata_command::MetadataEntry::decode_all(bytes);
 }

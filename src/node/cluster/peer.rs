@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use super::queue_requests::{RequestBatch, ResponseBatch};
 use crate::broker::ids::{GroupId, NodeId};
-use crate::node::clients::replies::RemoteReply;
+use crate::node::base::connections::replies::RemoteReply;
+use crate::node::base::resources::resource_alarm::DiskSpace;
 pub(crate) use crate::replication::LinkState;
 use crate::replication::has_entries;
 
@@ -33,14 +34,6 @@ pub(crate) enum PeerMessage {
     DiskSpace(DiskSpace),
     /// A direct reply to a channel on the receiving node.
     DirectReply(#[serde(skip)] RemoteReply),
-}
-
-/// A node's report about its disk, which the publishers of all nodes fill.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DiskSpace {
-    pub(crate) has_alarm: bool,
-    /// The space that new messages may use up.
-    pub(crate) room_bytes: u64,
 }
 
 impl PeerMessage {

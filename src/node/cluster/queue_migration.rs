@@ -24,13 +24,13 @@ use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::{Home, QueueId};
 use crate::broker::queue::{ConsumerId, ConsumerSpec, Delivery, QueueCounts, SeqRange};
 use crate::broker::topology::{Command, QueueEntry};
-use crate::node::admin::events::topology::INTERNAL_USER;
+use crate::node::base::events::topology::INTERNAL_USER;
+use crate::node::base::inputs::{ClientInput, ClientLink};
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::requests::{PublishSource, QueueRequest, QueueResponse};
+use crate::node::base::shared::Shared;
 use crate::node::cluster::handle::Cluster;
-use crate::node::inputs::{ClientInput, ClientLink};
-use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{PublishSource, QueueRequest, QueueResponse};
 use crate::node::queues::transfer::TaskTransfers;
-use crate::node::shared::Shared;
 
 /// Maximum number of queues transferred at the same time. The others work as before.
 const MIGRATIONS_MAX: usize = 32;

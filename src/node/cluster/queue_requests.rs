@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::ids::{GroupId, NodeId, QueueId};
 use crate::broker::queue::{ConsumerId, Delivery};
-use crate::node::queues::requests::{QueueRequest, QueueResponse};
+use crate::node::base::requests::{QueueRequest, QueueResponse};
 
 /// Identifies a session. Never reused, because it is derived from the node and its run.
 pub(crate) type SessionId = u64;

@@ -134,8 +134,8 @@ impl RaftDriver {
         let (group, damage) = (self.number, self.group.damage());
         let before = std::mem::replace(&mut self.logged_health, (damage, is_intact));
         match (before.0 != Damage::None, damage != Damage::None) {
-            (false, true) => _ = self.cluster.damaged_replicas.fetch_add(1, Ordering::Relaxed),
-            (true, false) => _ = self.cluster.damaged_replicas.fetch_sub(1, Ordering::Relaxed),
+            (false, true) => _ = self.cluster.state.damaged_replicas.fetch_add(1, Ordering::Relaxed),
+            (true, false) => _ = self.cluster.state.damaged_replicas.fetch_sub(1, Ordering::Relaxed),
             (false, false) | (true, true) => {}
         }
         match damage {
@@ -153,7 +153,7 @@ impl RaftDriver {
                 "the replica is damaged: it waits for a copy from an intact leader, and keeps its data until then"
             ),
             Damage::Diverged => {
-                self.cluster.has_diverged.store(true, Ordering::Relaxed);
+                self.cluster.state.has_diverged.store(true, Ordering::Relaxed);
                 tracing::error!(
                     group,
                     "this node has committed entries that the group's leader lacks, so other nodes have lost data: was \

@@ -12,7 +12,7 @@ use std::path::Path;
 
 use warren_machine::fs::{self, File};
 
-use crate::node::shared::Shared;
+use crate::node::base::shared::Shared;
 use crate::storage::StorageError;
 
 const FILE: &str = "REPAIR";

@@ -32,10 +32,10 @@ use crate::broker::codec;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{BrowseRequest, Queue, RecordLocation, records_in_chunk};
 use crate::broker::topology::QueueEntry;
+use crate::node::base::requests::PublishSource;
+use crate::node::base::shared::Shared;
 use crate::node::queues::cold::read_chunk;
-use crate::node::queues::requests::PublishSource;
 use crate::node::queues::transfer::{BATCH_BYTES, TaskTransfers};
-use crate::node::shared::Shared;
 use crate::storage::{ColdStore, StorageError};
 
 const FOLDER: &str = "rescued";
@@ -195,7 +195,9 @@ fn read_parts(file: &mut impl Read) -> io::Result<Vec<Bytes>> {
 pub(crate) async fn is_unfinished(shared: &Shared, cluster: &Cluster) -> bool {
     // The flag is read first, because `run` clears it only after it has counted the files. In the other order, both could
     // be read as empty while a rescue begins.
-    if !cluster.has_diverged.load(Ordering::SeqCst) && cluster.rescued_files.load(Ordering::SeqCst) == 0 {
+    if !cluster.state.has_diverged.load(Ordering::SeqCst)
+        && cluster.state.rescued_files.load(Ordering::SeqCst) == 0
+    {
         return false;
     }
     list(shared.config.node.data_dir.join(FOLDER)).await.iter().any(|path| is_waiting(path))
@@ -214,17 +216,16 @@ async fn list(folder: PathBuf) -> Vec<PathBuf> {
 }
 
 /// Publishes rescued messages and repeats the alarm, until the node ends.
-pub(crate) async fn run(shared: Arc<Shared>) {
-    let Some(cluster) = shared.cluster.clone() else { return };
+pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
     let folder = shared.config.node.data_dir.join(FOLDER);
     for check in 0_u64.. {
-        let (notes, has_diverged) = (folder.clone(), cluster.has_diverged.load(Ordering::SeqCst));
+        let (notes, has_diverged) = (folder.clone(), cluster.state.has_diverged.load(Ordering::SeqCst));
         let write = move || fs::create_dir_all(&notes).and_then(|()| fs::write(notes.join(NOTE), NOTE_TEXT));
         let is_noted = has_diverged && in_background(write).await.is_ok();
         let files = list(folder.clone()).await;
-        cluster.rescued_files.store(files.len() as u64, Ordering::SeqCst);
+        cluster.state.rescued_files.store(files.len() as u64, Ordering::SeqCst);
         if is_noted {
-            cluster.has_diverged.store(false, Ordering::SeqCst);
+            cluster.state.has_diverged.store(false, Ordering::SeqCst);
         }
         if !files.is_empty() && check.is_multiple_of(CHECKS_PER_ALARM) {
             tracing::error!(
@@ -236,7 +237,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
         }
         for path in files.iter().filter(|path| is_waiting(path)) {
             // Until then the queue's number may mean another queue to the leader.
-            if cluster.is_up_to_date(shared.clock.now_ms())
+            if cluster.state.is_up_to_date(shared.clock.now_ms())
                 && let Err(error) = publish(&shared, path).await
             {
                 tracing::debug!(path = %path.display(), %error, "cannot publish rescued messages yet");

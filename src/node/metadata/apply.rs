@@ -10,14 +10,13 @@ use super::reply::CommandReplyTo;
 use super::rollback::{TopologyLock, refusal};
 use crate::broker::ids::METADATA_GROUP;
 use crate::broker::topology::{Command, QueueEntry, Topology};
-use crate::node::admin::events::members::publish_member_changes;
-use crate::node::admin::events::topology::{INTERNAL_USER, publish_deletions};
-use crate::node::containment::contain;
-use crate::node::metadata::replicated_state::{
-    AppliedEntry, EntryEffects, MetadataCommand, MetadataEntry, MetadataState,
-};
-use crate::node::queues::requests::PendingResponse;
-use crate::node::upgrade;
+use crate::node::base::containment::contain;
+use crate::node::base::events::members::publish_member_changes;
+use crate::node::base::events::topology::{INTERNAL_USER, publish_deletions};
+use crate::node::base::requests::PendingResponse;
+use crate::node::cluster::metadata_command::{MetadataCommand, MetadataEntry};
+use crate::node::cluster::upgrade;
+use crate::node::metadata::replicated_state::{AppliedEntry, EntryEffects, MetadataState};
 use crate::replication::shard_of;
 use crate::storage::StorageError;
 
@@ -28,7 +27,7 @@ impl MetadataGroup {
             && !self.raft.group.is_restoring()
             && let Some((index, data)) = self.refusals.next_entry(self.state.members.nodes.len())
         {
-            self.shared.admin.stopped.remove_group(METADATA_GROUP);
+            self.shared.stopped_parts.remove_group(METADATA_GROUP);
             if data.is_empty() {
                 self.state.skip(index);
             } else if !self.try_entry(index, &data) {
@@ -99,7 +98,7 @@ impl MetadataGroup {
             "{reason}, at entry 0:{index}, which is undone; its command is refused as soon as a majority of the nodes has \
              failed at it too"
         );
-        self.shared.admin.stopped.add_group(METADATA_GROUP, &reason);
+        self.shared.stopped_parts.add_group(METADATA_GROUP, &reason);
         self.refusals.wait_for_majority(place);
         self.proposals.add(
             MetadataCommand::Panicked { index, position },
@@ -159,7 +158,7 @@ impl MetadataGroup {
                 "this node has executed a command of entry {index} that the majority has refused after a panic; do not \
                  restart it, but replace its disk"
             );
-            self.shared.admin.stopped.add_group(METADATA_GROUP, &reason);
+            self.shared.stopped_parts.add_group(METADATA_GROUP, &reason);
         }
         let has_own_outcome = step.result.as_ref().is_some_and(Result::is_ok)
             && matches!(entry.command, MetadataCommand::Topology(_));
@@ -181,7 +180,7 @@ impl MetadataGroup {
         let MetadataCommand::Topology(Command::DeclareQueue { exclusive: true, owner, .. }) = command else {
             return;
         };
-        if !self.shared.clients.links.contains_key(owner) {
+        if !self.shared.connections.links.contains_key(owner) {
             let command = MetadataCommand::Topology(Command::DeleteExclusiveQueues { owner: *owner });
             self.proposals.add(command, CommandReplyTo::None, true, self.now_ms);
         }
@@ -199,9 +198,9 @@ impl MetadataGroup {
         let own = self.state.members.nodes.get(&self.own_run.node);
         let is_declared_down = own.is_some_and(|own| own.run == self.own_run.run && !own.is_up);
         if self.raft.group.is_leader() {
-            publish_member_changes(&self.shared, &self.cluster.members(), &self.state.members);
+            publish_member_changes(&self.shared, &self.cluster.state.members(), &self.state.members);
         }
-        self.cluster.set_members(self.state.members.clone());
+        self.cluster.state.set_members(self.state.members.clone());
         if is_declared_down {
             tracing::warn!(
                 "the cluster declared this node down and deleted its transient and exclusive queues"

@@ -8,11 +8,11 @@ use warren_machine::sometimes;
 use super::reply::CommandReplyTo;
 use crate::broker::ids::QueueId;
 use crate::broker::topology::{Command, QueueEntry};
-use crate::node::inputs::{AppliedCommand, DeleteQueue};
-use crate::node::queues::requests::{
+use crate::node::base::inputs::{AppliedCommand, DeleteQueue};
+use crate::node::base::requests::{
     DeleteCondition, DeleteError, PendingResponse, QueueRequest, QueueResponse,
 };
-use crate::node::shared::Shared;
+use crate::node::base::shared::Shared;
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 

@@ -1,5 +1,6 @@
 //! Effects of metadata changes on the queues and connections of this node.
 
+use crate::node::cluster::handle::Cluster;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, RwLockWriteGuard};
 
@@ -7,11 +8,11 @@ use warren_machine::sometimes;
 
 use crate::broker::ids::{GroupId, Home, QueueId};
 use crate::broker::topology::{HistoryReplay, Outcome, QueueEntry, Topology};
+use crate::node::base::inputs::{ClientInput, ShardInput};
+use crate::node::base::requests::{DeleteCondition, PendingResponse, QueueRequest, ReplyTo};
+use crate::node::base::shared::Shared;
 use crate::node::cluster::handle::QueueServerInput;
 use crate::node::cluster::inputs::GroupInput;
-use crate::node::inputs::{ClientInput, ShardInput};
-use crate::node::queues::requests::{DeleteCondition, PendingResponse, QueueRequest, ReplyTo};
-use crate::node::shared::Shared;
 
 /// Limits the delay of a declaration if the store cannot be read.
 pub(super) const HISTORY_REPLAY_TIMEOUT_MS: u64 = 5_000;
@@ -19,13 +20,14 @@ pub(super) const HISTORY_REPLAY_TIMEOUT_MS: u64 = 5_000;
 /// Notifies the shards, groups and clients of this node.
 pub(super) struct Effects {
     shared: Arc<Shared>,
+    cluster: Option<Arc<Cluster>>,
     /// Unsent changes for each group: created or reconfigured queues, and deleted ones.
     group_updates: BTreeMap<GroupId, (Vec<Arc<QueueEntry>>, Vec<QueueId>)>,
 }
 
 impl Effects {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, group_updates: BTreeMap::new() }
+    pub(super) fn new(shared: Arc<Shared>, cluster: Option<Arc<Cluster>>) -> Self {
+        Self { shared, cluster, group_updates: BTreeMap::new() }
     }
 
     /// Runs the effects of commands that were applied to `topology`, and unlocks it. In a cluster, `metadata_index` is
@@ -69,7 +71,7 @@ impl Effects {
 
     /// Sends the changes to the groups, then announces the metadata index.
     pub(super) fn notify_groups(&mut self, index: u64) {
-        let Some(cluster) = &self.shared.cluster else { return };
+        let Some(cluster) = &self.cluster else { return };
         // Policies change queues after the index of their entry was announced.
         if index == cluster.metadata_index() && self.group_updates.is_empty() {
             return;
@@ -91,14 +93,14 @@ impl Effects {
     }
 
     fn close_connections(&self, outcome: &Outcome) {
-        let registry = &self.shared.clients.registry;
+        let registry = &self.shared.connections.registry;
         outcome.deleted_vhost.iter().for_each(|vhost| registry.close_vhost_connections(vhost));
         outcome.deleted_user.iter().for_each(|user| registry.close_user_connections(user));
     }
 
     /// Starts a search for queues of this node that a policy wants to be replicated.
     fn check_migrations(&self) {
-        self.shared.cluster.iter().for_each(|cluster| cluster.policies_changed.notify_one());
+        self.cluster.iter().for_each(|cluster| cluster.policies_changed.notify_one());
     }
 
     fn create_queue(&mut self, queue: &Arc<QueueEntry>) {
@@ -127,7 +129,7 @@ impl Effects {
 
     /// Moves this node's consumers to the successor of a migrated queue.
     fn notify_consumers(&self, queue: QueueId) {
-        for client in &self.shared.clients.links {
+        for client in &self.shared.connections.links {
             client.mailbox.push(ClientInput::QueueMigrated(queue));
         }
     }
@@ -197,10 +199,10 @@ impl Effects {
         }
         let vhosts: BTreeSet<_> = after.vhosts().into_iter().collect();
         for vhost in before.vhosts().iter().filter(|vhost| !vhosts.contains(*vhost)) {
-            self.shared.clients.registry.close_vhost_connections(vhost);
+            self.shared.connections.registry.close_vhost_connections(vhost);
         }
         for user in before.users().iter().filter(|user| after.user(&user.name).is_none()) {
-            self.shared.clients.registry.close_user_connections(&user.name);
+            self.shared.connections.registry.close_user_connections(&user.name);
         }
         // Policies may have changed.
         self.check_migrations();

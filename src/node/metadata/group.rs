@@ -6,6 +6,7 @@
 //!
 //! Only [`MetadataGroup::run`] reads the clock or waits. The simulation calls [`MetadataGroup::round`].
 
+use crate::node::cluster::inputs::MetadataGroupInput;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
@@ -25,16 +26,17 @@ use super::row_log::RowLog;
 use super::snapshot_transfer::Snapshots;
 use crate::broker::ids::{METADATA_GROUP, NodeId, RunNumber};
 use crate::broker::topology::{Change, Outcome};
+use crate::node::base::inputs::MetadataInput;
+use crate::node::base::requests::PendingResponse;
+use crate::node::base::shared::Shared;
+use crate::node::base::timer::Timer;
 use crate::node::cluster::handle::Cluster;
 use crate::node::cluster::inputs::{GroupControl, GroupStatus};
+use crate::node::cluster::metadata_command::{MetadataReply, NodeRun};
 use crate::node::cluster::peer::{LinkState, PeerMessage};
 use crate::node::cluster::raft_driver::{OnFailure, RaftDriver};
-use crate::node::inputs::MetadataInput;
-use crate::node::metadata::replicated_state::{MetadataReply, MetadataState, NodeRun, applied_row};
+use crate::node::metadata::replicated_state::{MetadataState, applied_row};
 use crate::node::queues::cold::ColdLink;
-use crate::node::queues::requests::PendingResponse;
-use crate::node::shared::Shared;
-use crate::node::timer::Timer;
 use crate::protocol::error::AmqpError;
 use crate::replication::{GroupOptions, PersistentState, Role};
 use crate::storage::StorageError;
@@ -112,12 +114,12 @@ impl MetadataGroup {
         )?;
         raft.skip_entries(&params.shared.config.recovery);
         let applied = params.state.applied_index();
-        params.cluster.set_members(params.state.members.clone());
+        params.cluster.state.set_members(params.state.members.clone());
         params.cluster.set_metadata_index(applied);
         let mut task = Self {
             sender: ProposalSender::new(Arc::clone(&params.cluster)),
             propagation: Propagation::new(Arc::clone(&params.cluster), election_ms),
-            effects: Effects::new(Arc::clone(&params.shared)),
+            effects: Effects::new(Arc::clone(&params.shared), Some(Arc::clone(&params.cluster))),
             shared: params.shared,
             cluster: params.cluster,
             own_run,
@@ -158,7 +160,8 @@ impl MetadataGroup {
         let due_ms = self.next_due_ms();
         let due = due_ms.map(|due_ms| self.shared.clock.instant_of(due_ms));
         poll_fn(|cx| {
-            let is_filled = self.shared.metadata.poll_filled(cx).is_ready();
+            let is_filled = self.shared.metadata.poll_filled(cx).is_ready()
+                || self.cluster.metadata.poll_filled(cx).is_ready();
             if self.queue_checks.poll(cx).is_ready() || is_filled {
                 return Poll::Ready(());
             }
@@ -194,6 +197,11 @@ impl MetadataGroup {
     /// Runs one round: processes all inputs and due work.
     pub(crate) fn round(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
+        let mut group_inputs = Vec::new();
+        self.cluster.metadata.take(&mut group_inputs);
+        for input in group_inputs {
+            self.handle_group_input(input);
+        }
         let mut inputs = std::mem::take(&mut self.inputs);
         self.shared.metadata.take(&mut inputs);
         for input in inputs.drain(..) {
@@ -221,8 +229,6 @@ impl MetadataGroup {
 
     fn handle(&mut self, input: MetadataInput) {
         match input {
-            MetadataInput::Peer(from, message) => self.handle_peer_message(from, message),
-            MetadataInput::Link(node, state) => self.link_changed(node, state),
             MetadataInput::Apply(command, reply) => self.handle_command(*command, reply),
             MetadataInput::DeleteQueue(request, reply) => {
                 self.queue_checks.add_delete(DeleteCheck::for_client(&self.shared, request, reply));
@@ -230,22 +236,29 @@ impl MetadataGroup {
             MetadataInput::DropQueue(id, idle_since_ms) => {
                 self.queue_checks.add_delete(DeleteCheck::for_shard(&self.shared, id, idle_since_ms));
             }
-            MetadataInput::Propose(command, reply) => {
-                self.proposals.add(*command, CommandReplyTo::Answer(reply), false, self.now_ms);
-            }
-            MetadataInput::Control(control) => self.handle_control(control),
             MetadataInput::LogSynced(index) => {
                 self.row_log.log_synced(index);
                 self.shared.metadata_sync.advance(index);
             }
-            MetadataInput::GroupLogSynced(index) => self.raft.log_synced(index),
             MetadataInput::Checkpoint(reply) => self.start_checkpoint(reply),
-            MetadataInput::Flushed(reply) => {
+        }
+    }
+
+    fn handle_group_input(&mut self, input: MetadataGroupInput) {
+        match input {
+            MetadataGroupInput::Peer(from, message) => self.handle_peer_message(from, message),
+            MetadataGroupInput::Link(node, state) => self.link_changed(node, state),
+            MetadataGroupInput::Propose(command, reply) => {
+                self.proposals.add(*command, CommandReplyTo::Answer(reply), false, self.now_ms);
+            }
+            MetadataGroupInput::Control(control) => self.handle_control(control),
+            MetadataGroupInput::LogSynced(index) => self.raft.log_synced(index),
+            MetadataGroupInput::Flushed(reply) => {
                 self.raft.group.checkpointed(self.checkpointed_index);
                 // The next round writes the Raft state again. Earlier records can be released after that.
                 self.raft.release_after(self.raft.last_append() + 1, reply);
             }
-            MetadataInput::SnapshotInstalled(number) => self.snapshot_stored(number),
+            MetadataGroupInput::SnapshotInstalled(number) => self.snapshot_stored(number),
         }
     }
 

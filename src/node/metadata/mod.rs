@@ -5,7 +5,7 @@
 //!
 //! 1. `deletion`: asks a queue before it is deleted
 //! 2. the topology applies the command, and returns an outcome that names all effects; `rollback` undoes a panic
-//! 3. `row_log`: stores the changed rows; `sync` reports how far they are synced
+//! 3. `row_log`: stores the changed rows
 //! 4. `effects`: notifies shards, groups and clients
 //! 5. `reply`: sends the result
 //!
@@ -39,7 +39,6 @@ mod requests;
 mod rollback;
 mod row_log;
 mod snapshot_transfer;
-pub(crate) mod sync;
 #[cfg(test)]
 mod tests;
 
@@ -49,18 +48,18 @@ use std::time::Duration;
 
 use self::deletion::DeleteCheck;
 use self::effects::{Effects, HISTORY_REPLAY_TIMEOUT_MS};
-use self::replicated_state::MetadataReply;
 use self::reply::CommandReplyTo;
 use self::rollback::{TopologyLock, refusal};
 use self::row_log::RowLog;
 use crate::broker::ids::{FIRST_NODE, QueueId};
 use crate::broker::topology::{Command, Topology};
-use crate::node::containment::{QueueStop, contain};
-use crate::node::inputs::{AppliedCommand, MetadataInput};
+use crate::node::base::containment::{QueueStop, contain};
+use crate::node::base::inputs::{AppliedCommand, MetadataInput};
+use crate::node::base::requests::QueueRequest;
+use crate::node::base::shared::Shared;
+use crate::node::cluster::metadata_command::MetadataReply;
 use crate::node::queues::cold::ColdLink;
-use crate::node::queues::requests::QueueRequest;
-use crate::node::shared::Shared;
-use crate::protocol::error::{AmqpError, precondition_failed};
+use crate::protocol::error::AmqpError;
 use crate::storage::LogHandle;
 
 /// Rows are written to the cold store when they reach this size, because sorted batches are cheaper than single rows.
@@ -78,7 +77,7 @@ pub(crate) struct MetadataTask {
 impl MetadataTask {
     /// `index` is that of the last metadata record in the log.
     pub(crate) fn new(shared: Arc<Shared>, log: LogHandle, cold: ColdLink, index: u64) -> Self {
-        let effects = Effects::new(Arc::clone(&shared));
+        let effects = Effects::new(Arc::clone(&shared), None);
         Self { shared, row_log: RowLog::new(Arc::new(log), cold, index), effects }
     }
 
@@ -117,14 +116,6 @@ impl MetadataTask {
             MetadataInput::DropQueue(id, idle_since_ms) => {
                 self.delete(DeleteCheck::for_shard(&self.shared, id, idle_since_ms)).await;
             }
-            MetadataInput::Propose(_, reply) => drop(reply.send(Err(not_clustered_error()))),
-            // Only used in clusters.
-            MetadataInput::Peer(..)
-            | MetadataInput::Link(..)
-            | MetadataInput::Control(_)
-            | MetadataInput::GroupLogSynced(_)
-            | MetadataInput::Flushed(_)
-            | MetadataInput::SnapshotInstalled(_) => {}
             MetadataInput::LogSynced(index) => {
                 self.row_log.log_synced(index);
                 self.shared.metadata_sync.advance(index);
@@ -205,7 +196,7 @@ impl MetadataTask {
         let (restored, _) = Topology::restore_consistent(self.shared.layout, rows.into_iter());
         if let Some(queue) = deleted.and_then(|id| restored.queue_by_id(id)) {
             // Its shard has deleted it already, and would confirm messages for it without storing them.
-            self.shared.admin.stopped.add_queue(
+            self.shared.stopped_parts.add_queue(
                 queue,
                 QueueStop::Intact,
                 &format!("{reason}, in its deletion"),
@@ -214,8 +205,4 @@ impl MetadataTask {
         topology.replace(restored);
         refusal()
     }
-}
-
-fn not_clustered_error() -> AmqpError {
-    precondition_failed("this node is not clustered")
 }

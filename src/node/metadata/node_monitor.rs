@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use crate::broker::ids::NodeId;
+use crate::node::base::cluster::members::ClusterMembers;
 use crate::node::cluster::handle::Cluster;
-use crate::node::cluster::members::ClusterMembers;
+use crate::node::cluster::metadata_command::MetadataCommand;
 use crate::node::cluster::peer::LinkState;
-use crate::node::metadata::replicated_state::MetadataCommand;
 
 /// Time after which an unreachable node counts as down.
 const DOWN_TIMEOUT_MS: u64 = 10_000;

@@ -17,10 +17,11 @@ use std::sync::Arc;
 use super::reply::CommandReplyTo;
 use crate::broker::ids::NodeId;
 use crate::broker::topology::Outcome;
+use crate::node::base::inputs::AppliedCommand;
 use crate::node::cluster::handle::Cluster;
+use crate::node::cluster::metadata_command::MetadataReply;
 use crate::node::cluster::peer::{MetadataProgress, PeerMessage};
-use crate::node::inputs::AppliedCommand;
-use crate::node::metadata::replicated_state::{MetadataReply, MetadataState};
+use crate::node::metadata::replicated_state::MetadataState;
 use crate::protocol::error::AmqpError;
 use crate::replication::{Damage, Group};
 
@@ -238,10 +239,10 @@ impl Propagation {
         // Until now, no change could happen without this node. From now on, the others can commit without it.
         let was_sole_voter = std::mem::replace(&mut self.was_sole_voter, is_sole_voter);
         if is_sole_voter {
-            self.cluster.set_up_to_date_until_ms(u64::MAX);
+            self.cluster.state.set_up_to_date_until_ms(u64::MAX);
         } else if is_leader && applied >= group.commit() || was_sole_voter {
             // The others can commit changes that a leader with a stalled disk has not applied.
-            self.cluster.set_up_to_date_until_ms(now_ms + UP_TO_DATE_MS);
+            self.cluster.state.set_up_to_date_until_ms(now_ms + UP_TO_DATE_MS);
         }
         if is_leader {
             return;
@@ -252,7 +253,7 @@ impl Propagation {
         while let Some((queried_at_ms, _)) =
             self.leader_answers.front().filter(|(_, commit)| *commit <= applied)
         {
-            self.cluster.set_up_to_date_until_ms(queried_at_ms + UP_TO_DATE_MS);
+            self.cluster.state.set_up_to_date_until_ms(queried_at_ms + UP_TO_DATE_MS);
             self.leader_answers.pop_front();
         }
     }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use super::proposals::Proposals;
 use crate::broker::ids::NodeId;
 use crate::node::cluster::handle::Cluster;
+use crate::node::cluster::metadata_command::MetadataEntry;
 use crate::node::cluster::peer::PeerMessage;
-use crate::node::metadata::replicated_state::MetadataEntry;
 use crate::replication::{Group, GroupError};
 
 /// Maximum size of a log entry with several commands.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::reply::CommandReplyTo;
-use crate::node::metadata::replicated_state::{MetadataCommand, MetadataEntry, NodeRun};
+use crate::node::cluster::metadata_command::{MetadataCommand, MetadataEntry, NodeRun};
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 

@@ -9,7 +9,7 @@ use super::effects::HISTORY_REPLAY_TIMEOUT_MS;
 use super::reply::CommandReplyTo;
 use crate::broker::ids::QueueId;
 use crate::broker::topology::Outcome;
-use crate::node::queues::requests::PendingResponse;
+use crate::node::base::requests::PendingResponse;
 
 /// Delay before an unused queue is checked again.
 const DROP_RETRY_DELAY_MS: u64 = 1_000;

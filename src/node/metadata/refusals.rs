@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::replicated_state::{MetadataCommand, MetadataEntry};
 use crate::broker::ids::NodeId;
+use crate::node::cluster::metadata_command::{MetadataCommand, MetadataEntry};
 
 /// A waiting node reads this far ahead. The reports follow their entry within moments.
 const WAITING_BYTES_MAX: usize = 16 << 20;
@@ -130,7 +130,7 @@ impl Refusals {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::metadata::replicated_state::NodeRun;
+    use crate::node::cluster::metadata_command::NodeRun;
 
     fn report(node: NodeId) -> MetadataEntry {
         let command = MetadataCommand::Panicked { index: 7, position: 1 };

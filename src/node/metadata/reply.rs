@@ -2,11 +2,11 @@
 
 use tokio::sync::oneshot;
 
-use super::replicated_state::MetadataReply;
 use crate::broker::topology::Outcome;
-use crate::node::admin::events::topology::{INTERNAL_USER, publish_deletions};
-use crate::node::inputs::AppliedCommand;
-use crate::node::shared::Shared;
+use crate::node::base::events::topology::{INTERNAL_USER, publish_deletions};
+use crate::node::base::inputs::AppliedCommand;
+use crate::node::base::shared::Shared;
+use crate::node::cluster::metadata_command::MetadataReply;
 use crate::protocol::error::AmqpError;
 
 #[derive(Debug)]

@@ -8,10 +8,10 @@ use super::reply::CommandReplyTo;
 use super::rollback;
 use crate::broker::ids::Home;
 use crate::broker::topology::Command;
-use crate::node::cluster::placement::check_requested_replicas;
-use crate::node::containment::contain;
-use crate::node::inputs::AppliedCommand;
-use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
+use crate::node::base::cluster::placement::check_requested_replicas;
+use crate::node::base::containment::contain;
+use crate::node::base::inputs::AppliedCommand;
+use crate::node::cluster::metadata_command::{MetadataCommand, MetadataReply};
 use crate::protocol::error::AmqpError;
 
 impl MetadataGroup {

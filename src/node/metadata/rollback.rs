@@ -9,8 +9,8 @@
 use std::sync::{Arc, RwLockWriteGuard};
 
 use crate::broker::topology::{Outcome, QueueEntry, Topology};
-use crate::node::containment::planted_panic;
-use crate::node::shared::Shared;
+use crate::node::base::containment::planted_panic;
+use crate::node::base::shared::Shared;
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 /// The write lock of the topology. It lives outside the code that may panic, so that unwinding does not release it.

@@ -7,9 +7,9 @@ use tokio::sync::oneshot;
 
 use super::replicated_state::restoring_row;
 use crate::broker::topology::{Change, Row, RowKey};
+use crate::node::base::shared::METADATA_SHARD;
 use crate::node::queues::cold::ColdLink;
 use crate::node::queues::shard::{record, take_up_to};
-use crate::node::shared::METADATA_SHARD;
 use crate::storage::{PAYLOAD_BYTES_MAX, ReadableLog};
 
 pub(super) struct RowLog {

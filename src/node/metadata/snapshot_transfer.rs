@@ -8,13 +8,12 @@ use super::group::MetadataGroup;
 use super::refusals::Refusals;
 use crate::broker::ids::NodeId;
 use crate::broker::topology::{Change, Outcome, Row};
+use crate::node::cluster::inputs::MetadataGroupInput;
+use crate::node::cluster::metadata_command::MetadataReply;
 use crate::node::cluster::peer::SnapshotPiece;
-use crate::node::cluster::snapshots::transfer::{
-    IncomingSnapshot, Received, SnapshotSource, SnapshotTransfers,
-};
-use crate::node::inputs::MetadataInput;
-use crate::node::metadata::replicated_state::{MetadataReply, MetadataState, restoring_row};
-use crate::node::upgrade;
+use crate::node::cluster::snapshots::{IncomingSnapshot, Received, SnapshotSource, SnapshotTransfers};
+use crate::node::cluster::upgrade;
+use crate::node::metadata::replicated_state::{MetadataState, restoring_row};
 use crate::replication::Damage;
 
 /// Interval between log lines about queues that the cluster has forgotten.
@@ -147,8 +146,8 @@ impl MetadataGroup {
         let shared = self.shared.clone();
         let mut topology = shared.topology_mut();
         let old_rows = self.state.rows(&topology);
-        let notifier = self.shared.clone();
-        let on_durable = move || notifier.metadata.push(MetadataInput::SnapshotInstalled(id));
+        let notifier = self.cluster.clone();
+        let on_durable = move || notifier.metadata.push(MetadataGroupInput::SnapshotInstalled(id));
         self.row_log.replace(&old_rows, &rows, on_durable);
         // Do not log the index before the store has the snapshot: after a crash, the node would find old
         // metadata without a marker.

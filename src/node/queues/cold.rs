@@ -10,14 +10,14 @@ use tokio::sync::oneshot;
 use warren_machine::sync::mpsc::{Receiver, Sender, channel};
 use warren_machine::thread::{self, JoinHandle};
 
-use super::requests::{QueueResponse, ReplyTo};
 use super::shard::take_up_to;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ChunkWrite, DueRequest, join_parts, part_count};
-use crate::node::cluster::snapshots;
-use crate::node::cluster::snapshots::{Piece, RestoreLink, SnapshotLink, SnapshotThreads};
-use crate::node::inputs::ShardInput;
-use crate::node::mailbox::Mailbox;
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::requests::{QueueResponse, ReplyTo};
+use crate::node::queues::snapshots;
+use crate::node::queues::snapshots::{Piece, RestoreLink, SnapshotLink, SnapshotThreads};
 use crate::storage::{ColdBatch, ColdStore, SnapshotScope, StorageError};
 
 /// Assumed size of a stored part of a chunk until others were stored, in bytes.

@@ -1,4 +1,4 @@
-//! A `tx.commit` as a request, and how it is atomic over the nodes and groups of a cluster.
+//! How a `tx.commit` is atomic over the nodes and groups of a cluster.
 //!
 //! A *place* is a Raft group, or a node with its queues that are not replicated. A place executes its part of a
 //! transaction as a whole, or refuses it and requeues the deliveries that it would have settled. Most transactions have
@@ -17,19 +17,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
-use crate::broker::arguments::describe_object;
-use crate::broker::batch::Batch;
 use crate::broker::channel::transaction::QueuePublishes;
-use crate::broker::channel::unacked::{SettledDeliveries, Settlement};
+use crate::broker::channel::unacked::SettledDeliveries;
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::queue::{CommitPart, CommitSettlement};
-use crate::node::errors::stopped_error;
-use crate::node::inputs::{ShardInput, TransactionInput};
-use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
-use crate::node::resources::disk_budget;
-use crate::node::shared::{Shared, shutdown_error};
+use crate::node::base::commit::{Commit, Forward};
+use crate::node::base::inputs::{ShardInput, TransactionInput};
+use crate::node::base::requests::{QueueRequest, QueueResponse, ReplyTo};
+use crate::node::base::resources::disk_budget;
+use crate::node::base::shared::{Shared, shutdown_error};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 
@@ -40,105 +36,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 const TARGETS_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay before a deciding place that was not reached is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// The part of a transaction for one place.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Commit {
-    /// One for each queue, because each is compared with the queue's limits separately.
-    pub(crate) parts: Vec<(QueueId, CommitPart)>,
-    /// The messages for other places, if this one decides. The first queue of `parts` keeps them.
-    pub(crate) forwards: Vec<Forward>,
-    /// Identifies the forwarded messages in [`QueueRequest::AwaitCommit`].
-    pub(crate) token: u64,
-    /// The place only says whether it would refuse the commit. It stores, settles and requeues nothing.
-    pub(crate) is_check: bool,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Forward {
-    pub(crate) target: QueueId,
-    /// `cluster::transport::wire` encodes it without a copy.
-    #[serde(skip)]
-    pub(crate) batch: Batch,
-}
-
-/// Reason why a place has not executed a commit.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum CommitRefusal {
-    /// A target does not take the messages. The text follows the name of the queue.
-    Target(QueueId, String),
-    /// A settled message no longer belongs to the channel, so another worker may have it or may have finished it.
-    Returned(QueueId),
-    Stopped(QueueId),
-    /// The commit does not fit into one log record. It has this number of bytes.
-    TooLarge(usize),
-    /// A previous leader has refused the commit. The group keeps only this fact, not the reason.
-    Forgotten,
-}
-
-impl Commit {
-    /// Returns the queue that stands for the commit in requests and in errors.
-    pub(crate) fn first_queue(&self) -> Option<QueueId> {
-        self.parts.first().map(|(queue, _)| *queue)
-    }
-
-    pub(crate) fn batches(&self) -> impl Iterator<Item = &Batch> {
-        self.parts
-            .iter()
-            .map(|(_, part)| &part.batch)
-            .chain(self.forwards.iter().map(|forward| &forward.batch))
-    }
-
-    pub(crate) fn batches_mut(&mut self) -> impl Iterator<Item = &mut Batch> {
-        let forwarded = self.forwards.iter_mut().map(|forward| &mut forward.batch);
-        self.parts.iter_mut().map(|(_, part)| &mut part.batch).chain(forwarded)
-    }
-
-    pub(crate) fn message_bytes(&self) -> usize {
-        self.batches().map(|batch| batch.records.len()).sum()
-    }
-
-    pub(crate) fn settlements(&self) -> impl Iterator<Item = (QueueId, &CommitSettlement)> {
-        self.parts
-            .iter()
-            .flat_map(|(queue, part)| part.settlements.iter().map(|settlement| (*queue, settlement)))
-    }
-
-    /// Returns the requests that return the deliveries of a commit that has failed. Messages that no consumer holds are
-    /// in their queue already.
-    pub(crate) fn requeues(&self) -> impl Iterator<Item = ShardInput> {
-        self.settlements().filter_map(|(queue, held)| {
-            let request = QueueRequest::Settle {
-                consumer: held.consumer?,
-                kind: Settlement::Fail,
-                ranges: held.ranges.clone(),
-            };
-            Some(ShardInput::Request(queue, request, ReplyTo::None))
-        })
-    }
-}
-
-impl CommitRefusal {
-    pub(crate) fn into_error(self, shared: &Shared) -> AmqpError {
-        let entry = |id| shared.topology().queue_by_id(id).cloned();
-        let name = |id| {
-            let deleted = || "a deleted queue".to_owned();
-            entry(id).map_or_else(deleted, |queue| describe_object("queue", &queue.name, &queue.vhost))
-        };
-        precondition_failed(match self {
-            Self::Target(id, reason) => format!("cannot commit: {} {reason}", name(id)),
-            Self::Returned(id) => format!("cannot commit: a message was returned to {}", name(id)),
-            Self::Stopped(id) => match entry(id) {
-                Some(queue) => return stopped_error(&queue),
-                None => "cannot commit: a queue has stopped".to_owned(),
-            },
-            Self::TooLarge(bytes) => format!("a transaction of {bytes} bytes is too large"),
-            Self::Forgotten => {
-                "cannot commit: a queue has refused the transaction just before its leader changed".to_owned()
-            }
-        })
-    }
-}
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Place {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::broker::batch::Batch;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{self, Queue};
-use crate::node::containment::planted_panic;
+use crate::node::base::containment::planted_panic;
 use crate::node::queues::shard::record;
 use crate::storage::{Entry, StorageError};
 

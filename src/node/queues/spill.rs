@@ -10,7 +10,7 @@ use super::cold::ColdLink;
 use crate::broker::ids::QueueId;
 use crate::broker::maps::{Map, Set};
 use crate::broker::queue::{ChunkWrite, MemoryPressure, Queue, SPILL_BYTES_MIN};
-use crate::node::containment::contain;
+use crate::node::base::containment::contain;
 
 /// Queues with less than this in memory are spilled last, and only under high pressure.
 const SMALL_QUEUE_BYTES: usize = 16 * 1024;

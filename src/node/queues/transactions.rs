@@ -24,10 +24,10 @@ use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
 use crate::broker::queue::record::{self, LogRecord};
 use crate::broker::queue::{QueueCommand, Reserved};
-use crate::node::inputs::{ReservationRequest, ShardInput, TransactionInput};
-use crate::node::queues::commit::{Commit, CommitRefusal};
-use crate::node::queues::requests::{QueueResponse, ReplyTo};
-use crate::node::shared::{Shared, TRANSACTIONS_SHARD};
+use crate::node::base::commit::{Commit, CommitRefusal};
+use crate::node::base::inputs::{ReservationRequest, ShardInput, TransactionInput};
+use crate::node::base::requests::{QueueResponse, ReplyTo};
+use crate::node::base::shared::{Shared, TRANSACTIONS_SHARD};
 use crate::storage::{Append, LogHandle, PAYLOAD_BYTES_MAX};
 
 /// State of the transactions task.
@@ -156,7 +156,7 @@ impl Transactions {
         // A queue may have stopped since its reservation. Its checkpoint (`broken.rs`) knows no reservations, so a restart
         // would ignore a later record with these numbers.
         let mut queues = commit.reserved.values().flatten().map(|(id, _)| *id);
-        let stopped = queues.find(|id| self.shared.admin.stopped.queue(*id).is_some());
+        let stopped = queues.find(|id| self.shared.stopped_parts.queue(*id).is_some());
         if let Some(refusal) = commit.refusal.take().or_else(|| stopped.map(CommitRefusal::Stopped)) {
             return self.finish(commit, Err(refusal));
         }

@@ -9,7 +9,7 @@ use amq_protocol::types::ShortString;
 
 use super::client::AmqpClient;
 use super::worker::{Worker, in_time};
-use crate::node::shared::Shared;
+use crate::node::base::shared::Shared;
 
 /// The delay doubles up to this limit, unless the definition has a longer one.
 const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(30);
@@ -44,7 +44,7 @@ impl<'a> End<'a> {
             worker,
             shared,
             side,
-            opening: Some(Box::pin(worker.connect(shared, side, Duration::ZERO))),
+            opening: Some(Box::pin(worker.connect(side, Duration::ZERO))),
             client: None,
             queue: ShortString::default(),
             error: None,
@@ -124,7 +124,7 @@ impl<'a> End<'a> {
 
     fn open_after(&mut self, delay: Duration) {
         (self.client, self.error) = (None, None);
-        self.opening = Some(Box::pin(self.worker.connect(self.shared, self.side, delay)));
+        self.opening = Some(Box::pin(self.worker.connect(self.side, delay)));
     }
 
     pub(super) async fn close(&mut self) -> Result<(), String> {

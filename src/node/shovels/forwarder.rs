@@ -16,8 +16,8 @@ use super::end::{End, Side};
 use super::worker::Worker;
 use crate::broker::arguments::QueueType;
 use crate::broker::shovel::{Demand, HeaderEditor, ShovelSettings, Window};
-use crate::node::shared::Shared;
-use crate::node::timer::Timer;
+use crate::node::base::shared::Shared;
+use crate::node::base::timer::Timer;
 use crate::protocol::reply_code::ReplyCode;
 use crate::protocol::server_frames::{ReceivedMessage, ServerInput};
 

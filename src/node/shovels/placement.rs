@@ -11,9 +11,9 @@ use ring::digest::{SHA256, digest};
 use crate::broker::ids::{Home, NodeId};
 use crate::broker::shovel::{DeleteAfter, Shovel};
 use crate::broker::topology::{QueueEntry, Topology};
-use crate::node::admin::statistics::collector::own_queue_stats;
-use crate::node::cluster::members::ClusterMembers;
-use crate::node::shared::Shared;
+use crate::node::base::cluster::members::ClusterMembers;
+use crate::node::base::shared::Shared;
+use crate::node::base::statistics::queues::own_queue_stats;
 
 /// Returns the shovels that this node should run now.
 pub(super) async fn own_shovels(shared: &Shared) -> Vec<Arc<Shovel>> {

@@ -14,9 +14,8 @@ use super::sharing::SharedConnections;
 use super::status::ShovelStatus;
 use super::worker::Worker;
 use crate::broker::shovel::Shovel;
-use crate::node::admin::control::Control;
+use crate::node::clients::Clients;
 use crate::node::lock;
-use crate::node::shared::Shared;
 
 /// Interval in which changes on other nodes are noticed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -27,18 +26,21 @@ const ISOLATION_MS_MAX: u64 = 5000;
 type ShovelKey = (String, String);
 type Workers = BTreeMap<ShovelKey, (Arc<Worker>, JoinHandle<()>)>;
 
-/// The shovels that run on this node.
-#[derive(Debug, Default)]
-pub(crate) struct RunningShovels {
+/// The handle for the shovels that run on this node.
+#[derive(Debug)]
+pub(crate) struct Shovels {
+    /// A shovel reaches its own node as a client.
+    pub(crate) clients: Arc<Clients>,
     workers: Mutex<Workers>,
-    connections: SharedConnections,
+    connections: Arc<SharedConnections>,
     changed: Notify,
     is_stopping: AtomicBool,
 }
 
-impl RunningShovels {
-    pub(super) fn connections(&self) -> &SharedConnections {
-        &self.connections
+impl Shovels {
+    pub(crate) fn new(clients: Arc<Clients>) -> Self {
+        let (workers, connections, changed, is_stopping) = Default::default();
+        Self { clients, workers, connections, changed, is_stopping }
     }
 
     pub(crate) fn statuses(&self) -> Vec<ShovelStatus> {
@@ -75,20 +77,26 @@ impl RunningShovels {
     }
 
     #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
-    fn start(&self, shared: &Arc<Shared>, key: ShovelKey, shovel: Arc<Shovel>) {
+    fn start(&self, key: ShovelKey, shovel: Arc<Shovel>) {
+        let shared = &self.clients.shared;
         let is_current =
             shared.topology().shovel(&key.0, &key.1).is_some_and(|now| Arc::ptr_eq(now, &shovel));
         let mut workers = lock(&self.workers);
         if is_current && !self.is_stopping.load(Ordering::SeqCst) {
-            let (shared, worker) = (Arc::clone(shared), Arc::new(Worker::new(shared, shovel)));
+            let worker =
+                Arc::new(Worker::new(Arc::clone(&self.clients), Arc::clone(&self.connections), shovel));
+            let shared = Arc::clone(shared);
             workers.insert(key, (Arc::clone(&worker), task::spawn(async move { worker.run(&shared).await })));
         }
     }
 }
 
-/// Supervises the shovels until the node stops.
-pub(crate) async fn run(shared: Arc<Shared>) {
-    let (shovels, control) = (&shared.shovels, Control::new(Arc::clone(&shared)));
+/// Supervises the shovels until the node stops. `running` returns the shovels of all nodes that respond.
+pub(crate) async fn run<F: Future<Output = BTreeMap<ShovelKey, ShovelStatus>>>(
+    shovels: Arc<Shovels>,
+    running: impl Fn() -> F,
+) {
+    let shared = &shovels.clients.shared;
     let mut may_run_until_ms = None;
     while !shared.is_stopping() {
         let now_ms = shared.clock.now_ms();
@@ -100,10 +108,10 @@ pub(crate) async fn run(shared: Arc<Shared>) {
         let mut missing = shovels.stop_unwanted(wanted);
         if !missing.is_empty() {
             // A shovel that moves waits until its previous node has stopped it. This keeps the messages in order.
-            let running = control.statistics().running_shovels().await;
+            let running = running().await;
             missing.retain(|key, _| !running.contains_key(key));
         }
-        missing.into_iter().for_each(|(key, shovel)| shovels.start(&shared, key, shovel));
+        missing.into_iter().for_each(|(key, shovel)| shovels.start(key, shovel));
         let _ = tokio::time::timeout(CHECK_INTERVAL, shovels.changed.notified()).await;
     }
 }

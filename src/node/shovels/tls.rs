@@ -9,7 +9,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
 use super::transport::OpenError;
-use crate::node::clients::tls::files::{self, FileError};
+use crate::node::base::tls::files;
+use crate::node::base::tls::files::FileError;
 use crate::protocol::uri::AmqpUri;
 
 /// Larger files are not read as certificates or keys.

@@ -12,11 +12,12 @@ use warren_machine::net::TcpStream;
 use warren_machine::task;
 
 use super::tls;
-use crate::node::admin::events::topology::INTERNAL_USER;
+use crate::node::base::events::topology::INTERNAL_USER;
+use crate::node::base::shared::Shared;
+use crate::node::clients::Clients;
 use crate::node::clients::auth::Identity;
 use crate::node::clients::client_endpoint::ClientEndpoint;
 use crate::node::clients::connection::{self, ByteStream, Socket};
-use crate::node::shared::Shared;
 use crate::protocol::uri::AmqpUri;
 
 const PIPE_BYTES: usize = 256 * 1024;
@@ -25,13 +26,13 @@ pub(super) type OpenError = Box<dyn Error + Send + Sync>;
 
 /// Connects to a broker. On this broker, a URI without a password logs in as `owner`.
 pub(super) async fn open(
-    shared: &Arc<Shared>,
+    clients: &Arc<Clients>,
     uri: &AmqpUri,
     owner: Option<&str>,
 ) -> Result<Pin<Box<dyn ByteStream>>, OpenError> {
     let Some((host, port)) = uri.address() else {
-        let identity = if uri.has_password() { None } else { Some(identity_of(shared, owner)?) };
-        return Ok(Box::pin(open_pipe(shared, identity)?));
+        let identity = if uri.has_password() { None } else { Some(identity_of(&clients.shared, owner)?) };
+        return Ok(Box::pin(open_pipe(clients, identity)?));
     };
     let socket = TcpStream::connect((host, port)).await?;
     socket.set_nodelay(true)?;
@@ -55,16 +56,16 @@ fn identity_of(shared: &Shared, owner: Option<&str>) -> Result<Identity, String>
 }
 
 #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
-fn open_pipe(shared: &Arc<Shared>, identity: Option<Identity>) -> Result<DuplexStream, OpenError> {
-    let slot = shared.clients.slots.take().ok_or("the node has reached listener.connections_max")?;
+fn open_pipe(clients: &Arc<Clients>, identity: Option<Identity>) -> Result<DuplexStream, OpenError> {
+    let slot = clients.slots.take().ok_or("the node has reached listener.connections_max")?;
     slot.protect();
     // Connections are named by their addresses, so each pipe gets different ones. No socket has port 0.
-    let [node, .., high, middle, low] = shared.next_id().to_be_bytes();
+    let [node, .., high, middle, low] = clients.shared.next_id().to_be_bytes();
     let address = |ip: Ipv4Addr| SocketAddr::from((ip, 0));
     let (peer, local) = (address([127, high, middle, low].into()), address([127, 0, node, 1].into()));
     let endpoint =
         ClientEndpoint { identity: identity.map(Box::new), ..ClientEndpoint::new(peer, Some(local)) };
     let (client, server) = tokio::io::duplex(PIPE_BYTES);
-    task::spawn(connection::run(Arc::clone(shared), Socket::buffered(server), endpoint, Arc::new(slot)));
+    task::spawn(connection::run(Arc::clone(clients), Socket::buffered(server), endpoint, Arc::new(slot)));
     Ok(client)
 }

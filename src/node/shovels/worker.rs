@@ -11,13 +11,15 @@ use tokio::time::{sleep, timeout};
 use super::client::AmqpClient;
 use super::end::Side;
 use super::forwarder::Forwarder;
+use super::sharing::SharedConnections;
 use super::status::{ShovelState, ShovelStatus};
 use super::transport;
 use crate::broker::shovel::{DeleteAfter, Shovel, ShovelEnd};
 use crate::broker::topology::Command;
-use crate::node::admin::events::topology::INTERNAL_USER;
+use crate::node::base::events::topology::INTERNAL_USER;
+use crate::node::base::shared::Shared;
+use crate::node::clients::Clients;
 use crate::node::lock;
-use crate::node::shared::Shared;
 use crate::protocol::uri::AmqpUri;
 
 /// Time for each of these: connecting to one URI, the declarations at one end, closing a connection.
@@ -29,13 +31,20 @@ const RATE_INTERVAL: Duration = Duration::from_secs(2);
 /// A shovel on this node.
 #[derive(Debug)]
 pub(super) struct Worker {
+    clients: Arc<Clients>,
+    connections: Arc<SharedConnections>,
     shovel: Arc<Shovel>,
     status: Mutex<ShovelStatus>,
     must_stop: SetOnce<()>,
 }
 
 impl Worker {
-    pub(super) fn new(shared: &Shared, shovel: Arc<Shovel>) -> Self {
+    pub(super) fn new(
+        clients: Arc<Clients>,
+        connections: Arc<SharedConnections>,
+        shovel: Arc<Shovel>,
+    ) -> Self {
+        let shared = &clients.shared;
         let status = ShovelStatus {
             vhost: shovel.vhost().to_owned(),
             name: shovel.name().to_owned(),
@@ -47,7 +56,7 @@ impl Worker {
             },
             ..ShovelStatus::default()
         };
-        Self { shovel, status: Mutex::new(status), must_stop: SetOnce::new() }
+        Self { clients, connections, shovel, status: Mutex::new(status), must_stop: SetOnce::new() }
     }
 
     pub(super) fn shovel(&self) -> &Arc<Shovel> {
@@ -176,28 +185,27 @@ impl Worker {
     /// Opens one end after a delay. For the source, also returns the queue to consume from.
     pub(super) async fn connect(
         &self,
-        shared: &Arc<Shared>,
         side: Side,
         delay: Duration,
     ) -> Result<(AmqpClient, ShortString), String> {
         sleep(delay).await;
         let settings = self.shovel.settings();
         if side == Side::Source {
-            let mut client = self.dial(shared, &settings.source, side).await?;
+            let mut client = self.dial(&settings.source, side).await?;
             let queue = in_time(self.prepare_source(&mut client)).await?;
             return Ok((client, queue));
         }
-        let mut client = self.dial(shared, &settings.destination, side).await?;
+        let mut client = self.dial(&settings.destination, side).await?;
         in_time(self.prepare_destination(&mut client)).await?;
         Ok((client, ShortString::default()))
     }
 
     /// Tries the URIs of an end in turn, beginning with the one that worked last.
-    async fn dial(&self, shared: &Arc<Shared>, end: &ShovelEnd, side: Side) -> Result<AmqpClient, String> {
+    async fn dial(&self, end: &ShovelEnd, side: Side) -> Result<AmqpClient, String> {
         let first = self.status().uri_indexes[side as usize];
         let mut errors = Vec::new();
         for (index, uri) in end.uris.iter().enumerate().cycle().skip(first).take(end.uris.len()) {
-            match in_time(Box::pin(self.open_channel(shared, uri, side))).await {
+            match in_time(Box::pin(self.open_channel(uri, side))).await {
                 Ok(client) => {
                     self.status().uri_indexes[side as usize] = index;
                     return Ok(client);
@@ -208,22 +216,18 @@ impl Worker {
         Err(errors.join("; "))
     }
 
-    async fn open_channel(
-        &self,
-        shared: &Arc<Shared>,
-        uri: &AmqpUri,
-        side: Side,
-    ) -> Result<AmqpClient, String> {
+    async fn open_channel(&self, uri: &AmqpUri, side: Side) -> Result<AmqpClient, String> {
         let (shared_name, owner) =
             (self.shovel.settings().connection_name.as_ref(), &self.shovel.spec().owner);
         let name = format!("Shovel {}", shared_name.map_or_else(|| self.shovel.name(), ShortString::as_str));
         let open = async {
-            let stream =
-                transport::open(shared, uri, owner.as_deref()).await.map_err(|error| error.to_string())?;
+            let stream = transport::open(&self.clients, uri, owner.as_deref())
+                .await
+                .map_err(|error| error.to_string())?;
             AmqpClient::open(stream, uri, &name).await
         };
         let mut client = if shared_name.is_some() {
-            shared.shovels.connections().join((name.clone(), uri.clone(), owner.clone(), side), open).await?
+            self.connections.join((name.clone(), uri.clone(), owner.clone(), side), open).await?
         } else {
             open.await?
         };

@@ -9,9 +9,9 @@ use super::failure::StartError;
 use super::load::{load, shard_count};
 use crate::broker::ids::MailboxLayout;
 use crate::config::Config;
-use crate::node::clock::Clock;
+use crate::node::base::clock::Clock;
 use crate::node::cluster::formation::membership::Membership;
-use crate::node::queues::recover::SalvageReport;
+use crate::node::start::recover::SalvageReport;
 use crate::storage::{ColdOptions, ScratchCopy, StorageError, open_directory};
 
 /// The result of [`check_directory`].

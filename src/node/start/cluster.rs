@@ -13,7 +13,8 @@ use super::peer_setup::PeerSetup;
 use crate::broker::ids::{GroupId, Home, METADATA_GROUP, MailboxLayout, NODES_MAX};
 use crate::broker::topology::QueueEntry;
 use crate::config::Config;
-use crate::node::clients::certificates;
+use crate::node::admin::node_requests;
+use crate::node::base::cluster::placement::Placement;
 use crate::node::cluster::dispatch::Dispatcher;
 use crate::node::cluster::formation::NodeAddresses;
 use crate::node::cluster::formation::membership::Membership;
@@ -25,16 +26,16 @@ use crate::node::cluster::manager;
 use crate::node::cluster::manager::admin_requests::LogEnd;
 use crate::node::cluster::manager::planner::PlanOptions;
 use crate::node::cluster::manager::{FailNode, ManagerOptions, NodeEnvironment};
-use crate::node::cluster::placement::Placement;
 use crate::node::cluster::queue_client::QueueClient;
 use crate::node::cluster::queue_migration;
 use crate::node::cluster::queue_server::QueueServer;
 use crate::node::cluster::rescue;
 use crate::node::cluster::transport::{LinkOptions, PeerLinks};
+use crate::node::maintenance::certificates;
 use crate::node::metadata;
 use crate::node::metadata::group::MetadataGroup;
 use crate::node::metadata::replicated_state::MetadataState;
-use crate::node::queues::recover::{RecoveredGroup, RecoveredState};
+use crate::node::start::recover::{RecoveredGroup, RecoveredState};
 use crate::replication::{GroupOptions, PersistentState};
 use crate::storage::{ColdStore, StorageError};
 
@@ -139,20 +140,20 @@ impl Node {
         self.record_log_exists(member)?;
         self.start_groups(member, groups, metadata_index)?;
         let homes = member.cluster.queue_clients.keys();
-        for queue_client in homes.filter_map(|home| QueueClient::new(&self.shared, *home)) {
+        for queue_client in
+            homes.filter_map(|home| QueueClient::new(&self.shared, Arc::clone(&member.cluster), *home))
+        {
             self.supervise("queue client", queue_client.run());
         }
-        if let Some(queue_server) = QueueServer::new(&self.shared) {
-            self.supervise("queue server", queue_server.run());
-        }
+        self.supervise("queue server", QueueServer::new(&self.shared, Arc::clone(&member.cluster)).run());
         // Must come before the first link, which the manager establishes at once: events of a link are
         // reported only once.
-        member.dispatch.set_tasks(&self.shared);
+        member.dispatch.set_tasks(&self.shared, &member.cluster);
         self.supervise_optional(
             "queue migration",
             queue_migration::run(Arc::clone(&self.shared), Arc::clone(&member.cluster)),
         );
-        self.supervise("rescue", rescue::run(Arc::clone(&self.shared)));
+        self.supervise("rescue", rescue::run(Arc::clone(&self.shared), Arc::clone(&member.cluster)));
         self.start_manager(member);
         if let Some(tls) = member.options.security.tls.clone() {
             let reload_task = certificates::run(Arc::clone(&self.shared), move || tls.reload_if_changed());
@@ -211,7 +212,7 @@ impl Node {
         metadata_group.round(now_ms);
         for group in 1..=member.membership.groups {
             if self.shared.config.recovery.is_without_group(group) {
-                self.shared.admin.stopped.add_group(group, "recovery.without_groups names it");
+                self.shared.stopped_parts.add_group(group, "recovery.without_groups names it");
                 self.supervise("group", groups::stopped::run(Arc::clone(&member.cluster), group));
                 continue;
             }
@@ -263,12 +264,14 @@ impl Node {
 
     fn start_manager(&self, member: &ClusterMember) {
         let Some(config) = &self.shared.config.cluster else { return };
+        let admin = Arc::clone(&self.admin);
         let environment = NodeEnvironment::new(
             Arc::clone(&self.shared),
             Arc::clone(&member.cluster),
             Arc::clone(&member.links),
             Membership { has_log: true, ..member.membership.clone() },
             self.fail_node(),
+            Box::new(move |request| Box::pin(node_requests::answer(Arc::clone(&admin), request))),
         );
         let options = ManagerOptions {
             plan: PlanOptions {

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use crate::broker::ids::{GroupId, METADATA_GROUP, QueueId};
 use crate::broker::queue::Queue;
+use crate::node::base::cluster::members::MemberNode;
 use crate::node::cluster::formation::NodeAddresses;
 use crate::node::cluster::formation::membership::Membership;
 use crate::node::cluster::groups::row::{GroupRow, STATE_ROW};
-use crate::node::cluster::members::MemberNode;
 use crate::node::metadata::replicated_state::MetadataState;
 use crate::node::queues::cold::put_chunk;
-use crate::node::queues::recover::{RecoveredGroup, RecoveredState};
+use crate::node::start::recover::{RecoveredGroup, RecoveredState};
 use crate::replication::PersistentState;
 use crate::storage::{ColdBatch, ColdStore, StorageError};
 

@@ -1,20 +1,18 @@
 //! Errors that prevent a start or stop a running node.
 
 use std::fmt;
-use std::io;
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
+use crate::node::base::shared::Shared;
+use crate::node::clients::bound_socket::ListenError;
 use crate::node::lock;
-use crate::node::shared::Shared;
 use crate::storage::StorageError;
 
 /// Reason why a node did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// Cannot listen on the address. The text is the setting that changes it.
-    #[error("cannot listen on {0}: {reason}", reason = listen_reason(.1, .2))]
-    Listen(SocketAddr, &'static str, io::Error),
+    #[error(transparent)]
+    Listen(#[from] ListenError),
     /// The data directory cannot be used.
     #[error("{0}{remedy}", remedy = remedy(.0))]
     Storage(StorageError),
@@ -24,14 +22,6 @@ pub enum StartError {
     /// Another operation of the system failed.
     #[error("{0}")]
     System(String),
-}
-
-fn listen_reason(setting: &str, error: &io::Error) -> String {
-    if error.kind() == io::ErrorKind::AddrInUse {
-        format!("the port is in use by another process; choose another with {setting}")
-    } else {
-        error.to_string()
-    }
 }
 
 fn remedy(error: &StorageError) -> &'static str {

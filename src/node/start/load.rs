@@ -1,5 +1,7 @@
 //! Opens log and cold store and recovers the state that the tasks start with.
 
+use crate::node::cluster::handle::Cluster;
+use crate::node::cluster::inputs::MetadataGroupInput;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -11,12 +13,12 @@ use crate::broker::ids::{GroupId, METADATA_GROUP, MailboxLayout};
 use crate::broker::queue::{chunk_fits, part_count};
 use crate::broker::topology::Topology;
 use crate::config::Config;
+use crate::node::base::inputs::{MetadataInput, ShardInput, TransactionInput};
+use crate::node::base::shared::{METADATA_SHARD, Shared, TRANSACTIONS_SHARD};
 use crate::node::cluster::inputs::GroupInput;
 use crate::node::cluster::repair::restart_for_repair;
-use crate::node::inputs::{MetadataInput, ShardInput, TransactionInput};
 use crate::node::queues::cold::ColdThreads;
-use crate::node::queues::recover::{RecoveredState, Salvage, recover};
-use crate::node::shared::{METADATA_SHARD, Shared, TRANSACTIONS_SHARD};
+use crate::node::start::recover::{RecoveredState, Salvage, recover};
 use crate::replication::shard_of;
 use crate::storage::log::{LostRecords, READABLE_SHARDS};
 use crate::storage::{
@@ -142,7 +144,12 @@ pub(super) fn warn_of_unknown_queues(config: &Config, topology: &Topology) {
     }
 }
 
-pub(super) fn start_log(writer: LogWriter, shared: &Arc<Shared>, failure: &Failure) -> LogHandle {
+pub(super) fn start_log(
+    writer: LogWriter,
+    shared: &Arc<Shared>,
+    cluster: Option<Arc<Cluster>>,
+    failure: &Failure,
+) -> LogHandle {
     let node = Arc::clone(shared);
     let on_synced = move |synced: &[LogPosition]| {
         for LogPosition { shard, index } in synced {
@@ -151,7 +158,7 @@ pub(super) fn start_log(writer: LogWriter, shared: &Arc<Shared>, failure: &Failu
                 continue;
             }
             if READABLE_SHARDS.contains(shard) {
-                group_synced(&node, *shard - shard_of(METADATA_GROUP), *index);
+                group_synced(cluster.as_deref(), *shard - shard_of(METADATA_GROUP), *index);
                 continue;
             }
             match shard.checked_sub(1).and_then(|number| node.local_shards().get(usize::from(number))) {
@@ -164,10 +171,11 @@ pub(super) fn start_log(writer: LogWriter, shared: &Arc<Shared>, failure: &Failu
     writer.start(Box::new(on_synced), Box::new(move |error| failure.set(&shared, &error)))
 }
 
-fn group_synced(shared: &Shared, group: GroupId, index: u64) {
+fn group_synced(cluster: Option<&Cluster>, group: GroupId, index: u64) {
+    let Some(cluster) = cluster else { return };
     if group == METADATA_GROUP {
-        shared.metadata.push(MetadataInput::GroupLogSynced(index));
-    } else if let Some(mailbox) = shared.cluster.as_ref().and_then(|cluster| cluster.group(group)) {
+        cluster.metadata.push(MetadataGroupInput::LogSynced(index));
+    } else if let Some(mailbox) = cluster.group(group) {
         mailbox.push(GroupInput::LogSynced(index));
     }
 }

@@ -1,6 +1,6 @@
 //! Starts and stops a node.
 //!
-//! - `load`: recovers the state from disk
+//! - `load`, `recover`: open log and cold store, and recover the state from them
 //! - `check`: finds out what a salvage would lose, without starting
 //! - `repair`: recovers a node of a cluster in spite of damage
 //! - `peer_setup`, `cluster_creation`, `cluster`: joins, creates and starts a cluster
@@ -13,9 +13,11 @@ mod cluster_creation;
 mod failure;
 mod load;
 mod peer_setup;
+pub(super) mod recover;
 mod repair;
 mod tasks;
 
+use crate::node::cluster::handle::Cluster;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,30 +25,37 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use warren_machine::task;
 
-use super::clock::Clock;
-use super::inputs::{MetadataInput, ShardInput};
-use super::shared::{METADATA_SHARD, Shared};
-use super::upgrade;
+use crate::broker::ids::METADATA_GROUP;
 use crate::broker::ids::MailboxLayout;
 use crate::broker::topology::Command;
 use crate::config::Config;
+use crate::node::admin::Admin;
 use crate::node::admin::control::Control;
-use crate::node::admin::events::log_exchange;
 use crate::node::admin::logging::Logging;
+use crate::node::admin::logging::log_exchange;
 use crate::node::admin::message_jobs::at_least_once;
+use crate::node::admin::upgrade::finalize_when_due;
+use crate::node::base::clock::Clock;
+use crate::node::base::containment::QueueStop;
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::resources::machine::FileLimits;
+use crate::node::base::shared::{METADATA_SHARD, Shared};
+use crate::node::base::tls::Tls;
+use crate::node::clients::Clients;
 use crate::node::clients::bound_socket::BoundSocket;
-use crate::node::clients::tls::Tls;
-use crate::node::clients::{certificates, listener};
+use crate::node::clients::bound_socket::ListenError;
+use crate::node::clients::listener;
 use crate::node::cluster::formation::membership::Membership;
-use crate::node::cluster::inputs::{GroupControl, GroupInput};
+use crate::node::cluster::inputs::GroupControl;
 use crate::node::cluster::repair::RepairState;
-use crate::node::containment::QueueStop;
+use crate::node::cluster::upgrade;
+use crate::node::maintenance::certificates;
+use crate::node::maintenance::disk_reserve;
+use crate::node::maintenance::scrub::Scrubber;
 use crate::node::queues::cold::ColdThreads;
-use crate::node::queues::recover::RecoveredState;
-use crate::node::queues::scrub::Scrubber;
-use crate::node::resources::disk_reserve;
-use crate::node::resources::machine::FileLimits;
 use crate::node::shovels::supervisor;
+use crate::node::shovels::supervisor::Shovels;
+use crate::node::start::recover::RecoveredState;
 use crate::storage::{ColdOptions, DirectoryLock, LogHandle, StorageError};
 pub use check::{CheckResult, check_directory};
 use cluster::{ClusterMember, RecoveredGroups};
@@ -77,7 +86,7 @@ fn bind(config: &mut Config) -> Result<Vec<ClientSocket>, StartError> {
     let tls = config.tls.as_mut().and_then(|tls| Some((tls.bind.as_mut()?, "tls.bind")));
     let mut sockets = Vec::new();
     for (bind, setting) in std::iter::once(first).chain(additional).chain(tls) {
-        let socket = BoundSocket::bind(*bind).map_err(|error| StartError::Listen(*bind, setting, error))?;
+        let socket = BoundSocket::bind(*bind).map_err(|error| ListenError(*bind, setting, error))?;
         *bind = socket.address();
         sockets.push(ClientSocket { socket, setting, is_tls: setting == "tls.bind" });
     }
@@ -100,6 +109,7 @@ fn limit_connections(config: &mut Config, file_limits: usize) {
 /// A running node.
 pub struct Node {
     shared: Arc<Shared>,
+    admin: Arc<Admin>,
     /// AMQP listeners, and whether they use TLS. The first one is `listener.bind`.
     addresses: Vec<(SocketAddr, bool)>,
     /// Sockets of these listeners until [`Self::accept_clients`].
@@ -160,24 +170,28 @@ impl Node {
         let cluster_member = peers.map(|peers| ClusterMember::start(peers, layout, &config)).transpose()?;
         let cluster = cluster_member.as_ref().map(|member| Arc::clone(&member.cluster));
         if let Some(cluster) = &cluster {
-            cluster.keep_undeclared_queues(undeclared);
+            cluster.state.keep_undeclared_queues(undeclared);
         }
         let is_salvaged = salvage || RepairState::read(directory.path()).is_some();
-        let shared = Arc::new(Shared::new(config, clock, topology, layout, cluster));
+        let cluster_state = cluster.as_ref().map(|cluster| Arc::clone(&cluster.state));
+        let shared = Arc::new(Shared::new(config, clock, topology, layout, cluster_state));
+        let clients = Arc::new(Clients::new(Arc::clone(&shared), cluster.clone()));
+        let admin = Arc::new(Admin::new(Arc::new(Shovels::new(clients)), cluster.clone()));
         shared.format_file.get_or_init(|| Arc::clone(directory.format()));
         for (entry, reason) in broken_queues {
-            shared.admin.stopped.add_queue(&entry, QueueStop::Broken, &reason);
+            shared.stopped_parts.add_queue(&entry, QueueStop::Broken, &reason);
         }
         let failure = Failure::default();
-        let log = start_log(log, &shared, &failure);
+        let log = start_log(log, &shared, cluster.clone(), &failure);
         shared.statistics.set_log_metrics(log.metrics());
-        watch_disk_stalls(&log, &shared)?;
+        watch_disk_stalls(&log, shared.config.storage.stall_timeout_ms, cluster)?;
         let cold = Arc::new(cold);
         let scrubber = Scrubber::start(Arc::clone(&shared), log.clone(), Arc::clone(&cold))
             .map_err(|error| StartError::System(format!("cannot start the thread for scrubbing: {error}")))?;
         let cold = start_cold(cold, &shared, &failure)?;
         let node = Self {
             shared,
+            admin,
             addresses,
             sockets,
             tls,
@@ -203,12 +217,19 @@ impl Node {
             }
             node.create_defaults(skip_default_user).await?;
         }
-        node.supervise_optional("upgrade", upgrade::finalize_when_due(Arc::clone(&node.shared)));
+        node.supervise_optional(
+            "upgrade",
+            finalize_when_due(Arc::clone(&node.shared), node.control().cluster()),
+        );
         if let Some(tls) = node.tls.clone() {
             let reload = certificates::run(Arc::clone(&node.shared), move || tls.reload_if_changed());
             node.supervise_optional("certificates", reload);
         }
         Ok(node)
+    }
+
+    fn cluster(&self) -> Option<Arc<Cluster>> {
+        self.cluster_member.as_ref().map(|member| Arc::clone(&member.cluster))
     }
 
     /// Creates the default vhost on a new node, and the default user unless the caller will create users.
@@ -238,7 +259,7 @@ impl Node {
     fn is_up_to_date_creator(&self) -> bool {
         let now_ms = self.shared.clock.now_ms();
         let creator = self.cluster_member.as_ref().filter(|member| member.membership.is_founder);
-        creator.is_some_and(|member| member.cluster.is_up_to_date(now_ms))
+        creator.is_some_and(|member| member.cluster.state.is_up_to_date(now_ms))
     }
 
     /// Waits until the node has received the cluster's metadata. Before that, no user could log in.
@@ -289,12 +310,17 @@ impl Node {
     pub fn accept_clients(&mut self) -> Result<(), StartError> {
         for ClientSocket { socket, setting, is_tls } in std::mem::take(&mut self.sockets) {
             let address = socket.address();
-            let listener = socket.listen().map_err(|error| StartError::Listen(address, setting, error))?;
+            let listener = socket.listen().map_err(|error| ListenError(address, setting, error))?;
             let tls = self.tls.clone().filter(|_| is_tls);
-            task::spawn(listener::run(Arc::clone(&self.shared), listener, tls));
+            task::spawn(listener::run(Arc::clone(&self.admin.clients), listener, tls));
         }
-        self.supervise_optional("at-least-once", at_least_once::run(Arc::clone(&self.shared)));
-        self.supervise_optional("shovels", supervisor::run(Arc::clone(&self.shared)));
+        self.supervise_optional("at-least-once", at_least_once::run(Arc::clone(&self.admin)));
+        let control = self.control();
+        let running = move || {
+            let statistics = control.statistics();
+            async move { statistics.running_shovels().await }
+        };
+        self.supervise_optional("shovels", supervisor::run(Arc::clone(&self.admin.shovels), running));
         Ok(())
     }
 
@@ -307,19 +333,21 @@ impl Node {
     /// Returns a handle for administration.
     #[must_use]
     pub fn control(&self) -> Control {
-        Control::new(Arc::clone(&self.shared))
+        Control::new(Arc::clone(&self.admin))
     }
 
     /// Applies the settings that can change without a restart.
     pub fn reconfigure(&self, config: Config) {
         self.reload_peer_certificates();
-        self.shared.reconfigure(config);
+        let config = Arc::new(config);
+        let previous = self.shared.live_config.swap(Arc::clone(&config));
+        self.admin.clients.logins.reconfigure(&previous, &config);
     }
 
     /// Gives the node access to the log configuration of the process.
     pub fn set_logging(&self, logging: Arc<Logging>) {
         let lines = logging.lines.clone();
-        if self.shared.admin.logging.set(logging).is_ok() {
+        if self.admin.logging.set(logging).is_ok() {
             self.supervise_optional("log exchange", log_exchange::run(Arc::clone(&self.shared), lines));
         }
     }
@@ -334,7 +362,7 @@ impl Node {
     /// # Errors
     /// Returns the failure that stopped the node.
     pub async fn stop(self) -> Result<(), String> {
-        self.shared.shovels.stop().await;
+        self.admin.shovels.stop().await;
         self.drain().await;
         self.cancel_jobs().await;
         self.shared.begin_stop();
@@ -369,12 +397,12 @@ impl Node {
     /// queues, so it comes before they stop. In a cluster, jobs first get time to follow the leaders that have moved.
     async fn cancel_jobs(&self) {
         if self.shared.cluster.is_some() {
-            let handed_over = ends_in_time(|| self.shared.admin.message_jobs.are_running());
+            let handed_over = ends_in_time(|| self.admin.message_jobs.are_running());
             // The remaining jobs are on queues that stay on this node.
             let _ = tokio::time::timeout(JOB_HANDOVER_TIMEOUT, handed_over).await;
         }
-        self.shared.admin.message_jobs.list().iter().for_each(|job| job.cancel());
-        if !ends_in_time(|| self.shared.admin.message_jobs.are_running()).await {
+        self.admin.message_jobs.list().iter().for_each(|job| job.cancel());
+        if !ends_in_time(|| self.admin.message_jobs.are_running()).await {
             tracing::warn!(
                 "some message jobs did not stop in time: messages in transfer may be in two queues"
             );
@@ -383,7 +411,7 @@ impl Node {
 
     /// Waits until all clients have disconnected. Their tasks send `connection.close`.
     async fn wait_for_clients(&self) {
-        let links = &self.shared.clients.links;
+        let links = &self.shared.connections.links;
         if !ends_in_time(|| !links.is_empty()).await {
             tracing::warn!(connections = links.len(), "some clients did not close their connections in time");
         }
@@ -395,19 +423,21 @@ const JOB_HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Watches the log until it is closed. Notifies group leaders when the disk does not respond, so that other
 /// members can take over.
-fn watch_disk_stalls(log: &LogHandle, shared: &Arc<Shared>) -> Result<(), StorageError> {
-    let limit_ms = shared.config.storage.stall_timeout_ms;
-    let node = Arc::clone(shared);
+fn watch_disk_stalls(
+    log: &LogHandle,
+    limit_ms: u64,
+    cluster: Option<Arc<Cluster>>,
+) -> Result<(), StorageError> {
     log.watch_stalls(Duration::from_millis(limit_ms), move |is_stalled| {
         if is_stalled {
             tracing::error!(limit_ms, "disk stalled: no confirms until it responds");
         } else {
             tracing::warn!("disk responds again");
         }
-        for group in node.cluster.iter().flat_map(|cluster| &cluster.groups) {
-            group.push(GroupInput::Control(GroupControl::DiskStalled(is_stalled)));
+        let Some(cluster) = &cluster else { return };
+        for group in METADATA_GROUP..=cluster.layout.groups {
+            cluster.control(group, GroupControl::DiskStalled(is_stalled));
         }
-        node.metadata.push(MetadataInput::Control(GroupControl::DiskStalled(is_stalled)));
     })
 }
 

@@ -5,6 +5,7 @@ use warren_machine::net::TcpListener;
 use super::failure::StartError;
 use crate::broker::ids::MailboxLayout;
 use crate::config::Config;
+use crate::node::clients::bound_socket::ListenError;
 use crate::node::cluster::formation::membership::Membership;
 use crate::node::cluster::formation::{
     NodeAddresses, SeedClient, answer_without_cluster, check_log, check_not_member, cluster_time,
@@ -38,7 +39,7 @@ impl PeerSetup {
             check_not_member(data_dir).map_err(StartError::Cluster)?;
             return Ok(None);
         };
-        let listen_error = |error| StartError::Listen(cluster.bind, "cluster.bind", error);
+        let listen_error = |error| StartError::from(ListenError(cluster.bind, "cluster.bind", error));
         let listener = TcpListener::bind(cluster.bind).await.map_err(listen_error)?;
         let bound = listener.local_addr().map_err(listen_error)?;
         let options = LinkOptions::new(Security::load(&cluster.security).map_err(StartError::Cluster)?);

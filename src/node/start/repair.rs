@@ -17,7 +17,7 @@ use crate::broker::queue::part_count;
 use crate::broker::topology::{Row, Topology};
 use crate::node::cluster::formation::membership::Membership;
 use crate::node::cluster::repair::RepairState;
-use crate::node::queues::recover::{Loss, RecoveredState, Salvage};
+use crate::node::start::recover::{Loss, RecoveredState, Salvage};
 use crate::replication::Damage;
 use crate::storage::cold::ColdLosses;
 use crate::storage::{ColdStore, StorageError};

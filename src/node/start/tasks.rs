@@ -9,15 +9,15 @@ use super::Node;
 use crate::broker::ids::Home;
 use crate::broker::queue::Queue;
 use crate::broker::topology::QueueEntry;
-use crate::node::admin::statistics::sampler;
-use crate::node::clock_monitor;
-use crate::node::containment::describe_panic;
+use crate::node::admin::sampler;
+use crate::node::base::containment::describe_panic;
+use crate::node::base::shared::{METADATA_SHARD, TRANSACTIONS_SHARD};
+use crate::node::maintenance::checkpoint;
+use crate::node::maintenance::clock_monitor;
+use crate::node::maintenance::resource_monitor;
 use crate::node::metadata::MetadataTask;
-use crate::node::queues::checkpoint;
 use crate::node::queues::shard::{RecordSink, Shard, ShardStart};
 use crate::node::queues::transactions::Transactions;
-use crate::node::resources::monitor;
-use crate::node::shared::{METADATA_SHARD, TRANSACTIONS_SHARD};
 
 type RecoveredQueue = (Arc<QueueEntry>, Queue);
 
@@ -64,9 +64,12 @@ impl Node {
             indexes.range(last + 1..TRANSACTIONS_SHARD).map(|(shard, index)| (*shard, *index)).collect();
         let (shared, log) = (Arc::clone(&self.shared), self.log.clone());
         let cold = self.cold.checkpoints();
-        self.supervise("checkpoint", checkpoint::run(shared, log, cold, former_shards, is_salvaged));
-        self.supervise("resources", monitor::run(Arc::clone(&self.shared)));
-        self.supervise_optional("sampler", sampler::run(Arc::clone(&self.shared)));
+        self.supervise(
+            "checkpoint",
+            checkpoint::run(shared, self.cluster(), log, cold, former_shards, is_salvaged),
+        );
+        self.supervise("resources", resource_monitor::run(Arc::clone(&self.shared), self.cluster()));
+        self.supervise_optional("sampler", sampler::run(Arc::clone(&self.admin)));
         self.supervise("clock", clock_monitor::run(Arc::clone(&self.shared)));
     }
 
@@ -83,7 +86,7 @@ impl Node {
         task: impl Future<Output = ()> + Send + 'static,
     ) {
         let shared = Arc::clone(&self.shared);
-        spawn(task, move |reason| shared.admin.stopped.add_task(name, &reason));
+        spawn(task, move |reason| shared.stopped_parts.add_task(name, &reason));
     }
 }
 

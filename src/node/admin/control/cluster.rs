@@ -6,23 +6,25 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::ControlError;
+use crate::node::admin::Admin;
 
+use crate::node::base::shared::Shared;
 use crate::node::cluster::inputs::ManagerInput;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
 use crate::node::cluster::manager::cluster_status::{ClusterStatus, NodeStatus};
-use crate::node::shared::Shared;
-use crate::node::upgrade;
+use crate::node::cluster::upgrade;
 
 const MAJORITY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Handle for the cluster's status and commands.
 pub struct ClusterAdmin {
     shared: Arc<Shared>,
+    admin: Arc<Admin>,
 }
 
 impl ClusterAdmin {
-    pub(super) fn new(shared: &Arc<Shared>) -> Self {
-        Self { shared: Arc::clone(shared) }
+    pub(super) fn new(admin: &Arc<Admin>) -> Self {
+        Self { shared: Arc::clone(&admin.shared), admin: Arc::clone(admin) }
     }
 
     /// Returns the cluster's status, with its replicated queues if `queues` is set. A single node has no groups.
@@ -33,7 +35,7 @@ impl ClusterAdmin {
         if self.shared.cluster.is_none() {
             return Ok(self.single_node_status());
         }
-        match ask_manager(&self.shared, &AdminRequest::Status { queues }).await? {
+        match ask_manager(&self.admin, &AdminRequest::Status { queues }).await? {
             AdminResponse::Status(status) => Ok(status),
             _ => Err(ControlError::Stopping),
         }
@@ -74,7 +76,7 @@ impl ClusterAdmin {
             }
             return Err(ControlError::Invalid("this node is not clustered".to_owned()));
         }
-        match ask_manager(&self.shared, &request).await? {
+        match ask_manager(&self.admin, &request).await? {
             AdminResponse::Done(text) => Ok(text),
             _ => Err(ControlError::Stopping),
         }
@@ -83,13 +85,13 @@ impl ClusterAdmin {
 
 /// Sends a request to the cluster manager of this node.
 pub(in crate::node::admin) async fn ask_manager(
-    shared: &Shared,
+    admin: &Admin,
     request: &AdminRequest,
 ) -> Result<AdminResponse, ControlError> {
-    let Some(cluster) = &shared.cluster else { return Err(ControlError::Stopping) };
+    let Some(cluster) = &admin.cluster else { return Err(ControlError::Stopping) };
     let (reply, answer) = oneshot::channel();
     cluster.manager.push(ManagerInput::LocalRequest(encode(request).into(), reply));
-    let stopped = shared.stopped();
+    let stopped = admin.shared.stopped();
     let answer = tokio::select! {
         biased;
         answer = answer => answer.ok(),

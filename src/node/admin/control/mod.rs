@@ -33,16 +33,17 @@ pub use statistics::{
 };
 pub use users::NewPassword;
 
-use super::events::topology::INTERNAL_USER;
 use super::logging::Logging;
 use super::message_jobs::handle::Messages;
 use super::testing::TestControl;
 use crate::broker::topology::{Command, Topology};
+use crate::node::admin::Admin;
+use crate::node::base::events::topology::INTERNAL_USER;
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::shared::Shared;
 use crate::node::clients::auth::Identity;
 use crate::node::clients::client_endpoint::ClientEndpoint;
 use crate::node::clients::connection::{self, Socket};
-use crate::node::inputs::ShardInput;
-use crate::node::shared::Shared;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
@@ -50,6 +51,7 @@ use crate::protocol::reply_code::ReplyCode;
 #[derive(Clone)]
 pub struct Control {
     shared: Arc<Shared>,
+    admin: Arc<Admin>,
     /// User on whose behalf calls are made.
     identity: Arc<Identity>,
 }
@@ -84,45 +86,45 @@ impl From<AmqpError> for ControlError {
 }
 
 impl Control {
-    pub(in crate::node) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, identity: Arc::new(Identity::named(INTERNAL_USER)) }
+    pub(in crate::node) fn new(admin: Arc<Admin>) -> Self {
+        Self { shared: Arc::clone(&admin.shared), admin, identity: Arc::new(Identity::named(INTERNAL_USER)) }
     }
 
     /// Returns a handle that acts on behalf of this user. Events name the user. Message operations check the
     /// user's permissions; for all other calls, the caller must do so.
     #[must_use]
     pub fn as_user(&self, identity: &Identity) -> Self {
-        Self { shared: Arc::clone(&self.shared), identity: Arc::new(identity.clone()) }
+        Self { identity: Arc::new(identity.clone()), ..self.clone() }
     }
 
     /// Returns the log configuration of the process, if the node has access to it.
     #[must_use]
     pub fn logging(&self) -> Option<&Logging> {
-        self.shared.admin.logging.get().map(|logging| &**logging)
+        self.admin.logging.get().map(|logging| &**logging)
     }
 
     /// Returns the handle for the cluster's status and commands.
     #[must_use]
     pub fn cluster(&self) -> ClusterAdmin {
-        ClusterAdmin::new(&self.shared)
+        ClusterAdmin::new(&self.admin)
     }
 
     /// Returns the handle for statistics and connections.
     #[must_use]
     pub fn statistics(&self) -> ClusterStatistics {
-        ClusterStatistics::new(&self.shared)
+        ClusterStatistics::new(&self.admin)
     }
 
     /// Returns the handle for the requests of tests, if the broker is temporary.
     #[must_use]
     pub fn testing(&self) -> Option<TestControl> {
-        self.shared.config.node.is_temporary.then(|| TestControl::new(Arc::clone(&self.shared)))
+        self.shared.config.node.is_temporary.then(|| TestControl::new(Arc::clone(&self.admin)))
     }
 
     /// Returns the handle for this user's operations on messages.
     #[must_use]
     pub fn messages(&self) -> Messages {
-        Messages::new(Arc::clone(&self.shared), Arc::clone(&self.identity), self.clone())
+        Messages::new(Arc::clone(&self.admin), Arc::clone(&self.identity), self.clone())
     }
 
     /// Locks the declared objects for reading. Declarations wait until the result is dropped, so drop it soon,
@@ -228,14 +230,14 @@ impl Control {
         if !self.shared.topology().has_vhost(vhost) {
             return Err(ControlError::NotFound(format!("no vhost '{vhost}'")));
         }
-        self.shared.admin.tracing.set(vhost, is_on);
+        self.shared.events.tracing.set(vhost, is_on);
         Ok(())
     }
 
     /// Returns whether this node traces a vhost.
     #[must_use]
     pub fn is_traced(&self, vhost: &str) -> bool {
-        self.shared.admin.tracing.is_on(vhost)
+        self.shared.events.tracing.is_on(vhost)
     }
 
     /// Serves AMQP over a stream until the connection ends. Returns false if the connection limit is reached.
@@ -248,11 +250,15 @@ impl Control {
         peer: SocketAddr,
         may_be_foreign_page: bool,
     ) -> bool {
-        let Some(slot) = self.shared.clients.slots.take().map(Arc::new) else { return false };
+        let Some(slot) = self.admin.clients.slots.take().map(Arc::new) else { return false };
         let client =
             ClientEndpoint { is_websocket: true, may_be_foreign_page, ..ClientEndpoint::new(peer, None) };
-        let serving =
-            connection::run(Arc::clone(&self.shared), Socket::buffered(stream), client, Arc::clone(&slot));
+        let serving = connection::run(
+            Arc::clone(&self.admin.clients),
+            Socket::buffered(stream),
+            client,
+            Arc::clone(&slot),
+        );
         slot.run(pin!(serving)).await.is_some()
     }
 }

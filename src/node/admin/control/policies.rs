@@ -9,7 +9,7 @@ use super::{ControlError, QueueSpec};
 use crate::broker::policy::Policy;
 use crate::broker::topology::{Command, MatchedObject, Topology};
 use crate::broker::trace;
-use crate::node::shared::Shared;
+use crate::node::base::shared::Shared;
 
 /// Matches of a name with a pattern between two checks of the time.
 const MATCHES_PER_TIME_CHECK: usize = 256;

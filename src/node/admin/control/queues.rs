@@ -10,9 +10,9 @@ use amq_protocol::types::FieldTable;
 use super::{Control, ControlError};
 use crate::broker::ids::ConnectionId;
 use crate::broker::topology::{Command, QueueEntry};
-use crate::node::admin::events::topology::publish_deletions;
-use crate::node::inputs::DeleteQueue;
-use crate::node::queues::requests::DeleteCondition;
+use crate::node::base::events::topology::publish_deletions;
+use crate::node::base::inputs::DeleteQueue;
+use crate::node::base::requests::DeleteCondition;
 
 /// Connection ID of operators. IDs of real connections start at 1.
 pub const NO_CONNECTION: ConnectionId = 0;

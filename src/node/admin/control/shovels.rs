@@ -67,7 +67,7 @@ impl Control {
         expected: Option<ShovelSpec>,
     ) -> Result<bool, ControlError> {
         let command = Command::PutShovel { vhost: vhost.to_owned(), name: name.to_owned(), spec, expected };
-        self.apply(command).await.inspect(|_| self.shared.shovels.notify_change())
+        self.apply(command).await.inspect(|_| self.admin.shovels.notify_change())
     }
 
     fn check_shovel_owner(&self, vhost: &str) -> Result<(), String> {

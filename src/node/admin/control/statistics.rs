@@ -4,21 +4,22 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use serde::Serialize;
-use tokio::sync::oneshot;
 
 use super::ClusterAdmin;
 use crate::broker::ids::{ConnectionId, Home, NodeId, node_of};
 use crate::broker::maps::Map;
 use crate::broker::topology::QueueEntry;
-use crate::node::admin::statistics::collector::{self, StatsRequest, StatsResponse};
-use crate::node::admin::statistics::{
+use crate::node::admin::Admin;
+use crate::node::admin::collector;
+use crate::node::admin::collector::{StatsRequest, StatsResponse};
+use crate::node::admin::node_requests::{NodeRequest, read_response};
+use crate::node::base::inputs::ClientInput;
+use crate::node::base::shared::Shared;
+use crate::node::base::statistics::queues::own_queue_stats;
+use crate::node::base::statistics::{
     ConnectionDetails, ConnectionStats, ConsumerDetails, ExchangeStats, HistoryOf, NodeStats, QueueStats,
     Series, Spans, VhostStats,
 };
-use crate::node::cluster::inputs::ManagerInput;
-use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
-use crate::node::inputs::ClientInput;
-use crate::node::shared::Shared;
 use crate::node::shovels::status::ShovelStatus;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
@@ -94,28 +95,27 @@ pub struct ConnectionInfo {
 /// Handle for the statistics and connections of all nodes.
 pub struct ClusterStatistics {
     shared: Arc<Shared>,
+    admin: Arc<Admin>,
 }
 
 impl ClusterStatistics {
-    pub(super) fn new(shared: &Arc<Shared>) -> Self {
-        Self { shared: Arc::clone(shared) }
+    pub(super) fn new(admin: &Arc<Admin>) -> Self {
+        Self { shared: Arc::clone(&admin.shared), admin: Arc::clone(admin) }
     }
 
     /// Queries this node and all other nodes at the same time.
     async fn query_nodes(&self, request: StatsRequest) -> ClusterResult<Vec<(NodeId, StatsResponse)>> {
         let shared = &self.shared;
         let others = async {
-            let Some(cluster) = &shared.cluster else { return Vec::new() };
-            let (reply, answers) = oneshot::channel();
-            cluster.manager.push(ManagerInput::RequestAll(AdminRequest::Statistics(request.clone()), reply));
-            answers.await.unwrap_or_default()
+            let Some(cluster) = &self.admin.cluster else { return Vec::new() };
+            cluster.request_all(NodeRequest::Statistics(request.clone()).to(None)).await
         };
-        let (own, others) = tokio::join!(collector::respond(shared, request.clone()), others);
+        let (own, others) = tokio::join!(collector::respond(&self.admin, request.clone()), others);
         let mut result = ClusterResult { value: vec![(shared.own_node(), own)], missing_nodes: Vec::new() };
         for (node, answer) in others {
-            match answer {
-                Some(AdminResponse::Statistics(response)) => result.value.push((node, response)),
-                _ => result.missing_nodes.push(shared.node_name(node)),
+            match answer.as_ref().and_then(read_response) {
+                Some(response) => result.value.push((node, response)),
+                None => result.missing_nodes.push(shared.node_name(node)),
             }
         }
         result
@@ -132,7 +132,7 @@ impl ClusterStatistics {
     }
 
     pub async fn own_node(&self) -> NodeStats {
-        collector::node_stats(&self.shared).await
+        collector::node_stats(&self.admin).await
     }
 
     /// Returns all declared queues of the cluster.
@@ -143,7 +143,7 @@ impl ClusterStatistics {
 
     /// Returns statistics of those `queues` that this node leads.
     pub async fn own_queue_stats(&self, queues: &[Arc<QueueEntry>]) -> Vec<QueueStats> {
-        collector::own_queue_stats(&self.shared, queues, false).await
+        own_queue_stats(&self.shared, queues, false).await
     }
 
     /// Returns the connections of this node.
@@ -260,7 +260,7 @@ impl ClusterStatistics {
         if entries.iter().all(|entry| matches!(entry.home, Home::Node(_))) {
             return BTreeMap::new();
         }
-        let groups = ClusterAdmin::new(&self.shared).status(false).await.unwrap_or_default().groups;
+        let groups = ClusterAdmin::new(&self.admin).status(false).await.unwrap_or_default().groups;
         groups
             .iter()
             .map(|group| (group.group, group.members.iter().map(|member| member.node).collect()))
@@ -349,7 +349,7 @@ impl ClusterStatistics {
     /// Returns the status of the shovels on this node.
     #[must_use]
     pub fn own_shovels(&self) -> Vec<ShovelStatus> {
-        self.shared.shovels.statuses()
+        self.admin.shovels.statuses()
     }
 
     /// Returns the status of the shovels on all nodes that respond, by vhost and name.
@@ -364,21 +364,22 @@ impl ClusterStatistics {
 
     /// Closes a connection with a reason. Returns whether it existed, or `None` if its node does not respond.
     pub async fn close_connection(&self, id: ConnectionId, reason: &str) -> Option<bool> {
-        let Some(cluster) = self.shared.cluster.as_ref().filter(|cluster| cluster.own_node() != node_of(id))
+        let Some(cluster) = self.admin.cluster.as_ref().filter(|cluster| cluster.own_node() != node_of(id))
         else {
             return Some(close_own_connection(&self.shared, id, reason));
         };
-        let responses =
-            cluster.request_all(AdminRequest::CloseConnection { id, reason: reason.to_owned() }).await;
+        let responses = cluster
+            .request_all(NodeRequest::CloseConnection { id, reason: reason.to_owned() }.to(None))
+            .await;
         let (_, response) = responses.into_iter().find(|(node, _)| *node == node_of(id))?;
-        Some(matches!(response?, AdminResponse::Done(_)))
+        Some(read_response(&response?) == Some(true))
     }
 }
 
 /// Closes a connection of this node with RabbitMQ's reply code for operators. Returns false if there is no
 /// such connection.
 pub(in crate::node) fn close_own_connection(shared: &Shared, id: ConnectionId, reason: &str) -> bool {
-    let Some(client) = shared.clients.links.get(&id) else { return false };
+    let Some(client) = shared.connections.links.get(&id) else { return false };
     let error = AmqpError::connection(ReplyCode::ConnectionForced, reason);
     client.mailbox.push(ClientInput::Close(Box::new(error)));
     true

@@ -96,10 +96,10 @@ impl Control {
 
     /// Returns whether a user exists and has this password. This does not count as a login.
     pub async fn has_login(&self, name: &str, password: &str) -> bool {
-        let (shared, password) = (Arc::clone(&self.shared), password.to_owned());
-        let Some(user) = shared.topology().user(name).cloned() else { return false };
+        let (clients, password) = (Arc::clone(&self.admin.clients), password.to_owned());
+        let Some(user) = self.shared.topology().user(name).cloned() else { return false };
         let verify =
-            move || shared.logins.passwords.verify(&user.name, &user.password_hash, password.as_bytes());
+            move || clients.logins.passwords.verify(&user.name, &user.password_hash, password.as_bytes());
         auth::run_hashing(verify).await.unwrap_or(false)
     }
 
@@ -113,7 +113,7 @@ impl Control {
         password: &[u8],
         from: LoginSource,
     ) -> Result<Identity, LoginError> {
-        let found = auth::authenticate(&self.shared, LoginProtocol::Http, user, password, from).await;
+        let found = auth::authenticate(&self.admin.clients, LoginProtocol::Http, user, password, from).await;
         found.inspect_err(|error| self.log_refused_login(user, from, error))
     }
 
@@ -122,14 +122,15 @@ impl Control {
     /// # Errors
     /// Fails if the token is invalid, or tokens are not enabled.
     pub async fn authenticate_token(&self, token: &str, from: LoginSource) -> Result<Identity, LoginError> {
-        let found = auth::authenticate_token(&self.shared, LoginProtocol::Http, token.as_bytes(), from).await;
+        let found =
+            auth::authenticate_token(&self.admin.clients, LoginProtocol::Http, token.as_bytes(), from).await;
         found.inspect_err(|error| self.log_refused_login("", from, error))
     }
 
     fn log_refused_login(&self, user: &str, from: LoginSource, error: &LoginError) {
         let (peer, reason, now_ms) = (from.address, error.to_string(), self.shared.clock.steady_ms());
         let user = auth::shorten_user_name(user);
-        if self.shared.logins.attempts.should_log(LoginProtocol::Http, peer, user, &reason, now_ms) {
+        if self.admin.clients.logins.attempts.should_log(LoginProtocol::Http, peer, user, &reason, now_ms) {
             tracing::warn!(%peer, user, reason, "login over HTTP refused");
         }
     }
@@ -143,6 +144,6 @@ impl Control {
 
     /// Returns the login attempts on this node.
     pub(crate) fn login_attempts(&self) -> &LoginThrottle {
-        &self.shared.logins.attempts
+        &self.admin.clients.logins.attempts
     }
 }

@@ -11,7 +11,7 @@ use tracing::{Level, Metadata};
 use tracing_subscriber::layer::{Context, Filter};
 
 use super::output::LogOutput;
-use crate::node::clock::Clock;
+use crate::node::base::clock::Clock;
 use crate::node::lock;
 
 const WINDOW_MS: u64 = 60_000;

@@ -3,10 +3,13 @@
 //! - `output`: writes lines without blocking
 //! - `recent`: keeps the newest lines
 //! - `fields`: formats and escapes values
+//! - `log_lines`, `log_exchange`: publish lines as messages (RabbitMQ: Logging to Exchange)
 //! - `client_lines`: limits lines that clients can cause
 
 mod client_lines;
 mod fields;
+pub(crate) mod log_exchange;
+pub(crate) mod log_lines;
 mod output;
 mod recent;
 
@@ -15,10 +18,10 @@ use std::sync::Mutex;
 
 use tracing::Level;
 
-use super::events::log_lines::LogLines;
 use crate::node::lock;
 pub use client_lines::ClientLineLimit;
 pub use fields::TextFields;
+use log_lines::LogLines;
 pub use output::{LogOutput, OutputLine};
 pub use recent::RecentLine;
 

@@ -18,7 +18,7 @@ use super::queue_access::{QueueAccess, is_led_here};
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
 use crate::broker::topology::{QueueEntry, VhostQueue};
-use crate::node::shared::Shared;
+use crate::node::admin::Admin;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// A pause is this many times as long as the last pass, so that a large backlog without a target costs little.
@@ -28,7 +28,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// Runs until the node stops.
 #[expect(clippy::disallowed_methods, reason = "each queue is retried in its own task")]
-pub(crate) async fn run(shared: Arc<Shared>) {
+pub(crate) async fn run(admin: Arc<Admin>) {
+    let shared = &admin.shared;
     let mut passes: Map<QueueId, JoinHandle<()>> = Map::default();
     while timeout(INTERVAL, shared.stopped()).await.is_err() {
         passes.retain(|_, pass| !pass.is_finished());
@@ -37,13 +38,14 @@ pub(crate) async fn run(shared: Arc<Shared>) {
             let Some(queue) = topology.vhost_queue(&vhost, VhostQueue::AtLeastOnce) else { continue };
             passes
                 .entry(queue.id)
-                .or_insert_with(|| task::spawn(retry_and_pause(Arc::clone(&shared), Arc::clone(queue))));
+                .or_insert_with(|| task::spawn(retry_and_pause(Arc::clone(&admin), Arc::clone(queue))));
         }
     }
 }
 
-async fn retry_and_pause(shared: Arc<Shared>, entry: Arc<QueueEntry>) {
-    if !is_led_here(&shared, &entry).await {
+async fn retry_and_pause(admin: Arc<Admin>, entry: Arc<QueueEntry>) {
+    let shared = &admin.shared;
+    if !is_led_here(&admin, &entry).await {
         return;
     }
     let queue = QueueAccess::new(&shared, entry);
@@ -63,6 +65,6 @@ async fn retry_and_pause(shared: Arc<Shared>, entry: Arc<QueueEntry>) {
     job::run_quietly(&shared, queue, spec).await;
     let pause = (started.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
     // The task must not keep a stopped node alive.
-    drop(shared);
+    drop(admin);
     sleep(pause).await;
 }

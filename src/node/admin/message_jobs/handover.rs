@@ -12,9 +12,9 @@ use super::jobs::MessageJob;
 use super::queue_access::{AccessError, find_leader};
 use crate::broker::ids::{Home, NodeId};
 use crate::broker::topology::QueueEntry;
+use crate::node::admin::Admin;
 use crate::node::admin::control::{ControlError, ask_manager};
-use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
-use crate::node::shared::Shared;
+use crate::node::admin::node_requests::{NodeRequest, read_response};
 
 /// The job fails if its queue has no reachable leader for this time.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(300);
@@ -23,11 +23,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Waits for the next leader and passes the job to it. Returns that node, which may be this one again, or `None` if the
 /// job was cancelled.
 pub(super) async fn follow_leader(
-    shared: &Shared,
+    admin: &Admin,
     queue: &QueueEntry,
     job: &MessageJob,
     position: &JobPosition,
 ) -> Result<Option<NodeId>, String> {
+    let shared = &admin.shared;
     let until = Instant::now() + LEADER_TIMEOUT;
     while matches!(queue.home, Home::Group(_)) && Instant::now() < until && !shared.is_stopping() {
         sleep(RETRY_INTERVAL).await;
@@ -37,7 +38,7 @@ pub(super) async fn follow_leader(
         if shared.topology().queue_by_id(queue.id).is_none() {
             return Err(AccessError::Deleted.into());
         }
-        let Ok(leader) = find_leader(shared, queue).await else { continue };
+        let Ok(leader) = find_leader(admin, queue).await else { continue };
         if leader == shared.own_node() {
             return Ok(Some(leader));
         }
@@ -45,11 +46,11 @@ pub(super) async fn follow_leader(
         status.handovers += 1;
         let id = status.id.clone();
         let request = JobRequest::Continue(Box::new(status), position.clone());
-        if let Ok(JobResponse::Job(_)) = ask_node(shared, leader, request).await {
-            shared.admin.message_jobs.remove(job);
+        if let Ok(JobResponse::Job(_)) = ask_node(admin, leader, request).await {
+            admin.message_jobs.remove(job);
             if job.is_cancelled() {
                 // The cancellation arrived during the handover. If this fails, the operator sees the job running.
-                let _ = ask_node(shared, leader, JobRequest::Cancel(id)).await;
+                let _ = ask_node(admin, leader, JobRequest::Cancel(id)).await;
             }
             return Ok(Some(leader));
         }
@@ -59,12 +60,10 @@ pub(super) async fn follow_leader(
 
 /// Sends a request to another node.
 pub(super) async fn ask_node(
-    shared: &Shared,
+    admin: &Admin,
     node: NodeId,
     request: JobRequest,
 ) -> Result<JobResponse, ControlError> {
-    match ask_manager(shared, &AdminRequest::MessageJob { to: node, request: Box::new(request) }).await? {
-        AdminResponse::MessageJob(answer) => Ok(answer),
-        _ => Err(ControlError::Stopping),
-    }
+    let response = ask_manager(admin, &NodeRequest::MessageJob(Box::new(request)).to(Some(node))).await?;
+    read_response(&response).ok_or(ControlError::Stopping)
 }

@@ -19,13 +19,14 @@ use super::{Yielding, read_message};
 use crate::broker::batch;
 use crate::broker::exit::Exit;
 use crate::broker::queue::{BrowseRequest, MessageState, Operation, OperationResult, is_before_ends};
+use crate::node::admin::Admin;
 use crate::node::admin::message_jobs::job_request::{
     JobAction, JobPosition, JobSpec, JobState, JobStatus, TransferDestination,
 };
 use crate::node::admin::message_jobs::jobs::MessageJob;
-use crate::node::queues::requests::{OperatorRequest, PublishSource, ReplyTo};
+use crate::node::base::requests::{OperatorRequest, PublishSource, ReplyTo};
+use crate::node::base::shared::Shared;
 use crate::node::queues::transfer::TaskTransfers;
-use crate::node::shared::Shared;
 
 /// The job is aborted after this number of messages that could not be moved.
 const FAILED_MAX: u64 = 1000;
@@ -41,7 +42,8 @@ const ALARM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) const CONFIRM_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// Runs the job and records its result.
-pub(super) async fn run(shared: &Arc<Shared>, queue: QueueAccess, job: &MessageJob, position: JobPosition) {
+pub(super) async fn run(admin: &Arc<Admin>, queue: QueueAccess, job: &MessageJob, position: JobPosition) {
+    let shared = &admin.shared;
     let JobStatus { id, spec, handovers, .. } = job.status().clone();
     tracing::info!(
         job = id,
@@ -60,7 +62,7 @@ pub(super) async fn run(shared: &Arc<Shared>, queue: QueueAccess, job: &MessageJ
             Err(Interruption::Failed(reason)) => break Err(reason),
             Err(Interruption::LeaderMoved) => {}
         }
-        match follow_leader(shared, &job_run.queue.entry, job, &job_run.position).await {
+        match follow_leader(admin, &job_run.queue.entry, job, &job_run.position).await {
             Ok(Some(leader)) if leader == shared.own_node() => {}
             Ok(Some(leader)) => {
                 tracing::info!(

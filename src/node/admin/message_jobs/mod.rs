@@ -37,14 +37,15 @@ use warren_machine::task;
 
 use crate::broker::batch::{self, Role};
 use crate::broker::queue::{BrowseRequest, MessageState};
+use crate::node::admin::Admin;
 use crate::node::admin::message_jobs::found_message::FoundMessage;
 use crate::node::admin::message_jobs::job_request::{
     JobPosition, JobRequest, JobResponse, JobSpec, JobState, JobStatus, MessageSearch, QueueName,
     SearchResult,
 };
 use crate::node::admin::message_jobs::jobs::MessageJob;
-use crate::node::clock::Clock;
-use crate::node::shared::Shared;
+use crate::node::base::clock::Clock;
+use crate::node::base::shared::Shared;
 
 /// Time after which long work lets other tasks run.
 const YIELD_INTERVAL_US: u64 = 1000;
@@ -52,32 +53,33 @@ const YIELD_INTERVAL_US: u64 = 1000;
 const BYTES_PER_CLOCK_READ: usize = 4096;
 
 /// Handles a request if this node leads the queue.
-pub(crate) async fn handle_request(shared: &Arc<Shared>, request: JobRequest) -> JobResponse {
-    try_request(shared, request).await.unwrap_or_else(|error| error)
+pub(crate) async fn handle_request(admin: &Arc<Admin>, request: JobRequest) -> JobResponse {
+    try_request(admin, request).await.unwrap_or_else(|error| error)
 }
 
-async fn try_request(shared: &Arc<Shared>, request: JobRequest) -> Result<JobResponse, JobResponse> {
-    let jobs = &shared.admin.message_jobs;
+async fn try_request(admin: &Arc<Admin>, request: JobRequest) -> Result<JobResponse, JobResponse> {
+    let shared = &admin.shared;
+    let jobs = &admin.message_jobs;
     match request {
         JobRequest::Search(name, search) => {
-            let found = search_messages(shared, own_queue(shared, &name).await?, search).await;
+            let found = search_messages(shared, own_queue(admin, &name).await?, search).await;
             found.map(JobResponse::Findings).map_err(JobResponse::Rejected)
         }
         JobRequest::Operate(name, operation) => {
-            let result = operations::run(shared, own_queue(shared, &name).await?, operation).await;
+            let result = operations::run(&admin.shared, own_queue(admin, &name).await?, operation).await;
             result.map(JobResponse::Operated).map_err(JobResponse::Rejected)
         }
-        JobRequest::Begin(spec) => start_job(shared, own_queue(shared, &spec.name).await?, spec),
+        JobRequest::Begin(spec) => start_job(admin, own_queue(admin, &spec.name).await?, spec),
         JobRequest::Continue(status, position) => {
-            continue_job(shared, own_queue(shared, &status.spec.name).await?, *status, position)
+            continue_job(admin, own_queue(admin, &status.spec.name).await?, *status, position)
         }
         JobRequest::Groups(name, filter, from) => {
-            let counted = undeliverable::count(shared, own_queue(shared, &name).await?, &filter, from).await;
+            let counted = undeliverable::count(shared, own_queue(admin, &name).await?, &filter, from).await;
             let (groups, next) = counted.map_err(|error| JobResponse::Rejected(error.into()))?;
             Ok(JobResponse::Groups(groups, next))
         }
         JobRequest::Read(name, request) => {
-            let page = backup::read::read(shared, own_queue(shared, &name).await?, request).await;
+            let page = backup::read::read(shared, own_queue(admin, &name).await?, request).await;
             page.map(JobResponse::Records).map_err(JobResponse::Rejected)
         }
         JobRequest::Jobs => {
@@ -92,9 +94,10 @@ async fn try_request(shared: &Arc<Shared>, request: JobRequest) -> Result<JobRes
 }
 
 /// Returns access to a queue that this node leads.
-async fn own_queue(shared: &Arc<Shared>, name: &QueueName) -> Result<QueueAccess, JobResponse> {
+async fn own_queue(admin: &Arc<Admin>, name: &QueueName) -> Result<QueueAccess, JobResponse> {
+    let shared = &admin.shared;
     let entry = name.find(&shared.topology()).map_err(JobResponse::NotFound)?;
-    let leader = find_leader(shared, &entry).await.map_err(JobResponse::Rejected)?;
+    let leader = find_leader(admin, &entry).await.map_err(JobResponse::Rejected)?;
     if leader != shared.own_node() {
         let node = shared.node_name(leader);
         let text =
@@ -237,32 +240,29 @@ fn found_message(
     }
 }
 
-fn start_job(
-    shared: &Arc<Shared>,
-    queue: QueueAccess,
-    mut spec: JobSpec,
-) -> Result<JobResponse, JobResponse> {
+fn start_job(admin: &Arc<Admin>, queue: QueueAccess, mut spec: JobSpec) -> Result<JobResponse, JobResponse> {
+    let shared = &admin.shared;
     prepare_filter(&mut spec.filter, &queue).map_err(JobResponse::Rejected)?;
     transfers::check_destination(shared, &spec).map_err(JobResponse::NotFound)?;
-    let job = shared.admin.message_jobs.begin(shared.own_node(), spec, shared.clock.now_ms());
+    let job = admin.message_jobs.begin(shared.own_node(), spec, shared.clock.now_ms());
     let job = job.map_err(JobResponse::Rejected)?;
     let position = JobPosition::start_of(queue.entry.id);
-    Ok(spawn_job(shared, queue, job, position))
+    Ok(spawn_job(admin, queue, job, position))
 }
 
 /// Records a job for undeliverable messages in a vhost that has never had any, and so has no queue for them.
-fn finish_empty_job(shared: &Shared, mut spec: JobSpec) -> Result<JobStatus, JobResponse> {
+fn finish_empty_job(admin: &Admin, mut spec: JobSpec) -> Result<JobStatus, JobResponse> {
+    let shared = &admin.shared;
     spec.filter.prepare().map_err(JobResponse::Rejected)?;
     transfers::check_destination(shared, &spec).map_err(JobResponse::NotFound)?;
     let now_ms = shared.clock.now_ms();
-    let job =
-        shared.admin.message_jobs.begin(shared.own_node(), spec, now_ms).map_err(JobResponse::Rejected)?;
+    let job = admin.message_jobs.begin(shared.own_node(), spec, now_ms).map_err(JobResponse::Rejected)?;
     job.end(JobState::Finished, now_ms);
     Ok(status(shared, &job))
 }
 
 fn continue_job(
-    shared: &Arc<Shared>,
+    admin: &Arc<Admin>,
     queue: QueueAccess,
     mut status: JobStatus,
     position: JobPosition,
@@ -271,21 +271,21 @@ fn continue_job(
         return Err(JobResponse::NotFound(queue_access::AccessError::Deleted.into()));
     }
     prepare_filter(&mut status.spec.filter, &queue).map_err(JobResponse::Rejected)?;
-    let started_ms = shared.clock.node_ms_of(status.started_ms);
-    Ok(match shared.admin.message_jobs.take_over(JobStatus { started_ms, ..status.clone() }) {
-        Some(job) => spawn_job(shared, queue, job, position),
+    let started_ms = admin.shared.clock.node_ms_of(status.started_ms);
+    Ok(match admin.message_jobs.take_over(JobStatus { started_ms, ..status.clone() }) {
+        Some(job) => spawn_job(admin, queue, job, position),
         None => JobResponse::Job(Box::new(status)),
     })
 }
 
 #[expect(clippy::disallowed_methods, reason = "each job runs in its own task")]
 fn spawn_job(
-    shared: &Arc<Shared>,
+    admin: &Arc<Admin>,
     queue: QueueAccess,
     job: Arc<MessageJob>,
     position: JobPosition,
 ) -> JobResponse {
-    let (status, shared) = (status(shared, &job), Arc::clone(shared));
-    task::spawn(async move { job::run(&shared, queue, &job, position).await });
+    let (status, admin) = (status(&admin.shared, &job), Arc::clone(admin));
+    task::spawn(async move { job::run(&admin, queue, &job, position).await });
     JobResponse::Job(Box::new(status))
 }

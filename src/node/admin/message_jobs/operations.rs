@@ -9,7 +9,7 @@ use super::queue_access::QueueAccess;
 use super::search_messages;
 use crate::broker::arguments::StreamStart;
 use crate::broker::queue::{Operation, OperationResult};
-use crate::node::shared::Shared;
+use crate::node::base::shared::Shared;
 
 /// A message gets a new number when it is rescheduled, replaced or checked. Its ID is then looked up again.
 const LOOKUPS_MAX: usize = 10;

@@ -15,7 +15,7 @@ use crate::broker::queue::{
     BrowseRequest, BrowsedMessage, MessageState, Operation, OperationResult, RecordLocation, records_in_chunk,
 };
 use crate::broker::undeliverable::Undeliverable;
-use crate::node::shared::Shared;
+use crate::node::base::shared::Shared;
 
 /// A full page from the beginning of a queue. A shard returns one in well under a millisecond.
 pub(super) const FIRST_PAGE: BrowseRequest =

@@ -5,18 +5,21 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use crate::broker::ids::GroupId;
 use crate::broker::ids::{Home, NodeId};
 use crate::broker::queue::{
     BrowsePage, BrowseRequest, BrowsedMessage, Operation, OperationResult, QueueCounts,
 };
 use crate::broker::topology::QueueEntry;
+use crate::node::admin::Admin;
 use crate::node::admin::control::ask_manager;
+use crate::node::base::cluster::ClusterState;
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::requests::{OperatorRequest, QueueRequest, QueueResponse, ReplyTo};
+use crate::node::base::shared::Shared;
 use crate::node::cluster::inputs::{GroupControl, GroupInput};
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
-use crate::node::inputs::ShardInput;
-use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{OperatorRequest, QueueRequest, QueueResponse, ReplyTo};
-use crate::node::shared::Shared;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AccessError {
@@ -44,19 +47,15 @@ pub(crate) struct QueueAccess {
 #[derive(Clone)]
 enum QueueMailbox {
     Shard(Arc<Mailbox<ShardInput>>),
-    Group(Arc<Mailbox<GroupInput>>),
+    Group(Arc<ClusterState>, GroupId),
 }
 
 impl QueueAccess {
     /// Returns access to a queue for which [`find_leader`] has returned this node.
     pub(super) fn new(shared: &Shared, entry: Arc<QueueEntry>) -> Self {
-        let group = match (&shared.cluster, entry.home) {
-            (Some(cluster), Home::Group(group)) => cluster.group(group),
-            _ => None,
-        };
-        let mailbox = match group {
-            Some(group) => QueueMailbox::Group(Arc::clone(group)),
-            None => QueueMailbox::Shard(Arc::clone(shared.shard(entry.target()))),
+        let mailbox = match (&shared.cluster, entry.home) {
+            (Some(cluster), Home::Group(group)) => QueueMailbox::Group(Arc::clone(cluster), group),
+            _ => QueueMailbox::Shard(Arc::clone(shared.shard(entry.target()))),
         };
         Self { entry, mailbox }
     }
@@ -122,7 +121,7 @@ impl QueueAccess {
         let input = ShardInput::Request(self.entry.id, request.into(), reply_to);
         match &self.mailbox {
             QueueMailbox::Shard(mailbox) => mailbox.push(input),
-            QueueMailbox::Group(mailbox) => mailbox.push(GroupInput::Inspect(Box::new(input))),
+            QueueMailbox::Group(cluster, group) => cluster.groups().inspect(*group, input),
         }
     }
 }
@@ -131,13 +130,13 @@ impl QueueAccess {
 ///
 /// # Errors
 /// When there is no leader, as far as this node can find out.
-pub(crate) async fn find_leader(shared: &Shared, entry: &QueueEntry) -> Result<NodeId, String> {
-    let mut leader = known_leader(shared, entry).await;
+pub(crate) async fn find_leader(admin: &Admin, entry: &QueueEntry) -> Result<NodeId, String> {
+    let mut leader = known_leader(admin, entry).await;
     // A node that takes no part in the group must ask the others.
     if leader.is_none()
         && let Home::Group(group) = entry.home
         && let Ok(AdminResponse::Status(status)) =
-            ask_manager(shared, &AdminRequest::Status { queues: false }).await
+            ask_manager(admin, &AdminRequest::Status { queues: false }).await
     {
         let found = status.groups.iter().find(|found| found.group == group && found.has_leader());
         leader = found.map(|found| found.leader);
@@ -145,12 +144,12 @@ pub(crate) async fn find_leader(shared: &Shared, entry: &QueueEntry) -> Result<N
     leader.ok_or_else(|| format!("queue '{}' has no leader at the moment", entry.name))
 }
 
-pub(crate) async fn is_led_here(shared: &Shared, entry: &QueueEntry) -> bool {
-    known_leader(shared, entry).await == Some(shared.own_node())
+pub(crate) async fn is_led_here(admin: &Admin, entry: &QueueEntry) -> bool {
+    known_leader(admin, entry).await == Some(admin.shared.own_node())
 }
 
-async fn known_leader(shared: &Shared, entry: &QueueEntry) -> Option<NodeId> {
-    let Some(cluster) = &shared.cluster else { return Some(shared.own_node()) };
+async fn known_leader(admin: &Admin, entry: &QueueEntry) -> Option<NodeId> {
+    let Some(cluster) = &admin.cluster else { return Some(admin.shared.own_node()) };
     match entry.home {
         Home::Node(node) => Some(node),
         Home::Group(group) => {

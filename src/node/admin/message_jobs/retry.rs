@@ -22,10 +22,10 @@ use crate::broker::ids::TargetQueue;
 use crate::broker::rights::Right;
 use crate::broker::topology::{RouteError, RouteQuery, remove_repeated_keys};
 use crate::broker::undeliverable::{Reason, SourceKind, Undeliverable};
+use crate::node::base::requests::PublishSource;
+use crate::node::base::shared::Shared;
 use crate::node::clients::auth::{ObjectKind, VhostAccess, access_refused};
-use crate::node::queues::requests::PublishSource;
 use crate::node::queues::transfer::TaskTransfers;
-use crate::node::shared::Shared;
 use crate::protocol::properties::{self, Properties};
 
 /// The retries of one page of messages.

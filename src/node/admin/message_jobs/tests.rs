@@ -1,5 +1,6 @@
 //! Tests of message pages and jobs. Queues without a shard answer the requests.
 
+use crate::node::admin::Admin;
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,11 +23,11 @@ use crate::node::admin::message_jobs::job_request::{
     JobAction, JobPosition, JobSpec, JobState, QueueName, TransferDestination,
 };
 use crate::node::admin::message_jobs::jobs::MessageJob;
-use crate::node::clock::Clock;
-use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::{OperatorRequest, PublishSource, QueueRequest, QueueResponse, ReplyTo};
-use crate::node::resources::resource_alarm::Resource;
-use crate::node::shared::Shared;
+use crate::node::base::clock::Clock;
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::requests::{OperatorRequest, PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::node::base::resources::resource_alarm::Resource;
+use crate::node::base::shared::Shared;
 
 const FROM: &str = "from";
 const TO: &str = "to";
@@ -34,6 +35,7 @@ const TO: &str = "to";
 /// A node with one shard, whose queues are in this struct.
 struct TestQueues {
     shared: Arc<Shared>,
+    admin: Arc<Admin>,
     queues: BTreeMap<QueueId, Queue>,
     chunks: BTreeMap<u64, Bytes>,
     /// Number of messages that consumers take before the next claim.
@@ -59,6 +61,7 @@ impl TestQueues {
         }
         let shared = Arc::new(Shared::single_node(Config::load(None).unwrap(), Clock::start(), topology, 1));
         Self {
+            admin: Admin::of_single_node(&shared),
             shared,
             queues,
             chunks: BTreeMap::new(),
@@ -120,12 +123,12 @@ impl TestQueues {
             dry_run: false,
             user: "guest".to_owned(),
         };
-        self.shared.admin.message_jobs.begin(1, spec, 0).unwrap()
+        self.admin.message_jobs.begin(1, spec, 0).unwrap()
     }
 
     async fn run(&mut self, job: &Arc<MessageJob>) {
-        let (shared, queue) = (Arc::clone(&self.shared), self.access());
-        self.serve(job::run(&shared, queue.clone(), job, JobPosition::start_of(queue.entry.id))).await;
+        let (admin, queue) = (Arc::clone(&self.admin), self.access());
+        self.serve(job::run(&admin, queue.clone(), job, JobPosition::start_of(queue.entry.id))).await;
     }
 
     /// Answers requests to the shard until `work` is done.
@@ -292,8 +295,8 @@ async fn moves_wait_for_resource_alarms() {
     queues.fill(0..3, 8);
     queues.shared.resources.alarms.set(Resource::Disk, true);
     let job = queues.begin(move_all(), None);
-    let (shared, queue) = (Arc::clone(&queues.shared), queues.access());
-    let mut run = pin!(job::run(&shared, queue.clone(), &job, JobPosition::start_of(queue.entry.id)));
+    let (admin, queue) = (Arc::clone(&queues.admin), queues.access());
+    let mut run = pin!(job::run(&admin, queue.clone(), &job, JobPosition::start_of(queue.entry.id)));
     assert!(queues.serve(tokio::time::timeout(Duration::from_secs(60), run.as_mut())).await.is_err());
     assert_eq!((queues.bodies(TO), queues.bodies(FROM)), (vec![], vec![0, 1, 2]));
     let deletion = queues.begin(JobAction::Delete, Some(1));
@@ -303,7 +306,7 @@ async fn moves_wait_for_resource_alarms() {
     cancelled.cancel();
     queues.run(&cancelled).await;
     assert_eq!(cancelled.status().done, 0);
-    shared.resources.alarms.set(Resource::Disk, false);
+    admin.shared.resources.alarms.set(Resource::Disk, false);
     queues.serve(run).await;
     assert_eq!((queues.bodies(TO), queues.bodies(FROM)), (vec![1, 2], vec![]));
 }

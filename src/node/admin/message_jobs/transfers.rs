@@ -8,9 +8,9 @@ use crate::broker::delay;
 use crate::broker::ids::TargetQueue;
 use crate::broker::topology::{QueueEntry, RouteError, RouteInfo, RouteQuery};
 use crate::node::admin::message_jobs::job_request::{JobSpec, TransferDestination};
+use crate::node::base::shared::Shared;
 use crate::node::queues::shard;
 use crate::node::queues::transfer::TaskTransfers;
-use crate::node::shared::Shared;
 use crate::protocol::properties::Properties;
 use crate::protocol::table;
 

@@ -16,8 +16,8 @@ use crate::broker::queue::BrowseRequest;
 use crate::broker::rights::Right;
 use crate::broker::topology::{QueueEntry, VhostQueue};
 use crate::broker::undeliverable::{Reason, SourceKind, Undeliverable};
+use crate::node::base::shared::Shared;
 use crate::node::clients::auth::VhostAccess;
-use crate::node::shared::Shared;
 
 /// Counting stops at this number of groups. Each queue with a generated name may add one.
 const GROUPS_MAX: usize = 5000;

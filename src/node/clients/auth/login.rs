@@ -7,8 +7,9 @@ use std::time::Duration;
 use super::passwords::run_hashing;
 use super::{Identity, LoginError, LoginProtocol, Oauth};
 use crate::broker::topology::User;
-use crate::node::admin::events::emit::text;
-use crate::node::shared::Shared;
+use crate::node::base::events::emit::text;
+use crate::node::base::shared::Shared;
+use crate::node::clients::Clients;
 
 /// Maximum time that an attempt waits for others with the same user and address. Together with the delay of a
 /// refusal, it may exceed the handshake timeout, which does not run during a login.
@@ -37,15 +38,16 @@ impl LoginSource {
 /// # Errors
 /// Returns the reason for the log; do not send it to the client.
 pub(crate) async fn authenticate(
-    shared: &Arc<Shared>,
+    clients: &Arc<Clients>,
     protocol: LoginProtocol,
     name: &str,
     password: &[u8],
     source: LoginSource,
 ) -> Result<Identity, LoginError> {
-    if let Some(oauth) = shared.logins.oauth.load_full().filter(|_| Oauth::is_token(password)) {
+    let shared = &clients.shared;
+    if let Some(oauth) = clients.logins.oauth.load_full().filter(|_| Oauth::is_token(password)) {
         let found = check_token(shared, &oauth, password, source).await;
-        record(shared, protocol, name, source, found.is_ok());
+        record(clients, protocol, name, source, found.is_ok());
         return found;
     }
     let user = find_user(shared, name, source).and_then(|user| {
@@ -59,19 +61,19 @@ pub(crate) async fn authenticate(
         Ok(user)
     });
     if let Ok(user) = &user
-        && shared.logins.passwords.is_known(name, &user.password_hash, password)
+        && clients.logins.passwords.is_known(name, &user.password_hash, password)
     {
-        record(shared, protocol, name, source, true);
+        record(clients, protocol, name, source, true);
         return Ok(Identity::of(user));
     }
-    let turn = shared.logins.attempts.turn(protocol, source.address, name, shared.clock.steady_ms());
+    let turn = clients.logins.attempts.turn(protocol, source.address, name, shared.clock.steady_ms());
     let Ok(_turn) = tokio::time::timeout(TURN_TIMEOUT, turn.acquire()).await else {
-        record(shared, protocol, name, source, false);
+        record(clients, protocol, name, source, false);
         return Err(LoginError::new("too many failed attempts"));
     };
     let started_ms = shared.clock.steady_ms();
-    let found = check_password(shared, user, password).await;
-    let refusal_delay_ms = record(shared, protocol, name, source, found.is_ok());
+    let found = check_password(clients, user, password).await;
+    let refusal_delay_ms = record(clients, protocol, name, source, found.is_ok());
     if found.is_err() {
         // Measured from the start, so that the time does not show whether the user exists.
         let delay_ms = (started_ms + refusal_delay_ms).saturating_sub(shared.clock.steady_ms());
@@ -81,23 +83,30 @@ pub(crate) async fn authenticate(
 }
 
 async fn check_password(
-    shared: &Arc<Shared>,
+    clients: &Arc<Clients>,
     user: Result<User, LoginError>,
     password: &[u8],
 ) -> Result<Identity, LoginError> {
     let user = user?;
-    let (checker, password) = (Arc::clone(shared), password.to_vec());
+    let (checker, password) = (Arc::clone(clients), password.to_vec());
     let (name, hash) = (Arc::clone(&user.name), user.password_hash.clone());
     let right = run_hashing(move || checker.logins.passwords.verify(&name, &hash, &password)).await;
     if right.unwrap_or(false) { Ok(Identity::of(&user)) } else { Err(LoginError::new("wrong password")) }
 }
 
 /// Counts an attempt. Returns the delay of the refusal if it has failed.
-fn record(shared: &Shared, protocol: LoginProtocol, user: &str, source: LoginSource, is_right: bool) -> u64 {
+fn record(
+    clients: &Clients,
+    protocol: LoginProtocol,
+    user: &str,
+    source: LoginSource,
+    is_right: bool,
+) -> u64 {
+    let shared = &clients.shared;
     let event = if is_right { "user.authentication.success" } else { "user.authentication.failure" };
     let address = source.address;
     shared.emit_event(event, || vec![("name", text(user)), ("peer_host", text(&address.to_string()))]);
-    shared.logins.attempts.record(protocol, address, user, is_right, shared.clock.steady_ms())
+    clients.logins.attempts.record(protocol, address, user, is_right, shared.clock.steady_ms())
 }
 
 /// Checks an access token and ignores the user name sent with it.
@@ -105,17 +114,18 @@ fn record(shared: &Shared, protocol: LoginProtocol, user: &str, source: LoginSou
 /// # Errors
 /// Returns the reason for the log; do not send it to the client.
 pub(crate) async fn authenticate_token(
-    shared: &Arc<Shared>,
+    clients: &Arc<Clients>,
     protocol: LoginProtocol,
     token: &[u8],
     source: LoginSource,
 ) -> Result<Identity, LoginError> {
-    let outcome = match shared.logins.oauth.load_full() {
+    let shared = &clients.shared;
+    let outcome = match clients.logins.oauth.load_full() {
         Some(oauth) => check_token(shared, &oauth, token, source).await,
         None => Err(LoginError::new("logins with tokens are disabled (security.oauth2)")),
     };
     let name = outcome.as_ref().map_or("", |identity| &identity.name);
-    shared.logins.attempts.record(protocol, source.address, name, outcome.is_ok(), shared.clock.steady_ms());
+    clients.logins.attempts.record(protocol, source.address, name, outcome.is_ok(), shared.clock.steady_ms());
     outcome
 }
 
@@ -135,13 +145,14 @@ async fn check_token(
 /// # Errors
 /// If the user does not exist or may not connect from this address.
 pub(super) fn authenticate_without_password(
-    shared: &Shared,
+    clients: &Clients,
     name: &str,
     source: LoginSource,
 ) -> Result<Identity, LoginError> {
+    let shared = &clients.shared;
     let found = find_user(shared, name, source).map(|user| Identity::of(&user));
     let now_ms = shared.clock.steady_ms();
-    shared.logins.attempts.record(LoginProtocol::Amqp, source.address, name, found.is_ok(), now_ms);
+    clients.logins.attempts.record(LoginProtocol::Amqp, source.address, name, found.is_ok(), now_ms);
     found
 }
 

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use super::login::{authenticate, authenticate_without_password};
 use super::{Identity, LoginError, LoginProtocol};
 use crate::config::CertificateUser;
+use crate::node::base::shared::Shared;
+use crate::node::clients::Clients;
 use crate::node::clients::client_endpoint::ClientEndpoint;
-use crate::node::shared::Shared;
 
 /// The client certificate names the user.
 const EXTERNAL: &str = "EXTERNAL";
@@ -28,24 +29,25 @@ pub(crate) fn additional_mechanisms(
 /// # Errors
 /// Returns the reason for the log; do not send it to the client.
 pub(crate) async fn authenticate_client(
-    shared: &Arc<Shared>,
+    clients: &Arc<Clients>,
     endpoint: &ClientEndpoint,
     mechanism: &str,
     user: &str,
     password: &[u8],
 ) -> Result<Identity, LoginError> {
-    shared.admin.testing.wait_for_reset().await;
+    let shared = &clients.shared;
+    drop(clients.logins.reset.read().await);
     let source = endpoint.login_source();
     match mechanism {
         EXTERNAL => match certificate_name(shared, endpoint) {
-            Some(name) => authenticate_without_password(shared, &name, source),
+            Some(name) => authenticate_without_password(clients, &name, source),
             None => Err(LoginError::new("the certificate contains no user name")),
         },
         ANONYMOUS => match &shared.config.security.anonymous_user {
-            Some(name) => authenticate_without_password(shared, name, source),
+            Some(name) => authenticate_without_password(clients, name, source),
             None => Err(LoginError::new("anonymous login is disabled")),
         },
-        _ => authenticate(shared, LoginProtocol::Amqp, user, password, source).await,
+        _ => authenticate(clients, LoginProtocol::Amqp, user, password, source).await,
     }
 }
 

@@ -43,11 +43,24 @@ pub(crate) struct Logins {
     pub(crate) attempts: LoginThrottle,
     /// Checks access tokens, if OAuth 2.0 is enabled.
     pub(crate) oauth: ArcSwapOption<Oauth>,
+    /// Held for writing while a test resets the broker. A client that reconnects at once would otherwise find no vhost.
+    pub(crate) reset: tokio::sync::RwLock<()>,
 }
 
 impl Logins {
     pub(crate) fn new(config: &Config) -> Self {
         let oauth = config.security.oauth2.clone().map(Oauth::new).map(Arc::new);
         Self { oauth: ArcSwapOption::new(oauth), ..Self::default() }
+    }
+
+    /// Applies a changed `security.oauth2`. The configuration contains the content of the keys, so this detects changed
+    /// files too.
+    pub(crate) fn reconfigure(&self, previous: &Config, config: &Config) {
+        if previous.security.oauth2 != config.security.oauth2 {
+            tracing::info!(
+                "security.oauth2 or one of its files changed: applying it to new logins with tokens"
+            );
+            self.oauth.store(config.security.oauth2.clone().map(Oauth::new).map(Arc::new));
+        }
     }
 }

@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 use warren_machine::task;
 
 use super::hashes::StoredHash;
-use crate::node::concurrent_map::ConcurrentMap;
+use crate::node::base::concurrent_map::ConcurrentMap;
 
 /// Checks passwords and caches successful checks.
 ///

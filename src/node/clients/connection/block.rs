@@ -2,7 +2,7 @@
 
 use super::context::Context;
 use super::{Client, READ_BYTES_MAX};
-use crate::node::shared::Shared;
+use crate::node::base::shared::Shared;
 use crate::protocol::connection::Connection;
 
 /// How often a blocked connection is checked for a closed socket or a pending `connection.close`.

@@ -6,7 +6,7 @@ use std::task::Poll;
 use super::Client;
 use super::context::Context;
 use super::session::Session;
-use crate::node::resources::large_message_budget::Usage;
+use crate::node::base::resources::large_message_budget::Usage;
 
 /// Time after which a small decrease of the usage is reported. An idle connection wakes once after this time.
 const USAGE_REPORT_INTERVAL_MS: u64 = super::IDLE_AFTER_MS;

@@ -19,9 +19,9 @@ use crate::broker::delivery_count;
 use crate::broker::ids::{Home, TargetQueue};
 use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, ConsumerSpec, GetReply};
 use crate::broker::topology::{QueueEntry, consumer_bytes};
-use crate::node::clients::replies::REPLY_TO;
-use crate::node::errors::stopped_error;
-use crate::node::queues::requests::{ConsumeError, QueueRequest, QueueResponse};
+use crate::node::base::connections::replies::REPLY_TO;
+use crate::node::base::errors::stopped_error;
+use crate::node::base::requests::{ConsumeError, QueueRequest, QueueResponse};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::inbound::LARGE_BODY_BYTES;
 use crate::protocol::reply_code::ReplyCode;
@@ -103,7 +103,7 @@ impl Session {
         }
         let entry = self.context.find_readable_queue(name)?;
         let (bytes, bytes_max) = (consumer_bytes(&consume.arguments), self.context.shared.vhost_bytes_max());
-        self.context.shared.clients.registry.check_consumer(&entry.vhost, bytes, bytes_max)?;
+        self.context.shared.connections.registry.check_consumer(&entry.vhost, bytes, bytes_max)?;
         let timeout_ms = consumer_timeout(&consume.arguments, &entry)?;
         let spec = self.consumer_spec(number, &consume, &entry)?;
         let (id, window_bytes) = (spec.id, spec.window_bytes);
@@ -232,7 +232,7 @@ impl Session {
     pub(super) fn cancel_reply_consumer(&mut self, number: u16) {
         let consumer = self.context.channels.get(number).and_then(|channel| channel.reply_consumer.as_ref());
         let Some(consumer) = consumer else { return };
-        self.context.shared.clients.replies.remove(&consumer.name);
+        self.context.shared.connections.replies.remove(&consumer.name);
         self.drain_mailbox();
         // Repliers no longer wait for this consumer. If another channel has one, the next flush pauses them
         // again.

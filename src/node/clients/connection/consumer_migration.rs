@@ -7,8 +7,8 @@ use super::session::Session;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ConsumerId, ConsumerSpec};
 use crate::broker::topology::QueueEntry;
-use crate::node::admin::statistics::ConsumerRecord;
-use crate::node::queues::requests::{QueueRequest, QueueResponse};
+use crate::node::base::requests::{QueueRequest, QueueResponse};
+use crate::node::base::statistics::ConsumerRecord;
 
 impl Session {
     /// Whether this connection consumes from a queue or holds unacknowledged messages of it.

@@ -13,16 +13,18 @@ use crate::broker::channel::confirm::ConfirmReply;
 use crate::broker::channel::{Channel, ChannelId};
 use crate::broker::queue::SeqRange;
 use crate::broker::topology::{QueueEntry, without_line_breaks};
+use crate::node::base::inputs::ClientLink;
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::shared::Shared;
+use crate::node::clients::Clients;
 use crate::node::clients::auth::ObjectKind;
 use crate::node::clients::client_endpoint::ClientEndpoint;
-use crate::node::inputs::ClientLink;
-use crate::node::mailbox::Mailbox;
-use crate::node::shared::Shared;
 use crate::protocol::error::{AmqpError, not_found};
 use crate::protocol::reply_code::ReplyCode;
 
 pub(super) struct Context {
     pub(super) shared: Arc<Shared>,
+    pub(super) clients: Arc<Clients>,
     pub(super) link: Arc<ClientLink>,
     /// Address, TLS session and transport of the client.
     pub(super) endpoint: ClientEndpoint,
@@ -38,10 +40,11 @@ pub(super) struct Context {
 
 impl Context {
     /// Registers the link of a new client. The owner removes it from the links of the node at its end.
-    pub(super) fn new(shared: Arc<Shared>, endpoint: ClientEndpoint) -> Self {
+    pub(super) fn new(clients: Arc<Clients>, endpoint: ClientEndpoint) -> Self {
+        let shared = Arc::clone(&clients.shared);
         let outbox_bytes = shared.config.limits.outbox_bytes;
         let link = Arc::new(ClientLink { id: shared.next_id(), mailbox: Mailbox::new(outbox_bytes) });
-        shared.clients.links.insert(link.id, Arc::clone(&link));
+        shared.connections.links.insert(link.id, Arc::clone(&link));
         Self {
             link,
             endpoint,
@@ -52,6 +55,7 @@ impl Context {
             now_ms: shared.clock.now_ms(),
             steady_ms: shared.clock.steady_ms(),
             shared,
+            clients,
         }
     }
 

@@ -9,7 +9,7 @@ use crate::broker::channel::consumers::ChannelConsumer;
 use crate::broker::counts::{ExchangeCounts, MessageCounts};
 use crate::broker::queue::{ConsumerId, ConsumerSpec};
 use crate::broker::topology::{QueueEntry, consumer_bytes};
-use crate::node::admin::statistics::{
+use crate::node::base::statistics::{
     ChannelStats, ClientCounts, ConnectionActivity, ConnectionRecord, ConnectionState, ConnectionStats,
     ConsumerRecord, RecentKeys,
 };
@@ -162,7 +162,7 @@ impl Context {
             arguments,
             timeout_ms: consumer.timeout_ms,
         };
-        self.shared.clients.registry.add_consumer(self.link.id, consumer_bytes(&record.arguments));
+        self.shared.connections.registry.add_consumer(self.link.id, consumer_bytes(&record.arguments));
         events::emit_consumer_event(&self.shared, "consumer.created", &record);
         self.shared.statistics.consumers.insert(consumer.id, Arc::new(record));
         self.counters.report_soon();
@@ -170,7 +170,7 @@ impl Context {
 
     pub(super) fn unregister_consumer(&mut self, id: ConsumerId) {
         if let Some((_, record)) = self.shared.statistics.consumers.remove(&id) {
-            self.shared.clients.registry.remove_consumer(self.link.id, consumer_bytes(&record.arguments));
+            self.shared.connections.registry.remove_consumer(self.link.id, consumer_bytes(&record.arguments));
             events::emit_consumer_event(&self.shared, "consumer.deleted", &record);
         }
         self.counters.report_soon();

@@ -10,11 +10,11 @@ use super::context::{Context, queue_not_found};
 use super::direct_reply::is_reply_name;
 use crate::broker::queue::QueueCounts;
 use crate::broker::topology::{Command, Destination, without_line_breaks};
-use crate::node::admin::events::topology::publish_deletions;
+use crate::node::base::connections::replies::REPLY_TO;
+use crate::node::base::events::topology::publish_deletions;
+use crate::node::base::inputs::{AppliedCommand, DeleteQueue};
+use crate::node::base::requests::DeleteCondition;
 use crate::node::clients::auth::ObjectKind;
-use crate::node::clients::replies::REPLY_TO;
-use crate::node::inputs::{AppliedCommand, DeleteQueue};
-use crate::node::queues::requests::DeleteCondition;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 

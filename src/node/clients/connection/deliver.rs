@@ -10,7 +10,7 @@ use crate::broker::delivery_count;
 use crate::broker::delivery_templates::{DeliveryTemplate, DeliveryTemplates};
 use crate::broker::maps::Map;
 use crate::broker::queue::{ConsumerId, Delivery};
-use crate::node::queues::requests::QueueRequest;
+use crate::node::base::requests::QueueRequest;
 use crate::protocol::inbound::LARGE_BODY_BYTES;
 use crate::protocol::properties;
 

@@ -12,7 +12,9 @@ use crate::broker::batch;
 use crate::broker::channel::ReplyConsumer;
 use crate::broker::ids::node_of;
 use crate::broker::queue::ConsumerId;
-use crate::node::clients::replies::{REPLY_TO, REPLY_TO_PREFIX, ReplyRoute, Requester, reply_to_prefix};
+use crate::node::base::connections::replies::{
+    REPLY_TO, REPLY_TO_PREFIX, ReplyRoute, Requester, reply_to_prefix,
+};
 use crate::node::cluster::manager::admin_requests::AdminRequest;
 use crate::protocol::error::{AmqpError, precondition_failed};
 
@@ -34,7 +36,7 @@ impl Context {
         let name = generate_name(&reply_to_prefix(node_of(self.link.id)))?;
         let id = self.shared.next_id();
         let requester = Requester::new(self.access.vhost().to_owned(), Arc::clone(&self.link), number, id);
-        self.shared.clients.replies.add(name.clone(), requester);
+        self.shared.connections.replies.add(name.clone(), requester);
 
         let tag_bytes = Bytes::from(tag.clone());
         self.channel(number)?.reply_consumer = Some(ReplyConsumer { id, tag: tag_bytes, name });
@@ -88,14 +90,14 @@ impl Context {
         let mut names: Vec<_> = keys.iter().filter(|key| is_reply_name(key)).collect();
         names.sort_unstable();
         names.dedup();
-        let (replies, cluster) = (&self.shared.clients.replies, &self.shared.cluster);
+        let (replies, cluster) = (&self.shared.connections.replies, &self.clients.cluster);
         let is_reached = |node| cluster.as_ref().is_some_and(|cluster| cluster.peers.is_up(node));
         names.iter().filter_map(|name| replies.route(self.access.vhost(), name, is_reached)).collect()
     }
 
     /// Whether any node has a reply consumer with this name.
     async fn has_reply_consumer_anywhere(&self, name: &str) -> bool {
-        match (self.reply_routes(&[name]).pop(), &self.shared.cluster) {
+        match (self.reply_routes(&[name]).pop(), &self.clients.cluster) {
             (Some(ReplyRoute::Remote(..)), Some(cluster)) => {
                 let request = AdminRequest::HasReplyConsumer {
                     vhost: self.access.vhost().to_owned(),

@@ -2,9 +2,9 @@
 
 use amq_protocol::types::AMQPValue;
 
-use crate::node::admin::events::emit::{EventFields, number, text};
-use crate::node::admin::statistics::{ConnectionRecord, ConsumerRecord};
-use crate::node::shared::Shared;
+use crate::node::base::events::emit::{EventFields, number, text};
+use crate::node::base::shared::Shared;
+use crate::node::base::statistics::{ConnectionRecord, ConsumerRecord};
 
 pub(super) fn emit_connection_created(shared: &Shared, record: &ConnectionRecord) {
     shared.emit_event("connection.created", || {

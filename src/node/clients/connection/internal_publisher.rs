@@ -9,10 +9,11 @@ use super::publisher::Publisher;
 use crate::broker::channel::Channel;
 use crate::broker::channel::confirm::ConfirmTracker;
 use crate::broker::named;
+use crate::node::base::inputs::ClientInput;
+use crate::node::base::shared::shutdown_error;
+use crate::node::clients::Clients;
 use crate::node::clients::auth::Identity;
 use crate::node::clients::client_endpoint::ClientEndpoint;
-use crate::node::inputs::ClientInput;
-use crate::node::shared::{Shared, shutdown_error};
 use crate::protocol::error::AmqpError;
 use crate::protocol::inbound::Publish;
 use crate::protocol::reply_code::ReplyCode;
@@ -38,13 +39,13 @@ pub(crate) enum PublishOutcome {
 /// # Errors
 /// The error that a client would receive, or 541 (internal error) if the message is not confirmed in time.
 pub(crate) async fn publish(
-    shared: &Arc<Shared>,
+    clients: &Arc<Clients>,
     peer: SocketAddr,
     vhost: &str,
     identity: &Identity,
     message: &Publish<'_>,
 ) -> Result<PublishOutcome, AmqpError> {
-    let mut publish = PendingPublish::start(shared, peer, vhost, identity, message)?;
+    let mut publish = PendingPublish::start(clients, peer, vhost, identity, message)?;
     let outcome = async {
         loop {
             if let Some(outcome) = publish.outcome()? {
@@ -56,7 +57,7 @@ pub(crate) async fn publish(
     tokio::select! {
         biased;
         outcome = outcome => outcome,
-        () = shared.stopped() => Err(shutdown_error()),
+        () = clients.shared.stopped() => Err(shutdown_error()),
         () = tokio::time::sleep(CONFIRM_TIMEOUT) => {
             let text =
                 "the message was not confirmed in time: it may have been published or may still be published";
@@ -74,14 +75,14 @@ pub(crate) struct PendingPublish {
 impl PendingPublish {
     /// Publishes a message as this user of a vhost.
     pub(crate) fn start(
-        shared: &Arc<Shared>,
+        clients: &Arc<Clients>,
         peer: SocketAddr,
         vhost: &str,
         identity: &Identity,
         message: &Publish<'_>,
     ) -> Result<Self, AmqpError> {
         // Commits and rollbacks free space.
-        if let Some(reason) = shared.resources.alarms.reason()
+        if let Some(reason) = clients.shared.resources.alarms.reason()
             && !named::is_resolution(message.header)
         {
             return Err(AmqpError::channel(
@@ -89,7 +90,7 @@ impl PendingPublish {
                 format!("publishers are blocked: {reason}"),
             ));
         }
-        let context = Context::new(Arc::clone(shared), ClientEndpoint::new(peer, None));
+        let context = Context::new(Arc::clone(clients), ClientEndpoint::new(peer, None));
         let mut pending = Self { context, publisher: Publisher::default() };
         let Self { context, publisher } = &mut pending;
         context.access.log_in(identity.clone(), "");
@@ -145,6 +146,6 @@ impl PendingPublish {
 
 impl Drop for PendingPublish {
     fn drop(&mut self) {
-        self.context.shared.clients.links.remove(&self.context.link.id);
+        self.context.shared.connections.links.remove(&self.context.link.id);
     }
 }

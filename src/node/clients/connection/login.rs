@@ -7,22 +7,22 @@ use amq_protocol::protocol::{AMQPClass, channel};
 use super::context::Context;
 use super::session::Session;
 use crate::broker::topology::{UserLimits, VhostLimits};
+use crate::node::base::connections::registry::user_deleted_error;
 use crate::node::clients::auth;
 use crate::node::clients::auth::{
     LoginError, LoginProtocol, ObjectKind, VhostAccess, shorten_user_name, vhost_access_refused,
 };
-use crate::node::clients::connection_registry::user_deleted_error;
 use crate::protocol::error::AmqpError;
 use crate::protocol::inbound::Input;
 use crate::protocol::reply_code::ReplyCode;
 
 impl Session {
     pub(super) async fn login(&mut self, mechanism: &'static str, user: String, password: Vec<u8>) {
-        let Context { shared, endpoint, .. } = &mut self.context;
+        let Context { clients, endpoint, .. } = &mut self.context;
         let found = match endpoint.identity.take() {
             Some(identity) => Ok(*identity),
             // Boxed, so that its state does not stay in the task of every connection.
-            None => Box::pin(auth::authenticate_client(shared, endpoint, mechanism, &user, &password)).await,
+            None => Box::pin(auth::authenticate_client(clients, endpoint, mechanism, &user, &password)).await,
         };
         self.refresh_time();
         match found {
@@ -45,8 +45,8 @@ impl Session {
     }
 
     fn should_log_refusal(&self, user: &str, reason: &str) -> bool {
-        let Context { shared, endpoint, steady_ms, .. } = &self.context;
-        shared.logins.attempts.should_log(LoginProtocol::Amqp, endpoint.peer.ip(), user, reason, *steady_ms)
+        let Context { clients, endpoint, steady_ms, .. } = &self.context;
+        clients.logins.attempts.should_log(LoginProtocol::Amqp, endpoint.peer.ip(), user, reason, *steady_ms)
     }
 
     pub(super) fn offer_mechanisms(&mut self) {
@@ -61,7 +61,7 @@ impl Session {
         if self.context.access.identity().token.is_some() {
             let source = self.context.endpoint.login_source();
             let found =
-                auth::authenticate_token(&self.context.shared, LoginProtocol::Amqp, &secret, source).await;
+                auth::authenticate_token(&self.context.clients, LoginProtocol::Amqp, &secret, source).await;
             match found {
                 Ok(identity) if *identity.name == *self.context.access.user() => {
                     let mechanism = self.context.access.mechanism();
@@ -139,7 +139,7 @@ impl Session {
                 if self.should_log_refusal(user, reason) {
                     tracing::warn!(%peer, user, vhost, reason, "connection refused");
                 }
-                self.context.shared.clients.registry.unregister(self.context.link.id);
+                self.context.shared.connections.registry.unregister(self.context.link.id);
                 self.close_connection(&error, (10, 40)).await;
             }
         }
@@ -148,7 +148,7 @@ impl Session {
     fn enter_vhost(&self, vhost: &str) -> Result<(), AmqpError> {
         let Context { shared, link, access, .. } = &self.context;
         let (vhost_limits, user_limits) = self.connection_limits(vhost)?;
-        shared.clients.registry.register(link, vhost, vhost_limits, access.user(), user_limits)?;
+        shared.connections.registry.register(link, vhost, vhost_limits, access.user(), user_limits)?;
         // A vhost or user is deleted before its connections are looked up. This second check finds a deletion
         // that missed this connection.
         self.connection_limits(vhost).map(drop)
@@ -179,6 +179,6 @@ impl Session {
         }
         let Context { shared, link, access, .. } = &self.context;
         let limits = shared.topology().user(access.user()).map(|user| user.limits).unwrap_or_default();
-        shared.clients.registry.open_channel(link.id, limits)
+        shared.connections.registry.open_channel(link.id, limits)
     }
 }

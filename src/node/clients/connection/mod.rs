@@ -50,10 +50,11 @@ use std::task::Poll;
 use std::time::Duration;
 
 use crate::broker::named;
+use crate::node::base::connections::slots::ConnectionSlot;
+use crate::node::base::shared::shutdown_error;
+use crate::node::base::timer::Timer;
+use crate::node::clients::Clients;
 use crate::node::clients::client_endpoint::ClientEndpoint;
-use crate::node::clients::connection_slots::ConnectionSlot;
-use crate::node::shared::{Shared, shutdown_error};
-use crate::node::timer::Timer;
 use crate::protocol::inbound::Inbound;
 use session::Session;
 pub(crate) use socket::{ByteStream, Socket};
@@ -76,13 +77,13 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves a connection until it ends.
 pub(crate) async fn run(
-    shared: Arc<Shared>,
+    clients: Arc<Clients>,
     socket: Socket,
     endpoint: ClientEndpoint,
     slot: Arc<ConnectionSlot>,
 ) {
     let peer = endpoint.peer;
-    let mut client = Client::new(shared, socket, endpoint);
+    let mut client = Client::new(clients, socket, endpoint);
     client.session.slot = Some(slot);
     let reason = client.serve().await;
     client.session.budget.leave(&client.session.context);
@@ -117,8 +118,8 @@ struct Client {
 }
 
 impl Client {
-    fn new(shared: Arc<Shared>, socket: Socket, endpoint: ClientEndpoint) -> Self {
-        let mut session = Session::new(shared, endpoint);
+    fn new(clients: Arc<Clients>, socket: Socket, endpoint: ClientEndpoint) -> Self {
+        let mut session = Session::new(clients, endpoint);
         session.offer_mechanisms();
         let inbound = Inbound::new(&session.limits());
         let active_ms = session.context.now_ms;
@@ -278,7 +279,7 @@ impl Client {
     /// Waits behind the other connections with expensive routing, and then until all other tasks have run. If all
     /// these connections were ready to run, other users would wait for each of them.
     async fn wait_for_routing_turn(&mut self) {
-        let permit = self.session.context.shared.clients.routing_turns.acquire().await;
+        let permit = self.session.context.clients.routing_turns.acquire().await;
         tokio::task::yield_now().await;
         // Not kept during the turn, which may wait for other things.
         drop(permit);

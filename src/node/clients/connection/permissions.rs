@@ -9,8 +9,8 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use crate::broker::arguments::CHECK_QUEUE;
 use crate::broker::rights::Right;
 use crate::broker::topology::{Command, Destination, without_line_breaks};
+use crate::node::base::shared::Shared;
 use crate::node::clients::auth::{Identity, ObjectKind, VhostAccess, access_refused};
-use crate::node::shared::Shared;
 use crate::protocol::error::AmqpError;
 
 /// Maximum number of cached permissions, as in RabbitMQ.

@@ -8,8 +8,8 @@ use crate::broker::channel::Channel;
 use crate::broker::ids::TargetQueue;
 use crate::broker::queue::ConsumerId;
 use crate::broker::topology::Command;
-use crate::node::inputs::MetadataInput;
-use crate::node::queues::requests::QueueRequest;
+use crate::node::base::inputs::MetadataInput;
+use crate::node::base::requests::QueueRequest;
 
 /// A client with this capability only passes messages on, so the end of its channel is no failure to process them.
 /// Shovels have it. Otherwise restarting a shovel whose destination is full would use up the source's delivery limit.
@@ -76,7 +76,7 @@ impl Session {
         self.context.emit_channel_event("channel.closed", number);
         self.context.shared.statistics.count_churn(|churn| churn.channel_closed += 1);
         self.context.counters.report_soon();
-        self.context.shared.clients.registry.close_channel(self.context.link.id);
+        self.context.shared.connections.registry.close_channel(self.context.link.id);
     }
 
     /// Ends the connection: first all channels, then the exclusive queues. Later calls do nothing.
@@ -107,7 +107,7 @@ impl Session {
         shared.wait_for_dead_letters(&exclusive_queues).await;
         // Exclusive queues are deleted even if the reply cannot arrive any more.
         let _ = shared.apply(access.user(), Command::DeleteExclusiveQueues { owner: link.id }).await;
-        shared.clients.remove(link.id);
+        shared.connections.remove(link.id);
     }
 
     /// Ends all channels without consumers at once. Ending them one by one would take quadratic time, because
@@ -131,7 +131,7 @@ impl Session {
         let Context { shared, link, channels, .. } = &mut self.context;
         channels.retain(|channel| !is_idle(channel));
         shared.statistics.count_churn(|churn| churn.channel_closed += (before - channels.len()) as u64);
-        (channels.len()..before).for_each(|_| shared.clients.registry.close_channel(link.id));
+        (channels.len()..before).for_each(|_| shared.connections.registry.close_channel(link.id));
     }
 }
 
@@ -166,12 +166,12 @@ impl Drop for Session {
             shared.send(consumer.target, QueueRequest::Cancel(consumer.id));
         }
         for replies in channels.iter().filter_map(|(_, channel)| channel.reply_consumer.as_ref()) {
-            shared.clients.replies.remove(&replies.name);
+            shared.connections.replies.remove(&replies.name);
         }
         self.context.send_settled();
         let Context { shared, link, .. } = &self.context;
         let command = Command::DeleteExclusiveQueues { owner: link.id };
         shared.metadata.push(MetadataInput::Apply(Box::new(command), oneshot::channel().0));
-        shared.clients.remove(link.id);
+        shared.connections.remove(link.id);
     }
 }

@@ -17,11 +17,11 @@ use super::timeouts::AckTimeouts;
 use crate::broker::channel::Channel;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
-use crate::node::admin::statistics::ConnectionState;
+use crate::node::base::connections::slots::ConnectionSlot;
+use crate::node::base::inputs::ClientInput;
+use crate::node::base::statistics::ConnectionState;
+use crate::node::clients::Clients;
 use crate::node::clients::client_endpoint::ClientEndpoint;
-use crate::node::clients::connection_slots::ConnectionSlot;
-use crate::node::inputs::ClientInput;
-use crate::node::shared::Shared;
 use crate::protocol::connection::{Connection, Event, Limits};
 use crate::protocol::error::{AmqpError, MethodId, Scope, precondition_failed};
 use crate::protocol::inbound::{InboundError, Input};
@@ -61,8 +61,8 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) fn new(shared: Arc<Shared>, endpoint: ClientEndpoint) -> Self {
-        let config = shared.live_config.load_full();
+    pub(super) fn new(clients: Arc<Clients>, endpoint: ClientEndpoint) -> Self {
+        let config = clients.shared.live_config.load_full();
         let limits = Limits {
             frame_max: config.limits.frame_max_bytes,
             channel_max: config.limits.channel_max,
@@ -71,7 +71,7 @@ impl Session {
             body_max: config.limits.message_bytes_max,
             ..Limits::default()
         };
-        let context = Context::new(shared, endpoint);
+        let context = Context::new(clients, endpoint);
         Self {
             connection: Connection::new(
                 limits,

@@ -3,9 +3,9 @@
 use super::context::Context;
 use crate::broker::channel::Channel;
 use crate::broker::channel::unacked::{DeliverySource, Settlement};
-use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::QueueRequest;
-use crate::node::shared::Shared;
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::requests::QueueRequest;
+use crate::node::base::shared::Shared;
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 

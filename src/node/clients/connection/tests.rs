@@ -1,5 +1,6 @@
 //! Tests of a client task. The test plays the client and the shard.
 
+use crate::node::clients::Shared;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection, queue, tx};
@@ -15,10 +16,10 @@ use crate::broker::queue::{Delivery, DeliveryEntry};
 use crate::broker::rights::PermissionSpec;
 use crate::broker::topology::{Command, Topology};
 use crate::config::Config;
-use crate::node::clock::Clock;
-use crate::node::inputs::{ClientInput, ShardInput};
-use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
-use crate::node::resources::large_message_budget::Usage;
+use crate::node::base::clock::Clock;
+use crate::node::base::inputs::{ClientInput, ShardInput};
+use crate::node::base::requests::{QueueRequest, QueueResponse, ReplyTo};
+use crate::node::base::resources::large_message_budget::Usage;
 use crate::protocol::error::MethodId;
 use crate::protocol::frame;
 use crate::protocol::outbound::Outbound;
@@ -109,7 +110,7 @@ async fn play(client: impl Future<Output = ()>, script: impl Future<Output = ()>
 
 #[test]
 fn idle_connections_drop_cached_routes() {
-    let mut session = Session::new(node().0, ClientEndpoint::new(([127, 0, 0, 1], 1).into(), None));
+    let mut session = Session::new(clients(&node().0), ClientEndpoint::new(([127, 0, 0, 1], 1).into(), None));
     let mut channel = Channel::new(1);
     let version = channel.routes.version();
     assert_eq!(channel.routes.find(version, b"", b"key"), None);
@@ -123,7 +124,7 @@ fn idle_connections_drop_cached_routes() {
 
 #[test]
 fn small_changes_of_incomplete_data_are_reported_once_a_second() {
-    let mut session = Session::new(node().0, ClientEndpoint::new(([127, 0, 0, 1], 1).into(), None));
+    let mut session = Session::new(clients(&node().0), ClientEndpoint::new(([127, 0, 0, 1], 1).into(), None));
     let mut report = |kib: usize, after_ms: u64| {
         session.context.steady_ms += after_ms;
         session.budget.report(&session.context, Usage::new(kib << 10, 0));
@@ -136,8 +137,12 @@ fn small_changes_of_incomplete_data_are_reported_once_a_second() {
     assert_eq!([512, 1024, 64].map(|kib| report(kib, 1)), [512, 1024, 64]);
 }
 
-fn slot(shared: &Shared) -> Arc<ConnectionSlot> {
-    Arc::new(shared.clients.slots.take().unwrap())
+fn clients(shared: &Arc<Shared>) -> Arc<Clients> {
+    Arc::new(Clients::new(Arc::clone(shared), None))
+}
+
+fn slot(shared: &Arc<Shared>) -> Arc<ConnectionSlot> {
+    Arc::new(clients(shared).slots.take().unwrap())
 }
 
 #[tokio::test]
@@ -148,7 +153,7 @@ async fn incomplete_frame_causes_no_busy_loop() {
     let (mut peer, socket, origin) = connected().await;
     let polls = AtomicU64::new(0);
     let slot = slot(&shared);
-    let mut client = pin!(run(shared, socket, origin, slot));
+    let mut client = pin!(run(clients(&shared), socket, origin, slot));
     let counted = poll_fn(|cx| {
         polls.fetch_add(1, Ordering::Relaxed);
         client.as_mut().poll(cx)
@@ -173,7 +178,7 @@ async fn output_is_written_between_slow_requests() {
     let mut out = opening(1);
     out.method(1, &purge());
     out.method(2, &purge());
-    play(run(Arc::clone(&shared), socket, origin, slot(&shared)), async {
+    play(run(clients(&shared), socket, origin, slot(&shared)), async {
         peer.write_all(&out.buf).await.unwrap();
         for number in [1, 2] {
             let ShardInput::Request(_, QueueRequest::Purge, reply) = next_shard_input(&shared).await else {
@@ -201,7 +206,7 @@ async fn await_purged(peer: &mut TcpStream, channel: u16, message_count: u32) {
 #[tokio::test]
 async fn slow_reader_receives_all_output_of_a_closed_connection() {
     let (mut peer, socket, origin) = connected().await;
-    let Client { mut session, mut socket, .. } = Client::new(node().0, socket, origin);
+    let Client { mut session, mut socket, .. } = Client::new(clients(&node().0), socket, origin);
     session.context.output.frames.buf = vec![7; 64 << 20];
     session.close_reason = Some("over".to_owned());
     session.flush(&mut socket).unwrap();
@@ -219,7 +224,7 @@ async fn slow_reader_receives_all_output_of_a_closed_connection() {
 #[tokio::test]
 async fn slow_reader_of_a_delivery_misses_no_heartbeats() {
     let (mut peer, socket, origin) = connected().await;
-    let mut client = Client::new(node().0, socket, origin);
+    let mut client = Client::new(clients(&node().0), socket, origin);
     peer.write_all(&opening(1).buf).await.unwrap();
     while client.session.context.channels.get(2).is_none() {
         poll_fn(|cx| client.socket.poll_read_ready(cx)).await.unwrap();
@@ -265,7 +270,7 @@ async fn publish_time_is_taken_after_the_previous_request() {
     out.buf.extend_from_slice(&[frame::HEADER, 0, 2, 0, 0, 0, 18, 0, 60, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, 0]);
     out.buf.extend_from_slice(b"\x03200\xCE");
     out.buf.extend_from_slice(&[frame::BODY, 0, 2, 0, 0, 0, 1, b'x', frame::END]);
-    play(run(Arc::clone(&shared), socket, origin, slot(&shared)), async {
+    play(run(clients(&shared), socket, origin, slot(&shared)), async {
         peer.write_all(&out.buf).await.unwrap();
         let ShardInput::Request(_, QueueRequest::Purge, reply) = next_shard_input(&shared).await else {
             panic!("no purge")
@@ -337,7 +342,7 @@ async fn with_consumer(shared: &Arc<Shared>, no_ack: bool, script: impl AsyncFnO
     let consume =
         basic::Consume { queue: "q".into(), consumer_tag: "t".into(), no_ack, ..Default::default() };
     out.method(1, &AMQPClass::Basic(basic::AMQPMethod::Consume(consume)));
-    let client = Box::pin(run(Arc::clone(shared), socket, origin, slot(shared)));
+    let client = Box::pin(run(clients(shared), socket, origin, slot(shared)));
     let script = async {
         peer.write_all(&out.buf).await.unwrap();
         while next_method(&mut peer).await != BASIC_DELIVER {}
@@ -373,7 +378,7 @@ async fn assert_delivery_precedes_close(cause: impl AsyncFnOnce(&Shared, &mut Tc
         assert_eq!(next_method(peer).await, BASIC_DELIVER);
         assert_eq!(next_method(peer).await, CONNECTION_CLOSE);
         assert_eq!(
-            shared.clients.links.len(),
+            shared.connections.links.len(),
             usize::from(shared.is_stopping()),
             "a stop waits for the client"
         );
@@ -400,7 +405,7 @@ async fn a_stop_closes_the_connection_although_a_shard_has_failed() {
 #[tokio::test]
 async fn deliveries_precede_a_forced_close() {
     assert_delivery_precedes_close(async |shared, _| {
-        for client in &shared.clients.links {
+        for client in &shared.connections.links {
             client.mailbox.push(ClientInput::Close(Box::new(shutdown_error())));
         }
     })
@@ -428,7 +433,7 @@ fn tx_select() -> AMQPClass {
 async fn transactions_of_a_closed_connection_leave_the_memory_budget() {
     let (shared, _) = node();
     let (mut peer, socket, origin) = connected().await;
-    let mut client = Client::new(Arc::clone(&shared), socket, origin);
+    let mut client = Client::new(clients(&shared), socket, origin);
     let (mut out, body) = (opening(0), vec![7; 20_000]);
     out.method(1, &tx_select());
     out.publish(1, b"", b"q", false, &content_header(&body), &body);

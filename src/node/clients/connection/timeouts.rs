@@ -4,8 +4,8 @@
 use super::context::Context;
 use crate::broker::channel::unacked::{AckTimeout, DeliverySource};
 use crate::broker::topology::QueueEntry;
-use crate::node::inputs::DueReply;
-use crate::node::shared::Shared;
+use crate::node::base::inputs::DueReply;
+use crate::node::base::shared::Shared;
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 /// Maximum time between checks, because the timeout of a queue may change while messages are unacknowledged.

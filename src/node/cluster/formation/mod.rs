@@ -13,11 +13,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::broker::ids::{FIRST_NODE, NodeId};
 use crate::config::{ClusterConfig, Config};
+use crate::node::base::cluster::placement::Placement;
 use crate::node::cluster::formation::membership::{KnownMember, Membership};
 use crate::node::cluster::manager::admin_requests::{
     AdminRequest, AdminResponse, JoinedCluster, JoiningNode, LogEnd, MembershipStatus, decode, encode,
 };
-use crate::node::cluster::placement::Placement;
 use crate::node::cluster::transport::handshake::PeerIdentity;
 use crate::node::cluster::transport::{LinkOptions, send_request};
 use crate::storage::Log;

@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 
 use crate::broker::ids::{NodeId, QueueId};
 use crate::broker::queue::{ConsumerId, QueueCommand};
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::requests::QueueRequest;
 use crate::node::cluster::queue_server::remote_sessions::RemoteSessions;
-use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::QueueRequest;
 
 /// Maximum time for nodes to register their consumers again.
 pub(super) const RECOVERY_TIMEOUT_MS: u64 = 5_000;

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 
 use super::consumer_recovery::RECOVERY_TIMEOUT_MS;
 use crate::broker::ids::{NodeId, QueueId};
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::requests::QueueRequest;
 use crate::node::cluster::queue_server::remote_sessions::RemoteSessions;
-use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::QueueRequest;
 
 /// A node whose consumers may return.
 #[derive(Debug)]

@@ -98,7 +98,7 @@ impl GroupTask {
 
     fn delete_queue(&mut self, id: crate::broker::ids::QueueId) {
         self.queues.remove(&id);
-        self.shared.admin.stopped.remove_queue(id);
+        self.shared.stopped_parts.remove_queue(id);
         match &mut self.stage {
             Stage::Leader(leader) => leader.delete_queue(id, self.now_ms),
             Stage::Replica(replica) => replica.delete(id),

@@ -16,16 +16,16 @@ use super::{entry, invariants};
 use crate::broker::ids::{GroupId, NodeId, QueueId};
 use crate::broker::queue::QueueCommand;
 use crate::broker::topology::QueueEntry;
+use crate::node::base::containment::{StoppedParts, planted_panic};
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::requests::{
+    DeleteCondition, Leadership, OperatorRequest, QueueRequest, QueueResponse, ReplyTo,
+};
 use crate::node::cluster::queue_requests::QueueHome;
 use crate::node::cluster::queue_requests::RequestBatch;
 use crate::node::cluster::queue_server::remote_sessions::{NodeResponses, RemoteSessions};
-use crate::node::containment::{StoppedParts, planted_panic};
-use crate::node::inputs::ShardInput;
-use crate::node::mailbox::Mailbox;
-use crate::node::queues::recover::SKIPPED_OFFSETS;
-use crate::node::queues::requests::{
-    DeleteCondition, Leadership, OperatorRequest, QueueRequest, QueueResponse, ReplyTo,
-};
+use crate::node::queues::restore::SKIPPED_OFFSETS;
 use crate::node::queues::shard::{Shard, ShardStart, record, take_up_to};
 use crate::replication::Group;
 

@@ -12,7 +12,7 @@ use super::{GroupTask, LoadedReplica, Stage, notify_queue_client};
 use crate::broker::ids::{NODES_MAX, NodeId, QueueId};
 use crate::node::cluster::inputs::{GroupInput, QueueClientInput};
 use crate::node::cluster::peer::PeerMessage;
-use crate::node::queues::recover::restore_queue;
+use crate::node::queues::restore::restore_queue;
 use crate::replication::{Damage, Role};
 use crate::storage::{ColdStore, StorageError};
 
@@ -58,7 +58,7 @@ impl GroupTask {
         );
         let mut leader = Leader::new(group, term, row, start, recovery);
         if self.raft.group.has_unhandled_loss() {
-            leader.skip_offsets(&self.queues, &self.shared.admin.stopped, self.now_ms);
+            leader.skip_offsets(&self.queues, &self.shared.stopped_parts, self.now_ms);
         }
         self.stage = Stage::Leader(Box::new(leader));
         self.checkpoints.restart();

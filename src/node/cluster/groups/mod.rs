@@ -54,17 +54,17 @@ use self::snapshot_transfer::Snapshots;
 use crate::broker::ids::{GroupId, Home, QueueId};
 use crate::broker::queue::Queue;
 use crate::broker::topology::QueueEntry;
+use crate::node::base::containment::contain;
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::shared::Shared;
+use crate::node::base::timer::Timer;
 use crate::node::cluster::handle::Cluster;
 use crate::node::cluster::inputs::{GroupInput, QueueClientInput};
 use crate::node::cluster::peer::PeerMessage;
 use crate::node::cluster::queue_requests::QueueHome;
 use crate::node::cluster::queue_server::remote_sessions::NodeResponses;
 use crate::node::cluster::raft_driver::{OnFailure, RaftDriver};
-use crate::node::containment::contain;
-use crate::node::mailbox::Mailbox;
 use crate::node::queues::cold::ColdLink;
-use crate::node::shared::Shared;
-use crate::node::timer::Timer;
 use crate::replication::{Damage, GroupOptions, PersistentState, Work};
 use crate::storage::StorageError;
 use crate::storage::log::ReadableLog;
@@ -203,7 +203,7 @@ impl GroupTask {
         }
         self.send_responses();
         self.checkpoints.decline(&self.raft);
-        self.shared.admin.stopped.add_group(self.raft.number(), &reason);
+        self.shared.stopped_parts.add_group(self.raft.number(), &reason);
     }
 
     async fn wait(&mut self, timer: &mut Timer) {
@@ -274,7 +274,7 @@ impl GroupTask {
             Stage::AwaitsMetadata(_) | Stage::Loading => Ok(()),
             Stage::Replica(replica) => {
                 let result = replica.round(&self.queues, metadata_index, self.now_ms);
-                replica.report_panics(&self.queues, &self.shared.admin.stopped);
+                replica.report_panics(&self.queues, &self.shared.stopped_parts);
                 result
             }
             Stage::Leader(leader) => {
@@ -293,7 +293,7 @@ impl GroupTask {
 
     fn continue_checkpoint(&mut self) {
         // Only the log has the messages of a broken queue, so neither a checkpoint nor a snapshot may claim to have them.
-        if !self.shared.admin.stopped.broken_queues(Home::Group(self.raft.number())).is_empty() {
+        if !self.shared.stopped_parts.broken_queues(Home::Group(self.raft.number())).is_empty() {
             if let Stage::Replica(replica) = &mut self.stage {
                 replica.cancel_checkpoint();
             }

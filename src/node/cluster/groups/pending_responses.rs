@@ -93,8 +93,8 @@ impl PendingResponses {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::base::requests::QueueResponse;
     use crate::node::cluster::queue_requests::QueueHome;
-    use crate::node::queues::requests::QueueResponse;
 
     fn node_responses(responses: Vec<Response>) -> Vec<NodeResponses> {
         vec![(3, ResponseBatch { session: 1, home: QueueHome::Group(1), attempt: 1, responses })]

@@ -11,14 +11,14 @@ use crate::broker::ids::{GroupId, QueueId};
 use crate::broker::maps::Map;
 use crate::broker::queue::{MemoryPressure, Queue};
 use crate::broker::topology::QueueEntry;
-use crate::node::containment::{QueueStop, StoppedParts, contain};
-use crate::node::inputs::ShardInput;
-use crate::node::mailbox::Mailbox;
+use crate::node::base::containment::{QueueStop, StoppedParts, contain};
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::shared::Shared;
 use crate::node::queues::cold::ColdLink;
 use crate::node::queues::replay::{CleanStop, ReplayQueues, batches_in, replay};
 use crate::node::queues::shard::{RecordSink, ShardStart, queue_options, record};
 use crate::node::queues::spill::{CheckpointWriter, QueueMemory, TrackedQueue};
-use crate::node::shared::Shared;
 use crate::replication::{CommittedEntry, shard_of};
 use crate::storage::StorageError;
 
@@ -262,7 +262,7 @@ impl Replica {
         declared: &QueueEntries,
         now_ms: u64,
     ) -> ShardStart {
-        self.report_panics(declared, &shared.admin.stopped);
+        self.report_panics(declared, &shared.stopped_parts);
         let clean_stop = std::mem::take(&mut self.clean_stop);
         let queue_of = |(id, entry): (&QueueId, &Arc<QueueEntry>)| {
             let queue = self.queues.remove(id).map(|queue| queue.into_inner());
@@ -274,7 +274,7 @@ impl Replica {
                 queue.begin_delivery_recovery();
                 queue.take_obsolete_chunks()
             });
-            let stopped = &shared.admin.stopped;
+            let stopped = &shared.stopped_parts;
             let obsolete = finished.map_err(|reason| stopped.add_queue(entry, QueueStop::Broken, &reason));
             for first in
                 obsolete.into_iter().flatten().filter(|_| stopped.queue(*id) != Some(QueueStop::Broken))

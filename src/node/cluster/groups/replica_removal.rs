@@ -86,7 +86,7 @@ impl GroupTask {
             return;
         }
         self.next_greeting_ms = self.now_ms + GREETING_INTERVAL_MS;
-        let nodes = self.cluster.members().nodes.keys().copied().collect::<Vec<_>>();
+        let nodes = self.cluster.state.members().nodes.keys().copied().collect::<Vec<_>>();
         for node in nodes.into_iter().filter(|node| self.cluster.peers.is_up(*node)) {
             self.raft.group.check_membership(node);
         }

@@ -15,14 +15,12 @@ use super::replica_removal::RemovalStep;
 use super::row::{GroupRow, RESTORING_ROW, STATE_ROW};
 use super::{GroupTask, Stage};
 use crate::broker::ids::{NodeId, QueueId};
+use crate::node::base::resources::disk_budget::margin_bytes;
 use crate::node::cluster::inputs::GroupInput;
 use crate::node::cluster::peer::SnapshotPiece;
 use crate::node::cluster::rescue;
-use crate::node::cluster::snapshots::transfer::{
-    IncomingSnapshot, Received, SnapshotSource, SnapshotTransfers,
-};
-use crate::node::cluster::snapshots::{Piece, RestoreLink};
-use crate::node::resources::disk_budget::margin_bytes;
+use crate::node::cluster::snapshots::{IncomingSnapshot, Received, SnapshotSource, SnapshotTransfers};
+use crate::node::queues::snapshots::{Piece, RestoreLink};
 use crate::replication::{Damage, Work};
 use crate::storage::{ColdBatch, SnapshotScope};
 
@@ -417,7 +415,7 @@ impl GroupTask {
         self.cold.send();
         let (group, groups) = (u64::from(self.raft.number()), u64::from(self.cluster.layout.groups));
         // These belong to this node, whatever their numbers are.
-        let local = self.cluster.undeclared_queues();
+        let local = self.cluster.state.undeclared_queues();
         let mut number = self.shared.topology().next_queue_id().0;
         self.cold.run_after_writes(move |store| {
             let mut batch = ColdBatch::new();

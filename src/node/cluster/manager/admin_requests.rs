@@ -2,14 +2,13 @@
 //! they are rare and nodes of different versions must understand each other.
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::value::{RawValue, to_raw_value};
 
-use crate::broker::ids::{ConnectionId, GroupId, NodeId, RunNumber};
+use crate::broker::ids::{GroupId, NodeId, RunNumber};
 use crate::broker::versions::ClusterVersion;
-use crate::node::admin::message_jobs::job_request::{JobRequest, JobResponse};
-use crate::node::admin::statistics::collector::{StatsRequest, StatsResponse};
+use crate::node::base::cluster::placement::Placement;
 use crate::node::cluster::formation::membership::KnownMember;
 use crate::node::cluster::manager::cluster_status::{ClusterStatus, NodeReport};
-use crate::node::cluster::placement::Placement;
 use crate::replication::MembersChange;
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -21,14 +20,9 @@ pub(crate) enum AdminRequest {
     /// Asks for the status of the node.
     Report,
     /// Asks for the status of the cluster.
-    Status {
-        queues: bool,
-    },
+    Status { queues: bool },
     /// Moves all replicas away from a node, then removes it.
-    Leave {
-        node: String,
-        force: bool,
-    },
+    Leave { node: String, force: bool },
     /// Removes a node that is permanently lost.
     Forget {
         node: String,
@@ -39,53 +33,26 @@ pub(crate) enum AdminRequest {
     /// Lets the receiving node continue alone after the others were lost for good.
     ContinueAlone,
     /// Transfers the leadership of a group to a node.
-    TransferLeadership {
-        group: GroupId,
-        node: String,
-    },
+    TransferLeadership { group: GroupId, node: String },
     /// Reports new addresses of the sending node.
-    AddressesChanged {
-        node: NodeId,
-        name: String,
-        peer_address: String,
-        client_address: String,
-    },
+    AddressesChanged { node: NodeId, name: String, peer_address: String, client_address: String },
     /// Balances the leaders at once.
     Rebalance,
     /// Raises the cluster version if all nodes support a newer one.
     FinalizeUpgrade,
     /// Starts (`true`) or ends draining a node.
-    Drain {
-        node: Option<String>,
-        on: bool,
-    },
+    Drain { node: Option<String>, on: bool },
     /// Asks the leader of a group to change its members.
-    SetMembers {
-        group: GroupId,
-        change: MembersChange,
-    },
+    SetMembers { group: GroupId, change: MembersChange },
     /// Asks the leader of a group to hand over to another member.
-    HandOverLeadership {
-        group: GroupId,
-        to: NodeId,
-    },
+    HandOverLeadership { group: GroupId, to: NodeId },
     /// Notifies a node that it was removed.
     Removed,
-    /// Searches messages or controls jobs on the node that holds the queue.
-    MessageJob {
-        to: NodeId,
-        request: Box<JobRequest>,
-    },
-    Statistics(StatsRequest),
-    CloseConnection {
-        id: ConnectionId,
-        reason: String,
-    },
+    /// A request of an operator that does not concern the cluster itself, such as for statistics or messages. The manager
+    /// passes it to the node `to`, or answers it on its own node without one.
+    Operator { to: Option<NodeId>, request: Opaque },
     /// Asks whether one of the node's channels waits for direct replies under this name.
-    HasReplyConsumer {
-        vhost: String,
-        name: String,
-    },
+    HasReplyConsumer { vhost: String, name: String },
     /// Asks whether a node is a member, and whether this was its latest run and its complete log.
     CheckMembership {
         cluster: String,
@@ -121,13 +88,36 @@ pub(crate) enum AdminResponse {
     Joined(JoinedCluster),
     Report(NodeReport),
     Status(ClusterStatus),
-    MessageJob(JobResponse),
+    Operator(Opaque),
     Membership(MembershipStatus),
-    Statistics(StatsResponse),
+
     /// The request was completed or started; a message for the operator.
     Done(String),
     Rejected(Rejection),
 }
+
+/// JSON that the manager carries without knowing its type.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct Opaque(Box<RawValue>);
+
+impl Opaque {
+    pub(crate) fn of(value: &impl Serialize) -> Self {
+        Self(to_raw_value(value).unwrap_or_default())
+    }
+
+    /// Returns `None` for a value that this version does not know.
+    pub(crate) fn decode<T: DeserializeOwned>(&self) -> Option<T> {
+        decode(self.0.get().as_bytes())
+    }
+}
+
+impl PartialEq for Opaque {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.get() == other.0.get()
+    }
+}
+
+impl Eq for Opaque {}
 
 /// How far a node's log of a group reaches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::broker::ids::{GroupId, METADATA_GROUP, NodeId};
+use crate::node::base::cluster::placement::Zones;
 use crate::node::cluster::inputs::GroupStatus;
 use crate::node::cluster::manager::planner::METADATA_VOTERS_MAX;
-use crate::node::cluster::placement::Zones;
-use crate::node::upgrade::NodeVersions;
+use crate::node::cluster::upgrade::NodeVersions;
 
 /// Status of the cluster as collected by one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]

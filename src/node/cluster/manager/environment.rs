@@ -5,13 +5,13 @@ use std::future::Future;
 
 use crate::broker::ids::{GroupId, NodeId};
 use crate::broker::versions::ClusterVersion;
+use crate::node::base::cluster::members::MemberNode;
 use crate::node::cluster::formation::membership::{KnownMember, Membership};
 use crate::node::cluster::inputs::GroupStatus;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 use crate::node::cluster::manager::cluster_status::QueueOverview;
-use crate::node::cluster::members::MemberNode;
-use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
-use crate::node::upgrade::NodeVersions;
+use crate::node::cluster::metadata_command::{MetadataCommand, MetadataReply};
+use crate::node::cluster::upgrade::NodeVersions;
 use crate::replication::MembersChange;
 
 pub(crate) type KnownNodes = BTreeMap<NodeId, MemberNode>;

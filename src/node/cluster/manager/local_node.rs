@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use super::Environment;
 use super::admin_requests::{AdminRequest, AdminResponse, Rejection};
 use crate::broker::ids::{METADATA_GROUP, NodeId};
+use crate::node::base::cluster::members::MemberNode;
 use crate::node::cluster::formation::membership::{KnownMember, Membership};
 use crate::node::cluster::inputs::GroupStatus;
-use crate::node::cluster::members::MemberNode;
 
 /// Shared by the parts of the manager.
 #[derive(Debug)]

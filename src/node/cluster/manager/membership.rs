@@ -9,12 +9,12 @@ use super::local_node::LocalNode;
 use super::{Environment, describe_node};
 use crate::broker::ids::{NODES_MAX, NodeId};
 use crate::broker::versions;
+use crate::node::base::cluster::members::MemberNode;
 use crate::node::cluster::manager::admin_requests::{
     AdminRequest, AdminResponse, JoinedCluster, JoiningNode, Rejection,
 };
-use crate::node::cluster::members::MemberNode;
+use crate::node::cluster::metadata_command::{MetadataCommand, MetadataReply};
 use crate::node::lock;
-use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
 
 /// Maximum number of remembered join tokens.
 const JOINED_TOKENS_MAX: usize = 64;

@@ -12,9 +12,9 @@ use tokio::time::sleep;
 use super::local_node::LocalNode;
 use super::{Environment, ManagerOptions};
 use crate::broker::ids::{NodeId, RunNumber};
+use crate::node::base::cluster::members::MemberNode;
 use crate::node::cluster::inputs::GroupStatus;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, LogEnd, MembershipStatus};
-use crate::node::cluster::members::MemberNode;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 

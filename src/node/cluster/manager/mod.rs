@@ -49,10 +49,10 @@ use local_node::LocalNode;
 use membership::MemberChanges;
 
 use crate::broker::ids::NodeId;
+use crate::node::base::cluster::members::MemberNode;
+use crate::node::base::cluster::placement::Placement;
 use crate::node::cluster::formation::membership::Membership;
 use crate::node::cluster::manager::planner::{PlanOptions, Planner};
-use crate::node::cluster::members::MemberNode;
-use crate::node::cluster::placement::Placement;
 use crate::node::lock;
 
 #[derive(Clone, Debug)]

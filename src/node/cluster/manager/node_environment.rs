@@ -1,5 +1,6 @@
 //! Implementation of [`Environment`] for a running node.
 
+use crate::node::cluster::inputs::MetadataGroupInput;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -10,27 +11,29 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use warren_machine::task;
 
+use super::admin_requests::Opaque;
 use super::{Environment, KnownNodes};
 use crate::broker::ids::{GroupId, Home, METADATA_GROUP, NodeId};
 use crate::broker::queue::QueueCounts;
 use crate::broker::topology::QueueEntry;
 use crate::broker::versions::ClusterVersion;
+use crate::node::base::cluster::members::MemberNode;
+use crate::node::base::shared::Shared;
 use crate::node::cluster::formation::membership::{KnownMember, Membership};
 use crate::node::cluster::formation::outdated_data_error;
 use crate::node::cluster::handle::{Cluster, Peers};
-use crate::node::cluster::inputs::{GroupControl, GroupInput, GroupStatus};
+use crate::node::cluster::inputs::{GroupControl, GroupStatus};
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
 use crate::node::cluster::manager::cluster_status::QueueOverview;
-use crate::node::cluster::members::MemberNode;
+use crate::node::cluster::metadata_command::{MetadataCommand, MetadataReply};
 use crate::node::cluster::peer::PeerMessage;
 use crate::node::cluster::rescue;
 use crate::node::cluster::transport::PeerLinks;
-use crate::node::inputs::MetadataInput;
+use crate::node::cluster::upgrade;
+use crate::node::cluster::upgrade::NodeVersions;
 use crate::node::lock;
-use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
-use crate::node::shared::Shared;
-use crate::node::upgrade::{self, NodeVersions};
 use crate::replication::MembersChange;
+use std::pin::Pin;
 
 /// Timeouts for tasks of this node and for other nodes.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,11 +42,16 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Stops the node with an error.
 pub(crate) type FailNode = Box<dyn Fn(&str) + Send + Sync>;
 
+/// Answers [`AdminRequest::Operator`] on this node.
+pub(crate) type AnswerOperator =
+    Box<dyn Fn(Opaque) -> Pin<Box<dyn Future<Output = AdminResponse> + Send>> + Send + Sync>;
+
 pub(crate) struct NodeEnvironment {
     pub(super) shared: Arc<Shared>,
     pub(super) cluster: Arc<Cluster>,
     links: Arc<PeerLinks>,
     fail: FailNode,
+    pub(super) answer_operator: AnswerOperator,
     /// Contents of `cluster.toml`.
     membership: Arc<Mutex<Membership>>,
     linked_nodes: Mutex<BTreeSet<NodeId>>,
@@ -59,12 +67,14 @@ impl NodeEnvironment {
         links: Arc<PeerLinks>,
         membership: Membership,
         fail: FailNode,
+        answer_operator: AnswerOperator,
     ) -> Self {
         Self {
             shared,
             cluster,
             links,
             fail,
+            answer_operator,
             membership: Arc::new(Mutex::new(membership)),
             linked_nodes: Mutex::default(),
             pending_requests: Mutex::default(),
@@ -83,15 +93,6 @@ impl NodeEnvironment {
     /// Fails all requests to a node whose link is down.
     pub(super) fn fail_requests_to(&self, node: NodeId) {
         lock(&self.pending_requests).retain(|_, (target, _)| *target != node);
-    }
-
-    /// Sends a control message to a group's task.
-    fn send_control(&self, group: GroupId, control: GroupControl) {
-        if group == METADATA_GROUP {
-            self.shared.metadata.push(MetadataInput::Control(control));
-        } else if let Some(mailbox) = self.cluster.group(group) {
-            mailbox.push(GroupInput::Control(control));
-        }
     }
 
     /// Updates `cluster.toml` in the background. Updates are serialized.
@@ -116,7 +117,7 @@ impl NodeEnvironment {
 
 impl Environment for NodeEnvironment {
     fn members(&self) -> KnownNodes {
-        let members = self.cluster.members();
+        let members = self.cluster.state.members();
         if members.nodes.is_empty() {
             // No metadata has arrived yet. Use the members stored by the last run, or received when joining.
             let known = lock(&self.membership).members.clone();
@@ -129,7 +130,7 @@ impl Environment for NodeEnvironment {
     }
 
     fn next_node(&self) -> NodeId {
-        self.cluster.members().next_node
+        self.cluster.state.members().next_node
     }
 
     fn versions(&self) -> NodeVersions {
@@ -219,7 +220,7 @@ impl Environment for NodeEnvironment {
         let pending: Vec<_> = (METADATA_GROUP..=self.cluster.layout.groups)
             .map(|group| {
                 let (reply, answer) = oneshot::channel();
-                self.send_control(group, GroupControl::Status(reply));
+                self.cluster.control(group, GroupControl::Status(reply));
                 (group, answer)
             })
             .collect();
@@ -235,18 +236,18 @@ impl Environment for NodeEnvironment {
 
     async fn set_members(&self, group: GroupId, change: MembersChange) -> bool {
         let (reply, answer) = oneshot::channel();
-        self.send_control(group, GroupControl::SetMembers(change, reply));
+        self.cluster.control(group, GroupControl::SetMembers(change, reply));
         matches!(timeout(LOCAL_TIMEOUT, answer).await, Ok(Ok(true)))
     }
 
     async fn continue_alone(&self, group: GroupId) -> Option<bool> {
         let (reply, answer) = oneshot::channel();
-        self.send_control(group, GroupControl::ContinueAlone(reply));
+        self.cluster.control(group, GroupControl::ContinueAlone(reply));
         timeout(LOCAL_TIMEOUT, answer).await.ok()?.ok()
     }
 
     fn transfer(&self, group: GroupId, to: NodeId) {
-        self.send_control(group, GroupControl::TransferLeadership(to));
+        self.cluster.control(group, GroupControl::TransferLeadership(to));
     }
 
     async fn ask(&self, node: NodeId, request: &AdminRequest) -> Result<AdminResponse, String> {
@@ -273,7 +274,7 @@ impl Environment for NodeEnvironment {
 
     async fn propose(&self, command: MetadataCommand) -> Result<MetadataReply, String> {
         let (reply, answer) = oneshot::channel();
-        self.shared.metadata.push(MetadataInput::Propose(Box::new(command), reply));
+        self.cluster.metadata.push(MetadataGroupInput::Propose(Box::new(command), reply));
         match timeout(REQUEST_TIMEOUT, answer).await {
             Ok(Ok(Ok(answer))) => Ok(answer),
             Ok(Ok(Err(error))) => Err(error.text),
@@ -314,7 +315,7 @@ mod tests {
     use crate::broker::ids::MailboxLayout;
     use crate::broker::topology::Topology;
     use crate::config::{Config, PeerSecurity, Secret};
-    use crate::node::clock::Clock;
+    use crate::node::base::clock::Clock;
     use crate::node::cluster::dispatch::Dispatcher;
     use crate::node::cluster::transport::LinkOptions;
     use crate::node::cluster::transport::handshake::PeerIdentity;
@@ -333,7 +334,7 @@ mod tests {
         let cluster = Arc::new(Cluster::new(layout, peers, std::iter::once(2), usize::MAX));
         let config = Config::load(None).unwrap();
         let topology = Topology::new(layout);
-        let shared = Shared::new(config, Clock::start(), topology, layout, Some(Arc::clone(&cluster)));
+        let shared = Shared::new(config, Clock::start(), topology, layout, Some(Arc::clone(&cluster.state)));
         let membership = Membership {
             cluster: "aa".to_owned(),
             node: 1,
@@ -353,6 +354,7 @@ mod tests {
             links,
             membership,
             Box::new(|reason| panic!("{reason}")),
+            Box::new(|request| panic!("{request:?}")),
         )
     }
 

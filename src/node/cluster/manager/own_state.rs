@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::{Environment, Manager};
-use crate::node::cluster::placement::{Capacity, staying};
-use crate::node::metadata::replicated_state::MetadataCommand;
+use crate::node::base::cluster::placement::{Capacity, staying};
+use crate::node::cluster::metadata_command::MetadataCommand;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A disk is faster than another one if its delay is shorter by this factor.

@@ -10,11 +10,11 @@ use warren_machine::task;
 
 use super::{Environment, Manager};
 use crate::broker::ids::NodeId;
+use crate::node::base::cluster::placement::{Capacity, staying};
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 use crate::node::cluster::manager::cluster_status::{
     ClusterStatus, GroupOverview, NodeReport, NodeStatus, merge_groups,
 };
-use crate::node::cluster::placement::{Capacity, staying};
 
 /// Timeout for a node's status report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);

@@ -7,7 +7,7 @@ use crate::broker::ids::{GroupId, NodeId};
 use crate::node::cluster::manager::admin_requests::{
     AdminRequest, AdminResponse, MembershipStatus, NodeIdentity, Rejection,
 };
-use crate::node::upgrade;
+use crate::node::cluster::upgrade;
 
 /// Source of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,10 +47,9 @@ impl<E: Environment> Manager<E> {
                 AdminResponse::Membership(status)
             }
             // `service` answers these, because they do not concern the manager.
-            AdminRequest::MessageJob { .. }
-            | AdminRequest::Statistics(_)
-            | AdminRequest::CloseConnection { .. }
-            | AdminRequest::HasReplyConsumer { .. } => AdminResponse::reject("unexpected request"),
+            AdminRequest::Operator { .. } | AdminRequest::HasReplyConsumer { .. } => {
+                AdminResponse::reject("unexpected request")
+            }
             AdminRequest::CheckMembership { .. } => {
                 AdminResponse::reject("this node belongs to another cluster")
             }

@@ -9,14 +9,11 @@ use warren_machine::task;
 use super::node_environment::NodeEnvironment;
 use super::requests::RequestSource;
 use super::{Manager, ManagerOptions};
-use crate::node::admin::control::statistics::close_own_connection;
-use crate::node::admin::message_jobs;
-use crate::node::admin::statistics::collector;
+use crate::node::base::mailbox::Mailbox;
 use crate::node::cluster::formation::membership::Membership;
 use crate::node::cluster::inputs::ManagerInput;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
 use crate::node::cluster::peer::{LinkState, PeerMessage};
-use crate::node::mailbox::Mailbox;
 
 /// Maximum number of concurrent requests. Further ones are rejected.
 const REQUESTS_MAX: usize = 64;
@@ -118,27 +115,19 @@ async fn answer(
     match request {
         // The manager rejects those that need a link.
         request if source == RequestSource::External => manager.answer(source, request).await,
-        AdminRequest::MessageJob { to, request } if to == manager.local.own.node => {
-            AdminResponse::MessageJob(message_jobs::handle_request(shared, *request).await)
+        AdminRequest::Operator { to, request } if to.is_none_or(|to| to == manager.local.own.node) => {
+            (manager.local.environment.answer_operator)(request).await
         }
-        AdminRequest::MessageJob { to, .. } if source == RequestSource::Local => {
+        AdminRequest::Operator { to: Some(to), .. } if source == RequestSource::Local => {
             manager.forward(to, &request).await
         }
-        AdminRequest::MessageJob { .. } => AdminResponse::reject("the request is for another node"),
-        AdminRequest::Statistics(request) => {
-            AdminResponse::Statistics(collector::respond(shared, request).await)
-        }
-        AdminRequest::CloseConnection { id, reason } => {
-            if close_own_connection(shared, id, &reason) {
-                AdminResponse::Done("the connection is being closed".to_owned())
-            } else {
-                AdminResponse::reject("this node has no such connection")
+        AdminRequest::Operator { .. } => AdminResponse::reject("the request is for another node"),
+        AdminRequest::HasReplyConsumer { vhost, name } => {
+            match shared.connections.replies.find(&vhost, &name) {
+                Some(_) => AdminResponse::Done("replies are expected".to_owned()),
+                None => AdminResponse::reject("no channel on this node expects replies"),
             }
         }
-        AdminRequest::HasReplyConsumer { vhost, name } => match shared.clients.replies.find(&vhost, &name) {
-            Some(_) => AdminResponse::Done("replies are expected".to_owned()),
-            None => AdminResponse::reject("no channel on this node expects replies"),
-        },
         request => manager.answer(source, request).await,
     }
 }

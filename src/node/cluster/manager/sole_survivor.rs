@@ -6,7 +6,7 @@ use super::local_node::LocalNode;
 use super::{Environment, describe_node};
 use crate::broker::ids::METADATA_GROUP;
 use crate::node::cluster::manager::admin_requests::AdminResponse;
-use crate::node::metadata::replicated_state::MetadataCommand;
+use crate::node::cluster::metadata_command::MetadataCommand;
 
 impl<E: Environment> LocalNode<E> {
     /// Makes this node the only member of all groups and removes the other nodes. Can be repeated after a

@@ -8,9 +8,9 @@ use crate::broker::batch;
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
 use crate::broker::queue::{ConsumerId, ConsumerSpec, Delivery, SeqRange};
+use crate::node::base::inputs::{ClientInput, ClientLink};
+use crate::node::base::requests::QueueRequest;
 use crate::node::cluster::queue_server::remote_sessions::UnackedDeliveries;
-use crate::node::inputs::{ClientInput, ClientLink};
-use crate::node::queues::requests::QueueRequest;
 
 /// A consumer of a local client.
 #[derive(Debug)]

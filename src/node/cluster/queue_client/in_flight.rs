@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use crate::broker::batch::mark_as_duplicates;
 use crate::broker::ids::QueueId;
+use crate::node::base::requests::{PublishSource, QueueRequest, ReplyTo};
 use crate::node::cluster::queue_client::request_batching::Urgency;
 use crate::node::cluster::queue_requests::ForwardedRequest;
-use crate::node::queues::requests::{PublishSource, QueueRequest, ReplyTo};
 
 /// Approximate memory of a request besides its messages.
 const REQUEST_OVERHEAD_BYTES: usize = 128;

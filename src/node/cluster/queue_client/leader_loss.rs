@@ -15,10 +15,10 @@ use super::consumers::{AttachedConsumer, ConsumerState};
 use super::in_flight::{InFlight, PendingRequest};
 use crate::broker::ids::Home;
 use crate::config::Minority;
+use crate::node::base::inputs::ClientInput;
+use crate::node::base::requests::{QueueRequest, QueueResponse, ReplyTo};
+use crate::node::base::shared::Shared;
 use crate::node::cluster::queue_requests::QueueHome;
-use crate::node::inputs::ClientInput;
-use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
-use crate::node::shared::Shared;
 
 /// Default for `cluster.leader_timeout_ms`.
 const DEFAULT_LEADER_TIMEOUT_MS: u64 = 3000;

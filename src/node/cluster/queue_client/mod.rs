@@ -36,16 +36,16 @@ use std::task::Poll;
 use warren_machine::sometimes;
 
 use crate::broker::ids::{Home, NodeId, QueueId};
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::requests::{Leadership, QueueRequest, ReplyTo};
+use crate::node::base::shared::Shared;
+use crate::node::base::timer::Timer;
 use crate::node::cluster::handle::Cluster;
 use crate::node::cluster::inputs::QueueClientInput;
 use crate::node::cluster::peer::LinkState;
 use crate::node::cluster::queue_requests::QueueHome;
 use crate::node::cluster::queue_server::remote_sessions::UnackedDeliveries;
-use crate::node::inputs::ShardInput;
-use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{Leadership, QueueRequest, ReplyTo};
-use crate::node::shared::Shared;
-use crate::node::timer::Timer;
 use consumers::AttachedConsumers;
 use in_flight::{InFlight, PendingRequest};
 use leader_discovery::LeaderDiscovery;
@@ -81,9 +81,8 @@ pub(crate) struct QueueClient {
 }
 
 impl QueueClient {
-    /// Creates the client. Returns `None` for a single node or the local node.
-    pub(crate) fn new(shared: &Arc<Shared>, home: QueueHome) -> Option<Self> {
-        let cluster = Arc::clone(shared.cluster.as_ref()?);
+    /// Creates the client. Returns `None` for the local node.
+    pub(crate) fn new(shared: &Arc<Shared>, cluster: Arc<Cluster>, home: QueueHome) -> Option<Self> {
         let control = Arc::clone(cluster.queue_clients.get(&home)?);
         let location = match home {
             QueueHome::Group(group) => Home::Group(group),
@@ -167,7 +166,7 @@ impl QueueClient {
         self.sender.send(&mut self.in_flight, &self.discovery, now_us);
         self.requests.set_paused(self.must_pause_publishers());
         let is_full = self.in_flight.dead_letter_bytes() > self.bytes_max / 2;
-        self.cluster.set_dead_letter_backlog(self.mailbox_index, is_full);
+        self.cluster.state.set_dead_letter_backlog(self.mailbox_index, is_full);
     }
 
     /// Returns whether publishers must wait. They need not if their messages are rejected anyway.
@@ -201,7 +200,7 @@ impl QueueClient {
 
     fn leadership_announced(&mut self, leader: Option<NodeId>, term: u64) {
         if let QueueHome::Group(group) = self.home {
-            self.cluster.observe_term(Leadership { group, term });
+            self.cluster.state.observe_term(Leadership { group, term });
         }
         if self.discovery.is_change(leader, term) {
             self.disconnect();

@@ -16,10 +16,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use crate::node::base::mailbox::Mailbox;
 use crate::node::cluster::inputs::QueueClientInput;
 use crate::node::cluster::queue_requests::QueueHome;
 use crate::node::lock;
-use crate::node::mailbox::Mailbox;
 
 /// Maximum duration of a round. Limits the delay caused by a server that does not respond.
 pub(crate) const ROUND_MS_MAX: u64 = 5;

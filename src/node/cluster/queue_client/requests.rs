@@ -9,9 +9,9 @@ use crate::broker::batch::Batch;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ConsumerId, SeqRange};
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
 use crate::node::cluster::queue_client::request_batching::Urgency;
-use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
 
 impl QueueClient {
     pub(super) fn handle_request(&mut self, input: ShardInput) {

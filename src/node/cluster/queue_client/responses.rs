@@ -5,9 +5,9 @@ use super::consumers::ConsumerState;
 use super::in_flight::PendingRequest;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::queue::{BASIC_GET_CONSUMER, Delivery, GetReply};
+use crate::node::base::commit::CommitRefusal;
+use crate::node::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::node::cluster::queue_requests::{Response, ResponseBatch};
-use crate::node::queues::commit::CommitRefusal;
-use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
 
 impl QueueClient {
     /// Ignores responses to earlier attempts, because their requests were repeated.

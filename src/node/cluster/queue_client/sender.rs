@@ -6,13 +6,13 @@ use super::in_flight::InFlight;
 use super::leader_discovery::LeaderDiscovery;
 use super::request_batching::{SendPermit, Urgency};
 use crate::broker::ids::NodeId;
+use crate::node::base::mailbox::Mailbox;
 use crate::node::cluster::handle::Cluster;
 use crate::node::cluster::inputs::{GroupInput, QueueClientInput};
 use crate::node::cluster::peer::PeerMessage;
 use crate::node::cluster::queue_requests::{
     ForwardedRequest, QueueHome, RequestBatch, ResponseBatch, SessionId,
 };
-use crate::node::mailbox::Mailbox;
 
 /// Interval for checking whether a busy link accepts more requests.
 pub(super) const BUSY_RETRY_MS: u64 = 5;

@@ -11,15 +11,15 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
+use crate::node::base::inputs::{ShardInput, TransactionInput};
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::requests::QueueRequest;
+use crate::node::base::shared::Shared;
+use crate::node::base::timer::Timer;
 use crate::node::cluster::handle::{Cluster, QueueServerInput};
 use crate::node::cluster::peer::{LinkState, PeerMessage};
 use crate::node::cluster::queue_requests::QueueHome;
 use crate::node::cluster::queue_server::remote_sessions::{RemoteSessions, SessionTable};
-use crate::node::inputs::{ShardInput, TransactionInput};
-use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::QueueRequest;
-use crate::node::shared::Shared;
-use crate::node::timer::Timer;
 
 /// Interval for checking whether overloaded shards accept messages again.
 const BACKPRESSURE_CHECK_MS: u64 = 20;
@@ -35,11 +35,9 @@ pub(crate) struct QueueServer {
 }
 
 impl QueueServer {
-    /// Returns `None` for a single node.
-    pub(crate) fn new(shared: &Arc<Shared>) -> Option<Self> {
-        let cluster = Arc::clone(shared.cluster.as_ref()?);
+    pub(crate) fn new(shared: &Arc<Shared>, cluster: Arc<Cluster>) -> Self {
         let home = QueueHome::Node(cluster.own_node());
-        Some(Self {
+        Self {
             shared: Arc::clone(shared),
             mailbox: Arc::clone(&cluster.queue_server),
             cluster,
@@ -47,7 +45,7 @@ impl QueueServer {
             accepts_messages: true,
             now_ms: 0,
             inputs: Vec::new(),
-        })
+        }
     }
 
     /// Runs until the runtime shuts down.

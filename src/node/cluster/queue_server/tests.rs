@@ -6,13 +6,13 @@ use super::QueueServer;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ConsumerSpec, Delivery, DeliveryEntry, QueueCounts};
+use crate::node::base::inputs::{ClientInput, ClientLink, ShardInput};
+use crate::node::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::node::base::shared::Shared;
 use crate::node::cluster::handle::QueueServerInput;
 use crate::node::cluster::peer::LinkState;
 use crate::node::cluster::queue_client::tests::test_group::{FakePeers, QUEUE, batch, shared};
 use crate::node::cluster::queue_requests::{ForwardedRequest, QueueHome, RequestBatch, Response};
-use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
-use crate::node::queues::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
-use crate::node::shared::Shared;
 
 struct TestServer {
     shared: Arc<Shared>,
@@ -22,8 +22,8 @@ struct TestServer {
 
 impl TestServer {
     fn new() -> Self {
-        let (shared, peers) = shared(1, "");
-        let queue_server = QueueServer::new(&shared).unwrap();
+        let (shared, cluster, peers) = shared(1, "");
+        let queue_server = QueueServer::new(&shared, cluster);
         Self { shared, peers, queue_server }
     }
 
@@ -47,7 +47,7 @@ impl TestServer {
     }
 
     fn notify(&mut self, input: QueueServerInput) {
-        self.shared.cluster.as_ref().unwrap().queue_server.push(input);
+        self.queue_server.cluster.queue_server.push(input);
         self.queue_server.round(5);
     }
 
@@ -106,7 +106,7 @@ fn requests_wait_for_the_metadata_that_their_sender_knows() {
     let mut server = TestServer::new();
     server.forward(1, 7, vec![QueueRequest::Counts]);
     assert!(server.shard().is_empty());
-    server.shared.cluster.as_ref().unwrap().set_metadata_index(7);
+    server.queue_server.cluster.set_metadata_index(7);
     server.notify(QueueServerInput::MetadataApplied);
     let Some(ShardInput::Request(QUEUE, QueueRequest::Counts, reply)) = server.shard().pop() else {
         panic!()

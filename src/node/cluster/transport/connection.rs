@@ -14,9 +14,9 @@ use super::LinkContext;
 use super::fragments::{FRAGMENT_BYTES_MAX, ReceiveBuffer, UNFRAGMENTED_BYTES_MAX, fragment_header};
 use super::link_handshake::Stream;
 use super::node::Peer;
+use crate::node::base::mailbox::Mailbox;
 use crate::node::cluster::peer::PeerMessage;
 use crate::node::cluster::transport::wire::{FrameBuffer, SLICES_MAX, decode, encode};
-use crate::node::mailbox::Mailbox;
 
 /// Approximate size of a write that combines several frames.
 const WRITE_BYTES: usize = 128 * 1024;

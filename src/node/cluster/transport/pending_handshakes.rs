@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use warren_machine::net::{TcpListener, TcpStream};
 
 use super::link_handshake::LinkError;
-use crate::node::clients::connection_slots::{ConnectionSlot, ConnectionSlots};
+use crate::node::base::connections::slots::{ConnectionSlot, ConnectionSlots};
 
 /// Maximum number of concurrent handshakes. Then, each new one ends the oldest: nodes respond within
 /// milliseconds, while a stranger may stay silent until the timeout.

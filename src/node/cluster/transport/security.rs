@@ -10,7 +10,7 @@ use tokio_rustls::rustls::{ClientConfig, ServerConfig, version};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::config::{PeerSecurity, TlsFiles};
-use crate::node::clients::tls::files::{FileError, ReloadableFiles, authorities, certificates, key};
+use crate::node::base::tls::files::{FileError, ReloadableFiles, authorities, certificates, key};
 
 /// Used if no secret is configured; only allowed between nodes on the same machine.
 const LOOPBACK_SECRET: &[u8] = b"warren";

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use super::command::{MetadataReply, NodeRun};
 use crate::broker::ids::{NodeId, RunNumber};
+use crate::node::cluster::metadata_command::{MetadataReply, NodeRun};
 use crate::protocol::error::AmqpError;
 
 pub(crate) type CommandResult = Result<MetadataReply, AmqpError>;

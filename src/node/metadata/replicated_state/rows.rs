@@ -2,12 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::command::NodeRun;
 use super::recent_replies::{CommandResult, NodeReplies};
 use crate::broker::codec::{self, DecodeError};
 use crate::broker::ids::NodeId;
 use crate::broker::topology::{Change, Row};
-use crate::node::cluster::members::{ClusterMembers, MemberNode};
+use crate::node::base::cluster::members::{ClusterMembers, MemberNode};
+use crate::node::cluster::metadata_command::NodeRun;
 use crate::protocol::wire::{put_u16, put_u64};
 
 const VERSION: u8 = 1;

@@ -1,12 +1,12 @@
 //! The replicated state machine of the metadata.
 
-use super::command::{MetadataCommand, MetadataEntry, MetadataReply, NodeRun};
 use super::recent_replies::{CommandResult, CommandStatus, NodeReplies, RecentReplies};
 use super::rows::{self, MetadataRow};
 use crate::broker::codec::{self, DecodeError};
 use crate::broker::ids::{MailboxLayout, NodeId};
 use crate::broker::topology::{Change, Command, Outcome, RequestingNode, Row, Topology};
-use crate::node::cluster::members::{ClusterMembers, MemberNode};
+use crate::node::base::cluster::members::{ClusterMembers, MemberNode};
+use crate::node::cluster::metadata_command::{MetadataCommand, MetadataEntry, MetadataReply, NodeRun};
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 const SNAPSHOT_VERSION: u8 = 1;

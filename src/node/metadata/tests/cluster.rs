@@ -1,6 +1,7 @@
 //! Metadata groups of several simulated nodes in one thread, with links, logs and cold stores in memory and a
 //! manual clock. Shards are simulated by a set of queue IDs.
 
+use crate::node::cluster::inputs::MetadataGroupInput;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -14,17 +15,18 @@ use crate::broker::ids::{Home, METADATA_GROUP, MailboxLayout, NodeId, QueueId, R
 use crate::broker::policy::{PolicyScope, PolicySpec};
 use crate::broker::topology::{Change, Command, Row, Topology};
 use crate::config::Config;
-use crate::node::clock::Clock;
+use crate::node::base::clock::Clock;
+use crate::node::base::cluster::members::MemberNode;
+use crate::node::base::inputs::{AppliedCommand, DeleteQueue, MetadataInput, ShardInput};
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::requests::{DeleteCondition, DeleteError, QueueRequest, QueueResponse};
+use crate::node::base::shared::{METADATA_SHARD, Shared};
 use crate::node::cluster::handle::{Cluster, Peers};
 use crate::node::cluster::inputs::{GroupControl, GroupInput};
-use crate::node::cluster::members::MemberNode;
+use crate::node::cluster::metadata_command::{MetadataCommand, MetadataReply};
 use crate::node::cluster::peer::{LinkState, PeerMessage};
-use crate::node::inputs::{AppliedCommand, DeleteQueue, MetadataInput, ShardInput};
-use crate::node::mailbox::Mailbox;
-use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply, MetadataState};
+use crate::node::metadata::replicated_state::MetadataState;
 use crate::node::queues::cold::{ColdThreads, SteppedColdThreads};
-use crate::node::queues::requests::{DeleteCondition, DeleteError, QueueRequest, QueueResponse};
-use crate::node::shared::{METADATA_SHARD, Shared};
 use crate::protocol::error::AmqpError;
 use crate::replication::{GroupOptions, PersistentState, PersistentStateBuilder, shard_of};
 use crate::storage::cold::MemoryFiles;
@@ -236,7 +238,7 @@ impl MetadataCluster {
         let (reply, _answer) = oneshot::channel();
         let change = self.nodes[&leader].task.raft.group.members().change_to(&voters, &[]);
         let control = GroupControl::SetMembers(change, reply);
-        self.nodes[&leader].shared.metadata.push(MetadataInput::Control(control));
+        self.nodes[&leader].cluster.metadata.push(MetadataGroupInput::Control(control));
     }
 
     /// Starts a node from its disk.
@@ -267,7 +269,7 @@ impl MetadataCluster {
         let queues = topology.all_queues();
         let is_local = |home| home == Home::Node(node);
         let config = Config::load(None).unwrap();
-        let shared = Shared::new(config, Clock::start(), topology, layout, Some(Arc::clone(&cluster)));
+        let shared = Shared::new(config, Clock::start(), topology, layout, Some(Arc::clone(&cluster.state)));
         shared.use_ids_of_run(node, disk.run);
         let shared = Arc::new(shared);
         let (threads, steps) = SteppedColdThreads::new(store);
@@ -322,7 +324,7 @@ impl MetadataCluster {
                 };
             }
             if let Some(node) = self.nodes.get(&node) {
-                node.shared.metadata.push(MetadataInput::Link(to, state));
+                node.cluster.metadata.push(MetadataGroupInput::Link(to, state));
             }
         }
         let is_theirs = |from: NodeId, to: NodeId| [(one, other), (other, one)].contains(&(from, to));
@@ -352,7 +354,7 @@ impl MetadataCluster {
 
     pub(super) fn propose(&self, node: NodeId, command: MetadataCommand) -> PendingResult<MetadataReply> {
         let (reply, answer) = oneshot::channel();
-        self.nodes[&node].shared.metadata.push(MetadataInput::Propose(Box::new(command), reply));
+        self.nodes[&node].cluster.metadata.push(MetadataGroupInput::Propose(Box::new(command), reply));
         PendingResult(answer)
     }
 
@@ -418,11 +420,10 @@ impl MetadataCluster {
             let Some(node) = self.nodes.get_mut(&number) else { continue };
             while self.node_with_slow_store != Some(number) && node.steps.write().unwrap() {}
             for (shard, index) in self.disks[&number].log.sync() {
-                let input = match shard {
-                    METADATA_SHARD => MetadataInput::LogSynced(index),
-                    _ => MetadataInput::GroupLogSynced(index),
-                };
-                node.shared.metadata.push(input);
+                match shard {
+                    METADATA_SHARD => node.shared.metadata.push(MetadataInput::LogSynced(index)),
+                    _ => node.cluster.metadata.push(MetadataGroupInput::LogSynced(index)),
+                }
             }
             node.task.round(self.now_ms);
             self.process_shard_inputs(number);
@@ -439,7 +440,7 @@ impl MetadataCluster {
             let is_up = self.up.lock().unwrap().contains(&(from, to));
             if let Some(node) = self.nodes.get(&to).filter(|_| is_up) {
                 self.snapshot_pieces += usize::from(matches!(message, PeerMessage::Snapshot(_)));
-                node.shared.metadata.push(MetadataInput::Peer(from, message));
+                node.cluster.metadata.push(MetadataGroupInput::Peer(from, message));
             }
         }
     }
@@ -489,9 +490,13 @@ impl MetadataCluster {
     /// Makes a checkpoint on a node and releases its log.
     pub(super) fn checkpoint(&mut self, number: NodeId) {
         let mut steps = Vec::new();
-        for new_input in [MetadataInput::Checkpoint, MetadataInput::Flushed] {
+        for is_flushed in [false, true] {
             let (reply, mut answer) = oneshot::channel();
-            self.nodes[&number].shared.metadata.push(new_input(reply));
+            if is_flushed {
+                self.nodes[&number].cluster.metadata.push(MetadataGroupInput::Flushed(reply));
+            } else {
+                self.nodes[&number].shared.metadata.push(MetadataInput::Checkpoint(reply));
+            }
             self.advance(30);
             steps.push(answer.try_recv().unwrap());
             if steps.len() == 1 {

@@ -2,16 +2,17 @@
 
 mod cluster;
 
+use crate::node::cluster::inputs::MetadataGroupInput;
 use bytes::Bytes;
 use cluster::{MetadataCluster, STEPS_PER_TICK, policy, queue};
 use tokio::sync::oneshot;
 
 use crate::broker::ids::{Home, METADATA_GROUP};
 use crate::broker::topology::Command;
+use crate::node::base::inputs::MetadataInput;
+use crate::node::base::requests::DeleteCondition;
+use crate::node::cluster::metadata_command::MetadataCommand;
 use crate::node::cluster::peer::{LinkState, PeerMessage, SnapshotPiece};
-use crate::node::inputs::MetadataInput;
-use crate::node::metadata::replicated_state::MetadataCommand;
-use crate::node::queues::requests::DeleteCondition;
 
 #[test]
 fn a_new_cluster_accepts_declarations_immediately() {
@@ -110,7 +111,7 @@ fn a_stuck_node_delays_answers_only_while_it_considers_itself_up_to_date() {
     let late = (1..=3).find(|node| *node != cluster.leader()).unwrap();
     let requester = (1..=3).find(|node| *node != late).unwrap();
     let is_up_to_date =
-        |cluster: &MetadataCluster| cluster.nodes[&late].cluster.is_up_to_date(cluster.now_ms);
+        |cluster: &MetadataCluster| cluster.nodes[&late].cluster.state.is_up_to_date(cluster.now_ms);
     assert!(is_up_to_date(&cluster));
     cluster.delayed_node = Some(late);
     let mut pending = cluster.apply(requester, queue("q", true, true));
@@ -151,7 +152,7 @@ fn a_paused_sole_voter_does_not_stay_up_to_date_when_another_voter_joins() {
         // The lease has expired when the node continues.
         cluster.now_ms += 5_000;
         cluster.advance(2_000);
-        let is_up_to_date = cluster.nodes[&1].cluster.is_up_to_date(cluster.now_ms);
+        let is_up_to_date = cluster.nodes[&1].cluster.state.is_up_to_date(cluster.now_ms);
         assert_eq!(is_up_to_date, cluster.nodes[&1].is_sole_voter(), "disconnected after {turns} steps");
         up_to_date_count += u32::from(is_up_to_date);
     }
@@ -171,7 +172,7 @@ fn a_disconnected_node_delays_answers_only_while_it_considers_itself_up_to_date(
             cluster.advance(10);
         }
         // A node that refuses connections may still accept messages.
-        assert!(!cluster.nodes[&cut].cluster.is_up_to_date(cluster.now_ms));
+        assert!(!cluster.nodes[&cut].cluster.state.is_up_to_date(cluster.now_ms));
         let took_ms = cluster.now_ms - started_ms;
         assert!(took_ms <= 1_700, "{took_ms} ms");
         let pending = cluster.apply(requester, queue("next", true, true));
@@ -191,7 +192,7 @@ fn declarations_wait_for_a_node_that_only_the_leader_reaches() {
     cluster.delayed_node = Some(late);
     let mut pending = cluster.apply(requester, queue("q", true, true));
     cluster.advance(500);
-    assert!(pending.try_take().is_none() && cluster.nodes[&late].cluster.is_up_to_date(cluster.now_ms));
+    assert!(pending.try_take().is_none() && cluster.nodes[&late].cluster.state.is_up_to_date(cluster.now_ms));
     cluster.delayed_node = None;
     cluster.advance(50);
     assert!(pending.ok().outcome.created && cluster.nodes[&late].has("q"));
@@ -204,7 +205,7 @@ fn nodes_stay_up_to_date_while_the_leader_changes() {
     cluster.kill(leader);
     for _ in 0..300 {
         cluster.advance(10);
-        assert!(cluster.nodes.values().all(|node| node.cluster.is_up_to_date(cluster.now_ms)));
+        assert!(cluster.nodes.values().all(|node| node.cluster.state.is_up_to_date(cluster.now_ms)));
     }
 }
 
@@ -299,7 +300,10 @@ fn a_delayed_snapshot_of_a_former_leader_does_not_abort_the_current_one() {
     let begin = |id| SnapshotPiece::Begin { group, id, index: 1, term: 1, members: members.clone() };
     let rows = SnapshotPiece::Rows { group, id: 2, rows: Bytes::from_static(b"rows") };
     for (from, piece) in [(leader, begin(2)), (earlier, begin(1)), (leader, rows)] {
-        cluster.nodes[&to].shared.metadata.push(MetadataInput::Peer(from, PeerMessage::Snapshot(piece)));
+        cluster.nodes[&to]
+            .cluster
+            .metadata
+            .push(MetadataGroupInput::Peer(from, PeerMessage::Snapshot(piece)));
     }
     cluster.step();
     assert_eq!(
@@ -486,10 +490,10 @@ fn transient_queues_are_deleted_when_their_node_is_down() {
     assert!(cluster.nodes[&remaining].has("transient"), "the node may return");
     cluster.advance(3_000);
     assert!(!cluster.nodes[&remaining].has("transient") && cluster.nodes[&remaining].has("durable"));
-    assert!(!cluster.nodes[&remaining].cluster.members().is_up(gone));
+    assert!(!cluster.nodes[&remaining].cluster.state.members().is_up(gone));
     (1..=3).filter(|node| *node != gone).for_each(|node| cluster.link(gone, node, LinkState::Up));
     cluster.advance(3_000);
-    assert!(cluster.nodes[&remaining].cluster.members().is_up(gone), "the node declares itself up");
+    assert!(cluster.nodes[&remaining].cluster.state.members().is_up(gone), "the node declares itself up");
     assert!(!cluster.nodes[&gone].has("transient"));
     cluster.check_equal();
 }
@@ -516,7 +520,7 @@ fn removing_a_node_deletes_its_local_queues() {
     cluster.advance(3_000);
     removed.ok();
     assert!(!cluster.nodes[&1].has("on-three") && cluster.nodes[&1].has("replicated"));
-    assert!(cluster.nodes[&2].cluster.members().name(3).is_none());
+    assert!(cluster.nodes[&2].cluster.state.members().name(3).is_none());
     cluster.check_equal();
 }
 

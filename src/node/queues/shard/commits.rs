@@ -16,10 +16,10 @@ use crate::broker::batch::{self, Batch};
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{CommitKey, CommitPart, Forwards, PartRefusal, Queue, QueueCommand, Reserved};
 use crate::broker::topology::QueueEntry;
-use crate::node::inputs::{ReservationRequest, ShardInput, TransactionInput};
-use crate::node::queues::commit::{Commit, CommitRefusal};
-use crate::node::queues::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
-use crate::node::queues::transfer::{Origin, Ticket};
+use crate::node::base::commit::{Commit, CommitRefusal};
+use crate::node::base::inputs::{ReservationRequest, ShardInput, TransactionInput};
+use crate::node::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::node::base::ticket::{Origin, Ticket};
 
 /// Work of a shard that waits for commits.
 #[derive(Default)]
@@ -160,7 +160,7 @@ impl Shard {
             Some(Err(PartRefusal::Returned)) => Err(CommitRefusal::Returned(id)),
             Some(Err(PartRefusal::Publishes(reason))) => Err(CommitRefusal::Target(id, reason)),
             // A queue that has stopped while it was created has no slot, so only the list knows it.
-            None if self.shared.admin.stopped.queue(id).is_some() => Err(CommitRefusal::Stopped(id)),
+            None if self.shared.stopped_parts.queue(id).is_some() => Err(CommitRefusal::Stopped(id)),
             None if is_deciding => Err(CommitRefusal::Target(id, "was deleted during the commit".to_owned())),
             // No other worker can get the messages of a deleted queue, so they may be settled. The publishes count as
             // deleted with it, as if they had arrived a moment earlier.

@@ -19,10 +19,12 @@ use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::queue::{DeathReason, QueueCommand};
 use crate::broker::topology::QueueEntry;
 use crate::broker::undeliverable::Reason;
-use crate::node::queues::requests::{Leadership, PublishSource, ReplyTo};
-use crate::node::queues::transfer::{BATCH_BYTES, Origin, Ticket, TransferBatch, TransferBatches};
-use crate::node::resources::disk_budget::{self, copied_bytes};
-use crate::node::shared::Shared;
+use crate::node::base::requests::{Leadership, PublishSource, ReplyTo};
+use crate::node::base::resources::disk_budget;
+use crate::node::base::resources::disk_budget::copied_bytes;
+use crate::node::base::shared::Shared;
+use crate::node::base::ticket::{Origin, Ticket};
+use crate::node::queues::transfer::{BATCH_BYTES, TransferBatch, TransferBatches};
 
 /// Retry interval for dead letters whose target is full.
 const RETRY_DELAY_MS: u64 = 20;

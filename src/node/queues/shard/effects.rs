@@ -7,8 +7,8 @@ use crate::broker::ids::QueueId;
 use crate::broker::queue::CommitKey;
 use crate::broker::queue::record::{self, LogRecord};
 use crate::broker::queue::{ConsumerId, Effect, GetReply, QueueCommand};
-use crate::node::inputs::{ClientInput, MetadataInput, ShardInput};
-use crate::node::queues::requests::QueueResponse;
+use crate::node::base::inputs::{ClientInput, MetadataInput, ShardInput};
+use crate::node::base::requests::QueueResponse;
 
 /// The results of a command for the sender of its messages.
 #[derive(Default)]

@@ -14,11 +14,12 @@ use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::maps::Map;
 use crate::broker::named::Failure;
 use crate::broker::queue::QueueCommand;
-use crate::node::inputs::ShardInput;
-use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{DedupRequest, PublishSource, ReplyTo};
-use crate::node::queues::transfer::{Origin, Ticket, TransferBatches};
-use crate::node::shared::Shared;
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::requests::{DedupRequest, PublishSource, ReplyTo};
+use crate::node::base::shared::Shared;
+use crate::node::base::ticket::{Origin, Ticket};
+use crate::node::queues::transfer::TransferBatches;
 
 /// Messages that have passed the check and are being transferred.
 #[derive(Default)]

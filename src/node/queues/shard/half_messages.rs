@@ -6,9 +6,9 @@ use crate::broker::batch::{self, Message, Role};
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::maps::Map;
 use crate::broker::named;
-use crate::node::admin::events::emit::text;
-use crate::node::queues::requests::ReplyTo;
-use crate::node::shared::Shared;
+use crate::node::base::events::emit::text;
+use crate::node::base::requests::ReplyTo;
+use crate::node::base::shared::Shared;
 
 /// Confirms that wait until committed messages have left their exchange, with the log indexes of their outcomes.
 #[derive(Default)]

@@ -8,11 +8,11 @@ use crate::broker::batch::{self, Message};
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
 use crate::broker::topology::{QueueEntry, ReplayTarget};
-use crate::node::inputs::ShardInput;
-use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{QueueResponse, ReplyTo};
-use crate::node::queues::transfer::{Origin, Ticket};
-use crate::node::shared::Shared;
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::requests::{QueueResponse, ReplyTo};
+use crate::node::base::shared::Shared;
+use crate::node::base::ticket::{Origin, Ticket};
 
 /// Replays in progress, by number.
 #[derive(Default)]

@@ -13,14 +13,14 @@ use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ConsumerSpec, Operation, OperationResult, Queue, QueueCommand, QueueCounts};
 use crate::broker::topology::QueueEntry;
-use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
-use crate::node::queues::recover::declared_queue;
-use crate::node::queues::requests::{
+use crate::node::base::inputs::{ClientInput, ClientLink, ShardInput};
+use crate::node::base::requests::{
     ConsumeError, DeleteCondition, DeleteError, OperatorRequest, PublishSource, QueueRequest, QueueResponse,
     ReplyTo,
 };
+use crate::node::base::ticket::{Origin, TransferOutcome};
+use crate::node::queues::restore::declared_queue;
 use crate::node::queues::spill::TrackedQueue;
-use crate::node::queues::transfer::{Origin, TransferOutcome};
 
 /// Queues reconfigured per round.
 const QUEUES_PER_ROUND: usize = 512;
@@ -283,7 +283,7 @@ impl Shard {
         let Applied { log_index, rejected, committed } = match applied {
             Some(applied) => applied,
             // A queue that has stopped while it was created or deleted has no slot, so only the list knows it.
-            None if self.shared.admin.stopped.queue(id).is_some() => return self.log.reject(reply_to),
+            None if self.shared.stopped_parts.queue(id).is_some() => return self.log.reject(reply_to),
             // The queue was deleted. Moved messages must stay in their source.
             None if source.is_operator() => return self.log.reject(reply_to),
             // Publishes count as deleted with the queue, as if they had arrived a moment earlier.
@@ -416,7 +416,7 @@ impl Shard {
         if condition.check_only {
             return Ok(ready);
         }
-        self.shared.admin.stopped.remove_queue(id);
+        self.shared.stopped_parts.remove_queue(id);
         if let Some(mut slot) = self.slots.remove(&id) {
             if slot.queue.is_broken() {
                 slot.queue = TrackedQueue::new(Queue::default());

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::record;
-use crate::node::queues::requests::{QueueResponse, ReplyTo};
+use crate::node::base::requests::{QueueResponse, ReplyTo};
 use crate::storage::{Append, LogHandle};
 
 /// Records that no client waits for may be delayed by this time, in milliseconds, and up to this number of

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::Slot;
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
-use crate::node::shared::Shared;
+use crate::node::base::shared::Shared;
 
 /// Memory for the message IDs of a shard, which is part of the node's total.
 pub(super) struct MessageIdAccount {

@@ -57,12 +57,12 @@ use crate::broker::maps::Map;
 use crate::broker::queue::{ConsumerId, Effect, Queue, QueueCommand};
 use crate::broker::report_timer::ReportTimer;
 use crate::broker::topology::{QueueEntry, VhostQueue};
-use crate::node::containment::{QueueStop, contain, planted_panic};
-use crate::node::inputs::{ClientInput, ClientLink, DueReply, ShardInput};
-use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{QueueResponse, ReplyTo};
-use crate::node::shared::Shared;
-use crate::node::timer::Timer;
+use crate::node::base::containment::{QueueStop, contain, planted_panic};
+use crate::node::base::inputs::{ClientInput, ClientLink, DueReply, ShardInput};
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::requests::{QueueResponse, ReplyTo};
+use crate::node::base::shared::Shared;
+use crate::node::base::timer::Timer;
 use dead_letters::Transfers;
 use effects::Applied;
 use exchange_dedup::ExchangeDedup;
@@ -315,7 +315,7 @@ impl Shard {
     }
 
     fn stop_queue(&mut self, id: QueueId, reason: &str) {
-        let stopped = &self.shared.admin.stopped;
+        let stopped = &self.shared.stopped_parts;
         let stop = match stopped.queue(id) {
             // The leader steps down and loads the queue again. Once is enough, or reading it could cause one election after
             // the other.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::DeathReason;
 use crate::broker::topology::QueueEntry;
-use crate::node::queues::transfer::Ticket;
+use crate::node::base::ticket::Ticket;
 
 /// Maximum size of pending messages that are still in their queue. More would only delay those of others.
 const IN_QUEUE_BYTES_MAX: usize = 256 * 1024;

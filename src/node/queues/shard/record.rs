@@ -13,7 +13,7 @@ use bytes::Bytes;
 use crate::broker::codec;
 use crate::broker::ids::QueueId;
 pub(crate) use crate::broker::queue::record::{CHANGES, ENQUEUE, SETTLE};
-use crate::node::shared::METADATA_SHARD;
+use crate::node::base::shared::METADATA_SHARD;
 use crate::storage::Append;
 
 /// Version of the derived heads.

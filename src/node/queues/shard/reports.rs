@@ -5,8 +5,8 @@ use super::dead_letters::Transfers;
 use crate::broker::batch;
 use crate::broker::queue::{Effect, GetReply, Notice};
 use crate::broker::trace::{self, Entry, Event};
-use crate::node::admin::events::emit::{EventFields, number, text};
-use crate::node::shared::Shared;
+use crate::node::base::events::emit::{EventFields, number, text};
+use crate::node::base::shared::Shared;
 
 impl Slot {
     /// Writes the trace entries for the effects of a command. A trace must not stop its queue, so entries are dropped

@@ -5,11 +5,11 @@ use super::inputs::send_reply;
 use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
-use crate::node::admin::statistics::{QueueConsumers, QueueStats, TotalsByType, type_index};
-use crate::node::clock::Clock;
-use crate::node::containment::contain;
-use crate::node::inputs::{QueueStatsReplyTo, QueueStatsRequest};
-use crate::node::shared::Shared;
+use crate::node::base::clock::Clock;
+use crate::node::base::containment::contain;
+use crate::node::base::inputs::{QueueStatsReplyTo, QueueStatsRequest};
+use crate::node::base::shared::Shared;
+use crate::node::base::statistics::{QueueConsumers, QueueStats, TotalsByType, type_index};
 
 /// Sends statistics of the requested queues. Queues of other shards are omitted.
 pub(super) fn reply(slots: &Map<QueueId, Box<Slot>>, clock: &Clock, request: QueueStatsRequest) {

@@ -9,16 +9,16 @@
 
 use super::{ShardLog, Slot};
 use crate::broker::queue::{Operation, OperationResult};
-use crate::node::containment::QueueStop;
-use crate::node::queues::requests::{
+use crate::node::base::containment::QueueStop;
+use crate::node::base::requests::{
     ConsumeError, DeleteError, OperatorRequest, QueueRequest, QueueResponse, ReplyTo,
 };
-use crate::node::shared::Shared;
+use crate::node::base::shared::Shared;
 
 impl Slot {
     /// Stops a new slot if its queue has stopped before, or if the operator has excluded it.
     pub(super) fn restore_stop(&mut self, shared: &Shared) {
-        let (stopped, entry) = (&shared.admin.stopped, &self.entry);
+        let (stopped, entry) = (&shared.stopped_parts, &self.entry);
         if shared.config.recovery.is_without_queue(&entry.vhost, &entry.name)
             && stopped.queue(entry.id).is_none()
         {

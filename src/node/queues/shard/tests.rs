@@ -10,10 +10,10 @@ use crate::broker::ids::MailboxLayout;
 use crate::broker::queue::Options;
 use crate::broker::topology::{self, Topology};
 use crate::config::Config;
-use crate::node::clock::Clock;
+use crate::node::base::clock::Clock;
+use crate::node::base::requests::{DeleteCondition, Leadership, PublishSource, QueueRequest};
+use crate::node::base::ticket::{Origin, Ticket, TransferOutcome};
 use crate::node::queues::cold::{ColdThreads, SteppedColdThreads};
-use crate::node::queues::requests::{DeleteCondition, Leadership, PublishSource, QueueRequest};
-use crate::node::queues::transfer::{Origin, Ticket, TransferOutcome};
 use crate::protocol::properties::{Properties, encode_header};
 use crate::protocol::table;
 use crate::storage::{ColdStore, Log, LogOptions};
@@ -351,7 +351,7 @@ fn commits_are_confirmed_with_their_outcomes_and_settled_with_one_log_record() {
     // The messages match no queue. They leave at once, because they are not kept.
     let mut config = test.shard.shared.config.clone();
     config.undeliverable.is_kept = false;
-    test.shard.shared.reconfigure(config);
+    test.shard.shared.live_config.store(Arc::new(config));
     let (id, confirms) = (test.add_half_queue(), Arc::new(Mailbox::new(usize::MAX)));
     for name in ["a", "b", "c"] {
         test.shard.apply(id, QueueCommand::Enqueue(request(Role::Half, name, b"", NOW_MS)), NOW_MS);

@@ -14,9 +14,9 @@ use crate::broker::topology::{
 };
 use crate::broker::undeliverable::{Reason, Undeliverable};
 use crate::broker::{delay, named};
-use crate::node::queues::requests::PublishSource;
-use crate::node::queues::transfer::Ticket;
-use crate::node::shared::Shared;
+use crate::node::base::requests::PublishSource;
+use crate::node::base::shared::Shared;
+use crate::node::base::ticket::Ticket;
 use crate::protocol::properties::{self, Properties};
 use crate::protocol::table;
 

@@ -19,10 +19,11 @@ use crate::broker::ids::QueueId;
 use crate::broker::queue::Options;
 use crate::broker::topology::{Command, QueueEntry, VhostQueue};
 use crate::broker::undeliverable::{Reason, SourceKind, Undeliverable};
-use crate::node::inputs::MetadataInput;
-use crate::node::queues::requests::PublishSource;
-use crate::node::queues::transfer::{Origin, Refusal, Ticket, TransferBatches};
-use crate::node::shared::Shared;
+use crate::node::base::inputs::MetadataInput;
+use crate::node::base::requests::PublishSource;
+use crate::node::base::shared::Shared;
+use crate::node::base::ticket::{Origin, Refusal, Ticket};
+use crate::node::queues::transfer::TransferBatches;
 use crate::protocol::properties::{self, Properties};
 
 const REPORT_INTERVAL_MS: u64 = 60_000;

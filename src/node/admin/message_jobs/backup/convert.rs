@@ -8,10 +8,10 @@ use crate::broker::named;
 use crate::broker::topology::QueueEntry;
 use crate::broker::undeliverable::Undeliverable;
 use crate::node::admin::message_jobs::undeliverable::is_queue_for_them;
-use crate::node::clock::Clock;
-use crate::node::queues::requests::PublishSource;
+use crate::node::base::clock::Clock;
+use crate::node::base::requests::PublishSource;
+use crate::node::base::shared::Shared;
 use crate::node::queues::transfer::{BATCH_BYTES, TaskTransfers};
-use crate::node::shared::Shared;
 use crate::protocol::properties;
 
 /// Above the highest `x-stream-initial-offset` plus all messages that a stream can ever get, and far from an overflow.

@@ -26,7 +26,7 @@ use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
 use crate::broker::topology::{Destination, QueueEntry, RouteQuery, Topology, VhostQueue};
 use crate::node::admin::message_jobs::job_request::{MessageSource, QueueName};
-use crate::node::shared::Shared;
+use crate::node::base::shared::Shared;
 
 /// Numbers are positions in `sources`.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]

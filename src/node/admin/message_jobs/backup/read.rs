@@ -20,8 +20,8 @@ use crate::broker::{batch, named};
 use crate::node::admin::message_jobs::found_message::{decode_bytes, encode_bytes};
 use crate::node::admin::message_jobs::pages::{FIRST_PAGE, MessagePages};
 use crate::node::admin::message_jobs::queue_access::{AccessError, QueueAccess};
-use crate::node::containment::QueueStop;
-use crate::node::shared::Shared;
+use crate::node::base::containment::QueueStop;
+use crate::node::base::shared::Shared;
 
 /// A page ends at this size. A larger message has a page of its own.
 const PAGE_BYTES: usize = 2 << 20;
@@ -111,7 +111,7 @@ pub(crate) async fn read(
     request: ReadRequest,
 ) -> Result<RecordPage, String> {
     // After a panic the queue's memory may lack messages that only a restart finds again.
-    if shared.admin.stopped.queue(queue.entry.id) == Some(QueueStop::Broken) {
+    if shared.stopped_parts.queue(queue.entry.id) == Some(QueueStop::Broken) {
         return Err("it has stopped after an internal error: restart its node".to_owned());
     }
     match request {

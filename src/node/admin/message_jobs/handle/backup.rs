@@ -208,7 +208,7 @@ impl Backups {
         entry: &QueueEntry,
         position: ReadPosition,
     ) -> Result<RecordPage, ControlError> {
-        let is_local = is_led_here(&self.0.shared, entry).await;
+        let is_local = is_led_here(&self.0.admin, entry).await;
         let bytes_max = if is_local { usize::MAX } else { PART_BYTES };
         let page = self.read_records(name, entry, ReadRequest::Page { position, bytes_max }).await?;
         let Some(seq) = page.seqs.first().copied().filter(|_| page.missing_bytes > 0) else {

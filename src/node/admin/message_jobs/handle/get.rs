@@ -14,9 +14,9 @@ use crate::broker::queue::{BASIC_GET_CONSUMER, GetReply};
 use crate::broker::rights::Right;
 use crate::broker::topology::QueueEntry;
 use crate::node::admin::control::no_queue;
+use crate::node::base::requests::QueueRequest;
+use crate::node::base::shared::Shared;
 use crate::node::clients::auth::ObjectKind;
-use crate::node::queues::requests::QueueRequest;
-use crate::node::shared::Shared;
 use crate::protocol::properties::Properties;
 
 /// Limits of one request, because all fetched messages are held in memory.
@@ -175,9 +175,9 @@ mod tests {
     use crate::broker::topology::{self, Topology};
     use crate::config::Config;
     use crate::node::Control;
-    use crate::node::clock::Clock;
-    use crate::node::inputs::ShardInput;
-    use crate::node::queues::requests::{QueueResponse, ReplyTo};
+    use crate::node::base::clock::Clock;
+    use crate::node::base::inputs::ShardInput;
+    use crate::node::base::requests::{QueueResponse, ReplyTo};
 
     /// Returns a node with one queue. The test acts as its shard.
     fn node() -> (Arc<Shared>, Arc<QueueEntry>) {
@@ -198,7 +198,7 @@ mod tests {
     #[tokio::test]
     async fn a_message_fetched_for_a_cancelled_request_is_requeued() {
         let (shared, entry) = node();
-        let messages = Control::new(Arc::clone(&shared)).messages();
+        let messages = Control::new(crate::node::admin::Admin::of_single_node(&shared)).messages();
         let mut request = Box::pin(messages.get_detached(Arc::clone(&entry), 10, Settlement::Requeue, None));
         assert!(poll_fn(|cx| Poll::Ready(request.as_mut().poll(cx).is_pending())).await);
         let ShardInput::Request(_, QueueRequest::Get { no_ack: false }, reply) = next_input(&shared).await
@@ -220,7 +220,7 @@ mod tests {
     /// Removes up to ten messages from a queue that gives these responses.
     async fn get_with(responses: Vec<QueueResponse>) -> FetchResult {
         let (shared, entry) = node();
-        let messages = Control::new(Arc::clone(&shared)).messages();
+        let messages = Control::new(crate::node::admin::Admin::of_single_node(&shared)).messages();
         let shard = async {
             for response in responses {
                 let ShardInput::Request(_, QueueRequest::Get { no_ack: true }, reply) =

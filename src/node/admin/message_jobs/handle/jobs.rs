@@ -23,7 +23,7 @@ impl Messages {
         self.restrict(&spec.name, &mut spec.filter);
         let entry = match self.source_of_messages(&spec.name) {
             Err(_) if spec.name.source.is_undeliverable() => {
-                return message_jobs::finish_empty_job(&self.shared, spec).map_err(job_error);
+                return message_jobs::finish_empty_job(&self.admin, spec).map_err(job_error);
             }
             entry => entry?,
         };
@@ -94,15 +94,15 @@ impl Messages {
         entry: &QueueEntry,
         request: JobRequest,
     ) -> Result<JobResponse, ControlError> {
-        let node = queue_access::find_leader(&self.shared, entry).await.map_err(ControlError::Invalid)?;
+        let node = queue_access::find_leader(&self.admin, entry).await.map_err(ControlError::Invalid)?;
         self.send_to_node(node, request).await
     }
 
     async fn send_to_node(&self, node: NodeId, request: JobRequest) -> Result<JobResponse, ControlError> {
         if node == self.shared.own_node() {
-            return Ok(message_jobs::handle_request(&self.shared, request).await);
+            return Ok(message_jobs::handle_request(&self.admin, request).await);
         }
-        message_jobs::handover::ask_node(&self.shared, node, request).await
+        message_jobs::handover::ask_node(&self.admin, node, request).await
     }
 
     fn nodes(&self) -> Vec<NodeId> {

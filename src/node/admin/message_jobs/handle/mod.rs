@@ -20,12 +20,13 @@ pub use get::{FetchedMessage, GET_BYTES_MAX};
 pub use search::VhostSearchResult;
 
 use crate::broker::topology::QueueEntry;
+use crate::node::admin::Admin;
 use crate::node::admin::control::{Control, ControlError, NO_CONNECTION, no_queue};
 use crate::node::admin::message_jobs::job_request::{MessageSource, QueueName};
+use crate::node::base::shared::Shared;
 use crate::node::clients::auth::Identity;
 use crate::node::clients::connection::internal_publisher;
 use crate::node::clients::connection::internal_publisher::PublishOutcome;
-use crate::node::shared::Shared;
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::frame;
 use crate::protocol::inbound::Publish;
@@ -46,17 +47,14 @@ pub struct Publication<'a> {
 #[derive(Clone)]
 pub struct Messages {
     shared: Arc<Shared>,
+    admin: Arc<Admin>,
     identity: Arc<Identity>,
     control: Control,
 }
 
 impl Messages {
-    pub(in crate::node::admin) fn new(
-        shared: Arc<Shared>,
-        identity: Arc<Identity>,
-        control: Control,
-    ) -> Self {
-        Self { shared, identity, control }
+    pub(in crate::node::admin) fn new(admin: Arc<Admin>, identity: Arc<Identity>, control: Control) -> Self {
+        Self { shared: Arc::clone(&admin.shared), admin, identity, control }
     }
 
     /// Returns the handle for this user's backups.
@@ -98,7 +96,8 @@ impl Messages {
             body,
         };
         let peer = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let outcome = internal_publisher::publish(&self.shared, peer, vhost, &self.identity, &message).await;
+        let outcome =
+            internal_publisher::publish(&self.admin.clients, peer, vhost, &self.identity, &message).await;
         match outcome.map_err(|error| control_error(&error))? {
             PublishOutcome::Routed => Ok(true),
             PublishOutcome::Unroutable => Ok(false),

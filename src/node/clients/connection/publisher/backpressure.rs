@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use crate::broker::ids::{QueueId, TargetQueue};
-use crate::node::clients::replies::Requester;
-use crate::node::shared::Shared;
+use crate::node::base::connections::replies::Requester;
+use crate::node::base::shared::Shared;
 
 /// While a shard is full, a connection may still send it this fraction of its limit, so that light publishers
 /// do not wait behind heavy ones.

@@ -9,8 +9,8 @@ use crate::broker::channel::ChannelId;
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::deduplication::has_passed_exchange;
 use crate::broker::topology::DedupCheck;
+use crate::node::base::requests::{DedupRequest, QueueRequest};
 use crate::node::clients::connection::context::{Context, channel_not_open};
-use crate::node::queues::requests::{DedupRequest, QueueRequest};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::properties;
 

@@ -11,7 +11,7 @@ use crate::broker::batch::{self, Message};
 use crate::broker::channel::ChannelId;
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::queue::Delivery;
-use crate::node::admin::events::tracing::TRACE_EXCHANGE;
+use crate::node::base::events::tracing::TRACE_EXCHANGE;
 use crate::node::clients::connection::context::Context;
 use crate::protocol::properties::{self, Properties, encode_header};
 use crate::protocol::table;
@@ -26,10 +26,10 @@ impl Publisher {
     pub(in crate::node::clients::connection) fn check_tracing(&mut self, context: &mut Context) {
         // The vhost is known only after the handshake.
         let version =
-            Some(context.shared.admin.tracing.version()).filter(|_| !context.access.vhost().is_empty());
+            Some(context.shared.events.tracing.version()).filter(|_| !context.access.vhost().is_empty());
         if version != self.tracing_version {
             self.tracing_version = version;
-            let is_traced = context.shared.admin.tracing.is_on(context.access.vhost());
+            let is_traced = context.shared.events.tracing.is_on(context.access.vhost());
             if std::mem::replace(&mut self.is_traced, is_traced) != is_traced {
                 self.clear_routes(context);
             }

@@ -24,6 +24,7 @@ mod routing;
 mod transaction;
 mod unverified;
 
+use crate::node::cluster::handle::Cluster;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -46,12 +47,12 @@ use crate::broker::channel::outgoing::{OutgoingBatches, PendingConfirms};
 use crate::broker::channel::routes::RouteCache;
 use crate::broker::ids::TargetQueue;
 use crate::broker::trace::{Entry, Event};
-use crate::node::clients::replies::RemoteReply;
-use crate::node::clients::replies::ReplyRoute;
+use crate::node::base::connections::replies::RemoteReply;
+use crate::node::base::connections::replies::ReplyRoute;
+use crate::node::base::requests::{PublishSource, ReplyTo};
+use crate::node::base::resources::disk_budget::copied_bytes;
+use crate::node::base::shared::Shared;
 use crate::node::cluster::peer::PeerMessage;
-use crate::node::queues::requests::{PublishSource, ReplyTo};
-use crate::node::resources::disk_budget::copied_bytes;
-use crate::node::shared::Shared;
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::frame_templates::FrameTemplate;
 use crate::protocol::inbound::LargePublish;
@@ -369,7 +370,13 @@ impl Publisher {
                 self.outgoing.append_to_all(channel_id, route, message.persistent, number, encode);
             }
         }
-        self.send_replies(&context.shared, context.access.vhost(), replies, message.enqueued_ms, encode);
+        self.send_replies(
+            context.clients.cluster.as_deref(),
+            context.access.vhost(),
+            replies,
+            message.enqueued_ms,
+            encode,
+        );
         let is_stored = !targets.is_empty() || !delay_queues.is_empty();
         if is_unroutable && publish.mandatory {
             context.return_unroutable(publish.channel, message);
@@ -386,7 +393,7 @@ impl Publisher {
     /// Sends a reply, encoded by `encode`, to its receivers. Notes one that is full, if any.
     fn send_replies(
         &mut self,
-        shared: &Shared,
+        cluster: Option<&Cluster>,
         vhost: &str,
         routes: &[ReplyRoute],
         now_ms: u64,
@@ -409,7 +416,7 @@ impl Publisher {
                     encode(&mut record);
                     let text = |text: &str| Bytes::copy_from_slice(text.as_bytes());
                     let reply = RemoteReply { vhost: text(vhost), name: text(name), record: record.into() };
-                    if let Some(cluster) = &shared.cluster {
+                    if let Some(cluster) = cluster {
                         cluster.peers.send(*node, PeerMessage::DirectReply(reply));
                     }
                 }

@@ -15,9 +15,9 @@ use crate::broker::channel::ChannelId;
 use crate::broker::channel::outgoing::{ClosedBatch, PendingConfirms};
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::maps::{Map, Set};
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::requests::QueueRequest;
 use crate::node::clients::connection::context::Context;
-use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::QueueRequest;
 
 /// Marks results that no client waits for. Clients cannot publish on this channel.
 const UNCONFIRMED_CHANNEL: ChannelId = ChannelId { number: 0, epoch: 1 };

@@ -9,12 +9,13 @@ use super::{Publisher, RoutedPublish, publisher_id};
 use crate::broker::batch;
 use crate::broker::channel::transaction::QueuePublishes;
 use crate::broker::maps::Map;
+use crate::node::base::commit::CommitRefusal;
+use crate::node::base::connections::replies::ReplyRoute;
+use crate::node::base::shared::Shared;
 use crate::node::clients::connection::context::{Context, channel_not_open};
 use crate::node::clients::connection::declare::unimplemented;
 use crate::node::clients::connection::settle::resume_consumers;
-use crate::node::clients::replies::ReplyRoute;
-use crate::node::queues::commit::{CommitRefusal, commit};
-use crate::node::shared::Shared;
+use crate::node::queues::commit::commit;
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 /// Encoded reply and its receiver.
@@ -133,7 +134,13 @@ impl Publisher {
         }
         for (record, route) in replies {
             let encode = |out: &mut Vec<u8>| out.extend_from_slice(&record);
-            self.send_replies(&context.shared, context.access.vhost(), &[route], now_ms, encode);
+            self.send_replies(
+                context.clients.cluster.as_deref(),
+                context.access.vhost(),
+                &[route],
+                now_ms,
+                encode,
+            );
         }
         targets.iter().for_each(|target| self.full_receivers.add_if_full(&context.shared, *target));
         if !served.is_empty()

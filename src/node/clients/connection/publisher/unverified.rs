@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use crate::broker::channel::ChannelId;
 use crate::config::Minority;
+use crate::node::base::shared::Shared;
 use crate::node::clients::connection::context::Context;
-use crate::node::shared::Shared;
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 /// Interval at which a session with unverified publishes checks whether the node is up to date.

@@ -18,17 +18,17 @@ use crate::broker::ids::{GroupId, MailboxLayout, NodeId, QueueId};
 use crate::broker::queue::{ConsumerSpec, Digest};
 use crate::broker::topology::{Command, QueueEntry, Topology};
 use crate::config::Config;
-use crate::node::clock::Clock;
+use crate::node::base::clock::Clock;
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::requests::{PublishSource, QueueRequest};
+use crate::node::base::shared::Shared;
 use crate::node::cluster::handle::{Cluster, Peers};
 use crate::node::cluster::inputs::{GroupInput, GroupStatus, QueueClientInput};
 use crate::node::cluster::peer::{LinkState, PeerMessage};
 use crate::node::cluster::queue_requests::{
     ForwardedRequest, QueueHome, RequestBatch, Response, ResponseBatch,
 };
-use crate::node::mailbox::Mailbox;
 use crate::node::queues::cold::{ColdThreads, SteppedColdThreads, read_chunk};
-use crate::node::queues::requests::{PublishSource, QueueRequest};
-use crate::node::shared::Shared;
 use crate::replication::{GroupOptions, PersistentState, PersistentStateBuilder, shard_of};
 use crate::storage::cold::MemoryFiles;
 use crate::storage::log::{ReadableLog, StoredRecord};
@@ -203,13 +203,13 @@ impl TestCluster {
         let peers =
             Arc::new(TestPeers { from: number, wire: Arc::clone(&self.wire), up: Arc::clone(&self.running) });
         let cluster = Arc::new(Cluster::new(layout, peers, NODES.into_iter(), usize::MAX));
-        cluster.set_up_to_date_until_ms(u64::MAX);
+        cluster.state.set_up_to_date_until_ms(u64::MAX);
         cluster.set_metadata_index(self.metadata_index);
         let clock = Clock::simulated(Box::leak(Box::new(AtomicU64::new(self.now_ms))));
         let mut config = Config::load(None).unwrap();
         config.memory.messages_bytes = 512 * 1024;
         let topology = Topology::new(layout);
-        let shared = Shared::new(config, clock, topology, layout, Some(Arc::clone(&cluster)));
+        let shared = Shared::new(config, clock, topology, layout, Some(Arc::clone(&cluster.state)));
         let store = Arc::new(ColdStore::in_memory(disk.files, Path::new("")).unwrap());
         let (threads, steps) = SteppedColdThreads::new(Arc::clone(&store));
         let mut builder = PersistentStateBuilder::new(GROUP);

@@ -3,10 +3,10 @@
 use super::cluster::{self, Session, TestCluster, consume, publish};
 use crate::broker::ids::{NodeId, QueueId};
 use crate::broker::queue::ConsumerSpec;
+use crate::node::base::requests::{ConsumeError, QueueRequest, QueueResponse};
 use crate::node::cluster::inputs::GroupInput;
 use crate::node::cluster::peer::LinkState;
 use crate::node::cluster::queue_requests::Response;
-use crate::node::queues::requests::{ConsumeError, QueueRequest, QueueResponse};
 
 fn exclusive_consume(id: u64, is_recovered: bool) -> QueueRequest {
     let QueueRequest::Consume(consumer) = consume(id, is_recovered) else { unreachable!() };

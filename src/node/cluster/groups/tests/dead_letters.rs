@@ -7,9 +7,9 @@ use super::message_count;
 use crate::broker::batch::read;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::topology::Command;
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
 use crate::node::cluster::queue_requests::Response;
-use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
 
 #[test]
 fn dead_letters_stay_in_their_queue_while_the_target_is_full() {

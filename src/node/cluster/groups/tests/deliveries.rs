@@ -5,8 +5,8 @@ use super::cluster::{self, Session, TestCluster, consume, delivered, publish, se
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::{NodeId, QueueId};
 use crate::broker::queue::ConsumerSpec;
+use crate::node::base::requests::QueueRequest;
 use crate::node::cluster::inputs::{GroupControl, GroupInput};
-use crate::node::queues::requests::QueueRequest;
 
 /// Returns a request for a consumer that receives at most this many messages.
 fn limited(id: u64, prefetch: u16, is_recovered: bool) -> QueueRequest {

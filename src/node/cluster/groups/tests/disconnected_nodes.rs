@@ -2,10 +2,10 @@
 
 use super::cluster::{self, Session, TestCluster, consume};
 use crate::broker::ids::{NodeId, QueueId};
+use crate::node::base::requests::{DeleteCondition, QueueRequest, QueueResponse};
 use crate::node::cluster::inputs::GroupInput;
 use crate::node::cluster::peer::LinkState;
 use crate::node::cluster::queue_requests::Response;
-use crate::node::queues::requests::{DeleteCondition, QueueRequest, QueueResponse};
 
 /// Returns the results of a node's delete checks.
 fn delete_checks(cluster: &TestCluster, node: NodeId) -> Vec<bool> {

@@ -3,9 +3,9 @@
 use super::cluster::{NODES, Session, TestCluster, publish};
 use crate::broker::ids::{NodeId, QueueId};
 use crate::broker::queue::BrowseRequest;
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::requests::{OperatorRequest, PendingResponse, QueueResponse, ReplyTo};
 use crate::node::cluster::inputs::GroupInput;
-use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::{OperatorRequest, PendingResponse, QueueResponse, ReplyTo};
 
 fn inspect(cluster: &TestCluster, node: NodeId, queue: QueueId, request: OperatorRequest) -> PendingResponse {
     let (reply_to, response) = ReplyTo::requester();

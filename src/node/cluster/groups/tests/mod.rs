@@ -13,10 +13,10 @@ use cluster::{GROUP, Session, TestCluster, consume, delivered, publish, settle};
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::BASIC_GET_CONSUMER;
+use crate::node::base::requests::{DeleteCondition, QueueRequest, QueueResponse};
 use crate::node::cluster::groups::row::{GroupRow, STATE_ROW};
 use crate::node::cluster::inputs::{GroupControl, GroupInput};
 use crate::node::cluster::queue_requests::Response;
-use crate::node::queues::requests::{DeleteCondition, QueueRequest, QueueResponse};
 use crate::replication::MembersChange;
 use crate::storage::ColdBatch;
 

@@ -17,8 +17,8 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::broker::ids::{GroupId, METADATA_GROUP, NodeId};
+use crate::node::base::cluster::placement::Placement;
 use crate::node::cluster::manager::cluster_status::{GroupMember, GroupOverview};
-use crate::node::cluster::placement::Placement;
 use crate::replication::MembersChange;
 
 /// A change that is not visible after this time is requested again.

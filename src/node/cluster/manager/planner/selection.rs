@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{ClusterView, GroupMembers, GroupOverview, METADATA_VOTERS_MAX, is_metadata_group};
 use crate::broker::ids::{GroupId, NodeId};
-use crate::node::cluster::placement::Capacity;
+use crate::node::base::cluster::placement::Capacity;
 
 /// Number of groups that each node has a replica of.
 pub(super) type ReplicaCounts = BTreeMap<NodeId, usize>;

@@ -1,7 +1,7 @@
 //! The environment of a manager in the simulated cluster.
 
 use super::*;
-use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
+use crate::node::cluster::metadata_command::{MetadataCommand, MetadataReply};
 
 impl Environment for FakeEnvironment {
     fn members(&self) -> KnownNodes {

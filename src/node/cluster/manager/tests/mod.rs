@@ -19,7 +19,7 @@ use crate::node::cluster::manager::admin_requests::{
     AdminRequest, AdminResponse, JoinedCluster, JoiningNode, LogEnd, MembershipStatus,
 };
 use crate::node::cluster::manager::cluster_status::{GroupMember, QueueOverview};
-use crate::node::upgrade::NodeVersions;
+use crate::node::cluster::upgrade::NodeVersions;
 use crate::replication::MembersChange;
 
 const GROUPS: u16 = 8;

@@ -12,20 +12,20 @@ use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::NodeId;
 use crate::broker::queue::{BASIC_GET_CONSUMER, Delivery, DeliveryEntry, GetReply, SeqRange};
 use crate::broker::queue::{CommitPart, CommitSettlement};
+use crate::node::base::commit::{Commit, CommitRefusal};
+use crate::node::base::inputs::{ClientInput, ClientLink, ShardInput};
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::requests::{
+    DedupRequest, PendingResponse, PublishSource, QueueRequest, QueueResponse, ReplyTo,
+};
+use crate::node::base::shared::Shared;
+use crate::node::base::ticket::{Origin, Ticket};
 use crate::node::cluster::inputs::{GroupInput, QueueClientInput};
 use crate::node::cluster::peer::LinkState;
 use crate::node::cluster::queue_client::QueueClient;
 use crate::node::cluster::queue_client::request_batching::ROUND_MS_MAX;
 use crate::node::cluster::queue_client::sender::BUSY_RETRY_MS;
 use crate::node::cluster::queue_requests::{QueueHome, RequestBatch, Response, ResponseBatch};
-use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
-use crate::node::mailbox::Mailbox;
-use crate::node::queues::commit::{Commit, CommitRefusal};
-use crate::node::queues::requests::{
-    DedupRequest, PendingResponse, PublishSource, QueueRequest, QueueResponse, ReplyTo,
-};
-use crate::node::queues::transfer::{Origin, Ticket};
-use crate::node::shared::Shared;
 
 /// A queue client without a server.
 pub(super) struct TestClient {
@@ -40,8 +40,8 @@ pub(super) struct TestClient {
 
 impl TestClient {
     pub(super) fn new(home: QueueHome, settings: &str) -> Self {
-        let (shared, peers) = shared(1, settings);
-        let queue_client = QueueClient::new(&shared, home).unwrap();
+        let (shared, cluster, peers) = shared(1, settings);
+        let queue_client = QueueClient::new(&shared, cluster, home).unwrap();
         let now_ms = queue_client.now_ms;
         let queues = Arc::clone(&queue_client.requests);
         Self { shared, peers, queues, client: client(), queue_client, home, now_ms }
@@ -68,7 +68,7 @@ impl TestClient {
     }
 
     pub(super) fn notify(&self, input: QueueClientInput) {
-        self.shared.cluster.as_ref().unwrap().queue_clients[&self.home].push(input);
+        self.queue_client.cluster.queue_clients[&self.home].push(input);
     }
 
     pub(super) fn announce_leader(&self, node: NodeId, term: u64) {
@@ -98,7 +98,7 @@ impl TestClient {
     /// Returns the batches sent to the group's task on this node.
     pub(super) fn local_batches(&self) -> Vec<RequestBatch> {
         let mut inputs = Vec::new();
-        self.shared.cluster.as_ref().unwrap().group(1).unwrap().take(&mut inputs);
+        self.queue_client.cluster.group(1).unwrap().take(&mut inputs);
         let batches = inputs.into_iter().filter_map(|input| match input {
             GroupInput::Requests(sent) => Some(sent),
             _ => None,

@@ -4,9 +4,9 @@ use tokio::sync::oneshot;
 
 use super::harness::{TestClient, confirms};
 use super::test_group::QUEUE;
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::requests::{QueueRequest, ReplyTo};
 use crate::node::cluster::queue_requests::{QueueHome, Response};
-use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::{QueueRequest, ReplyTo};
 
 #[test]
 fn without_an_announcement_all_nodes_are_queried_in_turn() {

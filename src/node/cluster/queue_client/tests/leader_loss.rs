@@ -13,13 +13,13 @@ use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::{Home, QueueId, TargetQueue};
 use crate::broker::queue::{self, Delivery, DeliveryEntry, GetReply};
 use crate::broker::topology::{Command, ReplayTarget};
+use crate::node::base::inputs::{ClientInput, ShardInput};
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::requests::{DedupRequest, PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::node::base::ticket::{Origin, Ticket, TransferOutcome};
 use crate::node::cluster::inputs::QueueClientInput;
 use crate::node::cluster::peer::LinkState;
 use crate::node::cluster::queue_requests::{QueueHome, Response};
-use crate::node::inputs::{ClientInput, ShardInput};
-use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{DedupRequest, PublishSource, QueueRequest, QueueResponse, ReplyTo};
-use crate::node::queues::transfer::{Origin, Ticket, TransferOutcome};
 
 #[test]
 fn a_request_fails_without_a_majority() {
@@ -89,7 +89,7 @@ fn repeated_rejections_do_not_extend_the_leader_timeout() {
 fn publishers_are_blocked_until_there_is_a_majority() {
     let mut test = TestClient::new(QueueHome::Group(1), "leader_timeout_ms = 100");
     let watcher = client();
-    test.shared.clients.links.insert(watcher.id, Arc::clone(&watcher));
+    test.shared.connections.links.insert(watcher.id, Arc::clone(&watcher));
     test.round(200);
     assert!(!test.shared.resources.alarms.any_active(), "there are no publishers");
     test.publish(0..3);
@@ -298,7 +298,7 @@ fn dead_letters_stay_in_their_queue_when_too_many_wait_for_a_node() {
     let mut test = TestClient::new(QueueHome::Node(2), "");
     test.limit_bytes(2000);
     let home = Home::Node(2);
-    let shard = test.shared.cluster.as_ref().unwrap().layout.mailbox_of(home, QUEUE);
+    let shard = test.shared.layout.mailbox_of(home, QUEUE);
     let target = TargetQueue { id: QUEUE, shard, durable: true, drops_duplicates: false };
     test.break_link(2);
     let mut sources = Vec::new();

@@ -7,7 +7,7 @@ mod leader_loss;
 mod shared_prefetch;
 pub(in crate::node::cluster) mod test_group;
 
-use crate::node::queues::requests::QueueResponse;
+use crate::node::base::requests::QueueResponse;
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 

@@ -9,10 +9,10 @@ use super::harness::TestClient;
 use super::test_group::{QUEUE, batch, consumer_spec};
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::queue::{ConsumerId, ConsumerSpec, Delivery, DeliveryEntry, SharedPrefetch};
+use crate::node::base::inputs::{ClientInput, ShardInput};
+use crate::node::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::node::cluster::queue_client::request_batching::ROUND_MS_MAX;
 use crate::node::cluster::queue_requests::{QueueHome, RequestBatch, Response};
-use crate::node::inputs::{ClientInput, ShardInput};
-use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
 
 /// Creates the confirmed consumers 7 and 8 on a channel with this limit. Also returns the batch that
 /// requested them.

@@ -15,17 +15,17 @@ use crate::broker::ids::{MailboxLayout, NodeId, QueueId};
 use crate::broker::queue::{ConsumerId, ConsumerSpec, Delivery, DeliveryEntry, QueueCounts};
 use crate::broker::topology::Topology;
 use crate::config::Config;
-use crate::node::clock::Clock;
+use crate::node::base::clock::Clock;
+use crate::node::base::inputs::{ClientInput, ClientLink, ShardInput};
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::requests::{QueueRequest, QueueResponse, ReplyTo};
+use crate::node::base::shared::Shared;
 use crate::node::cluster::handle::{Cluster, Peers};
 use crate::node::cluster::inputs::{GroupInput, QueueClientInput};
 use crate::node::cluster::peer::{LinkState, PeerMessage};
 use crate::node::cluster::queue_client::QueueClient;
 use crate::node::cluster::queue_requests::{QueueHome, RequestBatch, Response, ResponseBatch};
 use crate::node::cluster::queue_server::remote_sessions::{RemoteSessions, SessionTable, not_leader};
-use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
-use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
-use crate::node::shared::Shared;
 
 pub(in crate::node::cluster) const QUEUE: QueueId = QueueId(5);
 const SHARDS: u16 = 1;
@@ -107,7 +107,10 @@ pub(in crate::node::cluster) struct TestGroup {
     pub(in crate::node::cluster) stats: Vec<oneshot::Receiver<QueueResponse>>,
 }
 
-pub(in crate::node::cluster) fn shared(groups: u16, settings: &str) -> (Arc<Shared>, Arc<FakePeers>) {
+pub(in crate::node::cluster) fn shared(
+    groups: u16,
+    settings: &str,
+) -> (Arc<Shared>, Arc<Cluster>, Arc<FakePeers>) {
     let text = format!("[cluster]\n{settings}\n");
     let mut file = tempfile::NamedTempFile::new().unwrap();
     file.write_all(text.as_bytes()).unwrap();
@@ -117,8 +120,8 @@ pub(in crate::node::cluster) fn shared(groups: u16, settings: &str) -> (Arc<Shar
     let dyn_peers: Arc<dyn Peers> = Arc::clone(&peers) as _;
     let cluster = Cluster::new(layout, dyn_peers, 2..4, 1 << 20);
     let topology = Topology::new(layout);
-    let shared = Shared::new(config, Clock::start(), topology, layout, Some(Arc::new(cluster)));
-    (Arc::new(shared), peers)
+    let shared = Shared::new(config, Clock::start(), topology, layout, Some(Arc::clone(&cluster.state)));
+    (Arc::new(shared), Arc::new(cluster), peers)
 }
 
 pub(in crate::node::cluster) fn batch(ids: impl Iterator<Item = u64>, persistent: bool) -> Batch {
@@ -166,8 +169,8 @@ pub(in crate::node::cluster) fn consumer_spec(id: ConsumerId) -> ConsumerSpec {
 
 impl TestGroup {
     pub(in crate::node::cluster) fn new() -> Self {
-        let (shared, peers) = shared(1, "leader_timeout_ms = 3600000");
-        let queue_client = QueueClient::new(&shared, QueueHome::Group(1)).unwrap();
+        let (shared, cluster, peers) = shared(1, "leader_timeout_ms = 3600000");
+        let queue_client = QueueClient::new(&shared, cluster, QueueHome::Group(1)).unwrap();
         Self {
             peers,
             queue_client,
@@ -198,7 +201,7 @@ impl TestGroup {
     }
 
     pub(in crate::node::cluster) fn notify(&self, input: QueueClientInput) {
-        self.shared.cluster.as_ref().unwrap().queue_clients[&QueueHome::Group(1)].push(input);
+        self.queue_client.cluster.queue_clients[&QueueHome::Group(1)].push(input);
     }
 
     pub(in crate::node::cluster) fn publish(&mut self, count: u64) {
@@ -315,7 +318,7 @@ impl TestGroup {
 
     /// Delivers all sent batches.
     pub(in crate::node::cluster) fn arrive(&mut self) {
-        let cluster = Arc::clone(self.shared.cluster.as_ref().unwrap());
+        let cluster = Arc::clone(&self.queue_client.cluster);
         let mut own = Vec::new();
         cluster.group(1).unwrap().take(&mut own);
         let own = own.into_iter().filter_map(|input| match input {

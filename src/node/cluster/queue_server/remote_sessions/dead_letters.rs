@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use super::table::BatchRanges;
 use crate::broker::batch::{self, Batch};
-use crate::node::inputs::ShardInput;
-use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::ReplyTo;
-use crate::node::queues::transfer::{Origin, Ticket};
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::requests::ReplyTo;
+use crate::node::base::ticket::{Origin, Ticket};
 
 /// Requests with dead letters, by number.
 #[derive(Debug)]

@@ -25,8 +25,8 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::task::{Context, Poll};
 
 use crate::broker::ids::{NodeId, QueueId};
+use crate::node::base::inputs::ShardInput;
 use crate::node::cluster::queue_requests::{QueueHome, RequestBatch, Response, ResponseBatch};
-use crate::node::inputs::ShardInput;
 use session::{RemoteSession, ServerStatus};
 pub(crate) use table::SessionTable;
 pub(crate) use unacked::UnackedDeliveries;

@@ -9,10 +9,10 @@ use crate::broker::batch::{self, Batch, Message};
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ConsumerSpec, Delivery, DeliveryEntry};
+use crate::node::base::inputs::{ClientInput, ShardInput};
+use crate::node::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::node::base::ticket::Ticket;
 use crate::node::cluster::queue_requests::{ForwardedRequest, QueueHome, RequestBatch, Response};
-use crate::node::inputs::{ClientInput, ShardInput};
-use crate::node::queues::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
-use crate::node::queues::transfer::Ticket;
 
 fn publish() -> QueueRequest {
     publish_of(b"one")

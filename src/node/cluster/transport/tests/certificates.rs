@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::*;
 use crate::config::TlsFiles;
-use crate::node::clients::tls::ReloadOutcome;
+use crate::node::base::tls::ReloadOutcome;
 
 /// Writes certificates for these nodes, signed by a new authority.
 fn certificates(folder: &Path) -> TlsFiles {

@@ -8,10 +8,10 @@ use super::responses::{decode_responses, delivery_bytes, encode_responses};
 use super::writer::FrameBuffer;
 use crate::broker::codec::DecodeError;
 use crate::broker::queue::GetReply;
-use crate::node::clients::replies::RemoteReply;
+use crate::node::base::connections::replies::RemoteReply;
+use crate::node::base::requests::{QueueRequest, QueueResponse};
 use crate::node::cluster::peer::{PeerMessage, SnapshotPiece};
 use crate::node::cluster::queue_requests::{ForwardedRequest, Response};
-use crate::node::queues::requests::{QueueRequest, QueueResponse};
 
 /// Approximate size of a group and its term.
 const LEADERSHIP_BYTES: usize = 10;

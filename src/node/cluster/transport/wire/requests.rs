@@ -5,8 +5,8 @@ use super::writer::FrameBuffer;
 use crate::broker::batch::Batch;
 use crate::broker::codec::DecodeError;
 use crate::broker::queue::SeqRange;
+use crate::node::base::requests::QueueRequest;
 use crate::node::cluster::queue_requests::ForwardedRequest;
-use crate::node::queues::requests::QueueRequest;
 
 pub(super) fn encode_requests(out: &mut FrameBuffer, requests: &[ForwardedRequest]) {
     out.count(requests.len());

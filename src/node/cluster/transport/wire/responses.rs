@@ -5,8 +5,8 @@ use super::writer::FrameBuffer;
 use crate::broker::batch;
 use crate::broker::codec::DecodeError;
 use crate::broker::queue::{Delivery, DeliveryEntry, GetReply};
+use crate::node::base::requests::QueueResponse;
 use crate::node::cluster::queue_requests::Response;
-use crate::node::queues::requests::QueueResponse;
 
 pub(super) fn encode_responses(out: &mut FrameBuffer, responses: &[Response]) {
     out.count(responses.len());

@@ -15,15 +15,15 @@ use crate::broker::ids::QueueId;
 use crate::broker::queue::{CommitKey, CommitPart, CommitSettlement};
 use crate::broker::queue::{ConsumerSpec, Delivery, DeliveryEntry, GetReply, QueueCounts};
 use crate::broker::topology::ReplayTarget;
-use crate::node::clients::replies::RemoteReply;
+use crate::node::base::commit::{Commit, CommitRefusal, Forward};
+use crate::node::base::connections::replies::RemoteReply;
+use crate::node::base::requests::Leadership;
+use crate::node::base::requests::{
+    ConsumeError, DedupRequest, DeleteCondition, DeleteError, PublishSource, QueueRequest, QueueResponse,
+};
 use crate::node::cluster::peer::{MetadataProgress, PeerMessage, SnapshotPiece};
 use crate::node::cluster::queue_requests::{
     ForwardedRequest, QueueHome, RequestBatch, Response, ResponseBatch,
-};
-use crate::node::queues::commit::{Commit, CommitRefusal, Forward};
-use crate::node::queues::requests::Leadership;
-use crate::node::queues::requests::{
-    ConsumeError, DedupRequest, DeleteCondition, DeleteError, PublishSource, QueueRequest, QueueResponse,
 };
 use std::io::IoSlice;
 

@@ -7,10 +7,10 @@ use super::{ShardRequest, ToShard};
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{BASIC_GET_CONSUMER, CommitSettlement, ConsumerId, Delivery, GetReply, SeqRange};
+use crate::node::base::commit::Commit;
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::requests::{PendingResponse, QueueRequest, QueueResponse, ReplyTo};
 use crate::node::cluster::queue_server::remote_sessions::UnackedDeliveries;
-use crate::node::inputs::ShardInput;
-use crate::node::queues::commit::Commit;
-use crate::node::queues::requests::{PendingResponse, QueueRequest, QueueResponse, ReplyTo};
 
 #[derive(Debug, Default)]
 pub(super) struct SessionConsumers {

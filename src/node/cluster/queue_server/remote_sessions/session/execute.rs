@@ -9,9 +9,9 @@ use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::BASIC_GET_CONSUMER;
+use crate::node::base::inputs::ShardInput;
+use crate::node::base::requests::{QueueRequest, ReplyTo};
 use crate::node::cluster::queue_requests::ForwardedRequest;
-use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::{QueueRequest, ReplyTo};
 
 impl RemoteSession {
     pub(super) fn apply(

@@ -21,13 +21,13 @@ use super::table::SessionRecord;
 use crate::broker::batch::Batch;
 use crate::broker::ids::{NodeId, QueueId};
 use crate::broker::queue::GetReply;
+use crate::node::base::inputs::{ClientInput, ClientLink, ShardInput};
+use crate::node::base::mailbox::Mailbox;
+use crate::node::base::requests::{PendingResponse, PublishSource, QueueRequest, QueueResponse};
+use crate::node::base::ticket::Origin;
 use crate::node::cluster::queue_requests::{
     ForwardedRequest, QueueHome, RequestBatch, Response, ResponseBatch, SessionId,
 };
-use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
-use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{PendingResponse, PublishSource, QueueRequest, QueueResponse};
-use crate::node::queues::transfer::Origin;
 
 #[derive(Debug)]
 pub(super) struct RemoteSession {

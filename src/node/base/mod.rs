@@ -1,0 +1,30 @@
+//! Everything that all tasks of a node need, and that needs none of them.
+//!
+//! - `shared`: the handle to all of it; `cluster`: the node's knowledge of its cluster
+//! - `clock`, `timer`: time
+//! - `mailbox`, `inputs`: messages between tasks; `concurrent_map`: a map for all tasks
+//! - `requests`, `commit`, `ticket`: what is asked of a queue, and where its answer goes
+//! - `metadata_sync`: how far declarations are on disk
+//! - `connections`: the open connections of clients; `tls`: TLS for clients and nodes
+//! - `resources`: limits for memory, disk space and file descriptors
+//! - `statistics`, `events`: the counters that tasks raise, and the events that they publish
+//! - `errors`: errors for queues that do not respond; `containment`: limits the damage of a panic
+
+pub(crate) mod clock;
+pub(crate) mod cluster;
+pub(crate) mod commit;
+pub(crate) mod concurrent_map;
+pub(crate) mod connections;
+pub(crate) mod containment;
+pub(crate) mod errors;
+pub(crate) mod events;
+pub(crate) mod inputs;
+pub(crate) mod mailbox;
+pub(crate) mod metadata_sync;
+pub(crate) mod requests;
+pub(crate) mod resources;
+pub(crate) mod shared;
+pub mod statistics;
+pub(crate) mod ticket;
+pub(crate) mod timer;
+pub(crate) mod tls;
