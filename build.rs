@@ -10,6 +10,8 @@ use std::process::Command;
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
+    // The compiler does not notice a new file in this folder.
+    println!("cargo:rerun-if-changed=src/management/ui/assets");
     println!("cargo:rerun-if-env-changed=WARREN_COMMIT");
     rocksdb_path::record_in_programs();
     let variable = |name: &str| var(name).ok().filter(|text| !text.is_empty());

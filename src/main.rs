@@ -25,8 +25,9 @@ use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use warren::config::{Config, EffectiveConfig};
 use warren::management;
-use warren::node::{DEMO_DEFINITIONS, start_demo_traffic};
-use warren::node::{FileLimits, HttpListener, HttpListeners, Logging, Node, StartError};
+use warren::node::{
+    DEMO_DEFINITIONS, FileLimits, HttpListener, HttpListeners, Logging, Node, StartError, start_demo_traffic,
+};
 
 use cli::{CliError, print_line, print_warning, rabbitmq};
 use reload::Reload;
@@ -216,7 +217,7 @@ async fn serve(
     };
     let starting = Box::pin(systemd::extend_start_timeout(starting));
     let (node, import) = match is_temporary {
-        // Its start is short, and an exit in the middle would not delete the directory.
+        // The start of a temporary broker is short, and an exit in the middle would not delete the directory.
         true => starting.await?,
         false => exit_on_signal(starting, &mut terminate, &mut interrupt, &logging).await?,
     };
@@ -248,7 +249,7 @@ async fn serve(
             () = node.stopped() => *restarts = warren::node::is_repair_due(&config.node.data_dir),
             _ = hangup.recv() => {
                 if is_demo {
-                    // Its terminal was closed, and it has no configuration to reload.
+                    // The terminal of a temporary broker was closed, and such a broker has no configuration to reload.
                     break;
                 }
                 systemd::reloading();

@@ -190,7 +190,7 @@ fn the_node_reaches_its_machine_only_through_one_crate() {
         "scratch_copy.rs",
         "unreadable.rs",
         "build.rs",
-        "clients/tls",
+        "base/tls",
         "control_socket.rs",
         "admin/logging",
         "node/demo",

@@ -10,7 +10,7 @@ use lapin::{BasicProperties, Connection, ConnectionProperties};
 use super::http_api::eventually;
 use super::nodes::Nodes;
 use super::{alone, metrics, rounds};
-use crate::support::wire::{Channel, Conn, Dial};
+use crate::support::wire::{Channel, Conn, Dial, HttpApi};
 
 const COMMIT: (u16, u16) = (90, 20);
 
@@ -150,6 +150,40 @@ fn a_commit_to_an_unavailable_queue_has_no_effect() {
     assert_eq!((ch.counts("results").0, ch.counts("away").0), (0, 0));
 }
 
+/// The node of the jobs is paused until the node of the results has passed its check and is paused too.
+#[test]
+fn a_pending_commit_is_counted_and_holds_no_other_jobs() {
+    let _alone = alone();
+    let nodes = start();
+    connect(&nodes, 2).channel(1).queue_declare("results").durable().ok();
+    connect(&nodes, 1).channel(1).queue_declare("jobs").durable().ok();
+    let conn = connect(&nodes, 0);
+    let ch = conn.channel(1);
+    ch.confirm_select().ok();
+    ["first", "second"].iter().for_each(|job| put_confirmed(ch, "jobs", job));
+    let client = connect(&nodes, 0);
+    let worker = acknowledging(&client, &["jobs"]);
+    assert_eq!(worker.get_soon("jobs").text(), "second");
+    worker.publish("", "results", "result").persistent().send();
+    worker.sync();
+    nodes.signal(1, "STOP");
+    worker.tx_commit().send();
+    std::thread::sleep(Duration::from_millis(300));
+    nodes.signal(2, "STOP");
+    nodes.signal(1, "CONT");
+    let overview = || HttpApi::at(&nodes.management()[1]).get("/overview").1;
+    eventually("a pending commit", || (overview()["queue_totals"]["commits_pending"] == 1).then_some(()));
+    client.abort();
+    ch.await_ready("jobs", 1);
+    let text = "PRECONDITION_FAILED - queue 'jobs' in vhost '/' in use: it keeps committed messages...";
+    conn.channel(2).queue_delete("jobs").expect_close(406, (50, 40), text);
+    nodes.signal(2, "CONT");
+    eventually("no pending commit", || (overview()["queue_totals"]["commits_pending"] == 0).then_some(()));
+    let conn = connect(&nodes, 2);
+    assert_eq!(conn.channel(1).pull_all("results"), ["result"]);
+    assert_eq!(ch.pull_all("jobs"), ["second"]);
+}
+
 const ACCOUNTS: usize = 10;
 const COINS: usize = 1000;
 
@@ -230,7 +264,7 @@ fn transfers_between_accounts_keep_their_sum_while_nodes_are_killed() {
     let mut collect = || {
         let purses = (0..ACCOUNTS).flat_map(|number| ch.pull_all(&account(number)));
         purses.for_each(|purse| {
-            found.extend(purse.split(' ').map(|coin| coin.parse::<usize>().expect("a coin")))
+            found.extend(purse.split(' ').map(|coin| coin.parse::<usize>().expect("a coin")));
         });
         found.len()
     };

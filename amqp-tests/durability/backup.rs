@@ -56,18 +56,25 @@ fn create_everything(broker: &Broker) -> Conn {
         acked(ch, ch.publish("", queue, "not persistent"));
     }
     warren(broker, &["pause", "paused"]).expect_success();
-    // The duplicate in the transaction leaves a gap in the offsets.
+    // The refused commit leaves a gap in the offsets.
     let stream = table([("x-queue-type", "stream".into()), ("x-producer-sequences", "deduplicate".into())]);
     ch.queue_declare("events").durable().args(stream).ok();
-    let tx = conn.channel(2);
-    tx.tx_select().ok();
-    for (number, body) in [(1, "first"), (1, "duplicate"), (2, "second")] {
-        tx.publish("", "events", body)
+    ch.queue_declare("full").exclusive().arg("x-max-length", 0).arg("x-overflow", "reject-publish").ok();
+    let numbered = |ch: Channel<'_>, number: i32, body: &str| {
+        ch.publish("", "events", body)
             .header("x-producer-name", "p")
             .header("x-sequence-number", number)
             .send();
-        tx.tx_commit().ok();
-    }
+    };
+    numbered(ch, 1, "first");
+    assert!(ch.confirm().acked);
+    let tx = conn.channel(2);
+    tx.tx_select().ok();
+    numbered(tx, 2, "refused");
+    tx.put("full", "");
+    tx.tx_commit().expect_close(406, (90, 20), "PRECONDITION_FAILED...");
+    numbered(ch, 2, "second");
+    assert!(ch.confirm().acked);
     assert_eq!(api.put("/queues/%2F/events/offsets/billing", &json!({"offset": 2})).0, 204);
     delayed_exchange(ch, "later").ok();
     shop(ch, "fanout", HOUR_MS, HOUR_MS).ok();

@@ -491,3 +491,23 @@ fn priorities_and_delays_apply_in_transactions() {
     assert_eq!(other.pull_all(&queue), ["late"]);
     other.exchange_delete(&exchange).ok();
 }
+
+#[test]
+fn a_result_for_a_deleted_queue_is_undeliverable() {
+    let Some(broker) = Broker::own() else { return };
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+    let (worker, other) = (conn.channel(1), conn.channel(2));
+    for queue in ["jobs", "results"] {
+        other.queue_declare(queue).durable().ok();
+    }
+    other.put("jobs", "job");
+    worker.tx_select().ok();
+    worker.ack(worker.get_soon("jobs").tag).send();
+    worker.publish("", "results", "result").persistent().send();
+    other.queue_delete("results").ok();
+    worker.tx_commit().ok();
+    worker.close().ok();
+    other.queue_declare("results").durable().ok();
+    assert_eq!(api.job("/undeliverable/%2F/messages/retry", &serde_json::json!({"filter": {}}))["done"], 1);
+    assert_eq!(["jobs", "results"].map(|queue| other.pull_all(queue).join(" ")), ["", "result"]);
+}

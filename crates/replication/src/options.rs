@@ -36,8 +36,8 @@ pub struct GroupOptions {
     pub committed_bytes_max: u64,
     /// Entries that are only needed by a slow member are kept up to this size.
     pub lag_bytes_max: u64,
-    /// The same limit for a member that receives a snapshot, until it has caught up. It lacks all entries
-    /// written during the transfer. With a lower limit it would need one snapshot after another.
+    /// Limit for the lag of a member that receives a snapshot, until it has caught up. It lacks all entries written
+    /// during the transfer. With a lower limit it would need one snapshot after another.
     pub snapshot_lag_bytes_max: u64,
     /// Seed for the election timeouts. They differ between nodes and are the same for the same seed.
     pub seed: u64,

@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft::StateRole;
 use raft::eraftpb::{Snapshot, SnapshotMetadata};
+use warren_core::broker::ids::NodeId;
 
 use super::damage::Damage;
 use super::entries::EntryPositions;
 use super::group::{Group, GroupError};
 use super::persistent_state::PersistentState;
 use super::record::{Membership, StateRecord};
-use warren_core::broker::ids::NodeId;
 
 /// Position and members of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub struct SnapshotMeta {
 pub(super) struct SnapshotTransfers {
     /// As leader: the receivers, and for each the index after which the log is kept for it.
     in_progress: BTreeMap<NodeId, u64>,
-    /// The same for delivered snapshots. Until the member responds, its progress is unknown.
+    /// The index of each delivered snapshot, by its receiver. Until the member responds, its progress is unknown.
     delivered: BTreeMap<NodeId, u64>,
     retry_at_ms: BTreeMap<NodeId, u64>,
     /// As receiver: the installed snapshot.

@@ -1,6 +1,7 @@
 //! `/api/definitions`: export (GET) and import (POST), for the whole broker or one virtual host.
 
 use axum::Router;
+use axum::body::Body;
 use axum::extract::{Path, Request};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -11,7 +12,6 @@ use serde_json::{Value, json};
 
 use super::export::{export, export_vhost};
 use super::import::{Mode, import, parse};
-use super::multipart;
 use super::report::ImportReport;
 use crate::management::http::{Administrator, Api, ApiError, ApiResult, Parameters, read_body, reply};
 
@@ -54,7 +54,7 @@ async fn import_file(
     let mode = if parameters.is_set("dry_run") { Mode::DryRun } else { Mode::Import };
     let content_type = request.headers().get(CONTENT_TYPE).cloned();
     let content_type = content_type.as_ref().and_then(|content_type| content_type.to_str().ok());
-    let (file, redirect) = read_upload(content_type, read_body(request).await?)?;
+    let (file, redirect) = read_upload(content_type, read_body(request).await?).await?;
     let report = import(&caller.control, &file, vhost, mode).await.map_err(ApiError::bad_request)?;
     match mode {
         Mode::Import => {
@@ -75,16 +75,24 @@ async fn import_file(
 }
 
 /// Reads the file from a request body or a form, and where to redirect the browser afterwards.
-fn read_upload(content_type: Option<&str>, body: Bytes) -> Result<(Value, Option<String>), ApiError> {
+async fn read_upload(content_type: Option<&str>, body: Bytes) -> Result<(Value, Option<String>), ApiError> {
     let not_json = || ApiError::bad_request("not_json");
-    let Some(boundary) = content_type.and_then(multipart::boundary) else {
+    let Some(boundary) = content_type.and_then(|content_type| multer::parse_boundary(content_type).ok())
+    else {
         return Ok((parse(&body).map_err(|_| not_json())?, None));
     };
-    let parts = multipart::parts(&body, boundary);
-    let part = |name: &str| parts.iter().find(|part| part.name == name).map(|part| part.content);
-    let file = part("file").ok_or_else(|| ApiError::bad_request("the form field 'file' is missing"))?;
-    let redirect = part("redirect").map(|location| String::from_utf8_lossy(location).into_owned());
-    Ok((parse(file).map_err(|_| not_json())?, redirect))
+    let invalid = |error: multer::Error| ApiError::bad_request(format!("the form is invalid: {error}"));
+    let mut form = multer::Multipart::new(Body::from(body).into_data_stream(), boundary);
+    let (mut file, mut redirect) = (None, None);
+    while let Some(field) = form.next_field().await.map_err(invalid)? {
+        match field.name() {
+            Some("file") => file = Some(field.bytes().await.map_err(invalid)?),
+            Some("redirect") => redirect = Some(field.text().await.map_err(invalid)?),
+            _ => {}
+        }
+    }
+    let file = file.ok_or_else(|| ApiError::bad_request("the form field 'file' is missing"))?;
+    Ok((parse(&file).map_err(|_| not_json())?, redirect))
 }
 
 fn failure_response(report: &ImportReport) -> Response {

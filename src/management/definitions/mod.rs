@@ -6,14 +6,13 @@
 //! - `users`, `vhosts`, `settings`, `objects`: conversions by type of object
 //! - `import`: executes the commands on the node or on a copy, and continues after errors
 //! - `report`: the result for each object
-//! - `http`: the API paths; `multipart`: uploads from browsers
+//! - `http`: the API paths
 
 mod export;
 mod fields;
 mod hashes;
 mod http;
 mod import;
-mod multipart;
 mod objects;
 mod report;
 mod section;

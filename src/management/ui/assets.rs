@@ -1,104 +1,26 @@
 //! The files of the web UI, embedded in the binary.
 
+use std::sync::LazyLock;
+
+use include_dir::{Dir, include_dir};
+
 /// A file and its path below `/ui/<version>/`.
 pub(super) struct Asset {
     pub(super) path: &'static str,
     pub(super) content: &'static [u8],
 }
 
-macro_rules! assets {
-    ($($path:literal,)*) => {
-        &[$(Asset { path: $path, content: include_bytes!(concat!("assets/", $path)) },)*]
-    };
-}
+static FOLDER: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/src/management/ui/assets");
 
 /// All files except the page itself.
-pub(super) const ASSETS: &[Asset] = assets![
-    "core/api.js",
-    "core/format.js",
-    "core/refresh.js",
-    "core/router.js",
-    "core/samples.js",
-    "core/session.js",
-    "core/settings.js",
-    "core/shared.js",
-    "core/topology.js",
-    "core/view.js",
-    "icon.svg",
-    "login.js",
-    "main.js",
-    "pages.js",
-    "pages/admin.js",
-    "pages/channel.js",
-    "pages/channels.js",
-    "pages/cluster.js",
-    "pages/connection.js",
-    "pages/connections.js",
-    "pages/consumers.js",
-    "pages/definitions.js",
-    "pages/delayed.js",
-    "pages/exchange.js",
-    "pages/exchanges.js",
-    "pages/find.js",
-    "pages/jobs.js",
-    "pages/logs.js",
-    "pages/map.js",
-    "pages/node.js",
-    "pages/overview.js",
-    "pages/policies.js",
-    "pages/queue.js",
-    "pages/queues.js",
-    "pages/shovels.js",
-    "pages/transactions.js",
-    "pages/undeliverable.js",
-    "pages/user.js",
-    "pages/users.js",
-    "pages/vhost.js",
-    "pages/vhosts.js",
-    "parts/binding_pages.js",
-    "parts/bindings.js",
-    "parts/channel_table.js",
-    "parts/chart.js",
-    "parts/charts.js",
-    "parts/close.js",
-    "parts/consumers.js",
-    "parts/dialog.js",
-    "parts/download.js",
-    "parts/elements.js",
-    "parts/first_steps.js",
-    "parts/flow.js",
-    "parts/form.js",
-    "parts/get_messages.js",
-    "parts/graph.js",
-    "parts/half_messages.js",
-    "parts/header.js",
-    "parts/icons.js",
-    "parts/job_table.js",
-    "parts/known_arguments.js",
-    "parts/limits.js",
-    "parts/list.js",
-    "parts/map_diagram.js",
-    "parts/message_jobs.js",
-    "parts/message_view.js",
-    "parts/messages.js",
-    "parts/pager.js",
-    "parts/pairs.js",
-    "parts/permissions.js",
-    "parts/publish.js",
-    "parts/queue_features.js",
-    "parts/queue_forms.js",
-    "parts/queue_tags.js",
-    "parts/search.js",
-    "parts/stream.js",
-    "parts/suggestions.js",
-    "parts/table.js",
-    "parts/tabs.js",
-    "parts/toast.js",
-    "parts/waiting_exchanges.js",
-    "parts/whole_list.js",
-    "shell.js",
-    "style/base.css",
-    "style/layout.css",
-    "style/parts.css",
-    "style/tokens.css",
-];
+pub(super) static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
+    let (mut assets, mut folders) = (Vec::new(), vec![&FOLDER]);
+    while let Some(folder) = folders.pop() {
+        folders.extend(folder.dirs());
+        let files = folder
+            .files()
+            .filter_map(|file| Some(Asset { path: file.path().to_str()?, content: file.contents() }));
+        assets.extend(files.filter(|asset| asset.path != "index.html"));
+    }
+    assets
+});

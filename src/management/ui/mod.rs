@@ -38,7 +38,7 @@ const VERSION_PLACEHOLDER: &str = "{version}";
 
 static VERSION: LazyLock<String> = LazyLock::new(|| {
     let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
-    for asset in ASSETS {
+    for asset in ASSETS.iter() {
         digest.update(asset.path.as_bytes());
         digest.update(asset.content);
     }

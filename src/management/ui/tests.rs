@@ -41,7 +41,7 @@ fn every_file_is_embedded() {
 
 #[test]
 fn every_file_has_a_type() {
-    for asset in ASSETS {
+    for asset in ASSETS.iter() {
         assert_ne!(content_type(asset), "application/octet-stream", "{}", asset.path);
     }
 }

@@ -11,8 +11,6 @@ use crate::broker::topology::QueueEntry;
 use crate::node::admin::Admin;
 use crate::node::base::resources::resource_alarm::Resource;
 use crate::node::base::shared::Shared;
-use crate::node::base::statistics::ConnectionState;
-use crate::node::base::statistics::HistoryOf;
 use crate::node::base::statistics::history::{Series, Spans};
 use crate::node::base::statistics::model::{
     ClientStats, ConnectionDetails, ConnectionStats, ConsumerDetails, ExchangeStats, GroupStats, MemberStats,
@@ -20,6 +18,7 @@ use crate::node::base::statistics::model::{
 };
 use crate::node::base::statistics::queues::{ANSWER_TIMEOUT, own_queue_stats, own_queue_totals};
 use crate::node::base::statistics::registry::{ExchangeKey, TotalsByType};
+use crate::node::base::statistics::{ConnectionState, HistoryOf};
 use crate::node::cluster::inputs::{GroupControl, GroupStatus};
 use crate::node::shovels::status::ShovelStatus;
 

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::Admin;
-use super::collector::{self, StatsRequest};
+use super::collector::StatsRequest;
 use super::control::statistics::close_own_connection;
-use super::message_jobs::{self, job_request::JobRequest};
+use super::message_jobs::job_request::JobRequest;
+use super::{Admin, collector, message_jobs};
 use crate::broker::ids::{ConnectionId, NodeId};
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, Opaque};
 

@@ -1,6 +1,9 @@
 //! A `tx.commit` as a request to one node or group. `queues/commit.rs` says how these requests make it atomic.
 
 use crate::broker::arguments::describe_object;
+
+use serde::{Deserialize, Serialize};
+
 use crate::broker::batch::Batch;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
@@ -10,7 +13,6 @@ use crate::node::base::inputs::ShardInput;
 use crate::node::base::requests::{QueueRequest, ReplyTo};
 use crate::node::base::shared::Shared;
 use crate::protocol::error::{AmqpError, precondition_failed};
-use serde::{Deserialize, Serialize};
 
 /// The part of a transaction for one place.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -77,11 +79,14 @@ impl Commit {
 
     /// Returns the requests that return the deliveries of a commit that has failed. Messages that no consumer holds are
     /// in their queue already.
+    ///
+    /// This does not count towards the delivery limit. The job is not to blame for a full target. Besides, its consumer may
+    /// get it once more before the error closes the channel, and one failure would then count twice.
     pub(crate) fn requeues(&self) -> impl Iterator<Item = ShardInput> {
         self.settlements().filter_map(|(queue, held)| {
             let request = QueueRequest::Settle {
                 consumer: held.consumer?,
-                kind: Settlement::Fail,
+                kind: Settlement::Withdraw,
                 ranges: held.ranges.clone(),
             };
             Some(ShardInput::Request(queue, request, ReplyTo::None))

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::mailbox::Mailbox;
-
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::channel::unacked::SettledDeliveries;
 use crate::broker::ids::{ConnectionId, QueueId};
-use crate::broker::queue::{self, ConsumerId, Delivery, DueMessages};
-use crate::broker::topology::{self, Outcome, QueueEntry};
+use crate::broker::queue::{ConsumerId, Delivery, DueMessages};
+use crate::broker::topology::{Outcome, QueueEntry};
+use crate::broker::{queue, topology};
 use crate::node::base::commit::{Commit, CommitRefusal};
 use crate::node::base::requests::{DeleteCondition, QueueRequest, ReplyTo};
 use crate::node::base::statistics::{QueueStats, TotalsByType};
@@ -37,6 +37,8 @@ pub(crate) enum ClientInput {
     StreamPosition(ConsumerId, u64),
     /// A queue has stored these publishes (`true`) or rejected them.
     Confirmed(PendingConfirms, bool),
+    /// The messages of a decided transaction have reached their queues (`true`), or the wait for them has ended.
+    CommitArrived(bool),
     /// The consumer's queue was deleted.
     ConsumerCancelled(ConsumerId),
     /// The consumer's queue was migrated to this one; the consumer must follow.

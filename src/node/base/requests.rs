@@ -83,6 +83,12 @@ pub(crate) enum QueueRequest {
     Commit(Box<Commit>),
     /// Gets its response when the transaction with this token, which the queue has decided, has reached all its targets.
     AwaitCommit(u64),
+    /// For the internal queue of an exchange: one mandatory cancellation, commit or rollback, as its publisher has sent it.
+    /// The result is a [`Failure`] or none.
+    Resolve {
+        #[serde(skip)]
+        batch: Batch,
+    },
     /// The prefetch that the consumers of a channel share has capacity again, or has changed.
     #[serde(skip)]
     Resume(ConsumerId),
@@ -99,7 +105,9 @@ impl QueueRequest {
     /// Returns the messages in the request.
     pub(crate) fn batch(&self) -> Option<&Batch> {
         match self {
-            Self::Publish { batch, .. } | Self::Deduplicate { batch, .. } => Some(batch),
+            Self::Publish { batch, .. } | Self::Deduplicate { batch, .. } | Self::Resolve { batch } => {
+                Some(batch)
+            }
             _ => None,
         }
     }
@@ -122,6 +130,7 @@ impl QueueRequest {
             Self::Publish { batch, .. } => batch.count,
             Self::Deduplicate { check, .. } if check.is_returned => Failure::RESULTS,
             Self::Deduplicate { .. } => 1,
+            Self::Resolve { .. } => Failure::RESULTS,
             _ => 0,
         }
     }
@@ -230,7 +239,7 @@ impl PublishSource {
         matches!(self, Self::Transfer | Self::Restore { .. })
     }
 
-    /// Whether no client could be told of a refusal. Such messages wait for an unavailable queue as long as necessary, and
+    /// Whether a refusal could reach no client. Such messages wait for an unavailable queue as long as necessary, and
     /// return to their source if the queue does not store them.
     pub(crate) fn is_final(self) -> bool {
         matches!(
@@ -274,7 +283,7 @@ pub(crate) enum QueueResponse {
     Browse(Option<Box<BrowsePage>>),
     #[serde(skip)]
     BrowseMessages(Option<Vec<BrowsedMessage>>),
-    /// Also `None` if the chunk is no longer in the cold store.
+    /// `None` if the queue no longer exists, or the chunk is no longer in the cold store.
     #[serde(skip)]
     ReadChunk(Option<Bytes>),
     /// The sequence numbers of the claimed messages.

@@ -21,6 +21,7 @@ use super::inputs::{
     AppliedCommand, ClientInput, ClientLink, DeleteQueue, MetadataInput, ShardInput, TransactionInput,
 };
 use super::mailbox::Mailbox;
+use crate::broker::arguments::describe_object;
 use crate::broker::batch::Batch;
 use crate::broker::ids::{MailboxLayout, NodeId, RunNumber, TargetQueue, connection_id_base};
 use crate::broker::queue::{ConsumerId, ConsumerSpec, GetReply, QueueCounts};
@@ -296,9 +297,36 @@ impl Shared {
         // The metadata task reports errors.
         let queue = found.ok().and_then(|found| found.queue);
         self.wait_for_dead_letters(queue.as_slice()).await;
+        if let Some(queue) = queue {
+            self.wait_for_commits(&queue).await?;
+        }
         let (reply, answer) = oneshot::channel();
         self.metadata.push(MetadataInput::DeleteQueue(request, reply));
         answer.await.unwrap_or_else(|_| Err(shutdown_error()))
+    }
+
+    /// Waits until the transactions that a queue has decided so far have reached their targets.
+    ///
+    /// The queue has the only durable copy of their messages. Suppose that a worker commits a result while the node of its
+    /// target goes down, and an operator then deletes the queue of jobs. The job would be acknowledged, and the result gone.
+    async fn wait_for_commits(&self, queue: &QueueEntry) -> Result<(), AmqpError> {
+        let pending = async || self.counts(queue).await.ok().flatten()?.pending_commits;
+        let mut last = None;
+        let arrival = async {
+            while let Some((oldest, newest)) = pending().await
+                && oldest <= *last.get_or_insert(newest)
+            {
+                tokio::time::sleep(DEAD_LETTERS_POLL_INTERVAL).await;
+            }
+        };
+        // The metadata task reports a queue that does not answer at all.
+        if tokio::time::timeout(DEAD_LETTERS_TIMEOUT, arrival).await.is_ok() || last.is_none() {
+            return Ok(());
+        }
+        Err(precondition_failed(format!(
+            "{} in use: it keeps committed messages for a queue that is not available; start or forget the node that is down",
+            describe_object("queue", &queue.name, &queue.vhost)
+        )))
     }
 
     /// Waits until queues that will be deleted have no dead letters. Those that cannot leave become undeliverable.

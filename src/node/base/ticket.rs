@@ -2,15 +2,18 @@
 //! `queues/transfer.rs` has the transfers themselves.
 
 use crate::broker::batch::{self, Role};
+
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+
 use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
 use crate::broker::topology::QueueEntry;
 use crate::broker::undeliverable::Reason;
 use crate::node::base::inputs::ShardInput;
 use crate::node::base::mailbox::Mailbox;
-use bytes::Bytes;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, OnceLock};
 
 /// Identifies a transfer at its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +43,10 @@ pub(crate) enum TransferOutcome {
 }
 
 /// Tracks the transfer of a message. After the last target, its source gets [`ShardInput::Transferred`].
+///
+/// A target reports only when its copy is durable, and the source removes its own copy only after the last report. So
+/// at every moment at least one log has the message. A ticket is never completed by being dropped: without a report the
+/// source keeps the message, and sends it again after a restart or an election.
 #[derive(Debug)]
 pub(crate) struct Ticket {
     source: Arc<Mailbox<ShardInput>>,

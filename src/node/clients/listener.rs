@@ -1,6 +1,7 @@
 //! Accepts connections and handles the PROXY protocol and TLS before AMQP begins.
 
 use std::net::SocketAddr;
+
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +13,9 @@ use super::proxy;
 use crate::node::base::connections::slots::ConnectionSlot;
 use crate::node::base::shared::Shared;
 use crate::node::base::tls::{Tls, TlsSession};
-use crate::node::clients::Clients;
 use crate::node::clients::client_endpoint::ClientEndpoint;
-use crate::node::clients::connection::{self, Socket};
+use crate::node::clients::connection::Socket;
+use crate::node::clients::{Clients, connection};
 
 /// Delay after a failed accept, for instance when no file descriptors are left.
 const RETRY_DELAY: Duration = Duration::from_millis(100);

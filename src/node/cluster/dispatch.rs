@@ -52,7 +52,7 @@ impl PeerHandler for Dispatcher {
             | PeerMessage::Propose(..)
             | PeerMessage::ProposalRejected(..)
             | PeerMessage::MetadataProgress(_) => {
-                cluster.metadata.push(MetadataGroupInput::Peer(from, message))
+                cluster.metadata.push(MetadataGroupInput::Peer(from, message));
             }
             PeerMessage::AdminRequest(number, request) => {
                 cluster.manager.push(ManagerInput::PeerRequest(from, number, request));

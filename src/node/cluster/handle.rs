@@ -1,18 +1,17 @@
 //! The cluster as the tasks of one node see it.
 
 use std::collections::BTreeMap;
+
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{Notify, oneshot};
 
-use super::inputs::{GroupControl, MetadataGroupInput};
-use super::inputs::{GroupInput, ManagerInput, QueueClientInput};
+use super::inputs::{GroupControl, GroupInput, ManagerInput, MetadataGroupInput, QueueClientInput};
 use super::peer::PeerMessage;
 use super::queue_requests::{QueueHome, RequestBatch};
-use crate::broker::ids::METADATA_GROUP;
-use crate::broker::ids::{GroupId, MailboxLayout, NodeId, QueueId};
+use crate::broker::ids::{GroupId, METADATA_GROUP, MailboxLayout, NodeId, QueueId};
 use crate::node::base::cluster::{ClusterState, LocalGroups};
 use crate::node::base::inputs::ShardInput;
 use crate::node::base::mailbox::Mailbox;

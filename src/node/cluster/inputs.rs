@@ -6,8 +6,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::metadata_command::{MetadataCommand, MetadataReply};
-use super::peer::PeerMessage;
-use super::peer::{LinkState, SnapshotPiece};
+use super::peer::{LinkState, PeerMessage, SnapshotPiece};
 use super::queue_requests::{RequestBatch, ResponseBatch};
 use crate::broker::ids::{GroupId, NodeId, QueueId};
 use crate::broker::topology::QueueEntry;

@@ -11,13 +11,13 @@
 //! publish to the predecessor.
 
 use std::collections::BTreeSet;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
-use warren_machine::sometimes;
-use warren_machine::task;
+use warren_machine::{sometimes, task};
 
 use crate::broker::batch;
 use crate::broker::channel::unacked::Settlement;

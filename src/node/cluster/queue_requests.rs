@@ -37,8 +37,9 @@ pub(crate) struct RequestBatch {
     pub(crate) attempt: u64,
     /// The session knows the results of all requests below this number.
     pub(crate) completed_below: u64,
-    /// Index of the metadata log that the sender has applied. The receiver must apply it before it executes
-    /// the requests.
+    /// Index of the metadata log that the sender has applied. The receiver executes the requests only when it has
+    /// applied it too. Otherwise a publish could reach the leader before the declaration of its queue, and be confirmed
+    /// as a message for a deleted queue.
     pub(crate) metadata_index: u64,
     /// Number of the first request. Numbers are consecutive and start at 1.
     pub(crate) first_number: u64,
@@ -84,8 +85,8 @@ pub(crate) enum Response {
     /// The requests from the first to the last number are complete and durable. Rejections and replies were
     /// sent before. Earlier requests may still be pending.
     Done(u64, u64),
-    /// The same for publishes. A leader without a valid lease sends these separately, because their results
-    /// are final.
+    /// The publishes in this range of numbers are complete. A leader without a valid lease reports publishes
+    /// separately, because their results are final.
     PublishesDone(u64, u64),
     /// The reply to the request with this number.
     Reply(u64, QueueResponse),

@@ -17,21 +17,22 @@
 //! keeps the alarm on if only declarations or settlements were lost.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use warren_machine::fs::{self, File};
-use warren_machine::task;
+use warren_machine::fs::File;
+use warren_machine::{fs, task};
 
 use super::handle::Cluster;
-use crate::broker::batch::{self, Role};
-use crate::broker::codec;
+use crate::broker::batch::Role;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{BrowseRequest, Queue, RecordLocation, records_in_chunk};
 use crate::broker::topology::QueueEntry;
+use crate::broker::{batch, codec};
 use crate::node::base::requests::PublishSource;
 use crate::node::base::shared::Shared;
 use crate::node::queues::cold::read_chunk;

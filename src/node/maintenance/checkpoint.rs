@@ -3,13 +3,12 @@
 //! damaged log segment causes one too: its content is still in memory, and a restart must not need it.
 
 use crate::node::cluster::handle::Cluster;
-use crate::node::cluster::inputs::MetadataGroupInput;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use warren_machine::sometimes;
-use warren_machine::task;
+use warren_machine::{sometimes, task};
 
 use super::broken_queues::write_from_log;
 use crate::broker::ids::{Home, METADATA_GROUP, QueueId};
@@ -17,7 +16,7 @@ use crate::node::base::inputs::{MetadataInput, ShardInput, TransactionInput};
 use crate::node::base::mailbox::Mailbox;
 use crate::node::base::resources::resource_alarm::Resource;
 use crate::node::base::shared::{METADATA_SHARD, Shared, TRANSACTIONS_SHARD};
-use crate::node::cluster::inputs::GroupInput;
+use crate::node::cluster::inputs::{GroupInput, MetadataGroupInput};
 use crate::node::cluster::repair::RepairState;
 use crate::node::queues::cold::CheckpointLink;
 use crate::replication::shard_of;

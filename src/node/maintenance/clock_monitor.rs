@@ -25,7 +25,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
             }
             Some(ClockChange::Suspended(for_ms)) => {
                 tracing::info!(seconds = for_ms / 1000, "the machine was suspended");
-                // Their timers do not count this time.
+                // The timers of the shards do not count this time.
                 shared.local_shards().iter().for_each(|shard| shard.wake());
             }
             None if checks.is_multiple_of(CHECKS_PER_SAVE) => shared.clock.save(),

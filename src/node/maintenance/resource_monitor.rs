@@ -1,6 +1,7 @@
 //! Monitors memory and disk, and raises the alarms that block publishers.
 
 use crate::node::cluster::handle::Cluster;
+
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +13,7 @@ use crate::node::base::inputs::ClientInput;
 use crate::node::base::resources::disk_budget::{Returns, margin_bytes};
 use crate::node::base::resources::large_message_budget::ExcessUsage;
 use crate::node::base::resources::machine;
-use crate::node::base::resources::resource_alarm::DiskSpace;
-use crate::node::base::resources::resource_alarm::{Resource, is_over, is_under};
+use crate::node::base::resources::resource_alarm::{DiskSpace, Resource, is_over, is_under};
 use crate::node::base::shared::Shared;
 use crate::node::cluster::peer::PeerMessage;
 use crate::node::maintenance::disk_reserve;

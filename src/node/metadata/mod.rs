@@ -195,7 +195,7 @@ impl MetadataTask {
         // The errors are about bindings of the transient objects that the command has created or deleted.
         let (restored, _) = Topology::restore_consistent(self.shared.layout, rows.into_iter());
         if let Some(queue) = deleted.and_then(|id| restored.queue_by_id(id)) {
-            // Its shard has deleted it already, and would confirm messages for it without storing them.
+            // The queue's shard has deleted it already, and would confirm messages for it without storing them.
             self.shared.stopped_parts.add_queue(
                 queue,
                 QueueStop::Intact,

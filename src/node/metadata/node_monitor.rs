@@ -10,7 +10,7 @@ use crate::node::cluster::peer::LinkState;
 
 /// Time after which an unreachable node counts as down.
 const DOWN_TIMEOUT_MS: u64 = 10_000;
-/// The same for a node whose process has ended, with a margin for false detections.
+/// Time after which a node whose process has ended counts as down, with a margin for false detections.
 const DEAD_TIMEOUT_MS: u64 = 1_000;
 
 /// Unreachable nodes, and when each will count as down.

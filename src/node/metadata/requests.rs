@@ -31,7 +31,7 @@ impl MetadataGroup {
         if let Some(error) = self.unreachable_error(&command).or(refusal) {
             drop(reply.send(Err(error)));
         } else if is_read_only {
-            // It changes nothing, so a panic leaves nothing to undo.
+            // This command changes nothing, so a panic leaves nothing to undo.
             let outcome = contain(|| self.shared.topology_mut().apply(command)).unwrap_or_else(|reason| {
                 tracing::error!(reason, "a passive declaration has failed because of an internal error");
                 Err(rollback::refusal())

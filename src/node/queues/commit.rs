@@ -21,54 +21,54 @@ use crate::broker::channel::transaction::QueuePublishes;
 use crate::broker::channel::unacked::SettledDeliveries;
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::queue::{CommitPart, CommitSettlement};
-use crate::node::base::commit::{Commit, Forward};
+use crate::node::base::commit::{Commit, CommitRefusal, Forward};
 use crate::node::base::inputs::{ShardInput, TransactionInput};
 use crate::node::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::node::base::resources::disk_budget;
 use crate::node::base::shared::{Shared, shutdown_error};
 use crate::protocol::error::{AmqpError, precondition_failed};
-use crate::protocol::reply_code::ReplyCode;
 
 /// Maximum duration of a commit while the node stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum time for which a decided commit waits for its targets. The connection does nothing else in this time, so it
-/// would keep its other deliveries even after its client has gone.
+/// Maximum time for which a client waits for the targets of a decided commit.
 const TARGETS_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay before a deciding place that was not reached is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Place {
-    ThisNode,
-    /// The index of its queue client's mailbox.
-    Remote(u16),
+struct Place {
+    /// The index of the mailbox of a queue client; `None` for this node.
+    remote: Option<u16>,
+    /// Durable queues that were deleted since the publish count as another place. Their messages are then forwarded, and
+    /// become undeliverable. Otherwise the commit would acknowledge a job, and drop its result in silence.
+    is_deleted: bool,
 }
 
-/// Commits a transaction. It is durable and visible when this returns.
+/// Commits a transaction. It is durable when this returns, and visible unless there is an [`Arrival`] to wait for.
 ///
 /// # Errors
 /// 406 if a queue refuses it, 404 if one has stopped or is unreachable. The deliveries that it would have settled are
 /// requeued. If the deciding place did not answer, the whole transaction may have taken effect all the same. 320 if this
-/// node is stopping, or cannot learn that a decided transaction has reached its targets.
+/// node is stopping.
 pub(crate) async fn commit(
     shared: &Shared,
     publishes: Vec<QueuePublishes>,
     settled: Vec<SettledDeliveries>,
-) -> Result<(), AmqpError> {
+) -> Result<Option<Arrival>, AmqpError> {
     let copied = |it: &QueuePublishes| disk_budget::batch_bytes(shared, it.target, &it.batch.records);
     let copied_bytes = publishes.iter().map(copied).sum();
-    let queues = by_queue(publishes, settled);
-    let deciding = deciding_queue(shared, &queues);
+    let queues = by_queue(shared, publishes, settled);
+    let deciding = check_settled_once(shared, &queues).and_then(|()| deciding_queue(shared, &queues));
     let mut places = Places::default();
-    for (target, part) in queues {
-        places.0.entry(Place::of(shared, target)).or_default().parts.push((target.id, part));
+    for QueuePart { target, place, part } in queues {
+        places.0.entry(place).or_default().parts.push((target.id, part));
     }
     let steps = async {
         shared.resources.disk_budget.check(copied_bytes, || "the transaction".to_owned())?;
         disk_budget::spend(shared, copied_bytes);
         match deciding? {
-            Some(deciding) => places.execute(shared, deciding).await,
-            None => std::mem::take(&mut places).send(shared).await,
+            Some((place, deciding)) => places.execute(shared, place, deciding).await,
+            None => std::mem::take(&mut places).send(shared).await.map(|()| None),
         }
     };
     let timeout = async {
@@ -84,10 +84,17 @@ pub(crate) async fn commit(
     result
 }
 
+struct QueuePart {
+    target: TargetQueue,
+    place: Place,
+    part: CommitPart,
+}
+
 fn by_queue(
+    shared: &Shared,
     publishes: Vec<QueuePublishes>,
     settled: Vec<SettledDeliveries>,
-) -> Vec<(TargetQueue, CommitPart)> {
+) -> Vec<QueuePart> {
     let mut parts = BTreeMap::<_, (_, CommitPart)>::new();
     for QueuePublishes { target, batch } in publishes {
         parts.insert(target.id, (target, CommitPart { batch, settlements: Vec::new() }));
@@ -102,7 +109,29 @@ fn by_queue(
             .settlements
             .push(settlement);
     }
-    parts.into_values().collect()
+    parts
+        .into_values()
+        .map(|(target, part)| QueuePart { target, place: Place::of(shared, target), part })
+        .collect()
+}
+
+/// Refuses a commit that settles two deliveries of one message.
+///
+/// When a link breaks, the queue takes its messages back, and may deliver them to the same consumer again. A worker that
+/// collects several jobs in a transaction then has the same job twice, with two results. The queue would see only that
+/// the consumer holds the message, and accept the commit.
+fn check_settled_once(shared: &Shared, queues: &[QueuePart]) -> Result<(), AmqpError> {
+    for QueuePart { target, part, .. } in queues {
+        let finals = part.settlements.iter().filter(|settlement| settlement.is_final());
+        let mut ranges: Vec<_> = finals.flat_map(|settlement| &settlement.ranges).collect();
+        ranges.sort_unstable();
+        // Each consumer of a stream gets every message.
+        let is_stream = || shared.topology().queue_by_id(target.id).is_some_and(|it| it.settings.is_stream());
+        if ranges.windows(2).any(|pair| pair[1].0 - pair[0].0 < pair[0].1) && !is_stream() {
+            return Err(CommitRefusal::Returned(target.id).into_error(shared));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the queue that keeps the messages for other places. Returns `None` if there is only one place, or all queues
@@ -111,30 +140,25 @@ fn by_queue(
 /// Its place is atomic with all publishes, so that should be the place of the settlements. It must be the place of a
 /// queue with deduplication that the transaction both settles and publishes in. Anywhere else the copy could arrive
 /// first and be dropped as a duplicate of the original, which is acknowledged afterwards.
-fn deciding_queue(
-    shared: &Shared,
-    queues: &[(TargetQueue, CommitPart)],
-) -> Result<Option<TargetQueue>, AmqpError> {
-    let place = |(target, _): &(TargetQueue, CommitPart)| Place::of(shared, *target);
-    if queues.iter().all(|queue| place(queue) == place(&queues[0])) {
+fn deciding_queue(shared: &Shared, queues: &[QueuePart]) -> Result<Option<(Place, TargetQueue)>, AmqpError> {
+    if queues.iter().all(|queue| queue.place == queues[0].place) {
         return Ok(None);
     }
-    let settles = |part: &CommitPart| part.settlements.iter().any(CommitSettlement::is_final);
-    let replaces = |(target, part): &&(TargetQueue, CommitPart)| {
-        target.drops_duplicates && part.batch.count > 0 && settles(part)
-    };
-    let required = queues.iter().find(replaces).map(place);
-    if queues.iter().filter(replaces).any(|queue| Some(place(queue)) != required) {
+    let settles = |queue: &QueuePart| queue.part.settlements.iter().any(CommitSettlement::is_final);
+    let replaces =
+        |queue: &&QueuePart| queue.target.drops_duplicates && queue.part.batch.count > 0 && settles(queue);
+    let required = queues.iter().find(replaces).map(|queue| queue.place);
+    if queues.iter().filter(replaces).any(|queue| Some(queue.place) != required) {
         return Err(precondition_failed(
             "cannot commit: the transaction settles and publishes in several queues that drop duplicates, and these \
              are not stored together; use one transaction for each of them",
         ));
     }
     let topology = shared.topology();
-    let existing = queues.iter().filter(|(target, _)| topology.queue_by_id(target.id).is_some());
-    let best = existing
-        .max_by_key(|queue @ (target, part)| (Some(place(queue)) == required, target.durable, settles(part)));
-    Ok(best.map(|(target, _)| *target))
+    let existing = queues.iter().filter(|queue| topology.queue_by_id(queue.target.id).is_some());
+    let best =
+        existing.max_by_key(|queue| (Some(queue.place) == required, queue.target.durable, settles(queue)));
+    Ok(best.map(|queue| (queue.place, queue.target)))
 }
 
 /// The parts of a transaction that were not sent yet.
@@ -143,8 +167,13 @@ struct Places(BTreeMap<Place, Commit>);
 
 impl Places {
     /// Takes the steps of the module's header.
-    async fn execute(&mut self, shared: &Shared, deciding: TargetQueue) -> Result<(), AmqpError> {
-        let (place, token) = (Place::of(shared, deciding), shared.next_id());
+    async fn execute(
+        &mut self,
+        shared: &Shared,
+        place: Place,
+        deciding: TargetQueue,
+    ) -> Result<Option<Arrival>, AmqpError> {
+        let token = shared.next_id();
         let others = self.0.iter().filter(|(other, _)| **other != place);
         Self(others.map(|(other, it)| (*other, Commit { is_check: true, ..it.clone() })).collect())
             .send(shared)
@@ -162,7 +191,7 @@ impl Places {
         // The transaction has taken effect, so an error would mislead the client. A settlement that fails now only
         // causes a redelivery.
         let _ = std::mem::take(self).send(shared).await;
-        if has_forwards { await_targets(shared, deciding, token).await } else { Ok(()) }
+        Ok(has_forwards.then_some(Arrival { deciding, token }))
     }
 
     /// Sends all parts at once, and waits for all of them. Returns the first error.
@@ -185,36 +214,38 @@ impl Places {
     }
 }
 
-/// Waits until the messages of a decided transaction are in their targets.
-///
-/// A failure closes the connection. After an error on its channel, a client would take the transaction for refused, and
-/// publish its messages again.
-async fn await_targets(shared: &Shared, deciding: TargetQueue, token: u64) -> Result<(), AmqpError> {
-    let arrival = async {
-        while shared.topology().queue_by_id(deciding.id).is_some() {
-            match shared.request(deciding, QueueRequest::AwaitCommit(token)).wait().await {
-                QueueResponse::Commit(result) => return result.is_ok(),
-                _ => tokio::time::sleep(RETRY_DELAY).await,
+/// The messages of a decided transaction, which the deciding queue still sends to other places.
+pub(crate) struct Arrival {
+    deciding: TargetQueue,
+    token: u64,
+}
+
+impl Arrival {
+    /// Waits until the messages are in their targets. Returns false if that takes too long, or cannot be learned.
+    pub(crate) async fn wait(self, shared: &Shared) -> bool {
+        let arrival = async {
+            while shared.topology().queue_by_id(self.deciding.id).is_some() {
+                match shared.request(self.deciding, QueueRequest::AwaitCommit(self.token)).wait().await {
+                    QueueResponse::Commit(result) => return result.is_ok(),
+                    _ => tokio::time::sleep(RETRY_DELAY).await,
+                }
             }
-        }
-        false
-    };
-    if tokio::time::timeout(TARGETS_TIMEOUT, arrival).await == Ok(true) {
-        return Ok(());
+            false
+        };
+        tokio::time::timeout(TARGETS_TIMEOUT, arrival).await == Ok(true)
     }
-    Err(AmqpError::connection(
-        ReplyCode::ConnectionForced,
-        "the transaction is committed, but one of its queues is not available; do not repeat it",
-    ))
 }
 
 impl Place {
     fn of(shared: &Shared, queue: TargetQueue) -> Self {
-        if queue.shard < shared.layout.shards { Self::ThisNode } else { Self::Remote(queue.shard) }
+        Self {
+            remote: Some(queue.shard).filter(|shard| *shard >= shared.layout.shards),
+            is_deleted: queue.durable && shared.topology().queue_by_id(queue.id).is_none(),
+        }
     }
 
     fn send(self, shared: &Shared, queue: QueueId, part: Box<Commit>, reply_to: ReplyTo) {
-        let Self::Remote(mailbox) = self else {
+        let Some(mailbox) = self.remote else {
             return shared.transactions.push(TransactionInput::Commit(part, reply_to));
         };
         let bytes = part.message_bytes();
@@ -225,10 +256,7 @@ impl Place {
     fn requeue(self, shared: &Shared, requests: impl Iterator<Item = ShardInput>) {
         for request in requests {
             let ShardInput::Request(queue, ..) = &request else { continue };
-            let mailbox = match self {
-                Self::ThisNode => shared.layout.local_shard(*queue),
-                Self::Remote(mailbox) => mailbox,
-            };
+            let mailbox = self.remote.unwrap_or_else(|| shared.layout.local_shard(*queue));
             shared.shards[usize::from(mailbox)].push(request);
         }
     }

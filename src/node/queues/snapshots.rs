@@ -5,14 +5,15 @@
 //! many are in flight. Incoming snapshots are written by the cold store's write thread.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use warren_machine::sometimes;
 use warren_machine::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use warren_machine::thread::{self, JoinHandle};
+use warren_machine::thread::JoinHandle;
+use warren_machine::{sometimes, thread};
 
 use crate::node::lock;
 use crate::node::queues::cold::WriteRequest;

@@ -14,6 +14,7 @@
 //! and groups of a cluster.
 
 use std::collections::{BTreeMap, VecDeque};
+
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
@@ -22,8 +23,8 @@ use warren_machine::sometimes;
 use super::shard::take_up_to;
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
-use crate::broker::queue::record::{self, LogRecord};
-use crate::broker::queue::{QueueCommand, Reserved};
+use crate::broker::queue::record::LogRecord;
+use crate::broker::queue::{QueueCommand, Reserved, record};
 use crate::node::base::commit::{Commit, CommitRefusal};
 use crate::node::base::inputs::{ReservationRequest, ShardInput, TransactionInput};
 use crate::node::base::requests::{QueueResponse, ReplyTo};

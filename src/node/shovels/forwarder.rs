@@ -2,13 +2,14 @@
 //! so that the shovel keeps its deliveries while the destination is away.
 
 use std::collections::VecDeque;
+
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
-use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
-use amq_protocol::protocol::{AMQPClass, channel, queue};
+use amq_protocol::protocol::basic::AMQPMethod as Basic;
+use amq_protocol::protocol::{AMQPClass, basic, channel, queue};
 use amq_protocol::types::{AMQPValue, ShortString};
 
 use super::client::{AmqpClient, CHANNEL, describe_unexpected};

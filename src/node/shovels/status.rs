@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ShovelState {
-    /// It connects for the first time, or no node runs it yet.
+    /// The shovel connects for the first time, or no node runs it yet.
     #[default]
     Starting,
     Running,
-    /// It has failed and has not reconnected since.
+    /// The shovel has failed and has not reconnected since.
     Terminated,
 }
 

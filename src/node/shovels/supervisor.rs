@@ -104,7 +104,7 @@ pub(crate) async fn run<F: Future<Output = BTreeMap<ShovelKey, ShovelStatus>>>(
             may_run_until_ms = Some(now_ms + ISOLATION_MS_MAX);
         }
         let may_run = may_run_until_ms.is_some_and(|until_ms| now_ms < until_ms);
-        let wanted = if may_run { own_shovels(&shared).await } else { Vec::new() };
+        let wanted = if may_run { own_shovels(shared).await } else { Vec::new() };
         let mut missing = shovels.stop_unwanted(wanted);
         if !missing.is_empty() {
             // A shovel that moves waits until its previous node has stopped it. This keeps the messages in order.

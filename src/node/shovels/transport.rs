@@ -1,6 +1,7 @@
 //! Opens the byte stream to a broker: a TCP socket, a TLS stream, or a pipe to this node.
 
 use std::error::Error;
+
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,10 +15,10 @@ use warren_machine::task;
 use super::tls;
 use crate::node::base::events::topology::INTERNAL_USER;
 use crate::node::base::shared::Shared;
-use crate::node::clients::Clients;
 use crate::node::clients::auth::Identity;
 use crate::node::clients::client_endpoint::ClientEndpoint;
-use crate::node::clients::connection::{self, ByteStream, Socket};
+use crate::node::clients::connection::{ByteStream, Socket};
+use crate::node::clients::{Clients, connection};
 use crate::protocol::uri::AmqpUri;
 
 const PIPE_BYTES: usize = 256 * 1024;

@@ -1,15 +1,15 @@
 //! Starts a node's cluster tasks and its links to other nodes.
 
 use std::collections::BTreeMap;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::Node;
-use super::cluster_creation;
 use super::failure::StartError;
 use super::peer_setup::PeerSetup;
+use super::{Node, cluster_creation};
 use crate::broker::ids::{GroupId, Home, METADATA_GROUP, MailboxLayout, NODES_MAX};
 use crate::broker::topology::QueueEntry;
 use crate::config::Config;
@@ -18,19 +18,16 @@ use crate::node::base::cluster::placement::Placement;
 use crate::node::cluster::dispatch::Dispatcher;
 use crate::node::cluster::formation::NodeAddresses;
 use crate::node::cluster::formation::membership::Membership;
-use crate::node::cluster::groups;
 use crate::node::cluster::groups::GroupTask;
 use crate::node::cluster::handle::Cluster;
 use crate::node::cluster::inputs::{GroupInput, ManagerInput};
-use crate::node::cluster::manager;
 use crate::node::cluster::manager::admin_requests::LogEnd;
 use crate::node::cluster::manager::planner::PlanOptions;
 use crate::node::cluster::manager::{FailNode, ManagerOptions, NodeEnvironment};
 use crate::node::cluster::queue_client::QueueClient;
-use crate::node::cluster::queue_migration;
 use crate::node::cluster::queue_server::QueueServer;
-use crate::node::cluster::rescue;
 use crate::node::cluster::transport::{LinkOptions, PeerLinks};
+use crate::node::cluster::{groups, manager, queue_migration, rescue};
 use crate::node::maintenance::certificates;
 use crate::node::metadata;
 use crate::node::metadata::group::MetadataGroup;

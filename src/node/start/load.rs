@@ -1,7 +1,7 @@
 //! Opens log and cold store and recovers the state that the tasks start with.
 
 use crate::node::cluster::handle::Cluster;
-use crate::node::cluster::inputs::MetadataGroupInput;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::broker::topology::Topology;
 use crate::config::Config;
 use crate::node::base::inputs::{MetadataInput, ShardInput, TransactionInput};
 use crate::node::base::shared::{METADATA_SHARD, Shared, TRANSACTIONS_SHARD};
-use crate::node::cluster::inputs::GroupInput;
+use crate::node::cluster::inputs::{GroupInput, MetadataGroupInput};
 use crate::node::cluster::repair::restart_for_repair;
 use crate::node::queues::cold::ColdThreads;
 use crate::node::start::recover::{RecoveredState, Salvage, recover};

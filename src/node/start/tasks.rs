@@ -1,6 +1,7 @@
 //! Starts the tasks of a node.
 
 use std::collections::BTreeMap;
+
 use std::sync::Arc;
 
 use warren_machine::task;
@@ -12,9 +13,7 @@ use crate::broker::topology::QueueEntry;
 use crate::node::admin::sampler;
 use crate::node::base::containment::describe_panic;
 use crate::node::base::shared::{METADATA_SHARD, TRANSACTIONS_SHARD};
-use crate::node::maintenance::checkpoint;
-use crate::node::maintenance::clock_monitor;
-use crate::node::maintenance::resource_monitor;
+use crate::node::maintenance::{checkpoint, clock_monitor, resource_monitor};
 use crate::node::metadata::MetadataTask;
 use crate::node::queues::shard::{RecordSink, Shard, ShardStart};
 use crate::node::queues::transactions::Transactions;

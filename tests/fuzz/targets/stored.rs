@@ -10,8 +10,8 @@ use warren_core::broker::ids::MailboxLayout;
 use warren_core::broker::queue::{Effect, Options, Queue, QueueCommand, join_parts, records_in_chunk};
 use warren_core::broker::topology::{Change, Topology};
 use warren_core::broker::undeliverable::Undeliverable;
-use warren_machine::control::{self, Conditions};
-use warren_machine::fs;
+use warren_machine::control::Conditions;
+use warren_machine::{control, fs};
 use warren_storage::{ColdOptions, ColdStore, Log, LogOptions, SnapshotRestore, SyncPolicy};
 
 const RECORD_HEADER_BYTES: usize = 24;

@@ -26,7 +26,7 @@ pub struct TargetQueue {
 /// Assigned when a node joins a cluster, starting with 1. Never reused.
 pub type NodeId = u16;
 
-/// Also the ID of a node without a cluster.
+/// The ID of a cluster's first node, and of a node without a cluster.
 pub const FIRST_NODE: NodeId = 1;
 
 /// Node IDs are below this limit, because a connection ID has 8 bits for them.

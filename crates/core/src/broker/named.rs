@@ -5,8 +5,8 @@ use amq_protocol::types::AMQPValue;
 
 use super::arguments::{ArgumentCheck, unacceptable};
 use super::batch::{Message, Role};
-use crate::protocol::properties;
-use crate::protocol::table::{self, Field};
+use crate::protocol::table::Field;
+use crate::protocol::{properties, table};
 
 const DELAY_ID: &[u8] = b"x-delay-id";
 pub(super) const DELAY_REPLACE: &[u8] = b"x-delay-replace";
@@ -25,8 +25,8 @@ pub struct InvalidHeader {
 
 /// Reason why a request had no effect.
 ///
-/// A queue can only accept or reject each record, and a cluster replicates this result. So a mandatory request is
-/// followed by one record with [`Role::Reason`] for each variant, and the queue rejects the one that applies.
+/// The result of a request takes the same way as that of a publish, so that a new leader repeats it: as a list of
+/// rejected positions. [`Self::position`] and [`Self::of_results`] are the only code that knows them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// No message waits under the ID; or a message has passed deduplication and matches no queue.
@@ -36,11 +36,22 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// In the order of their records.
-    pub const ALL: [Self; 2] = [Self::NotFound, Self::Conflict];
-
-    /// Number of results of a mandatory request: its own, and one for each variant.
+    /// Number of positions in the result of a mandatory request: one for the request itself, and one for each variant.
     pub const RESULTS: u32 = 3;
+
+    /// Returns the position whose rejection reports this failure.
+    #[must_use]
+    pub fn position(self) -> u32 {
+        self as u32
+    }
+
+    /// Returns the result of a request from whether each position was accepted, or `None` if it was not executed.
+    #[must_use]
+    pub fn of_results(are_accepted: [bool; Self::RESULTS as usize]) -> Option<Result<(), Self>> {
+        let failure =
+            [Self::NotFound, Self::Conflict].into_iter().find(|failure| !are_accepted[*failure as usize]);
+        are_accepted[0].then(|| failure.map_or(Ok(()), Err))
+    }
 
     /// Returns the text for `basic.return`.
     #[must_use]
@@ -127,7 +138,7 @@ fn check_id(headers: &[u8], name: &'static [u8]) -> Result<(), InvalidHeader> {
 #[must_use]
 pub fn id_of<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
     let name = match message.role {
-        Role::Message | Role::Reason | Role::Undeliverable => return None,
+        Role::Message | Role::Undeliverable => return None,
         role if role.is_transactional() => TRANSACTION_ID,
         _ => DELAY_ID,
     };

@@ -1,12 +1,12 @@
 //! A compact set of message numbers.
 
-use std::collections::BTreeMap;
+use rangemap::RangeSet;
 
 use super::queue::SeqRange;
 
-/// A set of sequence numbers, stored as ranges: the end of each range by its first number.
+/// A set of sequence numbers, stored as ranges. Unlike [`RangeSet`] it accepts empty ranges, which the network can send.
 #[derive(Clone, Debug, Default)]
-pub struct SeqSet(BTreeMap<u64, u64>);
+pub struct SeqSet(RangeSet<u64>);
 
 impl SeqSet {
     pub fn is_empty(&self) -> bool {
@@ -15,12 +15,12 @@ impl SeqSet {
 
     /// Whether the set has all numbers in `from..to`.
     pub fn contains(&self, from: u64, to: u64) -> bool {
-        self.0.range(..=from).next_back().is_some_and(|(_, end)| to <= *end)
+        self.0.get(&from).is_some_and(|range| to <= range.end)
     }
 
     /// Returns the lowest consecutive numbers.
     pub fn first(&self) -> Option<std::ops::Range<u64>> {
-        self.0.first_key_value().map(|(first, end)| *first..*end)
+        self.0.first().cloned()
     }
 
     /// Adds numbers. Fast if most of them are consecutive.
@@ -38,44 +38,24 @@ impl SeqSet {
 
     /// Adds `from..to`.
     pub fn insert(&mut self, from: u64, to: u64) {
-        if from >= to {
-            return;
+        if from < to {
+            self.0.insert(from..to);
         }
-        let (mut first, mut end) = (from, to);
-        if let Some((before, before_end)) = self.0.range(..=from).next_back()
-            && *before_end >= from
-        {
-            (first, end) = (*before, end.max(*before_end));
-        }
-        while let Some((behind, behind_end)) = self.0.range(from..=end).next() {
-            let behind = *behind;
-            end = end.max(*behind_end);
-            self.0.remove(&behind);
-        }
-        self.0.insert(first, end);
     }
 
     /// Removes `from..to` and passes the removed ranges to `each`.
     pub fn remove(&mut self, from: u64, to: u64, mut each: impl FnMut(SeqRange)) {
-        while let Some((first, end)) = self.0.range(..to).next_back().map(|(first, end)| (*first, *end)) {
-            if end <= from || from >= to {
-                return;
+        if from < to {
+            for range in self.0.overlapping(from..to) {
+                let first = range.start.max(from);
+                each((first, range.end.min(to) - first));
             }
-            self.0.remove(&first);
-            let (low, high) = (first.max(from), end.min(to));
-            each((low, high - low));
-            if end > to {
-                self.0.insert(to, end);
-            }
-            if first < from {
-                self.0.insert(first, from);
-                return;
-            }
+            self.0.remove(from..to);
         }
     }
 
     pub fn ranges(&self) -> Vec<SeqRange> {
-        self.0.iter().map(|(first, end)| (*first, end - first)).collect()
+        self.0.iter().map(|range| (range.start, range.end - range.start)).collect()
     }
 }
 

@@ -18,7 +18,7 @@ pub const STREAM: &str = "warren.trace";
 pub enum Event {
     /// An exchange has received the message from a client.
     Published,
-    /// A queue has stored it.
+    /// A queue has stored the message.
     Routed,
     Delivered,
     Acknowledged,

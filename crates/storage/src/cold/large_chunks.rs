@@ -29,8 +29,8 @@ use std::{
 
 use bytes::Bytes;
 use crc32c::{crc32c, crc32c_append};
-use warren_machine::fs::{self, File};
-use warren_machine::sync;
+use warren_machine::fs::File;
+use warren_machine::{fs, sync};
 
 use super::batch::ALL_SEQS;
 use crate::{
@@ -256,7 +256,7 @@ impl LargeChunks {
         for chunk in chunks {
             let path = self.path(chunk.queue, chunk.first);
             let draft = path.with_extension("tmp");
-            // It may be a link to a file of other chunks, which must not be overwritten.
+            // An old draft may be a link to a file of other chunks, which must not be overwritten.
             remove(&draft)?;
             if !self.link_shared(chunk, &draft) {
                 write_file(&draft, chunk).map_err(StorageError::io("write", &draft))?;

@@ -8,8 +8,7 @@ use serde::{Serialize, Serializer};
 use crate::broker::arguments::QueueType;
 use crate::management::api::common::{ConnectionSummary, EMPTY_LIST, GarbageCollection, NULL, Object, Table};
 use crate::management::api::consumers::ConsumerRow;
-use crate::management::api::numbers::flow_json;
-use crate::management::api::numbers::{Histories, MessageStats, Rate, time_text};
+use crate::management::api::numbers::{Histories, MessageStats, Rate, flow_json, time_text};
 use crate::node::statistics::QueueStats;
 use crate::node::{QueueDetail, QueueInfo};
 

@@ -1,13 +1,13 @@
 //! Cluster status and administration.
 
 use std::sync::Arc;
+
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 
 use super::ControlError;
 use crate::node::admin::Admin;
-
 use crate::node::base::shared::Shared;
 use crate::node::cluster::inputs::ManagerInput;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};

@@ -1,6 +1,7 @@
 //! Statistics of this node and of the whole cluster.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -9,10 +10,9 @@ use super::ClusterAdmin;
 use crate::broker::ids::{ConnectionId, Home, NodeId, node_of};
 use crate::broker::maps::Map;
 use crate::broker::topology::QueueEntry;
-use crate::node::admin::Admin;
-use crate::node::admin::collector;
 use crate::node::admin::collector::{StatsRequest, StatsResponse};
 use crate::node::admin::node_requests::{NodeRequest, read_response};
+use crate::node::admin::{Admin, collector};
 use crate::node::base::inputs::ClientInput;
 use crate::node::base::shared::Shared;
 use crate::node::base::statistics::queues::own_queue_stats;

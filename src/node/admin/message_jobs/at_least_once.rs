@@ -48,7 +48,7 @@ async fn retry_and_pause(admin: Arc<Admin>, entry: Arc<QueueEntry>) {
     if !is_led_here(&admin, &entry).await {
         return;
     }
-    let queue = QueueAccess::new(&shared, entry);
+    let queue = QueueAccess::new(shared, entry);
     if !queue.counts().await.is_ok_and(|counts| counts.ready > 0) {
         return;
     }
@@ -62,7 +62,7 @@ async fn retry_and_pause(admin: Arc<Admin>, entry: Arc<QueueEntry>) {
         user: String::new(),
     };
     let started = Instant::now();
-    job::run_quietly(&shared, queue, spec).await;
+    job::run_quietly(shared, queue, spec).await;
     let pause = (started.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
     // The task must not keep a stopped node alive.
     drop(admin);

@@ -31,8 +31,6 @@ pub(crate) mod undeliverable;
 
 use std::sync::Arc;
 
-use pages::{FIRST_PAGE, MessagePages};
-use queue_access::{QueueAccess, find_leader};
 use warren_machine::task;
 
 use crate::broker::batch::{self, Role};
@@ -46,6 +44,8 @@ use crate::node::admin::message_jobs::job_request::{
 use crate::node::admin::message_jobs::jobs::MessageJob;
 use crate::node::base::clock::Clock;
 use crate::node::base::shared::Shared;
+use pages::{FIRST_PAGE, MessagePages};
+use queue_access::{QueueAccess, find_leader};
 
 /// Time after which long work lets other tasks run.
 const YIELD_INTERVAL_US: u64 = 1000;

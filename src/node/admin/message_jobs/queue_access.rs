@@ -5,8 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::broker::ids::GroupId;
-use crate::broker::ids::{Home, NodeId};
+use crate::broker::ids::{GroupId, Home, NodeId};
 use crate::broker::queue::{
     BrowsePage, BrowseRequest, BrowsedMessage, Operation, OperationResult, QueueCounts,
 };

@@ -9,19 +9,19 @@
 
 use std::sync::Arc;
 
-use super::Yielding;
 use super::job::CONFIRM_GRACE_PERIOD;
 use super::job_request::{JobAction, JobSpec};
 use super::pages::PageMessage;
-use super::transfers::{self, check_name_lengths};
+use super::transfers::check_name_lengths;
 use super::undeliverable::access_of;
-use crate::broker::batch::{self, Message};
+use super::{Yielding, transfers};
+use crate::broker::batch::Message;
 use crate::broker::dead_letter::former_queues;
-use crate::broker::delay;
 use crate::broker::ids::TargetQueue;
 use crate::broker::rights::Right;
 use crate::broker::topology::{RouteError, RouteQuery, remove_repeated_keys};
 use crate::broker::undeliverable::{Reason, SourceKind, Undeliverable};
+use crate::broker::{batch, delay};
 use crate::node::base::requests::PublishSource;
 use crate::node::base::shared::Shared;
 use crate::node::clients::auth::{ObjectKind, VhostAccess, access_refused};
@@ -55,7 +55,7 @@ struct Retry<'a> {
 pub(super) struct SentRetries {
     /// Number of messages that all their targets have stored.
     pub(super) delivered: usize,
-    /// These messages, and those that were replaced.
+    /// The messages that may leave their source, including those that were replaced.
     pub(super) removable: Vec<u64>,
 }
 

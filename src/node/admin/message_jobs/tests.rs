@@ -1,6 +1,7 @@
 //! Tests of message pages and jobs. Queues without a shard answer the requests.
 
 use crate::node::admin::Admin;
+
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,12 +12,13 @@ use bytes::Bytes;
 use super::job;
 use super::pages::{FIRST_PAGE, MessagePages};
 use super::queue_access::QueueAccess;
-use crate::broker::batch::{self, Batch, Message};
+use crate::broker::batch::{Batch, Message};
 use crate::broker::ids::{MailboxLayout, QueueId};
 use crate::broker::queue::{
     BrowseRequest, BrowsedMessage, MemoryPressure, Options, Queue, QueueCommand, RecordLocation,
 };
-use crate::broker::topology::{self, Topology};
+use crate::broker::topology::Topology;
+use crate::broker::{batch, topology};
 use crate::config::Config;
 use crate::node::admin::message_jobs::filter::MessageFilter;
 use crate::node::admin::message_jobs::job_request::{

@@ -209,7 +209,7 @@ impl LargeMessageBudget {
         let mut state = lock(&self.state);
         state.waiting.retain(|waiting| waiting.id != link.id);
         if let Some(turn) = state.turn.as_mut().filter(|turn| turn.connection == link.id) {
-            // It may have waited for its shard until now.
+            // The connection may have waited for its shard until now.
             turn.ends_at_ms = turn.ends_at_ms.min(now_ms + STALL_TIMEOUT_MS);
         }
     }

@@ -2,15 +2,17 @@
 //! Alarms).
 
 use std::collections::BTreeSet;
+
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU8, Ordering};
+
+use serde::{Deserialize, Serialize};
 
 use crate::broker::ids::NodeId;
 use crate::node::base::events::emit::text;
 use crate::node::base::inputs::ClientInput;
 use crate::node::base::shared::Shared;
 use crate::node::lock;
-use serde::{Deserialize, Serialize};
 
 /// An alarm ends when the value is better than its limit by a sixteenth, or by this if less. This avoids
 /// rapid changes.

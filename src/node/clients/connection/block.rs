@@ -6,7 +6,7 @@ use crate::node::base::shared::Shared;
 use crate::protocol::connection::Connection;
 
 /// How often a blocked connection is checked for a closed socket or a pending `connection.close`.
-const CHECK_INTERVAL_MS: u64 = 1000;
+pub(super) const CHECK_INTERVAL_MS: u64 = 1000;
 
 /// Effect of resource alarms on this connection.
 #[derive(Debug, Default)]
@@ -83,12 +83,16 @@ impl Client {
             return;
         }
         *next_check_ms = self.session.context.now_ms + CHECK_INTERVAL_MS;
-        if self.socket.is_half_closed().await || self.is_close_next().await {
+        if self.is_peer_leaving().await {
             self.session.block = BlockState::Closing;
         }
     }
 
-    async fn is_close_next(&mut self) -> bool {
+    /// Whether a client from which nothing is read has closed its socket, or has sent `connection.close`.
+    pub(super) async fn is_peer_leaving(&mut self) -> bool {
+        if self.socket.is_half_closed().await {
+            return true;
+        }
         let mut input = self.read.get(self.consumed..).unwrap_or_default().to_vec();
         let buffered = input.len();
         input.resize(buffered + READ_BYTES_MAX, 0);

@@ -34,7 +34,7 @@ pub(super) struct Context {
     pub(super) counters: SessionCounters,
     /// The time when the clock was last read.
     pub(super) now_ms: u64,
-    /// The same time without the advances of tests: for heartbeats, timeouts of the socket, and tokens.
+    /// The time of the last reading without the advances of tests: for heartbeats, timeouts of the socket, and tokens.
     pub(super) steady_ms: u64,
 }
 

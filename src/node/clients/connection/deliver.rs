@@ -1,15 +1,15 @@
 //! The consumers of a connection and their deliveries.
 
 use super::context::Context;
+
 use super::timeouts::AckTimeouts;
 use crate::broker::arguments::OFFSET;
-use crate::broker::batch;
 use crate::broker::channel::consumers::ChannelConsumer;
 use crate::broker::channel::unacked::DeliverySource;
-use crate::broker::delivery_count;
 use crate::broker::delivery_templates::{DeliveryTemplate, DeliveryTemplates};
 use crate::broker::maps::Map;
 use crate::broker::queue::{ConsumerId, Delivery};
+use crate::broker::{batch, delivery_count};
 use crate::node::base::requests::QueueRequest;
 use crate::protocol::inbound::LARGE_BODY_BYTES;
 use crate::protocol::properties;

@@ -5,6 +5,7 @@
 //! - `context`: the parts of it that all methods need
 //! - `socket`: a plain TCP socket or a buffered stream such as TLS; `output`: frames that wait for it
 //! - `login`: authentication, opening a vhost, connection limits
+//! - `pending_commit`: a commit that waits for other nodes
 //! - `permissions`: permission checks
 //! - `declare`: exchanges, queues and bindings
 //! - `publisher`: publishes and transactions; `internal_publisher`: publishes without a socket
@@ -32,6 +33,7 @@ mod events;
 pub(crate) mod internal_publisher;
 mod login;
 mod output;
+mod pending_commit;
 mod permissions;
 mod publisher;
 mod release;
@@ -158,6 +160,7 @@ impl Client {
             }
             self.session.close_if_forced().await;
             self.session.close_if_token_expired().await;
+            self.continue_commit().await;
             self.drop_incomplete_if_closed();
             let Session { context, connection, publisher, block, .. } = &mut self.session;
             if publisher.verify(context) {
@@ -281,7 +284,7 @@ impl Client {
     async fn wait_for_routing_turn(&mut self) {
         let permit = self.session.context.clients.routing_turns.acquire().await;
         tokio::task::yield_now().await;
-        // Not kept during the turn, which may wait for other things.
+        // The permit is not kept during the turn, which may wait for other things.
         drop(permit);
         self.session.refresh_time();
     }

@@ -2,17 +2,17 @@
 //! synced.
 
 use std::collections::VecDeque;
+
 use std::io;
 use std::ops::RangeInclusive;
 
 use super::counters::SessionCounters;
+use super::socket::Socket;
 use crate::broker::batch::Message;
 use crate::config::Config;
 use crate::protocol::connection::Deadline;
 use crate::protocol::outbound::Outbound;
 use crate::protocol::reply_code::ReplyCode;
-
-use super::socket::Socket;
 
 /// An empty output buffer is kept if its capacity is in this range. Smaller buffers are cheap to allocate,
 /// larger ones waste memory.
@@ -100,7 +100,7 @@ impl Output {
         self.queued_delivery_bytes += self.frames.length() - length_before;
     }
 
-    /// The same for direct replies.
+    /// Counts the bytes after `length_before` as those of direct replies.
     pub(super) fn mark_replies(&mut self, length_before: usize) {
         self.queued_reply_bytes += self.frames.length() - length_before;
     }

@@ -406,6 +406,9 @@ impl Session {
                 ClientInput::Confirmed(confirm, accepted) => {
                     self.publisher.on_result(&mut self.context, &confirm, accepted);
                 }
+                ClientInput::CommitArrived(has_arrived) => {
+                    self.publisher.pending_commit().iter_mut().for_each(|commit| commit.finish(has_arrived));
+                }
                 ClientInput::ConsumerCancelled(consumer) => self.on_consumer_cancelled(consumer),
                 ClientInput::QueueMigrated(queue) if self.uses_queue(queue) => {
                     self.migrated_queues.push(queue);

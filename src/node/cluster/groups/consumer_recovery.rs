@@ -77,7 +77,8 @@ impl ConsumerRecovery {
             | QueueRequest::Cancel(consumer)
             | QueueRequest::Credit(consumer, _)
             | QueueRequest::SetPrefetch(consumer, _) => self.delayed_consumers.contains(consumer),
-            // It must not drop messages that clients have.
+            // Until the clients' nodes have reported, delivered messages look ready. A purge would delete them,
+            // although it must leave unacknowledged messages alone, and a later requeue would find nothing.
             QueueRequest::Purge => self.are_deliveries_waiting(),
             // The queue is in use if its consumers return.
             QueueRequest::Delete(condition) => condition.if_unused,

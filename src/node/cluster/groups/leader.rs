@@ -1,6 +1,7 @@
 //! Queues of a group on its leader. They run in a shard whose clients are the sessions of all nodes.
 
 use std::collections::VecDeque;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -22,8 +23,7 @@ use crate::node::base::mailbox::Mailbox;
 use crate::node::base::requests::{
     DeleteCondition, Leadership, OperatorRequest, QueueRequest, QueueResponse, ReplyTo,
 };
-use crate::node::cluster::queue_requests::QueueHome;
-use crate::node::cluster::queue_requests::RequestBatch;
+use crate::node::cluster::queue_requests::{QueueHome, RequestBatch};
 use crate::node::cluster::queue_server::remote_sessions::{NodeResponses, RemoteSessions};
 use crate::node::queues::restore::SKIPPED_OFFSETS;
 use crate::node::queues::shard::{Shard, ShardStart, record, take_up_to};
@@ -65,7 +65,8 @@ struct OperatorReply {
     response: QueueResponse,
 }
 
-// Results of the steps of a round. Each step takes the result of the previous one, which fixes their order.
+// Results of the steps of a round. Each step takes the result of the previous one, which fixes their order. All records
+// of a round become one Raft entry, so the group has the whole round or none of it.
 struct InputsProcessed;
 struct ResultsSent;
 struct SessionsLogged;
@@ -84,7 +85,10 @@ impl Leader {
     ) -> Self {
         let mailbox = Arc::clone(&start.mailbox);
         let mut shard = Shard::new(start);
-        // The next leader must not rely on what the previous one has recorded at its end.
+        // A leader that hands over logs which messages it has never delivered, so that its successor need not mark
+        // them. This record ends the validity of that list, and nothing is delivered before it is committed. Otherwise
+        // this leader could deliver a message and fail, and the next one would trust the old list and deliver it again
+        // without `redelivered`.
         let delivers_from = Some(shard.log().append(record::STARTED, Vec::new(), Bytes::new()));
         Self {
             group,
@@ -192,8 +196,11 @@ impl Leader {
         InputsProcessed
     }
 
-    /// Reports rejected publishes to the sessions. They are part of the replicated session state, so this comes
-    /// before the session rows are logged.
+    /// Reports rejected publishes to the sessions, before their progress is logged.
+    ///
+    /// The progress says which requests were executed, and which messages were rejected. If an entry had the first
+    /// without the second, the next leader would answer a repeated publish with a confirm although no queue has stored
+    /// it.
     fn send_results(&mut self, _: InputsProcessed) -> ResultsSent {
         self.shard.log().send_results();
         ResultsSent
@@ -279,6 +286,10 @@ impl Leader {
     }
 
     /// Sends committed responses while the lease is valid.
+    ///
+    /// A leader that is cut off does not know whether the others have elected a new one. The lease is the time in which
+    /// they cannot have. Without it, two leaders could give the same message, or two messages of one group, to
+    /// different consumers.
     pub(super) fn release(&mut self, lease_until_ms: u64, now_ms: u64, out: &mut Vec<NodeResponses>) {
         self.serve_until(lease_until_ms);
         let may_deliver =

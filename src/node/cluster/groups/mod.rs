@@ -231,7 +231,9 @@ impl GroupTask {
     /// Runs one round: processes all inputs and due work.
     pub(crate) fn round(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
-        // Read before the inputs are taken, so that they include all changes up to this index.
+        // The metadata task sends a group its new queues first, and publishes the index afterwards. So the index must
+        // be read before the inputs are taken. In the other order, a declaration could arrive in between: this round
+        // would know the index but not the queue, and confirm publishes for it as if it had been deleted.
         let metadata_index = self.cluster.metadata_index();
         let mut inputs = std::mem::take(&mut self.inputs);
         self.mailbox.take(&mut inputs);
@@ -318,7 +320,9 @@ impl GroupTask {
             };
             self.raft.group.hold_committed(is_behind);
             let Some(mut work) = self.raft.next_work(self.now_ms) else { return };
-            // Before the messages, because one of them may end the leadership.
+            // Responses leave before the Raft messages, because one of those may hand the leadership to another member.
+            // Afterwards this node could not release them any more, and their sessions would have to repeat the
+            // requests.
             self.release_responses();
             self.raft.send_messages(&mut work);
             self.apply_committed(&mut work);

@@ -15,7 +15,7 @@ use crate::node::queues::shard::take_up_to;
 /// Responses that wait to be sent.
 #[derive(Debug, Default)]
 pub(super) struct PendingResponses {
-    /// Each with the index of the shard record that must be committed first.
+    /// Responses, each with the index of the shard record that must be committed first.
     waiting: VecDeque<(u64, NodeResponses)>,
     /// Items whose replies are waiting.
     pending_replies: BTreeSet<(NodeId, u64)>,

@@ -414,7 +414,7 @@ impl GroupTask {
         self.queues.keys().for_each(|id| self.cold.delete_queue(*id));
         self.cold.send();
         let (group, groups) = (u64::from(self.raft.number()), u64::from(self.cluster.layout.groups));
-        // These belong to this node, whatever their numbers are.
+        // Queues that were recovered without their declaration belong to this node, whatever their numbers are.
         let local = self.cluster.state.undeclared_queues();
         let mut number = self.shared.topology().next_queue_id().0;
         self.cold.run_after_writes(move |store| {

@@ -40,20 +40,18 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-pub(crate) use environment::{Environment, KnownNodes};
-pub(crate) use node_environment::{FailNode, NodeEnvironment};
-pub(crate) use service::run;
-
-use draining::Handover;
-use local_node::LocalNode;
-use membership::MemberChanges;
-
 use crate::broker::ids::NodeId;
 use crate::node::base::cluster::members::MemberNode;
 use crate::node::base::cluster::placement::Placement;
 use crate::node::cluster::formation::membership::Membership;
 use crate::node::cluster::manager::planner::{PlanOptions, Planner};
 use crate::node::lock;
+use draining::Handover;
+pub(crate) use environment::{Environment, KnownNodes};
+use local_node::LocalNode;
+use membership::MemberChanges;
+pub(crate) use node_environment::{FailNode, NodeEnvironment};
+pub(crate) use service::run;
 
 #[derive(Clone, Debug)]
 pub(crate) struct ManagerOptions {

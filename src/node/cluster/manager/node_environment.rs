@@ -1,7 +1,9 @@
 //! Implementation of [`Environment`] for a running node.
 
 use crate::node::cluster::inputs::MetadataGroupInput;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -27,13 +29,11 @@ use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse,
 use crate::node::cluster::manager::cluster_status::QueueOverview;
 use crate::node::cluster::metadata_command::{MetadataCommand, MetadataReply};
 use crate::node::cluster::peer::PeerMessage;
-use crate::node::cluster::rescue;
 use crate::node::cluster::transport::PeerLinks;
-use crate::node::cluster::upgrade;
 use crate::node::cluster::upgrade::NodeVersions;
+use crate::node::cluster::{rescue, upgrade};
 use crate::node::lock;
 use crate::replication::MembersChange;
-use std::pin::Pin;
 
 /// Timeouts for tasks of this node and for other nodes.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -193,6 +193,7 @@ impl Environment for NodeEnvironment {
             let counts = self.shared.counts(queue).await.ok();
             let is_empty = |counts: QueueCounts| {
                 counts.ready + counts.delayed + counts.unacked + counts.dead_lettering == 0
+                    && counts.pending_commits.is_none()
             };
             remaining += u64::from(!counts.flatten().is_some_and(is_empty));
         }

@@ -45,6 +45,7 @@ impl PendingRequest {
             }
             QueueRequest::Deduplicate { .. }
             | QueueRequest::Publish { .. }
+            | QueueRequest::Resolve { .. }
             | QueueRequest::Settle { .. }
             | QueueRequest::Commit(_)
             | QueueRequest::Credit(..) => Urgency::Awaited,
@@ -64,8 +65,10 @@ impl PendingRequest {
     /// Returns whether the server remembers the request permanently. Such requests keep their number when
     /// they are repeated.
     fn is_recorded(&self) -> bool {
-        matches!(self.request, QueueRequest::Publish { .. } | QueueRequest::Settle { .. })
-            || self.request.effective_commit().is_some()
+        matches!(
+            self.request,
+            QueueRequest::Publish { .. } | QueueRequest::Resolve { .. } | QueueRequest::Settle { .. }
+        ) || self.request.effective_commit().is_some()
     }
 
     /// Returns whether the client no longer waits for a reply that only the client needs.
@@ -76,7 +79,8 @@ impl PendingRequest {
 
     fn to_forwarded(&self) -> ForwardedRequest {
         let operation = match &self.request {
-            // The message is acknowledged after it has arrived, so that it cannot be lost between the nodes.
+            // The leader never gets `no_ack`; this node acknowledges the message when it has arrived here. Otherwise
+            // the leader would remove it at once, and a link that breaks before the response would lose it.
             QueueRequest::Get { .. } => QueueRequest::Get { no_ack: false },
             request => request.clone(),
         };

@@ -45,7 +45,7 @@ impl QueueClient {
             }
             QueueRequest::Cancel(consumer) => return self.cancel(queue, consumer, reply_to),
             QueueRequest::Resume(consumer) => return self.resume(queue, consumer),
-            // It cannot be sent to another node. The requester gets `QueueResponse::Unavailable`.
+            // An operator's request cannot be sent to another node. The requester gets `QueueResponse::Unavailable`.
             QueueRequest::Operator(_) => return,
             QueueRequest::Settle { consumer, ref ranges, .. } => {
                 self.unacked.discard(queue, consumer, ranges);

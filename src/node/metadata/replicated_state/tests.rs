@@ -1,9 +1,7 @@
 //! Tests that all nodes compute the same metadata, even with repeated commands, restarts and snapshots.
 
 use crate::node::cluster::metadata_command::MetadataCommand;
-use crate::node::cluster::metadata_command::MetadataEntry;
-use crate::node::cluster::metadata_command::NodeRun;
-use crate::node::metadata::MetadataReply;
+
 use std::collections::BTreeMap;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
@@ -15,6 +13,8 @@ use crate::broker::policy::{PolicyScope, PolicySpec};
 use crate::broker::topology::{Change, Command, Destination, Row, Topology};
 use crate::node::base::cluster::members::MemberNode;
 use crate::node::base::cluster::placement::Placement;
+use crate::node::cluster::metadata_command::{MetadataEntry, NodeRun};
+use crate::node::metadata::MetadataReply;
 
 const GROUPS: u16 = 3;
 

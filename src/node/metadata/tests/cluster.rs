@@ -489,27 +489,20 @@ impl MetadataCluster {
 
     /// Makes a checkpoint on a node and releases its log.
     pub(super) fn checkpoint(&mut self, number: NodeId) {
-        let mut steps = Vec::new();
-        for is_flushed in [false, true] {
-            let (reply, mut answer) = oneshot::channel();
-            if is_flushed {
-                self.nodes[&number].cluster.metadata.push(MetadataGroupInput::Flushed(reply));
-            } else {
-                self.nodes[&number].shared.metadata.push(MetadataInput::Checkpoint(reply));
-            }
-            self.advance(30);
-            steps.push(answer.try_recv().unwrap());
-            if steps.len() == 1 {
-                let mut batch = crate::storage::ColdBatch::new();
-                batch.put_applied(METADATA_SHARD, steps[0]);
-                let files = Arc::clone(&self.disks[&number].files);
-                let store = ColdStore::in_memory(files, Path::new("")).unwrap();
-                store.write(batch).unwrap();
-                store.flush().unwrap();
-            }
-        }
-        self.disks[&number].log.release(METADATA_SHARD, steps[0]);
-        self.disks[&number].log.release(shard_of(METADATA_GROUP), steps[1]);
+        let (reply, mut written) = oneshot::channel();
+        self.nodes[&number].shared.metadata.push(MetadataInput::Checkpoint(reply));
+        self.advance(30);
+        let (index, mut batch) = (written.try_recv().unwrap(), crate::storage::ColdBatch::new());
+        batch.put_applied(METADATA_SHARD, index);
+        let store = ColdStore::in_memory(Arc::clone(&self.disks[&number].files), Path::new("")).unwrap();
+        store.write(batch).unwrap();
+        store.flush().unwrap();
+        drop(store);
+        let (reply, mut released) = oneshot::channel();
+        self.nodes[&number].cluster.metadata.push(MetadataGroupInput::Flushed(reply));
+        self.advance(30);
+        self.disks[&number].log.release(METADATA_SHARD, index);
+        self.disks[&number].log.release(shard_of(METADATA_GROUP), released.try_recv().unwrap());
     }
 
     /// Checks that all nodes have the same metadata, and that shards and groups have the declared queues.

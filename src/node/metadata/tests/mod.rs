@@ -2,17 +2,17 @@
 
 mod cluster;
 
-use crate::node::cluster::inputs::MetadataGroupInput;
 use bytes::Bytes;
-use cluster::{MetadataCluster, STEPS_PER_TICK, policy, queue};
 use tokio::sync::oneshot;
 
 use crate::broker::ids::{Home, METADATA_GROUP};
 use crate::broker::topology::Command;
 use crate::node::base::inputs::MetadataInput;
 use crate::node::base::requests::DeleteCondition;
+use crate::node::cluster::inputs::MetadataGroupInput;
 use crate::node::cluster::metadata_command::MetadataCommand;
 use crate::node::cluster::peer::{LinkState, PeerMessage, SnapshotPiece};
+use cluster::{MetadataCluster, STEPS_PER_TICK, policy, queue};
 
 #[test]
 fn a_new_cluster_accepts_declarations_immediately() {

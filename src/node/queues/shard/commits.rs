@@ -209,7 +209,7 @@ impl Shard {
             ticket.split_target(batch.count as usize);
             match target {
                 Some(target) => {
-                    self.transfers.batches.add_batch(PublishSource::Transaction(key), target, batch, &ticket)
+                    self.transfers.batches.add_batch(PublishSource::Transaction(key), target, batch, &ticket);
                 }
                 None => batch::split_records(batch.records)
                     .for_each(|record| Arc::clone(&ticket).refuse(id, record)),

@@ -3,6 +3,7 @@
 //! A queue marks the messages that it may have sent before, and consumers get them as redelivered.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,11 +11,10 @@ use warren_machine::sometimes;
 
 use super::log::take_up_to;
 use super::pending_transfers::{PendingTransfer, PendingTransfers};
-use super::undeliverable::{self, UndeliverableMessages};
-use super::{Shard, Slot, half_messages};
+use super::undeliverable::UndeliverableMessages;
+use super::{Shard, Slot, half_messages, undeliverable};
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Message};
-
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::queue::{DeathReason, QueueCommand};
 use crate::broker::topology::QueueEntry;
@@ -290,8 +290,11 @@ impl Shard {
         }
     }
 
-    /// Transfers the next pending message to its targets; its ticket completes when all have stored it. If a target
-    /// is full, the message stays in its queue.
+    /// Transfers the next pending message to its targets; its ticket completes when all have stored it. If a target is
+    /// full, the message stays in its queue.
+    ///
+    /// The source keeps the message until the ticket completes, and only then logs its removal. A crash in between
+    /// leaves it in both queues. The other order, removal first, would leave it in neither.
     fn transfer_next(&mut self, now_ms: u64) {
         let is_overloaded = self.has_too_many_refused();
         let Some(pending) = self.transfers.pending.pop() else { return };
@@ -392,6 +395,9 @@ impl Shard {
     }
 
     /// Returns a message and all later ones to their queue until the target has capacity.
+    ///
+    /// The later ones may have targets with room, but must not pass this one: with the same routing key they go to the
+    /// same queue, where dead letters keep the order in which they died.
     fn return_to_queue(&mut self, message: PendingTransfer) {
         let id = message.source.id;
         let later = self.transfers.pending.take_back(id);

@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use super::Shard;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::CommitKey;
-use crate::broker::queue::record::{self, LogRecord};
-use crate::broker::queue::{ConsumerId, Effect, GetReply, QueueCommand};
+use crate::broker::queue::record::LogRecord;
+use crate::broker::queue::{CommitKey, ConsumerId, Effect, GetReply, QueueCommand, record};
 use crate::node::base::inputs::{ClientInput, MetadataInput, ShardInput};
 use crate::node::base::requests::QueueResponse;
 
@@ -73,10 +72,14 @@ impl Shard {
                 Effect::Forward { target, number, completed_below, batch } => {
                     self.forward(CommitKey { source: id, number, completed_below }, target, batch);
                 }
-                // The original message's record is among those logged so far.
+                // A duplicate logs nothing, but its confirm must wait for the first copy, whose record is among those
+                // logged so far. Otherwise a publisher that repeats an unconfirmed message would get a confirm at once,
+                // and a crash before the sync would lose the only copy.
                 Effect::DuplicatesDropped => applied.log_index = Some(self.log.last_index()),
                 Effect::DeadLetter { seq, reason, record } => {
-                    // Later dead letters stay in the queue too, to keep the order.
+                    // Once one dead letter stays in the queue, the later ones stay too. Otherwise message 2 could be
+                    // transferred while message 1 waits for the queue's next turn, and the target would get them in the
+                    // wrong order.
                     if self.transfers.pending.is_full() || !kept_dead_letters.is_empty() {
                         kept_dead_letters.push((seq, reason));
                     } else {
@@ -90,7 +93,8 @@ impl Shard {
                     self.history_replays.transfer(number, &record, &self.shared, &mut self.transfers, now_ms);
                 }
                 Effect::HistoryReplayDone(number) => {
-                    // Messages that are published after the response follow the history.
+                    // The history is sent before the binding is confirmed. Otherwise a client could get `bind-ok` and
+                    // publish, and the new message would reach the queue before the older ones.
                     self.send_transfers(now_ms);
                     self.history_replays.finish(number);
                 }

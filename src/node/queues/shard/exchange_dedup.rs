@@ -75,7 +75,7 @@ impl ExchangeDedup {
             }
         }
         if request.is_returned {
-            log.reject(publisher.split_off(Failure::RESULTS, &[(Failure::NotFound as u32, 1)]));
+            log.reject(publisher.split_off(Failure::RESULTS, &[(Failure::NotFound.position(), 1)]));
         }
         // A single node forgets an ID together with its message. The next leader of a group must know all of them.
         let (key, is_id_durable) = (transient_key.or(durable_key), is_durable || log.is_group());

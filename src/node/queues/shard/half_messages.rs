@@ -1,11 +1,12 @@
 //! Transactional messages: sends checks, and confirms commits when the target queues have their messages.
 
 use super::dead_letters::Transfers;
+
 use super::{ShardLog, Slot};
-use crate::broker::batch::{self, Message, Role};
+use crate::broker::batch::{Message, Role};
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::maps::Map;
-use crate::broker::named;
+use crate::broker::{batch, named};
 use crate::node::base::events::emit::text;
 use crate::node::base::requests::ReplyTo;
 use crate::node::base::shared::Shared;

@@ -11,6 +11,7 @@ use crate::broker::batch::{self, Batch};
 use crate::broker::deduplication::Id;
 use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
+use crate::broker::named::Failure;
 use crate::broker::queue::{ConsumerSpec, Operation, OperationResult, Queue, QueueCommand, QueueCounts};
 use crate::broker::topology::QueueEntry;
 use crate::node::base::inputs::{ClientInput, ClientLink, ShardInput};
@@ -148,6 +149,7 @@ impl Shard {
                 }
                 return self.publish(id, batch, source, reply_to, now_ms);
             }
+            QueueRequest::Resolve { batch } => return self.resolve(id, batch, reply_to, now_ms),
             QueueRequest::Settle { consumer, kind, ranges } => {
                 apply(QueueCommand::Settle(kind, consumer, ranges))
             }
@@ -302,6 +304,25 @@ impl Shard {
         {
             self.log.hurry_up_to(index);
         }
+        self.confirm(id, log_index, committed, reply_to);
+    }
+
+    fn resolve(&mut self, id: QueueId, request: Batch, mut reply_to: ReplyTo, now_ms: u64) {
+        self.memory.batch_received(request.records.len());
+        // The exchange was deleted, so the request cannot be executed, and its publisher must not rely on it.
+        let Some(Applied { log_index, rejected, committed }) =
+            self.apply(id, QueueCommand::Resolve(request), now_ms)
+        else {
+            return self.log.reject(reply_to);
+        };
+        for (position, _) in rejected {
+            self.log.reject(reply_to.split_off(Failure::RESULTS, &[position]));
+        }
+        self.confirm(id, log_index, committed, reply_to);
+    }
+
+    /// Confirms when the log has the record `log_index`, and the `committed` half messages have reached their targets.
+    fn confirm(&mut self, id: QueueId, log_index: Option<u64>, committed: Vec<u64>, reply_to: ReplyTo) {
         if committed.is_empty() {
             self.log.confirm_at(log_index, reply_to);
         } else {
@@ -318,7 +339,7 @@ impl Shard {
         match origin {
             Origin::Queue(id, seq, exit) => self.settle_transferred(id, vec![seq], exit, now_ms),
             Origin::Forward { source, number, target } => {
-                drop(self.apply(source, QueueCommand::Forwarded(number, target), now_ms))
+                drop(self.apply(source, QueueCommand::Forwarded(number, target), now_ms));
             }
             Origin::Deduplication(number) => {
                 let Some((record_id, publishers)) = self.exchange_dedup.finish(number) else { return };

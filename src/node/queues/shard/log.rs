@@ -124,6 +124,10 @@ impl ShardLog {
     }
 
     /// Sends the records if they contain messages or tables. Settlements alone stay delayed.
+    ///
+    /// The transactions task writes to the same log, and must not pass these records. If a commit's acknowledgement of
+    /// a message were in the log before the message itself, a replay would find nothing to settle, and then restore the
+    /// message. The job would be delivered again although its result is stored.
     pub(super) fn flush_enqueues(&mut self) {
         let kinds = [record::ENQUEUE, record::CHANGES];
         if self.delayed.iter().any(|append| kinds.contains(&append.kind)) {
@@ -159,6 +163,10 @@ impl ShardLog {
 
     /// Confirms messages when the log is synced up to `index`, or at once without one. Only publishers make the sync
     /// urgent.
+    ///
+    /// This is the promise of a confirm. A publisher forgets its message when it gets one, so after a confirm that
+    /// preceded the sync, a power failure would leave no copy anywhere. A dead letter's source is a publisher in this
+    /// sense: it settles the message when its ticket completes.
     pub(super) fn confirm_at(&mut self, index: Option<u64>, reply_to: ReplyTo) {
         debug_assert!(
             index.is_none_or(|index| index <= self.index),

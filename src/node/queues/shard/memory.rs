@@ -229,6 +229,10 @@ impl Shard {
     }
 
     /// Deletes chunks whose settlement is synced.
+    ///
+    /// A chunk must outlive the record that settles its last message, because that record can still be lost. It may also
+    /// contain the message's replacement, or belong to a Raft entry that the next leader discards. The message would be
+    /// back in the queue then, and its only copy gone.
     pub(super) fn delete_settled_chunks(&mut self) {
         if self.memory.chunks_to_delete.front().is_none_or(|(index, ..)| *index > self.log.synced_index()) {
             return;
@@ -243,6 +247,10 @@ impl Shard {
     }
 
     /// Sends the writes to the cold store that need not wait for the log.
+    ///
+    /// In a group, all writes wait until the records before them are committed. The cold store cannot be rolled back,
+    /// so a chunk with an entry that the next leader discards would make this replica differ from the others for good.
+    /// On a single node, only the chunks of queues with tables wait, see [`Queue::chunks_wait_for_log`].
     pub(super) fn send_cold_writes(&mut self) {
         let index = if self.log.is_group() { self.log.last_index() } else { self.memory.features_index };
         if self.cold.hold_until_committed(index) {
@@ -277,7 +285,8 @@ impl Shard {
         }
         self.log.hurry_up_to(checkpoint.safe_index);
         if checkpoint.writer.is_complete() && self.log.synced_index() >= checkpoint.safe_index {
-            // Delete the chunks before the log forgets their settlement.
+            // The reply lets the log drop its old records, among them settlements. A chunk that still existed then
+            // would bring its acknowledged messages back at the next restart, so the deletions go first.
             self.delete_settled_chunks();
             self.send_cold_writes();
             return send_reply(checkpoint.reply, checkpoint.index);

@@ -1,5 +1,10 @@
 //! A shard owns queues with their consumers and timers, and applies their commands in a single order.
 //!
+//! It works in rounds. A round takes the inputs from the mailbox, passes each to its queue, and carries out the
+//! effects. Deliveries leave at once. Log records, transfers, confirms and writes to the cold store are collected, and
+//! leave at the end of the round, so that one sync serves all of them. The leader of a Raft group runs the same code;
+//! only its log is replicated.
+//!
 //! - `inputs`: requests to the shard
 //! - `options`: the options of a queue that follow from its declaration
 //! - `effects`: effects that queues request
@@ -188,7 +193,7 @@ impl Shard {
     fn insert(&mut self, entry: Arc<QueueEntry>, queue: Queue) {
         let id = entry.id;
         if entry.vhost_queue == Some(VhostQueue::Undeliverable) {
-            // Its limits are in the configuration of this node, not in its declaration.
+            // The limits for undeliverable messages are in the configuration of this node, not in its declaration.
             self.reconfigurations.push_back(Reconfiguration::Queue(Arc::clone(&entry)));
         }
         let mut slot = Slot {
@@ -534,6 +539,10 @@ impl Shard {
     }
 
     /// Records which messages were never delivered, so that a restart does not mark them as redelivered.
+    ///
+    /// `CLEAN_STOP` comes last and makes the records before it valid, and `STARTED` of the next run ends that.
+    /// Otherwise a crash in the next run would find the old records, and deliver messages a second time without the
+    /// flag `redelivered`.
     pub(crate) fn log_clean_stop(&mut self) {
         for (id, slot) in self.slots.iter().filter(|(_, slot)| slot.entry.durable && !slot.queue.is_broken())
         {

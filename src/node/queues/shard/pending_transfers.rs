@@ -19,7 +19,8 @@ pub(super) struct PendingTransfer {
     pub(super) source: Arc<QueueEntry>,
     pub(super) reason: DeathReason,
     pub(super) record: Bytes,
-    /// Its number, if the source still has the message and can keep it. Otherwise the source was full and has refused it.
+    /// The number of the message, if the source still has the message and can keep it. Otherwise the source was full
+    /// and has refused it.
     pub(super) seq: Option<u64>,
     /// For a refused message: the ticket with which it has arrived.
     pub(super) ticket: Option<Arc<Ticket>>,

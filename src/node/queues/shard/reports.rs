@@ -1,10 +1,11 @@
 //! Reports for operators: trace entries, and the log lines and events for the notices of queues.
 
 use super::Slot;
+
 use super::dead_letters::Transfers;
-use crate::broker::batch;
 use crate::broker::queue::{Effect, GetReply, Notice};
-use crate::broker::trace::{self, Entry, Event};
+use crate::broker::trace::{Entry, Event};
+use crate::broker::{batch, trace};
 use crate::node::base::events::emit::{EventFields, number, text};
 use crate::node::base::shared::Shared;
 

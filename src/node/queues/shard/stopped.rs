@@ -58,7 +58,7 @@ impl Slot {
                 }
                 _ => return Some((request, reply_to)),
             },
-            QueueRequest::Deduplicate { .. } => {
+            QueueRequest::Deduplicate { .. } | QueueRequest::Resolve { .. } => {
                 log.reject(reply_to);
                 return None;
             }

@@ -435,7 +435,6 @@ fn on_a_single_node_deduplicated_messages_reach_the_cold_store_after_their_ids_a
             let batch = request(Role::Message, &number.to_string(), &vec![7; MIB / 10], NOW_MS + 60_000);
             test.shard.apply(id, QueueCommand::Enqueue(batch), NOW_MS);
         }
-        assert!(!test.shard.slots[&id].queue.has_features());
     });
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::dead_letters::Transfers;
 use super::undeliverable;
-use crate::broker::batch::{self, Message};
+use crate::broker::batch::Message;
 use crate::broker::dead_letter::{Death, automatic_deaths_after, dead_letter_header, visited_queues};
 use crate::broker::exit::Exit;
 use crate::broker::ids::TargetQueue;
@@ -13,12 +13,12 @@ use crate::broker::topology::{
     QueueEntry, RouteError, RouteInfo, RouteQuery, VhostQueue, remove_repeated_keys,
 };
 use crate::broker::undeliverable::{Reason, Undeliverable};
-use crate::broker::{delay, named};
+use crate::broker::{batch, delay, named};
 use crate::node::base::requests::PublishSource;
 use crate::node::base::shared::Shared;
 use crate::node::base::ticket::Ticket;
-use crate::protocol::properties::{self, Properties};
-use crate::protocol::table;
+use crate::protocol::properties::Properties;
+use crate::protocol::{properties, table};
 
 pub(super) struct Transfer<'a> {
     original: Message<'a>,

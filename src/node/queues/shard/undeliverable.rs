@@ -5,6 +5,7 @@
 //! not exist yet or cannot be reached, the messages wait here and their source sends no more.
 
 use std::collections::BTreeMap;
+
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
@@ -12,13 +13,13 @@ use tokio::sync::oneshot;
 use super::Slot;
 use super::transfer_routing::routing_keys;
 use crate::broker::arguments::Overflow;
-use crate::broker::batch::{self, Message};
-use crate::broker::delay;
+use crate::broker::batch::Message;
 use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::Options;
 use crate::broker::topology::{Command, QueueEntry, VhostQueue};
 use crate::broker::undeliverable::{Reason, SourceKind, Undeliverable};
+use crate::broker::{batch, delay};
 use crate::node::base::inputs::MetadataInput;
 use crate::node::base::requests::PublishSource;
 use crate::node::base::shared::Shared;
@@ -173,7 +174,9 @@ impl Unsent {
             let create = Command::CreateUndeliverableQueue { vhost: vhost.to_owned(), is_at_least_once };
             shared.metadata.push(MetadataInput::Apply(Box::new(create), oneshot::channel().0));
         }
-        // They must not wait behind publishes: these may be commits that are in flight until their messages are here.
+        // Undeliverable messages do not wait for room in the mailbox, because that could be a deadlock. The mailbox may
+        // be full of commits of half messages. Each stays there until its message has arrived, and that message would
+        // wait for them to leave.
         let Some(target) =
             queue.map(|queue| queue.target()).filter(|target| !shared.has_dead_letter_backlog(*target))
         else {

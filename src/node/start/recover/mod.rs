@@ -14,15 +14,14 @@ use crate::broker::queue::{MemoryPressure, Queue, SPILL_BYTES_MIN};
 use crate::broker::topology::{Change, QueueEntry, Row, Topology};
 use crate::config::Config;
 use crate::node::base::containment::contain;
+use crate::node::base::shared::{METADATA_SHARD, TRANSACTIONS_SHARD};
 use crate::node::queues::cold::put_chunk;
 use crate::node::queues::replay::{CleanStop, ReplayError, ReplayQueues, batches_of_entry, replay};
 use crate::node::queues::restore::restore_queue;
 use crate::node::queues::shard::record;
+use crate::replication::PersistentStateBuilder;
 use crate::storage::log::{LogReader, LostRecords};
 use crate::storage::{ColdBatch, ColdStore, DirectoryLock, Entry, Log, LogOptions, LogWriter, StorageError};
-
-use crate::node::base::shared::{METADATA_SHARD, TRANSACTIONS_SHARD};
-use crate::replication::PersistentStateBuilder;
 use gaps::Gaps;
 use groups::GroupRecords;
 pub(crate) use groups::RecoveredGroup;

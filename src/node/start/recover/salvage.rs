@@ -10,6 +10,7 @@
 //!   longer knows. A consumer that continues after one of them would skip new messages, so the stream skips offsets.
 
 use std::collections::{BTreeMap, BTreeSet};
+
 use std::fmt;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
@@ -20,8 +21,7 @@ use crate::broker::maps::Map;
 use crate::broker::queue::{Queue, SeqRange};
 use crate::broker::seq_set::SeqSet;
 use crate::broker::topology::{Change, QueueEntry, Row, Topology};
-use crate::node::base::shared::METADATA_SHARD;
-use crate::node::base::shared::TRANSACTIONS_SHARD;
+use crate::node::base::shared::{METADATA_SHARD, TRANSACTIONS_SHARD};
 use crate::node::queues::replay::batches_of_entry;
 use crate::node::queues::restore::SKIPPED_OFFSETS;
 use crate::node::queues::shard::record;
@@ -95,7 +95,7 @@ impl fmt::Display for Loss {
 pub struct SalvageReport {
     /// The damaged places.
     pub damage: Vec<String>,
-    /// Their consequences.
+    /// The consequences of the damage.
     pub losses: Vec<Loss>,
 }
 

@@ -1,6 +1,7 @@
 //! Recovery: the log contains a transaction or a change of rows completely or not at all.
 
 use std::collections::BTreeSet;
+
 use std::path::Path;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
@@ -9,8 +10,7 @@ use bytes::Bytes;
 use super::*;
 use crate::broker::batch::{Batch, Message};
 use crate::broker::queue::record::{LogRecord, encode};
-use crate::broker::queue::{Changes, CommitPart, Forwards};
-use crate::broker::queue::{Effect, GetReply, Options, QueueCommand};
+use crate::broker::queue::{Changes, CommitPart, Effect, Forwards, GetReply, Options, QueueCommand};
 use crate::broker::topology::{self, Destination};
 use crate::node::queues::cold::read_chunk;
 use crate::storage::{Append, ColdOptions, SyncPolicy, open_directory};

@@ -10,8 +10,8 @@ use super::text;
 use super::validate::invalid_argument;
 use crate::broker::batch::Message;
 use crate::protocol::error::{AmqpError, precondition_failed};
-use crate::protocol::properties::{self, Properties};
-use crate::protocol::table;
+use crate::protocol::properties::Properties;
+use crate::protocol::{properties, table};
 
 pub(crate) const PROPERTIES: &[&str] = &["routing_key", "user_id", "app_id", "correlation_id"];
 

@@ -56,8 +56,6 @@ pub enum Role {
     Commit = 6,
     /// Request to delete a half message.
     Rollback = 7,
-    /// Follows a request whose publisher wants to know why it has failed, see [`super::named::Failure`].
-    Reason = 8,
     /// Contains a message that the broker could not place, see [`super::undeliverable`].
     Undeliverable = 11,
 }
@@ -73,7 +71,6 @@ impl Role {
             5 => Self::InDoubt,
             6 => Self::Commit,
             7 => Self::Rollback,
-            8 => Self::Reason,
 
             11 => Self::Undeliverable,
             _ => Self::Message,

@@ -21,7 +21,7 @@ struct PolicyKey {
     check: ValueCheck,
     /// Text that follows the invalid value in the error.
     reason: &'static str,
-    /// Also allowed in operator policies.
+    /// The key is allowed in operator policies.
     operator: bool,
     /// A policy with this key does not apply to queues of these types. For streams see [`STREAM_KEYS`].
     unsupported_by: &'static [QueueType],

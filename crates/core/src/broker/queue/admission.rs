@@ -48,9 +48,9 @@ pub(super) enum Way {
 pub(super) enum WhenFull {
     /// `x-overflow` decides: it pushes out the oldest message, or is refused.
     Overflow,
-    /// It is refused also with `drop-head`, so that no message is lost.
+    /// A message for a full queue is refused, also with `drop-head`, so that no message is lost.
     Refuse,
-    /// It is never refused. With `drop-head` it pushes out the oldest message.
+    /// A message for a full queue is stored. With `drop-head` it pushes out the oldest message.
     Store,
 }
 
@@ -82,7 +82,8 @@ impl Way {
 pub(super) enum Verdict {
     Accepted,
     RepeatedNumber,
-    /// Also for a half message whose ID is pending or resolved. Its sequence number counts as received.
+    /// The queue knows the ID of the message, or that of a half message is pending or resolved. The message's sequence
+    /// number counts as received.
     RepeatedId,
     TooManyProducers,
     Full,

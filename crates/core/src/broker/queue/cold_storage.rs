@@ -89,7 +89,7 @@ impl Queue {
             match store_state {
                 StoreState::Stored if seems_expired && self.holds_oldest(at) => {}
                 StoreState::Stored => {
-                    self.due_loading.unload(&mut self.states, self.memory_pressure, at, now_ms)
+                    self.due_loading.unload(&mut self.states, self.memory_pressure, at, now_ms);
                 }
                 StoreState::Absent => {
                     writing += hot_bytes;

@@ -31,6 +31,8 @@ pub(super) const MESSAGES_PER_STEP: u64 = if crate::HAS_SMALL_LIMITS { 80 } else
 pub enum QueueCommand {
     /// Enqueue messages that a client has published.
     Enqueue(Batch),
+    /// Execute the one cancellation, commit or rollback in this batch, and report its [`crate::broker::named::Failure`].
+    Resolve(Batch),
     /// Enqueue dead letters. They are not checked for duplicates.
     EnqueueDeadLetters(Batch),
     /// Enqueue messages that an operator moves or copies. They never push out others.
@@ -117,6 +119,7 @@ impl QueueCommand {
     pub(super) fn new_messages(&mut self) -> Option<&mut Batch> {
         match self {
             Self::Enqueue(batch)
+            | Self::Resolve(batch)
             | Self::EnqueueDeadLetters(batch)
             | Self::EnqueueMoved(batch)
             | Self::EnqueueHalfMessage(batch, _)
@@ -228,26 +231,27 @@ impl Queue {
         match command {
             Command::Tick => {}
             Command::Enqueue(batch) if self.options.is_delay_queue => {
-                self.enqueue_with_requests(batch, now_ms, effects)
+                self.enqueue_with_requests(batch, now_ms, effects);
             }
+            Command::Resolve(request) => self.execute_request(request, None, now_ms, effects),
             Command::Enqueue(batch) => self.admit(Way::Publish, batch, 0, now_ms, effects),
             Command::EnqueueDeadLetters(batch) => self.admit(Way::DeadLetter, batch, 0, now_ms, effects),
             Command::EnqueueMoved(batch) => self.admit(Way::Job, batch, 0, now_ms, effects),
             Command::EnqueueRestored(batch, offset) => self.enqueue_restored(batch, offset, now_ms, effects),
             Command::EnqueueHalfMessage(batch, key) => {
-                self.enqueue_committed(Way::Commit, key, batch, now_ms, effects)
+                self.enqueue_committed(Way::Commit, key, batch, now_ms, effects);
             }
             Command::EnqueueForwarded(batch, key) => {
-                self.enqueue_committed(Way::DecidedTransaction, key, batch, now_ms, effects)
+                self.enqueue_committed(Way::DecidedTransaction, key, batch, now_ms, effects);
             }
             Command::EnqueueMigrated(batch, requeues) => {
-                self.enqueue_migrated(&batch, requeues, now_ms, effects)
+                self.enqueue_migrated(&batch, requeues, now_ms, effects);
             }
             Command::SkipOffsets(count) => drop(self.skip_offsets(count)),
             Command::Commit(number) => self.commit(number, now_ms, effects),
             Command::Abort(number) => self.abort(number),
             Command::Forwarded(number, target) => {
-                self.states.store.record(&Change::Forwarded(number, target))
+                self.states.store.record(&Change::Forwarded(number, target));
             }
             Command::Settle(kind, consumer, ranges) => self.settle(kind, consumer, &ranges, now_ms, effects),
             Command::Consume(spec) => self.add_consumer(spec, now_ms, effects),
@@ -257,15 +261,15 @@ impl Queue {
             Command::DeliveriesRecovered => self.are_deliveries_recovering = false,
             Command::ConsumersRecovered => self.finish_consumer_recovery(now_ms),
             Command::Credit(consumer, bytes) => {
-                self.change_consumer(consumer, |all| all.credit(consumer, bytes))
+                self.change_consumer(consumer, |all| all.credit(consumer, bytes));
             }
             Command::Resume(consumer) => self.change_consumer(consumer, |all| all.resume(consumer)),
             Command::SetPrefetch(consumer, prefetch) => {
-                self.change_consumer(consumer, |all| all.set_prefetch(consumer, prefetch))
+                self.change_consumer(consumer, |all| all.set_prefetch(consumer, prefetch));
             }
             // Clients of a stream get an error for these two.
             Command::Get { .. } if self.options.is_stream() => {
-                effects.push(Effect::ReplyToGet(GetReply::Empty))
+                effects.push(Effect::ReplyToGet(GetReply::Empty));
             }
             Command::Purge if self.options.is_stream() => {}
             Command::Get { no_ack } => {
@@ -337,7 +341,7 @@ impl Queue {
         self.kind.stream_mut().into_iter().for_each(|stream| stream.wake(id));
     }
 
-    /// Also forgets all IDs, so that purged messages can be published again.
+    /// Removes the ready messages, and forgets all IDs, so that purged messages can be published again.
     fn purge(&mut self) {
         if let Some(groups) = self.kind.groups() {
             groups.all_states_changed(&mut self.states);

@@ -72,7 +72,7 @@ pub struct ConsumerSpec {
     pub shared: Arc<SharedPrefetch>,
     /// The consumer existed before a leader change.
     pub is_recovered: bool,
-    /// It received messages before the leader change. With a single active consumer, this was the active one.
+    /// The consumer received messages before the leader change. With a single active consumer, this was the active one.
     pub was_active: bool,
     /// Present if the queue is a stream.
     pub stream: Option<Box<StreamConsumer>>,

@@ -12,9 +12,7 @@ use bytes::BytesMut;
 use super::Options;
 use super::effect::{DeathReason, Effect};
 use super::states::MessageStates;
-use super::store::SegmentPosition;
-use super::store::{Segment, to_usize};
-
+use super::store::{Segment, SegmentPosition, to_usize};
 use crate::broker::batch;
 
 /// Maximum number of a queue's dead letters and delayed messages that are in flight to their targets.

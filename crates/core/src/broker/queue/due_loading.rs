@@ -6,18 +6,16 @@
 //! messages wait.
 
 use std::cmp::Reverse;
+
 use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::states::MessageStates;
-use super::store::BitSet;
-use super::store::DueTime;
-use super::store::SegmentPosition;
-use super::store::records_in_part;
-use super::store::{DueIndex, DuePosition};
-use super::store::{Segment, to_usize};
+use super::store::{
+    BitSet, DueIndex, DuePosition, DueTime, Segment, SegmentPosition, records_in_part, to_usize,
+};
 use super::{Effect, MemoryPressure};
 use crate::broker::batch;
 

@@ -31,7 +31,7 @@ impl DueTimes {
             self.origin = (due.0.saturating_sub(ORIGIN_DISTANCE), due.1.saturating_sub(ORIGIN_DISTANCE));
         }
         match self.distance(due) {
-            // It may have been too far from an earlier origin.
+            // The due time may have been too far from an earlier origin.
             Some(distance) if !self.far.contains(&due) => self.close.insert(distance),
             Some(_) | None => self.far.insert(due),
         };

@@ -148,6 +148,8 @@ pub struct QueueCounts {
     pub unacked: u64,
     /// Being dead-lettered, or claimed by an operator.
     pub dead_lettering: u64,
+    /// The numbers of the oldest and the newest transaction whose messages the queue keeps for other places.
+    pub pending_commits: Option<(u64, u64)>,
     pub consumers: u32,
 }
 
@@ -203,6 +205,7 @@ impl Queue {
             delayed: self.states.retries().len(),
             unacked: self.states.unacked(),
             // Messages in a retry delay are also withheld.
+            pending_commits: self.states.store.tables().forward_numbers(),
             dead_lettering: (self.states.withheld().len() as u64).saturating_sub(self.states.retries().len()),
             consumers: u32::try_from(self.consumers.len()).unwrap_or(u32::MAX),
         }

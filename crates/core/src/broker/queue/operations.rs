@@ -1,11 +1,11 @@
 //! Requests of operators for the features of a queue, and their execution. They travel between nodes as JSON.
 
 use bytes::Bytes;
+
 use serde::{Deserialize, Serialize};
 
 use super::kinds::offset_of;
-use super::{Effect, Queue};
-use super::{FeatureStats, GroupInfo, OffsetInfo, ProducerInfo, TenantInfo};
+use super::{Effect, FeatureStats, GroupInfo, OffsetInfo, ProducerInfo, Queue, TenantInfo};
 use crate::broker::arguments::StreamStart;
 use crate::broker::batch::Role;
 

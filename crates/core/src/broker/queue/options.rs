@@ -1,10 +1,10 @@
 //! The options of a queue.
 
 use super::{MigrationState, Priorities};
+
 use crate::broker::arguments::{Features, Overflow, RetrySchedule, SequenceMode};
 use crate::broker::batch::Message;
-use crate::broker::deduplication::Deduplication;
-use crate::broker::deduplication::former_queues;
+use crate::broker::deduplication::{Deduplication, former_queues};
 use crate::protocol::properties;
 
 /// Options from the declaration and policies of a queue.

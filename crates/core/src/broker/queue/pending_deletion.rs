@@ -1,4 +1,4 @@
-//! Delays the automatic deletion of a queue until its dead letters have arrived.
+//! Delays the automatic deletion of a queue until its dead letters, and the transactions that it has decided, have arrived.
 //!
 //! Dead letters that arise later are not awaited. Otherwise a queue with a TTL or a length limit would stay for as
 //! long as it has publishers.
@@ -28,6 +28,6 @@ impl PendingDeletion {
     pub(super) fn advance(&mut self, states: &MessageStates) -> bool {
         let awaited = self.awaited.get_or_insert_with(|| states.dead_letters().collect());
         while awaited.pop_if(|seq| !states.withheld().contains(seq)).is_some() {}
-        awaited.is_empty()
+        awaited.is_empty() && states.store.tables().forward_numbers().is_none()
     }
 }

@@ -11,7 +11,7 @@ pub struct Priorities {
 }
 
 impl Priorities {
-    /// Those of every quorum queue, as in RabbitMQ 4.3.
+    /// The priorities of every quorum queue, as in RabbitMQ 4.3.
     pub const QUORUM: Self = Self { max: 31, default: 4 };
 
     /// Returns those of a classic queue with this `x-max-priority`.

@@ -27,8 +27,11 @@ impl Queue {
         self.options.durable && self.states.store.is_unsaved()
     }
 
-    /// Whether chunks may be written only after the log is synced. Otherwise a crash could keep a message
-    /// without its ID or sequence number, or the removal of a message without its replacement.
+    /// Whether chunks may be written only after the log is synced.
+    ///
+    /// A chunk has messages, but not the changes of tables that were logged with them. If it reached the disk first, a
+    /// crash could keep a message without its ID or sequence number, and the publisher's repetition would be stored
+    /// too. Its descriptor could also keep the removal of a delayed message without the replacement.
     #[must_use]
     pub fn chunks_wait_for_log(&self) -> bool {
         self.has_features()

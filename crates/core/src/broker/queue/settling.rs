@@ -2,9 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Queue;
 use super::store::Change;
-use super::{ConsumerId, DeathReason, Effect, SeqRange};
+use super::{ConsumerId, DeathReason, Effect, Queue, SeqRange};
 use crate::broker::arguments::RequeueCause;
 use crate::broker::exit::Exit;
 use crate::broker::trace::Event;

@@ -15,15 +15,16 @@
 //! double without a limit. The number of copies then grows only with the logarithm of the time.
 
 use std::collections::{BTreeMap, BTreeSet};
+
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use crate::protocol::properties::{self, Properties};
+use crate::protocol::properties::Properties;
 use crate::protocol::server_frames::ReceivedMessage;
-use crate::protocol::table;
+use crate::protocol::{properties, table};
 
 /// Above this size a shovel takes no further messages, even if its prefetch count allows them.
 const BYTES_MAX: usize = 32 * 1024 * 1024;
-/// The same for messages that are set aside. They have their own limit, because they are often very large.
+/// Limit for the size of the messages that are set aside. They have their own limit, because they are often very large.
 const SET_ASIDE_BYTES_MAX: usize = 256 * 1024 * 1024;
 const FIRST_DELAY_MS: u64 = 250;
 /// Longest delay after refusals that cannot make copies.

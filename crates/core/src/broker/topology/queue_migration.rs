@@ -10,12 +10,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::queues::{Queues, is_replicated};
+use super::{Change, Outcome, QueueEntry};
 use crate::broker::arguments::QueueSettings;
 use crate::broker::ids::{Home, NodeId, QueueId};
 use crate::broker::queue::MIGRATED_PRIORITY_MAX;
-
-use super::queues::{Queues, is_replicated};
-use super::{Change, Outcome, QueueEntry};
 
 /// State of a successor's migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,10 +3,10 @@
 use bytes::Bytes;
 
 use super::saved_message::SavedMessage;
-use crate::broker::batch::{self, Message, Role};
-use crate::broker::named;
+use crate::broker::batch::{Message, Role};
 use crate::broker::topology::QueueEntry;
 use crate::broker::undeliverable::Undeliverable;
+use crate::broker::{batch, named};
 use crate::node::admin::message_jobs::undeliverable::is_queue_for_them;
 use crate::node::base::clock::Clock;
 use crate::node::base::requests::PublishSource;

@@ -51,7 +51,7 @@ impl BackupPlan {
         };
         let first = self.sources.len();
         self.sources.extend(graph.queues.iter().map(|queue| source_of(queue)));
-        // Their queues may be created while the backup runs.
+        // The queues for these two sources may be created while the backup runs.
         let (at_least_once, undeliverable) = (self.sources.len(), self.sources.len() + 1);
         self.sources.push(BackupSource::new(QueueName::of_vhost(vhost, MessageSource::AtLeastOnce)));
         self.sources.push(BackupSource {

@@ -6,13 +6,12 @@ use tokio::sync::oneshot;
 use warren_machine::task;
 
 use super::{ControlError, Messages, control_error};
-use crate::broker::batch;
 use crate::broker::channel::unacked::Settlement;
-use crate::broker::delivery_count;
 use crate::broker::ids::TargetQueue;
 use crate::broker::queue::{BASIC_GET_CONSUMER, GetReply};
 use crate::broker::rights::Right;
 use crate::broker::topology::QueueEntry;
+use crate::broker::{batch, delivery_count};
 use crate::node::admin::control::no_queue;
 use crate::node::base::requests::QueueRequest;
 use crate::node::base::shared::Shared;
@@ -174,7 +173,7 @@ mod tests {
     use crate::broker::ids::MailboxLayout;
     use crate::broker::topology::{self, Topology};
     use crate::config::Config;
-    use crate::node::Control;
+    use crate::node::admin::control::Control;
     use crate::node::base::clock::Clock;
     use crate::node::base::inputs::ShardInput;
     use crate::node::base::requests::{QueueResponse, ReplyTo};

@@ -13,9 +13,9 @@ use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::queue::Delivery;
 use crate::node::base::events::tracing::TRACE_EXCHANGE;
 use crate::node::clients::connection::context::Context;
-use crate::protocol::properties::{self, Properties, encode_header};
-use crate::protocol::table;
+use crate::protocol::properties::{Properties, encode_header};
 use crate::protocol::wire::truncate;
+use crate::protocol::{properties, table};
 
 /// A routing key is a short string.
 const KEY_BYTES_MAX: usize = 255;

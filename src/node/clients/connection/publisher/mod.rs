@@ -24,7 +24,6 @@ mod routing;
 mod transaction;
 mod unverified;
 
-use crate::node::cluster::handle::Cluster;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -39,24 +38,23 @@ use self::routing::{PublishRoute, RouteParts, Router};
 use self::transaction::OpenTransactions;
 use self::unverified::UnverifiedPublishes;
 use super::context::{Context, channel_not_open};
+use super::pending_commit::PendingCommit;
 use crate::broker::arguments::QueueType;
 use crate::broker::batch::{Batch, Message, Role};
 use crate::broker::channel::ChannelId;
-use crate::broker::channel::outgoing::ClosedBatch;
-use crate::broker::channel::outgoing::{OutgoingBatches, PendingConfirms};
+use crate::broker::channel::outgoing::{ClosedBatch, OutgoingBatches, PendingConfirms};
 use crate::broker::channel::routes::RouteCache;
 use crate::broker::ids::TargetQueue;
 use crate::broker::trace::{Entry, Event};
-use crate::node::base::connections::replies::RemoteReply;
-use crate::node::base::connections::replies::ReplyRoute;
-use crate::node::base::requests::{PublishSource, ReplyTo};
+use crate::node::base::connections::replies::{RemoteReply, ReplyRoute};
+use crate::node::base::requests::{PublishSource, QueueRequest, ReplyTo};
 use crate::node::base::resources::disk_budget::copied_bytes;
 use crate::node::base::shared::Shared;
+use crate::node::cluster::handle::Cluster;
 use crate::node::cluster::peer::PeerMessage;
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::frame_templates::FrameTemplate;
-use crate::protocol::inbound::LargePublish;
-use crate::protocol::inbound::Publish;
+use crate::protocol::inbound::{LargePublish, Publish};
 use crate::protocol::properties::Properties;
 use crate::protocol::reply_code::ReplyCode;
 use crate::storage::shared_buffers::{SHARED_BYTES_MIN, share};
@@ -80,6 +78,7 @@ pub(super) struct Publisher {
     mandatory_requests: MandatoryRequests,
     unverified: UnverifiedPublishes,
     transactions: OpenTransactions,
+    pending_commit: Option<Box<PendingCommit>>,
     /// Receivers over their limit. Reading waits for them.
     full_receivers: FullReceivers,
     /// Bytes of large messages sent since a shard last had capacity.
@@ -113,10 +112,14 @@ impl Publisher {
         self.router.steps() >= ROUTING_STEPS_PER_TURN
     }
 
-    /// Whether reading must wait for a full receiver, or for messages that the next must not overtake.
+    /// Whether reading must wait for a full receiver, a commit, or messages that the next must not overtake.
     #[inline]
     pub(super) fn is_waiting(&self) -> bool {
-        !self.full_receivers.is_empty() || self.order.is_holding()
+        !self.full_receivers.is_empty() || self.order.is_holding() || self.pending_commit.is_some()
+    }
+
+    pub(super) fn pending_commit(&mut self) -> &mut Option<Box<PendingCommit>> {
+        &mut self.pending_commit
     }
 
     pub(super) fn check_backpressure(&mut self, context: &Context) {
@@ -146,9 +149,13 @@ impl Publisher {
         self.unverified.verify(context)
     }
 
-    /// Returns when [`Self::check_backpressure`] or [`Self::verify`] must be called without an input.
+    /// Returns when backpressure, unverified publishes or a pending commit must be checked without an input.
     pub(super) fn check_at_ms(&self, now_ms: u64) -> Option<u64> {
-        self.full_receivers.check_at_ms(now_ms).into_iter().chain(self.unverified.check_at_ms(now_ms)).min()
+        let commit_ms = self.pending_commit.as_deref().map(PendingCommit::check_at_ms);
+        [self.full_receivers.check_at_ms(now_ms), self.unverified.check_at_ms(now_ms), commit_ms]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     pub(super) fn transaction_bytes(&self) -> usize {
@@ -479,7 +486,11 @@ fn send_batch(context: &Context, full: &mut FullReceivers, closed: ClosedBatch) 
     let ClosedBatch { target, mut batch, confirm } = closed;
     batch.publisher = publisher_id(context);
     let bytes = batch.records.len();
-    context.shared.send_batch(target, batch, PublishSource::Publisher, reply_to(context, confirm));
+    let request = match confirm.as_ref().is_some_and(|confirm| confirm.channel == REQUEST_CHANNEL) {
+        true => QueueRequest::Resolve { batch },
+        false => QueueRequest::publish(batch, PublishSource::Publisher),
+    };
+    context.shared.send_messages(target, request, reply_to(context, confirm));
     full.note_sent(&context.shared, target, bytes);
 }
 

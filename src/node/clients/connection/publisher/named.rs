@@ -6,13 +6,13 @@ use bytes::Bytes;
 
 use super::text;
 use crate::broker::arguments::describe_object;
-use crate::broker::batch::{self, Batch, Message, Role};
+use crate::broker::batch::{Batch, Message, Role};
 use crate::broker::channel::ChannelId;
 use crate::broker::channel::outgoing::{ClosedBatch, PendingConfirms};
-use crate::broker::delay;
 use crate::broker::ids::TargetQueue;
-use crate::broker::named::{self, Failure, InvalidHeader};
+use crate::broker::named::{Failure, InvalidHeader};
 use crate::broker::topology::RouteInfo;
+use crate::broker::{batch, delay, named};
 use crate::node::clients::connection::context::Context;
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::inbound::Publish;
@@ -21,19 +21,18 @@ use crate::protocol::reply_code::ReplyCode;
 
 /// Marks the results of mandatory requests among the confirms. Clients cannot publish on this channel.
 pub(super) const REQUEST_CHANNEL: ChannelId = ChannelId { number: 0, epoch: 0 };
-/// The request and its reasons.
-const RECORDS: u64 = Failure::RESULTS as u64;
+const RESULTS: u64 = Failure::RESULTS as u64;
 
 /// The meaning of a publish for the internal queues of exchanges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Waiting {
-    /// It waits if it has an `x-delay`.
+    /// The message waits if it has an `x-delay`.
     Delayed(Role),
-    /// It cancels the waiting messages, and is routed at once.
+    /// The message cancels the waiting messages, and is routed at once.
     UndelayedReplacement,
-    /// It waits in this queue, with this time until its first check.
+    /// The half message waits in this queue, with this time until its first check.
     Half(TargetQueue, u64),
-    /// It is only a request to this queue.
+    /// The publish is only a request to this queue.
     Request(TargetQueue, Role),
 }
 
@@ -166,8 +165,8 @@ struct MandatoryRequest {
     records: Bytes,
     /// The publish; without ranges if its channel has no confirms.
     confirm: PendingConfirms,
-    /// For each record: whether the queue has accepted it.
-    results: [Option<bool>; 1 + Failure::ALL.len()],
+    /// For each position of the result: whether the queue has accepted it.
+    results: [Option<bool>; Failure::RESULTS as usize],
 }
 
 impl MandatoryRequests {
@@ -179,9 +178,7 @@ impl MandatoryRequests {
         channel: ChannelId,
         number: Option<u64>,
     ) -> ClosedBatch {
-        let reasons =
-            Failure::ALL.map(|_| Message { role: Role::Reason, persistent: true, ..Message::default() });
-        let batch = Batch::of(std::iter::once(*request).chain(reasons));
+        let batch = Batch::of([*request]);
         let confirm =
             PendingConfirms { channel, ranges: number.into_iter().map(|number| (number, 1)).collect() };
         self.last_number += 1;
@@ -189,16 +186,16 @@ impl MandatoryRequests {
             self.last_number,
             MandatoryRequest { records: batch.records.clone(), confirm, results: Default::default() },
         );
-        let ranges = vec![(self.last_number * RECORDS, RECORDS)];
+        let ranges = vec![(self.last_number * RESULTS, RESULTS)];
         ClosedBatch { target, batch, confirm: Some(PendingConfirms { channel: REQUEST_CHANNEL, ranges }) }
     }
 
     /// Records results, and returns their request when it has all of them.
     fn complete(&mut self, confirm: &PendingConfirms, is_accepted: bool) -> Option<MandatoryRequest> {
-        let number = confirm.ranges.first()?.0 / RECORDS;
+        let number = confirm.ranges.first()?.0 / RESULTS;
         let results = &mut self.pending.get_mut(&number)?.results;
         for record in confirm.ranges.iter().flat_map(|(first, count)| *first..first + count) {
-            results[usize::try_from(record % RECORDS).ok()?] = Some(is_accepted);
+            results[usize::try_from(record % RESULTS).ok()?] = Some(is_accepted);
         }
         if results.contains(&None) { None } else { self.pending.remove(&number) }
     }
@@ -210,13 +207,11 @@ impl MandatoryRequests {
         let ChannelId { number, epoch } = confirm.channel;
         let is_open = context.channels.get(number).is_some_and(|channel| channel.epoch == epoch);
         let Some((request, _)) = batch::read(&records).filter(|_| is_open) else { return };
-        let is_executed = results[0] == Some(true);
-        let failure =
-            Failure::ALL.into_iter().find(|failure| is_executed && results[*failure as usize] == Some(false));
-        if let Some(failure) = failure {
+        let result = Failure::of_results(results.map(|result| result == Some(true)));
+        if let Some(Err(failure)) = result {
             context.output.return_message(number, failure.reply_text(request.role), &request);
         }
-        let is_accepted = is_executed && (failure.is_none() || !request.role.is_transactional());
+        let is_accepted = result.is_some_and(|result| result.is_ok() || !request.role.is_transactional());
         context.on_confirmed(confirm.channel, &confirm.ranges, is_accepted);
     }
 }

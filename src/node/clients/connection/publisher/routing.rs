@@ -1,6 +1,9 @@
 //! Finds the targets of a publish, and checks the permissions for them.
 
 use super::headers::RoutingHeaders;
+
+use std::sync::Arc;
+
 use super::named::{LastHalfQueue, Waiting};
 use super::text;
 use crate::broker::channel::routes::{Route, RouteCache, RouteIndex};
@@ -15,7 +18,6 @@ use crate::protocol::error::{AmqpError, not_found, precondition_failed};
 use crate::protocol::inbound::Publish;
 use crate::protocol::properties::Properties;
 use crate::protocol::reply_code::ReplyCode;
-use std::sync::Arc;
 
 /// Route of a publish.
 pub(super) enum PublishRoute {

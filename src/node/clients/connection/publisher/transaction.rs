@@ -7,6 +7,7 @@ use super::routing::RouteParts;
 use super::unverified::verify_transaction;
 use super::{Publisher, RoutedPublish, publisher_id};
 use crate::broker::batch;
+use crate::broker::channel::ChannelId;
 use crate::broker::channel::transaction::QueuePublishes;
 use crate::broker::maps::Map;
 use crate::node::base::commit::CommitRefusal;
@@ -14,6 +15,7 @@ use crate::node::base::connections::replies::ReplyRoute;
 use crate::node::base::shared::Shared;
 use crate::node::clients::connection::context::{Context, channel_not_open};
 use crate::node::clients::connection::declare::unimplemented;
+use crate::node::clients::connection::pending_commit::PendingCommit;
 use crate::node::clients::connection::settle::resume_consumers;
 use crate::node::queues::commit::commit;
 use crate::protocol::error::{AmqpError, precondition_failed};
@@ -54,6 +56,9 @@ impl Publisher {
             }
             Tx::Commit(_) => {
                 self.commit(context, number).await?;
+                if self.pending_commit.is_some() {
+                    return Ok(());
+                }
                 Tx::CommitOk(tx::CommitOk {})
             }
             Tx::Rollback(_) => {
@@ -109,7 +114,7 @@ impl Publisher {
         Ok(())
     }
 
-    /// Commits the transaction. On success, everything is durable and visible; [`commit`] describes the errors.
+    /// Commits the transaction. On success it is durable, and visible unless it is pending; [`commit`] describes the errors.
     async fn commit(&mut self, context: &mut Context, number: u16) -> Result<(), AmqpError> {
         if let Some(version) = self.transactions.unverified_versions.get(&number) {
             verify_transaction(context, *version).await?;
@@ -126,8 +131,11 @@ impl Publisher {
         content.publishes.iter_mut().for_each(|publishes| publishes.batch.publisher = publisher_id(context));
         let served: Vec<_> = settled.iter().map(|settled| settled.source.consumer).collect();
         let targets: Vec<_> = content.publishes.iter().map(|publishes| publishes.target).collect();
-        if !targets.is_empty() || !settled.is_empty() {
-            commit(&context.shared, content.publishes, settled).await?;
+        let id = ChannelId { number, epoch: context.channel(number)?.epoch };
+        if (!targets.is_empty() || !settled.is_empty())
+            && let Some(arrival) = commit(&context.shared, content.publishes, settled).await?
+        {
+            self.pending_commit = Some(Box::new(PendingCommit::start(context, id, arrival)));
         }
         for (message, _) in content.unroutable.iter().filter_map(|record| batch::read(record)) {
             context.return_unroutable(number, &message);

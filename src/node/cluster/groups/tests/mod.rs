@@ -8,8 +8,6 @@ mod disconnected_nodes;
 mod message_jobs;
 mod snapshot_transfer;
 
-use cluster::{GROUP, Session, TestCluster, consume, delivered, publish, settle};
-
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::BASIC_GET_CONSUMER;
@@ -19,6 +17,7 @@ use crate::node::cluster::inputs::{GroupControl, GroupInput};
 use crate::node::cluster::queue_requests::Response;
 use crate::replication::MembersChange;
 use crate::storage::ColdBatch;
+use cluster::{GROUP, Session, TestCluster, consume, delivered, publish, settle};
 
 /// Number of the first message without a priority in a quorum queue. The highest byte selects the lane of priority 4.
 const FIRST_SEQ: u64 = (255 - 4) << 56;

@@ -13,13 +13,13 @@ pub(super) type ReplicaCounts = BTreeMap<NodeId, usize>;
 /// The claim of a node to vote in a group, from the strongest to the weakest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Claim {
-    /// It has the data, or was added in order to receive it.
+    /// The node has the data, or was added in order to receive it.
     Member,
-    /// It follows the metadata group without a vote.
+    /// The node follows the metadata group without a vote.
     Standby,
-    /// It is up, and would need all data.
+    /// The node is up, and would need all data.
     Outsider,
-    /// It went down before it became a voter.
+    /// The node went down before it became a voter.
     DownLearner,
 }
 

@@ -10,8 +10,9 @@ use crate::broker::channel::ChannelId;
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::NodeId;
-use crate::broker::queue::{BASIC_GET_CONSUMER, Delivery, DeliveryEntry, GetReply, SeqRange};
-use crate::broker::queue::{CommitPart, CommitSettlement};
+use crate::broker::queue::{
+    BASIC_GET_CONSUMER, CommitPart, CommitSettlement, Delivery, DeliveryEntry, GetReply, SeqRange,
+};
 use crate::node::base::commit::{Commit, CommitRefusal};
 use crate::node::base::inputs::{ClientInput, ClientLink, ShardInput};
 use crate::node::base::mailbox::Mailbox;
@@ -392,7 +393,7 @@ fn a_commit_fails_without_a_majority_and_its_deliveries_are_requeued() {
         QueueRequest::Commit(_) => panic!("a failed commit is not sent"),
         _ => None,
     });
-    assert_eq!(settled.collect::<Vec<_>>(), [(Settlement::Fail, vec![(5, 1)])]);
+    assert_eq!(settled.collect::<Vec<_>>(), [(Settlement::Withdraw, vec![(5, 1)])]);
 }
 
 /// Ends a confirmed consumer while a delivery is in flight.

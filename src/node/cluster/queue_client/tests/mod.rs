@@ -7,10 +7,10 @@ mod leader_loss;
 mod shared_prefetch;
 pub(in crate::node::cluster) mod test_group;
 
-use crate::node::base::requests::QueueResponse;
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 
+use crate::node::base::requests::QueueResponse;
 use test_group::{TestGroup, is_rejected};
 
 #[derive(Clone, Debug)]

@@ -94,8 +94,11 @@ impl RemoteSessions {
         }
     }
 
-    /// Returns the progress of the sessions since the last call. It must be logged in the same entry as the
-    /// effects of the requests. The shard must have reported rejected messages before.
+    /// Returns the progress of the sessions since the last call. The shard must have reported rejected messages before.
+    ///
+    /// The progress must be in the same Raft entry as the effects of the requests. If only the effects were committed,
+    /// the next leader would execute a repeated publish again and store it twice. If only the progress were, it would
+    /// confirm a message that no queue has.
     pub(crate) fn marks(&mut self) -> Option<Vec<u8>> {
         let mut marks = Vec::new();
         self.by_node.values_mut().for_each(|session| session.mark(&mut marks));

@@ -1,6 +1,9 @@
 //! Tests of the encoding.
 
 use bytes::Bytes;
+
+use std::io::IoSlice;
+
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::strategy::Union;
@@ -12,20 +15,20 @@ use crate::broker::batch::{Batch, Message};
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::codec::DecodeError;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::{CommitKey, CommitPart, CommitSettlement};
-use crate::broker::queue::{ConsumerSpec, Delivery, DeliveryEntry, GetReply, QueueCounts};
+use crate::broker::queue::{
+    CommitKey, CommitPart, CommitSettlement, ConsumerSpec, Delivery, DeliveryEntry, GetReply, QueueCounts,
+};
 use crate::broker::topology::ReplayTarget;
 use crate::node::base::commit::{Commit, CommitRefusal, Forward};
 use crate::node::base::connections::replies::RemoteReply;
-use crate::node::base::requests::Leadership;
 use crate::node::base::requests::{
-    ConsumeError, DedupRequest, DeleteCondition, DeleteError, PublishSource, QueueRequest, QueueResponse,
+    ConsumeError, DedupRequest, DeleteCondition, DeleteError, Leadership, PublishSource, QueueRequest,
+    QueueResponse,
 };
 use crate::node::cluster::peer::{MetadataProgress, PeerMessage, SnapshotPiece};
 use crate::node::cluster::queue_requests::{
     ForwardedRequest, QueueHome, RequestBatch, Response, ResponseBatch,
 };
-use std::io::IoSlice;
 
 /// Returns the encoded frames after simulated writes of at most `step` bytes.
 fn written(frames: &mut FrameBuffer, step: usize) -> Vec<u8> {
@@ -136,6 +139,7 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
         source,
         leadership: (source == PublishSource::DeadLetters).then_some(Leadership { group: 3, term: 300 }),
     });
+    let publish = prop_oneof![4 => publish, 1 => Just(QueueRequest::Resolve { batch: batch(&[1]) })];
     let delete = any::<(bool, bool, Option<u64>)>().prop_map(|(if_unused, if_empty, idle_since_ms)| {
         QueueRequest::Delete(DeleteCondition { if_unused, if_empty, idle_since_ms, check_only: if_empty })
     });
@@ -195,7 +199,14 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
 fn replies() -> impl Strategy<Value = QueueResponse> {
     let counts = any::<Option<(u64, u64, u64, u64, u32)>>().prop_map(|counts| {
         QueueResponse::Counts(counts.map(|(ready, delayed, unacked, dead_lettering, consumers)| {
-            QueueCounts { ready, delayed, unacked, dead_lettering, consumers }
+            QueueCounts {
+                ready,
+                delayed,
+                unacked,
+                dead_lettering,
+                consumers,
+                pending_commits: Some((delayed, unacked)),
+            }
         }))
     });
     let message = (any::<(u64, bool, u32, u64)>(), some_bytes()).prop_map(|(rest, record)| {

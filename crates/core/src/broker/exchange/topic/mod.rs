@@ -9,7 +9,6 @@ mod words;
 
 use super::{BindingRef, HopSet, Steps};
 use crate::broker::maps::Map;
-
 use node_set::NodeSet;
 use words::{WordId, WordTable};
 
@@ -159,7 +158,7 @@ impl Topic {
     fn step(&self, node: TrieNodeId, word: Option<WordId>, next: &mut NodeSet) {
         let trie_node = &self.nodes[node as usize];
         if trie_node.is_hash {
-            // Its `#` child is already in the set.
+            // The node's `#` child is already in the set.
             next.push(node);
         }
         if trie_node.star_child != NO_NODE {

@@ -44,7 +44,7 @@ enum Fallback {
     Restore { register: usize, value: Option<usize> },
 }
 
-/// Its methods return `None` when the steps are used up.
+/// One run of a pattern. The methods return `None` when the steps are used up.
 struct Matcher<'a> {
     program: &'a Program,
     name: &'a str,

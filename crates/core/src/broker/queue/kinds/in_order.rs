@@ -2,11 +2,11 @@
 //! when they are settled. It supports all options except those that select another kind.
 
 use crate::broker::batch;
+
 use crate::broker::exit::Exit;
-use crate::broker::queue::Queue;
 use crate::broker::queue::states::DeliveredSpan;
 use crate::broker::queue::store::SegmentPosition;
-use crate::broker::queue::{Delivery, DeliveryEntry, Effect, GetReply};
+use crate::broker::queue::{Delivery, DeliveryEntry, Effect, GetReply, Queue};
 
 impl Queue {
     /// Answers `basic.get` requests, then delivers to consumers.

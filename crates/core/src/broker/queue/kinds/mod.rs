@@ -168,7 +168,7 @@ impl Queue {
         match self.kind {
             _ if !self.states.is_ready(seq) => {}
             Kind::Waiting(_) if self.options.settings().transactions.is_some() => {
-                self.check_half_message(seq, now_ms, effects)
+                self.check_half_message(seq, now_ms, effects);
             }
             // A delayed message leaves its exchange in the same way as a dead letter.
             Kind::InOrder | Kind::Keyed(_) | Kind::Waiting(_) => {

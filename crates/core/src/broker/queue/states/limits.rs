@@ -4,13 +4,12 @@
 //! the queue has such a limit.
 
 use super::{MessageStates, remove_due_time};
+
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Batch};
 use crate::broker::exit::Exit;
 use crate::broker::queue::command::MESSAGES_PER_STEP;
-use crate::broker::queue::store::Change;
-use crate::broker::queue::store::Segment;
-use crate::broker::queue::store::SegmentPosition;
+use crate::broker::queue::store::{Change, Segment, SegmentPosition};
 use crate::broker::queue::{DeliveryEntry, Effect, Options};
 
 /// Limits of a queue and its usage.

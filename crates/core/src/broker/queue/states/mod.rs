@@ -30,20 +30,15 @@ mod withheld;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(super) use order::DeliveredSpan;
-
 use super::due_times::DueTimes;
-use super::store::Segment;
-use super::store::Store;
-use super::store::{Lanes, SegmentPosition};
-use super::{Effect, MessageState};
-use super::{Options, SeqRange};
+use super::store::{Lanes, Segment, SegmentPosition, Store};
+use super::{Effect, MessageState, Options, SeqRange};
 use crate::broker::batch::{self, Batch};
-use crate::broker::exit::Exit;
-use crate::broker::exit::MessageFlow;
+use crate::broker::exit::{Exit, MessageFlow};
 use crate::broker::trace::Event;
 use cursors::Cursors;
 use limits::Limits;
+pub(super) use order::DeliveredSpan;
 use requeued::Requeued;
 use watch::Watch;
 use withheld::Retries;

@@ -6,11 +6,9 @@ use std::ops::Range;
 
 use super::{MessageStates, Requeued, remove_due_time};
 use crate::broker::exit::Exit;
-use crate::broker::queue::consumers::take_plain_run;
-use crate::broker::queue::consumers::{MessageSource, QueueConsumers};
+use crate::broker::queue::consumers::{MessageSource, QueueConsumers, take_plain_run};
 use crate::broker::queue::due_times::DueTimes;
-use crate::broker::queue::store::{Lane, SegmentPosition};
-use crate::broker::queue::store::{Segment, StoreState};
+use crate::broker::queue::store::{Lane, Segment, SegmentPosition, StoreState};
 use crate::broker::queue::{DeliveryEntry, MigrationState, Options};
 
 /// Maximum number of withheld messages that are skipped to find the oldest ready one.

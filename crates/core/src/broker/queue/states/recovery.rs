@@ -25,7 +25,7 @@ impl MessageStates {
             let lane = states.lanes().get(index);
             let clean =
                 delivered_below.and_then(|all| all.iter().find(|mark| start_of_lane(**mark) == lane.base()));
-            let below = clean.map_or(lane.next_seq(), |mark| lane.next_seq().min(*mark));
+            let below = clean.map_or_else(|| lane.next_seq(), |mark| lane.next_seq().min(*mark));
             if lane.alive() > 0 {
                 states.marks_mut(index).redelivered_below = below;
             }

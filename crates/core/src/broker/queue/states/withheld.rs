@@ -7,13 +7,12 @@
 //! logged. After a crash or a leader change, claimed messages are ready again.
 
 use std::collections::{BTreeMap, BTreeSet};
+
 use std::ops::Range;
 
 use super::MessageStates;
 use crate::broker::exit::Exit;
-use crate::broker::queue::store::Change;
-use crate::broker::queue::store::Segment;
-use crate::broker::queue::store::SegmentPosition;
+use crate::broker::queue::store::{Change, Segment, SegmentPosition};
 use crate::broker::queue::{BrowsedMessage, Effect, MessageState};
 
 /// Messages in a retry delay, by message number and by the end of the delay.

@@ -56,13 +56,10 @@ pub(crate) enum Change {
     ForgetIdsThrough(#[serde(with = "codec::bytes")] Id),
     /// A producer was seen at a time, with these new sequence numbers and this many repeated ones. Like an ID, a number
     /// is in the same record as its message.
-    Sequences {
-        producer: Vec<u8>,
-        numbers: Vec<SeqRange>,
-        duplicates: u64,
-        at_ms: u64,
-    },
+    Sequences { producer: Vec<u8>, numbers: Vec<SeqRange>, duplicates: u64, at_ms: u64 },
+    /// Forgets the numbers of one producer, so that it may begin again.
     ForgetProducer(Vec<u8>),
+    /// Forgets all producers, because the queue no longer tracks sequences.
     ForgetProducers,
     /// The lane with this priority belongs to a tenant. After a restart the tenant would otherwise get another lane, and
     /// its new messages could pass the old ones.
@@ -78,10 +75,7 @@ pub(crate) enum Change {
     /// clock is behind must not apply an old outcome to a new half message.
     ForgetOutcomes(u64),
     /// The half message `seq` must be sent to its targets as the commit `number`, also after a failure.
-    Release {
-        seq: u64,
-        number: u64,
-    },
+    Release { seq: u64, number: u64 },
     /// A commit has rejected this message, which stays until it has been dead-lettered or dropped. Without this change a crash in
     /// between would deliver it again, although the commit's publishes are stored.
     Rejected(u64),
@@ -106,7 +100,8 @@ pub struct Changes {
 
 impl Changes {
     /// Returns a record with these new messages and settlements. A `stamp` above 0 makes it that of a commit.
-    #[cfg(any(test, feature = "small-limits"))]
+    /// The tests of the node's recovery write their logs with it.
+    #[doc(hidden)]
     #[must_use]
     pub fn for_test(stamp: u64, appended: Vec<(u64, Batch)>, settled: &[SeqRange]) -> Self {
         let appended = appended.into_iter().map(|(first, batch)| Change::append(first, batch));
@@ -206,7 +201,7 @@ impl Store {
             }
             Change::Retry(range, due_at_ms) => {
                 return self.change_range(range.0, end(range), |it| {
-                    it.record_retry(range.0, end(range), *due_at_ms)
+                    it.record_retry(range.0, end(range), *due_at_ms);
                 });
             }
             Change::SkipTo(next) => self.lanes.skip_to(*next),
@@ -221,7 +216,7 @@ impl Store {
                 tables.lane_tenants.retain(|_, _| layout.tenants.is_some());
             }
             Change::Id { id, lifetime, is_durable } => {
-                self.tables_mut().ids.insert(id, *lifetime, *is_durable)
+                self.tables_mut().ids.insert(id, *lifetime, *is_durable);
             }
             Change::ForgetIdsThrough(id) => return self.tables_mut().ids.forget_through(id),
             Change::Sequences { producer, numbers, duplicates, at_ms } => {
@@ -230,10 +225,10 @@ impl Store {
             Change::ForgetProducer(name) => self.tables_mut().producers.forget(name),
             Change::ForgetProducers => self.tables_mut().producers = super::Producers::default(),
             Change::LaneTenant(lane, name) => {
-                drop(self.tables_mut().lane_tenants.insert(*lane, name.clone()))
+                drop(self.tables_mut().lane_tenants.insert(*lane, name.clone()));
             }
             Change::SetOffset(name, Some(offset)) => {
-                _ = self.tables_mut().offsets.insert(name.clone(), *offset)
+                _ = self.tables_mut().offsets.insert(name.clone(), *offset);
             }
             Change::SetOffset(name, None) => drop(self.tables_mut().offsets.remove(name)),
             Change::AdvanceOffset(name, new) => {
@@ -241,7 +236,7 @@ impl Store {
                 *stored = (*stored).max(*new);
             }
             Change::Outcome([hash @ .., role], at_ms) => {
-                self.tables_mut().outcomes.insert(*hash, *role, *at_ms)
+                self.tables_mut().outcomes.insert(*hash, *role, *at_ms);
             }
             Change::ForgetOutcomes(at_ms) => self.tables_mut().outcomes.forget_old(*at_ms),
             Change::Release { seq, number } => self.tables_mut().release(*seq, *number),

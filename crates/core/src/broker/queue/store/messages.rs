@@ -1,7 +1,9 @@
 //! The messages of a store: segments sorted by message number, in lanes.
 
 use super::segment::{ADOPT_TIMED_BYTES, SegmentData};
-use super::{ADOPT_BYTES, Lane, Lanes, SEGMENT_BYTES_MAX, Segment, SegmentPosition, Store, StoreState};
+use super::{
+    ADOPT_BYTES, Change, Lane, Lanes, SEGMENT_BYTES_MAX, Segment, SegmentPosition, Store, StoreState,
+};
 use crate::broker::batch::{self, Batch};
 
 /// Batches of at least this size are not copied if they will be delivered at once. For smaller ones a copy is
@@ -140,7 +142,28 @@ impl Store {
         let lane = self.lanes.lane_or_new(first);
         let lane = self.lanes.get_mut(lane);
         lane.replayed_below = lane.replayed_below.max(end);
-        (first >= lane.stored_below || was_open) && self.position(first).is_none()
+        if first < lane.stored_below && !was_open {
+            return false;
+        }
+        let is_missing = self.position(first).is_none();
+        if !is_missing {
+            self.repeat_settlements(first, end);
+        }
+        is_missing
+    }
+
+    /// Lets the next leader log the settlements that a chunk has for these replayed messages.
+    ///
+    /// A chunk can reach the disk before the record that has settled one of its messages, and a crash can lose that record.
+    /// The queue would then be without the message until it deletes the chunk. The next restart would find the message in
+    /// the log and no settlement, and deliver it again, possibly days later.
+    fn repeat_settlements(&mut self, first: u64, end: u64) {
+        for seq in first..end {
+            let change = Change::Settle((seq, 1));
+            if !self.is_alive(seq) && !self.unlogged.last_mut().is_some_and(|last| last.absorb(&change)) {
+                self.unlogged.push(change);
+            }
+        }
     }
 
     /// Removes the messages in `from..to`, which must be in one lane. Returns whether a restart may have had any.

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use ring::digest;
 
 use super::{BitSet, Segment, SegmentPosition, Store, to_u32, to_usize};
-use crate::broker::batch::{self, Batch, Message, Role};
-use crate::broker::named;
+use crate::broker::batch::{Batch, Message, Role};
+use crate::broker::{batch, named};
 
 /// A segment drops the entries of its settled messages when they are an eighth of all, and at least this many.
 const SETTLED_ENTRIES_MIN: usize = 32;

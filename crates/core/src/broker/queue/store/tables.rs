@@ -138,6 +138,11 @@ impl Tables {
         self.forwards.values()
     }
 
+    /// Returns the lowest and the highest [`Forward::number`].
+    pub(crate) fn forward_numbers(&self) -> Option<(u64, u64)> {
+        Some((self.forwards.first_key_value()?.0.0, self.forwards.last_key_value()?.0.0))
+    }
+
     pub(crate) fn has_arrived(&self, key: CommitKey) -> bool {
         let has =
             |known: &Arrivals| key.number < known.completed_below || known.numbers.contains(&key.number);

@@ -1,11 +1,10 @@
 //! Browsing and claims.
 
 use super::*;
+
 use crate::broker::batch::{Batch, Message};
 use crate::broker::exit::Exit;
-use crate::broker::queue::Changes;
-use crate::broker::queue::Priorities;
-use crate::broker::queue::{BrowseRequest, MessageState};
+use crate::broker::queue::{BrowseRequest, Changes, MessageState, Priorities};
 
 const ALL: BrowseRequest = BrowseRequest { from: 0, skip: 0, messages_max: 100, bytes_max: usize::MAX };
 

@@ -1,9 +1,9 @@
 //! Order of dead letters if some must be loaded from the cold store.
 
 use super::test_queue::{TestQueue, message};
+
 use super::{bodies, dead_lettering_queue};
-use crate::broker::queue::QueueCommand;
-use crate::broker::queue::Settlement;
+use crate::broker::queue::{QueueCommand, Settlement};
 
 const SEGMENT_BYTES: usize = 17 * 1024;
 

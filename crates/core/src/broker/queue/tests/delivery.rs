@@ -1,9 +1,11 @@
 //! Order of delivery and choice of consumers.
 
 use super::test_queue::ExpectedState;
+
+use std::sync::Arc;
+
 use super::{Options, bodies, default_queue, test_queue};
 use crate::broker::queue::{BASIC_GET_CONSUMER, Effect, GetReply, QueueCommand, QueueCounts, Settlement};
-use std::sync::Arc;
 
 #[test]
 fn order_is_kept_with_and_without_a_waiting_consumer() {

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use crate::broker::batch::Batch;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::record::{self, LogRecord};
-use crate::broker::queue::{Changes, ChunkWrite, Effect, Queue};
+use crate::broker::queue::record::LogRecord;
+use crate::broker::queue::{Changes, ChunkWrite, Effect, Queue, record};
 
 /// Replays changes as a restart or a follower reads them.
 pub(super) fn replay(queue: &mut Queue, changes: &Changes) {

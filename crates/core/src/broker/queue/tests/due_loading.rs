@@ -5,8 +5,7 @@ use proptest::prelude::*;
 use super::test_queue::{ExpectedState, TestQueue, message};
 use super::{MemoryPressure, Options, default_queue, test_queue};
 use crate::broker::batch::Message;
-use crate::broker::queue::BASIC_GET_CONSUMER;
-use crate::broker::queue::Settlement;
+use crate::broker::queue::{BASIC_GET_CONSUMER, Settlement};
 
 const ALL: usize = usize::MAX;
 const HOUR_MS: u64 = 60 * 60 * 1000;

@@ -10,8 +10,8 @@ use crate::broker::deduplication::{DEFAULT_HEADER, Deduplication};
 use crate::broker::queue::{
     BASIC_GET_CONSUMER, Effect, GetReply, MemoryPressure, Options, Queue, QueueCommand, Settlement,
 };
-use crate::protocol::properties::{self, Edit};
-use crate::protocol::table;
+use crate::protocol::properties::Edit;
+use crate::protocol::{properties, table};
 
 fn options() -> Options {
     Options { durable: true, deduplication: Some(Deduplication::default()), ..Options::default() }

@@ -1,13 +1,12 @@
 //! Length limits.
 
 use super::checks::expiry_of;
+
 use super::test_queue::{ExpectedMessage, ExpectedState, TestQueue, message};
 use super::{Options, bodies, test_queue};
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Batch, Message};
-use crate::broker::queue::store::Change;
-use crate::broker::queue::store::Segment;
-use crate::broker::queue::store::without_body_lengths;
+use crate::broker::queue::store::{Change, Segment, without_body_lengths};
 use crate::broker::queue::{
     BASIC_GET_CONSUMER, ChunkWrite, DeathReason, Effect, MemoryPressure, Queue, QueueCommand, Settlement,
 };

@@ -32,10 +32,9 @@ mod retries;
 mod settling;
 mod test_queue;
 
-use test_queue::TestQueue;
-
 use super::*;
 use crate::broker::batch::Batch;
+use test_queue::TestQueue;
 
 /// Creates an empty queue with these options.
 fn test_queue(options: Options) -> TestQueue {

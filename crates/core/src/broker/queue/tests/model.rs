@@ -1,6 +1,7 @@
 //! Random histories. [`TestQueue::apply`] checks the invariants after every command.
 
 use crate::broker::queue::MemoryPressure;
+
 use std::sync::Arc;
 
 use proptest::prelude::*;
@@ -8,8 +9,7 @@ use proptest::prelude::*;
 use super::test_queue::{ExpectedState, TestQueue, message};
 use crate::broker::arguments::{Overflow, RetrySchedule, RetrySettings, RetryType};
 use crate::broker::batch::Message;
-use crate::broker::queue::Priorities;
-use crate::broker::queue::{BASIC_GET_CONSUMER, Options, QueueCommand, Settlement};
+use crate::broker::queue::{BASIC_GET_CONSUMER, Options, Priorities, QueueCommand, Settlement};
 
 /// Maximum retry delay in these histories.
 const RETRY_MAX_MS: u64 = 1000;

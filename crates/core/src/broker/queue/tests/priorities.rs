@@ -1,11 +1,11 @@
 //! Queues with priorities.
 
 use super::test_queue::{ExpectedState, TestQueue, message};
+
 use super::{Options, bodies, test_queue};
 use crate::broker::batch::Message;
-use crate::broker::queue::Priorities;
 use crate::broker::queue::store::priority_of;
-use crate::broker::queue::{BASIC_GET_CONSUMER, DeathReason, GetReply, Queue, Settlement};
+use crate::broker::queue::{BASIC_GET_CONSUMER, DeathReason, GetReply, Priorities, Queue, Settlement};
 
 const ALL: usize = usize::MAX;
 const LARGE: usize = 17 * 1024;

@@ -1,8 +1,7 @@
 //! Recovery after crashes from the log and the cold store.
 
 use super::disk;
-use crate::broker::queue::MemoryPressure;
-use crate::broker::queue::store::Change;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -11,8 +10,10 @@ use proptest::prelude::*;
 use super::model::{Step, options, step};
 use super::test_queue::{ExpectedMessage, ExpectedState, StoreEvent, TestQueue};
 use crate::broker::batch::{self};
-use crate::broker::queue::Priorities;
-use crate::broker::queue::{BASIC_GET_CONSUMER, ChunkWrite, Options, Queue, Settlement};
+use crate::broker::queue::store::Change;
+use crate::broker::queue::{
+    BASIC_GET_CONSUMER, ChunkWrite, MemoryPressure, Options, Priorities, Queue, Settlement,
+};
 
 /// The data that survives a crash.
 #[derive(Clone, Default)]
@@ -127,7 +128,7 @@ impl DiskState {
             match change {
                 Change::Append { first, batch, .. } => messages.extend(persistent(*first, &batch.records)),
                 Change::Settle((first, count)) => {
-                    messages.retain(|seq, _| !(*first..first + count).contains(seq))
+                    messages.retain(|seq, _| !(*first..first + count).contains(seq));
                 }
                 _ => {}
             }

@@ -4,16 +4,14 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::disk;
 use super::model::{Step, options, step};
 use super::test_queue::{ExpectedMessage, ExpectedState, StoreEvent, TestQueue, message, read_chunk, split};
-use super::{Options, bodies, test_queue};
+use super::{Options, bodies, disk, test_queue};
 use crate::broker::arguments::{RetrySettings, RetryType};
 use crate::broker::batch::Message;
 use crate::broker::exit::Exit;
-use crate::broker::queue::Priorities;
 use crate::broker::queue::{
-    ChunkWrite, DeathReason, Digest, MemoryPressure, Queue, QueueCommand, QueueCounts, Settlement,
+    ChunkWrite, DeathReason, Digest, MemoryPressure, Priorities, Queue, QueueCommand, QueueCounts, Settlement,
 };
 
 /// A follower with its cold store.

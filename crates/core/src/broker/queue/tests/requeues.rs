@@ -1,13 +1,13 @@
 //! Requeue counts and delivery limits.
 
 use super::test_queue::{ExpectedState, TestQueue, message};
+
 use super::{Options, default_queue, test_queue};
 use crate::broker::batch::{Batch, Message};
-use crate::broker::queue::Changes;
 use crate::broker::queue::store::Change;
 use crate::broker::queue::{
-    BASIC_GET_CONSUMER, DeathReason, DeliveryEntry, Effect, GetReply, Queue, QueueCommand, QueueCounts,
-    Settlement,
+    BASIC_GET_CONSUMER, Changes, DeathReason, DeliveryEntry, Effect, GetReply, Queue, QueueCommand,
+    QueueCounts, Settlement,
 };
 
 fn limited(limit: u64) -> Options {

@@ -9,8 +9,7 @@ use super::test_queue::{ExpectedMessage, ExpectedState, StoreEvent, TestQueue, m
 use super::{bodies, default_queue, test_queue};
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Batch};
-use crate::broker::queue::Priorities;
-use crate::broker::queue::{CommitPart, Forwards, Options, QueueCommand, Reserved, Settlement};
+use crate::broker::queue::{CommitPart, Forwards, Options, Priorities, QueueCommand, Reserved, Settlement};
 
 /// The messages of a transaction in batches with their first numbers, and its reservation.
 struct ReservedTransaction(Vec<(u64, Batch)>, Reserved);

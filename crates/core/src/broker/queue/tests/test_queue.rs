@@ -1,8 +1,7 @@
 //! A queue with simulated consumers, clock, log and cold store.
 
 use crate::broker::exit::Exit;
-use crate::broker::queue::MemoryPressure;
-use crate::broker::queue::store::Change;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -12,10 +11,11 @@ use bytes::Bytes;
 use super::reservation::Transactions;
 use crate::broker::arguments::{Overflow, RequeueCause};
 use crate::broker::batch::{self, Batch, Message};
+use crate::broker::queue::store::Change;
 use crate::broker::queue::{
     BASIC_GET_CONSUMER, Changes, ChunkData, ChunkWrite, ConsumerId, ConsumerSpec, DeathReason, Delivery,
-    DueRequest, Effect, GetReply, Options, Queue, QueueCommand, Settlement, SharedPrefetch, join_parts,
-    part_count,
+    DueRequest, Effect, GetReply, MemoryPressure, Options, Queue, QueueCommand, Settlement, SharedPrefetch,
+    join_parts, part_count,
 };
 
 /// Writes to the log and the cold store, in order.

@@ -14,10 +14,10 @@ use std::task::{Context, Poll};
 
 use self::consumers::SessionConsumers;
 use self::progress::SessionProgress;
-use super::NodeResponses;
-use super::dead_letters::{self, SessionDeadLetters};
+use super::dead_letters::SessionDeadLetters;
 use super::session_publishes::{SessionPublishes, report_runs};
 use super::table::SessionRecord;
+use super::{NodeResponses, dead_letters};
 use crate::broker::batch::Batch;
 use crate::broker::ids::{NodeId, QueueId};
 use crate::broker::queue::GetReply;
@@ -279,7 +279,8 @@ impl RemoteSession {
         } else if let Some(positions) = self.progress.rejected(number) {
             self.responses.push(Response::Rejected(number, positions.clone()));
         }
-        let is_publish = matches!(request.operation, QueueRequest::Publish { .. });
+        let is_publish =
+            matches!(request.operation, QueueRequest::Publish { .. } | QueueRequest::Resolve { .. });
         let completed =
             if is_publish { &mut self.responses.completed_publishes } else { &mut self.responses.completed };
         completed.push(number);
@@ -337,7 +338,9 @@ impl RemoteSession {
 
     /// Returns the responses that can be sent now. Without a lease, those to publishes are separate.
     pub(super) fn take_responses(&mut self, synced: u64, has_lease: bool) -> Option<NodeResponses> {
-        // Check for replies first but send them last, so that earlier deliveries arrive before them.
+        // Replies are taken before the deliveries, but sent after them. A shard sends its deliveries before a reply, so
+        // all that precede these replies are in the mailbox by now. In any other order, `cancel-ok` could pass the last
+        // deliveries of its consumer, and the client would drop them.
         let replied = self.take_answered(false);
         self.drain_mailbox();
         self.responses.completed.extend(self.progress.take_durable(synced));
@@ -399,6 +402,7 @@ impl RemoteSession {
                 | ClientInput::AlarmsCleared
                 | ClientInput::NextDue(_)
                 | ClientInput::MajorityMissing
+                | ClientInput::CommitArrived(_)
                 | ClientInput::Close(_)
                 | ClientInput::QueueMigrated(_)
                 | ClientInput::Stopping => {}
@@ -414,7 +418,7 @@ impl RemoteSession {
         }
         for (number, mut positions) in self.publishes.take_finished() {
             if let Some(refused) = self.dead_letters.end(number) {
-                // Those that the queue has dead-lettered again must not be sent to it again.
+                // Dead letters that the queue has dead-lettered again must not be sent to it again.
                 self.progress.revoke_rejections(number);
                 positions = refused;
             }

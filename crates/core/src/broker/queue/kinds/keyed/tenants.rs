@@ -4,6 +4,7 @@
 //! it was empty, so that its order holds after a restart.
 
 use std::cmp::Reverse;
+
 use std::hash::BuildHasher;
 use std::ops::{Range, RangeInclusive};
 
@@ -12,12 +13,9 @@ use serde::{Deserialize, Serialize};
 use crate::broker::arguments::KeySettings;
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::maps::Map;
-
 use crate::broker::queue::operations::first_by_key;
 use crate::broker::queue::states::MessageStates;
-use crate::broker::queue::store::BitSet;
-use crate::broker::queue::store::{Change, base_of};
-use crate::broker::queue::store::{Lane, SegmentPosition, priority_of};
+use crate::broker::queue::store::{BitSet, Change, Lane, SegmentPosition, base_of, priority_of};
 
 /// The priorities of the lanes that tenants can take.
 const LANES: RangeInclusive<u8> = 8..=127;

@@ -41,7 +41,8 @@ pub(in crate::broker::queue) struct Stream {
     waiting: Vec<ConsumerId>,
     names: Names,
     retention: Retention,
-    /// First offsets of the batches that are not synced. After a crash these offsets would be given to other messages.
+    /// First offsets of the batches that are not synced. Consumers stop before them. A crash would give these offsets
+    /// to other messages, and a consumer that had stored one of them would skip a message that it has never seen.
     unsynced: VecDeque<u64>,
     missed: u64,
 }
@@ -239,7 +240,7 @@ impl Stream {
 /// Returns the offsets of the retained messages and of those in commits that have not ended.
 fn retained_offsets(states: &MessageStates) -> std::ops::Range<u64> {
     let lane = states.lanes().get(0);
-    let first = lane.next_alive(0).map_or(lane.next_seq(), |(_, first)| first);
+    let first = lane.next_alive(0).map_or_else(|| lane.next_seq(), |(_, first)| first);
     states.store.reserved().map(|seqs| seqs.start).fold(first, u64::min)..lane.next_seq()
 }
 

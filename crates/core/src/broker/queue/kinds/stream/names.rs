@@ -27,7 +27,8 @@ pub(super) struct Names {
 
 #[derive(Debug, Default)]
 struct Name {
-    /// It may have been cancelled: its channel can acknowledge deliveries until another consumer takes over.
+    /// The active consumer. If it was cancelled, its channel can acknowledge deliveries until another consumer takes
+    /// over.
     active: Option<ConsumerId>,
     /// The highest priority first, then the oldest.
     members: Vec<Member>,
@@ -37,7 +38,7 @@ struct Name {
 struct Member {
     id: ConsumerId,
     priority: i32,
-    /// It received messages from the previous leader.
+    /// The consumer received messages from the previous leader.
     was_active: bool,
 }
 

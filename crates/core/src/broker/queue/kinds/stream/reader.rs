@@ -4,12 +4,9 @@ use std::ops::Range;
 
 use super::retained_offsets;
 use crate::broker::arguments::{StreamConsumer, StreamStart};
-use crate::broker::queue::Queue;
-use crate::broker::queue::consumers::MessageSource;
-use crate::broker::queue::consumers::take_plain_run;
-use crate::broker::queue::store::Segment;
-use crate::broker::queue::store::SegmentPosition;
-use crate::broker::queue::{ConsumerId, Delivery, DeliveryEntry, Effect, Notice, SeqRange};
+use crate::broker::queue::consumers::{MessageSource, take_plain_run};
+use crate::broker::queue::store::{Segment, SegmentPosition};
+use crate::broker::queue::{ConsumerId, Delivery, DeliveryEntry, Effect, Notice, Queue, SeqRange};
 use crate::broker::seq_set::SeqSet;
 
 #[derive(Debug)]

@@ -6,8 +6,7 @@ use crate::broker::batch::Batch;
 use crate::broker::exit::Exit;
 use crate::broker::queue::Queue;
 use crate::broker::queue::states::MessageStates;
-use crate::broker::queue::store::SegmentPosition;
-use crate::broker::queue::store::StoreState;
+use crate::broker::queue::store::{Segment, SegmentPosition, StoreState};
 
 const CHECK_INTERVAL_MS: u64 = 10_000;
 /// Maximum number of segments that one command deletes.
@@ -105,7 +104,7 @@ impl Retention {
         let lane = states.lanes().get(0);
         let first_hot =
             lane.segments().range(lane.position_from(self.hot_from)..).find(|segment| segment.is_hot());
-        self.hot_from = first_hot.map_or(lane.next_seq(), |segment| segment.first());
+        self.hot_from = first_hot.map_or_else(|| lane.next_seq(), Segment::first);
         let published = (lane.position_from(self.hot_from)..lane.segments().len())
             .map(|index| SegmentPosition { lane: 0, index });
         let loaded = self.loaded.iter().filter_map(|first| states.store.position_of_first(*first));

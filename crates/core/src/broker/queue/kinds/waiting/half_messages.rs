@@ -6,13 +6,14 @@
 use bytes::Bytes;
 
 use super::Refusal;
-use crate::broker::batch::{self, Batch, Message, Role};
+use crate::broker::batch::{Batch, Message, Role};
 use crate::broker::exit::Exit;
-use crate::broker::named::{self, Failure};
+use crate::broker::named::Failure;
 use crate::broker::queue::kinds::Kind;
 use crate::broker::queue::store::{Change, NameHash};
 use crate::broker::queue::{DeathReason, Effect, Notice, OperationResult, Queue};
 use crate::broker::report_timer::ReportTimer;
+use crate::broker::{batch, named};
 use crate::protocol::properties;
 
 /// Due time of messages in doubt.

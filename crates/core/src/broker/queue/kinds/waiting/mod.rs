@@ -1,8 +1,8 @@
 //! The internal queue of an exchange, in which delayed messages and half messages wait, and the requests that change them.
 //! It has no consumers and no options of its own.
 //!
-//! Requests arrive as records among the messages, so they keep their order and are confirmed and repeated like
-//! publishes. Each takes effect at once, without reading the disk.
+//! A request is a publish to the exchange, and travels in a batch with the messages, so that a cancellation cannot pass
+//! the message that it cancels. It is never stored. Each takes effect at once, without reading the disk.
 //!
 //! - `half_messages`: commits, rollbacks and checks
 
@@ -84,30 +84,25 @@ impl Queue {
                 continue;
             }
             let mut is_first = true;
-            let request =
-                rest.split_while(|message| std::mem::take(&mut is_first) || message.role == Role::Reason);
-            if self.execute_request(&request, position, now_ms, effects) {
-                self.enqueue(request, now_ms, effects);
-            }
-            // The confirm of a repeated request waits for the first one.
-            effects.push(Effect::DuplicatesDropped);
+            let request = rest.split_while(|_| std::mem::take(&mut is_first));
+            self.execute_request(request, Some(position), now_ms, effects);
         }
     }
 
-    /// Executes a request, which may be followed by its reasons. `position` is that in the original batch. Returns
-    /// whether the request is a replacement that must be enqueued.
-    fn execute_request(
+    /// Executes a request or a replacement. `position` is that in its batch of publishes. A mandatory request comes alone
+    /// and has none, and its publisher learns the reason of a failure.
+    pub(in crate::broker::queue) fn execute_request(
         &mut self,
-        request: &Batch,
-        position: u32,
+        request: Batch,
+        position: Option<u32>,
         now_ms: u64,
         effects: &mut Vec<Effect>,
-    ) -> bool {
-        let Some((message, _)) = batch::read(&request.records) else { return false };
-        let Some(hash) = NameHash::of(&message) else { return false };
-        let has_reasons = request.count > 1;
+    ) {
+        let Some((message, _)) = batch::read(&request.records) else { return };
+        let Some(hash) = NameHash::of(&message) else { return };
+        let (is_reported, position) = (position.is_none(), position.unwrap_or(0));
         let result = match message.role {
-            Role::Cancel => self.cancel_waiting(hash, has_reasons),
+            Role::Cancel => self.cancel_waiting(hash, is_reported),
             Role::Replacement => self
                 .removable(hash)
                 .map(|seqs| seqs.into_iter().for_each(|seq| self.states.discard_ready(seq, Exit::Replaced))),
@@ -117,7 +112,7 @@ impl Queue {
         self.verify_leadership(result);
         let rejected = match result {
             Ok(()) => None,
-            Err(Refusal::Failed(failure)) if has_reasons => Some(position + failure as u32),
+            Err(Refusal::Failed(failure)) if is_reported => Some(failure.position()),
             // A publisher must be able to repeat a cancellation.
             Err(Refusal::Failed(_)) if message.role == Role::Cancel => None,
             Err(_) => Some(position),
@@ -127,7 +122,11 @@ impl Queue {
             count: 1,
             records: Bytes::new(),
         }));
-        result.is_ok() && message.role == Role::Replacement
+        if result.is_ok() && message.role == Role::Replacement {
+            self.enqueue(request, now_ms, effects);
+        }
+        // The confirm of a repeated request waits for the first one.
+        effects.push(Effect::DuplicatesDropped);
     }
 
     /// A leader that was replaced does not know the newest messages. An empty log record makes its answer wait for a

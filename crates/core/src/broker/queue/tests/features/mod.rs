@@ -17,8 +17,8 @@ use super::test_queue::message;
 use crate::broker::arguments::{Features, KeySettings, MessageKey};
 use crate::broker::batch::{self, Message, Role};
 use crate::broker::queue::Options;
-use crate::protocol::properties::{self, Properties};
-use crate::protocol::table;
+use crate::protocol::properties::Properties;
+use crate::protocol::{properties, table};
 
 fn options(features: Features) -> Options {
     Options { durable: true, features: Some(Box::new(features)), ..Options::default() }

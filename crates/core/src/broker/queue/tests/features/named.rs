@@ -10,8 +10,9 @@ use crate::broker::arguments::{Features, RetrySettings, RetryType, TransactionSe
 use crate::broker::batch::Role;
 use crate::broker::ids::QueueId;
 use crate::broker::named::Failure;
-use crate::broker::queue::CommitKey;
-use crate::broker::queue::{Effect, Operation, OperationResult, Options, QueueCommand, Settlement};
+use crate::broker::queue::{
+    CommitKey, Effect, Operation, OperationResult, Options, QueueCommand, Settlement,
+};
 
 fn exchange(transactions: Option<TransactionSettings>) -> StoredQueue {
     let options = options(Features { transactions, ..Features::default() });
@@ -35,9 +36,8 @@ fn message(role: Role, id: u64, number: u64, delay_ms: u64) -> Numbered {
 
 /// Sends a mandatory request.
 fn request(stored: &mut StoredQueue, role: Role, id: u64) -> Result<(), Failure> {
-    let reason = Numbered { role: Role::Reason, ..Numbered::default() };
-    let rejected = stored.publish([message(role, id, 1, 0), reason.clone(), reason]);
-    rejected.first().map_or(Ok(()), |position| Err(Failure::ALL[*position as usize - 1]))
+    let rejected = stored.rejected_by(QueueCommand::Resolve(stored.batch([message(role, id, 1, 0)])));
+    Failure::of_results([0, 1, 2].map(|position| !rejected.contains(&position))).unwrap()
 }
 
 fn steps(roles: [Role; 3]) -> impl Strategy<Value = Vec<(Role, u64, u64, Incident)>> {

@@ -9,8 +9,9 @@ use super::stored_queue::{Incident, StoredQueue, incident};
 use super::{Numbered, by_header, options};
 use crate::broker::arguments::{Features, Overflow, ProducerSettings, SequenceMode};
 use crate::broker::batch::Batch;
-use crate::broker::queue::{CommitPart, Forwards, PartRefusal};
-use crate::broker::queue::{Effect, Notice, Operation, OperationResult, Options, ProducerInfo};
+use crate::broker::queue::{
+    CommitPart, Effect, Forwards, Notice, Operation, OperationResult, Options, PartRefusal, ProducerInfo,
+};
 
 fn queue(producers_max: u64, max_length: Option<u64>) -> StoredQueue {
     let producers = Some(ProducerSettings { mode: SequenceMode::DetectGaps, producers_max });

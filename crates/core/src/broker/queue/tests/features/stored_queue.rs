@@ -12,10 +12,10 @@ use crate::broker::batch::Batch;
 use crate::broker::exit::Exit;
 use crate::broker::queue::tests::disk;
 use crate::broker::queue::tests::test_queue::{consumer, load_due_messages, read_chunk, store_chunk};
-use crate::broker::queue::{Changes, CommitPart, Forwards, PartRefusal, Reserved};
 use crate::broker::queue::{
-    ChunkWrite, ConsumerId, ConsumerSpec, Effect, FeatureStats, MemoryPressure, Operation, OperationResult,
-    Options, Queue, QueueCommand, Settlement,
+    Changes, ChunkWrite, CommitPart, ConsumerId, ConsumerSpec, Effect, FeatureStats, Forwards,
+    MemoryPressure, Operation, OperationResult, Options, PartRefusal, Queue, QueueCommand, Reserved,
+    Settlement,
 };
 
 /// Something that happens to a queue without its clients.
@@ -134,8 +134,13 @@ impl StoredQueue {
 
     /// Publishes one batch. Returns the positions of rejected messages.
     pub(super) fn publish(&mut self, messages: impl IntoIterator<Item = Numbered>) -> Vec<u32> {
+        self.rejected_by(QueueCommand::Enqueue(self.batch(messages)))
+    }
+
+    /// Applies a command, and returns the positions that it rejects.
+    pub(super) fn rejected_by(&mut self, command: QueueCommand) -> Vec<u32> {
         let before = self.other_effects.len();
-        self.apply(QueueCommand::Enqueue(self.batch(messages)));
+        self.apply(command);
         let rejected = self.other_effects[before..].iter().flat_map(|effect| match effect {
             Effect::PublishRejected { position, count, .. } => *position..position + count,
             _ => 0..0,

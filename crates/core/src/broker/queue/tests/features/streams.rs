@@ -8,8 +8,7 @@ use proptest::sample::Index;
 use super::stored_queue::{Incident, StoredQueue, incident};
 use super::{Numbered, options};
 use crate::broker::arguments::{Features, StreamConsumer, StreamSettings, StreamStart};
-use crate::broker::queue::{CommitPart, Forwards};
-use crate::broker::queue::{Operation, OperationResult, QueueCommand, Settlement};
+use crate::broker::queue::{CommitPart, Forwards, Operation, OperationResult, QueueCommand, Settlement};
 
 fn stream(age_max_ms: Option<u64>, bytes_max: Option<u64>) -> StoredQueue {
     let stream = Some(StreamSettings { age_max_ms, bytes_max, initial_offset: 0 });

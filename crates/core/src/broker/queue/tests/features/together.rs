@@ -128,7 +128,7 @@ fn run(declaration: [bool; 3], policy: [bool; 10], steps: Vec<Step>) {
                 }
             }
             Step::Commit => {
-                open.drain(..open.len().min(1)).for_each(|reserved| stored.finish_commit(reserved))
+                open.drain(..open.len().min(1)).for_each(|reserved| stored.finish_commit(reserved));
             }
             Step::Abort => open.pop().into_iter().for_each(|it| stored.apply(QueueCommand::Abort(it.number))),
             Step::Forwarded(_, number) => {
@@ -142,7 +142,7 @@ fn run(declaration: [bool; 3], policy: [bool; 10], steps: Vec<Step>) {
             }
             Step::Purge => stored.apply(QueueCommand::Purge),
             Step::Policy(policy) => {
-                stored.apply(QueueCommand::SetOptions(Box::new(options_of(declaration, policy))))
+                stored.apply(QueueCommand::SetOptions(Box::new(options_of(declaration, policy))));
             }
             Step::Incident(incident) => {
                 stored.undergo(incident);

@@ -6,7 +6,6 @@ use super::stored_queue::StoredQueue;
 use super::{Numbered, by_header, options};
 use crate::broker::arguments::{Features, Overflow, ProducerSettings, SequenceMode};
 use crate::broker::deduplication::{DEFAULT_HEADER, Deduplication};
-
 use crate::broker::queue::{MigrationState, Options, QueueCommand};
 
 const GUIDE: &str = include_str!("../../../../../../../docs/reference/ways-into-a-queue.md");
