@@ -315,7 +315,13 @@ fn a_commit_stores_the_offset_together_with_its_results() {
         broker.kill();
         broker.restart();
     }
-    assert_eq!(broker.connect().channel(1).pull_all("results"), ["0", "1", "2"]);
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.tx_select().ok();
+    ch.ack(consume(ch, 9, named()).deliveries(6)[1].tag).send();
+    ch.put("results", "out of order");
+    ch.tx_commit().expect_close(406, (90, 20), "...acknowledge its messages in order");
+    assert_eq!(conn.channel(2).pull_all("results"), ["0", "1", "2"]);
 }
 
 #[test]

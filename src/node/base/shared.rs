@@ -297,8 +297,10 @@ impl Shared {
         // The metadata task reports errors.
         let queue = found.ok().and_then(|found| found.queue);
         self.wait_for_dead_letters(queue.as_slice()).await;
-        if let Some(queue) = queue {
-            self.wait_for_commits(&queue).await?;
+        let predecessor = queue.as_ref().and_then(|queue| queue.migration?.predecessor);
+        let predecessor = predecessor.and_then(|(id, _)| self.topology().queue_by_id(id).cloned());
+        for queue in queue.iter().chain(&predecessor) {
+            self.wait_for_commits(queue).await?;
         }
         let (reply, answer) = oneshot::channel();
         self.metadata.push(MetadataInput::DeleteQueue(request, reply));

@@ -137,7 +137,8 @@ fn check_settled_once(shared: &Shared, queues: &[QueuePart]) -> Result<(), AmqpE
 /// Returns the queue that keeps the messages for other places. Returns `None` if there is only one place, or all queues
 /// are deleted.
 ///
-/// Its place is atomic with all publishes, so that should be the place of the settlements. It must be the place of a
+/// Its place is atomic with all publishes, so that should be the place of the settlements. But a queue that is not
+/// durable would lose the messages in a crash, so it comes last. It must be the place of a
 /// queue with deduplication that the transaction both settles and publishes in. Anywhere else the copy could arrive
 /// first and be dropped as a duplicate of the original, which is acknowledged afterwards.
 fn deciding_queue(shared: &Shared, queues: &[QueuePart]) -> Result<Option<(Place, TargetQueue)>, AmqpError> {

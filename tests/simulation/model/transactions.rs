@@ -55,8 +55,9 @@ impl Model {
             !self.setup.limits.is_sync_relaxed && (self.setup.nodes == 1 || commit.settles_one_queue);
         commit.acks.iter().filter(move |_| is_atomic).filter_map(|(id, place)| {
             let (Place::Queue(queue), message) = (*place, &self.messages[*id]) else { return None };
-            let may_be_there_twice = self.is_migrated(queue)
-                || self.setup.nodes > 1 && message.spec.to == Target::Exchange(Exchange::Deduplicating);
+            // docs/reference/clusters.md: "A job that is in its queue twice gives two results"
+            let may_be_there_twice = self.setup.nodes > 1
+                && (self.is_migrated(queue) || message.spec.to == Target::Exchange(Exchange::Deduplicating));
             let is_certain = self.setup.queues[queue].kind != QueueType::Stream
                 && !may_be_there_twice
                 && message.is_routed_at_once()

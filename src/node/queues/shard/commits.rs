@@ -75,6 +75,12 @@ impl Shard {
             ShardInput::Request(id, QueueRequest::Publish { batch, .. }, _) => {
                 is_blocked(id) || repeats_claim(id, batch)
             }
+            // The queue may be about to send the messages of a commit to other places. If it were deleted between its
+            // reservation and the sync, the rest of the transaction would take effect without them.
+            ShardInput::Request(id, QueueRequest::Delete(_), _) => {
+                is_blocked(id)
+                    || self.slots.get(id).is_some_and(|it| !it.is_stopped && it.queue.has_reservations())
+            }
             ShardInput::Request(id, ..) => is_blocked(id),
             ShardInput::Reserve(request) => {
                 self.commits.is_reservation_blocked
@@ -158,7 +164,7 @@ impl Shard {
         match self.run_on_queue(id, now_ms, decide).map(|(result, _)| result) {
             Some(Ok(reserved)) => Ok(reserved),
             Some(Err(PartRefusal::Returned)) => Err(CommitRefusal::Returned(id)),
-            Some(Err(PartRefusal::Publishes(reason))) => Err(CommitRefusal::Target(id, reason)),
+            Some(Err(PartRefusal::Rule(reason))) => Err(CommitRefusal::Target(id, reason)),
             // A queue that has stopped while it was created has no slot, so only the list knows it.
             None if self.shared.stopped_parts.queue(id).is_some() => Err(CommitRefusal::Stopped(id)),
             None if is_deciding => Err(CommitRefusal::Target(id, "was deleted during the commit".to_owned())),

@@ -11,6 +11,8 @@ use crate::broker::queue::Options;
 use crate::broker::topology::{self, Topology};
 use crate::config::Config;
 use crate::node::base::clock::Clock;
+use crate::node::base::commit::{Commit, Forward};
+use crate::node::base::inputs::{ReservationRequest, TransactionInput};
 use crate::node::base::requests::{DeleteCondition, Leadership, PublishSource, QueueRequest};
 use crate::node::base::ticket::{Origin, Ticket, TransferOutcome};
 use crate::node::queues::cold::{ColdThreads, SteppedColdThreads};
@@ -454,4 +456,23 @@ fn a_purge_is_answered_only_after_its_record_is_synced() {
     assert!(purged > published && response.get().is_none());
     test.shard.handle(ShardInput::LogSynced(purged), NOW_MS);
     assert!(response.get().is_some());
+}
+
+#[test]
+fn a_queue_is_not_deleted_before_it_has_sent_the_messages_of_its_reserved_commit() {
+    let (mut test, target) = TestShard::new();
+    let id = test.add_durable(None);
+    let batch = Batch::of([Message { header: &[0; 14], persistent: true, ..Message::default() }]);
+    let (parts, forwards) = (vec![(id, Default::default())], vec![Forward { target, batch }]);
+    let commit = Commit { parts, forwards, ..Commit::default() };
+    let request = ReservationRequest { transaction: 1, shard: 0, commit };
+    test.shard.handle(ShardInput::Reserve(Box::new(request)), NOW_MS);
+    test.shard
+        .handle(ShardInput::Request(id, QueueRequest::Delete(Default::default()), ReplyTo::None), NOW_MS);
+    let mut inputs = Vec::new();
+    test.shard.shared.transactions.take(&mut inputs);
+    let [TransactionInput::Reserved(_, _, Ok(reserved))] = &inputs[..] else { panic!("{inputs:?}") };
+    test.shard
+        .handle(ShardInput::FinishCommit(vec![(id, QueueCommand::Commit(reserved[0].1.number))]), NOW_MS);
+    assert!(test.shard.commits.has_unsent_forwards() && !test.shard.has_queue(id));
 }

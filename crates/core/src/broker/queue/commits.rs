@@ -59,8 +59,8 @@ pub struct Forwards {
 /// Reason why a queue refuses its part.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PartRefusal {
-    /// The queue does not take the messages. The text follows its name.
-    Publishes(String),
+    /// The part breaks a limit or another rule of the queue. The text follows the queue's name.
+    Rule(String),
     /// A settled message no longer belongs to the channel.
     Returned,
 }
@@ -95,6 +95,12 @@ impl Queue {
     #[inline]
     pub fn must_wait(&self, batch: &Batch) -> bool {
         self.commits.iter().any(|commit| commit.claims.are_repeated_in(self, batch))
+    }
+
+    /// Whether a commit is reserved, and has not taken effect yet.
+    #[must_use]
+    pub fn has_reservations(&self) -> bool {
+        !self.commits.is_empty()
     }
 
     /// Checks whether the queue would accept its part now, and appends the effects of due work.
@@ -156,6 +162,10 @@ impl Queue {
         if !part.settlements.iter().all(|settlement| self.may_settle(settlement)) {
             return Err(PartRefusal::Returned);
         }
+        if self.kind.stream().is_some_and(|stream| stream.skips_message(&part.settlements)) {
+            let reason = "stores one offset for a named consumer: acknowledge its messages in order";
+            return Err(PartRefusal::Rule(reason.to_owned()));
+        }
         if !self.has_checks(Way::Transaction) {
             return Ok(Default::default());
         }
@@ -180,7 +190,7 @@ impl Queue {
                     continue;
                 }
             };
-            return Err(PartRefusal::Publishes(reason));
+            return Err(PartRefusal::Rule(reason));
         }
         Ok((verdicts, gate.into_claims()))
     }

@@ -8,7 +8,7 @@ use super::{Stream, offset_of, retained_offsets};
 use crate::broker::arguments::StreamStart;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Change, StoredOffset, Tables};
-use crate::broker::queue::{CommitSettlement, ConsumerId, ConsumerSpec, OperationResult, Queue};
+use crate::broker::queue::{CommitSettlement, ConsumerId, ConsumerSpec, OperationResult, Queue, SeqRange};
 
 /// Changed offsets are stored after this time.
 const STORE_DELAY_MS: u64 = 200;
@@ -98,17 +98,25 @@ impl Stream {
         settlement.ranges.iter().all(|range| range.0 >= done && reader.has_delivered(*range))
     }
 
+    /// Whether these settlements leave out an earlier message of a named consumer.
+    ///
+    /// The stream stores only one offset. If a worker could commit message 5 with its result while 4 is open, a restart
+    /// would deliver both again, and 5 would get a second result.
+    pub(in crate::broker::queue) fn skips_message(&self, settlements: &[CommitSettlement]) -> bool {
+        final_ranges(settlements).into_iter().any(|(id, ranges)| {
+            let reader = id.and_then(|id| self.readers.get(&id)).filter(|reader| reader.name().is_some());
+            let open = reader.map_or(u64::MAX, |reader| reader.offset_after(&ranges));
+            ranges.iter().any(|(first, _)| *first >= open)
+        })
+    }
+
     /// Returns the changes that store the offsets of named consumers after these settlements.
     pub(in crate::broker::queue) fn offset_changes(
         &self,
         settlements: &[CommitSettlement],
         now_ms: u64,
     ) -> Vec<Change> {
-        let mut finals = BTreeMap::<_, Vec<_>>::new();
-        for settlement in settlements.iter().filter(|settlement| settlement.is_final()) {
-            finals.entry(settlement.consumer).or_default().extend_from_slice(&settlement.ranges);
-        }
-        let changes = finals.into_iter().filter_map(|(id, ranges)| {
+        let changes = final_ranges(settlements).into_iter().filter_map(|(id, ranges)| {
             let reader = self.readers.get(&id?)?;
             let stored = StoredOffset { offset: reader.offset_after(&ranges), used_ms: now_ms };
             Some(Change::AdvanceOffset(reader.name()?.to_owned(), stored))
@@ -249,4 +257,13 @@ impl Stream {
 /// Whether the stream can store an offset under this name.
 pub(in crate::broker::queue) fn accepts_name(tables: &Tables, name: &str) -> bool {
     tables.offsets().len() < NAMES_MAX || tables.offsets().contains_key(name)
+}
+
+/// Returns the messages that these settlements acknowledge or reject, by consumer.
+fn final_ranges(settlements: &[CommitSettlement]) -> BTreeMap<Option<ConsumerId>, Vec<SeqRange>> {
+    let mut finals = BTreeMap::<_, Vec<_>>::new();
+    for settlement in settlements.iter().filter(|settlement| settlement.is_final()) {
+        finals.entry(settlement.consumer).or_default().extend_from_slice(&settlement.ranges);
+    }
+    finals
 }

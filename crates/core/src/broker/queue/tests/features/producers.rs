@@ -196,7 +196,7 @@ fn a_refused_transaction_gives_its_reason_to_the_client_and_once_a_minute_to_the
         stored.wait(wait_ms);
         let part = CommitPart { batch: stored.batch([2, 7001].map(message)), settlements: Vec::new() };
         let refused = stored.reserve(part, Forwards::default());
-        assert_eq!(refused.err(), Some(PartRefusal::Publishes(format!("refuses a producer: {reason}"))));
+        assert_eq!(refused.err(), Some(PartRefusal::Rule(format!("refuses a producer: {reason}"))));
         let notice = Effect::Notify(Box::new(Notice::ProducerRefused("7".to_owned(), reason)));
         assert_eq!(std::mem::take(&mut stored.other_effects), Vec::from_iter(is_logged.then_some(notice)));
     }
