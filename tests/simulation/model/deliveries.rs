@@ -135,18 +135,16 @@ impl Model {
     }
 
     /// Whether the broker may have requeued the message and given it to another consumer while this delivery was in
-    /// flight, because its connection is ending, or its node has stopped for a while or has lost its link to the leader.
+    /// flight, because its channel is ending, or its node has stopped for a while or has lost its link to the leader.
     /// docs/reference/clusters.md: "Its unacknowledged messages are delivered again, marked as redelivered."
     fn may_be_overtaken(&self, delivery: &Delivery) -> bool {
         let is_late_first = |copy: &super::Copy| {
-            !copy.was_unmarked
-                && !delivery.is_redelivered
-                && self.messages[delivery.id].is_routed_at_once()
-                && !copy.receivers.contains(&delivery.connection)
+            !copy.was_unmarked && !delivery.is_redelivered && !copy.receivers.contains(&delivery.connection)
         };
+        let may_be_late = self.may_be_leaving(delivery.connection)
+            || self.severity >= Severity::LinksBreak && self.messages[delivery.id].is_routed_at_once();
         let copy = self.messages[delivery.id].copies.get(&delivery.place);
-        self.leaving.contains(&delivery.connection)
-            || self.severity >= Severity::LinksBreak && copy.is_some_and(is_late_first)
+        self.leaving.contains(&delivery.connection) || may_be_late && copy.is_some_and(is_late_first)
     }
 
     fn check_content(&self, delivery: &Delivery) -> Rule {
