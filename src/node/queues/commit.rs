@@ -137,10 +137,12 @@ fn check_settled_once(shared: &Shared, queues: &[QueuePart]) -> Result<(), AmqpE
 /// Returns the queue that keeps the messages for other places. Returns `None` if there is only one place, or all queues
 /// are deleted.
 ///
-/// Its place is atomic with all publishes, so that should be the place of the settlements. But a queue that is not
-/// durable would lose the messages in a crash, so it comes last. It must be the place of a
-/// queue with deduplication that the transaction both settles and publishes in. Anywhere else the copy could arrive
-/// first and be dropped as a duplicate of the original, which is acknowledged afterwards.
+/// Only the settlements in the deciding place are atomic with the publishes. The choice follows these rules, in order:
+///
+/// 1. If the transaction both settles and publishes in a queue with deduplication, that queue's place decides. Otherwise
+///    the copy could arrive first, and be dropped as a duplicate of the original, which is acknowledged afterwards.
+/// 2. The queue is durable. Any other would lose the messages that it keeps in a crash.
+/// 3. The queue has settlements, so that its jobs cannot be delivered again after their results are stored.
 fn deciding_queue(shared: &Shared, queues: &[QueuePart]) -> Result<Option<(Place, TargetQueue)>, AmqpError> {
     if queues.iter().all(|queue| queue.place == queues[0].place) {
         return Ok(None);

@@ -79,7 +79,7 @@ impl Stream {
     /// Whether a named consumer still has the messages that its transaction settles, and no other one has committed them.
     ///
     /// A new leader, or the next consumer of the name, begins again at the stored offset. If a worker could still commit
-    /// what it had received before, these messages would get a second result.
+    /// its earlier deliveries, these messages would get a second result.
     pub(in crate::broker::queue) fn holds(
         &self,
         states: &MessageStates,
