@@ -176,7 +176,13 @@ fn groups_keep_their_order_within_tenants() {
 fn a_policy_waits_until_the_queue_is_empty() {
     let Some(mut broker) = Broker::own_with(SMALL_NODE) else { return };
     // Either tenant may have the first turn.
-    let numbers = |words: Vec<String>| words.concat().replace(['a', 'b'], "");
+    let numbers = |words: Vec<String>| {
+        for tenant in ['a', 'b'] {
+            let own: Vec<_> = words.iter().filter(|word| word.starts_with(tenant)).collect();
+            assert!(own.len() >= 2 && own.is_sorted_by(|one, next| one < next), "{words:?}");
+        }
+        words.concat().replace(['a', 'b'], "")
+    };
     let waits = "The policy changes tenants or message groups. It takes effect when the queue is empty.";
     for kind in ["classic", "quorum"] {
         for (has_tenants, old_order, new_order) in [(true, "12312", "1122"), (false, "11223", "1212")] {

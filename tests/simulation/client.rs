@@ -63,6 +63,8 @@ struct Consumer {
     /// With `no_ack`: the messages that it may lose.
     removal: Option<ChangeId>,
     is_active: bool,
+    /// Since when the client has had a consumer on this queue without a break.
+    consuming_since: u64,
 }
 
 pub(crate) struct Connection {
@@ -202,9 +204,9 @@ impl Connection {
             return self.call(&Encoder::method(90, 30));
         }
         let commit = model.commit_sent(&messages, &settlements);
-        settlements
-            .into_iter()
-            .for_each(|(id, place, how)| model.settled(id, place, how, self.number, self.consumes(place)));
+        settlements.into_iter().for_each(|(id, place, how)| {
+            model.settled(id, place, how, self.number, self.consuming_since(place));
+        });
         self.request(&Encoder::method(90, 20), Purpose::Commit(commit, messages));
     }
 
@@ -213,12 +215,15 @@ impl Connection {
         self.call(&wire::consume(&place.name(), &self.consumers.len().to_string(), kind, no_ack));
         model.reads(place, self.number);
         let removal = no_ack.then(|| model.consumes_without_ack(place));
-        self.consumers.push(Consumer { place, removal, is_active: true });
+        let consuming_since = self.consuming_since(place).unwrap_or_else(crate::model::now);
+        self.consumers.push(Consumer { place, removal, is_active: true, consuming_since });
         self.open_changes.extend(removal);
     }
 
-    fn consumes(&self, place: Place) -> bool {
-        self.consumers.iter().any(|consumer| consumer.place == place && consumer.is_active)
+    fn consuming_since(&self, place: Place) -> Option<u64> {
+        let mut active =
+            self.consumers.iter().filter(|consumer| consumer.place == place && consumer.is_active);
+        active.next().map(|consumer| consumer.consuming_since)
     }
 
     pub(crate) fn cancel(&mut self, place: Place) {
@@ -251,7 +256,7 @@ impl Connection {
             if self.spec.is_transactional {
                 self.transaction.1.push((id, place, how));
             } else {
-                model.settled(id, place, how, self.number, self.consumes(place));
+                model.settled(id, place, how, self.number, self.consuming_since(place));
             }
             let method = match how {
                 Settlement::Ack if is_multiple && Some(tag) != tags.last() => continue,
@@ -411,7 +416,7 @@ impl Connection {
             body,
         });
         if consumer.is_some_and(|consumer| self.consumers[consumer].removal.is_some()) {
-            return model.settled(id, place, Settlement::Ack, self.number, true);
+            return model.settled(id, place, Settlement::Ack, self.number, None);
         }
         self.unsettled.insert(tag, (id, place, consumer, crate::model::now()));
         if self.ending != Ending::None || self.has_violated {

@@ -55,7 +55,8 @@ pub(super) struct Rejection {
     pub(super) connection: usize,
     /// The first change that was asked for afterwards.
     pub(super) next_change: ChangeId,
-    /// The client still had a consumer on the queue.
+    /// The client has had a consumer on the queue ever since the delivery. After a break, its new consumer may belong
+    /// to a new queue of that name, and the message was deleted with the old one.
     pub(super) was_consuming: bool,
 }
 

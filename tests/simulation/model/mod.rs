@@ -398,13 +398,13 @@ impl Model {
                 .map(|(id, place, _)| (*id, *place))
                 .collect(),
             settles_one_queue: settlements.windows(2).all(|pair| pair[0].1 == pair[1].1),
-            is_answered: false,
+            answered: None,
         });
         self.commits.len() - 1
     }
 
     pub(crate) fn committed(&mut self, commit: CommitId) {
-        self.commits[commit].is_answered = true;
+        self.commits[commit].answered = Some(now());
     }
 
     /// Chooses half messages to resolve, and notes the resolutions as sent. One without a confirm is repeated.
@@ -486,7 +486,7 @@ impl Model {
         place: Place,
         how: Settlement,
         connection: usize,
-        was_consuming: bool,
+        consuming_since: Option<Time>,
     ) {
         let Some(copy) = self.messages.get_mut(id).and_then(|message| message.copies.get_mut(&place)) else {
             return;
@@ -502,6 +502,7 @@ impl Model {
             }
             Settlement::Reject => {
                 let next_change = self.history.next_change();
+                let was_consuming = consuming_since.is_some_and(|since| since < copy.last_delivered);
                 copy.rejection = Some(Rejection { sent: now(), connection, next_change, was_consuming });
             }
         }

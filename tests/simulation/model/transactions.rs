@@ -14,7 +14,7 @@ pub(super) struct Commit {
     pub(super) acks: Vec<(MessageId, Place)>,
     /// All its settlements are of one queue, so they are atomic with its publishes in a cluster too.
     pub(super) settles_one_queue: bool,
-    pub(super) is_answered: bool,
+    pub(super) answered: Option<Time>,
 }
 
 impl Model {
@@ -25,7 +25,7 @@ impl Model {
         let has_effect = |commit: &&Commit| {
             let is_seen =
                 |message: &Message| message.transaction == commit.first && !message.copies.is_empty();
-            commit.is_answered || commit.first.is_some() && self.messages.iter().any(is_seen)
+            commit.answered.is_some() || commit.first.is_some() && self.messages.iter().any(is_seen)
         };
         let mut acknowledged = BTreeSet::new();
         let twice = self.commits.iter().filter(has_effect).find_map(|commit| {
@@ -63,7 +63,12 @@ impl Model {
                 && message.is_routed_at_once()
                 && !self.may_get_moved_messages(queue)
                 && self.stays_until_acknowledged(*id, queue);
-            is_certain.then(|| (*id, *place, message.copies[place].last_delivered > commit.sent))
+            let delivered = message.copies[place].last_delivered;
+            // docs/reference/clusters.md: "A commit that a fault holds up can still succeed after its job was delivered again."
+            let has_crossed = self.setup.nodes > 1
+                && commit.answered.is_some_and(|answered| delivered <= answered)
+                && self.history.is_disturbed(commit.sent, delivered);
+            is_certain.then_some((*id, *place, delivered > commit.sent && !has_crossed))
         })
     }
 

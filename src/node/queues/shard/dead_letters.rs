@@ -288,6 +288,14 @@ impl Shard {
                 "queue deleted before its dead letters had arrived: they may be lost"
             );
         }
+        if slot.queue.pending_commits() > 0 {
+            tracing::warn!(
+                vhost = &*source.vhost,
+                source_queue = &*source.name,
+                transactions = slot.queue.pending_commits(),
+                "queue deleted while it sent the messages of transactions: a crash before their arrival loses them"
+            );
+        }
     }
 
     /// Transfers the next pending message to its targets; its ticket completes when all have stored it. If a target is

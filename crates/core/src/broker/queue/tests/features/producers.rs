@@ -9,6 +9,7 @@ use super::stored_queue::{Incident, StoredQueue, incident};
 use super::{Numbered, by_header, options};
 use crate::broker::arguments::{Features, Overflow, ProducerSettings, SequenceMode};
 use crate::broker::batch::Batch;
+use crate::broker::deduplication::{DEFAULT_HEADER, Deduplication};
 use crate::broker::queue::{
     CommitPart, Effect, Forwards, Notice, Operation, OperationResult, Options, PartRefusal, ProducerInfo,
 };
@@ -212,4 +213,17 @@ fn a_gap_is_reported_once_if_it_stays_for_ten_seconds() {
     (0..30).for_each(|_| stored.wait(1000));
     let gap = Notice::SequenceGap { producer: "0".to_owned(), from: 4, to: 6, count: 3 };
     assert_eq!(stored.other_effects, [Effect::Notify(Box::new(gap))]);
+}
+
+#[test]
+fn a_committed_repetition_of_a_sequence_number_leaves_its_id_free() {
+    let deduplication = Some(Deduplication { ttl_ms: Some(100), ..Deduplication::default() });
+    let mut stored = StoredQueue::new(Options { deduplication, ..queue(9, None).queue.options });
+    let with_id = |number, id, sequence| {
+        let message = Numbered::new(number).with_text(DEFAULT_HEADER, id).with_text("x-producer-name", 0);
+        message.with("x-sequence-number", &AMQPValue::LongLongInt(sequence))
+    };
+    assert!(stored.commit([with_id(1, 1, 1), with_id(2, 9, 1), with_id(3, 9, 3)]));
+    stored.consume(1, 0, None);
+    assert_eq!(stored.drain(), [1, 3]);
 }

@@ -1,12 +1,14 @@
-//! The row for migrations in `docs/reference/ways-into-a-queue.md`. The tests with clients have the other rows.
+//! Messages that other queues send: the row for migrations in `docs/reference/ways-into-a-queue.md`, whose other rows
+//! the tests with clients have, and the state that arrives with a message.
 
 use amq_protocol::types::AMQPValue;
 
-use super::stored_queue::StoredQueue;
+use super::stored_queue::{Incident, StoredQueue};
 use super::{Numbered, by_header, options};
 use crate::broker::arguments::{Features, Overflow, ProducerSettings, SequenceMode};
 use crate::broker::deduplication::{DEFAULT_HEADER, Deduplication};
-use crate::broker::queue::{MigrationState, Options, QueueCommand};
+use crate::broker::ids::QueueId;
+use crate::broker::queue::{CommitKey, MigrationState, Options, Priorities, QueueCommand, Settlement};
 
 const GUIDE: &str = include_str!("../../../../../../../docs/reference/ways-into-a-queue.md");
 
@@ -44,5 +46,39 @@ fn migrated_messages_meet_the_checks_of_the_table() {
             _ => "not stored",
         };
         assert_eq!(outcome, cell);
+    }
+}
+
+#[test]
+fn requeue_counts_continue_in_the_successor() {
+    let limited =
+        Options { durable: true, delivery_limit: Some(2), dead_letters: true, ..Options::default() };
+    let mut stored =
+        StoredQueue::new(Options { migration: MigrationState::InProgress, replicated: true, ..limited });
+    for (number, requeues) in [(1, 2), (2, 0)] {
+        stored.apply(QueueCommand::EnqueueMigrated(stored.batch([Numbered::new(number)]), requeues));
+    }
+    stored.undergo(Incident::Crash);
+    stored.consume(1, 1, None);
+    for _ in 0..3 {
+        stored.wait(0);
+        let seq = stored.received.pop_front().unwrap().seq;
+        stored.apply(QueueCommand::Settle(Settlement::Fail, 1, vec![(seq, 1)]));
+    }
+    assert_eq!(stored.sent, [1], "only the first message has failed three times");
+}
+
+#[test]
+fn a_committed_message_and_its_key_are_one_log_record() {
+    for priorities in [None, Some(Priorities::QUORUM)] {
+        let mut stored = StoredQueue::new(Options { durable: true, priorities, ..Options::default() });
+        let key = CommitKey { source: QueueId(1), number: 1, completed_below: 0 };
+        let before = stored.log.len();
+        for _ in 0..2 {
+            stored.apply(QueueCommand::EnqueueHalfMessage(stored.batch([Numbered::new(1)]), key));
+            assert_eq!(stored.queue.counts().ready, 1);
+            stored.log.truncate(before + 1);
+            stored.undergo(Incident::Crash);
+        }
     }
 }
