@@ -21,7 +21,7 @@ const PEM_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// Blocks while it reads the files.
 pub(super) fn client_config(uri: &AmqpUri) -> Result<ClientConfig, OpenError> {
-    let provider = crypto::ring::default_provider();
+    let provider = crypto::aws_lc_rs::default_provider();
     let algorithms = provider.signature_verification_algorithms;
     let config =
         ClientConfig::builder_with_provider(Arc::new(provider)).with_safe_default_protocol_versions()?;

@@ -41,7 +41,7 @@ impl ResolvesServerCert for CertificateResolver {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tokio_rustls::rustls::crypto::ring::sign::any_supported_type;
+    use tokio_rustls::rustls::crypto::aws_lc_rs::sign::any_supported_type;
     use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 
     #[test]
