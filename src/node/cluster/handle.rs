@@ -16,7 +16,6 @@ use crate::node::base::cluster::{ClusterState, LocalGroups};
 use crate::node::base::inputs::ShardInput;
 use crate::node::base::mailbox::Mailbox;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
-use crate::node::cluster::queue_client::request_batching::RequestBatching;
 
 /// Links to other nodes.
 pub(crate) trait Peers: fmt::Debug + Send + Sync {
@@ -45,7 +44,6 @@ pub(crate) struct Cluster {
     pub(crate) groups: Vec<Arc<Mailbox<GroupInput>>>,
     /// Mailboxes of the queue clients: one for each group and one for each other node.
     pub(crate) queue_clients: BTreeMap<QueueHome, Arc<Mailbox<QueueClientInput>>>,
-    pub(crate) request_batching: RequestBatching,
     /// Mailbox of the task that serves this node's shards to other nodes.
     pub(crate) queue_server: Arc<Mailbox<QueueServerInput>>,
     pub(crate) manager: Arc<Mailbox<ManagerInput>>,
@@ -80,7 +78,6 @@ impl Cluster {
             metadata: Mailbox::new(mailbox_bytes),
             groups,
             queue_clients: homes.map(|home| (home, Arc::new(Mailbox::new(mailbox_bytes)))).collect(),
-            request_batching: RequestBatching::default(),
             queue_server: Arc::new(Mailbox::new(mailbox_bytes)),
             manager: Arc::new(Mailbox::new(mailbox_bytes)),
             policies_changed: Notify::new(),

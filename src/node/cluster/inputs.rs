@@ -111,8 +111,6 @@ pub(crate) enum QueueClientInput {
     /// The group's leader, if it is known, and the term.
     Leader(Option<NodeId>, u64),
     Link(NodeId, LinkState),
-    /// Waiting requests may be sent; see [`crate::node::cluster::queue_client::request_batching`].
-    MaySend,
 }
 
 /// Inputs of the metadata task in a cluster, besides those that it has on a single node too.

@@ -21,6 +21,10 @@ use super::{
 };
 use crate::{DamageCount, error::StorageError, lock};
 
+/// The longest time, in milliseconds, for which records that no client waits for are held back to share a sync.
+pub const APPEND_DELAY_MS: u64 = 5;
+pub(super) const APPEND_DELAY: Duration = Duration::from_millis(APPEND_DELAY_MS);
+
 /// A running log. Clones share it; dropping the last one stops it.
 #[derive(Clone)]
 pub struct LogHandle {
@@ -43,11 +47,18 @@ impl LogHandle {
         Self { running: Arc::new(RunningLog { queue, table, disk_activity, thread: Mutex::new(thread) }) }
     }
 
-    /// Appends records after all earlier ones. Does not wait for the write.
+    /// Appends records after all earlier ones, and has them written at once. Does not wait for the write. With an
+    /// empty list, this only ends the delay of [`Self::append_later`].
     ///
     /// After the log has failed or stopped, records are dropped silently and never reported as synced.
     pub fn append(&self, records: Vec<Append>) {
         self.running.queue.push(records);
+    }
+
+    /// Like [`Self::append`], for records that no client waits for. They are written with the next urgent ones of any
+    /// shard, or after [`APPEND_DELAY_MS`].
+    pub fn append_later(&self, records: Vec<Append>) {
+        self.running.queue.push_later(records);
     }
 
     /// Releases records that are no longer needed: for each shard, those up to and including the given index.
@@ -182,11 +193,30 @@ pub(super) struct AppendQueue {
 #[derive(Default)]
 struct AppendQueueState {
     pending: Vec<Vec<Append>>,
-    /// The writer sleeps and must be woken by the next push.
-    is_writer_idle: bool,
+    /// One of the pending records must be written at once.
+    is_urgent: bool,
+    /// When the oldest pending record of [`AppendQueue::push_later`] must be written.
+    delayed_until: Option<Instant>,
+    writer: WriterState,
     /// The writer must check whether its segment is damaged.
     has_damaged_segment: bool,
     is_stopped: bool,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum WriterState {
+    /// The writer looks at the queue before it sleeps again.
+    #[default]
+    Awake,
+    /// The writer sleeps, at most until this time.
+    Asleep(Option<Instant>),
+}
+
+impl AppendQueueState {
+    fn take_pending(&mut self, group: &mut Vec<Vec<Append>>) {
+        std::mem::swap(&mut self.pending, group);
+        (self.is_urgent, self.delayed_until) = (false, None);
+    }
 }
 
 /// Reason why the writer was woken.
@@ -208,9 +238,24 @@ impl AppendQueue {
             return;
         }
         state.pending.extend((!records.is_empty()).then_some(records));
-        let wake = !state.pending.is_empty() && std::mem::take(&mut state.is_writer_idle);
-        drop(state);
-        if wake {
+        state.is_urgent = !state.pending.is_empty();
+        if state.is_urgent && std::mem::take(&mut state.writer) != WriterState::Awake {
+            drop(state);
+            self.wake.notify_all();
+        }
+    }
+
+    fn push_later(&self, records: Vec<Append>) {
+        let mut state = lock(&self.state);
+        if state.is_stopped || records.is_empty() {
+            return;
+        }
+        state.pending.push(records);
+        let due = *state.delayed_until.get_or_insert_with(|| Instant::now() + APPEND_DELAY);
+        // After each group the writer looks again within the delay anyway, so steady traffic never wakes it here.
+        if matches!(state.writer, WriterState::Asleep(until) if until.is_none_or(|until| until > due)) {
+            state.writer = WriterState::Awake;
+            drop(state);
             self.wake.notify_all();
         }
     }
@@ -223,7 +268,7 @@ impl AppendQueue {
     /// Stops the queue and drops records that were not written.
     pub(super) fn abandon(&self) {
         let mut state = lock(&self.state);
-        state.is_stopped = true;
+        (state.is_stopped, state.is_urgent) = (true, false);
         let dropped = std::mem::take(&mut state.pending);
         drop(state);
         drop(dropped);
@@ -231,7 +276,7 @@ impl AppendQueue {
 
     /// Takes all pending records. Returns false if there are none.
     pub(super) fn take_pending(&self, group: &mut Vec<Vec<Append>>) -> bool {
-        std::mem::swap(&mut lock(&self.state).pending, group);
+        lock(&self.state).take_pending(group);
         !group.is_empty()
     }
 
@@ -246,20 +291,22 @@ impl AppendQueue {
             if std::mem::take(&mut state.has_damaged_segment) {
                 return WakeReason::Damage;
             }
-            if !state.pending.is_empty() {
-                std::mem::swap(&mut state.pending, group);
+            if state.is_urgent || state.is_stopped && !state.pending.is_empty() {
+                state.take_pending(group);
                 return WakeReason::Appends;
             }
             if state.is_stopped {
                 return WakeReason::Stopped;
             }
-            let left = due.map(|due| due.saturating_duration_since(Instant::now()));
+            let until = due.into_iter().chain(state.delayed_until).min();
+            let left = until.map(|until| until.saturating_duration_since(Instant::now()));
             if left == Some(Duration::ZERO) {
-                return WakeReason::Due;
+                state.take_pending(group);
+                return if group.is_empty() { WakeReason::Due } else { WakeReason::Appends };
             }
-            state.is_writer_idle = true;
+            state.writer = WriterState::Asleep(until);
             state = self.wake.wait(&self.state, state, left);
-            state.is_writer_idle = false;
+            state.writer = WriterState::Awake;
         }
     }
 }

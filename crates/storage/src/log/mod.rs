@@ -56,7 +56,7 @@ mod writer;
 
 use bytes::Bytes;
 
-pub use handle::LogHandle;
+pub use handle::{APPEND_DELAY_MS, LogHandle};
 pub use metrics::{LogMetrics, LogStats, SYNC_BUCKETS_US};
 pub use options::{LogOptions, SyncPolicy};
 pub use record::PAYLOAD_BYTES_MAX;

@@ -98,6 +98,10 @@ impl SegmentTable {
         closed.chain([active]).find(|(found, _)| *found >= number)
     }
 
+    pub(super) fn has_spare(&self) -> bool {
+        !lock(&self.state).spares.is_empty()
+    }
+
     pub(super) fn take_spare(&self) -> Option<PathBuf> {
         lock(&self.state).spares.pop()
     }

@@ -16,7 +16,7 @@ use super::{
     Append, LogHandle, LogOptions, LogPosition, READABLE_SHARDS, SyncPolicy,
     file::{self, FileWrapper, LogFile},
     frame::Frame,
-    handle::{AppendQueue, WakeReason},
+    handle::{APPEND_DELAY, AppendQueue, WakeReason},
     last_index::LastIndexes,
     record::{BodyReference, PAYLOAD_BYTES_MAX, RECORD_HEADER_LEN, record_size, reference_size},
     record_index::RecordPosition,
@@ -37,9 +37,8 @@ const SCRATCH_BYTES_MAX: usize = 1 << 20;
 /// Space for records that refer to a shared body, in a segment that is created for a very large one.
 const REFERENCES_BYTES: u64 = 256 << 10;
 
-/// The state file is updated after this time without a group. Without the delay, a publisher that awaits each confirm
-/// would cause two writes per message.
-const RECORD_DELAY: Duration = Duration::from_millis(10);
+/// Size of the first segment of a run whose log is still smaller than that, so that an unused node needs little space.
+const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
 
 pub(super) type OnSynced = Box<dyn Fn(&[LogPosition]) + Send>;
 type OnFailure = Box<dyn FnOnce(StorageError) + Send>;
@@ -96,7 +95,9 @@ impl LogWriter {
     ) -> Result<Self, StorageError> {
         let file_wrapper = file::file_wrapper(options.sync);
         let last_indexes = table.record_index.last_indexes();
-        let active = ActiveSegment::create(&table, header, options.segment_bytes, &file_wrapper)?;
+        let is_small = table.live_bytes() < FIRST_SEGMENT_BYTES && !table.has_spare();
+        let bytes = options.segment_bytes.min(if is_small { FIRST_SEGMENT_BYTES } else { u64::MAX });
+        let active = ActiveSegment::create(&table, header, bytes, &file_wrapper)?;
         table.state_file.set_oldest(table.oldest_closed().unwrap_or(header.number))?;
         // Otherwise the first power failure could leave the file empty, which the next start reports as damage.
         table.state_file.sync()?;
@@ -222,9 +223,10 @@ impl LogWriter {
         }
     }
 
-    /// Returns the time for [`Self::record_sync`] if no group arrives before it.
+    /// Returns the time for [`Self::record_sync`] if no group arrives before it. Without the delay, a publisher that
+    /// awaits each confirm would cause two writes per message.
     fn record_due(&self) -> Option<Instant> {
-        (self.active.recorded_end < self.active.synced_end).then(|| Instant::now() + RECORD_DELAY)
+        (self.active.recorded_end < self.active.synced_end).then(|| Instant::now() + APPEND_DELAY)
     }
 
     pub(super) fn write(&mut self, group: &[Vec<Append>]) -> Result<(), StorageError> {

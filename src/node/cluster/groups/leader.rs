@@ -29,6 +29,14 @@ use crate::node::queues::restore::SKIPPED_OFFSETS;
 use crate::node::queues::shard::{Shard, ShardStart, record, take_up_to};
 use crate::replication::Group;
 
+/// With this number of uncommitted entries, further records wait for a commit, and then become one entry.
+///
+/// An entry costs each member a message, a round and a sync, whether it has one message or a hundred. So the leader
+/// combines what arrives while the group is busy anyway. No timer is involved: an idle group proposes at once.
+const UNCOMMITTED_ENTRIES_MAX: usize = 1;
+/// Records of this size are worth an entry of their own, so that a distant or slow member does not limit the rate.
+const WAITING_BYTES_MAX: usize = 64 * 1024;
+
 /// State of one leadership.
 pub(super) struct Leader {
     group: GroupId,
@@ -175,8 +183,17 @@ impl Leader {
         let records = self.complete_records(sessions_logged, now_ms);
         if !self.has_panicked() {
             self.collect_responses(&records, out);
-            self.propose(group, metadata_index);
+            if !self.waits_for_commit() {
+                self.propose(group, metadata_index);
+            }
         }
+    }
+
+    /// Whether the new records wait for the next entry, see [`UNCOMMITTED_ENTRIES_MAX`].
+    fn waits_for_commit(&mut self) -> bool {
+        self.proposed.len() >= UNCOMMITTED_ENTRIES_MAX
+            && self.backlog.is_empty()
+            && self.shard.log().flushed_bytes().is_some_and(|bytes| bytes < WAITING_BYTES_MAX)
     }
 
     /// Whether a queue has panicked. Nothing may be proposed or answered after that: a session could count a publish as
@@ -422,7 +439,8 @@ impl Leader {
 
     /// Returns when the next round is due without inputs, in Unix milliseconds. It may be in the past.
     pub(super) fn next_due_ms(&mut self, now_ms: u64) -> Option<u64> {
-        if self.sessions.wants_round() {
+        let may_propose = self.shard.log().flushed_bytes().is_some() && !self.waits_for_commit();
+        if may_propose || self.sessions.wants_round() {
             return Some(now_ms);
         }
         let recovery = self.consumer_recovery.as_ref().map(ConsumerRecovery::deadline_ms);

@@ -2,20 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
 
 use crate::broker::batch::mark_as_duplicates;
 use crate::broker::ids::QueueId;
 use crate::node::base::requests::{PublishSource, QueueRequest, ReplyTo};
-use crate::node::cluster::queue_client::request_batching::Urgency;
 use crate::node::cluster::queue_requests::ForwardedRequest;
 
 /// Approximate memory of a request besides its messages.
 const REQUEST_OVERHEAD_BYTES: usize = 128;
-/// Requests of this size are sent without waiting for more.
-const WAITING_BYTES_MAX: usize = 64 * 1024;
-/// Number of recent requests that are searched for others of the same publisher.
-const RECENT_REQUESTS: usize = 8;
 /// Limits for one batch. A single larger request is sent alone.
 const SEND_BYTES_MAX: usize = 1024 * 1024;
 const SEND_REQUESTS_MAX: usize = 1024;
@@ -27,7 +21,6 @@ pub(super) struct PendingRequest {
     /// Positions of the messages that the queue has rejected.
     pub(super) rejected: Vec<(u32, u32)>,
     pub(super) reply: ReplyTo,
-    pub(super) urgency: Urgency,
     bytes: usize,
 }
 
@@ -39,27 +32,7 @@ impl PendingRequest {
             }
             request => request.message_bytes(),
         };
-        let urgency = match operation {
-            QueueRequest::Settle { .. } | QueueRequest::Credit(..) if matches!(reply, ReplyTo::None) => {
-                Urgency::Settlement
-            }
-            QueueRequest::Deduplicate { .. }
-            | QueueRequest::Publish { .. }
-            | QueueRequest::Resolve { .. }
-            | QueueRequest::Settle { .. }
-            | QueueRequest::Commit(_)
-            | QueueRequest::Credit(..) => Urgency::Awaited,
-            // The client does nothing else until the reply arrives.
-            _ => Urgency::Immediate,
-        };
-        Self {
-            queue,
-            request: operation,
-            rejected: Vec::new(),
-            reply,
-            bytes: bytes + REQUEST_OVERHEAD_BYTES,
-            urgency,
-        }
+        Self { queue, request: operation, rejected: Vec::new(), reply, bytes: bytes + REQUEST_OVERHEAD_BYTES }
     }
 
     /// Returns whether the server remembers the request permanently. Such requests keep their number when
@@ -123,17 +96,12 @@ impl InFlight {
         self.next_number
     }
 
-    /// Returns the highest urgency of the unsent requests; `None` if there are none.
-    pub(super) fn urgency(&self) -> Option<Urgency> {
-        let unsent = || self.requests.range(self.next_unsent..).map(|(_, pending)| pending);
-        let bytes: usize = unsent().map(|pending| pending.bytes).sum();
-        let urgency = unsent().map(|pending| pending.urgency).max()?;
-        Some(if bytes >= WAITING_BYTES_MAX { Urgency::Immediate } else { urgency })
-    }
-
-    /// Returns whether all sent requests are complete.
-    pub(super) fn is_all_completed(&self) -> bool {
-        self.next_unsent == self.completed_below()
+    /// Returns whether a client may wait for the result of an unsent request. Acknowledgements and credit have none.
+    pub(super) fn has_awaited(&self) -> bool {
+        self.requests.range(self.next_unsent..).any(|(_, pending)| {
+            !matches!(pending.request, QueueRequest::Settle { .. } | QueueRequest::Credit(..))
+                || !matches!(pending.reply, ReplyTo::None)
+        })
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -143,18 +111,6 @@ impl InFlight {
     /// Returns the size of all waiting dead letters.
     pub(super) fn dead_letter_bytes(&self) -> usize {
         self.dead_letter_bytes
-    }
-
-    /// Returns whether a publisher sends without waiting for each confirm. Only recent requests are checked.
-    pub(super) fn is_stream(&self, reply_to: &ReplyTo) -> bool {
-        let ReplyTo::Publisher(client, _) = reply_to else {
-            return matches!(reply_to, ReplyTo::None);
-        };
-        let is_same = |reply: &ReplyTo| match reply {
-            ReplyTo::Publisher(other, _) => Arc::ptr_eq(client, other),
-            _ => false,
-        };
-        self.requests.values().rev().take(RECENT_REQUESTS).any(|pending| is_same(&pending.reply))
     }
 
     pub(super) fn push(&mut self, pending: PendingRequest) {

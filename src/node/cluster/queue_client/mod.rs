@@ -22,7 +22,7 @@ mod consumers;
 mod in_flight;
 mod leader_discovery;
 mod leader_loss;
-pub(crate) mod request_batching;
+
 mod requests;
 mod responses;
 mod sender;
@@ -74,7 +74,6 @@ pub(crate) struct QueueClient {
     unacked: UnackedDeliveries,
     server_accepts_messages: bool,
     bytes_max: usize,
-    now_us: u64,
     now_ms: u64,
     inputs: Vec<ShardInput>,
     control_inputs: Vec<QueueClientInput>,
@@ -94,7 +93,7 @@ impl QueueClient {
         let requests = Arc::clone(shared.shards.get(usize::from(mailbox_index))?);
         let now_ms = shared.clock.now_ms();
         let mut client = Self {
-            sender: RequestSender::new(&cluster, home, &control, shared.next_id()),
+            sender: RequestSender::new(&cluster, home, shared.next_id()),
             discovery: LeaderDiscovery::new(home, now_ms),
             leader_loss: LeaderLoss::new(shared, home, now_ms),
             in_flight: InFlight::new(),
@@ -102,7 +101,7 @@ impl QueueClient {
             unacked: UnackedDeliveries::default(),
             server_accepts_messages: true,
             bytes_max: shared.config.limits.mailbox_bytes,
-            now_us: now_ms * 1000,
+
             now_ms,
             inputs: Vec::new(),
             control_inputs: Vec::new(),
@@ -122,8 +121,7 @@ impl QueueClient {
         let mut timer = Timer::default();
         loop {
             self.wait(&mut timer).await;
-            let now_us = self.shared.clock.now_us();
-            self.round(now_us);
+            self.round(self.shared.clock.now_ms());
             tokio::task::consume_budget().await;
         }
     }
@@ -150,8 +148,8 @@ impl QueueClient {
     }
 
     /// Handles all inputs and due timers.
-    pub(crate) fn round(&mut self, now_us: u64) {
-        (self.now_us, self.now_ms) = (now_us, now_us / 1000);
+    pub(crate) fn round(&mut self, now_ms: u64) {
+        self.now_ms = now_ms;
         let mut inputs = std::mem::take(&mut self.control_inputs);
         self.control.take(&mut inputs);
         inputs.drain(..).for_each(|input| self.handle_control(input));
@@ -163,7 +161,7 @@ impl QueueClient {
         self.discover_if_due();
         self.check_leader_timeout();
         self.check_dead_letters();
-        self.sender.send(&mut self.in_flight, &self.discovery, now_us);
+        self.sender.send(&mut self.in_flight, &self.discovery, now_ms);
         self.requests.set_paused(self.must_pause_publishers());
         let is_full = self.in_flight.dead_letter_bytes() > self.bytes_max / 2;
         self.cluster.state.set_dead_letter_backlog(self.mailbox_index, is_full);
@@ -179,8 +177,7 @@ impl QueueClient {
         match input {
             QueueClientInput::Responses(batch) => self.handle_responses(batch),
             QueueClientInput::Leader(node, term) => self.leadership_announced(node, term),
-            // Requests are sent after all inputs were handled.
-            QueueClientInput::MaySend => {}
+
             QueueClientInput::Link(node, LinkState::Up) => {
                 if self.discovery.is_led_by(node) && !self.discovery.is_connected() {
                     self.connect_if_up();

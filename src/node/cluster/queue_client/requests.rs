@@ -11,7 +11,6 @@ use crate::broker::ids::QueueId;
 use crate::broker::queue::{ConsumerId, SeqRange};
 use crate::node::base::inputs::ShardInput;
 use crate::node::base::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
-use crate::node::cluster::queue_client::request_batching::Urgency;
 
 impl QueueClient {
     pub(super) fn handle_request(&mut self, input: ShardInput) {
@@ -77,18 +76,7 @@ impl QueueClient {
     ) {
         // Groups store every message.
         let batch = if self.is_replicated() { batch.into_persistent() } else { batch };
-        let is_stream = source.is_final() || self.in_flight.is_stream(&reply_to);
-        let is_deduplicated = source == PublishSource::Publisher && matches!(reply_to, ReplyTo::Tickets(_));
-        let mut pending =
-            PendingRequest::new(queue, QueueRequest::Publish { batch, source, leadership }, reply_to);
-        if source.is_commit() || is_deduplicated {
-            // The current round may contain the publisher's request, which waits for this one.
-            pending.urgency = Urgency::Immediate;
-        } else if is_stream {
-            pending.urgency = Urgency::Stream;
-            self.cluster.request_batching.record_stream_batch(self.now_us);
-        }
-        self.submit_pending(pending);
+        self.submit(queue, QueueRequest::Publish { batch, source, leadership }, reply_to);
     }
 
     /// The prefetch limit shared by the channel's consumers has capacity again or has changed.
@@ -161,10 +149,7 @@ impl QueueClient {
     }
 
     fn submit(&mut self, queue: QueueId, operation: QueueRequest, reply_to: ReplyTo) {
-        self.submit_pending(PendingRequest::new(queue, operation, reply_to));
-    }
-
-    fn submit_pending(&mut self, pending: PendingRequest) {
+        let pending = PendingRequest::new(queue, operation, reply_to);
         if self.rejects(&pending) {
             self.fail(pending);
         } else {

@@ -4,11 +4,9 @@ use std::sync::Arc;
 
 use super::in_flight::InFlight;
 use super::leader_discovery::LeaderDiscovery;
-use super::request_batching::{SendPermit, Urgency};
 use crate::broker::ids::NodeId;
-use crate::node::base::mailbox::Mailbox;
 use crate::node::cluster::handle::Cluster;
-use crate::node::cluster::inputs::{GroupInput, QueueClientInput};
+use crate::node::cluster::inputs::GroupInput;
 use crate::node::cluster::peer::PeerMessage;
 use crate::node::cluster::queue_requests::{
     ForwardedRequest, QueueHome, RequestBatch, ResponseBatch, SessionId,
@@ -20,8 +18,6 @@ pub(super) const BUSY_RETRY_MS: u64 = 5;
 pub(super) struct RequestSender {
     cluster: Arc<Cluster>,
     home: QueueHome,
-    /// Receives [`QueueClientInput::MaySend`].
-    control: Arc<Mailbox<QueueClientInput>>,
     session: SessionId,
     attempt: u64,
     /// Requests of this session may have been sent.
@@ -30,33 +26,23 @@ pub(super) struct RequestSender {
     recovered_below: u64,
     /// Send a message even without requests, so that the server learns of the attempt.
     must_say_hello: bool,
-    /// Permission to send, if requests are waiting for it.
-    permit: Option<SendPermit>,
     /// The link to the server is busy; check again at this time.
     busy_until_ms: Option<u64>,
-    /// Requests of the current batching round are unanswered.
-    is_in_round: bool,
 }
 
 impl RequestSender {
-    pub(super) fn new(
-        cluster: &Arc<Cluster>,
-        home: QueueHome,
-        control: &Arc<Mailbox<QueueClientInput>>,
-        session: SessionId,
-    ) -> Self {
+    pub(super) fn new(cluster: &Arc<Cluster>, home: QueueHome, session: SessionId) -> Self {
         Self {
             cluster: Arc::clone(cluster),
             home,
-            control: Arc::clone(control),
+
             session,
             attempt: 0,
             has_sent: false,
             recovered_below: 0,
             must_say_hello: false,
-            permit: None,
+
             busy_until_ms: None,
-            is_in_round: false,
         }
     }
 
@@ -89,13 +75,11 @@ impl RequestSender {
 
     /// Returns when to try again to send the waiting requests.
     pub(super) fn next_due_ms(&self) -> Option<u64> {
-        self.permit.and_then(SendPermit::retry_at_ms).into_iter().chain(self.busy_until_ms).min()
+        self.busy_until_ms
     }
 
-    /// Sends the unsent requests, unless they must wait.
-    pub(super) fn send(&mut self, in_flight: &mut InFlight, discovery: &LeaderDiscovery, now_us: u64) {
-        self.leave_round(in_flight, discovery, now_us);
-        let permit = self.permit.take();
+    /// Sends the unsent requests, unless there is no server or its link is busy.
+    pub(super) fn send(&mut self, in_flight: &mut InFlight, discovery: &LeaderDiscovery, now_ms: u64) {
         self.busy_until_ms = None;
         let Some(leader) = discovery.server() else { return };
         if discovery.is_guess() {
@@ -107,10 +91,10 @@ impl RequestSender {
             }
             return;
         }
-        if self.is_leader_busy(leader, now_us) || !self.may_send(in_flight, permit, now_us) {
+        if self.is_leader_busy(leader, now_ms) {
             return;
         }
-        let is_awaited = in_flight.urgency() >= Some(Urgency::Awaited);
+        let is_awaited = in_flight.has_awaited();
         loop {
             let (first, requests) = in_flight.next_batch();
             if requests.is_empty() && !std::mem::take(&mut self.must_say_hello) {
@@ -118,7 +102,7 @@ impl RequestSender {
             }
             self.must_say_hello = false;
             self.send_batch(leader, RequestBatch { is_awaited, ..self.batch(in_flight, first, requests) });
-            if self.is_leader_busy(leader, now_us) {
+            if self.is_leader_busy(leader, now_ms) {
                 return;
             }
         }
@@ -126,29 +110,10 @@ impl RequestSender {
 
     /// Returns whether the link to the server is busy. Requests then wait here instead of delaying other
     /// messages.
-    fn is_leader_busy(&mut self, leader: NodeId, now_us: u64) -> bool {
+    fn is_leader_busy(&mut self, leader: NodeId, now_ms: u64) -> bool {
         let is_busy = !self.must_say_hello && !self.cluster.peers.has_capacity(leader);
-        self.busy_until_ms = is_busy.then_some(now_us / 1000 + BUSY_RETRY_MS);
+        self.busy_until_ms = is_busy.then_some(now_ms + BUSY_RETRY_MS);
         is_busy
-    }
-
-    /// Returns whether the waiting requests may be sent now; see [`super::request_batching`].
-    fn may_send(&mut self, in_flight: &InFlight, permit: Option<SendPermit>, now_us: u64) -> bool {
-        let Some(urgency) = in_flight.urgency() else { return true };
-        let urgency = if self.must_say_hello { Urgency::Immediate } else { urgency };
-        let permit =
-            self.cluster.request_batching.request_permit(self.home, &self.control, permit, urgency, now_us);
-        self.permit = Some(permit).filter(|permit| *permit != SendPermit::Now);
-        self.is_in_round |= permit == SendPermit::Now;
-        permit == SendPermit::Now
-    }
-
-    /// Ends this client's part in the batching round.
-    fn leave_round(&mut self, in_flight: &InFlight, discovery: &LeaderDiscovery, now_us: u64) {
-        if self.is_in_round && (in_flight.is_all_completed() || !discovery.is_connected()) {
-            self.is_in_round = false;
-            self.cluster.request_batching.complete(self.home, now_us);
-        }
     }
 
     fn batch(

@@ -117,16 +117,11 @@ impl Shard {
     pub(super) fn reserve_for_transactions_task(&mut self, request: ReservationRequest, now_ms: u64) {
         let ReservationRequest { transaction, shard, commit } = request;
         self.memory.batch_received(commit.message_bytes());
-        let has_features = |id| self.slots.get(id).is_some_and(|slot| slot.queue.has_features());
-        let follows_records =
-            commit.parts.iter().any(|(id, part)| !part.settlements.is_empty() || has_features(id));
         let reply = self.reserve(commit, now_ms);
         // The record of the commit must follow those on which it builds. If its settlement preceded the message in the
         // log, a replay would restore that message. A duplicate that it drops needs the first copy, and the messages of
         // a tenant need the name of their lane.
-        if follows_records {
-            self.log.flush_enqueues();
-        }
+        self.log.flush_without_hurry();
         self.shared.transactions.push(TransactionInput::Reserved(transaction, shard, reply));
     }
 

@@ -232,6 +232,10 @@ impl Shard {
     /// Resumes the dead letters of queues whose targets have capacity again.
     pub(super) fn retry_blocked_transfers(&mut self, now_ms: u64) {
         self.resume_checks();
+        let Transfers { closing, sent_while_full, blocked, .. } = &self.transfers;
+        if closing.is_empty() && sent_while_full.is_empty() && blocked.is_empty() {
+            return;
+        }
         // The deletion may have been refused.
         self.transfers
             .closing

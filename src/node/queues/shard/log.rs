@@ -8,13 +8,11 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::record;
 use crate::node::base::requests::{QueueResponse, ReplyTo};
+use crate::storage::log::APPEND_DELAY_MS;
 use crate::storage::{Append, LogHandle};
 
-/// Records that no client waits for may be delayed by this time, in milliseconds, and up to this number of
-/// bytes, so that one sync covers more of them.
-const APPEND_DELAY_MS: u64 = 5;
+/// Records that no client waits for are delayed only up to this number of bytes.
 const DELAYED_APPEND_BYTES_MAX: usize = 1024 * 1024;
 
 /// Destination of records.
@@ -31,7 +29,7 @@ pub(crate) struct ShardLog {
     /// The last index that was assigned.
     index: u64,
     synced: u64,
-    /// Records that were not passed to the sink yet, their size, and when the oldest was added.
+    /// Records that were not passed to the sink yet, and their size. In a group also when the oldest was added.
     delayed: Vec<Append>,
     delayed_bytes: usize,
     delayed_since_ms: Option<u64>,
@@ -103,47 +101,60 @@ impl ShardLog {
         self.is_urgent |= index > self.synced;
     }
 
-    /// Returns when delayed records must be sent.
+    /// Returns when the delayed records of a group must be sent.
     pub(super) fn due_at_ms(&self) -> Option<u64> {
         self.delayed_since_ms.map(|since_ms| since_ms + APPEND_DELAY_MS)
     }
 
-    /// Sends the records unless they may be delayed, so that one sync covers more.
+    /// Passes the records on at the end of a round. Those that nothing waits for are delayed, to share the next sync.
+    ///
+    /// The node's log delays them itself, so that they can join the records of any shard. A group's records can only
+    /// join later ones of that group, so they wait here.
     pub(super) fn flush_if_due(&mut self, now_ms: u64) {
+        let is_due = |due_ms| now_ms >= due_ms;
+        if self.is_urgent || self.due_at_ms().is_some_and(is_due) {
+            return self.flush();
+        }
         if self.delayed.is_empty() {
-            (self.is_urgent, self.delayed_since_ms) = (false, None);
             return;
         }
-        let since_ms = *self.delayed_since_ms.get_or_insert(now_ms);
-        if self.is_urgent
-            || now_ms >= since_ms + APPEND_DELAY_MS
-            || self.delayed_bytes >= DELAYED_APPEND_BYTES_MAX
-        {
+        let waiting_bytes = self.delayed_bytes + if self.is_group() { 0 } else { self.unsynced_bytes };
+        if waiting_bytes >= DELAYED_APPEND_BYTES_MAX {
             self.flush();
+        } else if self.is_group() {
+            self.delayed_since_ms.get_or_insert(now_ms);
+        } else {
+            self.flush_without_hurry();
         }
     }
 
-    /// Sends the records if they contain messages or tables. Settlements alone stay delayed.
+    /// Passes the records to the node's log, which may delay them. They precede all records that it gets later.
     ///
     /// The transactions task writes to the same log, and must not pass these records. If a commit's acknowledgement of
     /// a message were in the log before the message itself, a replay would find nothing to settle, and then restore the
     /// message. The job would be delivered again although its result is stored.
-    pub(super) fn flush_enqueues(&mut self) {
-        let kinds = [record::ENQUEUE, record::CHANGES];
-        if self.delayed.iter().any(|append| kinds.contains(&append.kind)) {
-            self.flush();
-        }
+    pub(super) fn flush_without_hurry(&mut self) {
+        self.pass_on(LogHandle::append_later);
     }
 
+    /// Has all records so far written at once.
     pub(crate) fn flush(&mut self) {
-        if self.delayed.is_empty() {
-            return;
+        self.is_urgent = false;
+        self.pass_on(LogHandle::append);
+    }
+
+    fn pass_on(&mut self, append: impl FnOnce(&LogHandle, Vec<Append>)) {
+        if !self.delayed.is_empty() {
+            self.unsynced_bytes += self.delayed_bytes;
+            self.unsynced.push_back((self.index, std::mem::take(&mut self.delayed_bytes)));
+            self.delayed_since_ms = None;
         }
-        self.unsynced_bytes += self.delayed_bytes;
-        self.unsynced.push_back((self.index, std::mem::take(&mut self.delayed_bytes)));
-        (self.is_urgent, self.delayed_since_ms) = (false, None);
         match &mut self.sink {
-            RecordSink::Log(log) => log.append(std::mem::take(&mut self.delayed)),
+            // Without new records, this still hurries those that the log delays.
+            RecordSink::Log(log) if !self.unsynced.is_empty() => {
+                append(log, std::mem::take(&mut self.delayed));
+            }
+            RecordSink::Log(_) => {}
             RecordSink::Group(records) => records.append(&mut self.delayed),
         }
     }
@@ -154,6 +165,12 @@ impl ShardLog {
             RecordSink::Log(_) => Vec::new(),
             RecordSink::Group(records) => std::mem::take(records),
         }
+    }
+
+    /// For groups: returns the size of the records that [`Self::take_appends`] would take; `None` if there are none.
+    pub(crate) fn flushed_bytes(&self) -> Option<usize> {
+        let RecordSink::Group(records) = &self.sink else { return None };
+        records.iter().map(|record| record.head.len() + record.body.len()).reduce(usize::saturating_add)
     }
 
     /// For groups: whether there are records to replicate.

@@ -22,6 +22,7 @@ impl ColdOptions {
         options.set_max_background_jobs(2);
         options.set_bytes_per_sync(1 << 20);
         options.set_keep_log_file_num(2);
+        options.set_manifest_preallocation_size(64 << 10);
         options.set_max_log_file_size(1 << 20);
         options.set_stats_dump_period_sec(0);
         options.set_stats_persist_period_sec(0);

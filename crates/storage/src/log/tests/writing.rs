@@ -97,3 +97,56 @@ fn replay_errors_are_returned() {
     let error = Log::recover(dir.path(), &options(4096), &mut replay, false).unwrap_err();
     assert_eq!(error.to_string(), "log record 1 of shard 1 cannot be replayed: no such kind");
 }
+
+#[test]
+fn records_that_nothing_waits_for_are_written_without_further_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = TestLog::start(recover(dir.path(), &options(1 << 16), false).unwrap().1);
+    // The writer sleeps with a deadline after a group, and later without one.
+    for (index, pause_ms) in [(1, 0), (2, 0), (3, 50)] {
+        thread::sleep(Duration::from_millis(pause_ms));
+        running.handle.append_later(vec![record(1, index)]);
+        let synced = running.synced.recv_timeout(Duration::from_secs(10)).unwrap();
+        assert_eq!(synced, [LogPosition { shard: 1, index }]);
+    }
+    running.handle.append_later(vec![record(1, 4)]);
+    running.handle.stop();
+    assert_eq!(entries_of(dir.path(), &options(1 << 16)).len(), 4);
+}
+
+#[test]
+fn records_that_nothing_waits_for_share_the_sync_of_another_shard() {
+    const ROUNDS: u64 = 200;
+    let dir = tempfile::tempdir().unwrap();
+    let running = TestLog::start(recover(dir.path(), &options(1 << 20), false).unwrap().1);
+    let mut shared = 0;
+    for index in 1..=ROUNDS {
+        running.handle.append_later(vec![record(1, index)]);
+        thread::sleep(Duration::from_micros(300));
+        running.handle.append(vec![record(2, index)]);
+        let first = running.synced.recv().unwrap();
+        if first.len() == 2 {
+            shared += 1;
+        } else {
+            assert_eq!(running.synced.recv().unwrap(), [LogPosition { shard: 2, index }]);
+        }
+    }
+    // A busy machine may pause this thread for longer than the delay.
+    assert!(shared > ROUNDS / 2, "only {shared} syncs were shared");
+}
+
+#[test]
+fn a_log_takes_little_space_until_it_is_used() {
+    let (dir, options) = (tempfile::tempdir().unwrap(), options(8 << 20));
+    let sizes_mib = || {
+        let segments = DirectoryImage::take(dir.path()).0;
+        segments.iter().map(|(_, content)| content.len() >> 20).filter(|size| *size > 0).collect::<Vec<_>>()
+    };
+    for index in 1..=2 {
+        TestLog::start(recover(dir.path(), &options, false).unwrap().1).append(records(index, 1));
+        assert!(sizes_mib().iter().all(|size| *size == 1), "{:?}", sizes_mib());
+    }
+    TestLog::start(recover(dir.path(), &options, false).unwrap().1).append(records(3, 10_000));
+    assert_eq!(sizes_mib().last(), Some(&8));
+    assert_eq!(entries_of(dir.path(), &options).len(), 10_002);
+}

@@ -321,6 +321,11 @@ impl TestCluster {
         is_idle && self.wire.lock().unwrap().is_empty()
     }
 
+    /// Runs a round of one node, without a sync and without passing on its messages.
+    pub(super) fn run_round(&mut self, number: NodeId) {
+        self.nodes.get_mut(&number).unwrap().task.round(self.now_ms);
+    }
+
     pub(super) fn step(&mut self) {
         for number in self.nodes.keys().copied().collect::<Vec<_>>() {
             let Some(node) = self.nodes.get_mut(&number) else { continue };
@@ -337,7 +342,7 @@ impl TestCluster {
                     QueueClientInput::Leader(leader, term) => {
                         self.leader_announced(number, leader, term);
                     }
-                    QueueClientInput::Link(..) | QueueClientInput::MaySend => {}
+                    QueueClientInput::Link(..) => {}
                 }
             }
         }
@@ -448,7 +453,8 @@ impl TestCluster {
     pub(super) fn checkpoint(&mut self, number: NodeId) {
         let (reply, mut done) = tokio::sync::oneshot::channel();
         self.send_input(number, GroupInput::Checkpoint(reply));
-        self.advance(20);
+        // A leader may first have to commit two entries, and each takes two steps of the clock here.
+        self.advance(40);
         done.try_recv().unwrap();
         self.nodes[&number].store.flush().unwrap();
         let (reply, mut done) = tokio::sync::oneshot::channel();

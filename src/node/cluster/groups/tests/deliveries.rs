@@ -144,3 +144,24 @@ fn acknowledgements_are_committed_without_a_timer_if_a_client_waits_for_them() {
         assert_eq!(session.sent.iter().all(|(pending, _)| *pending != number), is_awaited);
     }
 }
+
+/// The clock stands still, so only the commit of the first entry can release the second.
+#[test]
+fn publishes_that_arrive_during_a_commit_share_the_next_entry() {
+    let mut cluster = TestCluster::new();
+    let queue = cluster.declare("q");
+    let leader = cluster.leader();
+    let mut session = Session::new(leader);
+    session.request(&cluster, leader, queue, publish(&["first"]));
+    cluster.advance(500);
+    let before = cluster.status(leader).last_index;
+    for body in ["a", "b", "c", "d"] {
+        session.request(&cluster, leader, queue, publish(&[body]));
+        cluster.run_round(leader);
+        assert_eq!(cluster.status(leader).last_index, before + 1, "only the first is proposed at once");
+    }
+    (0..20).for_each(|_| cluster.step());
+    session.process_answers(&cluster);
+    assert!(session.sent.is_empty(), "all must be confirmed");
+    assert_eq!(cluster.status(leader).last_index, before + 2);
+}

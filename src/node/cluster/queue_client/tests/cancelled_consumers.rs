@@ -11,7 +11,6 @@ use crate::broker::channel::unacked::Settlement;
 use crate::broker::queue::{Delivery, DeliveryEntry, GetReply};
 use crate::node::base::inputs::{ClientInput, ShardInput};
 use crate::node::base::requests::{QueueRequest, QueueResponse, ReplyTo};
-use crate::node::cluster::queue_client::request_batching::ROUND_MS_MAX;
 use crate::node::cluster::queue_requests::{QueueHome, RequestBatch, Response};
 
 fn consume(test: &TestClient) -> Receiver<QueueResponse> {
@@ -203,7 +202,7 @@ fn deliveries_to_a_consumer_whose_cancel_timed_out_are_requeued() {
     test.round(0);
     test.sent_batches(2);
     test.answer(&sent, vec![delivery(), Response::Reply(3, QueueResponse::Done), Response::Done(2, 3)]);
-    test.round(ROUND_MS_MAX);
+    test.round(0);
     assert!(received(&test).is_empty());
     let requested = requests(&test);
     assert!(

@@ -24,7 +24,6 @@ use crate::node::base::ticket::{Origin, Ticket};
 use crate::node::cluster::inputs::{GroupInput, QueueClientInput};
 use crate::node::cluster::peer::LinkState;
 use crate::node::cluster::queue_client::QueueClient;
-use crate::node::cluster::queue_client::request_batching::ROUND_MS_MAX;
 use crate::node::cluster::queue_client::sender::BUSY_RETRY_MS;
 use crate::node::cluster::queue_requests::{QueueHome, RequestBatch, Response, ResponseBatch};
 
@@ -54,7 +53,7 @@ impl TestClient {
 
     pub(super) fn round(&mut self, later_ms: u64) {
         self.now_ms += later_ms;
-        self.queue_client.round(self.now_ms * 1000);
+        self.queue_client.round(self.now_ms);
     }
 
     pub(super) fn request(&self, input: ShardInput) {
@@ -135,7 +134,7 @@ fn requests_wait_while_the_link_is_busy() {
     test.announce_leader(2, 1);
     for id in 0..10 {
         test.publish(id..id + 1);
-        test.round(ROUND_MS_MAX);
+        test.round(0);
     }
     let sent = test.sent_batches(2);
     assert_eq!(sent.len(), BUSY_BATCHES);
@@ -232,7 +231,7 @@ fn a_message_for_a_cancelled_get_is_requeued() {
     let record = batch(0..1, true).records;
     let message = GetReply::Message { seq: 44, record, redelivered: false, requeues: 0, ready: 0 };
     test.answer(&sent, vec![Response::Reply(1, QueueResponse::Get(Some(message)))]);
-    test.round(ROUND_MS_MAX);
+    test.round(0);
     let QueueRequest::Settle { kind, .. } = test.sent_batches(2)[0].requests[0].operation.clone() else {
         panic!()
     };
@@ -329,7 +328,7 @@ fn commit(test: &TestClient) -> PendingResponse {
 
 /// The clock stands still and the leader never answers, so only requests that wait for nothing are sent.
 #[test]
-fn no_awaited_request_waits_for_a_round_of_acknowledgements() {
+fn no_request_waits_for_earlier_ones() {
     fn ack() -> ShardInput {
         let settle = QueueRequest::Settle { consumer: 8, kind: Settlement::Ack, ranges: vec![(5, 1)] };
         ShardInput::Request(QUEUE, settle, ReplyTo::None)
@@ -339,7 +338,7 @@ fn no_awaited_request_waits_for_a_round_of_acknowledgements() {
         test.announce_leader(2, 1);
         test.round(0);
         test.request(ack());
-        test.round(ROUND_MS_MAX);
+        test.round(0);
         let acks = test.sent_batches(2).pop().unwrap();
         assert!(acks.requests.len() == 1 && !acks.is_awaited);
         let (reply_to, _response) = ReplyTo::requester();
@@ -354,6 +353,11 @@ fn no_awaited_request_waits_for_a_round_of_acknowledgements() {
         let sent: Vec<_> =
             test.sent_batches(2).iter().map(|sent| (sent.requests.len(), sent.is_awaited)).collect();
         assert_eq!(sent, [(1, true)], "{kind}");
+        for number in 1..5 {
+            test.publish(number..number + 1);
+            test.round(0);
+            assert_eq!(test.sent_batches(2).len(), 1, "{kind}");
+        }
     }
 }
 
@@ -367,7 +371,7 @@ fn a_commit_is_repeated_under_its_number_and_gets_the_result_that_the_group_reme
         test.round(0);
         test.sent_batches(2);
         test.announce_leader(2, 2);
-        test.round(ROUND_MS_MAX);
+        test.round(0);
         let sent = test.sent_batches(2).remove(0);
         assert!(sent.first_number == 1 && sent.requests[0].operation.effective_commit().is_some());
         assert!(answer.get().is_none());

@@ -400,6 +400,7 @@ fn the_next_leader_learns_which_deliveries_the_clients_still_have() {
         ReplyTo::None,
     ));
     test.round(0);
+    test.sent_batches(2);
     for (leader, term) in [(3, 2), (2, 3)] {
         test.announce_leader(leader, term);
         test.round(0);

@@ -11,7 +11,6 @@ use crate::broker::channel::unacked::Settlement;
 use crate::broker::queue::{ConsumerId, ConsumerSpec, Delivery, DeliveryEntry, SharedPrefetch};
 use crate::node::base::inputs::{ClientInput, ShardInput};
 use crate::node::base::requests::{QueueRequest, QueueResponse, ReplyTo};
-use crate::node::cluster::queue_client::request_batching::ROUND_MS_MAX;
 use crate::node::cluster::queue_requests::{QueueHome, RequestBatch, Response};
 
 /// Creates the confirmed consumers 7 and 8 on a channel with this limit. Also returns the batch that
@@ -68,7 +67,7 @@ fn received(test: &TestClient) -> Vec<(ConsumerId, u64)> {
 }
 
 fn requested(test: &mut TestClient) -> Vec<QueueRequest> {
-    test.round(ROUND_MS_MAX);
+    test.round(0);
     test.sent_batches(2).into_iter().flat_map(|sent| sent.requests).map(|request| request.operation).collect()
 }
 

@@ -253,7 +253,7 @@ impl TestGroup {
 
     pub(in crate::node::cluster) fn round(&mut self) {
         self.now_ms += 1;
-        self.queue_client.round(self.now_ms * 1000);
+        self.queue_client.round(self.now_ms);
         let mut received = Vec::new();
         self.client.mailbox.take(&mut received);
         for input in received {
