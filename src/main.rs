@@ -128,6 +128,9 @@ fn run(command: Command) -> Result<(), CliError> {
 }
 
 fn run_server(server: ServerArgs) -> Result<(), String> {
+    // With pages of 2 MiB, the allocator's partly used pages double the resident memory of a busy broker.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
     let (config, effective) = settings::for_server(&server)?;
     let logging = Arc::new(logging::start(&config)?);
     rabbitmq::warn_about_ignored_settings(server.acts_as_rabbitmq);

@@ -121,7 +121,7 @@ fn a_backlog_of_5_million_with_parked_messages_takes_constant_memory() {
     /// In memory, the backlog would take more than 300 MiB.
     const GROWTH_MIB_MAX: u64 = 60;
     let _alone = alone();
-    let Some(broker) = Broker::without_huge_pages(crate::resources::memory::CONFIG) else { return };
+    let Some(broker) = Broker::own_with(crate::resources::memory::CONFIG) else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     declare(ch).ok();

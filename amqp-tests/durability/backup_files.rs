@@ -257,7 +257,7 @@ fn a_large_queue_needs_little_memory() {
     let _alone = alone();
     let megabytes: u32 =
         std::env::var("WARREN_BACKUP_MB").map_or(400, |text| text.parse().expect("a number"));
-    let Some(mut old) = Broker::without_huge_pages(CONFIG) else { return };
+    let Some(mut old) = Broker::own_with(CONFIG) else { return };
     let (conn, mut dice) = (old.connect(), Dice(9));
     let ch = confirming(&conn, 1);
     ch.queue_declare("q").durable().ok();
@@ -282,7 +282,7 @@ fn a_large_queue_needs_little_memory() {
     check("backup", &old);
     old.kill();
     drop(old);
-    let Some(new) = Broker::without_huge_pages(CONFIG) else { return };
+    let Some(new) = Broker::own_with(CONFIG) else { return };
     check("restore", &new);
     assert_eq!(new.connect().channel(1).counts("q").0, megabytes * 1000);
 }

@@ -459,7 +459,7 @@ fn a_million_half_messages_need_little_memory_and_hardly_delay_the_start() {
     /// Two seconds. Processor time depends less on other tests than the duration does.
     const START_TICKS_MAX: u64 = 200;
     let _alone = alone();
-    let Some(mut broker) = Broker::without_huge_pages(crate::resources::memory::CONFIG) else { return };
+    let Some(mut broker) = Broker::own_with(crate::resources::memory::CONFIG) else { return };
     let conn = broker.connect();
     shop(conn.channel(1), "topic", HOUR_MS, HOUR_MS).ok();
     bind_new(conn.channel(2), "q", "classic", "shop");

@@ -20,7 +20,7 @@ pub(crate) const CONFIG: &str = "[memory]\nmessages_bytes = 8388608\n\
 #[test]
 fn a_backlog_larger_than_memory_is_delivered_in_order() {
     let _alone = alone();
-    let Some(broker) = Broker::without_huge_pages(CONFIG) else { return };
+    let Some(broker) = Broker::own_with(CONFIG) else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     ch.queue_declare("backlog").durable().ok();

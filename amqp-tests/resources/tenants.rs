@@ -65,7 +65,7 @@ const WORKLOADS: [(&str, Workload); 17] = [
 fn one_user_does_not_stop_the_others() {
     let _alone = alone();
     for (name, workload) in WORKLOADS {
-        let Some(broker) = Broker::without_huge_pages(CONFIG) else { return };
+        let Some(broker) = Broker::own_with(CONFIG) else { return };
         let api = HttpApi::of(&broker);
         let dial = create_tenant(&broker, &api);
         let idle = measure(&broker, || std::thread::sleep(IDLE_DURATION), || {});
@@ -225,7 +225,7 @@ fn open_transactions(tenant: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
 #[test]
 fn a_slow_large_message_arrives_while_another_user_fills_the_memory() {
     let _alone = alone();
-    let Some(broker) = Broker::without_huge_pages(CONFIG) else { return };
+    let Some(broker) = Broker::own_with(CONFIG) else { return };
     let api = HttpApi::of(&broker);
     let dial = create_tenant(&broker, &api);
     let tenant_conn = dial.open();

@@ -5,12 +5,12 @@
 //! it. `WARREN_TEST_BIN` selects another program to start.
 
 use std::fs::File;
+
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::sync::OnceLock;
-use std::sync::mpsc;
+use std::sync::{OnceLock, mpsc};
 use std::time::Duration;
 
 use tempfile::TempDir;
@@ -116,16 +116,6 @@ impl Broker {
             let mut command = Command::new("sh");
             command.args(["-c", "ulimit $0 && exec \"$@\"", limit]).arg(program());
             Self::start_command(command, ANY_PORT, SMALL_LOG)
-        })
-    }
-
-    /// Starts a broker without huge pages. A huge page stays resident while a few of its bytes are in use, so
-    /// memory use would depend on the system's settings.
-    pub(crate) fn without_huge_pages(config: &str) -> Option<Self> {
-        Self::may_start().then(|| {
-            let mut command = Command::new(program());
-            command.env("MIMALLOC_ALLOW_THP", "0");
-            Self::start_command(command, ANY_PORT, config)
         })
     }
 

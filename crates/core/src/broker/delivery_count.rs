@@ -16,7 +16,7 @@ pub fn header_with_count(header: &[u8], requeues: u32) -> Option<Vec<u8>> {
 #[cold]
 fn rewrite_header(header: &[u8], requeues: u32) -> Option<Vec<u8>> {
     let mut out = Vec::new();
-    properties::with_integer_header(header, X_DELIVERY_COUNT, requeues.into(), &mut out).map(|_| out)
+    properties::with_integer_header(header, X_DELIVERY_COUNT, requeues.into(), &mut out).map(|()| out)
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! The broker as pure state machines: they receive commands, return effects, and get the time as an argument.
 //!
 //! - [`batch`]: record format of messages
-//! - [`delivery_templates`]: cache for records that differ only in their bodies
 //! - [`topology`], [`exchange`], [`arguments`]: declarations and routing
 //! - [`policy`]: settings for queues and exchanges by name
 //! - [`rights`]: permissions of users
@@ -26,7 +25,6 @@ pub mod dead_letter;
 pub mod deduplication;
 pub mod delay;
 pub mod delivery_count;
-pub mod delivery_templates;
 pub mod exchange;
 pub mod exit;
 pub mod ids;

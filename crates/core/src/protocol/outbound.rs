@@ -5,9 +5,8 @@ use std::collections::VecDeque;
 use amq_protocol::protocol::AMQPClass;
 use bytes::Bytes;
 
-use super::frame::{self, BODY, END, HEAD_LENGTH, HEADER, METHOD, OVERHEAD};
+use super::frame::{self, BODY, END, HEADER, METHOD, OVERHEAD};
 use super::method::put_method;
-use super::properties::SIZE_OFFSET;
 use super::reply_code::ReplyCode;
 use super::wire::{put_short_str, put_u16, short};
 
@@ -39,18 +38,6 @@ enum QueuedPart {
         channel: u16,
         rest: Bytes,
     },
-}
-
-/// Position of a delivery in the buffer. Deliveries that differ only in delivery tag and body are copied from
-/// it.
-#[derive(Clone, Copy, Debug)]
-pub struct WrittenDelivery {
-    /// Offset of the delivery in the buffer.
-    offset: usize,
-    /// Offsets from the start of the delivery: the delivery tag, the body size in the header, and the body.
-    tag_offset: usize,
-    body_size_offset: usize,
-    body_offset: usize,
 }
 
 impl Outbound {
@@ -153,8 +140,7 @@ impl Outbound {
         put_method(&mut self.buf, channel, method);
     }
 
-    /// Writes `basic.deliver` with its content; `header` is an unmodified content header payload. Returns the
-    /// position for [`Self::copy_delivery`] if the body fits one frame.
+    /// Writes `basic.deliver` with its content; `header` is an unmodified content header payload.
     #[expect(clippy::too_many_arguments, reason = "they are the fields of the method")]
     #[inline]
     pub fn deliver(
@@ -167,8 +153,7 @@ impl Outbound {
         routing_key: &[u8],
         header: &[u8],
         body: &[u8],
-    ) -> Option<WrittenDelivery> {
-        let offset = self.buf.len();
+    ) {
         let (consumer_tag, tag_length) = short(consumer_tag);
         let (exchange, exchange_length) = short(exchange);
         let (routing_key, key_length) = short(routing_key);
@@ -184,44 +169,6 @@ impl Outbound {
         self.buf.push(key_length);
         self.buf.extend_from_slice(routing_key);
         self.content(channel, header, body);
-        let header_at = OVERHEAD + size + HEAD_LENGTH;
-        (1..=self.body_max).contains(&body.len()).then_some(WrittenDelivery {
-            offset,
-            tag_offset: HEAD_LENGTH + 4 + 1 + consumer_tag.len(),
-            body_size_offset: header_at + SIZE_OFFSET,
-            body_offset: header_at + header.len() + OVERHEAD,
-        })
-    }
-
-    /// Writes a delivery that differs from an earlier one only in delivery tag and body. Returns false and
-    /// writes nothing if it cannot be copied. The buffer must not have been drained since.
-    #[inline]
-    pub fn copy_delivery(&mut self, last: WrittenDelivery, delivery_tag: u64, body: &[u8]) -> bool {
-        let front = last.offset..last.offset + last.body_offset;
-        if body.is_empty() || body.len() > self.body_max || front.end > self.buf.len() {
-            return false;
-        }
-        let start = self.buf.len();
-        self.buf.reserve(front.len() + body.len() + 1);
-        self.buf.extend_from_within(front);
-        if let Some(written) = self.buf.get_mut(start..) {
-            overwrite(written, last.tag_offset, delivery_tag.to_be_bytes());
-            overwrite(written, last.body_size_offset, (body.len() as u64).to_be_bytes());
-            overwrite(written, last.body_offset - 4, length(body.len()));
-        }
-        self.buf.extend_from_slice(body);
-        self.buf.push(END);
-        true
-    }
-
-    /// Overwrites an integer in the content header that [`Self::copy_delivery`] has just written. `bytes_after` of
-    /// the header follow the integer.
-    #[inline]
-    pub fn overwrite_in_header(&mut self, bytes_after: usize, body: &[u8], value: u64) {
-        let distance = size_of::<u64>() + bytes_after + OVERHEAD + body.len() + 1;
-        if let Some(offset) = self.buf.len().checked_sub(distance) {
-            overwrite(&mut self.buf, offset, value.to_be_bytes());
-        }
     }
 
     /// Writes `basic.get-ok` with its content; `message_count` is the number of messages that remain ready.
@@ -376,13 +323,6 @@ impl Outbound {
     }
 }
 
-#[inline]
-fn overwrite<const N: usize>(bytes: &mut [u8], at: usize, value: [u8; N]) {
-    if let Some(field) = bytes.get_mut(at..).and_then(|rest| rest.first_chunk_mut()) {
-        *field = value;
-    }
-}
-
 /// Encodes a part of a body as body frames.
 fn body_frames(channel: u16, piece: &[u8], body_max: usize) -> Vec<u8> {
     let mut out = Vec::with_capacity(piece.len() + OVERHEAD * piece.len().div_ceil(body_max));
@@ -479,29 +419,6 @@ mod tests {
         };
         assert_eq!(method_of(&frames), AMQPClass::Basic(basic::AMQPMethod::Deliver(deliver)));
         assert_eq!(frames[1..], [(HEADER, CONTENT_HEADER.to_vec()), (BODY, b"abc".to_vec())]);
-    }
-
-    #[test]
-    fn a_copied_delivery_equals_a_newly_encoded_one() {
-        let (mut copying, mut whole) = (Outbound::new(4096), Outbound::new(4096));
-        let header = |body: &[u8]| [&[0, 60, 0, 0], &(body.len() as u64).to_be_bytes()[..], &[0, 0]].concat();
-        let mut last = None;
-        for (tag, length) in [1, 16, 0, 300, 4088, 4089, 16, 0, 5].into_iter().enumerate() {
-            let (tag, body) = (tag as u64, vec![7; length]);
-            let deliver =
-                |out: &mut Outbound| out.deliver(9, b"tag", tag, false, b"x", b"k", &header(&body), &body);
-            if !last.is_some_and(|last| copying.copy_delivery(last, tag, &body)) {
-                assert!(last.is_none() || !(1..=4088).contains(&length));
-                last = deliver(&mut copying);
-            }
-            deliver(&mut whole);
-            assert!(copying.buf == whole.buf, "a body of {length} bytes is delivered differently");
-        }
-        copying.buf.clear();
-        assert!(
-            last.is_some_and(|last| !copying.copy_delivery(last, 1, b"x")),
-            "the last delivery is no longer in the buffer"
-        );
     }
 
     #[test]

@@ -228,13 +228,8 @@ pub fn headers(header_payload: &[u8]) -> &[u8] {
 }
 
 /// Writes a content header payload to `out` whose last header is this 64-bit integer. It replaces one of the same
-/// name. Returns the number of bytes after the integer, or `None` if the payload is damaged.
-pub fn with_integer_header(
-    header_payload: &[u8],
-    name: &[u8],
-    value: u64,
-    out: &mut Vec<u8>,
-) -> Option<usize> {
+/// name. Returns `None` if the payload is damaged.
+pub fn with_integer_header(header_payload: &[u8], name: &[u8], value: u64, out: &mut Vec<u8>) -> Option<()> {
     rewrite_headers(header_payload, out, |headers, out| {
         table::put_without(out, headers, name);
         put_short_str(out, name);
@@ -243,13 +238,13 @@ pub fn with_integer_header(
     })
 }
 
-/// Writes a content header payload to `out` with the headers that `put` appends; it gets the old ones. Returns the
-/// number of bytes after the headers.
+/// Writes a content header payload to `out` with the headers that `put` appends; it gets the old ones. Returns `None`
+/// if the payload is damaged.
 fn rewrite_headers(
     header_payload: &[u8],
     out: &mut Vec<u8>,
     put: impl FnOnce(&[u8], &mut Vec<u8>),
-) -> Option<usize> {
+) -> Option<()> {
     let (before, headers, after) = split_at_headers(header_payload)?;
     out.clear();
     out.extend_from_slice(before);
@@ -260,7 +255,7 @@ fn rewrite_headers(
     let length = u32::try_from(out.len() - start).ok()?;
     out.get_mut(before.len()..start)?.copy_from_slice(&length.to_be_bytes());
     out.extend_from_slice(after);
-    Some(after.len())
+    Some(())
 }
 
 /// Returns a content header payload without the headers that `is_dropped` selects by name, and with the raw table

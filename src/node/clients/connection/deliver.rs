@@ -6,7 +6,6 @@ use super::timeouts::AckTimeouts;
 use crate::broker::arguments::OFFSET;
 use crate::broker::channel::consumers::ChannelConsumer;
 use crate::broker::channel::unacked::DeliverySource;
-use crate::broker::delivery_templates::{DeliveryTemplate, DeliveryTemplates};
 use crate::broker::maps::Map;
 use crate::broker::queue::{ConsumerId, Delivery};
 use crate::broker::{batch, delivery_count};
@@ -55,7 +54,6 @@ impl Consumers {
         let initial_timeout_ms = Some(consumer.initial_timeout_ms).filter(|_| !consumer.no_ack);
         let queued_before = context.output.begin_deliveries();
         let (mut bytes, mut redelivered) = (0, 0);
-        let mut templates = DeliveryTemplates::default();
         let mut stream_header = Vec::new();
         for entry in &delivery.entries {
             let record = usize::try_from(entry.offset).ok().and_then(|offset| delivery.data.get(offset..));
@@ -64,57 +62,33 @@ impl Consumers {
                 Some(source) => channel.unacked.deliver(source, entry.seq),
                 None => channel.unacked.next_tag(),
             };
-            let is_first = !entry.redelivered && entry.requeues == 0;
-            if is_first
-                && let Some(((template, after_offset), body, length)) = templates.find(record)
-                && body.len() < LARGE_BODY_BYTES
-                && context.output.frames.copy_delivery(template, tag, body)
-            {
-                if is_stream {
-                    context.output.frames.overwrite_in_header(after_offset, body, entry.seq);
-                }
-                bytes += length as u64;
-                continue;
-            }
             let Some((message, length)) = batch::read(record) else {
                 debug_assert!(false, "deliveries contain complete records");
                 continue;
             };
             let header = delivery_count::header_with_count(message.header, entry.requeues.into());
-            let with_offset = || {
-                properties::with_integer_header(
+            let has_offset = is_stream
+                && properties::with_integer_header(
                     message.header,
                     OFFSET.as_bytes(),
                     entry.seq,
                     &mut stream_header,
                 )
-            };
-            let after_offset = is_stream.then(with_offset).flatten();
+                .is_some();
             let is_redelivered = entry.redelivered || message.may_be_duplicate;
             let is_large = message.body.len() >= LARGE_BODY_BYTES;
-            let written = context.output.frames.deliver(
+            context.output.frames.deliver(
                 number,
                 &consumer.tag,
                 tag,
                 is_redelivered,
                 message.exchange,
                 message.routing_key,
-                if after_offset.is_some() {
-                    &stream_header
-                } else {
-                    header.as_deref().unwrap_or(message.header)
-                },
+                if has_offset { &stream_header } else { header.as_deref().unwrap_or(message.header) },
                 if is_large { &[] } else { message.body },
             );
             if is_large {
                 context.output.frames.queue_large_body(number, delivery.data.slice_ref(message.body));
-                templates = DeliveryTemplates::default();
-            } else if is_first
-                && !is_redelivered
-                && delivery.entries.len() > 1
-                && let Some((written, template)) = written.zip(DeliveryTemplate::new(record, &message))
-            {
-                templates.insert(template, (written, after_offset.unwrap_or(0)));
             }
             bytes += length as u64;
             redelivered += u64::from(is_redelivered);

@@ -226,6 +226,10 @@ impl Client {
         if self.has_unhandled_inputs || !self.session.may_read() || self.is_socket_ended {
             return;
         }
+        // Most turns are for a delivery or a confirm, and need no buffer.
+        if poll_fn(|cx| Poll::Ready(self.socket.poll_read_ready(cx).is_pending())).await {
+            return self.release_read_buffer();
+        }
         self.read.drain(..self.consumed);
         self.consumed = 0;
         self.read.reserve(self.read_bytes);
@@ -243,9 +247,12 @@ impl Client {
                 self.handle_inputs().await;
             }
         }
+        self.release_read_buffer();
+    }
+
+    /// Allocating a new buffer is cheap, while thousands of idle connections would keep thousands of buffers.
+    fn release_read_buffer(&mut self) {
         if self.consumed == self.read.len() && self.read_bytes == READ_BYTES_MIN {
-            // Allocating a new buffer is cheap, while thousands of idle connections would keep thousands of
-            // buffers.
             self.read = Vec::new();
             self.consumed = 0;
         }
@@ -323,6 +330,7 @@ impl Client {
             match self.inbound.next(bytes) {
                 Ok(step) => {
                     let consumed = step.consumed;
+                    self.session.publisher.expect_more(consumed < bytes.len());
                     match step.input {
                         Some(input) if self.session.connection.is_passed_through(&input) => {
                             let (channel, cause) = (input.channel(), input.method_id());

@@ -135,9 +135,9 @@ impl Session {
             self.token_expires_at_ms(),
         ];
         let clock = &self.context.shared.clock;
-        let first = times_ms.into_iter().flatten().min().map(|at_ms| clock.instant_of(at_ms));
-        let first_steady = steady_times_ms.into_iter().flatten().min();
-        first.into_iter().chain(first_steady.map(|at_ms| clock.instant_of_steady(at_ms))).min()
+        let first =
+            times_ms.into_iter().flatten().min().map(|at_ms| at_ms.saturating_sub(clock.advanced_ms()));
+        steady_times_ms.into_iter().flatten().chain(first).min().map(|at_ms| clock.instant_of_steady(at_ms))
     }
 
     pub(super) fn check_timeouts(&mut self) {

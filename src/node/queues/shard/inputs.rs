@@ -1,6 +1,5 @@
 //! Requests to a shard.
 
-use std::hint::black_box;
 use std::sync::Arc;
 use std::vec::Drain;
 
@@ -28,8 +27,6 @@ const QUEUES_PER_ROUND: usize = 512;
 /// Each input counts as this many messages in addition to its own, so that a publish to thousands of queues does not
 /// delay other connections.
 const INPUT_COST_MESSAGES: usize = 16;
-/// Number of inputs whose queues are loaded into the processor's cache together.
-const PREFETCHED_INPUTS: usize = 32;
 
 /// An entry of the work list for changed settings.
 pub(super) enum Reconfiguration {
@@ -54,9 +51,6 @@ impl Shard {
         now_ms: u64,
     ) {
         while messages_left > 0 && inputs.len() > 0 {
-            if inputs.len().is_multiple_of(PREFETCHED_INPUTS) {
-                self.prefetch(inputs.as_slice());
-            }
             let Some(input) = inputs.next() else { return };
             messages_left = messages_left.saturating_sub(INPUT_COST_MESSAGES + input.message_count());
             let Some(((id, exit), first)) = finished_transfer(&input) else {
@@ -70,22 +64,6 @@ impl Shard {
             inputs.by_ref().take(count).for_each(drop);
             messages_left -= count * INPUT_COST_MESSAGES;
             self.settle_transferred(id, seqs, exit, now_ms);
-        }
-    }
-
-    /// Loads what the next inputs need into the processor's cache. With thousands of queues, a shard otherwise waits for
-    /// one read from memory after the other. Each loop is short, so that the reads for different queues overlap.
-    fn prefetch(&self, inputs: &[ShardInput]) {
-        let mut queues = [None; PREFETCHED_INPUTS];
-        for (queue, input) in queues.iter_mut().zip(inputs) {
-            if let ShardInput::Request(id, ..) = input {
-                *queue = self.slots.get(id).map(|slot| &*slot.queue);
-            }
-        }
-        queues.iter().flatten().for_each(|queue| queue.prefetch());
-        let consumers = queues.map(|queue| queue.and_then(Queue::next_consumer));
-        for consumer in consumers.iter().flatten() {
-            black_box(self.consumers.contains_key(consumer));
         }
     }
 

@@ -428,14 +428,6 @@ impl QueueConsumers {
         }
     }
 
-    /// Returns the consumer whose turn it is, whether it has capacity or not.
-    pub(super) fn first_in_turn(&self) -> Option<ConsumerId> {
-        let consumer = self.slots.get(self.turns.first()?)?.as_ref()?;
-        // The caller prefetches what a delivery needs.
-        std::hint::black_box(consumer.window_bytes);
-        Some(consumer.spec.id)
-    }
-
     /// Assigns messages until there are none left or no consumer has capacity. A consumer without others of
     /// the same priority receives as many as possible at once. Adds the slots that received messages to
     /// `served`.

@@ -256,24 +256,6 @@ impl Queue {
         self.consumers.active()
     }
 
-    /// Returns the consumer whose turn it is.
-    #[must_use]
-    pub fn next_consumer(&self) -> Option<ConsumerId> {
-        self.consumers.first_in_turn()
-    }
-
-    /// Reads what each command needs, so that it is in the processor's cache. Has no other effect.
-    pub fn prefetch(&self) {
-        let last = self.states.lanes().get(0).segments().back();
-        // These fields may be in different cache lines.
-        let last = last.map(|last| (last.first(), last.span(), last.bytes().len()));
-        let timers = (self.due_loading.next_load_ms(&self.states), self.states.retries().len());
-        let states = (self.states.ready(), self.states.withheld().len(), self.states.requeued().is_empty());
-        let counts =
-            (self.counters.messages.publish, self.hot_bytes(), self.id_bytes(), self.consumers.len());
-        std::hint::black_box((last, timers, states, counts, self.has_features(), self.is_enforcing_limits));
-    }
-
     /// Returns the message counters since the queue was created or recovered.
     #[must_use]
     pub fn message_counts(&self) -> MessageCounts {

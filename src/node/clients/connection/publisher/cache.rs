@@ -33,6 +33,9 @@ pub(super) struct PublishCache {
     loss: u32,
     /// Publishes since one was last cached.
     skipped: u32,
+    /// More input has arrived behind the current publish. A client that sends one message at a time would save far less
+    /// than its system calls cost, and hundreds of such clients would each fill a cache.
+    has_more_input: bool,
 }
 
 /// Properties shared by all publishes that match a template.
@@ -54,14 +57,21 @@ impl PublishCache {
     /// Removes all cached publishes.
     pub(super) fn clear(&mut self) {
         if !self.publishes.is_empty() {
-            let Self { loss, skipped, .. } = *self;
-            *self = Self { loss, skipped, ..Self::default() };
+            let Self { loss, skipped, has_more_input, .. } = *self;
+            *self = Self { loss, skipped, has_more_input, ..Self::default() };
         }
         self.pending = None;
     }
 
+    pub(super) fn expect_more(&mut self, has_more_input: bool) {
+        self.has_more_input = has_more_input;
+    }
+
     /// Whether caching the next publish is likely to pay off.
     fn is_worth_learning(&mut self) -> bool {
+        if !self.has_more_input {
+            return false;
+        }
         if self.loss < LOSS_MAX {
             return true;
         }

@@ -175,6 +175,12 @@ impl Publisher {
         self.cache.clear();
     }
 
+    /// Notes whether more input has arrived behind the next publish. Only such publishes are cached.
+    #[inline]
+    pub(super) fn expect_more(&mut self, has_more_input: bool) {
+        self.cache.expect_more(has_more_input);
+    }
+
     /// Adds the last publish to the cache if it has a template.
     #[inline]
     pub(super) fn learn(&mut self, template: impl FnOnce() -> Option<FrameTemplate>) {
