@@ -148,10 +148,11 @@ run_biome() {
 }
 
 # Starts the built broker on free ports, with data and log in the folder $1, and waits until it is listening. Sets broker
-# (the process ID), address and management.
+# (the process ID), address and management. Further arguments are a command that executes the broker, such as taskset.
 start_broker() {
-    "$CARGO_TARGET_DIR/release/warren" server --bind 127.0.0.1:0 --management-bind 127.0.0.1:0 --metrics-bind 127.0.0.1:0 \
-        --data-dir "$1/data" --log warn \
+    : >"$1/broker.log"
+    "${@:2}" "$CARGO_TARGET_DIR/release/warren" server --bind 127.0.0.1:0 --management-bind 127.0.0.1:0 \
+        --metrics-bind 127.0.0.1:0 --data-dir "$1/data" --log warn \
         >"$1/broker.log" 2>&1 &
     broker=$!
     for _ in $(seq 300); do

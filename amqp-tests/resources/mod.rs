@@ -3,6 +3,7 @@
 pub(crate) mod alarms;
 mod backpressure;
 mod boundary_values;
+mod costs;
 mod load;
 pub(crate) mod memory;
 mod overload;

@@ -38,11 +38,13 @@ use meter::Meter;
 use outcome::Outcome;
 pub use relay::{Faults, Relay};
 use scenario::Target;
+use scenario::application::ApplicationOptions;
 use scenario::backlog::BacklogOptions;
 use scenario::confirm_latency::ConfirmLatencyOptions;
 use scenario::declare::DeclareOptions;
 use scenario::delays::DelaysOptions;
 use scenario::idle::IdleOptions;
+use scenario::rpc::RpcOptions;
 use scenario::throughput::{LatencyOptions, ThroughputOptions};
 use suite::SuiteOptions;
 use uri::Uri;
@@ -52,6 +54,9 @@ type Result<T> = std::result::Result<T, String>;
 
 const EXAMPLES: &str = "\
 Examples:
+  warren perf suite --only applications --pid $(pgrep -f 'warren server')
+  warren perf application -P 50 -C 5 --persistent --confirm 1
+  warren perf application --quorum --confirm 1 --uri amqp://node1 --uri amqp://node2 --uri amqp://node3
   warren perf throughput --pid $(pgrep -f 'warren server')
   warren perf throughput --size 1024 --durable --persistent --confirm 1000 --manual-ack
   warren perf throughput --exchange topic -P 2 -C 4 -Q 10 --fanout 2 --keys 100
@@ -78,12 +83,14 @@ pub struct Arguments {
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Options of all scenarios")]
 struct Common {
-    /// AMQP address of the broker: amqp://USER:PASSWORD@HOST:PORT/VHOST
+    /// AMQP address of the broker: amqp://USER:PASSWORD@HOST:PORT/VHOST. Repeat it for the nodes of a cluster;
+    /// producers and consumers connect to them in turn
     #[arg(long, global = true, value_name = "URI", default_value = "amqp://guest:guest@127.0.0.1:5672/%2f")]
-    uri: Uri,
-    /// Process ID of the broker, to report its CPU time and memory (Linux, same machine)
+    uri: Vec<Uri>,
+    /// Process ID of the broker, to report its CPU time and memory (Linux, same machine); repeat it for
+    /// the sum of several nodes
     #[arg(long, global = true, value_name = "PID")]
-    pid: Option<u32>,
+    pid: Vec<u32>,
     /// Output format
     #[arg(long, short, global = true, value_enum, default_value = "text")]
     output: OutputFormat,
@@ -105,6 +112,8 @@ enum OutputFormat {
 
 #[derive(Subcommand, Clone, Debug)]
 enum Scenario {
+    Application(ApplicationOptions),
+    Rpc(RpcOptions),
     Throughput(ThroughputOptions),
     Latency(LatencyOptions),
     ConfirmLatency(ConfirmLatencyOptions),
@@ -151,10 +160,12 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<()> {
 
 impl Common {
     fn target(&self) -> Target {
-        let meter = self.pid.map_or(Meter::None, Meter::Process);
+        let (uri, other_nodes) =
+            self.uri.split_first().unwrap_or_else(|| unreachable!("--uri has a default"));
         Target {
-            uri: self.uri.clone(),
-            meter,
+            uri: uri.clone(),
+            other_nodes: other_nodes.to_vec(),
+            meter: Meter::of(&self.pid),
             timeout_ns: self.timeout.saturating_mul(1_000_000_000),
             idle_timeout_ns: self.idle_timeout.saturating_mul(1_000_000_000),
         }
@@ -164,6 +175,8 @@ impl Common {
 impl Scenario {
     fn name(&self) -> &'static str {
         match self {
+            Self::Application(_) => "application",
+            Self::Rpc(_) => "rpc",
             Self::Throughput(_) => "throughput",
             Self::Latency(_) => "latency",
             Self::ConfirmLatency(_) => "confirm-latency",
@@ -178,6 +191,8 @@ impl Scenario {
 
     fn measure(&self, target: &Target) -> Result<Outcome> {
         match self {
+            Self::Application(options) => options.run(target),
+            Self::Rpc(options) => options.run(target),
             Self::Throughput(options) => options.run(target),
             Self::Latency(options) => options.run(target),
             Self::ConfirmLatency(options) => options.run(target),

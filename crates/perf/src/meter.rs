@@ -12,7 +12,8 @@ const PAGE: u64 = 4096;
 #[derive(Clone)]
 pub(crate) enum Meter {
     None,
-    Process(u32),
+    /// The nodes of a broker.
+    Processes(Vec<u32>),
     /// The threads of the relay. Its memory belongs to this process.
     Relay(Relay),
 }
@@ -25,10 +26,16 @@ pub(crate) struct Usage {
 }
 
 impl Meter {
+    pub(crate) fn of(pids: &[u32]) -> Self {
+        if pids.is_empty() { Self::None } else { Self::Processes(pids.to_vec()) }
+    }
+
     pub(crate) fn read(&self) -> Option<Usage> {
         match self {
             Self::None => None,
-            Self::Process(pid) => process(*pid),
+            Self::Processes(pids) => pids.iter().try_fold(Usage { cpu_ns: 0, rss: 0 }, |sum, pid| {
+                process(*pid).map(|one| Usage { cpu_ns: sum.cpu_ns + one.cpu_ns, rss: sum.rss + one.rss })
+            }),
             Self::Relay(relay) => Some(Usage { cpu_ns: relay.cpu_ns(), rss: 0 }),
         }
     }

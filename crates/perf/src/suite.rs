@@ -5,13 +5,12 @@ use std::io::Write;
 
 use clap::{Args, FromArgMatches, Subcommand};
 
-use crate::Result;
 use crate::meter::Meter;
 use crate::outcome::{Outcome, number};
 use crate::relay::{Faults, Relay};
 use crate::scenario::Target;
 use crate::uri::Uri;
-use crate::{Common, OutputFormat, Scenario, write_line};
+use crate::{Common, OutputFormat, Result, Scenario, write_line};
 
 /// Runs a set of scenarios and prints one table
 ///
@@ -21,12 +20,15 @@ use crate::{Common, OutputFormat, Scenario, write_line};
 /// figures need a broker that was just started.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct SuiteOptions {
-    /// Run only these scenarios; comma-separated names from --list
+    /// Run only these scenarios; comma-separated names from --list, or the groups "applications" and "bulk"
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     only: Vec<String>,
     /// Short runs that only check that everything works
     #[arg(long)]
     quick: bool,
+    /// Use quorum queues in the scenarios of applications
+    #[arg(long)]
+    quorum: bool,
     /// Print the names and options of the scenarios without running them
     #[arg(long)]
     list: bool,
@@ -60,8 +62,17 @@ const fn load(name: &'static str, options: &'static str) -> Case {
     case(name, options, "--duration 5", "--duration 1 --warmup 0.3")
 }
 
-/// Scenarios that measure memory come first.
-const CASES: [Case; 18] = [
+/// Applications come first. Among the others, those that measure memory do.
+const CASES: [Case; 27] = [
+    load("events", "application --prefetch 20"),
+    load("durable", "application -P 4 -C 4 -Q 4 --persistent --confirm 100"),
+    load("workers", "application -C 10 --prefetch 1 --persistent --confirm 100 --in-flight 200"),
+    load("await-1", "application --persistent --confirm 1"),
+    load("await-50", "application -P 50 -C 5 --persistent --confirm 1"),
+    load("fleet", "application -P 300 -C 100 -Q 50 --rate 2000 --prefetch 10"),
+    load("quiet", "application -P 10 -C 10 -Q 5 --rate 500 --persistent --confirm 1"),
+    load("rpc", "rpc"),
+    load("rpc-50", "rpc -P 50 -C 5"),
     case("idle", "idle", "-n 5000 --hold 5", "-n 100 --hold 1"),
     case("declare", "declare", "-n 100000", "-n 1000"),
     case("delays", "delays", "-n 100000 --min 3000 --max 10000", "-n 10000 --min 1000 --max 2000"),
@@ -141,23 +152,32 @@ pub(crate) fn run(options: &SuiteOptions, common: &Common, out: &mut dyn Write) 
 
 impl SuiteOptions {
     fn cases(&self) -> Result<Vec<&'static Case>> {
-        if let Some(unknown) = self.only.iter().find(|name| CASES.iter().all(|case| case.name != **name)) {
+        if let Some(unknown) = self.only.iter().find(|name| !CASES.iter().any(|case| case.is_named(name))) {
             let names: Vec<_> = CASES.iter().map(|case| case.name).collect();
-            return Err(format!("--only: unknown scenario '{unknown}', use {}", names.join(", ")));
+            return Err(format!(
+                "--only: unknown scenario '{unknown}', use applications, bulk, {}",
+                names.join(", ")
+            ));
         }
         let is_selected =
-            |case: &&Case| self.only.is_empty() || self.only.iter().any(|name| name == case.name);
+            |case: &&Case| self.only.is_empty() || self.only.iter().any(|name| case.is_named(name));
         Ok(CASES.iter().filter(is_selected).collect())
     }
 
     fn other(&self, target: &Target) -> Option<Target> {
         let uri = self.against.clone()?;
-        let meter = self.against_pid.map_or(Meter::None, Meter::Process);
-        Some(Target { uri, meter, ..target.clone() })
+        let meter = Meter::of(self.against_pid.as_slice());
+        Some(Target { uri, other_nodes: Vec::new(), meter, ..target.clone() })
     }
 }
 
 impl Case {
+    /// Whether this is the name of the scenario or of its group.
+    fn is_named(&self, name: &str) -> bool {
+        let is_application = self.options.starts_with("application") || self.options.starts_with("rpc");
+        name == self.name || name == if is_application { "applications" } else { "bulk" }
+    }
+
     fn runs_on_relay(&self) -> bool {
         self.options.starts_with("throughput") || self.options.starts_with("latency")
     }
@@ -172,8 +192,10 @@ impl Case {
         let mut scenario = parsed
             .and_then(|matches| Scenario::from_arg_matches(&matches))
             .map_err(|error| format!("{}: {error}", self.name))?;
-        if let Scenario::ConfirmLatency(confirm) = &mut scenario {
-            confirm.disk.clone_from(&options.disk);
+        match &mut scenario {
+            Scenario::ConfirmLatency(confirm) => confirm.disk.clone_from(&options.disk),
+            Scenario::Application(application) => application.quorum = options.quorum,
+            _ => {}
         }
         Ok(scenario)
     }
@@ -186,7 +208,10 @@ impl Case {
         let relay =
             Relay::start(0, Faults::default()).map_err(|error| format!("cannot start the relay: {error}"))?;
         let uri = relay.uri();
-        self.measure(options, &Target { uri, meter: Meter::Relay(relay), ..target.clone() })
+        self.measure(
+            options,
+            &Target { uri, other_nodes: Vec::new(), meter: Meter::Relay(relay), ..target.clone() },
+        )
     }
 }
 

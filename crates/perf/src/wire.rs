@@ -12,8 +12,12 @@ pub(crate) const BODY: u8 = 3;
 pub(crate) const PROTOCOL_HEADER: &[u8] = b"AMQP\0\0\x09\x01";
 
 /// Flags of the properties used in content headers.
+pub(crate) const FLAG_HEADERS: u16 = 1 << 13;
 pub(crate) const FLAG_DELIVERY_MODE: u16 = 1 << 12;
+pub(crate) const FLAG_CORRELATION_ID: u16 = 1 << 10;
+pub(crate) const FLAG_REPLY_TO: u16 = 1 << 9;
 pub(crate) const FLAG_EXPIRATION: u16 = 1 << 8;
+pub(crate) const FLAG_MESSAGE_ID: u16 = 1 << 7;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Value {

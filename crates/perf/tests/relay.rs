@@ -57,6 +57,12 @@ fn any_number_of_producers_consumers_and_queues_works() {
 }
 
 #[test]
+fn applications_are_measured_and_checked() {
+    passes("application -d 0.2 --warmup 0 -P 3 -C 2 -Q 2 --persistent --confirm 1");
+    passes("application -d 0.2 --warmup 0 --prefetch 1 --in-flight 5");
+}
+
+#[test]
 fn all_exchanges_route() {
     passes("throughput -n 20000 --exchange direct -Q 4 --fanout 2 --keys 3 --bindings 10");
     passes("throughput -n 20000 --exchange topic -Q 4 --fanout 2 --keys 50 --bindings 100 -P 2 -C 3");

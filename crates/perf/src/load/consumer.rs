@@ -15,7 +15,10 @@ use crate::outcome::histogram;
 use crate::publish::Stamp;
 use crate::read_delay::ReadDelay;
 use crate::uri::Uri;
-use crate::wire::{BODY, Decoder, Encoder, HEADER, METHOD};
+use crate::wire::{BODY, Decoder, Encoder, FRAME_OVERHEAD, HEADER, METHOD};
+
+/// Size of a `basic.ack`: the method, the tag and a flag.
+const ACK_BYTES: usize = FRAME_OVERHEAD + 4 + 8 + 1;
 
 #[derive(Clone)]
 pub(crate) struct ConsumerOptions {
@@ -28,6 +31,8 @@ pub(crate) struct ConsumerOptions {
     /// Record latencies of messages whose send time is in the measured period.
     pub(crate) latencies: bool,
     pub(crate) read_delay: bool,
+    /// Each acknowledgement is a write of its own.
+    pub(crate) writes_each_ack: bool,
 }
 
 /// A connected consumer with one channel per queue.
@@ -112,10 +117,11 @@ impl Consumer {
             self.state.begin_read(shared);
             self.connection.handle_frames(|frame| self.state.handle_frame(frame))?;
             self.state.end_read(shared, self.number, read == 0);
-            if !self.state.acks.bytes.is_empty() {
-                self.connection.send(&self.state.acks.bytes, || shared.control.is_over())?;
-                self.state.acks.bytes.clear();
+            let write_bytes = if self.state.options.writes_each_ack { ACK_BYTES } else { usize::MAX };
+            for acks in self.state.acks.bytes.chunks(write_bytes) {
+                self.connection.send(acks, || shared.control.is_over())?;
             }
+            self.state.acks.bytes.clear();
             if read > 0 {
                 read_delay.wait_after(read);
             }

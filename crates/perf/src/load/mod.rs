@@ -11,7 +11,7 @@ use crate::Result;
 use crate::ledger::{DeliveryErrors, find_errors};
 use crate::scenario::Target;
 use consumer::{Consumer, ConsumerOptions, Received};
-use options::LoadOptions;
+use options::{LoadOptions, Style};
 use plan::Plan;
 use producer::{Producer, Sent};
 
@@ -46,10 +46,12 @@ impl Load<'_> {
             },
             latencies: self.rate.is_some(),
             read_delay: self.delays_reads(),
+            writes_each_ack: options.style != Style::Bulk,
         };
         let open = |(number, queues): (usize, &Vec<usize>)| {
             let names: Vec<_> = queues.iter().map(|queue| (*queue, plan.queues[*queue].as_str())).collect();
-            Consumer::open(&self.target.uri, number, &names, consumer.clone())
+            // The first consumer uses another node than the first producer.
+            Consumer::open(self.target.node(number + 1), number, &names, consumer.clone())
         };
         plan.consumers.iter().enumerate().map(open).collect()
     }

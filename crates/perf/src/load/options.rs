@@ -59,6 +59,19 @@ pub(crate) struct LoadOptions {
     /// Queue argument such as x-queue-type=quorum; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = argument)]
     pub(crate) queue_argument: Vec<(String, String)>,
+    #[arg(skip)]
+    pub(crate) style: Style,
+}
+
+/// How the clients of a run behave.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Style {
+    /// Messages differ only in their stamp, and a write has as many acknowledgements as are due.
+    #[default]
+    Bulk,
+    /// Each message has its own ID and trace header, and each acknowledgement is a write. Producers wait while
+    /// `in_flight` messages have not reached a consumer, so that no backlog grows.
+    Application { in_flight: u64 },
 }
 
 /// The type of the exchange.

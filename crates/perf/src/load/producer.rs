@@ -7,11 +7,15 @@ use hdrhistogram::Histogram;
 use crate::Result;
 use crate::clock::{now_ns, seconds_ns, sleep_ns};
 use crate::load::Load;
+use crate::load::options::Style;
 use crate::load::plan::Plan;
 use crate::load::run::SharedRun;
 use crate::outcome::histogram;
 use crate::publish::{Block, MessageFormat};
 use crate::publisher::Publisher;
+
+/// How often a producer looks whether the consumers have caught up.
+const IN_FLIGHT_POLL_NS: u64 = 100_000;
 
 /// A schedule: message n is due at `start_ns` + n * `interval_ns`.
 #[derive(Clone, Copy)]
@@ -51,8 +55,11 @@ pub(crate) struct Producer {
     schedule: Option<Schedule>,
     /// Number of messages after which the producer stops.
     quota: u64,
+    /// Maximum number of messages of all producers that no consumer has received.
+    in_flight_max: Option<u64>,
     sent: u64,
     lateness: Histogram<u64>,
+    confirm_times: Histogram<u64>,
 }
 
 /// The results of a producer.
@@ -62,14 +69,18 @@ pub(crate) struct Sent {
     pub(crate) rejected: u64,
     /// Time between due time and write, if there is a schedule.
     pub(crate) lateness: Histogram<u64>,
+    /// Time between write and confirm, if each confirm was awaited.
+    pub(crate) confirm_times: Histogram<u64>,
 }
 
 impl Producer {
     pub(super) fn open(load: &Load<'_>, plan: &Plan, number: usize, start_ns: u64) -> Result<Self> {
         let (options, count) = (load.options, plan.producers.len());
-        let publisher = Publisher::open(&load.target.uri, options.confirm, load.delays_reads())?;
+        let publisher = Publisher::open(load.target.node(number), options.confirm, load.delays_reads())?;
         let frame_max = publisher.connection.frame_max;
-        let format = MessageFormat { size: load.size, persistent: options.persistent, frame_max };
+        let is_distinct = options.style != Style::Bulk;
+        let format =
+            MessageFormat { size: load.size, persistent: options.persistent, frame_max, is_distinct };
         let share = |total: u64| total / count as u64 + u64::from((number as u64) < total % count as u64);
         Ok(Self {
             number,
@@ -79,8 +90,15 @@ impl Producer {
             per_write: if options.small_writes { 1 } else { u64::MAX },
             schedule: load.rate.map(|rate| Schedule::new(rate, start_ns, number, count)),
             quota: load.messages.map_or(u64::MAX, share),
+            in_flight_max: match options.style {
+                Style::Application { in_flight } if load.rate.is_none() && options.consumers > 0 => {
+                    Some(in_flight)
+                }
+                Style::Application { .. } | Style::Bulk => None,
+            },
             sent: 0,
             lateness: histogram(),
+            confirm_times: histogram(),
         })
     }
 
@@ -91,6 +109,11 @@ impl Producer {
             let due = self.due(now);
             if due == 0 {
                 self.wait_until_due(now);
+            } else if self
+                .in_flight_max
+                .is_some_and(|max| shared.sent() >= shared.received().saturating_add(max))
+            {
+                sleep_ns(IN_FLIGHT_POLL_NS);
             } else {
                 self.publish(shared, now, due)?;
             }
@@ -104,6 +127,7 @@ impl Producer {
             streams: self.block.sent(),
             rejected: self.publisher.confirms.rejected,
             lateness: self.lateness,
+            confirm_times: self.confirm_times,
         })
     }
 
@@ -135,6 +159,9 @@ impl Producer {
             // Continue before the window is empty again, so that broker and producer do not alternate in
             // steps of one message.
             self.publisher.settle(self.window - self.window.div_ceil(4), &shared.control)?;
+        }
+        if self.window == 1 && now >= shared.measured_from_ns.load(Relaxed) {
+            self.confirm_times.saturating_record(now_ns() - now);
         }
         Ok(())
     }

@@ -118,7 +118,7 @@ impl SharedRun {
     }
 }
 
-fn join_all<T>(threads: Vec<thread::ScopedJoinHandle<'_, Result<T>>>) -> Result<Vec<T>> {
+pub(crate) fn join_all<T>(threads: Vec<thread::ScopedJoinHandle<'_, Result<T>>>) -> Result<Vec<T>> {
     let panicked = |_| Err("a thread of the load generator panicked".to_owned());
     threads.into_iter().map(|thread| thread.join().unwrap_or_else(panicked)).collect()
 }

@@ -45,8 +45,12 @@ impl ConfirmLatencyOptions {
         objects.declare_queue(&queue, true, &[])?;
         objects.wait_for_replies()?;
         let mut publisher = Publisher::open(&target.uri, 1, false)?;
-        let format =
-            MessageFormat { size: self.size, persistent: true, frame_max: publisher.connection.frame_max };
+        let format = MessageFormat {
+            is_distinct: false,
+            size: self.size,
+            persistent: true,
+            frame_max: publisher.connection.frame_max,
+        };
         let mut block = Block::new(&[Route { exchange: String::new(), key: queue.clone() }], &format, 0);
         let mut times = histogram();
         let mut disk = self.disk.as_deref().map(Disk::create).transpose()?;

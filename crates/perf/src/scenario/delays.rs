@@ -59,6 +59,7 @@ impl DelaysOptions {
         let mut objects = TemporaryObjects::new(&target.uri)?;
         let (waiting, due) = declare(&mut objects)?;
         let options = ConsumerOptions {
+            writes_each_ack: false,
             size: self.size,
             manual_ack: false,
             prefetch: 0,
@@ -103,8 +104,12 @@ impl DelaysOptions {
 
     fn publish(&self, target: &Target, shared: &SharedRun, queue: &str) -> Result<u64> {
         let mut publisher = Publisher::open(&target.uri, WINDOW, false)?;
-        let format =
-            MessageFormat { size: self.size, persistent: true, frame_max: publisher.connection.frame_max };
+        let format = MessageFormat {
+            is_distinct: false,
+            size: self.size,
+            persistent: true,
+            frame_max: publisher.connection.frame_max,
+        };
         let route = Route { exchange: String::new(), key: queue.to_owned() };
         let mut random = Random(0x9e37_79b9_7f4a_7c15);
         let mut out = Encoder::default();

@@ -19,7 +19,7 @@ use crate::temporary_objects::TemporaryObjects;
 const DUPLICATE_WAIT_NS: u64 = 30_000_000;
 const MEMORY_INTERVAL_NS: u64 = 100_000_000;
 
-/// Publishes and consumes messages as fast as possible
+/// Publishes and consumes identical messages in bulk, as fast as possible
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ThroughputOptions {
     #[command(flatten)]
@@ -47,13 +47,13 @@ pub(crate) struct LatencyOptions {
 }
 
 #[derive(Args, Clone, Copy, Debug)]
-struct Times {
+pub(crate) struct Times {
     /// Seconds to measure
     #[arg(short, long, value_name = "S", default_value_t = 5.0, value_parser = positive)]
-    duration: f64,
+    pub(crate) duration: f64,
     /// Seconds of warm-up before the measurement
     #[arg(long, value_name = "S", default_value_t = 0.5, value_parser = not_negative)]
-    warmup: f64,
+    pub(crate) warmup: f64,
 }
 
 impl ThroughputOptions {
@@ -82,7 +82,7 @@ struct Window {
     rss_peak: u64,
 }
 
-fn run(load: &Load<'_>, times: Times) -> Result<Outcome> {
+pub(crate) fn run(load: &Load<'_>, times: Times) -> Result<Outcome> {
     let mut objects = TemporaryObjects::new(&load.target.uri)?;
     let plan = Plan::declare(load.options, &mut objects)?;
     if load.rate.is_some() {
@@ -181,6 +181,11 @@ fn outcome(load: &Load<'_>, plan: &Plan, results: RunResults<Window>) -> Outcome
     outcome.remark = format!("{}/s of bodies", byte_size(bytes_per_s));
     if load.rate.is_some() {
         add_latencies(&mut outcome, &results);
+    }
+    let confirm_times = merged(results.sent.iter().map(|producer| &producer.confirm_times));
+    if !confirm_times.is_empty() {
+        let (p50, p99) = outcome.percentiles("confirm", &confirm_times);
+        outcome.remark = format!("confirm p50 {}, p99 {}", duration(p50), duration(p99));
     }
     if consumed {
         outcome.checked = true;
