@@ -76,6 +76,10 @@ impl Stream {
     pub(in crate::broker::queue) fn hide_until_synced(&mut self, first: u64, effects: &mut Vec<Effect>) {
         self.unsynced.push_back(first);
         effects.push(Effect::AwaitSync);
+        // Without confirms, nothing else would hurry the log for the consumers.
+        if !self.readers.is_empty() {
+            effects.push(Effect::SyncNow);
+        }
     }
 
     /// The oldest hidden batch is safe in the log.

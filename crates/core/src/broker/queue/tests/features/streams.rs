@@ -8,7 +8,9 @@ use proptest::sample::Index;
 use super::stored_queue::{Incident, StoredQueue, incident};
 use super::{Numbered, options};
 use crate::broker::arguments::{Features, StreamConsumer, StreamSettings, StreamStart};
-use crate::broker::queue::{CommitPart, Forwards, Operation, OperationResult, QueueCommand, Settlement};
+use crate::broker::queue::{
+    CommitPart, Effect, Forwards, Operation, OperationResult, QueueCommand, Settlement,
+};
 
 fn stream(age_max_ms: Option<u64>, bytes_max: Option<u64>) -> StoredQueue {
     let stream = Some(StreamSettings { age_max_ms, bytes_max, initial_offset: 0 });
@@ -192,4 +194,14 @@ fn skipped_offsets_stay_unused_after_a_crash_and_in_the_row_of_a_follower() {
     stored.consume(1, 10, Some(from(StreamStart::Offset(0))));
     stored.wait(0);
     assert_eq!(stored.received.iter().map(|received| received.seq).collect::<Vec<_>>(), [0, 1, 2, 103]);
+}
+
+#[test]
+fn a_publish_hurries_the_log_if_a_consumer_waits_for_it() {
+    let mut stored = stream(None, None);
+    stored.publish([Numbered::new(0)]);
+    assert!(!stored.other_effects.contains(&Effect::SyncNow));
+    stored.consume(1, 10, Some(from(StreamStart::Offset(0))));
+    stored.publish([Numbered::new(1)]);
+    assert!(stored.other_effects.contains(&Effect::SyncNow));
 }
