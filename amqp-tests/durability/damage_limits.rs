@@ -336,3 +336,26 @@ fn a_chunk_that_does_not_fit_its_descriptor_is_reported_and_can_be_salvaged() {
     assert_eq!(count(&broker, "archive"), 1);
     assert_eq!(broker.connect().channel(1).pull_soon("archive").text(), "later");
 }
+
+#[test]
+fn the_check_does_not_miss_a_large_message_that_was_acknowledged_before_a_crash() {
+    let Some(mut broker) = Broker::own_with(SMALL_LOG) else { return };
+    declare(&broker, "large", "classic");
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    (1..3).for_each(|byte| ch.publish("", "large", vec![byte; 15 << 20]).persistent().send());
+    ch.sync();
+    checkpoint(&broker);
+    stop(&mut broker);
+    // With a larger log, no checkpoint flushes the cold store.
+    broker.rewrite_config("");
+    broker.restart();
+    let stored_bytes = || content(&broker.data_dir().join("cold")).values().map(Vec::len).sum::<usize>();
+    let before = stored_bytes();
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.ack(ch.get_soon("large").tag).send();
+    eventually("the deletion of its file", || (stored_bytes() < before - (10 << 20)).then_some(()));
+    broker.kill();
+    assert!(check(&broker, &[]).expect_success().out.contains("is intact"));
+}

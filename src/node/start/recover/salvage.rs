@@ -105,6 +105,8 @@ pub(crate) struct Salvage {
     report: SalvageReport,
     /// Whether the mark of the cold store may be older than the rest of it.
     is_store_rebuilt: bool,
+    /// Whether unreadable chunks are all that the cold store lacks.
+    lacks_only_chunks: bool,
     /// Number of damaged places so far that may have contained messages.
     holes: u64,
     /// Whether one of these places may have contained a transaction.
@@ -185,6 +187,7 @@ impl Salvage {
     /// Adds the result of the cold store's salvage.
     pub(crate) fn add_cold_losses(&mut self, losses: ColdLosses) {
         self.is_store_rebuilt = losses.damage.is_some();
+        self.lacks_only_chunks = losses.damage.is_none() && !losses.chunks.is_empty();
         self.report.damage.extend(losses.damage.iter().map(|error| match error {
             // The text of this error recommends a salvage.
             StorageError::DamagedStore { reason } => format!("the cold store is damaged: {reason}"),
@@ -394,7 +397,14 @@ impl Salvage {
         true
     }
 
-    pub(super) fn into_report(self) -> SalvageReport {
+    /// Returns the report. A chunk whose messages have all left their queue is no damage.
+    ///
+    /// The file of a large message is deleted as soon as the log has its acknowledgement, but its descriptor stays in the
+    /// cold store until the next flush. After a crash in between, `warren check` would call a healthy directory damaged.
+    pub(super) fn into_report(mut self) -> SalvageReport {
+        if self.lacks_only_chunks && self.report.damage.len() == 1 && self.report.losses.is_empty() {
+            self.report.damage.clear();
+        }
         self.report
     }
 }
