@@ -21,7 +21,7 @@ fn the_load_generator_behaves_like_applications() {
     for (line, figure) in [
         ("application -d 1 -P 3 -C 2 -Q 2 --persistent --confirm 1", "confirm_p50_us"),
         ("application -d 1 --quorum --prefetch 1 --confirm 100", "delivered_per_s"),
-        ("rpc -d 1 -P 3 -C 2", "round_trip_p50_us"),
+        ("rpc -d 1 -P 3 -C 2 --quorum", "round_trip_p50_us"),
     ] {
         let result = perf(&broker, line);
         assert!(

@@ -142,6 +142,14 @@ struct RelayOptions {
 pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<()> {
     watch_signals();
     now_ns();
+    for (at, pid) in arguments.common.pid.iter().enumerate() {
+        if arguments.common.pid[..at].contains(pid) {
+            return Err(format!("--pid {pid} is given twice"));
+        }
+        if cfg!(target_os = "linux") && Meter::of(&[*pid]).read().is_none() {
+            return Err(format!("--pid {pid}: there is no such process on this machine"));
+        }
+    }
     match &arguments.scenario {
         Scenario::Relay(options) => options.run(out),
         Scenario::Suite(options) => suite::run(options, &arguments.common, out),

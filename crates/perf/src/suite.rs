@@ -26,7 +26,7 @@ pub(crate) struct SuiteOptions {
     /// Short runs that only check that everything works
     #[arg(long)]
     quick: bool,
-    /// Use quorum queues in the scenarios of applications
+    /// Use quorum queues in the group "applications"
     #[arg(long)]
     quorum: bool,
     /// Print the names and options of the scenarios without running them
@@ -111,7 +111,7 @@ pub(crate) fn run(options: &SuiteOptions, common: &Common, out: &mut dyn Write) 
     if options.list {
         return cases
             .iter()
-            .try_for_each(|case| write_line(out, &format!("{:16} {}", case.name, case.line(options.quick))));
+            .try_for_each(|case| write_line(out, &format!("{:16} {}", case.name, case.line(options))));
     }
     let target = common.target();
     let other = options.other(&target);
@@ -182,20 +182,19 @@ impl Case {
         self.options.starts_with("throughput") || self.options.starts_with("latency")
     }
 
-    fn line(&self, quick: bool) -> String {
-        format!("{} {}", self.options, if quick { self.quick } else { self.full })
+    fn line(&self, suite: &SuiteOptions) -> String {
+        let quorum = if suite.quorum && self.is_named("applications") { " --quorum" } else { "" };
+        format!("{}{quorum} {}", self.options, if suite.quick { self.quick } else { self.full })
     }
 
     fn scenario(&self, options: &SuiteOptions) -> Result<Scenario> {
         let command = Scenario::augment_subcommands(clap::Command::new("perf").no_binary_name(true));
-        let parsed = command.try_get_matches_from(self.line(options.quick).split(' '));
+        let parsed = command.try_get_matches_from(self.line(options).split(' '));
         let mut scenario = parsed
             .and_then(|matches| Scenario::from_arg_matches(&matches))
             .map_err(|error| format!("{}: {error}", self.name))?;
-        match &mut scenario {
-            Scenario::ConfirmLatency(confirm) => confirm.disk.clone_from(&options.disk),
-            Scenario::Application(application) => application.quorum = options.quorum,
-            _ => {}
+        if let Scenario::ConfirmLatency(confirm) = &mut scenario {
+            confirm.disk.clone_from(&options.disk);
         }
         Ok(scenario)
     }
@@ -260,7 +259,7 @@ mod tests {
     #[test]
     fn every_case_can_be_parsed() {
         for quick in [false, true] {
-            let options = SuiteOptions { quick, ..SuiteOptions::default() };
+            let options = SuiteOptions { quick, quorum: quick, ..SuiteOptions::default() };
             for case in &CASES {
                 case.scenario(&options).unwrap();
             }

@@ -63,6 +63,14 @@ fn applications_are_measured_and_checked() {
 }
 
 #[test]
+fn a_wrong_process_is_an_error() {
+    is_detected(Faults::default(), "application --pid 1 --pid 1", "--pid 1 is given twice");
+    if cfg!(target_os = "linux") {
+        is_detected(Faults::default(), "application --pid 4294967295", "no such process");
+    }
+}
+
+#[test]
 fn all_exchanges_route() {
     passes("throughput -n 20000 --exchange direct -Q 4 --fanout 2 --keys 3 --bindings 10");
     passes("throughput -n 20000 --exchange topic -Q 4 --fanout 2 --keys 50 --bindings 100 -P 2 -C 3");

@@ -22,6 +22,8 @@ use crate::protocol::reply_code::ReplyCode;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const CHECKS_PER_SECOND: u32 = 5;
+/// Without a memory alarm, freed memory is returned to the system at every such check.
+const CHECKS_PER_TRIM: u32 = 8;
 
 /// Checks memory and disk until the node ends.
 pub(crate) async fn run(shared: Arc<Shared>, cluster: Option<Arc<Cluster>>) {
@@ -34,6 +36,7 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Option<Arc<Cluster>>) {
         returns: Returns::default(),
         reported: DiskSpace::default(),
         checks_until_report: 0,
+        checks_until_trim: CHECKS_PER_TRIM,
     };
     loop {
         monitor.update_memory_limit();
@@ -57,6 +60,7 @@ struct ResourceMonitor {
     /// The last report to the other nodes, and the number of checks until it is repeated.
     reported: DiskSpace,
     checks_until_report: u32,
+    checks_until_trim: u32,
 }
 
 impl ResourceMonitor {
@@ -127,10 +131,12 @@ impl ResourceMonitor {
     }
 
     /// Makes the allocator return freed memory to the system. Otherwise it only does so while the process
-    /// allocates, which may not happen while publishers are blocked. mimalloc returns all memory that was freed a
-    /// second ago when a thread ends that has allocated.
-    fn trim_allocator(&self) {
-        if self.shared.resources.alarms.is_active(Resource::Memory) {
+    /// allocates, which may not happen while it is idle or publishers are blocked. mimalloc returns all memory that was
+    /// freed a second ago when a thread ends that has allocated.
+    fn trim_allocator(&mut self) {
+        self.checks_until_trim -= 1;
+        if self.checks_until_trim == 0 || self.shared.resources.alarms.is_active(Resource::Memory) {
+            self.checks_until_trim = CHECKS_PER_TRIM;
             let allocate = || drop(std::hint::black_box(Box::new(0_u8)));
             // If the system has no thread left, the next check tries again.
             let _ = warren_machine::thread::Builder::new().name("trim-memory".to_owned()).spawn(allocate);

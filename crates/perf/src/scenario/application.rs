@@ -6,8 +6,8 @@ use crate::Result;
 use crate::load::Load;
 use crate::load::options::{Exchange, LoadOptions, Style, body_size};
 use crate::outcome::Outcome;
-use crate::scenario::Target;
-use crate::scenario::throughput::{self, Times, positive};
+use crate::scenario::throughput::{Times, positive};
+use crate::scenario::{Target, throughput};
 
 /// Behaves like applications: each message has its own ID, trace header, write and acknowledgement
 #[derive(Args, Clone, Debug)]
@@ -29,7 +29,7 @@ pub(crate) struct ApplicationOptions {
     persistent: bool,
     /// Declare quorum queues, which a cluster replicates
     #[arg(long)]
-    pub(crate) quorum: bool,
+    quorum: bool,
     /// At most N unconfirmed messages per producer; 1 also reports the wait for each confirm; 0: no confirms
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=1_000_000))]
     confirm: u64,

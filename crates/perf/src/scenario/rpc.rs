@@ -19,7 +19,7 @@ use crate::scenario::Target;
 use crate::scenario::throughput::Times;
 use crate::temporary_objects::TemporaryObjects;
 use crate::uri::Uri;
-use crate::wire::{BODY, Decoder, Encoder, FLAG_CORRELATION_ID, FLAG_REPLY_TO, HEADER, METHOD};
+use crate::wire::{BODY, Decoder, Encoder, FLAG_CORRELATION_ID, FLAG_REPLY_TO, HEADER, METHOD, Value};
 
 const REPLY_TO: &str = "amq.rabbitmq.reply-to";
 /// Size of requests and replies, which fit into one frame.
@@ -34,6 +34,9 @@ pub(crate) struct RpcOptions {
     /// Answering connections
     #[arg(short = 'C', long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     servers: u16,
+    /// Send the requests through a quorum queue, which a cluster replicates
+    #[arg(long)]
+    quorum: bool,
     #[command(flatten)]
     times: Times,
 }
@@ -51,7 +54,8 @@ impl RpcOptions {
     pub(crate) fn run(&self, target: &Target) -> Result<Outcome> {
         let mut objects = TemporaryObjects::new(&target.uri)?;
         let queue = objects.name("requests");
-        objects.declare_queue(&queue, true, &[])?;
+        let quorum = self.quorum.then(|| ("x-queue-type".to_owned(), Value::Text("quorum".to_owned())));
+        objects.declare_queue(&queue, true, quorum.as_slice())?;
         objects.wait_for_replies()?;
         let open = |count: u16, first: usize, queue: &str| -> Result<Vec<_>> {
             (0..count.into()).map(|number| Peer::open(target.node(first + number), queue)).collect()
@@ -138,7 +142,7 @@ impl Peer {
             while replies.is_empty() {
                 if run.control.is_over() {
                     return Ok(times);
-                } else if now_ns() > sent_ns + run.idle_timeout_ns {
+                } else if now_ns() - sent_ns > run.idle_timeout_ns {
                     return Err("a request or its reply was lost".to_owned());
                 }
                 replies = self.receive()?;
@@ -204,7 +208,7 @@ impl Delivery {
         let mut from = Decoder(frame.arguments());
         match frame.kind {
             METHOD if frame.method() == Some(BASIC_DELIVER) => {
-                self.tag = from.short().and_then(|_| from.u64())?
+                self.tag = from.short().and_then(|_| from.u64())?;
             }
             HEADER => {
                 let flags = from.u64().and_then(|_| from.u16())?;

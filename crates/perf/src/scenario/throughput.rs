@@ -196,6 +196,11 @@ fn outcome(load: &Load<'_>, plan: &Plan, results: RunResults<Window>) -> Outcome
 
 fn add_latencies(outcome: &mut Outcome, results: &RunResults<Window>) {
     let latencies = merged(results.received.iter().map(|consumer| &consumer.latencies));
+    if latencies.is_empty() {
+        return outcome
+            .notes
+            .push("no latencies, because no message was due and received in the measured time".to_owned());
+    }
     let lateness = merged(results.sent.iter().map(|producer| &producer.lateness));
     let (p50, p99) = outcome.percentiles("latency", &latencies);
     outcome.percentiles("send delay", &lateness);

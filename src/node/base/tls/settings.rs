@@ -4,14 +4,17 @@ use std::sync::Arc;
 
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
-use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
+use tokio_rustls::rustls::server::{ServerSessionMemoryCache, WebPkiClientVerifier};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{Error, InconsistentKeys, ServerConfig, version};
 
 use super::files::{FileError, authorities, certificates, key};
 use super::server_names::CertificateResolver;
 use crate::config::{CertificateFiles, TlsConfig, TlsVersion, Verify};
+
+/// Stored tickets with which clients reconnect without a signature. A handshake of TLS 1.3 adds two.
+const SESSIONS_MAX: usize = 4096;
 
 /// Configurations by protocol.
 pub(crate) struct ServerConfigs {
@@ -36,7 +39,9 @@ impl ServerConfigs {
                 Some(verifier) => builder.with_client_cert_verifier(verifier),
                 None => builder.with_no_client_auth(),
             };
-            Ok(builder.with_cert_resolver(Arc::clone(&names) as _))
+            let mut server = builder.with_cert_resolver(Arc::clone(&names) as _);
+            server.session_storage = ServerSessionMemoryCache::new(SESSIONS_MAX);
+            Ok(server)
         };
         let amqp = Arc::new(server(verifier(config, &provider)?)?);
         let mut http = server(None)?;
