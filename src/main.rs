@@ -128,7 +128,7 @@ fn run(command: Command) -> Result<(), CliError> {
 }
 
 fn run_server(server: ServerArgs) -> Result<(), String> {
-    // With pages of 2 MiB, the allocator's partly used pages double the resident memory of a busy broker.
+    // A page of 2 MiB stays resident while a few of its bytes are in use, which made a busy broker half as large again.
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     let (config, effective) = settings::for_server(&server)?;

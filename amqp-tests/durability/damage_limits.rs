@@ -338,7 +338,7 @@ fn a_chunk_that_does_not_fit_its_descriptor_is_reported_and_can_be_salvaged() {
 }
 
 #[test]
-fn the_check_does_not_miss_a_large_message_that_was_acknowledged_before_a_crash() {
+fn a_large_message_that_was_acknowledged_before_a_crash_is_not_reported_as_damage() {
     let Some(mut broker) = Broker::own_with(SMALL_LOG) else { return };
     declare(&broker, "large", "classic");
     let conn = broker.connect();

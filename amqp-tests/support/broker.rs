@@ -5,7 +5,6 @@
 //! it. `WARREN_TEST_BIN` selects another program to start.
 
 use std::fs::File;
-
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::path::PathBuf;

@@ -22,7 +22,7 @@ use crate::protocol::reply_code::ReplyCode;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const CHECKS_PER_SECOND: u32 = 5;
-/// Without a memory alarm, freed memory is returned to the system at every such check.
+/// Without a memory alarm, freed memory is returned to the system after this number of checks.
 const CHECKS_PER_TRIM: u32 = 8;
 
 /// Checks memory and disk until the node ends.

@@ -29,11 +29,6 @@ use crate::node::queues::restore::SKIPPED_OFFSETS;
 use crate::node::queues::shard::{Shard, ShardStart, record, take_up_to};
 use crate::replication::Group;
 
-/// With this number of uncommitted entries, further records wait for a commit, and then become one entry.
-///
-/// An entry costs each member a message, a round and a sync, whether it has one message or a hundred. So the leader
-/// combines what arrives while the group is busy anyway. No timer is involved: an idle group proposes at once.
-const UNCOMMITTED_ENTRIES_MAX: usize = 1;
 /// Records of this size are worth an entry of their own, so that a distant or slow member does not limit the rate.
 const WAITING_BYTES_MAX: usize = 64 * 1024;
 
@@ -189,9 +184,12 @@ impl Leader {
         }
     }
 
-    /// Whether the new records wait for the next entry, see [`UNCOMMITTED_ENTRIES_MAX`].
+    /// Whether the new records wait until the proposed entries are committed, and then become one entry.
+    ///
+    /// An entry costs each member a message, a round and a sync, whether it has one publish or a hundred. So the leader
+    /// combines what arrives while the group is busy anyway. No timer is involved: an idle group proposes at once.
     fn waits_for_commit(&mut self) -> bool {
-        self.proposed.len() >= UNCOMMITTED_ENTRIES_MAX
+        !self.proposed.is_empty()
             && self.backlog.is_empty()
             && self.shard.log().flushed_bytes().is_some_and(|bytes| bytes < WAITING_BYTES_MAX)
     }

@@ -22,7 +22,6 @@ mod consumers;
 mod in_flight;
 mod leader_discovery;
 mod leader_loss;
-
 mod requests;
 mod responses;
 mod sender;
@@ -101,7 +100,6 @@ impl QueueClient {
             unacked: UnackedDeliveries::default(),
             server_accepts_messages: true,
             bytes_max: shared.config.limits.mailbox_bytes,
-
             now_ms,
             inputs: Vec::new(),
             control_inputs: Vec::new(),
@@ -177,7 +175,6 @@ impl QueueClient {
         match input {
             QueueClientInput::Responses(batch) => self.handle_responses(batch),
             QueueClientInput::Leader(node, term) => self.leadership_announced(node, term),
-
             QueueClientInput::Link(node, LinkState::Up) => {
                 if self.discovery.is_led_by(node) && !self.discovery.is_connected() {
                     self.connect_if_up();

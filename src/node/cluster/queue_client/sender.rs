@@ -35,13 +35,11 @@ impl RequestSender {
         Self {
             cluster: Arc::clone(cluster),
             home,
-
             session,
             attempt: 0,
             has_sent: false,
             recovered_below: 0,
             must_say_hello: false,
-
             busy_until_ms: None,
         }
     }

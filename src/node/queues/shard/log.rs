@@ -111,13 +111,13 @@ impl ShardLog {
     /// The node's log delays them itself, so that they can join the records of any shard. A group's records can only
     /// join later ones of that group, so they wait here.
     pub(super) fn flush_if_due(&mut self, now_ms: u64) {
-        let is_due = |due_ms| now_ms >= due_ms;
-        if self.is_urgent || self.due_at_ms().is_some_and(is_due) {
+        if self.is_urgent || self.due_at_ms().is_some_and(|due_ms| now_ms >= due_ms) {
             return self.flush();
         }
         if self.delayed.is_empty() {
             return;
         }
+        // Records that the node's log delays count as unsynced.
         let waiting_bytes = self.delayed_bytes + if self.is_group() { 0 } else { self.unsynced_bytes };
         if waiting_bytes >= DELAYED_APPEND_BYTES_MAX {
             self.flush();

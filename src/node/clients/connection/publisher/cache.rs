@@ -33,8 +33,8 @@ pub(super) struct PublishCache {
     loss: u32,
     /// Publishes since one was last cached.
     skipped: u32,
-    /// More input has arrived behind the current publish. A client that sends one message at a time would save far less
-    /// than its system calls cost, and hundreds of such clients would each fill a cache.
+    /// More input has arrived behind the current publish. Other publishes are not cached: clients that send one message
+    /// at a time gain almost nothing, and each of them would fill a cache.
     has_more_input: bool,
 }
 
