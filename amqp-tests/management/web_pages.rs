@@ -58,3 +58,19 @@ fn a_login_form_is_small() {
     let form = format!("username={}", "a".repeat(100_000));
     assert_eq!(Http::of(&broker).send("POST", "/login", &form, &[FORM]).status, 413);
 }
+
+#[test]
+fn a_refusal_before_the_body_leaves_the_connection_usable() {
+    use std::io::{Read, Write};
+    let Some(broker) = Broker::own() else { return };
+    let mut socket = std::net::TcpStream::connect(broker.management()).unwrap();
+    socket
+        .write_all(b"POST /api/definitions HTTP/1.1\r\nhost: localhost\r\ncontent-length: 2\r\n\r\n")
+        .unwrap();
+    // The broker refuses the request as soon as it has the headers.
+    std::thread::sleep(std::time::Duration::from_millis(50));
+    socket.write_all(b"{}GET /healthz HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").unwrap();
+    let mut responses = String::new();
+    socket.read_to_string(&mut responses).unwrap();
+    assert!(responses.starts_with("HTTP/1.1 401") && responses.contains("HTTP/1.1 200"), "{responses}");
+}

@@ -156,3 +156,20 @@ groups:
         annotations:
           summary: The delayed messages of exchange {{ $labels.exchange }} in vhost {{ $labels.vhost }} have doubled within an hour
           description: Run `warren delayed list EXCHANGE`. Look for wrong delays and for missing cancellations.
+
+      # Several nodes can report the same finding.
+      - alert: WarrenCriticalFinding
+        expr: max by (job, kind) (warren_findings{severity="critical"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Warren reports a problem of the kind {{ $labels.kind }}
+          description: Run `warren doctor`. It names the object, the evidence and the remedy.
+
+      - alert: WarrenFinding
+        expr: max by (job, kind) (warren_findings{severity="warning"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Warren reports a problem of the kind {{ $labels.kind }}
+          description: Run `warren doctor`. It names the object, the evidence and the remedy.

@@ -121,6 +121,11 @@ impl VhostAccess {
         format!("{kind}/{}/{}", encode_segment(&self.vhost), encode_segment(name))
     }
 
+    /// Returns the API path of an exchange. That of the default exchange needs a name.
+    pub(crate) fn exchange_path(&self, name: &str) -> String {
+        self.path("exchanges", if name.is_empty() { "amq.default" } else { name })
+    }
+
     /// Names an object of the virtual host for the user.
     pub(crate) fn describe(&self, kind: &str, name: &str) -> String {
         format!("{kind} '{name}' in vhost '{}'", self.vhost)

@@ -1,12 +1,13 @@
 //! `warren declare` and `warren set`: creates or updates objects.
 
 use clap::{Args, Subcommand, ValueEnum};
+
 use serde_json::{Map, Value, json};
 
 use super::access::{VhostAccess, VhostCommand};
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment};
-use super::output::print_result;
+use super::output::{cell_text, items, print_result, print_warning, printable};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ObjectSpec {
@@ -141,6 +142,9 @@ pub(crate) struct Policy {
     /// If several policies match, the one with the highest priority applies
     #[arg(long, default_value_t = 0, allow_hyphen_values = true)]
     priority: i64,
+    /// Only say what the policy would apply to, and which settings would be lost
+    #[arg(long)]
+    dry_run: bool,
 }
 
 #[derive(Args, Debug)]
@@ -172,10 +176,39 @@ impl BindingArgs {
 
 pub(crate) fn run(VhostCommand { command, scope }: VhostCommand<ObjectSpec>) -> Result<(), CliError> {
     let node = scope.access.client()?;
+    let is_dry_run = match &command {
+        ObjectSpec::Policy(policy) | ObjectSpec::OperatorPolicy(policy) => Some(policy.dry_run),
+        _ => None,
+    };
+    let is_queue = matches!(command, ObjectSpec::Queue { .. });
     let request = request(&node, command, &scope)?;
-    let is_new = node.create(request.method, &request.path, &request.body)?;
-    print_result(if is_new { &request.created } else { &request.updated }, scope.access.output);
+    let preview =
+        is_dry_run.map(|_| node.call("PUT", &format!("{}?dry_run=true", request.path), Some(&request.body)));
+    let preview = preview.transpose()?;
+    if is_dry_run != Some(true) {
+        let is_new = node.create(request.method, &request.path, &request.body)?;
+        print_result(if is_new { &request.created } else { &request.updated }, scope.access.output);
+    }
+    if let Some(preview) = &preview {
+        print_result(&matches_text(preview), scope.access.output);
+    }
+    let checked = if is_queue { node.get(&request.path).ok() } else { preview };
+    let warnings = checked.iter().flat_map(|object| items(&object["warnings"]));
+    warnings.for_each(|warning| print_warning(&printable(&cell_text(warning))));
     Ok(())
+}
+
+/// Describes the objects in the preview of a policy.
+fn matches_text(preview: &Value) -> String {
+    const NAMED_MAX: usize = 10;
+    let objects = items(&preview["objects"]).iter().take(NAMED_MAX);
+    let names: Vec<_> =
+        objects.map(|it| format!("{} '{}'", cell_text(&it["type"]), cell_text(&it["name"]))).collect();
+    printable(&match preview["count"].as_u64().unwrap_or(0).saturating_sub(names.len() as u64) {
+        _ if names.is_empty() => "it applies to no queue or exchange yet".to_owned(),
+        0 => format!("it applies to {}", names.join(", ")),
+        more => format!("it applies to {} and {more} more", names.join(", ")),
+    })
 }
 
 /// A request that creates or updates an object.

@@ -6,7 +6,7 @@ use super::access::{Access, VhostAccess, VhostCommand};
 use super::declare::BindingArgs;
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment};
-use super::output::print_result;
+use super::output::{field_text, print_result};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ObjectRef {
@@ -158,9 +158,27 @@ pub(crate) fn set_paused(QueueArgs { queue, scope }: &QueueArgs, is_paused: bool
     Ok(())
 }
 
+/// Returns the name of a connection in the API, which consists of its addresses. `name` may be that of its client.
+fn address_of(node: &ApiClient, name: &str) -> Result<String, CliError> {
+    if name.contains(" -> ") {
+        return Ok(name.to_owned());
+    }
+    let connections = node.list("connections?columns=name,user_provided_name")?;
+    let named = connections.iter().filter(|connection| connection["user_provided_name"] == name);
+    match named.map(|connection| field_text(connection, "name")).collect::<Vec<_>>().as_slice() {
+        [] => Ok(name.to_owned()),
+        [address] => Ok(address.clone()),
+        all => Err(CliError::usage(format!(
+            "several clients are named '{name}'; choose one of: {}",
+            all.join(", ")
+        ))),
+    }
+}
+
 pub(crate) fn close(close: &Close) -> Result<(), CliError> {
     let Close { target: CloseTarget::Connection { name, reason }, access } = close;
     let node = access.client()?;
+    let name = &address_of(&node, name)?;
     access.confirm(&format!("close connection '{name}'"))?;
     node.delete_with_reason(&format!("connections/{}", encode_segment(name)), reason)?;
     print_result(&format!("closed connection '{name}'"), access.output);

@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 use warren::broker::policy::Pattern;
+use warren::broker::spelling::nearest_setting;
 
 use super::access::Access;
 use super::error::CliError;
@@ -57,16 +58,20 @@ impl ObjectKind {
     fn default_columns(self) -> &'static str {
         match self {
             Self::Queues => {
-                "vhost,name,type,state,messages,consumers,messages_ready,messages_unacknowledged,policy"
+                "vhost,name,type,state,messages,consumers,messages_ready,messages_unacknowledged,policy,waiting_for"
             }
             Self::Exchanges => {
                 "vhost,name,type,durable,auto_delete,internal,policy,message_stats.unroutable,unroutable_keys"
             }
             Self::Bindings => "vhost,source,destination,destination_type,routing_key,arguments",
-            Self::Connections => "name,user,vhost,state,channels,protocol,ssl",
-            Self::Channels => "name,user,vhost,prefetch_count,messages_unacknowledged,consumer_count,confirm",
+            Self::Connections => "user_provided_name,name,user,vhost,state,channels,protocol,ssl",
+            Self::Channels => {
+                "connection_details.user_provided_name,name,user,vhost,prefetch_count,\
+                 messages_unacknowledged,consumer_count,confirm"
+            }
             Self::Consumers => {
-                "queue.vhost,queue.name,consumer_tag,channel_details.name,ack_required,prefetch_count,active"
+                "queue.vhost,queue.name,channel_details.user_provided_name,consumer_tag,messages_unacknowledged,\
+                 oldest_unacknowledged_age_ms,channel_details.name,ack_required,prefetch_count,active"
             }
             Self::Users => "name,tags,hashing_algorithm",
             Self::Vhosts => "name,description,tags,default_queue_type,messages",
@@ -79,6 +84,37 @@ impl ObjectKind {
             Self::Limits => "kind,name,limits",
             Self::Nodes => "name,type,running,mem_used,mem_alarm,disk_free_alarm,uptime",
         }
+    }
+
+    /// Fails for a column that objects of this type never have. Rows omit many fields that are not in use, so the
+    /// description of the API decides about those that no row has.
+    fn check_column(self, node: &ApiClient, rows: &[Value], column: &str) -> Result<(), CliError> {
+        let is_default = self.default_columns().split(',').any(|known| known == column);
+        if is_default || rows.iter().any(|row| !field(row, column).is_null()) {
+            return Ok(());
+        }
+        let description = node.get("openapi.json")?;
+        let schema_name = match self {
+            Self::Policies | Self::OperatorPolicies => "Policy".to_owned(),
+            Self::Limits => "Limits".to_owned(),
+            _ => format!("{self:?}").trim_end_matches('s').to_owned(),
+        };
+        let mut schema = &description["components"]["schemas"][schema_name];
+        for name in column.split('.') {
+            let reference =
+                schema["$ref"].as_str().and_then(|path| description.pointer(path.trim_start_matches('#')));
+            // Arguments and other tables can have any field.
+            let Some(fields) = reference.unwrap_or(schema)["properties"].as_object() else { return Ok(()) };
+            schema = fields.get(name).ok_or_else(|| {
+                let known = fields.keys().map(String::as_str);
+                let hint = match nearest_setting(name, known.clone()) {
+                    Some(near) => format!("did you mean '{near}'?"),
+                    None => format!("there are: {}", known.collect::<Vec<_>>().join(", ")),
+                };
+                CliError::usage(format!("no column '{column}'; {hint}"))
+            })?;
+        }
+        Ok(())
     }
 
     /// Fetches all objects, or those of one virtual host. The name of a type is also its path in the API.
@@ -104,7 +140,13 @@ impl ObjectKind {
 }
 
 pub(crate) fn run(list: &List) -> Result<(), CliError> {
-    let mut rows = list.kind.fetch(&list.access.client()?, list.vhost.as_deref())?;
+    let node = list.access.client()?;
+    let mut rows = list.kind.fetch(&node, list.vhost.as_deref())?;
+    let sorted = list.sort.as_deref().map(|sort| sort.trim_start_matches('-'));
+    let filtered = list.filter.as_deref().and_then(|filter| Some(filter.split_once('=')?.0));
+    for column in list.columns.iter().map(String::as_str).chain(sorted).chain(filtered) {
+        list.kind.check_column(&node, &rows, column)?;
+    }
     if let Some(filter) = &list.filter {
         rows.retain(row_filter(filter)?);
     }
@@ -147,7 +189,16 @@ fn row_filter(filter: &str) -> Result<RowFilter, CliError> {
     let names = ["name", "user", "source", "consumer_tag"];
     Ok(Box::new(move |row| {
         let name = names.iter().find_map(|name| field(row, name).as_str()).unwrap_or_default();
+        let client_names = [
+            "user_provided_name",
+            "connection_details.user_provided_name",
+            "channel_details.user_provided_name",
+        ];
         regex.matches(name)
+            || client_names
+                .iter()
+                .filter_map(|path| field(row, path).as_str())
+                .any(|name| regex.matches(name))
     }))
 }
 

@@ -1,6 +1,7 @@
 //! `warren publish`, `get`, `peek`, `move`, `copy` and `redrive`.
 
 use std::io::Read;
+
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -8,12 +9,13 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use serde_json::{Map, Value, json};
+use warren::broker::readable::count;
 
 use super::access::{Access, Output, VhostAccess};
 use super::declare::property;
 use super::error::CliError;
 use super::http::encode_segment;
-use super::output::{field, field_text, print_json, print_line, print_list, print_result};
+use super::output::{field, field_text, print_json, print_line, print_list, print_result, print_warning};
 
 const JOB_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const JOB_WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -58,6 +60,8 @@ pub(crate) struct Peek {
     /// Number of messages to skip
     #[arg(long, default_value_t = 0)]
     offset: u64,
+    #[command(flatten)]
+    filter: FilterArgs,
     #[command(flatten)]
     scope: VhostAccess,
 }
@@ -108,7 +112,10 @@ pub(crate) struct Redrive {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct JobArgs {
+struct FilterArgs {
+    /// Only the message with this ID, as `warren peek` shows it; can be repeated
+    #[arg(long = "id", value_name = "ID")]
+    ids: Vec<u64>,
     /// Only messages with this property message_id; * matches any text
     #[arg(long, value_name = "ID")]
     message_id: Option<String>,
@@ -118,6 +125,26 @@ pub(crate) struct JobArgs {
     /// Only messages whose body contains this text
     #[arg(long)]
     text: Option<String>,
+}
+
+impl FilterArgs {
+    /// Adds the criteria to the body of a request.
+    fn add_to(&self, body: &mut Value) {
+        body["filter"]["routing_key"] = json!(self.routing_key);
+        body["filter"]["text"] = json!(self.text);
+        if let Some(id) = &self.message_id {
+            body["filter"]["properties"]["message_id"] = json!(id);
+        }
+        if !self.ids.is_empty() {
+            body["filter"]["ids"] = self.ids.iter().map(u64::to_string).collect();
+        }
+    }
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct JobArgs {
+    #[command(flatten)]
+    filter: FilterArgs,
     /// Maximum number of messages
     #[arg(long)]
     limit: Option<u64>,
@@ -152,9 +179,7 @@ pub(crate) fn publish(publish: Publish) -> Result<(), CliError> {
         "payload_encoding": "base64",
     });
     let node = access.client()?;
-    // The API path of the default exchange needs a name.
-    let name = if exchange.is_empty() { "amq.default" } else { &exchange };
-    let path = format!("{}/publish", scope.path("exchanges", name));
+    let path = format!("{}/publish", scope.exchange_path(&exchange));
     let response = node.call("POST", &path, Some(&body))?;
     if access.output == Output::Json {
         print_json(&response);
@@ -182,7 +207,12 @@ pub(crate) fn get(get: &Get) -> Result<(), CliError> {
 pub(crate) fn peek(peek: &Peek) -> Result<(), CliError> {
     let node = peek.scope.access.client()?;
     let queue = peek.scope.path("queues", &peek.queue);
-    let response = node.get(&format!("{queue}/messages?count={}&offset={}", peek.count, peek.offset))?;
+    let mut body = json!({"count": peek.count, "offset": peek.offset});
+    peek.filter.add_to(&mut body);
+    let response = node.call("POST", &format!("{queue}/messages/search"), Some(&body))?;
+    if response["timed_out"] == true {
+        print_warning(&format!("the search has timed out after {} messages", response["scanned"]));
+    }
     let columns = ["id", "state", "exchange", "routing_key", "payload", "redelivered", "delivery_count"];
     print_list(&response["messages"], &columns, peek.scope.access.output);
     Ok(())
@@ -233,11 +263,7 @@ pub(crate) fn run_job(
         access.confirm(what)?;
     }
     let node = access.client()?;
-    body["filter"]["routing_key"] = json!(job.routing_key);
-    body["filter"]["text"] = json!(job.text);
-    if let Some(id) = &job.message_id {
-        body["filter"]["properties"]["message_id"] = json!(id);
-    }
+    job.filter.add_to(&mut body);
     body["dry_run"] = json!(job.dry_run);
     body["limit"] = json!(job.limit);
     body["rate"] = json!(job.rate);
@@ -248,17 +274,25 @@ pub(crate) fn run_job(
         std::thread::sleep(JOB_POLL_INTERVAL);
         state = node.get(&format!("jobs/{}", encode_segment(&id)))?;
     }
+    let in_delivery = state["in_delivery"].as_u64().unwrap_or(0);
     if access.output == Output::Json {
         print_json(&state);
     } else {
         let value = |name: &str| field_text(&state, name);
         let (matched, done, failed) = (value("matched"), value("done"), value("failed"));
         let result = match matched.as_str() {
+            "0" if in_delivery > 0 => "no ready message matches".to_owned(),
             "0" => "no message matches".to_owned(),
             _ if job.dry_run => format!("{matched} messages match, nothing was changed"),
             _ => format!("{done} of {matched} matching messages done, {failed} failed"),
         };
         print_line(&format!("job {id} {}: {result}", value("state")));
+    }
+    if in_delivery > 0 {
+        print_warning(&format!(
+            "{} left alone, because consumers are working on them; `warren close connection` takes them back",
+            count(in_delivery, "matching message")
+        ));
     }
     let reason = field_text(&state, "reason");
     if field(&state, "state") == "failed" {

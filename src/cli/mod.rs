@@ -5,6 +5,7 @@
 //! - `output`: tables, JSON and tab-separated lines
 //! - `list`, `declare`, `delete`, `messages`, `positions`, `waiting`, `undeliverable`, `definitions`, `migrate`,
 //!   `status`, `log_level`: the subcommands
+//! - `diagnosis`: `warren doctor`, `why` and `route`; `watch`: `warren tail` and `top`
 //! - `backup`: `warren backup` and `warren restore`
 //! - `cluster`, `cluster_table`: `warren cluster`
 //! - `rabbitmq`: the programs of RabbitMQ's container image, and the translation of its configuration
@@ -17,6 +18,7 @@ mod control_socket;
 mod declare;
 mod definitions;
 mod delete;
+mod diagnosis;
 mod error;
 mod http;
 mod list;
@@ -29,6 +31,7 @@ pub(crate) mod rabbitmq;
 mod status;
 mod undeliverable;
 mod waiting;
+mod watch;
 
 use std::path::{Path, PathBuf};
 
@@ -52,6 +55,27 @@ pub(crate) enum ClientCommand {
     /// Runs health checks; the exit code is 5 if one fails
     #[command(after_help = "Examples:\n  warren health\n  warren health local-alarms port-listener/5672")]
     Health(status::Health),
+    /// Says what needs attention, and what to do; the exit code is 5 if there is anything
+    #[command(
+        after_help = "Examples:\n  warren doctor\n  warren doctor --vhost prod --critical --output json"
+    )]
+    Doctor(diagnosis::Doctor),
+    /// Says why a queue does not deliver its messages
+    #[command(after_help = "Examples:\n  warren why orders")]
+    Why(diagnosis::Why),
+    /// Shows where a message would go, without publishing it; the exit code is 4 if it reaches no queue
+    #[command(
+        after_help = "Examples:\n  warren route events order.created\n  warren route reports --header format=pdf"
+    )]
+    Route(diagnosis::Route),
+    /// Shows the messages that reach an exchange as they arrive, without taking them
+    #[command(
+        after_help = "Examples:\n  warren tail events\n  warren tail events 'order.*' --count 10 --output json"
+    )]
+    Tail(watch::Tail),
+    /// Shows the busiest queues, and keeps the list up to date
+    #[command(after_help = "Examples:\n  warren top\n  warren top --vhost prod --count 5 --once")]
+    Top(watch::Top),
     /// Lists queues, connections, users and other objects
     #[command(
         after_help = "Examples:\n  warren list queues --sort -messages --columns name,messages,consumers\n  \
@@ -104,7 +128,8 @@ pub(crate) enum ClientCommand {
     Get(messages::Get),
     /// Shows messages of a queue without changing them
     #[command(
-        after_help = "Examples:\n  warren peek orders --count 20\n  warren peek orders --offset 1000 --output json"
+        after_help = "Examples:\n  warren peek orders --count 20\n  warren peek orders --offset 1000 --output json\n  \
+        warren peek orders --routing-key 'order.eu.*' --text 4711"
     )]
     Peek(messages::Peek),
     /// Moves messages to another queue
@@ -201,6 +226,11 @@ pub(crate) fn run(command: ClientCommand, mut program: Command) -> Result<(), Cl
         ClientCommand::Cluster(args) => cluster::run(args),
         ClientCommand::Status(args) => status::status(&args),
         ClientCommand::Health(args) => status::health(&args),
+        ClientCommand::Doctor(args) => diagnosis::doctor(&args),
+        ClientCommand::Why(args) => diagnosis::why(&args),
+        ClientCommand::Route(args) => diagnosis::route(&args),
+        ClientCommand::Tail(args) => watch::tail(&args),
+        ClientCommand::Top(args) => watch::top(&args),
         ClientCommand::List(args) => list::run(&args),
         ClientCommand::Declare(args) | ClientCommand::Set(args) => declare::run(*args),
         ClientCommand::Delete(args) => delete::run(args),

@@ -1,10 +1,12 @@
 //! Output as tables that fit the terminal, as JSON, or as tab-separated lines.
 
 use std::io::{IsTerminal, Write};
+
 use std::process::{Command, Stdio};
 
 use serde::Serialize;
 use serde_json::Value;
+use warren::broker::readable;
 
 use super::access::Output;
 
@@ -52,7 +54,7 @@ pub(crate) fn print_rows(rows: &[Value], columns: &[&str], is_selected: bool, ou
             }
         }
         Output::Text => {
-            let cells = |row: &Value| columns.iter().map(|column| field_text(row, column)).collect();
+            let cells = |row: &Value| columns.iter().map(|column| shown_text(row, column)).collect();
             let rows: Vec<Vec<String>> = rows.iter().map(cells).collect();
             let table = text_table(columns, &rows, terminal_width(), !is_selected);
             table.lines.iter().for_each(|line| print_line(line));
@@ -123,6 +125,46 @@ pub(crate) fn field_text(row: &Value, path: &str) -> String {
     cell_text(field(row, path))
 }
 
+/// Returns a field for people: sizes and durations with their units, and times relative to now.
+pub(crate) fn shown_text(row: &Value, path: &str) -> String {
+    const SIZES: [&str; 7] =
+        ["memory", "mem_used", "mem_limit", "disk_free", "disk_free_limit", "recv_oct", "send_oct"];
+    /// September 2001 in Unix milliseconds, and 31 years as a duration.
+    const TIME_MS_MIN: u64 = 1_000_000_000_000;
+    let (value, name) = (field(row, path), path.rsplit('.').next().unwrap_or(path));
+    let is_ms = name.ends_with("_ms")
+        || name.ends_with("_timestamp") && name != "head_message_timestamp"
+        || ["uptime", "consumer_timeout", "connected_at", "since"].contains(&name);
+    match value.as_u64() {
+        // Applications choose the meaning of their own arguments and headers.
+        _ if path.contains("arguments.") || path.contains("headers.") => cell_text(value),
+        Some(bytes)
+            if SIZES.contains(&name) || name.starts_with("message_bytes") || name.ends_with("_bytes") =>
+        {
+            readable::bytes(bytes)
+        }
+        Some(at_ms @ TIME_MS_MIN..) if is_ms => relative_time(at_ms),
+        Some(ms) if is_ms => readable::duration(ms),
+        Some(seconds) if name == "lag_seconds" => readable::duration(seconds.saturating_mul(1000)),
+        _ if name == "waiting_for" && value.is_object() => {
+            format!("{} {}", field_text(value, "text"), field_text(value, "remedy"))
+        }
+        _ => cell_text(value),
+    }
+}
+
+fn relative_time(at_ms: u64) -> String {
+    let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+    let distance = readable::duration(now_ms.abs_diff(at_ms));
+    if at_ms > now_ms { format!("in {distance}") } else { format!("{distance} ago") }
+}
+
+/// Replaces control characters, with which a client could take over the terminal of an operator.
+pub(crate) fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
 /// Returns the items of a JSON list; none for other values.
 pub(crate) fn items(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
@@ -152,9 +194,7 @@ pub(crate) fn text_table(
     width: Option<usize>,
     may_hide: bool,
 ) -> TextTable {
-    let printable =
-        |text: &String| text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect::<String>();
-    let rows = rows.iter().map(|row| row.iter().map(printable).collect());
+    let rows = rows.iter().map(|row| row.iter().map(|cell| printable(cell)).collect());
     let header = columns.iter().copied().map(str::to_owned).collect();
     let lines: Vec<Vec<String>> = std::iter::once(header).chain(rows).collect();
     let cell_width = |line: &Vec<String>, at: usize| line.get(at).map_or(0, |cell| cell.chars().count());

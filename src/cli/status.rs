@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::access::{Access, Output};
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment, reason};
-use super::output::{field_text, items, print_json, print_line, print_object};
+use super::output::{field_text, items, print_json, print_line, print_object, print_warning};
 
 #[derive(Args, Debug)]
 pub(crate) struct Health {
@@ -45,12 +45,19 @@ pub(crate) fn status(access: &Access) -> Result<(), CliError> {
         pairs.push((name, field_text(&overview, path)));
     }
     pairs.push(("alarms", alarm_text(&node)?));
+    pairs.push(("findings", findings_text(&node).unwrap_or_else(|| "none".to_owned())));
     let stopped = node.request("GET", "health/checks/stopped-parts", None)?;
     if stopped.status.as_u16() == 503 {
         pairs.push(("stopped", reason(&stopped.body)));
     }
     print_object(&pairs, &overview, access.output);
     Ok(())
+}
+
+/// Counts the findings, if there are any.
+fn findings_text(node: &ApiClient) -> Option<String> {
+    let count = node.list("findings").ok()?.len();
+    (count > 0).then(|| format!("{count}; see `warren doctor`"))
 }
 
 /// Describes the resource alarms of all nodes; empty if the user is not allowed to see them.
@@ -94,6 +101,13 @@ pub(crate) fn health(health: &Health) -> Result<(), CliError> {
     }
     if health.access.output == Output::Json {
         print_json(&results);
+    }
+    // These checks decide about restarts of the node, so problems of applications must not fail them.
+    if health.checks.is_empty()
+        && health.access.output == Output::Text
+        && let Some(findings) = findings_text(&node)
+    {
+        print_warning(&format!("findings: {findings}"));
     }
     if failed.is_empty() {
         return Ok(());

@@ -35,6 +35,9 @@ pub use admin::control::{ClusterAdmin, Control, ControlError, NO_CONNECTION, New
 pub use admin::control::{
     ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, QueueDetail, QueueInfo, QueueState,
 };
+pub use admin::findings::{
+    Finding, FindingKind, FindingObject, ObjectType, Severity, Waiting, WaitingClient,
+};
 pub use admin::logging::log_lines::{LineWriter, LogLines};
 pub use admin::logging::{
     ClientLineLimit, LogFilter, LogOutput, Logging, OutputLine, RecentLine, TextFields,
@@ -55,9 +58,12 @@ pub use admin::message_jobs::job_request::{
 pub use admin::message_jobs::undeliverable::UndeliverableGroup;
 pub use admin::testing::{AdvanceError, TestAlarm, TestControl};
 pub use base::connections::slots::ConnectionSlot;
+pub use base::events::taps::{TapSpec, Tapped, TappedMessage};
 pub use base::resources::machine::{FileLimits, memory_bytes};
 pub use base::statistics;
-pub use base::tls::{PeerCertificate, ReloadOutcome, Tls, TlsSession};
+pub use base::tls::{
+    ExpiringCertificate, PeerCertificate, ReloadOutcome, Tls, TlsSession, expiring_certificates,
+};
 pub(crate) use clients::auth::{HashingAlgorithm, StoredHash};
 pub use clients::auth::{
     Identity, LoginAttempts, LoginError, LoginProtocol, LoginSource, ObjectKind, Requester, rabbitmq_hash,

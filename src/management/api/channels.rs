@@ -10,7 +10,8 @@ use serde::{Serialize, Serializer};
 use super::common::{ConnectionSummary, EMPTY_LIST, GarbageCollection, Object};
 use super::connections;
 use super::consumers::ConsumerRow;
-use super::numbers::{Histories, MessageStats, Rate, time_text};
+use super::numbers::{Histories, MessageStats, Rate, reply_with_histories, time_text};
+use crate::management::api::numbers::HasHistories;
 use crate::management::http::{Api, ApiError, ApiResult, Caller, ListQuery, ListScope};
 use crate::node::ConnectionInfo;
 use crate::node::statistics::{ChannelStats, ConnectionDetails, HistoryOf};
@@ -30,7 +31,7 @@ pub(super) struct Row {
     connection: Arc<ConnectionDetails>,
     channel: ChannelStats,
     now_ms: u64,
-    /// Like the histories, only included when a single channel is requested.
+    /// Only included when a single channel is requested.
     consumers: Option<Vec<ConsumerRow>>,
     histories: Histories,
 }
@@ -38,6 +39,16 @@ pub(super) struct Row {
 impl Row {
     fn name(&self) -> String {
         format!("{} ({})", self.connection.name(), self.channel.number)
+    }
+}
+
+impl HasHistories for Row {
+    fn history_of(&self) -> HistoryOf {
+        HistoryOf::Channel(self.connection.id, self.channel.number)
+    }
+
+    fn set_histories(&mut self, histories: Histories) {
+        self.histories = histories;
     }
 }
 
@@ -99,7 +110,13 @@ async fn rows(caller: &Caller, filter: impl Fn(&ConnectionDetails) -> bool) -> V
 }
 
 async fn list(ListScope { caller, vhost }: ListScope, query: ListQuery) -> ApiResult {
-    query.reply(rows(&caller, |details| vhost.as_ref().is_none_or(|vhost| details.vhost == *vhost)).await)
+    let rows = rows(&caller, |details| vhost.as_ref().is_none_or(|vhost| details.vhost == *vhost)).await;
+    reply_with_histories(
+        &caller.control,
+        &query.with_second_name("connection_details.user_provided_name"),
+        rows,
+    )
+    .await
 }
 
 async fn show(caller: Caller, Path(name): Path<String>, query: ListQuery) -> ApiResult {
@@ -111,8 +128,7 @@ async fn show(caller: Caller, Path(name): Path<String>, query: ListQuery) -> Api
     let own_consumers = consumers.filter(|consumer| {
         consumer.details.connection == row.connection.id && consumer.details.channel == row.channel.number
     });
-    let history_of = HistoryOf::Channel(row.connection.id, row.channel.number);
-    row.histories = Histories::fetch(&caller.control, history_of, &query.parameters).await;
+    row.histories = Histories::fetch(&caller.control, row.history_of(), &query.parameters).await;
     row.consumers = Some(own_consumers.map(ConsumerRow).collect());
     Ok(query.reply_one(&row))
 }

@@ -73,6 +73,8 @@ pub(super) struct ConnectionSummary {
     name: String,
     peer_host: String,
     peer_port: u16,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user_provided_name: Option<String>,
 }
 
 impl ConnectionSummary {
@@ -81,6 +83,7 @@ impl ConnectionSummary {
             name: connection.name(),
             peer_host: connection.peer.ip().to_string(),
             peer_port: connection.peer.port(),
+            user_provided_name: connection.user_provided_name().map(str::to_owned),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Connections: list, show and close.
 
 use axum::Router;
+
 use axum::extract::Path;
 use axum::routing::get;
 use hyper::{HeaderMap, StatusCode};
@@ -8,7 +9,8 @@ use serde::{Serialize, Serializer};
 
 use super::channels::channel_rows;
 use super::common::{GarbageCollection, NULL, Object, Table};
-use super::numbers::{Histories, Rate, rounded};
+use super::numbers::{Histories, Rate, reply_with_histories, rounded};
+use crate::management::api::numbers::HasHistories;
 use crate::management::http::{Api, ApiError, ApiResult, Caller, ListQuery, ListScope, reply};
 use crate::node::ConnectionInfo;
 use crate::node::statistics::{ConnectionDetails, HistoryOf, TlsDetails};
@@ -28,8 +30,17 @@ pub(super) fn routes() -> Router<Api> {
 
 struct Row {
     connection: ConnectionInfo,
-    /// Only included when a single connection is requested.
     histories: Histories,
+}
+
+impl HasHistories for Row {
+    fn history_of(&self) -> HistoryOf {
+        HistoryOf::Connection(self.connection.details.id)
+    }
+
+    fn set_histories(&mut self, histories: Histories) {
+        self.histories = histories;
+    }
 }
 
 impl Serialize for Row {
@@ -100,7 +111,8 @@ async fn rows(caller: &Caller, filter: impl Fn(&ConnectionDetails) -> bool) -> V
 }
 
 async fn list(ListScope { caller, vhost }: ListScope, query: ListQuery) -> ApiResult {
-    query.reply(rows(&caller, |details| vhost.as_ref().is_none_or(|vhost| details.vhost == *vhost)).await)
+    let rows = rows(&caller, |details| vhost.as_ref().is_none_or(|vhost| details.vhost == *vhost)).await;
+    reply_with_histories(&caller.control, &query.with_second_name("user_provided_name"), rows).await
 }
 
 async fn list_of_user(caller: Caller, Path(user): Path<String>, query: ListQuery) -> ApiResult {

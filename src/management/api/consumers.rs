@@ -25,6 +25,8 @@ struct ChannelDetails<'a> {
     peer_host: String,
     peer_port: u16,
     user: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user_provided_name: Option<&'a str>,
 }
 
 #[derive(Serialize)]
@@ -44,6 +46,7 @@ impl Serialize for ConsumerRow {
             peer_host: details.peer.ip().to_string(),
             peer_port: details.peer.port(),
             user: &details.user,
+            user_provided_name: details.client_name.as_deref(),
         };
         let mut object = Object::new(serializer)?;
         object.field("arguments", Table(&details.arguments))?;
@@ -54,6 +57,8 @@ impl Serialize for ConsumerRow {
         object.field("consumer_tag", &details.tag)?;
         object.field("consumer_timeout", timeout_ms)?;
         object.field("exclusive", details.exclusive)?;
+        object.field("messages_unacknowledged", details.unacked)?;
+        object.field("oldest_unacknowledged_age_ms", details.oldest_unacked_age_ms)?;
         object.field("prefetch_count", details.prefetch)?;
         object.field("queue", QueueName { name: &details.queue, vhost: &details.vhost })?;
         object.end()

@@ -1,6 +1,7 @@
 //! Exchanges.
 
 use std::collections::HashMap;
+
 use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
@@ -11,17 +12,17 @@ use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use super::common::{EMPTY_LIST, Object, Table, exchange_name};
-use super::numbers::{Histories, Rate, rounded};
+use super::numbers::{Histories, Rate, reply_with_histories, rounded};
 use super::rights::Rights;
 use crate::broker::exit::MessageFlow;
 use crate::broker::queue::{Operation, OperationResult};
 use crate::broker::topology::{Command, ExchangeEntry};
-use crate::management::api::numbers::flow_json;
+use crate::management::api::numbers::{HasHistories, flow_json};
 use crate::management::http::{
     Api, ApiError, ApiResult, Body, Caller, ListQuery, ListScope, ObjectPath, Parameters, reply,
 };
 use crate::management::json::table_from_json;
-use crate::node::statistics::{ExchangeStats, HistoryOf, RecentKeys};
+use crate::node::statistics::{ExchangeStats, HistoryOf};
 use crate::node::{Control, MessageSource, QueueName};
 
 pub(super) fn routes() -> Router<Api> {
@@ -44,8 +45,8 @@ struct Row {
     /// Whether the exchange can have half messages.
     is_transactional: bool,
     policy: Option<Arc<str>>,
-    stats: Option<ExchangeMessageStats>,
-    unroutable_keys: Option<RecentKeys>,
+    stats: Option<ExchangeStats>,
+    histories: Histories,
     is_detail: bool,
 }
 
@@ -64,7 +65,7 @@ impl Row {
             is_transactional: entry.half_queue.is_some(),
             policy: policy.map(|policy| Arc::clone(&policy.name)),
             stats: None,
-            unroutable_keys: None,
+            histories: Histories::default(),
             is_detail: false,
         }
     }
@@ -80,11 +81,8 @@ impl Row {
         }
     }
 
-    fn with_stats(self, all: &StatsByExchange, histories: &Histories) -> Self {
-        let stats = all.get(&(self.vhost.to_string(), self.name.to_string()));
-        let unroutable_keys =
-            stats.filter(|stats| stats.counts.unroutable > 0).map(|stats| stats.unroutable_keys.clone());
-        Self { stats: stats.map(|stats| ExchangeMessageStats::of(stats, histories)), unroutable_keys, ..self }
+    fn with_stats(self, all: &StatsByExchange) -> Self {
+        Self { stats: all.get(&(self.vhost.to_string(), self.name.to_string())).cloned(), ..self }
     }
 }
 
@@ -116,6 +114,16 @@ impl ExchangeMessageStats {
 /// Statistics by virtual host and exchange name.
 type StatsByExchange = HashMap<(String, String), ExchangeStats>;
 
+impl HasHistories for Row {
+    fn history_of(&self) -> HistoryOf {
+        HistoryOf::Exchange { vhost: self.vhost.to_string(), name: self.name.to_string() }
+    }
+
+    fn set_histories(&mut self, histories: Histories) {
+        self.histories = histories;
+    }
+}
+
 impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut object = Object::new(serializer)?;
@@ -124,13 +132,17 @@ impl Serialize for Row {
         object.field("durable", self.durable)?;
         object.optional("incoming", self.is_detail.then_some(EMPTY_LIST))?;
         object.field("internal", self.internal)?;
-        object.optional("message_stats", self.stats.as_ref())?;
+        object.optional(
+            "message_stats",
+            self.stats.as_ref().map(|stats| ExchangeMessageStats::of(stats, &self.histories)),
+        )?;
         object.field("name", &*self.name)?;
         object.optional("outgoing", self.is_detail.then_some(EMPTY_LIST))?;
         object.optional("policy", self.policy.as_deref())?;
         object.optional("transactional", self.is_transactional.then_some(true))?;
         object.field("type", self.kind)?;
-        object.optional("unroutable_keys", self.unroutable_keys.as_ref())?;
+        let with_unroutable = self.stats.as_ref().filter(|stats| stats.counts.unroutable > 0);
+        object.optional("unroutable_keys", with_unroutable.map(|stats| &stats.unroutable_keys))?;
         object.optional("user_who_performed_action", self.is_predeclared.then_some("rmq-internal"))?;
         object.field("vhost", &*self.vhost)?;
         object.end()
@@ -140,13 +152,18 @@ impl Serialize for Row {
 fn rows(control: &Control, vhost: &Arc<str>, all_stats: &StatsByExchange) -> Vec<Row> {
     let mut rows = vec![Row::default_exchange(vhost)];
     rows.extend(control.topology().exchanges(vhost).into_iter().map(|entry| Row::new(vhost, entry)));
-    rows.into_iter().map(|row| row.with_stats(all_stats, &Histories::default())).collect()
+    rows.into_iter().map(|row| row.with_stats(all_stats)).collect()
 }
 
 async fn list(scope: ListScope, query: ListQuery) -> ApiResult {
     let (control, vhosts) = (&scope.caller.control, scope.vhosts());
     let all_stats = control.statistics().exchange_stats().await;
-    query.reply(vhosts.iter().flat_map(|vhost| rows(control, vhost, &all_stats)).collect())
+    let mut rows: Vec<_> = vhosts.iter().flat_map(|vhost| rows(control, vhost, &all_stats)).collect();
+    // No field has this name, so the list keeps this order.
+    if query.parameters.get("sort") == Some("own_first") {
+        rows.sort_by_key(|row| row.is_predeclared);
+    }
+    reply_with_histories(control, &query, rows).await
 }
 
 fn find(control: &Control, vhost: &str, name: &str) -> Result<Row, ApiError> {
@@ -162,10 +179,9 @@ async fn show(caller: Caller, Path((vhost, name)): ObjectPath, query: ListQuery)
     caller.require_visible(&vhost)?;
     let name = exchange_name(name);
     let row = find(&caller.control, &vhost, &name)?;
-    let history_of = HistoryOf::Exchange { vhost: vhost.clone(), name: name.clone() };
-    let histories = Histories::fetch(&caller.control, history_of, &query.parameters).await;
-    let row = row.with_stats(&caller.control.statistics().exchange_stats().await, &histories);
-    let mut shown = json!(Row { is_detail: true, ..row });
+    let histories = Histories::fetch(&caller.control, row.history_of(), &query.parameters).await;
+    let row = row.with_stats(&caller.control.statistics().exchange_stats().await);
+    let mut shown = json!(Row { is_detail: true, histories, ..row });
     add_waiting_messages(&caller.control, &vhost, &name, &mut shown).await;
     Ok(query.reply_one(&shown))
 }

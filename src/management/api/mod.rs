@@ -9,6 +9,7 @@ mod connections;
 mod consumers;
 mod exchanges;
 mod features;
+mod findings;
 mod health;
 mod limits;
 mod logins;
@@ -51,6 +52,7 @@ pub(super) fn routes() -> Router<Api> {
         .merge(parameters::routes())
         .merge(exchanges::routes())
         .merge(features::routes())
+        .merge(findings::routes())
         .merge(health::routes())
         .merge(limits::routes())
         .merge(logs::routes())

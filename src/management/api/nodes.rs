@@ -30,7 +30,10 @@ pub(super) fn routes() -> Router<Api> {
 /// Returns all nodes. Nodes that do not answer are reported as not running.
 async fn rows(api: &Api, parameters: &Parameters) -> Vec<Value> {
     let mut histories = match node_spans(parameters) {
-        Some(spans) => api.control.statistics().histories(HistoryOf::Node, spans).await,
+        Some(spans) => {
+            let all = api.control.statistics().histories(vec![HistoryOf::Node], spans).await;
+            all.into_iter().filter_map(|(node, mut series)| Some((node, series.pop()??))).collect()
+        }
         None => Vec::new(),
     };
     let (statistics, cluster) = (api.control.statistics(), api.control.cluster());

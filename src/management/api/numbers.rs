@@ -1,12 +1,13 @@
 //! Counters, rates and histories in RabbitMQ's format.
 
 use serde::ser::SerializeMap;
+
 use serde::{Serialize, Serializer};
 
 use super::common::Object;
 use crate::broker::counts::MessageCounts;
 use crate::broker::exit::{Exit, MessageFlow};
-use crate::management::http::Parameters;
+use crate::management::http::{ApiResult, ListQuery, Parameters};
 use crate::node::Control;
 use crate::node::statistics::{HistoryOf, MetricDetails, Sample, Span, Spans};
 
@@ -54,13 +55,16 @@ pub(super) struct Histories(pub(super) Vec<(String, MetricDetails)>);
 impl Histories {
     /// Fetches the histories of an object from all nodes, if the request asks for them.
     pub(super) async fn fetch(control: &Control, of: HistoryOf, parameters: &Parameters) -> Self {
-        let mut sum = Self::default();
-        if let Some(spans) = spans(parameters) {
-            for (_, series) in control.statistics().histories(of, spans).await {
-                sum.add(Self(series.0));
-            }
+        let Some(spans) = spans(parameters) else { return Self::default() };
+        Self::fetch_all(control, vec![of], spans).await.pop().unwrap_or_default()
+    }
+
+    async fn fetch_all(control: &Control, of: Vec<HistoryOf>, spans: Spans) -> Vec<Self> {
+        let mut sums = vec![Self::default(); of.len()];
+        for (_, all) in control.statistics().histories(of, spans).await {
+            sums.iter_mut().zip(all).for_each(|(sum, series)| sum.add(Self(series.unwrap_or_default().0)));
         }
-        sum
+        sums
     }
 
     /// Returns the rate of a counter with its history, or `current` if there is no history.
@@ -70,7 +74,7 @@ impl Histories {
 
     /// Returns the rate and history of the number of all messages in queues.
     pub(super) fn depth_rate(&self) -> Rate {
-        self.sum(&["messages_ready", "messages_unacknowledged"], 0.0)
+        self.sum(&["messages_ready", "messages_unacknowledged", "messages_delayed"], 0.0)
     }
 
     /// Adds the histories of another node.
@@ -93,6 +97,28 @@ impl Histories {
         found.for_each(|(_, details)| add(&mut sum, details));
         Rate(sum)
     }
+}
+
+/// A row of a list whose object has histories.
+pub(super) trait HasHistories: Serialize {
+    fn history_of(&self) -> HistoryOf;
+    fn set_histories(&mut self, histories: Histories);
+}
+
+/// Responds with a list. If the request asks for histories, they are fetched for the rows of the requested page.
+pub(super) async fn reply_with_histories(
+    control: &Control,
+    query: &ListQuery,
+    rows: Vec<impl HasHistories>,
+) -> ApiResult {
+    let mut list = query.apply(rows)?;
+    if let Some(spans) = spans(&query.parameters) {
+        let all =
+            Histories::fetch_all(control, list.items.iter().map(HasHistories::history_of).collect(), spans)
+                .await;
+        list.items.iter_mut().zip(all).for_each(|(row, histories)| row.set_histories(histories));
+    }
+    Ok(query.reply_with(list))
 }
 
 fn add(sum: &mut MetricDetails, other: &MetricDetails) {

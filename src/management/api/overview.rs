@@ -187,7 +187,11 @@ pub(super) fn churn(nodes: &[NodeStats], histories: &Histories) -> Map<String, V
 }
 
 fn queue_totals(queues: &QueueTotals, histories: &Histories) -> Map<String, Value> {
-    let counts = [("messages_ready", queues.ready), ("messages_unacknowledged", queues.unacked)];
+    let counts = [
+        ("messages_ready", queues.ready),
+        ("messages_unacknowledged", queues.unacked),
+        ("messages_delayed", queues.delayed),
+    ];
     let mut totals = with_rates(&counts, histories);
     totals.insert("commits_pending".to_owned(), queues.pending_commits.into());
     totals.insert("messages".to_owned(), queues.messages().into());

@@ -1,22 +1,27 @@
 //! Policies and operator policies.
 
 use std::ops::Deref;
+
 use std::sync::Arc;
 
 use axum::extract::{FromRequestParts, Path};
 use axum::routing::{MethodRouter, get};
 use axum::{Extension, Router};
 use serde::{Serialize, Serializer};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::common::{Object, Table};
-use crate::broker::policy::{Policy, PolicyScope, PolicySpec};
+use crate::broker::policy::{ObjectKind, Policy, PolicyPreview, PolicyScope, PolicySpec};
 use crate::broker::topology::Command;
 use crate::management::http::{
-    Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, ObjectPath, Policymaker, reply,
+    Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, ObjectPath, Parameters, Policymaker,
+    reply,
 };
 use crate::management::json::table_from_json;
 use crate::node::{Control, ControlError};
+
+/// Maximum number of objects that a preview lists.
+const PREVIEWED_MAX: usize = 100;
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
@@ -99,11 +104,23 @@ async fn put<Writer: Deref<Target = Caller>>(
     caller: Writer,
     Extension(scope): Extension<PolicyScope>,
     Path((vhost, name)): ObjectPath,
+    parameters: Parameters,
     body: Body,
 ) -> ApiResult {
     caller.require_vhost(&vhost).map_err(|_| ApiError::vhost_not_found())?;
     require_policy_access(&caller, &vhost)?;
+    if parameters.is_set("dry_run") {
+        return preview(&caller.control, &vhost, scope, &name, &body);
+    }
     set(&caller.control, &vhost, scope, &name, &body).await
+}
+
+fn preview(control: &Control, vhost: &str, scope: PolicyScope, name: &str, body: &Body) -> ApiResult {
+    let PolicyPreview { objects, warnings } =
+        control.preview_policy(vhost, scope, name, spec(body)?).map_err(validation_error)?;
+    let row = |(kind, name): &(ObjectKind, Arc<str>)| json!({"type": if *kind == ObjectKind::Exchange { "exchange" } else { "queue" }, "name": **name});
+    let listed: Vec<_> = objects.iter().take(PREVIEWED_MAX).map(row).collect();
+    Ok(reply::json(&json!({"count": objects.len(), "objects": listed, "warnings": warnings})))
 }
 
 /// Creates or updates a policy from a request body.

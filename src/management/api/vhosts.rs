@@ -1,6 +1,7 @@
 //! Virtual hosts.
 
 use std::collections::{BTreeMap, HashMap};
+
 use std::sync::Arc;
 
 use axum::Router;
@@ -9,9 +10,10 @@ use axum::routing::{get, post};
 use serde::Serialize;
 
 use super::common::{Object, read_tags, split_tags};
-use super::numbers::{Histories, MessageStats, rounded};
+use super::numbers::{Histories, MessageStats, reply_with_histories, rounded};
 use crate::broker::rights::PermissionSpec;
 use crate::broker::topology::{Command, VhostSettings};
+use crate::management::api::numbers::HasHistories;
 use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, reply};
 use crate::node::statistics::{HistoryOf, QueueTotals, VhostStats};
 use crate::node::{Control, ControlError};
@@ -76,8 +78,17 @@ struct Row {
     is_traced: bool,
     nodes: BTreeMap<String, &'static str>,
     totals: VhostTotals,
-    /// Only included when a single virtual host is requested.
     histories: Histories,
+}
+
+impl HasHistories for Row {
+    fn history_of(&self) -> HistoryOf {
+        HistoryOf::Vhost(self.name.to_string())
+    }
+
+    fn set_histories(&mut self, histories: Histories) {
+        self.histories = histories;
+    }
 }
 
 impl Serialize for Row {
@@ -102,6 +113,8 @@ impl Serialize for Row {
         object.field("tracing", self.is_traced)?;
         object.field("cluster_state", &self.nodes)?;
         object.field("messages", queues.messages())?;
+        object.field("messages_delayed", queues.delayed)?;
+        object.field("messages_delayed_details", histories.rate("messages_delayed", 0.0))?;
         object.field("messages_details", histories.depth_rate())?;
         object.field("messages_ready", queues.ready)?;
         object.field("messages_ready_details", histories.rate("messages_ready", 0.0))?;
@@ -140,7 +153,8 @@ async fn list(State(api): State<Api>, caller: Caller, query: ListQuery) -> ApiRe
         let is_traced = api.control.is_traced(&name);
         Some(Row { name, settings, is_traced, nodes: nodes.clone(), totals, histories: Histories::default() })
     };
-    query.reply(visible(&caller).into_iter().filter_map(row).collect())
+    let rows = visible(&caller).into_iter().filter_map(row).collect();
+    reply_with_histories(&api.control, &query, rows).await
 }
 
 async fn show(

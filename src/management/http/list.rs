@@ -13,8 +13,8 @@ use serde_json::Value;
 
 use super::error::{ApiError, ApiResult};
 use super::pattern::NamePattern;
-use super::reply;
-use super::select::{self, Fields};
+use super::select::Fields;
+use super::{reply, select};
 
 /// Default and maximum number of objects on a page.
 const PAGE_SIZE: usize = 100;
@@ -55,6 +55,8 @@ pub struct ListQuery {
     pub parameters: Parameters,
     page: Option<Page>,
     columns: Option<Fields>,
+    /// Another field in which the filter for names searches.
+    second_name: Option<&'static str>,
 }
 
 #[derive(Debug)]
@@ -75,8 +77,8 @@ enum NameFilter {
 }
 
 /// The selected items of a list.
-struct List<T> {
-    items: Vec<T>,
+pub struct List<T> {
+    pub items: Vec<T>,
     total: usize,
     filtered: usize,
 }
@@ -88,7 +90,7 @@ impl ListQuery {
     /// 400 if the page parameters are invalid.
     pub fn new(parameters: Parameters) -> Result<Self, ApiError> {
         let columns = parameters.get("columns").map(|columns| Fields::new(columns.split(',').map(str::trim)));
-        Ok(Self { page: Page::new(&parameters)?, columns, parameters })
+        Ok(Self { page: Page::new(&parameters)?, columns, parameters, second_name: None })
     }
 
     /// Responds with a list. `items` must be in the default order.
@@ -96,7 +98,18 @@ impl ListQuery {
     /// # Errors
     /// 400 if the page does not exist.
     pub fn reply<T: Serialize>(&self, items: Vec<T>) -> ApiResult {
-        let List { items, total, filtered } = self.apply(items)?;
+        Ok(self.reply_with(self.apply(items)?))
+    }
+
+    /// Makes the filter for names search another field too.
+    #[must_use]
+    pub fn with_second_name(self, field: &'static str) -> Self {
+        Self { second_name: Some(field), ..self }
+    }
+
+    /// Responds with the result of [`Self::apply`].
+    #[must_use]
+    pub fn reply_with<T: Serialize>(&self, List { items, total, filtered }: List<T>) -> Response {
         let mut out = Vec::with_capacity(64 + items.len() * ROW_CAPACITY_BYTES);
         if self.page.is_some() {
             let head = format!(r#"{{"filtered_count":{filtered},"item_count":{},"items":"#, items.len());
@@ -117,7 +130,7 @@ impl ListQuery {
             );
             out.extend_from_slice(tail.as_bytes());
         }
-        Ok(reply::json_text(StatusCode::OK, out.into()))
+        reply::json_text(StatusCode::OK, out.into())
     }
 
     /// Filters, sorts and cuts `items`. Their `name` and the sort field must be set; expensive fields may be
@@ -125,10 +138,10 @@ impl ListQuery {
     ///
     /// # Errors
     /// 400 if the page does not exist or filtering the names takes too long.
-    fn apply<T: Serialize>(&self, mut items: Vec<T>) -> Result<List<T>, ApiError> {
+    pub fn apply<T: Serialize>(&self, mut items: Vec<T>) -> Result<List<T>, ApiError> {
         let total = items.len();
         if let Some(page) = &self.page {
-            page.names.retain(&mut items)?;
+            page.names.retain(&mut items, self.second_name)?;
         }
         if let Some(field) = self.parameters.get("sort").filter(|field| !field.is_empty()) {
             items = sorted(items, field);
@@ -218,21 +231,26 @@ impl NameFilter {
         pattern.map_or(Self::None, |pattern| Self::Matches(Box::new(pattern)))
     }
 
-    fn retain<T: Serialize>(&self, items: &mut Vec<T>) -> Result<(), ApiError> {
+    fn retain<T: Serialize>(&self, items: &mut Vec<T>, second_name: Option<&str>) -> Result<(), ApiError> {
         match self {
             Self::All => {}
             Self::None => items.clear(),
             Self::Contains(part) => {
-                items.retain(|item| name_of(item).is_some_and(|name| name.to_lowercase().contains(part)));
+                let contains = |item: &T, field| {
+                    text_of(item, field).is_some_and(|name| name.to_lowercase().contains(part))
+                };
+                items.retain(|item| {
+                    contains(item, "name") || second_name.is_some_and(|field| contains(item, field))
+                });
             }
-            Self::Matches(pattern) => pattern.retain(items, |item| name_of(item).map(Cow::Owned))?,
+            Self::Matches(pattern) => pattern.retain(items, |item| text_of(item, "name").map(Cow::Owned))?,
         }
         Ok(())
     }
 }
 
-fn name_of(item: &impl Serialize) -> Option<String> {
-    select::field_json(item, "name").and_then(|name| serde_json::from_slice(&name).ok())
+fn text_of(item: &impl Serialize, field: &str) -> Option<String> {
+    select::field_json(item, field).and_then(|name| serde_json::from_slice(&name).ok())
 }
 
 /// Sorts by one field. Equal items keep their order.

@@ -1,6 +1,6 @@
 //! The HTTP layer in the style of RabbitMQ's management plugin, independent of the managed objects.
 //!
-//! - `server`: listeners, connections and shutdown
+//! - `server`: listeners, connections and shutdown; `unread_body`: connections after an early response
 //! - `middleware`: path normalization, timeout and response headers for all requests
 //! - `caller`: authentication and required tags
 //! - `user_slots`: limits the concurrent requests and the memory of each user
@@ -20,6 +20,7 @@ mod pattern;
 pub mod reply;
 mod select;
 mod server;
+mod unread_body;
 mod user_slots;
 mod web_pages;
 mod websocket;
@@ -29,10 +30,16 @@ mod websocket_stream;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use arc_swap::ArcSwap;
+use axum::extract::Path;
+use tokio::runtime::Handle;
+
+use crate::config::{Config, EffectiveConfig};
+use crate::node::{Control, LoginSource};
 pub use body::{BODY_BYTES_MAX, Body, read_body, read_body_up_to};
 pub use caller::{Administrator, Caller, ListScope, Monitoring, Policymaker};
 pub use error::{ApiError, ApiResult};
-pub use list::{ListQuery, Parameters};
+pub use list::{List, ListQuery, Parameters};
 pub(crate) use middleware::handle_request;
 pub use pattern::NamePattern;
 pub use server::HttpServer;
@@ -40,13 +47,6 @@ use user_slots::MESSAGE_MEMORY_SLOTS;
 pub use user_slots::{CallerCell, UserSlots};
 pub(in crate::management) use websocket::amqp_over_websocket;
 pub use websocket_frames::{FrameDecoder, FrameError};
-
-use arc_swap::ArcSwap;
-use axum::extract::Path;
-use tokio::runtime::Handle;
-
-use crate::config::{Config, EffectiveConfig};
-use crate::node::{Control, LoginSource};
 
 /// The virtual host and the name of an object in a path.
 pub type ObjectPath = Path<(String, String)>;

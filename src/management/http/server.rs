@@ -18,6 +18,7 @@ use tokio::task::JoinHandle;
 use tokio_io_timeout::TimeoutStream;
 use warren_machine::task;
 
+use super::unread_body::RequestBody;
 use super::web_pages::has_public_host;
 use super::{Peer, handle_request};
 use crate::node::{HttpClient, HttpConnection, HttpListener, Identity, LoginSource};
@@ -108,7 +109,10 @@ fn serve_connection(
         request.extensions_mut().insert(Weak::clone(&request_slot));
         let (router, slot) = (router.clone(), Weak::clone(&request_slot));
         async move {
-            let response = handle_request(router, request.map(Body::new)).await;
+            let request = request.map(RequestBody::new);
+            let body = request.body().clone();
+            let mut response = handle_request(router, request.map(Body::new)).await;
+            body.finish(&mut response).await;
             // The next request may never come.
             if let Some(slot) = slot.upgrade() {
                 slot.expose();

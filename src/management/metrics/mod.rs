@@ -62,6 +62,7 @@ async fn aggregated(State(control): State<Control>) -> Response {
     node::write(&mut text, &node, |_| false);
     queues::write_totals(&mut text, &node);
     node::write_warren_families(&mut text, &node);
+    node::write_findings(&mut text, &control.statistics().own_findings());
     features::write(&mut text, &control, &ObjectQuery::parse("")).await;
     ([("content-type", CONTENT_TYPE)], text.out).into_response()
 }
@@ -74,6 +75,7 @@ async fn per_object(State(control): State<Control>) -> Response {
         node::write_identity(&mut text, &node, &control.cluster_name(), "per-object");
         node::write(&mut text, &node, clients::has_family);
         node::write_warren_families(&mut text, &node);
+        node::write_findings(&mut text, &control.statistics().own_findings());
         writer.write(&mut text).await?;
         drop(node);
         let query = ObjectQuery { families: None, vhosts: BTreeSet::new() };
@@ -149,6 +151,7 @@ async fn write_objects(control: &Control, prefix: &str, query: &ObjectQuery, wri
         }
         if query.wants("queue_metrics") {
             features::write(&mut text, control, query).await;
+            queues::write_wait_reasons(&mut text, &queues);
             queues::write_ages(&mut text, &queues, control.now_ms());
             let flows: Vec<_> =
                 queues.iter().map(|(entry, stats)| (&*entry.vhost, &*entry.name, stats.flow)).collect();

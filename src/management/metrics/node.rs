@@ -2,6 +2,7 @@
 
 use super::text::{Kind, Text, to_f64};
 use crate::node::statistics::{NodeStats, QueueTotals, SIZE_BOUNDS_BYTES, SYNC_BUCKETS_US};
+use crate::node::{Finding, FindingKind};
 use crate::protocol::negotiation::COMPATIBLE_VERSION;
 
 const PREFIX: &str = "rabbitmq_";
@@ -255,5 +256,19 @@ fn write_groups(text: &mut Text, node: &NodeStats) {
                 text.sample(&[("group", &group), ("member", &member)], to_f64(lag));
             }
         }
+    }
+}
+
+/// Writes the number of this node's findings of each kind.
+pub(super) fn write_findings(text: &mut Text, findings: &[Finding]) {
+    text.family(
+        "warren_",
+        "findings",
+        Kind::Gauge,
+        "Problems that need attention; `warren doctor` describes them",
+    );
+    for kind in FindingKind::ALL {
+        let count = findings.iter().filter(|finding| finding.kind == *kind).count() as u64;
+        text.sample(&[("kind", kind.name()), ("severity", kind.severity().name())], to_f64(count));
     }
 }

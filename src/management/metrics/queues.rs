@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::text::{Kind, Text, to_f64};
 use crate::broker::exit::MessageFlow;
+use crate::broker::queue::WaitReason;
 use crate::broker::topology::QueueEntry;
 use crate::node::statistics::{NodeStats, QueueStats, QueueTotals};
 use crate::node::{ConnectionInfo, Control};
@@ -145,6 +146,22 @@ pub(super) fn write_ages(text: &mut Text, queues: &[(Arc<QueueEntry>, QueueStats
     }
 }
 
+/// Writes why queues deliver none of their messages.
+pub(super) fn write_wait_reasons(text: &mut Text, queues: &[(Arc<QueueEntry>, QueueStats)]) {
+    text.family(
+        "warren_",
+        "queue_waiting",
+        Kind::Gauge,
+        "1 while a queue has messages and cannot deliver them",
+    );
+    for (entry, stats) in queues {
+        let reason = stats.obstacles.as_ref().and_then(|obstacles| obstacles.waiting_for.as_ref());
+        if let Some(reason) = if stats.is_stopped { Some(&WaitReason::Damaged) } else { reason } {
+            text.sample(&[("vhost", &entry.vhost), ("queue", &entry.name), ("reason", &reason.name())], 1.0);
+        }
+    }
+}
+
 /// Writes how many messages have entered each object, and why they have left. `object` is `queue` or `exchange`, and
 /// each flow comes with its vhost and name.
 pub(super) fn write_flows(text: &mut Text, object: &str, flows: &[(&str, &str, MessageFlow)]) {
@@ -172,9 +189,9 @@ pub(super) fn write_unacked_ages(
 ) {
     let now_ms = control.now_ms();
     let mut ages_ms: BTreeMap<_, u64> = own_queues.iter().map(|(entry, _)| (entry.id.0, 0)).collect();
-    for (queue, at_ms) in connections.iter().flat_map(|connection| &connection.stats.oldest_deliveries) {
-        let age_ms = ages_ms.entry(*queue).or_default();
-        *age_ms = now_ms.saturating_sub(*at_ms).max(*age_ms);
+    for held in connections.iter().flat_map(|connection| &connection.stats.held_deliveries) {
+        let age_ms = ages_ms.entry(held.queue).or_default();
+        *age_ms = now_ms.saturating_sub(held.oldest_ms).max(*age_ms);
     }
     let help = "Age of the oldest unacknowledged delivery to a client of this node";
     text.family("warren_", "queue_unacked_oldest_age_seconds", Kind::Gauge, help);

@@ -2,13 +2,18 @@
 
 use std::sync::Arc;
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
+use super::findings::Finding;
 use crate::broker::ids::METADATA_GROUP;
+use crate::broker::queue::ConsumerId;
 use crate::broker::topology::QueueEntry;
 use crate::node::admin::Admin;
+use crate::node::base::events::taps::{TapSpec, Tapped};
 use crate::node::base::resources::resource_alarm::Resource;
 use crate::node::base::shared::Shared;
 use crate::node::base::statistics::history::{Series, Spans};
@@ -18,7 +23,7 @@ use crate::node::base::statistics::model::{
 };
 use crate::node::base::statistics::queues::{ANSWER_TIMEOUT, own_queue_stats, own_queue_totals};
 use crate::node::base::statistics::registry::{ExchangeKey, TotalsByType};
-use crate::node::base::statistics::{ConnectionState, HistoryOf};
+use crate::node::base::statistics::{ConnectionState, ConsumerRecord, HistoryOf};
 use crate::node::cluster::inputs::{GroupControl, GroupStatus};
 use crate::node::shovels::status::ShovelStatus;
 
@@ -32,7 +37,8 @@ pub(crate) enum StatsRequest {
     },
     /// Connections with their channels.
     Connections,
-    Consumers,
+    /// All consumers, or those with these IDs.
+    Consumers(Option<BTreeSet<ConsumerId>>),
     Exchanges,
     Node,
     /// Vhosts, or only one.
@@ -40,10 +46,13 @@ pub(crate) enum StatsRequest {
         name: Option<String>,
     },
     History {
-        of: HistoryOf,
+        of: Vec<HistoryOf>,
         spans: Spans,
     },
     Shovels,
+    Findings,
+    /// Empties a tap, or starts it.
+    Tap(TapSpec),
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
@@ -54,8 +63,11 @@ pub(crate) enum StatsResponse {
     Exchanges(Vec<ExchangeStats>),
     Node(Box<NodeStats>),
     Vhosts(Vec<VhostStats>),
-    History(Option<Series>),
+    History(Vec<Option<Series>>),
     Shovels(Vec<ShovelStatus>),
+    Findings(Vec<Finding>),
+    /// `None` if the node has too many taps.
+    Tap(Option<Tapped>),
 }
 
 /// Answers a request with the data of this node.
@@ -73,11 +85,19 @@ pub(crate) async fn respond(admin: &Admin, request: StatsRequest) -> StatsRespon
             StatsResponse::Queues(stats)
         }
         StatsRequest::Connections => StatsResponse::Connections(connection_stats(shared)),
-        StatsRequest::Consumers => StatsResponse::Consumers(consumer_details(shared)),
+        StatsRequest::Consumers(ids) => StatsResponse::Consumers(consumer_details(shared, |record| {
+            ids.as_ref().is_none_or(|ids| ids.contains(&record.id))
+        })),
+        StatsRequest::Findings => StatsResponse::Findings(admin.findings.current().await),
+        StatsRequest::Tap(spec) => {
+            StatsResponse::Tap(shared.events.taps.take(spec, shared.clock.steady_ms()))
+        }
         StatsRequest::Exchanges => StatsResponse::Exchanges(exchange_stats(shared)),
         StatsRequest::Node => StatsResponse::Node(Box::new(node_stats(admin).await)),
         StatsRequest::Vhosts { name } => StatsResponse::Vhosts(vhost_stats(shared, name.as_deref())),
-        StatsRequest::History { of, spans } => StatsResponse::History(history(shared, of, spans)),
+        StatsRequest::History { of, spans } => {
+            StatsResponse::History(of.into_iter().map(|of| history(shared, of, spans)).collect())
+        }
         StatsRequest::Shovels => StatsResponse::Shovels(admin.shovels.statuses()),
     }
 }
@@ -131,9 +151,13 @@ pub(crate) fn connection_stats(shared: &Shared) -> Vec<(ConnectionDetails, Conne
     .collect()
 }
 
-fn consumer_details(shared: &Shared) -> Vec<ConsumerDetails> {
-    let name = &shared.config.node.name;
-    shared.statistics.consumers.iter().map(|record| record.details(name)).collect()
+pub(super) fn consumer_details(
+    shared: &Shared,
+    is_wanted: impl Fn(&ConsumerRecord) -> bool,
+) -> Vec<ConsumerDetails> {
+    let (name, now_ms) = (&shared.config.node.name, shared.clock.now_unix_ms());
+    let wanted = shared.statistics.consumers.iter().filter(|record| is_wanted(record));
+    wanted.map(|record| record.details(name, now_ms)).collect()
 }
 
 pub(crate) fn exchange_stats(shared: &Shared) -> Vec<ExchangeStats> {

@@ -3,6 +3,7 @@
 //! - `control`: the interface for the HTTP API
 //! - `message_jobs`: publish, fetch, search, move, copy and delete messages
 //! - `collector`, `sampler`: collect the statistics of this node, and keep their history
+//! - `findings`: draws conclusions from statistics and topology
 //! - `node_requests`: asks other nodes for all of this
 //! - `logging`: the log
 //! - `upgrade`: finalizes an upgrade when its time has come
@@ -10,6 +11,7 @@
 
 pub(crate) mod collector;
 pub(crate) mod control;
+pub(crate) mod findings;
 pub(crate) mod logging;
 pub(crate) mod message_jobs;
 pub(crate) mod node_requests;
@@ -39,6 +41,7 @@ pub(crate) struct Admin {
     pub(crate) logging: OnceLock<Arc<Logging>>,
     /// Jobs that move, copy or delete messages.
     pub(crate) message_jobs: MessageJobs,
+    findings: findings::Monitor,
     /// Held while a test advances the clock or resets the broker.
     test_request: Mutex<()>,
 }
@@ -52,6 +55,7 @@ impl Admin {
             shovels,
             logging: OnceLock::new(),
             message_jobs: MessageJobs::default(),
+            findings: findings::Monitor::default(),
             test_request: Mutex::default(),
         }
     }

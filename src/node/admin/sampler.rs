@@ -56,8 +56,8 @@ async fn measure_files(shared: &Shared) {
     shared.statistics.set_cold_bytes(cold_bytes);
 }
 
-/// Ready and unacknowledged messages by vhost.
-type LengthsByVhost = Map<Arc<str>, [u64; 2]>;
+/// Ready, unacknowledged and delayed messages by vhost.
+type LengthsByVhost = Map<Arc<str>, [u64; 3]>;
 
 async fn sample_queues(shared: &Shared) -> (TotalsByType, LengthsByVhost) {
     let (mut lengths, mut active) = (LengthsByVhost::default(), Set::default());
@@ -65,8 +65,9 @@ async fn sample_queues(shared: &Shared) -> (TotalsByType, LengthsByVhost) {
         let topology = shared.topology();
         for queue in queues {
             let Some(entry) = topology.queue_by_id(QueueId(queue.id)) else { continue };
-            let [ready, unacked] = lengths.entry(Arc::clone(&entry.vhost)).or_default();
-            (*ready, *unacked) = (*ready + queue.ready, *unacked + queue.unacked);
+            let [ready, unacked, delayed] = lengths.entry(Arc::clone(&entry.vhost)).or_default();
+            (*ready, *unacked, *delayed) =
+                (*ready + queue.ready, *unacked + queue.unacked, *delayed + queue.delayed);
         }
         drop(topology);
         active.extend(queues.iter().map(|queue| queue.id));

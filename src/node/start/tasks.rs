@@ -10,7 +10,7 @@ use super::Node;
 use crate::broker::ids::Home;
 use crate::broker::queue::Queue;
 use crate::broker::topology::QueueEntry;
-use crate::node::admin::sampler;
+use crate::node::admin::{findings, sampler};
 use crate::node::base::containment::describe_panic;
 use crate::node::base::shared::{METADATA_SHARD, TRANSACTIONS_SHARD};
 use crate::node::maintenance::{checkpoint, clock_monitor, resource_monitor};
@@ -69,6 +69,7 @@ impl Node {
         );
         self.supervise("resources", resource_monitor::run(Arc::clone(&self.shared), self.cluster()));
         self.supervise_optional("sampler", sampler::run(Arc::clone(&self.admin)));
+        self.supervise_optional("findings", findings::run(Arc::clone(&self.admin)));
         self.supervise("clock", clock_monitor::run(Arc::clone(&self.shared)));
     }
 

@@ -12,6 +12,7 @@
 //! - [`named`]: headers of delayed messages with an ID and of transactional messages
 //! - [`trace`]: entries that describe the life of a message
 //! - [`counts`]: message counters; [`report_timer`]: limit for repeated warnings
+//! - [`readable`]: times, sizes and counts for people; [`spelling`]: finds the name that was probably meant
 //! - [`channel`]: publishes, confirms, deliveries and acknowledgements of one channel
 //! - [`codec`]: encoding of stored and sent values; [`versions`]: which encodings a cluster uses
 //! - [`ids`]: IDs of queues, nodes and groups; `maps`: hash maps; `seq_set`: sets of message numbers
@@ -32,10 +33,12 @@ pub mod maps;
 pub mod named;
 pub mod policy;
 pub mod queue;
+pub mod readable;
 pub mod report_timer;
 pub mod rights;
 pub mod seq_set;
 pub mod shovel;
+pub mod spelling;
 pub mod topology;
 pub mod trace;
 pub mod undeliverable;

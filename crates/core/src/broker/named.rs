@@ -3,7 +3,7 @@
 
 use amq_protocol::types::AMQPValue;
 
-use super::arguments::{ArgumentCheck, unacceptable};
+use super::arguments::ArgumentCheck;
 use super::batch::{Message, Role};
 use crate::protocol::table::Field;
 use crate::protocol::{properties, table};
@@ -97,7 +97,8 @@ pub fn transaction_role(headers: &[u8]) -> Result<Role, InvalidHeader> {
         Some(Some(b"commit")) => Role::Commit,
         Some(Some(b"rollback")) => Role::Rollback,
         Some(_) => {
-            return Err(InvalidHeader { name: ACTION, reason: "invalid_transaction_action".to_owned() });
+            let reason = "expected one of the strings prepare, commit or rollback".to_owned();
+            return Err(InvalidHeader { name: ACTION, reason });
         }
     };
     check_id(headers, TRANSACTION_ID).map(|()| role)
@@ -113,7 +114,7 @@ fn flag(headers: &[u8], name: &'static [u8]) -> Result<bool, InvalidHeader> {
     match table::find(headers, name).and_then(|field| field.to_value()) {
         None => Ok(false),
         Some(AMQPValue::Boolean(flag)) => Ok(flag),
-        Some(other) => Err(InvalidHeader { name, reason: unacceptable(&other) }),
+        Some(other) => Err(InvalidHeader { name, reason: ArgumentCheck::Bool.expected(&other) }),
     }
 }
 
@@ -128,10 +129,10 @@ fn check_id(headers: &[u8], name: &'static [u8]) -> Result<(), InvalidHeader> {
         return Ok(());
     }
     let reason = match id.and_then(|field| field.to_value()) {
-        Some(id) => ArgumentCheck::Identifier.error(&id, &Default::default()),
-        None => Some("missing".to_owned()),
+        Some(id) => ArgumentCheck::Identifier.expected(&id),
+        None => "it is missing; expected a string of 1 to 255 bytes".to_owned(),
     };
-    reason.map_or(Ok(()), |reason| Err(InvalidHeader { name, reason }))
+    Err(InvalidHeader { name, reason })
 }
 
 /// Returns the ID of a named message, a half message or a request.

@@ -8,6 +8,10 @@ use super::wire::truncate;
 /// Longest reply text in bytes: a short string (AMQP 0-9-1, section 4.2.5.3).
 const TEXT_BYTES_MAX: usize = 255;
 
+/// Separates a hint from the text of an error.
+pub const HINT: &str = ". Hint: ";
+/// Longer texts get no hint.
+const HINTED_BYTES_MAX: usize = 210;
 /// Replaces the end of a text that is too long.
 const ELLIPSIS: &str = "...";
 
@@ -44,6 +48,16 @@ impl AmqpError {
         Self { scope: Scope::Connection, code, text: text.into() }
     }
 
+    /// Adds what is allowed, or what to do. RabbitMQ's text stays in front, because clients match on it. A text that
+    /// leaves no room in a short string stays as it is.
+    #[must_use]
+    pub fn with_hint(mut self, hint: impl std::fmt::Display) -> Self {
+        if self.text.len() <= HINTED_BYTES_MAX {
+            self.text = format!("{}{HINT}{hint}", self.text);
+        }
+        self
+    }
+
     /// Returns the reply text in RabbitMQ's format, `NAME - text`. Texts longer than a short string are cut
     /// and end with three dots.
     #[must_use]
@@ -55,6 +69,12 @@ impl AmqpError {
         }
         text
     }
+}
+
+/// Returns the part of an error's text that RabbitMQ sends too.
+#[cfg(test)]
+pub(crate) fn without_hint(text: &str) -> String {
+    text.split_once(HINT).map_or(text, |(text, _)| text).to_owned()
 }
 
 /// 406 on the channel.

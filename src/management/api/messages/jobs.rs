@@ -125,6 +125,7 @@ fn show_job(job: &JobStatus) -> Value {
         "state": job.state,
         "scanned": job.scanned,
         "matched": job.matched,
+        "in_delivery": job.in_delivery,
         "done": job.done,
         "failed": job.failed,
         "total": total,

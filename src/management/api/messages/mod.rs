@@ -2,6 +2,7 @@
 //!
 //! - `payload`: message bodies and properties as JSON
 //! - `publish_get`: publish and get
+//! - `routing`: the way of a message, and the messages that pass an exchange
 //! - `browse`: browse and search
 //! - `jobs`: delete, move, copy, redrive, release
 //! - `operations`: offsets, groups, tenants, producers, and waiting messages by their ID
@@ -13,6 +14,7 @@ mod jobs;
 mod operations;
 mod payload;
 mod publish_get;
+mod routing;
 mod source;
 mod undeliverable;
 
@@ -43,6 +45,8 @@ pub(super) fn routes() -> Router<Api> {
         .route(delayed, get(browse::browse))
         .route("/api/exchanges/{vhost}/{name}/transactions", get(browse::browse))
         .route("/api/exchanges/{vhost}/{name}/publish", post(publish_get::publish))
+        .route("/api/exchanges/{vhost}/{name}/route", get(routing::route))
+        .route("/api/exchanges/{vhost}/{name}/tail", get(routing::tail))
         .route("/api/queues/{vhost}/{name}/get", post(publish_get::get))
         .route("/api/queues/{vhost}/{name}/messages/redrive", post(jobs::redrive))
         .route("/api/messages/search", post(browse::search_vhost))

@@ -10,7 +10,7 @@ use axum::extract::{Path, State};
 use axum::routing::{delete, get, post, put};
 use serde_json::{Value, json};
 
-use super::numbers::Histories;
+use super::numbers::{Histories, reply_with_histories};
 use super::rights::Rights;
 use crate::broker::topology::QueueEntry;
 use crate::management::http::{
@@ -44,7 +44,8 @@ async fn list(scope: ListScope, query: ListQuery) -> ApiResult {
     all.retain(|queue| vhosts.contains(&queue.entry.vhost));
     let now_ms = control.now_ms();
     if !query.parameters.is_set("disable_stats") {
-        return query.reply(all.into_iter().map(|queue| Row::new(queue, now_ms)).collect());
+        let rows = all.into_iter().map(|queue| Row::new(queue, now_ms)).collect();
+        return reply_with_histories(control, &query, rows).await;
     }
     let with_totals = query.parameters.is_set("enable_queue_totals");
     query.reply(all.into_iter().map(|queue| BasicRow { queue, with_totals }).collect())

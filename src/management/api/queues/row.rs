@@ -8,9 +8,9 @@ use serde::{Serialize, Serializer};
 use crate::broker::arguments::QueueType;
 use crate::management::api::common::{ConnectionSummary, EMPTY_LIST, GarbageCollection, NULL, Object, Table};
 use crate::management::api::consumers::ConsumerRow;
-use crate::management::api::numbers::{Histories, MessageStats, Rate, flow_json, time_text};
-use crate::node::statistics::QueueStats;
-use crate::node::{QueueDetail, QueueInfo};
+use crate::management::api::numbers::{HasHistories, Histories, MessageStats, Rate, flow_json, time_text};
+use crate::node::statistics::{HistoryOf, QueueStats};
+use crate::node::{QueueDetail, QueueInfo, Waiting};
 
 /// Time without activity after which a queue is idle.
 const IDLE_MS: u64 = 5_000;
@@ -19,7 +19,7 @@ const IDLE_MS: u64 = 5_000;
 pub(super) struct Row {
     queue: QueueInfo,
     now_ms: u64,
-    /// Like the owner and the histories, only included when a single queue is requested.
+    /// Like the owner, only included when a single queue is requested.
     consumers: Option<Vec<ConsumerRow>>,
     owner: Option<ConnectionSummary>,
     histories: Histories,
@@ -64,7 +64,7 @@ impl Row {
         let stream = features.and_then(|features| features.stream.as_ref());
         let waits = "The policy changes tenants or message groups. It takes effect when the queue is empty.";
         let waiting = features.filter(|features| features.is_policy_waiting).map(|_| waits.to_owned());
-        object.optional("policy_problem", self.queue.entry.migration_obstacle().or(waiting))?;
+        object.optional("policy_problem", self.queue.migration_obstacle.clone().or(waiting))?;
         object.optional("message_groups", features.and_then(|features| features.groups.as_ref()))?;
         object.optional("tenants", features.and_then(|features| features.tenants.as_ref()))?;
         object.optional("producers", features.and_then(|features| features.producers.as_ref()))?;
@@ -99,6 +99,7 @@ impl Row {
         object.optional("message_stats", message_stats.map(|stats| stats.with(&self.histories)))?;
         object.field("messages", messages)?;
         object.field("messages_delayed", stats.delayed)?;
+        object.field("messages_delayed_details", rate("messages_delayed"))?;
         object.field("messages_details", self.histories.depth_rate())?;
         object.field("messages_paged_out", messages - in_memory)?;
         object.field("messages_persistent", stats.persistent)?;
@@ -115,6 +116,16 @@ impl Row {
 /// Returns a delivery limit as RabbitMQ shows it. NServiceBus reads it to decide whether it must lift the limit.
 fn delivery_limit(limit: u64) -> serde_json::Value {
     if limit == u64::MAX { "unlimited".into() } else { limit.into() }
+}
+
+impl HasHistories for Row {
+    fn history_of(&self) -> HistoryOf {
+        HistoryOf::Queue(self.queue.entry.id.0)
+    }
+
+    fn set_histories(&mut self, histories: Histories) {
+        self.histories = histories;
+    }
 }
 
 impl Serialize for Row {
@@ -180,6 +191,9 @@ impl Serialize for Row {
         object.field("state", self.queue.state)?;
         object.field("type", entry.settings.queue_type.name())?;
         object.field("vhost", &*entry.vhost)?;
+        object.field("waiting_for", Waiting::of(&self.queue))?;
+        let warnings = || entry.ineffective_settings().iter().map(ToString::to_string).collect::<Vec<_>>();
+        object.optional("warnings", consumers.map(|_| warnings()))?;
         object.end()
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use warren_machine::time::thread_cpu_time;
 
-use super::{ControlError, QueueSpec};
-use crate::broker::policy::Policy;
+use super::{Control, ControlError, QueueSpec};
+use crate::broker::policy::{Policy, PolicyPreview, PolicyScope, PolicySpec};
 use crate::broker::topology::{Command, MatchedObject, Topology};
 use crate::broker::trace;
 use crate::node::base::shared::Shared;
@@ -95,5 +95,27 @@ impl MatchTimer {
         }
         self.matches = 0;
         thread_cpu_time() > self.end
+    }
+}
+
+impl Control {
+    /// Returns the effects that a policy would have, without setting it.
+    ///
+    /// # Errors
+    /// Fails like the command that sets the policy.
+    pub fn preview_policy(
+        &self,
+        vhost: &str,
+        scope: PolicyScope,
+        name: &str,
+        spec: PolicySpec,
+    ) -> Result<PolicyPreview, ControlError> {
+        let policy = Policy::new(name, scope, spec.clone()).map_err(ControlError::Invalid)?;
+        check_match_time(
+            &self.shared,
+            &Command::SetPolicy { vhost: vhost.to_owned(), scope, name: name.to_owned(), spec },
+        )?;
+        let (policies, objects) = self.shared.topology().policy_matches(vhost, scope);
+        Ok(PolicyPreview::new(policy, policies, objects))
     }
 }

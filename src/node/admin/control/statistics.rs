@@ -9,10 +9,13 @@ use serde::Serialize;
 use super::ClusterAdmin;
 use crate::broker::ids::{ConnectionId, Home, NodeId, node_of};
 use crate::broker::maps::Map;
+use crate::broker::queue::{ConsumerId, WaitReason};
 use crate::broker::topology::QueueEntry;
 use crate::node::admin::collector::{StatsRequest, StatsResponse};
+use crate::node::admin::findings::Finding;
 use crate::node::admin::node_requests::{NodeRequest, read_response};
 use crate::node::admin::{Admin, collector};
+use crate::node::base::events::taps::{TapSpec, Tapped};
 use crate::node::base::inputs::ClientInput;
 use crate::node::base::shared::Shared;
 use crate::node::base::statistics::queues::own_queue_stats;
@@ -62,6 +65,10 @@ pub struct QueueInfo {
     pub members: Vec<String>,
     /// Members that responded.
     pub online: Vec<String>,
+    /// Why a queue in a cluster is not replicated although a policy asks for it.
+    pub migration_obstacle: Option<String>,
+    /// The consumer that the queue is waiting for.
+    pub awaited_consumer: Option<Box<ConsumerDetails>>,
 }
 
 /// A queue with its consumers.
@@ -159,15 +166,46 @@ impl ClusterStatistics {
         collector::exchange_stats(&self.shared)
     }
 
-    /// Returns the histories of an object from all nodes that have one, by node name. An object has none if it has
-    /// been idle for long, or too many others have one. Samples have common times, so that they can be added up.
-    pub async fn histories(&self, of: HistoryOf, spans: Spans) -> Vec<(String, Series)> {
+    /// Returns the histories of several objects from each node by its name, in the order of `of`. An object has none if
+    /// it has been idle for long, or too many others have one.
+    pub async fn histories(&self, of: Vec<HistoryOf>, spans: Spans) -> Vec<(String, Vec<Option<Series>>)> {
         let responses = self.query_nodes(StatsRequest::History { of, spans }).await.value;
         let histories = responses.into_iter().filter_map(|(node, response)| match response {
-            StatsResponse::History(series) => Some((self.shared.node_name(node), series?)),
+            StatsResponse::History(series) => Some((self.shared.node_name(node), series)),
             _ => None,
         });
         histories.collect()
+    }
+
+    /// Returns the findings of all nodes that respond, the most severe first. Several nodes may report the same one.
+    pub async fn findings(&self) -> Vec<Finding> {
+        let mut all = Vec::new();
+        for (_, response) in self.query_nodes(StatsRequest::Findings).await.value {
+            let StatsResponse::Findings(findings) = response else { continue };
+            all.extend(findings);
+        }
+        all.sort_by(|one, other| (one.key(), one.since_ms).cmp(&(other.key(), other.since_ms)));
+        all.dedup_by(|one, other| one.key() == other.key());
+        all
+    }
+
+    /// Returns the findings of this node's last examination, without waiting.
+    #[must_use]
+    pub fn own_findings(&self) -> Vec<Finding> {
+        self.admin.findings.latest()
+    }
+
+    /// Empties a tap on all nodes, or starts it. Returns the messages by time, or `None` if a node has too many taps.
+    pub async fn tap(&self, spec: TapSpec) -> Option<Tapped> {
+        let mut all = Tapped::default();
+        for (_, response) in self.query_nodes(StatsRequest::Tap(spec)).await.value {
+            let StatsResponse::Tap(tapped) = response else { continue };
+            let Tapped { messages, skipped } = tapped?;
+            all.messages.extend(messages);
+            all.skipped += skipped;
+        }
+        all.messages.sort_by_key(|message| message.at_ms);
+        Some(all)
     }
 
     /// Returns all queues, or those of one vhost, sorted by vhost and name.
@@ -188,9 +226,8 @@ impl ClusterStatistics {
 
     async fn consumers_of(&self, queue: &QueueInfo) -> Vec<ConsumerInfo> {
         let ids = queue.stats.as_ref().map(|stats| &stats.consumers.ids);
-        let Some(ids) = ids.filter(|ids| !ids.is_empty()) else { return Vec::new() };
-        let all = self.consumer_details().await;
-        let mut by_id: Map<_, _> = all.into_iter().map(|details| (details.id, details)).collect();
+        let Some(ids) = ids else { return Vec::new() };
+        let mut by_id = self.consumers_by_id(ids.iter().copied().collect()).await;
         let found = ids.iter().filter_map(|id| by_id.remove(id));
         found.map(|details| self.consumer_info(details, Some(queue))).collect()
     }
@@ -221,7 +258,17 @@ impl ClusterStatistics {
             let (leader, stats) = stats.remove(&entry.id.0).unzip();
             self.queue_info(entry, leader, stats, &answered, &members)
         };
-        entries.into_iter().map(info).collect()
+        let mut queues: Vec<_> = entries.into_iter().map(info).collect();
+        let awaited =
+            |queue: &QueueInfo| match queue.stats.as_ref()?.obstacles.as_ref()?.waiting_for.as_ref()? {
+                WaitReason::Prefetch { consumer } | WaitReason::SlowClient { consumer } => Some(*consumer),
+                _ => None,
+            };
+        let mut consumers = self.consumers_by_id(queues.iter().filter_map(awaited).collect()).await;
+        for queue in &mut queues {
+            queue.awaited_consumer = awaited(queue).and_then(|id| consumers.remove(&id)).map(Box::new);
+        }
+        queues
     }
 
     fn queue_info(
@@ -248,6 +295,8 @@ impl ClusterStatistics {
             node: leader.as_ref().map(name).unwrap_or_default(),
             members: nodes.iter().map(name).collect(),
             online: nodes.iter().filter(|node| answered.contains(node)).map(name).collect(),
+            migration_obstacle: self.shared.cluster.as_ref().and_then(|_| entry.migration_obstacle()),
+            awaited_consumer: None,
             stats,
             state,
             entry,
@@ -287,8 +336,19 @@ impl ClusterStatistics {
         self.connection_list().await.into_iter().find(|connection| connection.details.id == id)
     }
 
-    async fn consumer_details(&self) -> Vec<ConsumerDetails> {
-        let responses = self.query_nodes(StatsRequest::Consumers).await.value;
+    /// Returns those of these consumers that still exist, from whichever nodes.
+    pub(in crate::node::admin) async fn consumers_by_id(
+        &self,
+        ids: BTreeSet<ConsumerId>,
+    ) -> Map<ConsumerId, ConsumerDetails> {
+        if ids.is_empty() {
+            return Map::default();
+        }
+        self.consumer_details(Some(ids)).await.into_iter().map(|details| (details.id, details)).collect()
+    }
+
+    async fn consumer_details(&self, ids: Option<BTreeSet<ConsumerId>>) -> Vec<ConsumerDetails> {
+        let responses = self.query_nodes(StatsRequest::Consumers(ids)).await.value;
         let lists = responses.into_iter().filter_map(|(_, response)| match response {
             StatsResponse::Consumers(consumers) => Some(consumers),
             _ => None,
@@ -298,7 +358,7 @@ impl ClusterStatistics {
 
     /// Returns all consumers, or those of one vhost.
     pub async fn consumer_list(&self, vhost: Option<&str>) -> Vec<ConsumerInfo> {
-        let (all, queues) = tokio::join!(self.consumer_details(), self.queue_list(vhost));
+        let (all, queues) = tokio::join!(self.consumer_details(None), self.queue_list(vhost));
         let by_name: Map<_, _> =
             queues.iter().map(|queue| ((&*queue.entry.vhost, &*queue.entry.name), queue)).collect();
         let matching = all.into_iter().filter(|details| vhost.is_none_or(|vhost| details.vhost == vhost));

@@ -14,10 +14,9 @@ pub struct FoundMessage {
     pub number: u64,
     /// `ready`, `unacknowledged`, `delayed` or `dead_lettering`; of a half message `pending` or `in_doubt`.
     pub state: String,
-    /// Whether it was delivered before and returned. Of an unacknowledged message, this is only known if the queue
-    /// counts requeues.
+    /// Whether the message was delivered before and returned.
     pub redelivered: bool,
-    /// How often the message was requeued, for queues that count this.
+    /// How often the message was requeued.
     pub requeues: u32,
     /// The exchange that the message was published to.
     pub exchange: String,

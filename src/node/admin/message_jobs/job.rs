@@ -5,6 +5,7 @@
 //! neither. The order is kept.
 
 use std::sync::Arc;
+
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
@@ -18,7 +19,9 @@ use super::transfers::prepare_transfer;
 use super::{Yielding, read_message};
 use crate::broker::batch;
 use crate::broker::exit::Exit;
-use crate::broker::queue::{BrowseRequest, MessageState, Operation, OperationResult, is_before_ends};
+use crate::broker::queue::{
+    BrowseRequest, MessageState, Operation, OperationResult, POISON_REQUEUES_MIN, is_before_ends,
+};
 use crate::node::admin::Admin;
 use crate::node::admin::message_jobs::job_request::{
     JobAction, JobPosition, JobSpec, JobState, JobStatus, TransferDestination,
@@ -253,14 +256,25 @@ impl JobRun<'_> {
             && let Some(message) = page.next()
         {
             self.job.status().scanned += 1;
-            if message.state != state || !is_before_ends(message.seq, pages.end_seqs()) {
+            let is_poison = !ends_retries
+                && message.requeues >= POISON_REQUEUES_MIN
+                && message.state != MessageState::DeadLettering;
+            let is_available = message.state == state || is_poison;
+            if !is_available && (ends_retries || message.state != MessageState::Unacked)
+                || !is_before_ends(message.seq, pages.end_seqs())
+            {
                 continue;
             }
             yielding.yield_if_due(message.record.len()).await;
             let content = read_message(self.shared, &message.record);
-            if content.is_some_and(|content| self.spec.filter.matches(message.seq, &content)) {
+            if !content.is_some_and(|content| self.spec.filter.matches(message.seq, &content)) {
+                continue;
+            }
+            if is_available {
                 self.job.status().matched += 1;
                 selected.push(message);
+            } else {
+                self.job.status().in_delivery += 1;
             }
         }
         pages.rewind_to(page.map(|message| message.seq));

@@ -227,6 +227,8 @@ pub struct JobStatus {
     pub scanned: u64,
     /// Number of selected messages.
     pub matched: u64,
+    /// Other matching messages, which were left alone because consumers have them.
+    pub in_delivery: u64,
     /// Number of processed messages.
     pub done: u64,
     /// Number of messages that could not be processed and stayed in the queue.

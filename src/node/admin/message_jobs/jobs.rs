@@ -106,6 +106,7 @@ impl MessageJob {
             state: JobState::Running,
             scanned: 0,
             matched: 0,
+            in_delivery: 0,
             done: 0,
             failed: 0,
             total: 0,

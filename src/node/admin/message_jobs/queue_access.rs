@@ -51,7 +51,7 @@ enum QueueMailbox {
 
 impl QueueAccess {
     /// Returns access to a queue for which [`find_leader`] has returned this node.
-    pub(super) fn new(shared: &Shared, entry: Arc<QueueEntry>) -> Self {
+    pub(crate) fn new(shared: &Shared, entry: Arc<QueueEntry>) -> Self {
         let mailbox = match (&shared.cluster, entry.home) {
             (Some(cluster), Home::Group(group)) => QueueMailbox::Group(Arc::clone(cluster), group),
             _ => QueueMailbox::Shard(Arc::clone(shared.shard(entry.target()))),

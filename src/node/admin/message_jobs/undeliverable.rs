@@ -121,7 +121,7 @@ impl Groups {
 }
 
 /// Counts messages for a short time. Returns their groups, and the ID at which to continue unless the queue has ended.
-pub(super) async fn count(
+pub(crate) async fn count(
     shared: &Shared,
     queue: QueueAccess,
     filter: &MessageFilter,

@@ -17,15 +17,17 @@ const VHOST_HISTORIES_MAX: usize = 500;
 /// Queues without activity are not sampled after this time.
 const QUEUE_EXPIRY_MS: u64 = 8 * 60 * 60 * 1000;
 
-const QUEUE_METRIC_NAMES: [&str; 2] = ["messages_ready", "messages_unacknowledged"];
+const QUEUE_METRIC_NAMES: [&str; 3] = ["messages_ready", "messages_unacknowledged", "messages_delayed"];
 const QUEUE_METRIC_COUNT: usize = QUEUE_METRIC_NAMES.len() + MessageCounts::COUNT;
 /// Metrics of a vhost, without the message counts that follow them.
-const VHOST_METRIC_NAMES: [&str; 4] = ["messages_ready", "messages_unacknowledged", "recv_oct", "send_oct"];
+const VHOST_METRIC_NAMES: [&str; 5] =
+    ["messages_ready", "messages_unacknowledged", "messages_delayed", "recv_oct", "send_oct"];
 const VHOST_METRIC_COUNT: usize = VHOST_METRIC_NAMES.len() + MessageCounts::COUNT;
 /// RabbitMQ's names of the node metrics, without the message counts that follow them.
-const NODE_METRIC_NAMES: [&str; 16] = [
+const NODE_METRIC_NAMES: [&str; 17] = [
     "messages_ready",
     "messages_unacknowledged",
+    "messages_delayed",
     "mem_used",
     "disk_free",
     "fd_used",
@@ -69,6 +71,7 @@ impl Histories {
         let own = [
             queues.ready,
             queues.unacked,
+            queues.delayed,
             node.resources.memory_bytes,
             node.resources.disk_free_bytes,
             node.resources.fds,
@@ -106,11 +109,11 @@ impl Histories {
 
     /// Records a sample of a queue, if the queue was recently active.
     pub(crate) fn record_queue(&mut self, queue: &QueueStats, now_ms: u64) {
-        if queue.active_ms + QUEUE_EXPIRY_MS < now_ms || queue.counts.is_zero() {
+        if queue.active_ms + QUEUE_EXPIRY_MS < now_ms || queue.counts.is_zero() && queue.messages() == 0 {
             self.queues.remove(&queue.id);
             return;
         }
-        let values = concatenate([queue.ready, queue.unacked], queue.counts.to_array());
+        let values = concatenate([queue.ready, queue.unacked, queue.delayed], queue.counts.to_array());
         self.queues.entry(queue.id).or_default().record(now_ms, values, &mut self.queue_slots);
     }
 
@@ -151,12 +154,12 @@ impl Histories {
         Some(self.exchanges.get(key)?.samples()?.series(&ExchangeCounts::NAMES, spans, now_ms))
     }
 
-    /// Records samples of vhosts, and removes all others. `lengths` are the ready and unacknowledged messages in
+    /// Records samples of vhosts, and removes all others. `lengths` are the ready, unacknowledged and delayed messages in
     /// queues that this node leads.
     pub(crate) fn record_vhosts(
         &mut self,
         all: &[(Arc<str>, VhostCounts)],
-        lengths: &Map<Arc<str>, [u64; 2]>,
+        lengths: &Map<Arc<str>, [u64; 3]>,
         now_ms: u64,
     ) {
         let mut before = std::mem::take(&mut self.vhosts);
@@ -173,7 +176,7 @@ impl Histories {
     pub(crate) fn vhost_rates(&self, name: &str) -> (TrafficRates, [f32; MessageCounts::COUNT]) {
         let Some(history) = self.vhosts.get(name) else { return Default::default() };
         let rates = history.rates();
-        let traffic = TrafficRates { recv_oct: rates[2], send_oct: rates[3] };
+        let traffic = TrafficRates { recv_oct: rates[3], send_oct: rates[4] };
         (traffic, std::array::from_fn(|at| rates[at + VHOST_METRIC_NAMES.len()]))
     }
 

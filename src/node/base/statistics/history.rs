@@ -54,7 +54,7 @@ impl Spans {
     /// Returns the requested part of the history of this metric.
     pub(crate) fn for_metric(&self, name: &str) -> Span {
         match name {
-            "messages_ready" | "messages_unacknowledged" => self.lengths,
+            "messages_ready" | "messages_unacknowledged" | "messages_delayed" => self.lengths,
             "recv_oct" | "send_oct" => self.data_rates,
             _ => self.msg_rates,
         }

@@ -4,6 +4,7 @@
 //! registry at most twice a second; queues are queried. One task samples all counters for the histories. No
 //! message waits for statistics.
 //!
+//! - `episodes`: repeated unroutable publishes, and expensive habits of clients
 //! - `histories`: the metrics whose history is kept
 //! - `history`: history of metrics in several resolutions, for a limited number of objects
 //! - `model`: statistics as values that nodes exchange
@@ -11,6 +12,7 @@
 //! - `recent_keys`: routing keys that matched no queue
 //! - `registry`: connections, consumers and counts reported by clients
 
+pub(crate) mod episodes;
 mod histories;
 pub(crate) mod history;
 pub(crate) mod model;
@@ -22,9 +24,9 @@ pub use crate::storage::log::SYNC_BUCKETS_US;
 pub use history::{HistoryOf, MetricDetails, Sample, Series, Span, Spans};
 pub use model::{
     ChannelStats, Churn, ClientStats, ConnectionDetails, ConnectionState, ConnectionStats, ConsumerDetails,
-    ExchangeStats, GroupStats, MemberStats, NodeStats, QueueConsumers, QueueStats, QueueTotals,
-    ResourceStats, SIZE_BOUNDS_BYTES, StoppedPart, StorageStats, TlsDetails, Traffic, TrafficRates,
-    VhostStats,
+    ExchangeStats, GroupStats, HeldDeliveries, MemberStats, NodeStats, QueueConsumers, QueueStats,
+    QueueTotals, ResourceStats, SIZE_BOUNDS_BYTES, StoppedPart, StorageStats, TlsDetails, Traffic,
+    TrafficRates, VhostStats,
 };
 pub use recent_keys::RecentKeys;
 pub(crate) use registry::{

@@ -9,7 +9,7 @@ use super::RecentKeys;
 use crate::broker::counts::{DeadLetterCounts, ExchangeCounts, MessageCounts};
 use crate::broker::exit::MessageFlow;
 use crate::broker::ids::{ConnectionId, NodeId};
-use crate::broker::queue::{ConsumerId, FeatureStats};
+use crate::broker::queue::{ConsumerId, FeatureStats, Obstacles};
 
 /// Properties of a connection that do not change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -65,9 +65,14 @@ impl ConnectionDetails {
     /// Returns the name that the client has chosen.
     #[must_use]
     pub fn user_provided_name(&self) -> Option<&str> {
-        let value = self.client_properties.inner().get("connection_name")?;
-        value.as_long_string().map(|text| std::str::from_utf8(text.as_bytes()).unwrap_or_default())
+        client_name(&self.client_properties)
     }
+}
+
+/// Returns the name that a client has chosen for its connection.
+pub(super) fn client_name(client_properties: &FieldTable) -> Option<&str> {
+    let value = client_properties.inner().get("connection_name")?;
+    value.as_long_string().map(|text| std::str::from_utf8(text.as_bytes()).unwrap_or_default())
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -156,13 +161,22 @@ pub struct ConnectionStats {
     /// Current network traffic per second.
     #[serde(default)]
     pub rates: TrafficRates,
-    /// For each consumer with unacknowledged deliveries: ID of its queue, and time of the oldest one in Unix
-    /// milliseconds. Known on the connection's node only.
+    /// Sorted by consumer. Known on the connection's node only.
     #[serde(skip)]
-    pub oldest_deliveries: Vec<(u64, u64)>,
+    pub held_deliveries: Vec<HeldDeliveries>,
 }
 
-/// Properties of a consumer that do not change.
+/// The unacknowledged deliveries of a consumer, or those of `basic.get` from one queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HeldDeliveries {
+    pub consumer: ConsumerId,
+    pub queue: u64,
+    pub count: u64,
+    /// Time of the oldest in Unix milliseconds.
+    pub oldest_ms: u64,
+}
+
+/// A consumer, as the node of its connection knows it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ConsumerDetails {
     /// ID, unique in the cluster.
@@ -171,6 +185,8 @@ pub struct ConsumerDetails {
     pub node: String,
     pub connection: ConnectionId,
     pub connection_name: String,
+    /// The name that the client has chosen for its connection.
+    pub client_name: Option<String>,
     /// Client's address.
     pub peer: SocketAddr,
     pub user: String,
@@ -187,6 +203,9 @@ pub struct ConsumerDetails {
     pub arguments: FieldTable,
     /// Value of `x-consumer-timeout` in milliseconds.
     pub timeout_ms: Option<u64>,
+    /// The number of unacknowledged deliveries, and the age of the oldest.
+    pub unacked: u64,
+    pub oldest_unacked_age_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -261,6 +280,8 @@ pub struct QueueStats {
     pub rates: Option<Box<[f32; MessageCounts::COUNT]>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub features: Option<Box<FeatureStats>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub obstacles: Option<Box<Obstacles>>,
 }
 
 impl QueueStats {

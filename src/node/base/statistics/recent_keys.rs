@@ -10,6 +10,11 @@ const KEYS_MAX: usize = 5;
 pub struct RecentKeys(Vec<String>);
 
 impl RecentKeys {
+    /// Returns the keys, the latest first.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(String::as_str)
+    }
+
     /// Makes a key the latest one.
     pub(crate) fn add(&mut self, key: &str) {
         if let Some(at) = self.0.iter().position(|known| known == key) {

@@ -1,6 +1,7 @@
 //! Registry of connections, consumers and counts reported by client tasks.
 
 use std::net::SocketAddr;
+
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
@@ -8,11 +9,12 @@ use amq_protocol::types::FieldTable;
 use bytes::Bytes;
 
 use super::RecentKeys;
+use super::episodes::{ClientHabit, Episode, Habit, Habits, UNROUTABLE_MEMORY_MS};
 use super::histories::{HISTORIES_MAX, Histories};
 use super::history::{HistorySlots, ObjectHistory, Series, Spans};
 use super::model::{
     Churn, ConnectionDetails, ConnectionStats, ConsumerDetails, QueueTotals, ResourceStats,
-    SIZE_BOUNDS_BYTES, StorageStats, TlsDetails, Traffic, TrafficRates,
+    SIZE_BOUNDS_BYTES, StorageStats, TlsDetails, Traffic, TrafficRates, client_name,
 };
 use crate::broker::arguments::QueueType;
 use crate::broker::counts::{DeadLetterCounts, ExchangeCounts, MessageCounts};
@@ -185,12 +187,18 @@ pub(crate) struct ConsumerRecord {
 }
 
 impl ConsumerRecord {
-    pub(crate) fn details(&self, node: &str) -> ConsumerDetails {
+    /// `now_ms` is the time of the system clock.
+    pub(crate) fn details(&self, node: &str, now_ms: u64) -> ConsumerDetails {
+        let held = self.connection.with_stats(|stats| {
+            let at = stats.held_deliveries.binary_search_by_key(&self.id, |held| held.consumer).ok()?;
+            Some(stats.held_deliveries[at])
+        });
         ConsumerDetails {
             id: self.id,
             node: node.to_owned(),
             connection: self.connection.id,
             connection_name: self.connection.name(),
+            client_name: client_name(&self.connection.client_properties).map(str::to_owned),
             peer: self.connection.peer,
             user: self.connection.user.to_string(),
             channel: self.channel,
@@ -203,6 +211,8 @@ impl ConsumerRecord {
             priority: self.priority,
             arguments: self.arguments.clone(),
             timeout_ms: self.timeout_ms,
+            unacked: held.map_or(0, |held| held.count),
+            oldest_unacked_age_ms: held.map(|held| now_ms.saturating_sub(held.oldest_ms)),
         }
     }
 }
@@ -288,7 +298,9 @@ pub(crate) type ExchangeKey = (Box<str>, Box<str>);
 pub(crate) struct Statistics {
     pub(crate) connections: ConcurrentMap<ConnectionId, Arc<ConnectionRecord>>,
     pub(crate) consumers: ConcurrentMap<ConsumerId, Arc<ConsumerRecord>>,
-    exchanges: ConcurrentMap<ExchangeKey, (ExchangeCounts, RecentKeys)>,
+    /// For each exchange: its counts, and the keys and the episode of its latest unroutable publishes.
+    exchanges: ConcurrentMap<ExchangeKey, (ExchangeCounts, RecentKeys, Episode)>,
+    habits: Mutex<Habits>,
     vhosts: ConcurrentMap<Box<str>, VhostCounts>,
     messages: AtomicCounts<{ MessageCounts::COUNT }>,
     /// Publishes with confirms, routed publishes, the four fields of [`Traffic`], and the sum of message
@@ -313,6 +325,7 @@ impl Statistics {
     pub(crate) fn clear(&self) {
         self.exchanges.clear();
         self.vhosts.clear();
+        *lock(&self.habits) = Habits::default();
         self.messages.clear();
         self.other_counts.clear();
         self.sizes.clear();
@@ -381,10 +394,38 @@ impl Statistics {
         exchange: &str,
         counts: &ExchangeCounts,
         unroutable_keys: &RecentKeys,
+        now_ms: u64,
     ) {
         let mut entry = self.exchanges.entry((vhost.into(), exchange.into())).or_default();
         entry.0.add(counts);
-        entry.1.add_all(unroutable_keys);
+        if counts.unroutable > 0 {
+            if entry.2.is_over(UNROUTABLE_MEMORY_MS, now_ms) {
+                entry.1 = RecentKeys::default();
+            }
+            entry.1.add_all(unroutable_keys);
+            entry.2.add(counts.unroutable, UNROUTABLE_MEMORY_MS, now_ms);
+        }
+    }
+
+    /// Returns the exchanges with recent unroutable publishes, sorted.
+    pub(crate) fn unroutable(&self, now_ms: u64) -> Vec<(ExchangeKey, RecentKeys, Episode)> {
+        let recent = self.exchanges.iter().filter(|entry| !entry.2.is_over(UNROUTABLE_MEMORY_MS, now_ms));
+        let mut recent: Vec<_> =
+            recent.map(|entry| (entry.key().clone(), entry.1.clone(), entry.2)).collect();
+        recent.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+        recent
+    }
+
+    pub(crate) fn note_habit(&self, habit: Habit, connection: &ConnectionRecord, now_ms: u64) {
+        let (vhost, user) = (connection.vhost.clone(), connection.user.clone());
+        let habit = ClientHabit { habit, vhost, user, host: connection.peer.ip() };
+        lock(&self.habits).note(habit, client_name(&connection.client_properties), now_ms);
+    }
+
+    pub(crate) fn habits(&self, now_ms: u64) -> Habits {
+        let mut habits = lock(&self.habits);
+        habits.forget_ended(now_ms);
+        habits.clone()
     }
 
     pub(crate) fn unroutable_keys(&self, key: &ExchangeKey) -> RecentKeys {

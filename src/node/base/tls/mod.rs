@@ -1,6 +1,7 @@
 //! TLS for clients: AMQP, HTTP and metrics.
 //!
 //! - `files`: certificates and keys from PEM files; also used for links between nodes
+//! - `expiry`: certificates that expire soon
 //! - `settings`: configuration of rustls
 //! - `server_names`: selects the certificate by server name
 //! - `peer`, `distinguished_name`: the certificate of a client
@@ -9,6 +10,7 @@
 //! they are invalid, the old ones stay active.
 
 mod distinguished_name;
+mod expiry;
 pub(crate) mod files;
 mod peer;
 mod server_names;
@@ -21,6 +23,7 @@ use std::sync::Arc;
 use tokio_rustls::TlsAcceptor;
 
 use crate::config::TlsConfig;
+pub use expiry::{ExpiringCertificate, expiring_certificates};
 use files::ReloadableFiles;
 pub use peer::{PeerCertificate, TlsSession};
 use settings::ServerConfigs;

@@ -407,7 +407,10 @@ fn consumer_timeout(arguments: &FieldTable, entry: &QueueEntry) -> Result<Option
     const NAME: &str = "x-consumer-timeout";
     let Some(number) = integer_argument(arguments, NAME, entry)? else { return Ok(None) };
     let timeout_ms = u64::try_from(number);
-    timeout_ms.map(Some).map_err(|_| invalid_argument(NAME, entry, &format!("{{value_negative,{number}}}")))
+    timeout_ms.map(Some).map_err(|_| {
+        invalid_argument(NAME, entry, &format!("{{value_negative,{number}}}"))
+            .with_hint("use milliseconds, or 0 for no limit")
+    })
 }
 
 fn integer_argument(
@@ -417,7 +420,9 @@ fn integer_argument(
 ) -> Result<Option<i64>, AmqpError> {
     let Some(value) = arguments.inner().get(name) else { return Ok(None) };
     let reason = || format!("\"expected integer, got {}\"", type_name(value));
-    integer(value).map(Some).ok_or_else(|| invalid_argument(name, entry, &reason()))
+    integer(value)
+        .map(Some)
+        .ok_or_else(|| invalid_argument(name, entry, &reason()).with_hint("use an integer, without quotes"))
 }
 
 fn invalid_argument(name: &str, entry: &QueueEntry, reason: &str) -> AmqpError {

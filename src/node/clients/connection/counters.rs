@@ -9,9 +9,10 @@ use crate::broker::channel::consumers::ChannelConsumer;
 use crate::broker::counts::{ExchangeCounts, MessageCounts};
 use crate::broker::queue::{ConsumerId, ConsumerSpec};
 use crate::broker::topology::{QueueEntry, consumer_bytes};
+use crate::node::base::statistics::episodes::Habit;
 use crate::node::base::statistics::{
     ChannelStats, ClientCounts, ConnectionActivity, ConnectionRecord, ConnectionState, ConnectionStats,
-    ConsumerRecord, RecentKeys,
+    ConsumerRecord, HeldDeliveries, RecentKeys,
 };
 use crate::protocol::connection::Connection;
 use crate::protocol::inbound::Publish;
@@ -20,6 +21,11 @@ use crate::protocol::inbound::Publish;
 const REPORT_INTERVAL_MS: u64 = 500;
 /// Maximum number of exchanges with unreported counts.
 const EXCHANGES_MAX: usize = 64;
+
+/// A connection or a declaration that serves this number of messages may be a habit of its client.
+const FEW_MESSAGES: std::ops::RangeInclusive<u64> = 1..=2;
+/// A connection that lasts longer was not opened for its few messages.
+const SHORT_CONNECTION_MS: u64 = 5000;
 
 /// Counts since the last report.
 #[derive(Debug, Default)]
@@ -33,6 +39,9 @@ pub(super) struct SessionCounters {
     /// Position of the exchange used last.
     last_exchange: usize,
     has_new_counts: bool,
+    /// Publishes in earlier reports, and all publishes before the last declaration of a queue.
+    reported_publishes: u64,
+    publishes_at_declaration: u64,
 }
 
 impl SessionCounters {
@@ -130,6 +139,24 @@ impl Context {
             self.shared.statistics.connections.remove(&self.link.id);
             self.shared.statistics.count_churn(|churn| churn.connection_closed += 1);
             events::emit_connection_closed(&self.shared, &record);
+            let is_short =
+                self.shared.clock.to_unix_ms(self.now_ms) < record.connected_at_ms + SHORT_CONNECTION_MS;
+            if is_short && FEW_MESSAGES.contains(&self.counters.reported_publishes) {
+                self.shared.statistics.note_habit(Habit::Connecting, &record, self.now_ms);
+            }
+        }
+    }
+
+    /// Counts a declaration that was not passive. Clients must repeat those of queues that delete themselves, and Celery
+    /// does so for each task. Only the other ones can be a habit.
+    pub(super) fn count_declaration(&mut self, queue: &QueueEntry, is_new: bool) {
+        let publishes = self.counters.reported_publishes + self.counters.counts.messages.publish;
+        let served = publishes - std::mem::replace(&mut self.counters.publishes_at_declaration, publishes);
+        let is_needed = !is_new && (queue.auto_delete || queue.settings.expires_ms.is_some());
+        if let Some(record) =
+            self.counters.record.as_ref().filter(|_| !is_needed && FEW_MESSAGES.contains(&served))
+        {
+            self.shared.statistics.note_habit(Habit::Declaring, record, self.now_ms);
         }
     }
 
@@ -218,6 +245,7 @@ impl Context {
         let statistics = &self.shared.statistics;
         let counts = std::mem::take(&mut self.counters.counts);
         statistics.add_client_counts(&counts);
+        self.counters.reported_publishes += counts.messages.publish;
         for (name, counts, keys) in &mut self.counters.exchanges {
             if !counts.is_zero() {
                 let name = std::str::from_utf8(name).unwrap_or_default();
@@ -226,6 +254,7 @@ impl Context {
                     name,
                     &std::mem::take(counts),
                     &std::mem::take(keys),
+                    self.now_ms,
                 );
             }
         }
@@ -263,13 +292,15 @@ impl Context {
             stats.channels.sort_unstable_by_key(|known| known.number);
         }
         let now_ms = self.shared.clock.to_unix_ms(self.now_ms);
-        stats.oldest_deliveries.clear();
+        stats.held_deliveries.clear();
         for reported in &mut stats.channels {
             let Some(channel) = self.channels.get(reported.number) else { continue };
-            let oldest = channel.unacked.oldest_deliveries(self.now_ms);
-            stats
-                .oldest_deliveries
-                .extend(oldest.map(|(queue, at_ms)| (queue.0, self.shared.clock.to_unix_ms(at_ms))));
+            stats.held_deliveries.extend(channel.unacked.by_source(self.now_ms).map(
+                |(source, count, at_ms)| {
+                    let oldest_ms = self.shared.clock.to_unix_ms(at_ms);
+                    HeldDeliveries { consumer: source.consumer, queue: source.target.id.0, count, oldest_ms }
+                },
+            ));
             let transaction = channel.transaction.as_deref();
             let is_active = reported.active_ms == 0 || is_new && reported.counts != channel.counts;
             *reported = ChannelStats {
@@ -289,5 +320,6 @@ impl Context {
                 rates: None,
             };
         }
+        stats.held_deliveries.sort_unstable_by_key(|held| held.consumer);
     }
 }

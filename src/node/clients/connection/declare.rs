@@ -162,6 +162,9 @@ impl Context {
                 let Some(counts) = self.shared.counts(&entry).await? else { continue };
                 counts
             };
+            if !declare.passive {
+                self.count_declaration(&entry, applied.outcome.created);
+            }
             self.channel(number)?.last_queue = Some(entry.name.to_string());
             let ok = queue::DeclareOk {
                 queue: entry.name.to_string().into(),

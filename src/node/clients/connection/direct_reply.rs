@@ -31,7 +31,8 @@ impl Context {
             return Err(precondition_failed("reply consumer already set"));
         }
         if !consume.no_ack {
-            return Err(precondition_failed("reply consumer cannot acknowledge"));
+            return Err(precondition_failed("reply consumer cannot acknowledge")
+                .with_hint("consume with automatic acknowledgement"));
         }
         let name = generate_name(&reply_to_prefix(node_of(self.link.id)))?;
         let id = self.shared.next_id();
@@ -81,7 +82,10 @@ impl Context {
         }
         let consumer = self.channel(number)?.reply_consumer.as_ref();
         let name = consumer.map(|consumer| consumer.name.clone());
-        name.map(Some).ok_or_else(|| precondition_failed("fast reply consumer does not exist"))
+        name.map(Some).ok_or_else(|| {
+            precondition_failed("fast reply consumer does not exist")
+                .with_hint("consume from amq.rabbitmq.reply-to on this channel before publishing")
+        })
     }
 
     /// Returns the receivers of replies published with these keys to the default exchange, without

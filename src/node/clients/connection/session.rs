@@ -272,7 +272,8 @@ impl Session {
             AMQPClass::Confirm(confirm::AMQPMethod::Select(select)) => {
                 let channel = self.context.channel(number)?;
                 if channel.transaction.is_some() {
-                    return Err(precondition_failed("cannot switch from tx to confirm mode"));
+                    return Err(precondition_failed("cannot switch from tx to confirm mode")
+                        .with_hint("use a second channel"));
                 }
                 channel.confirms.get_or_insert_default();
                 let ok = confirm::AMQPMethod::SelectOk(confirm::SelectOk {});
@@ -491,4 +492,5 @@ impl Session {
 
 fn message_too_large(size: u64, max: u64) -> AmqpError {
     precondition_failed(format!("message size {size} is larger than configured max size {max}"))
+        .with_hint("send smaller messages, or raise limits.message_bytes_max")
 }

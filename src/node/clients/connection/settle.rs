@@ -18,7 +18,11 @@ impl Context {
         settlement: Settlement,
     ) -> Result<(), AmqpError> {
         let channel = self.channel(number)?;
-        let unknown = || precondition_failed(format!("unknown delivery tag {tag}"));
+        let unknown = || {
+            precondition_failed(format!("unknown delivery tag {tag}")).with_hint(
+                "settle each delivery once, on its own channel, and not with automatic acknowledgement",
+            )
+        };
         let count = if channel.transaction.is_some() {
             // The delivery occupies the prefetch limit until the commit.
             channel.unacked.settle_in_transaction(tag, multiple, settlement).ok_or_else(unknown)?

@@ -24,7 +24,7 @@ pub(super) fn reply(slots: &Map<QueueId, Box<Slot>>, clock: &Clock, request: Que
             for slot in slots {
                 let stats = slot.stats(clock, now_ms, false);
                 totals[type_index(slot.entry.settings.queue_type)].add(&stats);
-                if stats.ready + stats.unacked > 0 || !stats.counts.is_zero() {
+                if stats.messages() > 0 || stats.features.is_some() || !stats.counts.is_zero() {
                     used.push(stats);
                 }
             }
@@ -66,6 +66,7 @@ impl Slot {
             counts: queue.message_counts(),
             flow: queue.flow(),
             features: queue.feature_stats(now_ms, &|at_ms| clock.to_unix_ms(at_ms)),
+            obstacles: queue.obstacles(now_ms),
             ..QueueStats::default()
         }
     }

@@ -204,6 +204,10 @@ impl Transfers {
         let dead_letter = Message { routing_key, header: &header, automatic_deaths, ..original };
         let routed = self.route_transfer(shared, entry, exchange, &dead_letter, false, targets);
         let mut failure = failure_of(&routed, targets);
+        if shared.events.taps.watches(&entry.vhost) {
+            let message = Message { exchange: exchange.as_bytes(), ..dead_letter };
+            shared.events.taps.offer(shared, &entry.vhost, &message, failure.is_none());
+        }
         let visited = visited_queues(&dead_letter);
         if !visited.is_empty() {
             let is_visited = |queue: &Arc<QueueEntry>| visited.binary_search(&queue.name.as_bytes()).is_ok();

@@ -4,10 +4,9 @@ use std::fmt::Display;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 
-use crate::protocol::error::{AmqpError, precondition_failed};
-
 use super::validate::QUEUE_ARGUMENTS;
 use super::value::{integer, plain_text, type_name};
+use crate::protocol::error::{AmqpError, precondition_failed};
 
 /// Compares a property, such as `durable`. `object` is the result of [`describe_object`](super::describe_object).
 pub(crate) fn compare_property<T: PartialEq + Display>(
@@ -44,6 +43,7 @@ fn inequivalent(name: &str, object: &str, received: &str, current: &str) -> Amqp
     precondition_failed(format!(
         "inequivalent arg '{name}' for {object}: received {received} but current is {current}"
     ))
+    .with_hint("declare it as before, or delete it first")
 }
 
 /// Compares the known arguments of a redeclared queue. Unknown arguments are ignored, and the queue type
@@ -100,7 +100,7 @@ mod tests {
     fn text(name: &str, current: Option<AMQPValue>, requested: Option<AMQPValue>) -> Option<String> {
         check_equivalence(&table(name, current), &table(name, requested), "queue 'q' in vhost '/'")
             .err()
-            .map(|error| error.reply_text())
+            .map(|error| crate::protocol::error::without_hint(&error.reply_text()))
     }
 
     #[test]

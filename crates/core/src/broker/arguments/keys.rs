@@ -80,8 +80,6 @@ pub(super) struct KeyArguments {
     property: &'static str,
     unacked_max: &'static str,
     unacked_default: u32,
-    /// Reason for refusing a limit without a key.
-    missing_key: &'static str,
 }
 
 pub(super) const GROUPS: KeyArguments = KeyArguments {
@@ -89,7 +87,6 @@ pub(super) const GROUPS: KeyArguments = KeyArguments {
     property: "x-message-group-property",
     unacked_max: "x-message-group-max-unacked",
     unacked_default: 1,
-    missing_key: "invalid_message_group_max_unacked",
 };
 
 pub(super) const TENANTS: KeyArguments = KeyArguments {
@@ -97,7 +94,6 @@ pub(super) const TENANTS: KeyArguments = KeyArguments {
     property: "x-tenant-property",
     unacked_max: "x-tenant-max-unacked",
     unacked_default: 0,
-    missing_key: "invalid_tenant_max_unacked",
 };
 
 impl KeyArguments {
@@ -130,7 +126,8 @@ pub(super) fn check(arguments: &FieldTable, queue: &str) -> Result<(), AmqpError
             return Err(precondition_failed(format!("{one} and {other} are mutually exclusive")));
         }
         if has(&names.unacked_max) && !has(&names.header) && !has(&names.property) {
-            return Err(invalid_argument(names.unacked_max, queue, names.missing_key));
+            let reason = format!("it needs {} or {}", names.header, names.property);
+            return Err(invalid_argument(names.unacked_max, queue, &reason));
         }
     }
     Ok(())

@@ -4,9 +4,6 @@ use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
 
-use crate::broker::deduplication::Deduplication;
-use crate::protocol::error::{AmqpError, precondition_failed};
-
 use super::retry::RetrySettings;
 use super::validate::{ArgumentSpec, QUEUE_ARGUMENTS};
 use super::value::{flag, integer, number, string_argument, text};
@@ -14,6 +11,9 @@ use super::{
     KeySettings, ProducerSettings, StreamSettings, TransactionSettings, deduplication, describe_object, keys,
     stream,
 };
+use crate::broker::deduplication::Deduplication;
+use crate::broker::readable::alternatives;
+use crate::protocol::error::{AmqpError, precondition_failed};
 
 /// Default `x-delivery-limit` of quorum queues.
 const QUORUM_DELIVERY_LIMIT: u64 = 20;
@@ -229,7 +229,8 @@ impl QueueSettings {
             return Ok(());
         };
         let queue = describe_object("queue", name, vhost);
-        Err(precondition_failed(format!("invalid property '{property}' for {queue}")))
+        let hint = "quorum queues and streams must be durable, and neither exclusive nor auto-delete";
+        Err(precondition_failed(format!("invalid property '{property}' for {queue}")).with_hint(hint))
     }
 }
 
@@ -255,6 +256,10 @@ fn check_applicable(arguments: &FieldTable, queue: &str) -> Result<(), AmqpError
             "invalid arg '{}' for {queue} of queue type rabbit_{}_queue",
             spec.name,
             queue_type.name()
+        ))
+        .with_hint(format!(
+            "it needs x-queue-type {}",
+            alternatives(&spec.types.iter().map(|it| it.name()).collect::<Vec<_>>())
         ))),
     }
 }
@@ -340,7 +345,8 @@ mod tests {
         for (name, value) in pairs {
             arguments.insert((*name).into(), value.clone());
         }
-        QueueSettings::parse(&arguments, "q", "/").map_err(|error| error.reply_text())
+        QueueSettings::parse(&arguments, "q", "/")
+            .map_err(|error| crate::protocol::error::without_hint(&error.reply_text()))
     }
 
     #[test]
@@ -474,7 +480,7 @@ mod tests {
         assert_eq!(settings.delivery_limit, Some(20));
         let text = |durable, exclusive, auto_delete| {
             let checked = settings.check_properties("q", "/", durable, exclusive, auto_delete);
-            checked.err().map(|error| error.text)
+            checked.err().map(|error| crate::protocol::error::without_hint(&error.text))
         };
         assert_eq!(text(true, false, false), None);
         let wrong =

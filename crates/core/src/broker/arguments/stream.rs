@@ -6,8 +6,8 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use serde::{Deserialize, Serialize};
 
 use super::settings::MergedArguments;
-use super::validate::invalid_argument;
-use super::{ArgumentCheck, erlang_term, flag, integer, number, text, type_name, unacceptable};
+use super::validate::{invalid_argument, unacceptable};
+use super::{ArgumentCheck, erlang_term, flag, integer, number, text, type_name};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::{properties, table};
 
@@ -46,10 +46,13 @@ impl StreamSettings {
 /// Checks the arguments that have no effect here, so that a declaration that works here works on RabbitMQ too.
 pub(super) fn check(arguments: &FieldTable, queue: &str) -> Result<(), AmqpError> {
     if number(arguments, "x-stream-max-segment-size-bytes").is_some_and(|bytes| bytes > 3_000_000_000) {
-        return Err(precondition_failed("Exceeded max value for x-stream-max-segment-size-bytes"));
+        return Err(precondition_failed("Exceeded max value for x-stream-max-segment-size-bytes")
+            .with_hint("use at most 3000000000"));
     }
     if number(arguments, "x-stream-filter-size-bytes").is_some_and(|bytes| !(16..=255).contains(&bytes)) {
-        return Err(precondition_failed("Invalid value for x-stream-filter-size-bytes"));
+        return Err(
+            precondition_failed("Invalid value for x-stream-filter-size-bytes").with_hint("use 16 to 255")
+        );
     }
     let locators = &["client-local", "balanced", "random", "least-leaders"];
     ArgumentCheck::OneOf(locators, "invalid_queue_locator_arg").require(
@@ -131,13 +134,16 @@ impl StreamConsumer {
         let start = arguments.inner().get(OFFSET).map_or(Ok(StreamStart::BeforeEnd(0)), |value| {
             let reason =
                 || format!("{{invalid_stream_offset_arg,{{{},{}}}}}", type_name(value), erlang_term(value));
-            StreamStart::parse(value, now_ms).ok_or_else(|| invalid_argument(OFFSET, queue, &reason()))
+            StreamStart::parse(value, now_ms).ok_or_else(|| {
+                invalid_argument(OFFSET, queue, &reason())
+                    .with_hint("use first, last, next, an integer offset, a timestamp or an age such as 1h")
+            })
         })?;
         let is_tracked = flag(arguments, AUTOMATIC_TRACKING) && !tag.is_empty();
         let name = text(arguments, CONSUMER_NAME).or_else(|| is_tracked.then(|| tag.to_owned()));
         if name.is_none() && arguments.contains_key("x-priority") {
             let text = format!("invalid arg 'x-priority' for {queue} of queue type rabbit_stream_queue");
-            return Err(precondition_failed(text));
+            return Err(precondition_failed(text).with_hint(format!("it needs {CONSUMER_NAME}")));
         }
         let values = match arguments.inner().get(FILTER) {
             Some(AMQPValue::FieldArray(values)) => values.as_slice(),
@@ -145,7 +151,8 @@ impl StreamConsumer {
         };
         let filter = values.iter().map(|value| match value {
             AMQPValue::LongString(text) => Ok(text.as_bytes().to_vec()),
-            other => Err(invalid_argument(FILTER, queue, &unacceptable(other))),
+            other => Err(invalid_argument(FILTER, queue, &unacceptable(other))
+                .with_hint("use a string, or an array of strings")),
         });
         let filter = filter.collect::<Result<_, _>>()?;
         Ok(Self { start, name, filter, matches_unfiltered: flag(arguments, MATCH_UNFILTERED) })

@@ -4,8 +4,9 @@
 use amq_protocol::types::{AMQPValue, FieldTable, LongString};
 
 use super::retry::{jitter_percent, multiplier_milli};
-use super::value::{integer, number_or_digits, type_name};
+use super::value::{integer, number_or_digits, plain_text, type_name};
 use super::{KEY_PROPERTIES, PRODUCER_MODES, PRODUCERS_MAX, QueueType, age_ms};
+use crate::broker::readable::alternatives;
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 /// Maximum time to live and queue expiry, as in RabbitMQ: ten years.
@@ -16,6 +17,17 @@ pub(super) const CACHE_SIZE_MAX: i64 = 1_000_000;
 
 /// Maximum length of an AMQP short string (AMQP 0-9-1, section 4.2.5.3).
 const NAME_BYTES_MAX: usize = 255;
+
+/// Arguments that RabbitMQ does not have. Their errors are sentences instead of Erlang terms.
+const OWN_PREFIXES: [&str; 7] = [
+    "x-message-group-",
+    "x-tenant-",
+    "x-producer-",
+    "x-max-producers",
+    "x-transaction-",
+    "x-stream-consumer-name",
+    "x-stream-automatic-",
+];
 
 pub(crate) struct ArgumentSpec {
     pub name: &'static str,
@@ -111,12 +123,12 @@ pub(crate) const QUEUE_ARGUMENTS: &[ArgumentSpec] = &[
     all("x-deduplication-header", ArgumentCheck::Name),
     stream_only("x-stream-initial-offset", ArgumentCheck::Between(0, (1 << 62) - 1)),
     both("x-message-group-header", ArgumentCheck::Identifier),
-    both("x-message-group-property", ArgumentCheck::OneOf(KEY_PROPERTIES, "invalid_message_group_property")),
+    both("x-message-group-property", ArgumentCheck::OneOf(KEY_PROPERTIES, "unknown_value")),
     both("x-message-group-max-unacked", ArgumentCheck::Between(1, 65_535)),
     both("x-tenant-header", ArgumentCheck::Identifier),
-    both("x-tenant-property", ArgumentCheck::OneOf(KEY_PROPERTIES, "invalid_tenant_property")),
+    both("x-tenant-property", ArgumentCheck::OneOf(KEY_PROPERTIES, "unknown_value")),
     both("x-tenant-max-unacked", ArgumentCheck::Between(0, 65_535)),
-    all("x-producer-sequences", ArgumentCheck::OneOf(PRODUCER_MODES, "invalid_producer_sequences")),
+    all("x-producer-sequences", ArgumentCheck::OneOf(PRODUCER_MODES, "unknown_value")),
     all("x-max-producers", ArgumentCheck::Between(1, PRODUCERS_MAX)),
 ];
 
@@ -149,8 +161,50 @@ pub(super) fn invalid_argument(name: &str, object: &str, reason: &str) -> AmqpEr
 impl ArgumentCheck {
     /// Checks the argument with this name, if it is present.
     pub(crate) fn require(self, name: &str, arguments: &FieldTable, object: &str) -> Result<(), AmqpError> {
-        let reason = arguments.inner().get(name).and_then(|value| self.error(value, arguments));
-        reason.map_or(Ok(()), |reason| Err(invalid_argument(name, object, &reason)))
+        let Some(value) = arguments.inner().get(name) else { return Ok(()) };
+        let Some(reason) = self.error(value, arguments) else { return Ok(()) };
+        Err(if OWN_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+            invalid_argument(name, object, &self.expected(value))
+        } else {
+            invalid_argument(name, object, &reason).with_hint(format!("use {}", self.allowed()))
+        })
+    }
+
+    /// Says what is allowed instead of a value, for arguments and headers that RabbitMQ has no text for.
+    pub(crate) fn expected(self, value: &AMQPValue) -> String {
+        let kind = match value {
+            AMQPValue::LongString(_) => "string",
+            _ if integer(value).is_some() => "integer",
+            _ => type_name(value),
+        };
+        format!("expected {}, got the {kind} '{}'", self.allowed(), plain_text(value))
+    }
+
+    fn allowed(self) -> String {
+        let text = match self {
+            Self::OneOf(words, _) => return format!("one of the strings {}", alternatives(words)),
+            Self::Between(min, max) => return format!("an integer from {min} to {max}"),
+            Self::UpTo(max) if max < i64::MAX => return format!("an integer from 1 to {max}"),
+            Self::CacheSize => return format!("an integer from 1 to {CACHE_SIZE_MAX}"),
+            Self::Any | Self::Integer => "an integer",
+            Self::NotNegative => "an integer of 0 or more",
+            Self::Positive | Self::UpTo(_) => "an integer of 1 or more",
+            Self::TimeToLive => "an integer of milliseconds, from 0 to ten years",
+            Self::CacheTtl => "an integer of milliseconds, from 1 to ten years",
+            Self::Multiplier => "a number above 1, up to 1000000",
+            Self::Percent => "an integer from 0 to 100",
+            Self::Text => "a string",
+            Self::Name => "a string of at most 255 bytes",
+            Self::Tag | Self::Identifier => "a string of 1 to 255 bytes",
+            Self::Bool => "the boolean true or false",
+            Self::DeadLetterRoutingKey => {
+                "a string of at most 255 bytes, together with x-dead-letter-exchange"
+            }
+            Self::QueueType => "one of the strings classic, quorum or stream",
+            Self::QueueVersion => "the integer 1 or 2",
+            Self::MaxAge => "a string such as 7D: a number and one of the units s, m, h, D, M and Y",
+        };
+        text.to_owned()
     }
 
     /// Returns the reason why a value is invalid, as the Erlang term that RabbitMQ prints.
@@ -231,7 +285,7 @@ fn name(value: &AMQPValue) -> Result<&[u8], String> {
 }
 
 /// Returns the reason for a value of the wrong type.
-pub(crate) fn unacceptable(value: &AMQPValue) -> String {
+pub(super) fn unacceptable(value: &AMQPValue) -> String {
     format!("{{unacceptable_type,{}}}", type_name(value))
 }
 

@@ -29,7 +29,8 @@ pub(crate) fn string_argument<'a>(
         Some(other) => Err(precondition_failed(format!(
             "invalid type '{}' for arg '{name}' in {object}",
             type_name(other)
-        ))),
+        ))
+        .with_hint("use a string")),
     }
 }
 

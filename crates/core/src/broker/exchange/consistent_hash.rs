@@ -8,14 +8,13 @@
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 
+use super::destinations::{Destinations, WeightedDestination};
+use super::hash::{hash, mix};
+use super::{BindingRef, HopSet, Steps};
 use crate::broker::arguments::{erlang_term, string_argument};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::properties::Properties;
 use crate::protocol::table;
-
-use super::destinations::{Destinations, WeightedDestination};
-use super::hash::{hash, mix};
-use super::{BindingRef, HopSet, Steps};
 
 const HASH_HEADER: &str = "hash-header";
 const HASH_PROPERTY: &str = "hash-property";
@@ -111,7 +110,8 @@ impl HashInput {
             (None, Some(b"correlation_id")) => Ok(Self::CorrelationId),
             (None, Some(b"timestamp")) => Ok(Self::Timestamp),
             (None, Some(other)) => {
-                Err(precondition_failed(format!("Unsupported property: {}", String::from_utf8_lossy(other))))
+                Err(precondition_failed(format!("Unsupported property: {}", String::from_utf8_lossy(other)))
+                    .with_hint("use message_id, correlation_id or timestamp"))
             }
         }
     }
@@ -151,7 +151,8 @@ fn weight(key: &str) -> Result<u32, AmqpError> {
     let digits = key.strip_prefix(['-', '+']).unwrap_or(key);
     if digits.is_empty() || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
         let term = erlang_term(&AMQPValue::LongString(key.into()));
-        return Err(precondition_failed(format!("The binding key must be an integer: {term}")));
+        return Err(precondition_failed(format!("The binding key must be an integer: {term}"))
+            .with_hint("the key is the weight of the queue, such as 1"));
     }
     if key.starts_with('-') || digits.bytes().all(|digit| digit == b'0') {
         return Err(precondition_failed("The binding key must be greater than 0"));
@@ -338,7 +339,9 @@ mod tests {
 
     #[test]
     fn binding_keys_are_weights() {
-        let text = |key: &str| validate_binding(key).err().map(|error| error.text);
+        let text = |key: &str| {
+            validate_binding(key).err().map(|error| crate::protocol::error::without_hint(&error.text))
+        };
         assert_eq!((text("1"), text("+7"), text("99999999999999")), (None, None, None));
         assert_eq!(text("0").as_deref(), Some("The binding key must be greater than 0"));
         assert_eq!(text("-3").as_deref(), Some("The binding key must be greater than 0"));
@@ -352,7 +355,9 @@ mod tests {
     #[test]
     fn contradictory_arguments_are_rejected() {
         let text = |pairs: &[(&str, AMQPValue)]| {
-            validate(&table(pairs), "exchange 'x' in vhost '/'").err().map(|error| error.text)
+            validate(&table(pairs), "exchange 'x' in vhost '/'")
+                .err()
+                .map(|error| crate::protocol::error::without_hint(&error.text))
         };
         assert_eq!(text(&[]), None);
         assert_eq!(text(&[(HASH_HEADER, string("h"))]), None);

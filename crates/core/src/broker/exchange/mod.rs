@@ -15,22 +15,20 @@ mod steps;
 mod topic;
 
 use amq_protocol::types::FieldTable;
+use serde::{Deserialize, Serialize};
 
 use crate::broker::arguments::QueueType;
 use crate::broker::ids::TargetQueue;
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::properties::Properties;
-
-pub(crate) use consistent_hash::validate as validate_consistent_hash;
-pub(crate) use hop_set::HopSet;
-pub(crate) use steps::Steps;
-
 use consistent_hash::ConsistentHash;
+pub(crate) use consistent_hash::validate as validate_consistent_hash;
 use destinations::Destinations;
 use direct::Direct;
 use hash::{SplitMix64, hash};
 use headers::Headers;
-use serde::{Deserialize, Serialize};
+pub(crate) use hop_set::HopSet;
+pub(crate) use steps::Steps;
 use topic::Topic;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -256,5 +254,25 @@ impl Matcher {
         hops.sort_unstable();
         hops.dedup();
         hops
+    }
+}
+
+/// A binding key of a topic exchange, for matching routing keys without an exchange.
+#[derive(Debug)]
+pub struct TopicPattern(Matcher);
+
+impl TopicPattern {
+    #[must_use]
+    pub fn new(pattern: &str) -> Self {
+        let mut matcher = Matcher::Topic(Topic::default());
+        matcher.add(BindingRef { key: pattern, arguments: &[], hop: Hop::Exchange(ExchangeSlot(0)) }, "");
+        Self(matcher)
+    }
+
+    #[must_use]
+    pub fn matches(&self, key: &str) -> bool {
+        let mut matches = false;
+        self.0.visit(&[key], None, &Steps::new(0), |hops| matches |= !hops.is_empty());
+        matches
     }
 }

@@ -9,8 +9,11 @@ use self::ValueCheck::{
 use super::{ApplyTo, Pattern, PolicyScope};
 use crate::broker::arguments::QueueType::{Classic, Quorum};
 use crate::broker::arguments::{
-    KEY_PROPERTIES, PRODUCER_MODES, PRODUCERS_MAX, QueueType, age_ms, erlang_term, integer,
+    KEY_PROPERTIES, PRODUCER_MODES, PRODUCERS_MAX, QUEUE_ARGUMENTS, QueueType, age_ms, erlang_term, integer,
 };
+use crate::broker::readable::alternatives;
+use crate::broker::spelling::nearest_setting;
+use crate::protocol::error::HINT;
 use crate::protocol::frame::comma_separated;
 
 /// Maximum segment size of a stream.
@@ -151,6 +154,22 @@ impl PolicyKey {
 }
 
 impl ValueCheck {
+    fn allowed(self) -> String {
+        match self {
+            Self::Any | Self::Integer => "an integer".to_owned(),
+            Self::AtLeast(min) => format!("an integer of {min} or more"),
+            Self::Between(min, max) => format!("an integer from {min} to {max}"),
+            Self::Text => "a string".to_owned(),
+            Self::NotEmpty | Self::Identifier => "a string of 1 to 255 bytes".to_owned(),
+            Self::OneOf(words) => alternatives(words),
+            Self::MaxAge => {
+                "a string such as 7D: a number and one of the units s, m, h, D, M and Y".to_owned()
+            }
+            Self::Bool => "true or false".to_owned(),
+            Self::Regex => "a regular expression".to_owned(),
+        }
+    }
+
     fn accepts(self, value: &AMQPValue) -> bool {
         match self {
             Self::Any => true,
@@ -205,7 +224,10 @@ pub(super) fn check(definition: &FieldTable, scope: PolicyScope) -> Result<(), S
     for (name, value) in terms {
         match find_allowed(name.as_str()) {
             Some(key) if key.check.accepts(value) => {}
-            Some(key) => return Err(format!("{} {}", json_term(value), key.reason)),
+            Some(key) => {
+                let allowed = key.check.allowed();
+                return Err(format!("{} {}{HINT}'{name}' needs {allowed}", json_term(value), key.reason));
+            }
             None => unknown.push(format!("{{<<\"{name}\">>,{}}}", json_term(value))),
         }
     }
@@ -220,7 +242,21 @@ pub(super) fn check(definition: &FieldTable, scope: PolicyScope) -> Result<(), S
     if unknown.is_empty() {
         return Ok(());
     }
-    Err(format!("[{}] are not recognised policy settings", unknown.join(",")))
+    let mut names = terms.keys().map(|name| name.as_str());
+    let hint = names.find(|name| find_allowed(name).is_none()).map(unknown_key_hint).unwrap_or_default();
+    Err(format!("[{}] are not recognised policy settings{HINT}{hint}", unknown.join(",")))
+}
+
+fn unknown_key_hint(name: &str) -> String {
+    let argument = format!("x-{}", name.trim_start_matches("x-"));
+    let is_only_argument =
+        QUEUE_ARGUMENTS.iter().any(|spec| spec.name == argument) && find(&argument[2..]).is_none();
+    match nearest_setting(name, POLICY_KEYS.iter().map(|key| key.name)) {
+        _ if find(name).is_some() => format!("'{name}' is not allowed in operator policies"),
+        _ if is_only_argument => format!("a policy cannot set this; declare the queue with '{argument}'"),
+        Some(key) => format!("did you mean '{key}'?"),
+        None => "the keys are those of queue arguments without x-, such as max-length".to_owned(),
+    }
 }
 
 fn check_retries(definition: &FieldTable) -> Result<(), String> {

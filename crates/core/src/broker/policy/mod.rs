@@ -4,6 +4,7 @@
 //! - `pattern`: matches names
 //! - `merge`: combines a user policy with an operator policy
 //! - `ranked`: the policies of a vhost by priority
+//! - `preview`: the effects of a new policy, before it is set
 //!
 //! A policy is merged into the settings of a queue or exchange when the object is declared and when a policy
 //! changes, so messages cost nothing for it.
@@ -11,6 +12,7 @@
 mod keys;
 mod merge;
 mod pattern;
+mod preview;
 mod ranked;
 
 use std::sync::Arc;
@@ -22,6 +24,8 @@ use super::arguments::QueueType;
 use super::codec::field_table;
 pub use merge::EffectivePolicy;
 pub use pattern::Pattern;
+pub use preview::PolicyPreview;
+pub(in crate::broker) use preview::concerns;
 pub use ranked::RankedPolicies;
 
 /// The two kinds of policies in a vhost.
@@ -150,15 +154,19 @@ impl Policy {
     /// Whether the policy applies to an object. A policy with a key that the queue type does not support does
     /// not.
     pub(super) fn applies_to(&self, kind: ObjectKind, name: &str) -> bool {
-        self.apply_to.includes(kind) && !self.has_unsupported_key(kind) && self.pattern.matches(name)
+        self.unsupported_key(kind).is_none() && self.selects(kind, name)
     }
 
-    fn has_unsupported_key(&self, kind: ObjectKind) -> bool {
-        let ObjectKind::Queue(queue_type) = kind else { return false };
-        self.definition
-            .inner()
-            .keys()
-            .any(|key| keys::is_unsupported(key.as_str(), queue_type, self.apply_to))
+    /// Whether `apply-to` and the pattern match an object.
+    pub(in crate::broker) fn selects(&self, kind: ObjectKind, name: &str) -> bool {
+        self.apply_to.includes(kind) && self.pattern.matches(name)
+    }
+
+    /// Returns the first key that keeps the policy from applying to objects of this kind.
+    pub(in crate::broker) fn unsupported_key(&self, kind: ObjectKind) -> Option<&str> {
+        let ObjectKind::Queue(queue_type) = kind else { return None };
+        let mut keys = self.definition.inner().keys().map(|key| key.as_str());
+        keys.find(|key| keys::is_unsupported(key, queue_type, self.apply_to))
     }
 }
 

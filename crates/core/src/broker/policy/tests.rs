@@ -69,7 +69,7 @@ fn error_texts_match_rabbitmq() {
             "delayed-retry-max (4) must not be smaller than delayed-retry-min (5)",
         ),
     ] {
-        assert_eq!(error(user, &pairs), expected, "{pairs:?}");
+        assert_eq!(crate::protocol::error::without_hint(&error(user, &pairs)), expected, "{pairs:?}");
     }
     let exchange = [("dead-letter-exchange", string("x"))];
     let expected = "[{<<\"dead-letter-exchange\">>,<<\"x\">>}] are not recognised policy settings";

@@ -34,10 +34,9 @@ pub struct BrowsedMessage {
     /// Message number in the queue.
     pub seq: u64,
     pub state: MessageState,
-    /// Whether it was delivered before and returned. Of an unacknowledged message, this is only known if the
-    /// queue counts requeues.
+    /// Whether the message was delivered before and returned.
     pub redelivered: bool,
-    /// Requeue count if it is tracked.
+    /// How often consumers have returned the message.
     pub requeues: u32,
     pub record: RecordLocation,
 }

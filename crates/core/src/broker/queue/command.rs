@@ -175,6 +175,7 @@ impl Queue {
 
     #[inline]
     fn begin_command(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+        self.consumers.set_time(now_ms);
         if std::mem::take(&mut self.is_starting) {
             self.start(now_ms, effects);
         }
@@ -289,8 +290,8 @@ impl Queue {
             Command::Synced => self.kind.stream_mut().into_iter().for_each(|stream| stream.synced()),
             Command::ResumeDeadLetters => self.dead_letters.resume(),
             Command::DeadLettered(seqs, exit) => self.settle_dead_letters(seqs, exit, effects),
-            Command::SettleClaimed(seqs, exit) => self.states.settle_claimed(&seqs, exit),
-            Command::ReleaseClaims(seqs) => self.states.release_claims(&seqs, effects),
+            Command::SettleClaimed(seqs, exit) => self.settle_claimed(&seqs, exit),
+            Command::ReleaseClaims(seqs) => self.release_claims(&seqs, effects),
             Command::ChunkLoaded(first, chunk) => self.chunk_loaded(first, &chunk, now_ms, effects),
             Command::ChunkLost(first) => self.states.store.chunk_lost(first),
             Command::DueMessagesLoaded(messages) => self.due_loading.receive(messages),

@@ -5,14 +5,16 @@
 //! active one, and an auto-delete queue is not deleted.
 
 use std::collections::{BTreeMap, VecDeque};
+
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::Options;
 use super::effect::DeliveryEntry;
+use super::pace::{Pace, Progress};
 use super::prefetch::SharedPrefetch;
 use super::store::Segment;
 use super::turns::Turns;
+use super::{Options, WaitReason};
 use crate::broker::arguments::StreamConsumer;
 use crate::broker::maps::Map;
 
@@ -90,6 +92,7 @@ pub(super) struct QueueConsumer {
     pending: Vec<DeliveryEntry>,
     /// Unacknowledged messages in `pending` that the shared prefetch does not count yet.
     uncounted_in_prefetch: u64,
+    pace: Pace,
 }
 
 impl QueueConsumer {
@@ -111,8 +114,16 @@ impl QueueConsumer {
         if needs_ack { self.spec.shared.try_take() } else { self.spec.shared.has_capacity() }
     }
 
+    #[inline]
+    fn add_unacked(&mut self, count: u64, now: Progress) {
+        if self.unacked == 0 {
+            self.pace.begin(now);
+        }
+        self.unacked += count;
+    }
+
     /// Assigns up to `max` messages.
-    fn take(&mut self, max: u64, source: &mut impl MessageSource) {
+    fn take(&mut self, max: u64, source: &mut impl MessageSource, now: Progress) {
         let needs_ack = !self.spec.no_ack;
         let limited = self.spec.shared.is_limited();
         let before = self.pending.len();
@@ -131,7 +142,7 @@ impl QueueConsumer {
             count += 1;
         }
         if needs_ack {
-            self.unacked += count;
+            self.add_unacked(count, now);
             self.uncounted_in_prefetch += if limited { 0 } else { count };
         }
     }
@@ -167,6 +178,7 @@ pub(super) struct QueueConsumers {
     lost_one_in_recovery: bool,
     /// `basic.get` requests that wait for a chunk, with their `no_ack` flag.
     pending_gets: VecDeque<bool>,
+    progress: Progress,
 }
 
 impl QueueConsumers {
@@ -181,6 +193,37 @@ impl QueueConsumers {
 
     pub(super) fn len(&self) -> usize {
         self.by_id.len()
+    }
+
+    #[inline]
+    pub(super) fn set_time(&mut self, now_ms: u64) {
+        self.progress.now_ms = now_ms;
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        self.progress
+    }
+
+    /// Returns each consumer with the number of its unacknowledged deliveries.
+    pub(super) fn paces(&self) -> impl Iterator<Item = (ConsumerId, u64, &Pace)> {
+        self.slots.iter().flatten().map(|consumer| (consumer.spec.id, consumer.unacked, &consumer.pace))
+    }
+
+    /// Returns why no consumer can receive a message, or `None` if one can.
+    pub(super) fn reason_if_full(&self, now_ms: u64) -> Option<WaitReason> {
+        let slots = self.slots.iter().enumerate();
+        let serving = slots.filter(|(slot, _)| !self.single_active || self.active == Some(*slot));
+        let serving = serving.filter_map(|(_, consumer)| consumer.as_ref());
+        if !self.is_yielding && serving.clone().any(QueueConsumer::has_capacity) {
+            return None;
+        }
+        let has_prefetch = |it: &QueueConsumer| it.prefetch_left() > 0 && it.spec.shared.has_capacity();
+        if let Some(unread) = serving.clone().find(|it| has_prefetch(it) && it.window_bytes <= 0) {
+            return Some(WaitReason::SlowClient { consumer: unread.spec.id });
+        }
+        let now = Progress { now_ms, ..self.progress };
+        let slowest = serving.max_by_key(|it| (it.unacked > 0, it.pace.recent(now)))?;
+        Some(WaitReason::Prefetch { consumer: slowest.spec.id })
     }
 
     pub(super) fn has_exclusive(&self) -> bool {
@@ -220,6 +263,7 @@ impl QueueConsumers {
             in_ring: false,
             pending: Vec::new(),
             uncounted_in_prefetch: 0,
+            pace: Pace::default(),
             spec,
         });
         if self.single_active && self.active.is_none() && (!self.are_recovering || was_active) {
@@ -339,6 +383,10 @@ impl QueueConsumers {
     pub(super) fn release(&mut self, id: ConsumerId, count: u64) {
         let Some(slot) = self.by_id.get(&id).copied() else { return };
         let Some(Some(consumer)) = self.slots.get_mut(slot) else { return };
+        if count > 0 && consumer.unacked > 0 {
+            consumer.pace.settle(self.progress, count);
+            self.progress.settled += count;
+        }
         consumer.unacked = consumer.unacked.saturating_sub(count);
         if self.is_yielding {
             self.yield_to_priority();
@@ -349,8 +397,9 @@ impl QueueConsumers {
 
     /// Counts deliveries that a consumer received from the previous leader.
     pub(super) fn recover_unacked(&mut self, id: ConsumerId, count: u64) {
+        let now = self.progress;
         if let Some((_, consumer)) = self.find_mut(id) {
-            consumer.unacked += count;
+            consumer.add_unacked(count, now);
         }
     }
 
@@ -443,7 +492,7 @@ impl QueueConsumers {
                     .pending
                     .reserve(usize::try_from(max.min(hint).min(RESERVED_ENTRIES_MAX)).unwrap_or(0));
             }
-            consumer.take(max, source);
+            consumer.take(max, source, self.progress);
             if !is_alone {
                 self.turns.rotate();
             }
@@ -466,8 +515,9 @@ impl QueueConsumers {
         id: ConsumerId,
         source: &mut impl MessageSource,
     ) -> Vec<DeliveryEntry> {
+        let now = self.progress;
         let Some((slot, consumer)) = self.find_mut(id) else { return Vec::new() };
-        consumer.take(consumer.prefetch_left(), source);
+        consumer.take(consumer.prefetch_left(), source, now);
         self.take_pending(slot).map(|(_, entries)| entries).unwrap_or_default()
     }
 
@@ -482,7 +532,7 @@ impl QueueConsumers {
         let ConsumerSpec { id, no_ack, .. } = consumer.spec;
         consumer.has_shared_capacity(!no_ack).then(|| {
             consumer.window_bytes -= i64::from(length);
-            consumer.unacked += u64::from(!no_ack);
+            consumer.add_unacked(u64::from(!no_ack), self.progress);
             (id, no_ack)
         })
     }

@@ -1,5 +1,6 @@
 //! Counters of a queue, updated once per batch.
 
+use super::MostRequeued;
 use crate::broker::counts::MessageCounts;
 
 /// Time over which consumer capacity is measured.
@@ -11,6 +12,7 @@ pub(super) struct Counters {
     pub(super) messages: MessageCounts,
     /// Time of the last activity, Unix milliseconds.
     pub(super) active_ms: u64,
+    pub(super) most_requeued: Option<MostRequeued>,
     /// Start of the measuring window, and the time in it during which a consumer could receive messages.
     window_start_ms: u64,
     ready_ms: u64,

@@ -22,7 +22,9 @@
 //! - `dead_letters`: sends dead letters in order; `pending_deletion`: an automatic deletion that waits for them
 //! - `history_replay`: copies of all messages for new bindings
 //! - `cold_storage`: which messages leave memory
-//! - `browse`, `counters`, `sizes`: views for operators; `invariants`: what must hold after each command
+//! - `poison`: lets operators take a message that consumers return again and again
+//! - `browse`, `counters`, `sizes`: views for operators; `obstacles`, `pace`: why the queue does not drain
+//! - `invariants`: what must hold after each command
 
 mod admission;
 mod browse;
@@ -41,9 +43,12 @@ mod history_replay;
 mod invariants;
 mod kinds;
 mod migration;
+mod obstacles;
 mod operations;
 mod options;
+mod pace;
 mod pending_deletion;
+mod poison;
 mod prefetch;
 mod priorities;
 mod producers;
@@ -73,8 +78,10 @@ pub use kinds::{
     FeatureStats, GroupInfo, GroupStats, OffsetInfo, StreamStats, TenantInfo, TenantStats, WaitingStats,
 };
 pub use migration::{MIGRATED_PRIORITY_MAX, MigrationState};
+pub use obstacles::{LastReader, MostRequeued, Obstacles, SlowestConsumer, WaitReason};
 pub use operations::{Operation, OperationResult};
 pub use options::Options;
+pub use poison::POISON_REQUEUES_MIN;
 pub use prefetch::SharedPrefetch;
 pub use priorities::Priorities;
 pub use producers::{ProducerInfo, ProducerStats};
@@ -121,6 +128,7 @@ pub struct Queue {
     commits: Vec<PendingCommit>,
     /// Reused buffer for deliveries.
     served_slots: Vec<usize>,
+    poison: Option<Box<poison::PoisonClaims>>,
     last_used_ms: u64,
     pending_deletion: Option<Box<PendingDeletion>>,
     /// Memory pressure at the last call of [`Self::spill`].
@@ -308,10 +316,12 @@ impl Queue {
         BrowsedMessage::find(&self.states, seqs)
     }
 
-    /// Withholds the ready messages among `seqs` and returns their numbers. Each must then be settled or
+    /// Claims the messages among `seqs` that are ready or poison, and returns their numbers. Each must then be settled or
     /// released, see [`QueueCommand::SettleClaimed`] and [`QueueCommand::ReleaseClaims`].
     pub fn claim(&mut self, seqs: &[u64]) -> Vec<u64> {
-        self.states.claim(seqs)
+        let mut claimed = self.states.claim(seqs);
+        claimed.extend(self.claim_poison(seqs));
+        claimed
     }
 
     /// Whether publishers should wait, because messages above a limit arrive faster than they can be dead-lettered.

@@ -95,8 +95,10 @@ impl Options {
         former_queues(properties::headers(message.header)).any(|name| name == own.as_bytes())
     }
 
-    /// Returns the maximum number of requeues if they are counted. Retry delays depend on the count.
-    pub(super) fn requeue_limit(&self) -> Option<u64> {
-        self.delivery_limit.or_else(|| self.retry.map(|_| u64::MAX))
+    /// Whether deliveries say how often they were requeued. All queues count that, but an ordinary classic queue of
+    /// RabbitMQ adds no header, and consumers that publish a message again would pass it on.
+    #[inline]
+    pub(super) fn shows_requeues(&self) -> bool {
+        self.delivery_limit.is_some() || self.retry.is_some()
     }
 }

@@ -55,8 +55,9 @@ impl Queue {
         };
         // In a replicated queue all of `ranges` free the consumer's capacity, because a previous leader may have
         // delivered them or another client may have settled them.
+        let held = count + self.forget_taken(ranges);
         let freed =
-            if self.options.replicated { ranges.iter().map(|(_, length)| length).sum() } else { count };
+            if self.options.replicated { ranges.iter().map(|(_, length)| length).sum() } else { held };
         self.consumers.release(consumer, freed);
         if settlement == Settlement::Ack { count } else { 0 }
     }
@@ -87,11 +88,9 @@ impl Queue {
     ) -> u64 {
         let cause =
             if settlement == Settlement::Fail { RequeueCause::Failed } else { RequeueCause::Returned };
-        let limit = self.options.requeue_limit().filter(|_| settlement != Settlement::Withdraw);
+        let limit = self.options.delivery_limit.unwrap_or(u64::MAX);
         self.for_each_unacked(ranges, |queue, seq| {
-            if let Some(limit) = limit
-                && !queue.count_requeue(seq, limit)
-            {
+            if settlement != Settlement::Withdraw && !queue.count_requeue(seq, limit, now_ms) {
                 queue.states.trace(&queue.options, Event::Dropped, seq, effects);
                 return queue.remove_delivery(seq, DeathReason::DeliveryLimit, effects);
             }
@@ -128,11 +127,12 @@ impl Queue {
     }
 
     /// Counts a requeue. Returns false if the limit is exceeded (RabbitMQ: Quorum Queues, Poison Message Handling).
-    fn count_requeue(&mut self, seq: u64, limit: u64) -> bool {
+    fn count_requeue(&mut self, seq: u64, limit: u64, now_ms: u64) -> bool {
         let count = self.states.store.requeues(seq).saturating_add(1);
         let is_allowed = u64::from(count) <= limit;
         if is_allowed {
             self.states.store.record(&Change::Requeued((seq, 1), count));
+            self.note_requeue(seq, count, now_ms);
         }
         is_allowed
     }

@@ -4,18 +4,17 @@ use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
 
-use crate::broker::exchange::{BindingRef, ExchangeSlot, Hop};
-use crate::broker::ids::ConnectionId;
-use crate::protocol::error::AmqpError;
-use crate::protocol::table;
-
-use super::errors::{self, without_line_breaks};
+use super::errors::without_line_breaks;
 use super::exchanges::clean_name;
 use super::internal_queues::{HistoryReplay, ReplayTarget};
 use super::memory::binding_bytes;
 use super::queues::Queues;
 use super::vhost::Vhost;
-use super::{BindingEntry, Change, Destination, Outcome, QueueEntry, Row};
+use super::{BindingEntry, Change, Destination, Outcome, QueueEntry, Row, errors};
+use crate::broker::exchange::{BindingRef, ExchangeSlot, Hop};
+use crate::broker::ids::ConnectionId;
+use crate::protocol::error::AmqpError;
+use crate::protocol::table;
 
 /// One binding. `destination` is the first field, so that the bindings to one destination form a range of the
 /// set.
@@ -38,7 +37,7 @@ impl Binding {
         Self { destination, source: ExchangeSlot(0), key: Box::default(), arguments: Box::default() }
     }
 
-    fn bound(&self) -> BindingRef<'_> {
+    pub(super) fn bound(&self) -> BindingRef<'_> {
         BindingRef { key: &self.key, arguments: &self.arguments, hop: self.destination }
     }
 }

@@ -18,7 +18,7 @@ pub(super) fn is_reserved(name: &str) -> bool {
 
 pub(super) fn reserved_name(kind: &str, name: &str) -> AmqpError {
     let text = format!("{kind} name '{name}' contains reserved prefix 'amq.*'");
-    AmqpError::channel(ReplyCode::AccessRefused, text)
+    AmqpError::channel(ReplyCode::AccessRefused, text).with_hint("choose another name, or declare passively")
 }
 
 pub(super) fn no_vhost(name: &str) -> AmqpError {

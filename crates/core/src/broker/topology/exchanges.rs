@@ -4,6 +4,12 @@ use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
 
+use super::errors::without_line_breaks;
+use super::internal_queues::{HISTORY_LENGTH, check_history_length, is_deduplicating};
+use super::memory::exchange_bytes;
+use super::queues::Queues;
+use super::vhost::Vhost;
+use super::{Change, Outcome, QueueEntry, Row, errors};
 use crate::broker::arguments::{
     DEDUPLICATION_ARGUMENTS, TRANSACTION_ARGUMENTS, check_deduplication, compare_argument, compare_property,
     deduplication_cache, describe_object, string_argument, text,
@@ -16,17 +22,13 @@ use crate::broker::policy::{EffectivePolicy, ObjectKind};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 
-use super::errors::{self, without_line_breaks};
-use super::internal_queues::{HISTORY_LENGTH, check_history_length, is_deduplicating};
-use super::memory::exchange_bytes;
-use super::queues::Queues;
-use super::vhost::Vhost;
-use super::{Change, Outcome, QueueEntry, Row};
-
 const ALTERNATE: &str = "alternate-exchange";
 /// The type of exchanges that delay messages with an `x-delay` header (RabbitMQ: Delayed Message Plugin).
 const DELAYED: &str = "x-delayed-message";
 const DELAYED_TYPE: &str = "x-delayed-type";
+
+const TYPES_HINT: &str = "use direct, fanout, topic, headers, x-delayed-message, x-consistent-hash, x-modulus-hash, \
+                          x-random, x-local-random, x-recent-history or x-message-deduplication";
 
 /// A declared exchange.
 #[derive(Debug)]
@@ -305,7 +307,7 @@ fn check_equivalence(
 
 fn parse_kind(name: &str) -> Result<ExchangeKind, AmqpError> {
     ExchangeKind::from_name(name)
-        .ok_or_else(|| precondition_failed(format!("unknown exchange type '{name}'")))
+        .ok_or_else(|| precondition_failed(format!("unknown exchange type '{name}'")).with_hint(TYPES_HINT))
 }
 
 /// Returns the routing type of a delayed exchange.
@@ -315,7 +317,8 @@ fn parse_delayed_kind(arguments: &FieldTable) -> Result<ExchangeKind, AmqpError>
         Some(name) => return parse_kind(name),
         None => format!("'{DELAYED_TYPE}' must be an existing exchange type"),
     };
-    Err(precondition_failed(format!("Invalid argument, {reason}")))
+    let hint = "set x-delayed-type to the type that routes after the delay, such as direct or topic";
+    Err(precondition_failed(format!("Invalid argument, {reason}")).with_hint(hint))
 }
 
 /// The exchanges of a vhost, by name and by slot.

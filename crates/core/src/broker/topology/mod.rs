@@ -12,7 +12,8 @@
 //! - `homes`: queues whose owner or node has stopped, or that move to another; `queue_migration`: replicated
 //!   successors of queues
 //! - `group_load`: the group of a new replicated queue, and the replicas that queues ask for
-//! - `route`: from exchange, routing keys and headers to queues
+//! - `route`: from exchange, routing keys and headers to queues; `explain`: the same way, for operators
+//! - `ineffective`: arguments and policies that have no effect
 //! - `row`, `restore`: persisted form, and restoring it after a restart
 //! - `listing`: finds objects, and lists them in order
 //! - `errors`: errors shared by several commands
@@ -21,9 +22,11 @@ mod bindings;
 mod command;
 mod errors;
 mod exchanges;
+mod explain;
 mod group_load;
 mod half_queues;
 mod homes;
+mod ineffective;
 mod internal_queues;
 mod listing;
 mod memory;
@@ -52,7 +55,9 @@ use crate::protocol::error::{AmqpError, not_found, precondition_failed};
 pub use command::{Command, Destination, Outcome};
 pub use errors::without_line_breaks;
 pub use exchanges::ExchangeEntry;
+pub use explain::{RoutePath, RouteStep};
 pub use group_load::ReplicaRequest;
+pub use ineffective::{IneffectiveSetting, ineffective_consumer_arguments};
 pub use internal_queues::{DedupCheck, HistoryReplay, ReplayTarget};
 pub use listing::BindingEntry;
 pub use memory::consumer_bytes;

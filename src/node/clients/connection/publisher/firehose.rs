@@ -20,17 +20,35 @@ use crate::protocol::{properties, table};
 /// A routing key is a short string.
 const KEY_BYTES_MAX: usize = 255;
 
+/// Whether the vhost is traced or has taps, as of `version`.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Watchers {
+    version: Option<u64>,
+    pub(super) is_traced: bool,
+    pub(super) is_tapped: bool,
+}
+
+impl Watchers {
+    #[inline]
+    pub(super) fn any(self) -> bool {
+        self.is_traced || self.is_tapped
+    }
+}
+
 impl Publisher {
     /// Updates the tracing state of the vhost. Called once per read.
     #[inline]
     pub(in crate::node::clients::connection) fn check_tracing(&mut self, context: &mut Context) {
         // The vhost is known only after the handshake.
-        let version =
-            Some(context.shared.events.tracing.version()).filter(|_| !context.access.vhost().is_empty());
-        if version != self.tracing_version {
-            self.tracing_version = version;
-            let is_traced = context.shared.events.tracing.is_on(context.access.vhost());
-            if std::mem::replace(&mut self.is_traced, is_traced) != is_traced {
+        let (events, vhost) = (&context.shared.events, context.access.vhost());
+        let version = Some(events.tracing.version() + events.taps.version()).filter(|_| !vhost.is_empty());
+        if version != self.watchers.version {
+            let watchers = Watchers {
+                version,
+                is_traced: events.tracing.is_on(vhost),
+                is_tapped: events.taps.watches(vhost),
+            };
+            if std::mem::replace(&mut self.watchers, watchers).any() != watchers.any() {
                 self.clear_routes(context);
             }
         }

@@ -1,10 +1,11 @@
 //! Headers and properties of a publish that the broker reads or changes.
 
 use crate::broker::arguments::type_name;
+
 use crate::broker::{delay, named};
 use crate::protocol::error::{AmqpError, precondition_failed};
-use crate::protocol::properties::{self, Edit, Properties};
-use crate::protocol::table;
+use crate::protocol::properties::{Edit, Properties};
+use crate::protocol::{properties, table};
 
 /// Headers that change the route, such as the keys in `CC` and `BCC` (RabbitMQ: Sender-selected Distribution).
 #[derive(Default)]
@@ -32,7 +33,8 @@ pub(super) fn routing_headers(headers: &[u8]) -> Result<RoutingHeaders<'_>, Amqp
             let kind = field.to_value().map_or("void", |value| type_name(&value));
             return Err(precondition_failed(format!(
                 "invalid message: {{unacceptable_type_in_header,\"{name}\",{kind}}}"
-            )));
+            ))
+            .with_hint("use an array of strings"));
         }
         keys.extend(field.strings().filter_map(|key| std::str::from_utf8(key).ok()));
     }
@@ -61,8 +63,10 @@ pub(super) fn rewrite_header(
 pub(super) fn due_at_ms(properties: &Properties<'_>, now_ms: u64) -> Result<Option<u64>, AmqpError> {
     let Some(expiration) = properties.expiration else { return Ok(None) };
     let text = String::from_utf8_lossy(expiration);
-    let expiration_ms = parse_expiration(&text)
-        .map_err(|reason| precondition_failed(format!("invalid expiration '{text}': {reason}")))?;
+    let expiration_ms = parse_expiration(&text).map_err(|reason| {
+        precondition_failed(format!("invalid expiration '{text}': {reason}"))
+            .with_hint("use milliseconds as a string of digits, such as 60000")
+    })?;
     Ok(Some(delay::time_after(now_ms, expiration_ms)))
 }
 

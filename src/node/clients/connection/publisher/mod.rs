@@ -83,9 +83,7 @@ pub(super) struct Publisher {
     full_receivers: FullReceivers,
     /// Bytes of large messages sent since a shard last had capacity.
     sent_large_bytes: usize,
-    /// Whether the vhost is traced, as of `tracing_version`.
-    is_traced: bool,
-    tracing_version: Option<u64>,
+    watchers: firehose::Watchers,
 }
 
 /// A publish that was checked and routed.
@@ -168,7 +166,7 @@ impl Publisher {
 
     #[inline]
     pub(super) fn is_traced(&self) -> bool {
-        self.is_traced
+        self.watchers.is_traced
     }
 
     pub(super) fn clear_cache(&mut self) {
@@ -243,7 +241,7 @@ impl Publisher {
         let keys = properties.headers.map(routing_headers).transpose();
         let (keys, header_error) = keys.map_or_else(|error| (None, Some(error)), |keys| (keys, None));
         let keys = keys.unwrap_or_default();
-        let route = self.router.route(context, !self.is_traced, publish, &properties, &keys)?;
+        let route = self.router.route(context, !self.watchers.any(), publish, &properties, &keys)?;
         // Report permission and missing-exchange errors before header errors, as RabbitMQ does.
         header_error.map_or(Ok(()), Err)?;
         let due_at_ms = due_at_ms(&properties, context.now_ms)?;
@@ -284,13 +282,21 @@ impl Publisher {
         let parts = route.parts(&context.channel(publish.channel)?.routes);
         let (copies, is_unroutable) = (parts.targets.len() + parts.delay_queues.len(), parts.is_unroutable);
         context.count_publish(publish, copies, is_unroutable);
+        if self.watchers.is_tapped {
+            context.shared.events.taps.offer(
+                &context.shared,
+                context.access.vhost(),
+                &message,
+                !is_unroutable,
+            );
+        }
         match route {
             // Publishes with a direct reply name are checked each time, because the reply consumer may be
             // gone.
             PublishRoute::Cached(index) if reply_name.is_none() => {
                 self.cache_publish(context, publish.channel, &message, index);
             }
-            PublishRoute::Uncached(route) if self.is_traced => {
+            PublishRoute::Uncached(route) if self.watchers.is_traced => {
                 self.trace_publish(context, publish.channel, &message, &route.targets);
             }
             _ => {}

@@ -186,8 +186,11 @@ impl Publisher {
         number: u16,
     ) -> Result<Vec<PendingReply>, AmqpError> {
         let transaction = context.channel(number)?.transaction.as_deref();
-        let published =
-            transaction.ok_or_else(|| precondition_failed("channel is not transactional"))?.bytes();
+        let published = transaction
+            .ok_or_else(|| {
+                precondition_failed("channel is not transactional").with_hint("send tx.select first")
+            })?
+            .bytes();
         self.transactions.unverified_versions.remove(&number);
         let replies = self.transactions.replies.remove(&number).unwrap_or_default();
         let replied: usize = replies.iter().map(|(record, _)| record.len()).sum();
@@ -222,7 +225,9 @@ fn retarget_publishes(shared: &Shared, publishes: &mut Vec<QueuePublishes>) {
 fn begin_transactions(context: &mut Context, number: u16) -> Result<(), AmqpError> {
     let channel = context.channel(number)?;
     if channel.confirms.is_some() {
-        return Err(precondition_failed("cannot switch from confirm to tx mode"));
+        return Err(
+            precondition_failed("cannot switch from confirm to tx mode").with_hint("use a second channel")
+        );
     }
     channel.transaction.get_or_insert_default();
     Ok(())

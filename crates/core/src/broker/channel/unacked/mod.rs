@@ -176,15 +176,18 @@ impl Unacked {
         self.renewed_ms = Some(now_ms);
     }
 
-    /// Returns the queue and the time of the oldest delivery from each source, in Unix milliseconds.
-    pub fn oldest_deliveries(&self, now_ms: u64) -> impl Iterator<Item = (QueueId, u64)> {
-        let mut unseen: Vec<_> = self.sources.iter().map(Some).collect();
-        let unsettled = self.entries.iter().filter(|entry| !entry.has_flag(SETTLED | TIMED_OUT));
-        let oldest = unsettled.filter_map(move |entry| {
-            let source = unseen.get_mut(entry.source_index())?.take()?;
-            Some((source.target.id, now_ms.saturating_sub(entry.age_ms(tick_of(now_ms)))))
-        });
-        oldest.take(self.sources.len())
+    /// Returns each source with unacknowledged deliveries, their number, and the time of the oldest in Unix milliseconds.
+    pub fn by_source(&self, now_ms: u64) -> impl Iterator<Item = (&DeliverySource, u64, u64)> {
+        let mut found = vec![(0, 0); self.sources.len()];
+        // Most channels have one source, and need not look at more than its oldest delivery.
+        let (examined, weight) = if self.sources.len() == 1 { (1, self.count) } else { (usize::MAX, 1) };
+        for entry in self.entries.iter().filter(|entry| !entry.has_flag(SETTLED | TIMED_OUT)).take(examined) {
+            if let Some((count, age_ms)) = found.get_mut(entry.source_index()) {
+                (*count, *age_ms) = (*count + weight, entry.age_ms(tick_of(now_ms)).max(*age_ms));
+            }
+        }
+        let held = self.sources.iter().zip(found).filter(|(_, (count, _))| *count > 0);
+        held.map(move |(source, (count, age_ms))| (source, count, now_ms.saturating_sub(age_ms)))
     }
 
     /// Checks for deliveries that exceed the timeout of their source. `limits_ms` has a timeout for each

@@ -71,7 +71,10 @@ impl Queue {
         for slot in served {
             let Some((spec, mut entries)) = self.consumers.take_pending(*slot) else { continue };
             let (id, is_no_ack) = (spec.id, spec.no_ack);
-            entries.iter_mut().for_each(|entry| entry.offset -= span.from);
+            let shows_requeues = u16::from(self.options.shows_requeues());
+            for entry in &mut entries {
+                (entry.offset, entry.requeues) = (entry.offset - span.from, entry.requeues * shows_requeues);
+            }
             if is_no_ack && !all_no_ack {
                 no_ack.extend(entries.iter().map(|entry| entry.seq));
             }
@@ -132,7 +135,8 @@ impl Queue {
         else {
             return effects.push(Effect::ReplyToGet(GetReply::Empty));
         };
-        let (first, requeues) = (segment.first(), segment.requeues(seq));
+        let first = segment.first();
+        let requeues = if self.options.shows_requeues() { segment.requeues(seq) } else { 0 };
         let redelivered = self.states.take_one(at, seq, no_ack)
             || batch::read(&record).is_some_and(|(message, _)| message.may_be_duplicate);
         let counts = &mut self.counters.messages;

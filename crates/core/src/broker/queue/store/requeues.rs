@@ -1,5 +1,4 @@
-//! Requeue counts and retry delays of the messages in a segment, for queues with `x-delivery-limit` or
-//! `x-delayed-retry-type`.
+//! Requeue counts and retry delays of the messages in a segment.
 //!
 //! Both the log and the chunk's descriptor contain the count and the end of the delay. After a restart the
 //! higher count and the last logged delay apply.

@@ -98,8 +98,7 @@ impl TestQueue {
         for segment in self.queue.states.store.segments() {
             for seq in segment.alive_seqs() {
                 let (expected, requeues) = (&self.model[&seq], segment.requeues(seq));
-                let uncounted = if self.options.retry.is_some() { u64::MAX } else { 0 };
-                let limit = self.options.delivery_limit.unwrap_or(uncounted);
+                let limit = self.options.delivery_limit.unwrap_or(u64::MAX);
                 assert_eq!(
                     u64::from(requeues),
                     limit.min(expected.requeues.into()),

@@ -224,13 +224,12 @@ fn the_time_without_use_starts_with_the_change() {
 }
 
 #[test]
-fn a_delivery_limit_counts_only_later_requeues() {
+fn a_new_delivery_limit_counts_earlier_requeues() {
     let mut queue = default_queue();
     queue.publish_bodies(&[1]);
     queue.consume(1, |_| {});
     queue.settle(Settlement::Requeue, 1, &[0]);
     queue.change(Options { delivery_limit: Some(1), ..Options::default() });
-    queue.settle(Settlement::Requeue, 1, &[0]);
     queue.settle(Settlement::Requeue, 1, &[0]);
     queue.complete_dead_letters(1);
     assert_eq!(queue.queue.states.store.alive(), 0);

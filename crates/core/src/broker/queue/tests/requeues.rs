@@ -103,7 +103,7 @@ fn dropping_a_message_frees_the_prefetch() {
 }
 
 #[test]
-fn requeues_are_counted_only_with_a_limit() {
+fn deliveries_show_their_requeues_only_with_a_limit() {
     let mut queue = default_queue();
     queue.publish_bodies(&[1]);
     assert_eq!([get_and_requeue(&mut queue), get_and_requeue(&mut queue)], [0, 0]);

@@ -187,8 +187,9 @@ impl TestQueue {
             "message {seq} was delivered in the state {:?}",
             expected.state
         );
+        let is_shown = self.options.delivery_limit.is_some() || self.options.retry.is_some();
         assert_eq!(
-            (expected.was_delivered, expected.requeues),
+            (expected.was_delivered, expected.requeues * u32::from(is_shown)),
             (redelivered, requeues),
             "redelivered flag and requeue count of message {seq}"
         );
@@ -301,7 +302,7 @@ impl TestQueue {
                 Settlement::Ack => ExpectedState::Settled,
                 Settlement::Requeue | Settlement::Fail => {
                     let (limit, retry) = (self.options.delivery_limit, self.options.retry);
-                    expected.requeues += u32::from(limit.is_some() || retry.is_some());
+                    expected.requeues += 1;
                     let cause = if settlement == Settlement::Fail {
                         RequeueCause::Failed
                     } else {

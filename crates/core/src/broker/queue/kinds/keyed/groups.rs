@@ -4,6 +4,7 @@
 //! from the messages again.
 
 use std::cmp::Reverse;
+
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 
@@ -14,7 +15,7 @@ use crate::broker::maps::{HashState, Map, Set};
 use crate::broker::queue::operations::first_by_key;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::SegmentPosition;
-use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, Queue};
+use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, Queue, WaitReason};
 
 /// A hash of the key. Groups with the same one would only wait for each other.
 type GroupId = u64;
@@ -235,6 +236,12 @@ impl Groups {
             }
             can_receive == Some(false)
         });
+    }
+
+    pub(in crate::broker::queue) fn wait_reason(&self) -> Option<WaitReason> {
+        let largest = self.largest(1).pop()?;
+        let group = String::from_utf8_lossy(&largest.name).into_owned();
+        Some(WaitReason::MessageGroups { group, parked: largest.waiting.into() })
     }
 
     /// Returns the `count` groups with most waiting messages.

@@ -315,7 +315,8 @@ impl Deliveries {
         });
         let shared =
             (to_u32(record.len()) >= SHARED_RECORD_BYTES).then(|| segment.share_record(seq)).flatten();
-        let (offset, requeues) = (to_u32(data.len()), segment.entry_requeues(seq));
+        let offset = to_u32(data.len());
+        let requeues = if queue.options.shows_requeues() { segment.entry_requeues(seq) } else { 0 };
         if shared.is_none() {
             data.extend_from_slice(record);
         }

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::broker::arguments::KeySettings;
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::maps::Map;
+use crate::broker::queue::WaitReason;
 use crate::broker::queue::operations::first_by_key;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{BitSet, Change, Lane, SegmentPosition, base_of, priority_of};
@@ -341,6 +342,13 @@ impl Tenants {
         let has_others =
             states.lanes().iter().any(|lane| lane.alive() > 0 && !LANES.contains(&priority_of(lane.base())));
         states.lanes().find(tenant.lane).filter(|_| !has_others).map(|lane| lane.base()..lane.next_seq())
+    }
+
+    pub(in crate::broker::queue) fn wait_reason(&self, states: &MessageStates) -> Option<WaitReason> {
+        let mut waiting = states.lanes().iter().filter(|lane| self.waiting_in(lane) > 0).peekable();
+        waiting.peek()?;
+        let are_all_limited = waiting.all(|lane| self.is_at_limit(priority_of(lane.base())));
+        are_all_limited.then_some(WaitReason::TenantMaxUnacked { limit: self.settings.unacked_max })
     }
 
     pub(in crate::broker::queue) fn stats(&self, states: &MessageStates, now_ms: u64) -> TenantStats {

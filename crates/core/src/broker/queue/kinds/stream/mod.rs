@@ -17,15 +17,14 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-pub use names::OffsetInfo;
-pub(in crate::broker::queue) use names::accepts_name;
-
 use crate::broker::arguments::StreamStart;
 use crate::broker::batch::Batch;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Change, SegmentPosition};
-use crate::broker::queue::{ConsumerId, ConsumerSpec, Effect, Queue, SeqRange, Settlement};
+use crate::broker::queue::{ConsumerId, ConsumerSpec, Effect, LastReader, Queue, SeqRange, Settlement};
 use names::Names;
+pub use names::OffsetInfo;
+pub(in crate::broker::queue) use names::accepts_name;
 use reader::Reader;
 use retention::Retention;
 
@@ -222,6 +221,23 @@ impl Stream {
         bytes: usize,
     ) -> Vec<SegmentPosition> {
         self.retention.spill_candidates(states, bytes)
+    }
+
+    /// Returns `None` if all consumers and stored offsets are at the end.
+    pub(in crate::broker::queue) fn last_reader(
+        &self,
+        states: &MessageStates,
+        now_ms: u64,
+    ) -> Option<LastReader> {
+        let unnamed = self.readers.iter().filter(|(_, reader)| reader.name().is_none());
+        let unnamed = unnamed.map(|(id, reader)| (reader.cursor(), None, Some(*id)));
+        let stored = states.store.tables().offsets().iter();
+        let stored = stored.map(|(name, stored)| (stored.offset, Some(name), None));
+        let (offset, name, consumer) = unnamed.chain(stored).min()?;
+        let all = retained_offsets(states);
+        let next = offset.clamp(all.start, all.end);
+        let lag_ms = now_ms.saturating_sub(states.store.arrival_ms(next)?);
+        Some(LastReader { name: name.cloned(), consumer, lag: all.end - next, lag_ms })
     }
 
     pub(in crate::broker::queue) fn stats(

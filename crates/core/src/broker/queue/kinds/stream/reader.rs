@@ -57,6 +57,10 @@ impl Reader {
         self.arguments.name.as_deref()
     }
 
+    pub(super) fn cursor(&self) -> u64 {
+        self.cursor
+    }
+
     pub(super) fn is_paused(&self) -> bool {
         self.is_paused
     }

@@ -1,10 +1,7 @@
 //! Health checks for load balancers and monitoring: 200 if healthy, otherwise 503 with the reason.
-//!
-//! - `expiry`: checks for certificates that expire soon
-
-mod expiry;
 
 use axum::Router;
+
 use axum::extract::{Path, State};
 use axum::response::Response;
 use axum::routing::get;
@@ -17,7 +14,7 @@ use crate::broker::arguments::describe_object;
 use crate::broker::channel::unacked::Settlement;
 use crate::management::http::{Api, ApiError, ApiResult, Caller, Monitoring, NamePattern, reply};
 use crate::node::statistics::{NodeStats, StoppedPart};
-use crate::node::{Control, GroupOverview, Publication, QueueOverview, QueueSpec};
+use crate::node::{Control, GroupOverview, Publication, QueueOverview, QueueSpec, expiring_certificates};
 use crate::protocol::properties::Properties;
 
 pub(super) fn routes() -> Router<Api> {
@@ -150,7 +147,8 @@ async fn certificate_expiration(
             return Err(ApiError::bad_request(reason));
         }
     };
-    let expired = expiry::within(&api.config, within.saturating_mul(days));
+    let expired = expiring_certificates(&api.config, within.saturating_mul(days));
+    let expired = expired.iter().map(|certificate| json!(certificate));
     Ok(ok_without("expired", expired, "Certificates expiring"))
 }
 

@@ -1,0 +1,70 @@
+//! The statistics that the rules for findings read. All times are those of the node's clock.
+
+use std::sync::Arc;
+
+use crate::broker::maps::Map;
+use crate::broker::queue::{ConsumerId, FeatureStats, Obstacles};
+use crate::broker::topology::QueueEntry;
+use crate::node::admin::message_jobs::undeliverable::UndeliverableGroup;
+use crate::node::base::statistics::episodes::{Episode, Habits};
+use crate::node::base::statistics::registry::ExchangeKey;
+use crate::node::base::statistics::{ConsumerDetails, NodeStats, QueueStats, RecentKeys};
+use crate::node::base::tls::ExpiringCertificate;
+use crate::node::cluster::manager::cluster_status::ClusterStatus;
+use crate::node::shovels::status::ShovelStatus;
+
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    pub(super) now_ms: u64,
+    pub(super) node: NodeStats,
+    /// `None` on a single node.
+    pub(super) cluster: Option<ClusterStatus>,
+    pub(super) certificates: Vec<ExpiringCertificate>,
+    /// The queues that this node leads and that have messages or features, sorted by ID. Those with the half messages of
+    /// exchanges are included.
+    pub(super) queues: Vec<SurveyedQueue>,
+    /// The consumers of all nodes that the statistics of these queues mention.
+    pub(super) consumers: Map<ConsumerId, ConsumerDetails>,
+    /// The consumers on this node that have arguments.
+    pub(super) own_consumers: Vec<ConsumerDetails>,
+    pub(super) unroutable: Vec<(ExchangeKey, RecentKeys, Episode)>,
+    pub(super) undeliverable: Vec<(Arc<QueueEntry>, UndeliverableGroup)>,
+    /// The shovels on this node, each with the number of messages that it had forwarded some seconds ago.
+    pub(super) shovels: Vec<(ShovelStatus, Option<u64>)>,
+    pub(super) habits: Habits,
+}
+
+#[derive(Debug)]
+pub(super) struct SurveyedQueue {
+    pub(super) entry: Arc<QueueEntry>,
+    pub(super) stats: QueueStats,
+    /// The last few samples, ten seconds apart, the oldest first. They begin anew when no message is ready.
+    pub(super) samples: Vec<BacklogSample>,
+}
+
+impl SurveyedQueue {
+    pub(super) fn obstacles(&self) -> Option<&Obstacles> {
+        self.stats.obstacles.as_deref()
+    }
+
+    pub(super) fn features(&self) -> Option<&FeatureStats> {
+        self.stats.features.as_deref()
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct BacklogSample {
+    pub(super) at_ms: u64,
+    pub(super) ready: u64,
+    pub(super) bytes: u64,
+    /// Counters of the messages that have entered, and of the requests with `basic.get`.
+    pub(super) entered: u64,
+    pub(super) gets: u64,
+}
+
+impl BacklogSample {
+    pub(super) fn of(stats: &QueueStats, at_ms: u64) -> Self {
+        let gets = stats.counts.get + stats.counts.get_no_ack;
+        Self { at_ms, ready: stats.ready, bytes: stats.ready_bytes, entered: stats.flow.entered(), gets }
+    }
+}
