@@ -1,7 +1,6 @@
 //! `warren publish`, `get`, `peek`, `move`, `copy` and `redrive`.
 
 use std::io::Read;
-
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 

@@ -1,7 +1,6 @@
 //! Output as tables that fit the terminal, as JSON, or as tab-separated lines.
 
 use std::io::{IsTerminal, Write};
-
 use std::process::{Command, Stdio};
 
 use serde::Serialize;

@@ -196,7 +196,8 @@ async fn invalid_policies_are_rejected_with_rabbitmqs_texts() {
         ),
     ] {
         let refused = broker.control.apply(set_policy("/", PolicyScope::User, "p", policy)).await;
-        assert_eq!(refused, Err(ControlError::Invalid(expected.to_owned())));
+        let Err(ControlError::Invalid(text)) = refused else { panic!("{refused:?}") };
+        assert_eq!(text.split(". Hint: ").next(), Some(expected));
     }
     let missing = broker.control.apply(clear_policy(PolicyScope::User, "p")).await;
     assert!(matches!(missing, Err(ControlError::NotFound(_))), "{missing:?}");

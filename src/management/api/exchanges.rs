@@ -1,7 +1,6 @@
 //! Exchanges.
 
 use std::collections::HashMap;
-
 use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;

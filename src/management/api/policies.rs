@@ -1,7 +1,6 @@
 //! Policies and operator policies.
 
 use std::ops::Deref;
-
 use std::sync::Arc;
 
 use axum::extract::{FromRequestParts, Path};

@@ -1,7 +1,6 @@
 //! Virtual hosts.
 
 use std::collections::{BTreeMap, HashMap};
-
 use std::sync::Arc;
 
 use axum::Router;

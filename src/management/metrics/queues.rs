@@ -85,7 +85,7 @@ pub(super) const FAMILIES: &[Family] = &[
         |queue| queue.bytes.saturating_sub(queue.in_memory_bytes)),
     Family { group: FINE, name: "queue_head_message_timestamp", kind: Kind::Gauge,
         help: "Timestamp property of the first message in the queue",
-        each: |queue| queue.head_timestamp_s.map_or(f64::NAN, to_f64), total: None },
+        each: |queue| queue.head.timestamp_s.map_or(f64::NAN, to_f64), total: None },
     family!(DELIVERY, "queue_get_ack_total", Counter, "Messages fetched with basic.get and manual acknowledgement",
         |queue| queue.counts.get),
     family!(DELIVERY, "queue_get_total", Counter, "Messages fetched with basic.get and automatic acknowledgement",
@@ -132,7 +132,7 @@ pub(super) fn write(
 /// Writes metrics that RabbitMQ does not have: the age of the oldest message and the lag of consumers.
 pub(super) fn write_ages(text: &mut Text, queues: &[(Arc<QueueEntry>, QueueStats)], now_ms: u64) {
     let age_s = |stats: &QueueStats| {
-        stats.oldest_ms.map_or(0.0, |oldest_ms| to_f64(now_ms.saturating_sub(oldest_ms)) / 1000.0)
+        stats.head.oldest_ms.map_or(0.0, |oldest_ms| to_f64(now_ms.saturating_sub(oldest_ms)) / 1000.0)
     };
     let help = "Age of the oldest ready message";
     text.family("warren_", "queue_oldest_message_age_seconds", Kind::Gauge, help);

@@ -1,8 +1,7 @@
 //! Collects statistics from the queues of this node, and answers statistics requests of other nodes.
 
-use std::sync::Arc;
-
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -80,7 +79,8 @@ pub(crate) async fn respond(admin: &Admin, request: StatsRequest) -> StatsRespon
             let mut stats = own_queue_stats(shared, &queues, with_consumers).await;
             for queue in &mut stats {
                 queue.active_ms = shared.clock.to_unix_ms(queue.active_ms);
-                queue.oldest_ms = queue.oldest_ms.map(|oldest_ms| shared.clock.to_unix_ms(oldest_ms));
+                queue.head.oldest_ms =
+                    queue.head.oldest_ms.map(|oldest_ms| shared.clock.to_unix_ms(oldest_ms));
             }
             StatsResponse::Queues(stats)
         }

@@ -1,7 +1,6 @@
 //! Starts the tasks of a node.
 
 use std::collections::BTreeMap;
-
 use std::sync::Arc;
 
 use warren_machine::task;

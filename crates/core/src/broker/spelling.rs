@@ -10,13 +10,13 @@ const LENGTH_MAX: usize = 128;
 /// Returns the known name of an argument or policy key that `name` resembles most. Case, separators and the prefix `x-`
 /// are ignored, so `messageTtl` resembles `x-message-ttl`. So does a part, such as `x-ttl`.
 pub fn nearest_setting<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let letters = |name: &str| {
+    let bare = |name: &str| {
         let name = name.to_ascii_lowercase().replace('_', "-");
         name.trim_start_matches("x-").replace(['-', '.', ' '], "")
     };
-    let name = letters(name);
+    let name = bare(name);
     let changes = |known: &str| {
-        let known = letters(known);
+        let known = bare(known);
         let changes = typing_errors(&name, &known).filter(|changes| *changes <= 1 + known.len() / 8);
         changes.or_else(|| (name.len() >= 3 && known.contains(&name)).then_some(usize::MAX))
     };
@@ -24,7 +24,7 @@ pub fn nearest_setting<'a>(name: &str, known: impl IntoIterator<Item = &'a str>)
     similar.min_by_key(|(changes, _)| *changes).map(|(_, known)| known)
 }
 
-/// Returns the number of changed letters if one text looks like a mistyped form of the other.
+/// Returns the number of changed bare if one text looks like a mistyped form of the other.
 ///
 /// Texts that differ only in their digits, such as `user.17` and `user.18`, are different on purpose.
 #[must_use]
@@ -33,11 +33,8 @@ pub fn typing_errors(one: &str, other: &str) -> Option<usize> {
         return Some(0);
     }
     let length = one.len().max(other.len());
-    let letters = |text: &str| text.replace(|letter: char| letter.is_ascii_digit(), "");
-    if length > LENGTH_MAX
-        || one.len().abs_diff(other.len()) > KEY_CHANGES_MAX
-        || letters(one) == letters(other)
-    {
+    let bare = |text: &str| text.replace(|letter: char| letter.is_ascii_digit(), "");
+    if length > LENGTH_MAX || one.len().abs_diff(other.len()) > KEY_CHANGES_MAX || bare(one) == bare(other) {
         return None;
     }
     let changes = strsim::osa_distance(&one.to_lowercase(), &other.to_lowercase()).max(1);

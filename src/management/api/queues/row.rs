@@ -169,7 +169,7 @@ impl Serialize for Row {
         object.field("exclusive", entry.exclusive.is_some())?;
         object.field("exclusive_consumer_tag", exclusive.map(|consumer| &consumer.tag))?;
         object.field("garbage_collection", GarbageCollection::default())?;
-        object.field("head_message_timestamp", stats.head_timestamp_s)?;
+        object.field("head_message_timestamp", stats.head.timestamp_s)?;
         object.optional("idle_since", is_idle.then(|| time_text(stats.active_ms)))?;
         object.optional("incoming", consumers.map(|_| EMPTY_LIST))?;
         object.optional("leader", is_replicated.then_some(&self.queue.node))?;
@@ -179,7 +179,7 @@ impl Serialize for Row {
         self.write_messages(stats, &mut object)?;
         object.field("name", &*entry.name)?;
         object.field("node", &self.queue.node)?;
-        object.optional("oldest_message_received_timestamp", stats.oldest_ms)?;
+        object.optional("oldest_message_received_timestamp", stats.head.oldest_ms)?;
         object.optional("online", is_replicated.then_some(&self.queue.online))?;
         object.field("operator_policy", operator_policy.map(|policy| &*policy.name))?;
         object.optional("owner_pid_details", self.owner.as_ref())?;

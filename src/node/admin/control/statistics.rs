@@ -1,7 +1,6 @@
 //! Statistics of this node and of the whole cluster.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-
 use std::sync::Arc;
 
 use serde::Serialize;

@@ -168,6 +168,7 @@ fn redelivery_loop(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
 fn no_consumers(survey: &Survey, surveyed: &SurveyedQueue) -> Advice {
     let SurveyedQueue { entry, stats, .. } = surveyed;
     let age = stats
+        .head
         .oldest_ms
         .map(|at_ms| format!(", the oldest for {}", duration(survey.now_ms.saturating_sub(at_ms))));
     let forecast = Growth::of(survey, surveyed).map(|growth| growth.forecast(entry, &survey.node.resources));
@@ -199,7 +200,7 @@ fn growing_backlog(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
         pair[0].ready < pair[1].ready || is_full(&pair[1]) && pair[0].entered < pair[1].entered
     };
     let growth = Growth::of(survey, surveyed)?;
-    let waited_ms = survey.now_ms.saturating_sub(stats.oldest_ms?);
+    let waited_ms = survey.now_ms.saturating_sub(stats.head.oldest_ms?);
     let is_large = growth.now.ready >= growth.first.ready + GROWTH_MIN && waited_ms >= WAIT_MS_MIN;
     let is_overrun = is_full(&growth.now) && stats.consumers.count > 0 && growth.now.ready >= GROWTH_MIN;
     if samples.len() < SAMPLES || !samples.windows(2).all(is_worse) || !is_large && !is_overrun {

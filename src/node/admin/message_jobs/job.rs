@@ -5,7 +5,6 @@
 //! neither. The order is kept.
 
 use std::sync::Arc;
-
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};

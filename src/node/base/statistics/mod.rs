@@ -24,7 +24,7 @@ pub use crate::storage::log::SYNC_BUCKETS_US;
 pub use history::{HistoryOf, MetricDetails, Sample, Series, Span, Spans};
 pub use model::{
     ChannelStats, Churn, ClientStats, ConnectionDetails, ConnectionState, ConnectionStats, ConsumerDetails,
-    ExchangeStats, GroupStats, HeldDeliveries, MemberStats, NodeStats, QueueConsumers, QueueStats,
+    ExchangeStats, GroupStats, HeldDeliveries, MemberStats, NodeStats, QueueConsumers, QueueHead, QueueStats,
     QueueTotals, ResourceStats, SIZE_BOUNDS_BYTES, StoppedPart, StorageStats, TlsDetails, Traffic,
     TrafficRates, VhostStats,
 };

@@ -261,12 +261,8 @@ pub struct QueueStats {
     pub memory_bytes: u64,
     #[serde(flatten)]
     pub consumers: QueueConsumers,
-    /// Arrival time of the oldest ready message in Unix milliseconds.
-    #[serde(skip_serializing_if = "is_default")]
-    pub oldest_ms: Option<u64>,
-    /// `timestamp` property of the next message in seconds.
-    #[serde(skip_serializing_if = "is_default")]
-    pub head_timestamp_s: Option<u64>,
+    #[serde(flatten)]
+    pub head: QueueHead,
     /// Time of the last activity in Unix milliseconds.
     pub active_ms: u64,
     /// Message counts since the leader took over.
@@ -282,6 +278,18 @@ pub struct QueueStats {
     pub features: Option<Box<FeatureStats>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub obstacles: Option<Box<Obstacles>>,
+}
+
+/// The messages that are delivered next.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct QueueHead {
+    /// Arrival time of the oldest ready message in Unix milliseconds.
+    #[serde(skip_serializing_if = "is_default")]
+    pub oldest_ms: Option<u64>,
+    /// `timestamp` property of the next message in seconds.
+    #[serde(rename = "head_timestamp_s", skip_serializing_if = "is_default")]
+    pub timestamp_s: Option<u64>,
 }
 
 impl QueueStats {
@@ -358,7 +366,7 @@ impl QueueTotals {
         self.ready_bytes += queue.ready_bytes;
         self.consumers += u64::from(queue.consumers.count);
         self.pending_commits += queue.features.as_ref().map_or(0, |features| features.pending_commits);
-        self.oldest_ms = self.oldest_ms.into_iter().chain(queue.oldest_ms).min();
+        self.oldest_ms = self.oldest_ms.into_iter().chain(queue.head.oldest_ms).min();
         self.counts.add(&queue.counts);
         self.flow.add(&queue.flow);
     }

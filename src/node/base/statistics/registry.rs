@@ -1,7 +1,6 @@
 //! Registry of connections, consumers and counts reported by client tasks.
 
 use std::net::SocketAddr;
-
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 

@@ -9,7 +9,7 @@ use crate::node::base::clock::Clock;
 use crate::node::base::containment::contain;
 use crate::node::base::inputs::{QueueStatsReplyTo, QueueStatsRequest};
 use crate::node::base::shared::Shared;
-use crate::node::base::statistics::{QueueConsumers, QueueStats, TotalsByType, type_index};
+use crate::node::base::statistics::{QueueConsumers, QueueHead, QueueStats, TotalsByType, type_index};
 
 /// Sends statistics of the requested queues. Queues of other shards are omitted.
 pub(super) fn reply(slots: &Map<QueueId, Box<Slot>>, clock: &Clock, request: QueueStatsRequest) {
@@ -60,8 +60,7 @@ impl Slot {
                 active: queue.active_consumer(),
                 capacity: queue.consumer_capacity(now_ms),
             },
-            oldest_ms: sizes.oldest_ms,
-            head_timestamp_s: sizes.head_timestamp_s,
+            head: QueueHead { oldest_ms: sizes.oldest_ms, timestamp_s: sizes.head_timestamp_s },
             active_ms: queue.last_active_ms().max(queue.last_used_ms()),
             counts: queue.message_counts(),
             flow: queue.flow(),

@@ -5,7 +5,6 @@
 //! active one, and an auto-delete queue is not deleted.
 
 use std::collections::{BTreeMap, VecDeque};
-
 use std::ops::Range;
 use std::sync::Arc;
 

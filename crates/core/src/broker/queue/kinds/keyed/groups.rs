@@ -4,7 +4,6 @@
 //! from the messages again.
 
 use std::cmp::Reverse;
-
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 

@@ -4,7 +4,6 @@
 //! it was empty, so that its order holds after a restart.
 
 use std::cmp::Reverse;
-
 use std::hash::BuildHasher;
 use std::ops::{Range, RangeInclusive};
 
