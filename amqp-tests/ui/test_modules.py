@@ -9,12 +9,12 @@ def call(screen, module, expression):
 
 
 def test_ticks_are_round_and_reach_the_top(fresh):
-    assert call(fresh, "parts/chart.js", "m.niceTicks(0)") == [0, 1]
-    assert call(fresh, "parts/chart.js", "m.niceTicks(9)") == [0, 5, 10]
-    assert call(fresh, "parts/chart.js", "m.niceTicks(95)") == [0, 50, 100]
-    ticks = call(fresh, "parts/chart.js", "[1, 7, 33, 128, 999, 1234567].map((most) => m.niceTicks(most).at(-1) / most)")
+    assert call(fresh, "core/ticks.js", "m.niceTicks(0)") == [0, 1]
+    assert call(fresh, "core/ticks.js", "m.niceTicks(9)") == [0, 5, 10]
+    assert call(fresh, "core/ticks.js", "m.niceTicks(95)") == [0, 50, 100]
+    ticks = call(fresh, "core/ticks.js", "[1, 7, 33, 128, 999, 1234567].map((most) => m.niceTicks(most).at(-1) / most)")
     assert all(1 <= share <= 2.5 for share in ticks)
-    assert call(fresh, "parts/chart.js", "m.niceTicks(3 * 1024 ** 3, true)") == [0, 1024**3, 2 * 1024**3, 3 * 1024**3]
+    assert call(fresh, "core/ticks.js", "m.niceTicks(3 * 1024 ** 3, true)") == [0, 1024**3, 2 * 1024**3, 3 * 1024**3]
 
 
 def test_rates_restart_with_their_counters(fresh):

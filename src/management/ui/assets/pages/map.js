@@ -12,9 +12,10 @@ import { EDGE_NAMES, mapDiagram } from '../parts/map_diagram.js';
 const NODES_MAX = 200;
 /** Large virtual hosts are reloaded less often, because all their objects are needed. */
 const RELOAD_MS_PER_OBJECT = 5;
+const rateOf = (field) => `message_stats.${field}_details.rate`;
 const COLUMNS = {
-    exchanges: 'name,type,arguments,policy',
-    queues: 'name,messages,arguments,effective_policy_definition',
+    exchanges: `name,type,arguments,policy,${rateOf('publish_in')},${rateOf('publish_out')}`,
+    queues: `name,messages,arguments,effective_policy_definition,${rateOf('publish')},${rateOf('deliver_get')}`,
     bindings: 'source,destination,destination_type,routing_key,arguments',
     policies: 'name,definition',
 };

@@ -3,12 +3,15 @@
 
 import { build, h, render, widget } from '../core/view.js';
 import * as format from '../core/format.js';
+import { niceTicks } from '../core/ticks.js';
 
 const HEIGHT = 152;
 const LEFT = 46;
 const RIGHT = 6;
 const TOP = 6;
 const BOTTOM = 20;
+/** The shortest time that a chart spans. */
+const RANGE_MS_MIN = 30000;
 
 /** Formats for values on the axis and in text. */
 const UNITS = {
@@ -127,12 +130,16 @@ function legendItem(line, state, act, text) {
     );
 }
 
-/** Converts times and values to positions. The right edge is the newest point. */
+/**
+ * Converts times and values to positions. The right edge is the newest point. A history that is shorter than the selected
+ * range is stretched to the full width, because it would otherwise be a speck at the edge of an empty frame.
+ */
 function scale(state, shown) {
     const { properties, width } = state;
     const newest = Math.max(...properties.series.map((line) => line.points.at(-1)?.t ?? 0));
     const to = newest > 0 ? newest : Date.now();
-    const from = to - properties.seconds * 1000;
+    const oldest = Math.min(to, ...properties.series.map((line) => line.points[0]?.t ?? to));
+    const from = to - Math.min(properties.seconds * 1000, Math.max(to - oldest, RANGE_MS_MIN));
     const visible = shown.flatMap((line) => line.points.filter((point) => point.t >= from).map((point) => point.v));
     const limit = properties.limit?.value;
     const max = Math.max(0, ...visible);
@@ -150,21 +157,6 @@ function scale(state, shown) {
         y: (v) => TOP + inner.height * (1 - v / top),
         width,
     };
-}
-
-/** Returns three or four round values from zero to at least `most`. */
-export function niceTicks(max, isBinary = false) {
-    const min = isBinary ? 1024 : 1;
-    if (max === 0) return [0, min];
-    const stepMin = (isBinary ? Math.max(max, min) : max) / 3;
-    const base = isBinary ? 2 : 10;
-    const power = base ** Math.floor(Math.log(stepMin) / Math.log(base) + 1e-9);
-    const step = (isBinary ? [1, 2] : [1, 2, 2.5, 5, 10])
-        .map((factor) => factor * power)
-        .find((value) => value >= stepMin - 1e-9 && (isBinary || power >= 10 || Number.isInteger(value) || max < 1));
-    const ticks = [0];
-    while (ticks.at(-1) < max || ticks.length < 2) ticks.push(ticks.length * step);
-    return ticks;
 }
 
 function axes(frame, state) {
@@ -185,7 +177,7 @@ function axes(frame, state) {
             h(
                 'text',
                 { class: 'axis', x: frame.x(t), y: HEIGHT - 4, 'text-anchor': anchor(at) },
-                format.clock(t, state.properties.seconds <= 600),
+                format.clock(t, frame.to - frame.from <= 600000),
             ),
         ),
     ];
@@ -217,7 +209,10 @@ function lineOf(line, frame, isFilled) {
         'g',
         { class: `c${line.color}`, key: line.name },
         isFilled && h('path', { class: 'area', d: area }),
+        // The time before the first point is dotted: its values are unknown, but a single point would be invisible.
+        points[0].t > frame.from && h('path', { class: 'unknown', d: `M${place(points[0])}H${LEFT}`, key: 'unknown' }),
         h('path', { d: path }),
+        h('circle', { cx: frame.x(points.at(-1).t), cy: frame.y(points.at(-1).v), r: 3 }),
     );
 }
 

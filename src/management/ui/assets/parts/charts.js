@@ -14,7 +14,7 @@ export function rateLine(stats, field, name, color, key) {
 
 /** A value with its history, such as `messages_ready`. */
 export function levelLine(totals, field, name, color, key) {
-    const now = totals?.[field];
+    const now = totals?.[field] ?? 0;
     const recorded = record(`${key}.${field}`, now);
     return { name, color, points: either(levelPoints(totals?.[`${field}_details`]), recorded), now };
 }
@@ -42,6 +42,7 @@ export function messageRates(stats, key, title = 'Message rates', fields = RATE_
 }
 
 export function queuedMessages(totals, key, title = 'Queued messages') {
+    const delayed = levelLine(totals, 'messages_delayed', 'Retry delay', 4, key);
     return chart({
         title,
         unit: 'count',
@@ -49,8 +50,9 @@ export function queuedMessages(totals, key, title = 'Queued messages') {
         series: [
             levelLine(totals, 'messages_ready', 'Ready', 2, key),
             levelLine(totals, 'messages_unacknowledged', 'Unacked', 3, key),
+            (delayed.now > 0 || delayed.points.some(({ v }) => v > 0)) && delayed,
             levelLine(totals, 'messages', 'Total', 5, key),
-        ],
+        ].filter(Boolean),
     });
 }
 

@@ -5,7 +5,9 @@ import { link } from '../core/router.js';
 
 const WIDTH = 168;
 const HEIGHT = 30;
-const GAP_X = 190;
+const GAP_X = 220;
+/** The part of the gap in which an edge bends. In the rest it runs level, below its routing key. */
+const BEND_WIDTH = 56;
 const GAP_Y = 14;
 const MARGIN = 12;
 const COLUMN_MAX = 40;
@@ -97,15 +99,19 @@ export function graph({ vhost, name, title, bindings }) {
         ];
     });
     const visibleEdges = edges.filter((edge) => positions.has(edge.from) && positions.has(edge.to));
+    // Edges that end at the same object have their keys at their start, where they are still apart.
+    const isJoined = (edge) => visibleEdges.some((other) => other !== edge && other.to === edge.to);
+    const each = (view) =>
+        visibleEdges.map((edge) => view(positions.get(edge.from), positions.get(edge.to), isJoined(edge), edge.keys));
     return h(
         'div',
         { class: 'graph', role: 'region', 'aria-label': 'Binding diagram; the tables contain the same information', tabindex: 0 },
         h(
             'svg',
             { width, height, viewBox: `0 0 ${width} ${height}`, role: 'group', 'aria-label': `Bindings around ${title}` },
-            visibleEdges.map((edge) => curve(positions.get(edge.from), positions.get(edge.to))),
+            each(curve),
             nodes,
-            visibleEdges.map((edge) => label(edge, positions.get(edge.to))),
+            each(label),
         ),
     );
 }
@@ -127,23 +133,22 @@ function node(object, x, y, vhost, isHere, title) {
     );
 }
 
-function curve(from, to) {
+function curve(from, to, isJoined) {
     const [x1, x2] = [from.x + WIDTH, to.x - 6];
     // Edges to an earlier column or to the same object are drawn around the outside.
-    const bend = x2 > x1 ? (x2 - x1) / 2 : 60;
+    const [a, b] = x2 <= x1 ? [x1, x2] : isJoined ? [x2 - BEND_WIDTH, x2] : [x1, x1 + BEND_WIDTH];
+    const bend = x2 > x1 ? BEND_WIDTH / 2 : 60;
     return [
-        h('path', { class: 'edge', d: `M${x1},${from.y}C${x1 + bend},${from.y} ${x2 - bend},${to.y} ${x2},${to.y}` }),
+        h('path', { class: 'edge', d: `M${x1},${from.y}H${a}C${a + bend},${from.y} ${b - bend},${to.y} ${b},${to.y}H${x2}` }),
         h('path', { class: 'tip-end', d: `M${x2 + 6},${to.y}l-8,-4v8z` }),
     ];
 }
 
-function label({ keys }, to) {
+function label(from, to, isJoined, keys) {
+    const position = isJoined ? { x: from.x + WIDTH + 8, y: from.y - 5 } : { x: to.x - 14, y: to.y - 5, 'text-anchor': 'end' };
     const text =
         keys[0] === '' && keys.length === 1
             ? ''
-            : `${shortened(keys[0] || '(no key)', keys.length > 1 ? 18 : 24)}${keys.length > 1 ? ` +${keys.length - 1}` : ''}`;
-    return (
-        text !== '' &&
-        h('text', { class: 'key', x: to.x - 14, y: to.y - 5, 'text-anchor': 'end' }, text, h('title', {}, keys.join('\n')))
-    );
+            : `${shortened(keys[0] || '(no key)', keys.length > 1 ? 18 : 22)}${keys.length > 1 ? ` +${keys.length - 1}` : ''}`;
+    return text !== '' && h('text', { class: 'key', ...position }, text, h('title', {}, keys.join('\n')));
 }
