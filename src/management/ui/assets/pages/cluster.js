@@ -151,7 +151,11 @@ function nodeCard(nodes, cluster, act) {
         { label: 'Version', rank: 'least', cell: ({ status }) => status?.version || '–' },
         act && cluster && { label: 'Action', cell: ({ status }) => status && nodeActions(status, cluster, act) },
     ];
-    return card('Nodes', {}, table({ caption: 'Nodes', rows, keyOf: (row) => row.name, columns: columns.filter(Boolean) }));
+    return card(
+        'Nodes',
+        {},
+        table({ caption: 'Nodes', isStacked: true, rows, keyOf: (row) => row.name, columns: columns.filter(Boolean) }),
+    );
 }
 
 function nodeActions(status, cluster, act) {

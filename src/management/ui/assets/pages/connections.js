@@ -33,7 +33,7 @@ const COLUMNS = [
             clientName(connection) && h('div', { class: 'hint' }, clientName(connection)),
         ],
     },
-    { label: 'User', sort: 'user', cell: (connection) => connection.user },
+    { label: 'User', sort: 'user', rank: 'least', cell: (connection) => connection.user },
     { label: 'State', sort: 'state', cell: connectionState },
     { label: 'TLS', sort: 'ssl', rank: 'least', cell: (connection) => (connection.ssl ? tag('TLS', 'good') : 'no') },
     { label: 'Client', rank: 'less', cell: product },

@@ -48,9 +48,9 @@ export function features(exchange) {
         'span',
         { class: 'tags' },
         exchange.durable === false && tag('transient', 'warn', 'Does not survive a restart'),
-        exchange.auto_delete && tag('AD', '', 'Auto-delete: deleted with its last binding'),
+        exchange.auto_delete && tag('auto-delete', '', 'Deleted with its last binding'),
         exchange.internal && tag('internal', '', 'Clients cannot publish to it, only other exchanges can'),
-        exchange.policy && tag(exchange.policy, 'accent', 'Policy'),
+        exchange.policy && tag(`policy ${exchange.policy}`, 'accent'),
         argumentTags(exchange.arguments),
     );
 }
@@ -65,7 +65,7 @@ export function open(page) {
         keyOf: (exchange) => JSON.stringify([exchange.vhost, exchange.name]),
         caption: 'Exchanges',
         unit: ['exchange', 'exchanges'],
-        sort: 'name',
+        sort: 'own_first',
         picking: {
             label: (exchange) => exchange.name || 'the default exchange',
             actions: (chosen, clear) =>

@@ -169,9 +169,14 @@ function nodeTable(nodes) {
             rows: nodes,
             keyOf: (node) => node.name,
             columns: [
-                { label: 'Name', isHead: true, cell: (node) => h('a', { href: link(['cluster', node.name]) }, node.name) },
+                {
+                    label: 'Name',
+                    isHead: true,
+                    class: 'clip narrow',
+                    cell: (node) => h('a', { href: link(['cluster', node.name]) }, node.name),
+                },
                 { label: 'State', cell: nodeState },
-                { label: 'Uptime', cell: (node) => duration(node.uptime), class: 'nowrap' },
+                { label: 'Uptime', cell: (node) => duration(node.uptime), class: 'nowrap', rank: 'least' },
                 { label: 'Memory', cell: ofLimit('mem_used', 'mem_limit', bytes) },
                 {
                     label: 'Free disk',
@@ -211,7 +216,7 @@ function listeners({ listeners: list = [], product_name: product, product_versio
                 { label: 'Protocol', isHead: true, cell: (one) => one.protocol },
                 { label: 'Address', cell: (one) => one.ip_address, class: 'mono' },
                 { label: 'Port', number: true, cell: (one) => one.port },
-                { label: 'Node', cell: (one) => one.node },
+                { label: 'Node', class: 'clip narrow', cell: (one) => one.node },
             ],
             empty: 'No listeners',
         }),

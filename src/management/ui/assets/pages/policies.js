@@ -81,6 +81,7 @@ function policyList(page, kind) {
         caption: texts.title,
         unit: [texts.singular, texts.plural],
         sort: 'name',
+        isStacked: true,
         keyOf: (policy) => JSON.stringify([policy.vhost, policy.name]),
         columns: [
             { label: 'Virtual host', sort: 'vhost', rank: 'least', cell: (policy) => policy.vhost },

@@ -14,7 +14,7 @@ import { flowCard } from '../parts/flow.js';
 import { messages } from '../parts/messages.js';
 import { featureTabs, featureWarnings } from '../parts/queue_features.js';
 import { deleteQueues, purgeQueues } from '../parts/queue_forms.js';
-import { queueState, queueTags } from '../parts/queue_tags.js';
+import { hasRetries, queueState, queueTags } from '../parts/queue_tags.js';
 import { isStream, retentionCard } from '../parts/stream.js';
 import { tabs } from '../parts/tabs.js';
 import { attempt } from '../parts/toast.js';
@@ -110,6 +110,7 @@ function overview(queue) {
     const states = [
         { name: 'Ready', text: count(queue.messages_ready ?? 0), color: 2 },
         { name: 'Unacked', text: count(queue.messages_unacknowledged ?? 0), color: 3 },
+        ...(hasRetries(queue) ? [{ name: 'Retry delay', text: count(queue.messages_delayed ?? 0), color: 4 }] : []),
     ];
     return [
         tiles([

@@ -10,7 +10,7 @@ import { pagedList } from '../parts/list.js';
 import { isStream } from '../parts/stream.js';
 import { figure } from '../parts/table.js';
 import { declareQueue, deleteQueues, purgeQueues } from '../parts/queue_forms.js';
-import { queueState, queueTags } from '../parts/queue_tags.js';
+import { hasRetries, queueState, queueTags } from '../parts/queue_tags.js';
 
 const number = (label, field, rank) => ({
     label,
@@ -28,7 +28,7 @@ const perSecond = (label, field, rank) => ({
 });
 
 const COLUMNS = [
-    { label: 'Virtual host', sort: 'vhost', rank: 'least', cell: (queue) => queue.vhost },
+    { label: 'Virtual host', sort: 'vhost', rank: 'least', when: (queue) => queue.vhost !== '/', cell: (queue) => queue.vhost },
     {
         label: 'Name',
         sort: 'name',
@@ -40,6 +40,7 @@ const COLUMNS = [
     { label: 'State', sort: 'state', rank: 'least', cell: queueState },
     number('Ready', 'messages_ready'),
     number('Unacked', 'messages_unacknowledged'),
+    { ...number('Retry delay', 'messages_delayed', 'least'), when: hasRetries },
     number('Total', 'messages', 'least'),
     perSecond('Incoming', 'publish', 'less'),
     perSecond('Deliver / get', 'deliver_get', 'less'),

@@ -40,6 +40,7 @@ export function open(page) {
         caption: 'Shovels',
         unit: ['shovel', 'shovels'],
         sort: 'name',
+        isStacked: true,
         keyOf: (shovel) => JSON.stringify([shovel.vhost, shovel.name]),
         columns: [
             { label: 'Virtual host', sort: 'vhost', rank: 'least', cell: (shovel) => shovel.vhost },

@@ -16,7 +16,7 @@ export const mode = (channel) =>
         'span',
         { class: 'tags' },
         channel.confirm && tag('confirms', 'accent', 'Publisher confirms enabled'),
-        channel.transactional && tag('tx', 'accent', 'Transactional'),
+        channel.transactional && tag('transactional', 'accent'),
     );
 
 const number = (label, field, rank) => ({
@@ -45,7 +45,7 @@ export const CHANNEL_COLUMNS = [
     { label: 'User', sort: 'user', rank: 'least', cell: (channel) => channel.user },
     { label: 'Mode', rank: 'less', cell: mode },
     { label: 'State', sort: 'state', cell: channelState },
-    number('Consumers', 'consumer_count'),
+    number('Consumers', 'consumer_count', 'least'),
     number('Unacked', 'messages_unacknowledged'),
     number('Unconfirmed', 'messages_unconfirmed', 'less'),
     number('Prefetch', 'prefetch_count', 'least'),

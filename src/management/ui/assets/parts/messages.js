@@ -11,6 +11,7 @@ import { messageView } from './message_view.js';
 import { publish } from './publish.js';
 import { reportJob, startJob } from './message_jobs.js';
 import { getMessages } from './get_messages.js';
+import { hasRetries } from './queue_tags.js';
 import { isStream } from './stream.js';
 import { done, failed, announce } from './toast.js';
 
@@ -42,10 +43,6 @@ const STREAM_FIELDS = [
     { name: 'since_ms', label: 'Arrived since', type: 'time' },
     { name: 'before_ms', label: 'Arrived before', type: 'time' },
 ];
-
-const hasRetries = (queue) =>
-    (queue.arguments?.['x-delayed-retry-type'] ?? queue.effective_policy_definition?.['delayed-retry-type'] ?? 'disabled') !==
-    'disabled';
 
 /** Returns the jobs that are possible, with their labels. */
 function jobsOf(queue) {

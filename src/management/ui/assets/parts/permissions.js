@@ -21,6 +21,7 @@ export function permissionTable({ permissions, user, vhost, users, changed }) {
         { actions: button('Set permissions', () => grant({ user, vhost, users, changed }), { kind: 'small' }) },
         table({
             caption: 'Permissions',
+            isStacked: true,
             rows: permissions,
             keyOf: (row) => row[other],
             columns: [
@@ -112,6 +113,7 @@ export function topicPermissionTable({ permissions, user, vhost, users, changed 
         { actions: button('Set topic permissions', () => grantTopic({ user, vhost, users, changed }), { kind: 'small' }) },
         table({
             caption: 'Topic permissions',
+            isStacked: true,
             rows: permissions,
             keyOf: (row) => `${row[other]} ${row.exchange}`,
             columns: [

@@ -1,26 +1,27 @@
-// The special properties of a queue as short tags.
+// The special properties and the state of a queue, in a few words each.
 
 import { h } from '../core/view.js';
+import { bytes, count, duration, plural } from '../core/format.js';
 import { state, tag } from './elements.js';
 
-/** Short tags for arguments and policy keys. */
+/** The text for each argument, from its value. An argument that switches its feature off has none. */
 const TAGS = {
-    'message-ttl': 'TTL',
-    expires: 'Exp',
-    'max-length': 'Lim',
-    'max-length-bytes': 'Lim B',
-    'dead-letter-exchange': 'DLX',
-    'max-priority': 'Pri',
-    'single-active-consumer': 'SAC',
-    'delivery-limit': 'DLim',
-    'delayed-retry-type': 'Retry',
-    'message-deduplication': 'Dedup',
-    'max-age': 'Age',
-    'message-group-header': 'Groups',
-    'message-group-property': 'Groups',
-    'tenant-header': 'Fair',
-    'tenant-property': 'Fair',
-    'producer-sequences': 'Seq',
+    'x-message-ttl': (ms) => `message TTL ${duration(ms)}`,
+    'x-expires': (ms) => `expires if unused for ${duration(ms)}`,
+    'x-max-length': (max) => `max ${plural(max, 'message')}`,
+    'x-max-length-bytes': (max) => `max ${bytes(max)}`,
+    'x-max-age': (age) => `max age ${age}`,
+    'x-max-priority': (max) => `max priority ${count(max)}`,
+    'x-delivery-limit': (limit) => (limit < 0 ? 'no delivery limit' : `delivery limit ${count(limit)}`),
+    'x-delayed-retry-type': (type) => type !== 'disabled' && 'retry delay',
+    'x-dead-letter-exchange': () => 'dead-lettering',
+    'x-single-active-consumer': (isOn) => isOn && 'single active consumer',
+    'x-message-deduplication': (isOn) => isOn && 'deduplication',
+    'x-message-group-header': () => 'message groups',
+    'x-message-group-property': () => 'message groups',
+    'x-tenant-header': () => 'fair to tenants',
+    'x-tenant-property': () => 'fair to tenants',
+    'x-producer-sequences': () => 'producer sequences',
 };
 
 export function queueTags(queue) {
@@ -30,17 +31,23 @@ export function queueTags(queue) {
         { class: 'tags' },
         type !== 'classic' && tag(type, 'accent'),
         queue.durable === false && tag('transient', 'warn', 'Does not survive a restart'),
-        queue.auto_delete && tag('AD', '', 'Auto-delete: deleted with its last consumer'),
-        queue.exclusive && tag('Excl', '', 'Exclusive to one connection'),
-        Object.keys(queue.arguments ?? {}).map(
-            (name) =>
-                TAGS[name.replace(/^x-/, '')] &&
-                tag(TAGS[name.replace(/^x-/, '')], '', `${name}: ${JSON.stringify(queue.arguments[name])}`),
-        ),
-        queue.policy && tag(queue.policy, 'accent', 'Policy'),
-        queue.operator_policy && tag(queue.operator_policy, 'warn', 'Operator policy'),
+        queue.auto_delete && tag('auto-delete', '', 'Deleted with its last consumer'),
+        queue.exclusive && tag('exclusive', '', 'Exclusive to one connection'),
+        Object.entries(TAGS).map(([name, textOf]) => {
+            const given = queue.arguments?.[name];
+            const text = given !== undefined && textOf(given);
+            return text ? tag(text, '', `${name}: ${JSON.stringify(given)}`) : null;
+        }),
+        queue.policy && tag(`policy ${queue.policy}`, 'accent'),
+        queue.operator_policy && tag(`operator policy ${queue.operator_policy}`, 'warn'),
     );
 }
+
+/** Returns whether messages of the queue can be in a retry delay. Some may remain after the policy for it is removed. */
+export const hasRetries = (queue) =>
+    queue.messages_delayed > 0 ||
+    (queue.arguments?.['x-delayed-retry-type'] ?? queue.effective_policy_definition?.['delayed-retry-type'] ?? 'disabled') !==
+        'disabled';
 
 const BAD = new Set(['down', 'crashed', 'stopped', 'minority']);
 

@@ -5,15 +5,18 @@ import { count } from '../core/format.js';
 import { icon } from './icons.js';
 
 /**
- * Columns are `{ label, cell(row), sort?, number?, rank?, isHead?, class? }`: `sort` is the sort field, `rank` is `less` or `least` if the
- * column is hidden on narrow screens. `picked` is `{ keys: Set, toggle(key), toggleAll(keys), label(row) }`.
+ * Columns are `{ label, cell(row), sort?, number?, rank?, isHead?, class?, when? }`: `sort` is the sort field, `rank` is `less` or
+ * `least` if the column is hidden on narrow screens, and `when(row)` hides it unless it is true for some row. `picked` is
+ * `{ keys: Set, toggle(key), toggleAll(keys), label(row) }`. With `isStacked`, a phone shows the cells of a row below each
+ * other; this is for tables that have no column to spare.
  */
-export function table({ caption, columns, rows, keyOf, sorted, onSort, picked, empty }) {
+export function table({ caption, columns: all, rows, keyOf, sorted, onSort, picked, empty, isStacked }) {
     if (rows.length === 0) return h('div', { class: 'empty', key: 'empty' }, empty ?? 'No entries');
     const keys = rows.map(keyOf);
+    const columns = all.filter(({ when }) => !when || rows.some(when));
     return h(
         'div',
-        { class: 'table', role: 'region', 'aria-label': caption, tabindex: 0, key: 'table' },
+        { class: ['table', isStacked && 'stacked'], role: 'region', 'aria-label': caption, tabindex: 0, key: 'table' },
         h(
             'table',
             {},
@@ -92,7 +95,11 @@ function line(row, key, columns, picked) {
                 }),
             ),
         columns.map((column) =>
-            h(column.isHead ? 'th' : 'td', { scope: column.isHead && 'row', class: classes(column) }, column.cell(row)),
+            h(
+                column.isHead ? 'th' : 'td',
+                { scope: column.isHead && 'row', class: classes(column), 'data-label': column.label },
+                column.cell(row),
+            ),
         ),
     );
 }

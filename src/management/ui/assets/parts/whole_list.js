@@ -9,8 +9,8 @@ import { sortRows, table } from './table.js';
 
 const PAGE_SIZE = 200;
 
-/** Takes `{ page, caption, unit, columns, keyOf, sort, nameOf?, picking? }`; `view(rows)` returns the list. */
-export function wholeList({ page, caption, unit, columns, keyOf, sort, nameOf = (row) => row.name, picking, beside }) {
+/** Takes `{ page, caption, unit, columns, keyOf, sort, nameOf?, picking?, isStacked? }`; `view(rows)` returns the list. */
+export function wholeList({ page, caption, unit, columns, keyOf, sort, nameOf = (row) => row.name, picking, beside, isStacked }) {
     const picked = new Set();
     const selection = picking && {
         keys: picked,
@@ -73,6 +73,7 @@ export function wholeList({ page, caption, unit, columns, keyOf, sort, nameOf = 
                 sorted,
                 onSort: (by, isReverse) => updateQuery({ sort: by, desc: isReverse ? '1' : '', page: '' }),
                 picked: selection,
+                isStacked,
                 empty: text ? `No ${unit[1]} match the filter` : `No ${unit[1]}`,
             }),
             pages > 1 &&
