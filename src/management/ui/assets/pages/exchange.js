@@ -45,6 +45,7 @@ export function open(page) {
         ]);
         followedBindings = await follow(outgoing.rows() ?? [], signal);
         if (page.query.tab === 'delayed' && isDelayed()) await delayed.load(signal);
+        else delayed.invalidate();
         if (page.query.tab === 'transactions' && exchange.transactional) await halves.load(signal, exchange.transactions);
     }
 

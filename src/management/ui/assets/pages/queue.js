@@ -30,13 +30,16 @@ export function open(page) {
     async function load(signal) {
         const requests = [get(endpoint, historyOf('lengths', 'msg_rates'), { signal })];
         if (page.query.tab === 'bindings') requests.push(bindings.load(signal));
-        if (page.query.tab === 'messages') requests.push(messagesTab.load(signal));
         [queue] = await Promise.all(requests);
+        if (page.query.tab === 'messages') await messagesTab.load(signal);
+        else messagesTab.invalidate();
         await features.load(signal);
     }
 
     async function purge() {
-        if (await purgeQueues([queue])) page.reload();
+        if (!(await purgeQueues([queue]))) return;
+        messagesTab.invalidate();
+        page.reload();
     }
 
     async function drop() {

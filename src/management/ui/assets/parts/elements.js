@@ -6,6 +6,7 @@ import { remember, settings } from '../core/settings.js';
 import { defaultVhost, shared } from '../core/shared.js';
 import { RANGES } from '../core/samples.js';
 import { value } from '../core/format.js';
+import { icon } from './icons.js';
 
 /** The heading of a page with its breadcrumbs and actions. `crumbs` are `[title, segments]`. */
 export function heading(title, { crumbs, beside, actions } = {}) {
@@ -45,6 +46,15 @@ export const loading = (page) => h('div', { class: 'empty' }, page.hasFailed ? '
 
 export const button = (text, click, { kind = '', disabled, title, ...rest } = {}) =>
     h('button', { class: ['button', kind], type: 'button', disabled, title, on: { click }, ...rest }, text);
+
+/** A line that shows or hides the details below it. */
+export const disclosure = (isOpen, click, ...content) =>
+    h(
+        'button',
+        { class: 'disclosure', type: 'button', 'aria-expanded': String(isOpen), on: { click } },
+        icon(isOpen ? 'down' : 'right', 14),
+        content,
+    );
 
 export const tag = (text, kind = '', title) => h('span', { class: ['tag', kind], title }, text);
 

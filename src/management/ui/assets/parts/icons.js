@@ -36,6 +36,7 @@ const PATHS = {
     reload: 'M19 12a7 7 0 1 1-2.5-5.4M19 3v4.5h-4.5',
     plus: 'M12 5v14M5 12h14',
     up: 'M6 15l6-6 6 6',
+    right: 'M9 6l6 6-6 6',
     down: 'M6 9l6 6 6-6',
 };
 

@@ -12,7 +12,7 @@ const TEXTS = {
     delete: {
         title: 'Delete messages',
         submit: 'Delete',
-        text: 'Unacknowledged messages stay.',
+        text: 'Messages that a consumer has stay, unless their delivery count is 2 or more.',
         ifDelayed: 'They are never delivered.',
         ifUndeliverable: 'They are never delivered.',
     },
@@ -139,7 +139,11 @@ export function jobResult(job) {
     const action = job.destination
         ? `${job.action === 'copy' ? 'copied' : 'moved'} to ${destinationText(job.destination)}`
         : ({ release: 'released', retry: 'retried' }[job.action] ?? 'deleted');
-    return `${subject} ${action}${job.failed > 0 ? `, ${count(job.failed)} failed` : ''}`;
+    const rest = [
+        job.failed > 0 && `${count(job.failed)} failed`,
+        job.in_delivery > 0 && `${count(job.in_delivery)} left because a consumer has ${job.in_delivery === 1 ? 'it' : 'them'}`,
+    ];
+    return [`${subject} ${action}`, ...rest].filter(Boolean).join(', ');
 }
 
 function requestBody({ action, ids, filter, values }) {

@@ -2,58 +2,77 @@
 
 import { h } from '../core/view.js';
 import { bytes, count, date, duration, plural, value } from '../core/format.js';
-import { tag } from './elements.js';
+import { deathHistory, deathsOf } from './deaths.js';
+import { definitionList, tag } from './elements.js';
 
 const HEX_BYTES_MAX = 4096;
+const DEATH_HEADER = /^x-(death|(first|last)-death-(reason|queue|exchange))$/;
 
-/** `extra` is added to the header of the message, for example a checkbox; `action` ends the header. */
-export function messageView(message, at, extra, action) {
-    const { headers = {}, ...properties } = Array.isArray(message.properties) ? {} : (message.properties ?? {});
-    return h(
+const STATES = {
+    unacknowledged: ['unacked', 'accent', 'A consumer has this message'],
+    delayed: ['retry delay', 'warn', 'Waits for its next delivery'],
+    dead_lettering: ['being dead-lettered', 'warn'],
+    in_doubt: ['in doubt', 'bad'],
+};
+
+/** The state of a message unless it is ready, and its earlier deliveries. */
+export const messageTags = ({
+    state,
+    delivery_count: deliveries,
+    redelivered,
+    deliver_at_ms: dueMs,
+    remaining_ms: remainingMs,
+}) => [
+    dueMs ? tag(`due in ${duration(remainingMs)}`) : state && state !== 'ready' && tag(...(STATES[state] ?? [state, 'warn'])),
+    deliveries > 0
+        ? tag(`delivery count ${count(deliveries)}`, 'warn', `Returned to the queue ${plural(deliveries, 'time')}`)
+        : redelivered && tag('redelivered', 'warn', 'Delivered before'),
+];
+
+/** `extra` begins the header of the message, for example with the place where it was found. */
+export const messageView = (message, at, extra) =>
+    h(
         'article',
         { class: 'message', 'aria-label': `Message ${at + 1}`, key: `${at} ${message.id}` },
-        h(
-            'header',
-            {},
-            extra,
-            h('strong', {}, `#${message.id ?? at + 1}`),
-            message.state &&
-                message.state !== 'ready' &&
-                (message.state === 'in_doubt' ? tag('in doubt', 'bad') : tag(message.state, 'warn')),
-            h('span', {}, h('span', { class: 'muted' }, 'exchange '), message.exchange || '(default exchange)'),
-            h('span', {}, h('span', { class: 'muted' }, 'routing key '), h('code', {}, message.routing_key)),
-            message.redelivered && tag('redelivered', 'warn', 'Delivered before'),
-            message.delivery_count > 0 && tag(`requeued ${plural(message.delivery_count, 'time')}`, 'warn'),
-            h('span', { class: 'muted' }, bytes(message.payload_bytes)),
-            message.arrived_ms && h('span', { class: 'muted' }, `arrived ${date(message.arrived_ms)}`),
-            message.expires_ms && h('span', { class: 'muted' }, `expires ${date(message.expires_ms)}`),
-            message.deliver_at_ms && h('span', {}, `due ${date(message.deliver_at_ms)} (in ${duration(message.remaining_ms)})`),
-            message.checks > 0 && h('span', { class: 'muted' }, `checked ${plural(message.checks, 'time')}`),
-            message.state === 'pending' && h('span', { class: 'muted' }, `next check ${date(message.next_check_ms)}`),
-            action,
-        ),
-        pairs('Properties', properties),
-        pairs('Headers', headers),
+        h('header', {}, extra ?? h('strong', {}, `Message ${at + 1}`), messageTags(message)),
+        messageDetails(message, at),
+    );
+
+export function messageDetails(message, at) {
+    const { headers = {}, ...properties } = Array.isArray(message.properties) ? {} : (message.properties ?? {});
+    const deaths = deathsOf(message);
+    // The history says the same as the headers from which it is made.
+    const otherHeaders = Object.entries(headers).filter(([name]) => deaths.length === 0 || !DEATH_HEADER.test(name));
+    return h(
+        'div',
+        { class: 'message-details' },
+        definitionList([
+            ['Exchange', message.exchange || '(default exchange)'],
+            ['Routing key', h('code', {}, message.routing_key)],
+            message.arrived_ms && ['Arrived', date(message.arrived_ms)],
+            message.expires_ms && ['Expires', date(message.expires_ms)],
+            message.deliver_at_ms && ['Due', date(message.deliver_at_ms)],
+            message.checks > 0 && ['Checked', plural(message.checks, 'time')],
+            message.state === 'pending' && ['Next check', date(message.next_check_ms)],
+            pairs('Properties', Object.entries(properties)),
+            pairs('Headers', otherHeaders),
+            deaths.length > 0 && ['History', deathHistory(deaths)],
+            ['Size', bytes(message.payload_bytes)],
+            ['ID in the broker', message.id],
+        ]),
         h('pre', { class: 'payload', tabindex: 0, role: 'region', 'aria-label': `Body of message ${at + 1}` }, bodyText(message)),
     );
 }
 
-function pairs(title, object) {
-    const entries = Object.entries(object);
-    return (
-        entries.length > 0 &&
+const pairs = (title, entries) =>
+    entries.length > 0 && [
+        title,
         h(
-            'div',
-            { class: 'row' },
-            h('span', { class: 'hint' }, title),
-            h(
-                'span',
-                { class: 'tags' },
-                entries.map(([name, content]) => tag(`${name}: ${shown(name, content)}`)),
-            ),
-        )
-    );
-}
+            'span',
+            { class: 'tags' },
+            entries.map(([name, content]) => tag(`${name}: ${shown(name, content)}`)),
+        ),
+    ];
 
 const shown = (name, content) =>
     name === 'timestamp' && Number.isInteger(content) ? `${content} (${date(content * 1000)})` : value(content);

@@ -4,45 +4,19 @@ import { h } from '../core/view.js';
 import { get, patch, path, post } from '../core/api.js';
 import { count, plural } from '../core/format.js';
 import { openDialog } from './dialog.js';
-import { button, card } from './elements.js';
-import { makeForm, toTexts } from './form.js';
+import { button, card, loading } from './elements.js';
+import { fromObject } from './form.js';
 import { jobTable } from './job_table.js';
-import { messageView } from './message_view.js';
+import { messageFilter, notNegative } from './message_filter.js';
+import { messageList } from './message_list.js';
 import { publish } from './publish.js';
 import { reportJob, startJob } from './message_jobs.js';
 import { getMessages } from './get_messages.js';
 import { hasRetries } from './queue_tags.js';
 import { isStream } from './stream.js';
-import { done, failed, announce } from './toast.js';
+import { done, announce } from './toast.js';
 
-const COUNTS = ['10', '25', '50', '100', '250'];
 const BODY_BYTES_MAX = 50000;
-
-const FIELDS = [
-    { name: 'count', label: 'Show', type: 'select', options: COUNTS, value: '25' },
-    { name: 'text', label: 'Body contains', type: 'text' },
-    { name: 'routing_key', label: 'Routing key', type: 'text', help: '* matches any text' },
-    { name: 'exchange', label: 'Exchange', type: 'text' },
-    { name: 'headers', label: 'Headers', type: 'pairs', add: 'Add a header', help: '* matches any text in values' },
-    {
-        name: 'properties',
-        label: 'Properties',
-        type: 'pairs',
-        add: 'Add a property',
-        known: ['message_id', 'correlation_id', 'content_type', 'type', 'app_id', 'user_id', 'reply_to', 'priority'].map(
-            (name) => ({ name, type: 'text' }),
-        ),
-    },
-];
-
-const notNegative = (text) => (text.startsWith('-') ? 'Enter 0 or more' : '');
-
-const STREAM_FIELDS = [
-    { name: 'from_offset', label: 'From offset', type: 'number', check: notNegative },
-    { name: 'before_offset', label: 'Before offset', type: 'number', check: notNegative },
-    { name: 'since_ms', label: 'Arrived since', type: 'time' },
-    { name: 'before_ms', label: 'Arrived before', type: 'time' },
-];
 
 /** Returns the jobs that are possible, with their labels. */
 function jobsOf(queue) {
@@ -63,71 +37,50 @@ export function messages(page, { vhost, name, queue }) {
     const endpoint = isDelayed ? path('exchanges', vhost, name, 'delayed') : path('queues', vhost, name, 'messages');
     const state = {
         found: null,
+        failure: null,
         from: undefined,
+        isStale: true,
         isBusy: false,
         isFilterOpen: false,
-        canBrowse: true,
+        requests: 0,
         picked: new Set(),
+        opened: new Set(),
         jobs: [],
     };
-    const special = [
-        { name: 'delayId', label: 'Delay ID', type: 'text', when: () => isDelayed },
-        { name: 'tenant', label: 'Tenant', type: 'text', when: () => queue?.().tenants },
-        ...STREAM_FIELDS.map((field) => ({ ...field, when: () => isStream(queue?.()) })),
-    ];
-    const form = makeForm([FIELDS[0], ...special, ...FIELDS.slice(1)], () => page.redraw());
+    const { form, filter, clear } = messageFilter(queue, page.redraw);
+    const isFiltered = () => Object.keys(filter()).length > 0;
     const getCard = getMessages(page, { vhost, name });
 
-    /** Returns the filter as the API expects it; empty if no fields are set. */
-    function filter() {
-        const { text, routing_key, exchange, tenant, delayId, headers, properties } = form.values;
-        // This runs with each redraw, so a list may be incomplete.
-        const wanted = {
-            text,
-            routing_key,
-            exchange,
-            tenant,
-            headers: { ...toTexts(headers), ...(delayId && { 'x-delay-id': delayId }) },
-            properties: toTexts(properties),
-        };
-        for (const field of STREAM_FIELDS) {
-            const given = form.values[field.name];
-            if (given) wanted[field.name] = field.type === 'time' ? Date.parse(given) : Number(given);
-        }
-        return Object.fromEntries(
-            Object.entries(wanted).filter(([, value]) =>
-                typeof value === 'object' ? Object.keys(value).length > 0 : value !== '',
-            ),
+    async function fetchMessages(from) {
+        state.requests += 1;
+        const request = state.requests;
+        const wanted = { count: Number(form.values.count), from, truncate: BODY_BYTES_MAX };
+        const response = isFiltered() ? post(`${endpoint}/search`, { ...wanted, filter: filter() }) : get(endpoint, wanted);
+        const result = await response.then(
+            (found) => ({ found, failure: null }),
+            (failure) => ({ found: null, failure }),
         );
+        // A slow search must not replace the result of a later one.
+        if (request !== state.requests) return;
+        Object.assign(state, result, { from, isBusy: false });
+        state.picked.clear();
     }
 
     async function browse(from) {
         if (!form.check()) return;
         state.isBusy = true;
         page.redraw();
-        const wanted = { count: Number(form.values.count), from, truncate: BODY_BYTES_MAX };
-        const currentFilter = filter();
-        try {
-            state.found =
-                Object.keys(currentFilter).length > 0
-                    ? await post(`${endpoint}/search`, { ...wanted, filter: currentFilter })
-                    : await get(endpoint, wanted);
-            state.from = from;
-            state.picked.clear();
-            announce(plural(state.found.messages.length, 'message'));
-        } catch (error) {
-            if (error.status === 404 || error.status === 405) state.canBrowse = false;
-            failed('Show messages', error);
-        }
-        state.isBusy = false;
+        await fetchMessages(from);
+        if (state.found) announce(plural(state.found.messages.length, 'message'));
         page.redraw();
     }
 
     async function load(signal) {
-        if (!state.canBrowse) return;
-        if (isDelayed && !state.isOpened) {
-            state.isOpened = true;
-            await browse();
+        // A refresh leaves the list as it is, because lines would move while they are read or selected. An empty one may fill.
+        const isEmpty = state.found?.messages.length === 0 && !state.isFilterOpen && !isFiltered();
+        if (state.isStale || isEmpty) {
+            state.isStale = false;
+            await fetchMessages();
         }
         try {
             const jobs = await get('jobs', undefined, { signal });
@@ -139,6 +92,11 @@ export function messages(page, { vhost, name, queue }) {
             if (error.name === 'AbortError') throw error;
             state.jobs = [];
         }
+    }
+
+    /** Makes the next `load` fetch the messages again. */
+    function invalidate() {
+        state.isStale = true;
     }
 
     async function runJob(action) {
@@ -173,76 +131,108 @@ export function messages(page, { vhost, name, queue }) {
     }
 
     async function send() {
-        if (await publish({ vhost, exchange: '', key: name, title: `Publish to queue ${name}` })) page.reload();
+        if (!(await publish({ vhost, exchange: '', key: name, title: `Publish to queue ${name}` }))) return;
+        invalidate();
+        page.reload();
     }
 
-    const toggle = (id) => {
-        if (!state.picked.delete(id)) state.picked.add(id);
+    function search(event) {
+        event.preventDefault();
+        browse();
+    }
+
+    function narrow(headers) {
+        form.values.headers = [
+            ...form.values.headers.filter((pair) => !Object.hasOwn(headers, pair.name)),
+            ...fromObject(headers),
+        ];
+        browse();
+    }
+
+    function clearFilter() {
+        clear();
+        browse();
+    }
+
+    function toggleFilter() {
+        state.isFilterOpen = !state.isFilterOpen;
         page.redraw();
-    };
+    }
 
     const jobBar = () => {
         const selection =
             state.picked.size > 0
                 ? `${plural(state.picked.size, 'message')} selected`
-                : Object.keys(filter()).length > 0
-                  ? 'All matching messages'
-                  : `All ${isDelayed ? 'delayed' : 'ready'} messages`;
+                : `All ${isFiltered() ? 'matching' : isDelayed ? 'delayed' : 'ready'} messages`;
         const jobButton = ([action, label]) =>
             button(label, () => runJob(action), { kind: action === 'delete' ? 'small danger' : 'small' });
         return h(
             'div',
-            { class: 'bar picked', role: 'group', 'aria-label': 'Message jobs' },
+            { class: ['bar', state.picked.size > 0 && 'picked'], role: 'group', 'aria-label': 'Message jobs', key: 'jobs' },
             h('strong', {}, selection),
-            Object.entries(jobsOf(queue?.())).map(jobButton),
+            h('span', { class: 'row' }, Object.entries(jobsOf(queue?.())).map(jobButton)),
         );
     };
 
-    const browseCard = () =>
-        card(
-            'Browse messages',
-            {
-                id: 'browse',
-                beside: h('span', { class: 'hint' }, 'Does not change the messages'),
-                actions: !isDelayed && button('Publish a message', send, { kind: 'small' }),
-            },
-            h(
-                'form',
-                {
-                    class: 'body form',
-                    on: {
-                        submit: (event) => {
-                            event.preventDefault();
-                            browse(undefined);
-                        },
-                    },
-                    novalidate: true,
-                },
-                h(
-                    'div',
-                    { class: 'row' },
-                    h(
-                        'button',
-                        { class: 'button primary', type: 'submit', disabled: state.isBusy },
-                        Object.keys(filter()).length > 0 ? 'Search' : 'Show messages',
-                    ),
-                    button(state.isFilterOpen ? 'Hide filter' : 'Filter', openFilter, {
-                        'aria-expanded': String(state.isFilterOpen),
-                        'aria-controls': 'message-filter',
-                    }),
-                ),
-                h('div', { id: 'message-filter', class: 'fields', hidden: !state.isFilterOpen }, form.view()),
-            ),
-            state.found && [jobBar(), resultView(state, { toggle, browse, actionOf })],
-        );
+    const actions = () => [
+        isFiltered() && button('Clear filter', clearFilter, { kind: 'small plain', key: 'clear' }),
+        button(state.isFilterOpen ? 'Hide filter' : 'Filter', toggleFilter, {
+            kind: 'small',
+            'aria-expanded': String(state.isFilterOpen),
+            'aria-controls': 'message-filter',
+        }),
+        button('Reload', () => browse(state.from), { kind: 'small', 'aria-label': 'Reload messages' }),
+        !isDelayed && button('Publish a message', send, { kind: 'small' }),
+    ];
 
-    function openFilter() {
-        state.isFilterOpen = !state.isFilterOpen;
-        page.redraw();
+    function result() {
+        if (state.failure)
+            return h('div', { class: 'empty', role: 'alert' }, `The messages cannot be shown: ${state.failure.message}`);
+        if (!state.found) return loading(page);
+        const { messages: list, scanned, next, timed_out: isTimedOut } = state.found;
+        const { picked, opened } = state;
+        const note = [
+            `${plural(list.length, 'message')} shown`,
+            isFiltered() && `${count(scanned)} scanned`,
+            isTimedOut && 'time limit reached',
+        ];
+        return [
+            jobBar(),
+            list.length === 0
+                ? h('div', { class: 'empty', key: 'none' }, isFiltered() ? 'No messages match the filter' : 'No messages')
+                : messageList(list, { picked, opened, redraw: page.redraw, narrow, actionOf }),
+            h(
+                'div',
+                { class: 'bar foot' },
+                h('span', { class: 'muted', role: 'status' }, note.filter(Boolean).join(', ')),
+                h(
+                    'span',
+                    { class: 'end' },
+                    state.from !== undefined && button('Back to start', () => browse(), { kind: 'small' }),
+                    next !== null && next !== undefined && button('Next', () => browse(next), { kind: 'small' }),
+                ),
+            ),
+        ];
     }
 
     const view = () => [
-        state.canBrowse ? browseCard() : !isDelayed && h('div', { class: 'row' }, button('Publish a message', send)),
+        card(
+            'Browse messages',
+            { id: 'browse', beside: h('span', { class: 'hint least' }, 'Does not change the messages'), actions: actions() },
+            h(
+                'form',
+                {
+                    id: 'message-filter',
+                    class: 'body form',
+                    hidden: !state.isFilterOpen,
+                    on: { submit: search },
+                    novalidate: true,
+                },
+                h('div', { class: 'fields' }, form.view()),
+                h('div', {}, h('button', { class: 'button primary', type: 'submit', disabled: state.isBusy }, 'Search')),
+            ),
+            result(),
+        ),
         state.jobs.length > 0 &&
             card(
                 `Jobs of this ${isDelayed ? 'exchange' : 'queue'}`,
@@ -252,39 +242,5 @@ export function messages(page, { vhost, name, queue }) {
         !isDelayed && !isStream(queue()) && getCard.view(),
     ];
 
-    return { view, load };
-}
-
-function resultView(state, { toggle, browse, actionOf }) {
-    const { messages: list, scanned, next, timed_out: isTimedOut } = state.found;
-    const note = [`${plural(list.length, 'message')} shown, ${count(scanned)} scanned`, isTimedOut && 'time limit reached']
-        .filter(Boolean)
-        .join('; ');
-    const pick = (message) =>
-        h('input', {
-            type: 'checkbox',
-            checked: state.picked.has(message.id),
-            'aria-label': `Select message ${message.id}`,
-            on: { change: () => toggle(message.id) },
-        });
-    return [
-        list.length === 0
-            ? h('div', { class: 'empty', key: 'none' }, 'No messages')
-            : h(
-                  'div',
-                  { key: 'list' },
-                  list.map((message, at) => messageView(message, at, pick(message), actionOf(message))),
-              ),
-        h(
-            'div',
-            { class: 'bar foot' },
-            h('span', { class: 'muted', role: 'status' }, note),
-            h(
-                'span',
-                { class: 'end' },
-                state.from !== undefined && button('Back to start', () => browse(undefined), { kind: 'small' }),
-                next !== null && next !== undefined && button('Next', () => browse(next), { kind: 'small' }),
-            ),
-        ),
-    ];
+    return { view, load, invalidate };
 }
