@@ -2,12 +2,12 @@
 
 import { h } from '../core/view.js';
 import { get, path } from '../core/api.js';
-import { link } from '../core/router.js';
 import { historyOf } from '../core/samples.js';
 import { count } from '../core/format.js';
 import { card, definitionList, heading, loading, rangePicker } from '../parts/elements.js';
 import { channelState, mode } from '../parts/channel_table.js';
 import { messageRates } from '../parts/charts.js';
+import { channelName, connectionLink } from '../parts/client.js';
 import { consumerTable } from '../parts/consumers.js';
 
 export function open(page) {
@@ -19,7 +19,7 @@ export function open(page) {
     }
 
     const view = () => [
-        heading(name, {
+        heading((channel && channelName(channel)) ?? name, {
             crumbs: [['Channels', ['channels']], channel && [`Virtual host ${channel.vhost}`]].filter(Boolean),
             beside: channel && mode(channel),
             actions: channel && rangePicker(page),
@@ -45,10 +45,7 @@ export function open(page) {
 const details = (channel) =>
     definitionList([
         ['State', channelState(channel)],
-        channel.connection_details?.name && [
-            'Connection',
-            h('a', { href: link(['connections', channel.connection_details.name]) }, channel.connection_details.name),
-        ],
+        channel.connection_details?.name && ['Connection', connectionLink(channel.connection_details)],
         ['User', channel.user],
         ['Node', channel.node],
         ['Prefetch', channel.prefetch_count ? count(channel.prefetch_count) : 'no limit'],

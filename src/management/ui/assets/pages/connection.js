@@ -8,8 +8,9 @@ import { bytes, count, date, value } from '../core/format.js';
 import { button, card, definitionList, heading, loading, rangePicker, tag } from '../parts/elements.js';
 import { channelTable } from '../parts/channel_table.js';
 import { traffic } from '../parts/charts.js';
+import { clientName } from '../parts/client.js';
 import { closeConnections } from '../parts/close.js';
-import { clientName, connectionState } from './connections.js';
+import { connectionState } from './connections.js';
 
 export function open(page) {
     const { name } = page;
@@ -28,7 +29,7 @@ export function open(page) {
     }
 
     const view = () => [
-        heading(name, {
+        heading((connection && clientName(connection)) ?? name, {
             crumbs: [['Connections', ['connections']], connection && [`Virtual host ${connection.vhost}`]].filter(Boolean),
             beside: connection && connectionState(connection),
             actions: connection && [rangePicker(page), button('Close', close, { kind: 'danger' })],
@@ -54,7 +55,7 @@ export function open(page) {
 
 const details = (connection) =>
     definitionList([
-        clientName(connection) && ['Client name', clientName(connection)],
+        ['Address', connection.name],
         ['User', connection.user],
         ['Node', connection.node],
         ['Protocol', connection.protocol],

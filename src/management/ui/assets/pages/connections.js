@@ -1,12 +1,12 @@
 // The list of connections.
 
-import { h } from '../core/view.js';
 import { path } from '../core/api.js';
-import { link } from '../core/router.js';
 import { settings } from '../core/settings.js';
 import { bytesRate, count } from '../core/format.js';
 import { button, heading, state, tag } from '../parts/elements.js';
+import { connectionLink } from '../parts/client.js';
 import { closeConnections } from '../parts/close.js';
+import { findings } from '../parts/findings.js';
 import { pagedList } from '../parts/list.js';
 import { figure } from '../parts/table.js';
 
@@ -14,9 +14,6 @@ export function connectionState(connection) {
     const name = connection.state ?? 'starting';
     return state(name, name === 'running' ? 'good' : /block|flow/.test(name) ? 'warn' : '');
 }
-
-/** Returns the name that the client has chosen for its connection. */
-export const clientName = (connection) => connection.user_provided_name ?? connection.client_properties?.connection_name;
 
 const product = ({ client_properties: client = {} }) =>
     [client.product, client.version].filter((text) => typeof text === 'string').join(' ');
@@ -28,10 +25,7 @@ const COLUMNS = [
         sort: 'name',
         isHead: true,
         class: 'clip',
-        cell: (connection) => [
-            h('a', { href: link(['connections', connection.name]) }, connection.name),
-            clientName(connection) && h('div', { class: 'hint' }, clientName(connection)),
-        ],
+        cell: connectionLink,
     },
     { label: 'User', sort: 'user', rank: 'least', cell: (connection) => connection.user },
     { label: 'State', sort: 'state', cell: connectionState },
@@ -56,6 +50,7 @@ const COLUMNS = [
 ];
 
 export function open(page) {
+    const attention = findings(page, { type: 'client' });
     const list = pagedList({
         page,
         endpoint: () => (settings.vhost ? `${path('vhosts', settings.vhost)}/connections` : 'connections'),
@@ -76,5 +71,10 @@ export function open(page) {
         page.reload();
     }
 
-    return { title: 'Connections', load: list.load, view: () => [heading('Connections'), list.view()] };
+    function load(signal) {
+        attention.refresh(signal, settings.vhost);
+        return list.load(signal);
+    }
+
+    return { title: 'Connections', load, view: () => [heading('Connections'), attention.view(), list.view()] };
 }

@@ -9,11 +9,13 @@ import { button, card, definitionList, heading, loading, rangePicker } from '../
 import { bindingPage, pagedBindings } from '../parts/binding_pages.js';
 import { bindingTable } from '../parts/bindings.js';
 import { messageRates } from '../parts/charts.js';
+import { findings } from '../parts/findings.js';
 import { flowCard } from '../parts/flow.js';
 import { graph } from '../parts/graph.js';
 import { halfMessages, transactionWarnings } from '../parts/half_messages.js';
 import { messages } from '../parts/messages.js';
 import { publish } from '../parts/publish.js';
+import { routeForm } from '../parts/route.js';
 import { tabs } from '../parts/tabs.js';
 import { deleteExchanges, features } from './exchanges.js';
 
@@ -34,10 +36,13 @@ export function open(page) {
     const incoming = pagedBindings({ page, endpoint: `${endpoint}/bindings/destination`, name: 'into' });
     const delayed = messages(page, { vhost, name });
     const halves = halfMessages(page, endpoint);
+    const attention = findings(page, { type: 'exchange', name });
+    const route = routeForm(page, endpoint);
     let exchange = null;
     let followedBindings = [];
 
     async function load(signal) {
+        attention.refresh(signal, vhost);
         [exchange] = await Promise.all([
             get(endpoint, historyOf('msg_rates'), { signal }),
             outgoing.load(signal),
@@ -94,6 +99,7 @@ export function open(page) {
             beside: exchange && features(exchange),
             actions: exchange && actions(),
         }),
+        attention.view(),
         exchange?.transactions && transactionWarnings(exchange.transactions),
         exchange === null ? loading(page) : body(),
     ];
@@ -119,6 +125,7 @@ export function open(page) {
             ),
             card('Details', {}, h('div', { class: 'body' }, details(exchange))),
         ),
+        route.view(),
         flowCard(exchange),
         name === ''
             ? card(

@@ -8,13 +8,16 @@ import { bytes, count, duration } from '../core/format.js';
 import { card, definitionList, heading, loading, meter, rangePicker, state } from '../parts/elements.js';
 import { chart } from '../parts/chart.js';
 import { rateLine } from '../parts/charts.js';
+import { findings } from '../parts/findings.js';
 import { table } from '../parts/table.js';
 
 export function open(page) {
     const { name } = page;
     let node = null;
+    const attention = findings(page, { type: 'node', name });
 
     async function load(signal) {
+        attention.refresh(signal);
         node = await get(path('nodes', name), { ...historyOf('node_stats'), memory: true }, { signal });
     }
 
@@ -40,6 +43,7 @@ export function open(page) {
             beside: node && (node.running === false ? state('down', 'bad') : state('up', 'good')),
             actions: rangePicker(page),
         }),
+        attention.view(),
         node === null ? loading(page) : h('div', { class: 'stack' }, content()),
     ];
 

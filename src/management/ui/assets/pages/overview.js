@@ -11,14 +11,17 @@ import { bytes, count, duration, rate, short } from '../core/format.js';
 import { card, heading, loading, meter, rangePicker, state, tag, tiles } from '../parts/elements.js';
 import { chart } from '../parts/chart.js';
 import { messageRates, queuedMessages, rateLine } from '../parts/charts.js';
+import { findings } from '../parts/findings.js';
 import { firstSteps, isUnused } from '../parts/first_steps.js';
 import { table } from '../parts/table.js';
 
 export function open(page) {
     let overview = null;
     let nodes = null;
+    const attention = findings(page);
 
     async function load(signal) {
+        attention.refresh(signal);
         const requests = [get('overview', historyOf('lengths', 'msg_rates'), { signal })];
         if (may('monitoring')) requests.push(get('nodes', historyOf('node_stats'), { signal }));
         [overview, nodes] = await Promise.all(requests);
@@ -27,7 +30,8 @@ export function open(page) {
 
     function view() {
         return [
-            heading('Overview', { actions: rangePicker(page) }),
+            heading('Overview', { beside: attention.status(), actions: rangePicker(page) }),
+            attention.view(),
             overview === null
                 ? loading(page)
                 : h(

@@ -6,13 +6,16 @@ import { settings } from '../core/settings.js';
 import { may } from '../core/session.js';
 import { count } from '../core/format.js';
 import { argumentTags, button, heading } from '../parts/elements.js';
-import { openDialog, confirm } from '../parts/dialog.js';
+import { KEEP_OPEN, openDialog, confirm } from '../parts/dialog.js';
+import { findings } from '../parts/findings.js';
 import { fromObject, toObject } from '../parts/form.js';
 import { OPERATOR_POLICY_KEYS, POLICY_KEYS } from '../parts/known_arguments.js';
 import { each, vhostField } from '../parts/queue_forms.js';
 import { tabs } from '../parts/tabs.js';
 import { done } from '../parts/toast.js';
 import { wholeList } from '../parts/whole_list.js';
+
+const NAMED_MAX = 5;
 
 const KINDS = {
     policies: {
@@ -45,6 +48,7 @@ const KINDS = {
 
 export function open(page) {
     const lists = Object.fromEntries(Object.keys(KINDS).map((kind) => [kind, policyList(page, kind)]));
+    const attention = findings(page, { type: 'policy' });
     const kindNow = () => (page.query.tab === 'operator' ? 'operator-policies' : 'policies');
 
     const add = () => edit(page, kindNow(), null);
@@ -52,13 +56,17 @@ export function open(page) {
 
     return {
         title: 'Policies',
-        load: (signal) => lists[kindNow()].load(signal),
+        load(signal) {
+            attention.refresh(signal, settings.vhost);
+            return lists[kindNow()].load(signal);
+        },
         view: () => [
             heading('Policies', {
                 actions:
                     mayChange() &&
                     button(`Add ${kindNow() === 'policies' ? 'a policy' : 'an operator policy'}`, add, { kind: 'primary' }),
             }),
+            attention.view(),
             tabs(
                 page,
                 [
@@ -166,14 +174,43 @@ async function edit(page, kind, policy) {
         isWide: true,
         fields: fields.filter(Boolean),
         onSubmit: (values) =>
-            put(path(kind, policy?.vhost ?? values.vhost, policy?.name ?? values.name), {
+            save(kind, policy?.vhost ?? values.vhost, policy?.name ?? values.name, {
                 pattern: values.pattern,
                 'apply-to': values.target,
                 priority: Number(values.priority || 0),
                 definition: toObject(values.definition),
             }),
     });
-    if (!ok) return;
-    done(`${texts.title.replace('ies', 'y')} saved`);
-    page.reload();
+    if (ok) page.reload();
+}
+
+/** Saves a policy after a dry run. Only one policy applies to an object, so a new one can silently remove its settings. */
+async function save(kind, vhost, name, body) {
+    const { singular } = KINDS[kind];
+    const endpoint = path(kind, vhost, name);
+    const effect = await put(endpoint, body, { parameters: { dry_run: true } });
+    const send = () => put(endpoint, body);
+    if (effect.warnings.length === 0) await send();
+    else if (!(await confirm(`Save ${singular} ${name}?`, warningsView(effect), 'Save anyway', send))) return KEEP_OPEN;
+    done(`Saved ${singular} ${name}`, `It applies to ${objectsText(effect)}.`);
+}
+
+const warningsView = (effect) =>
+    h(
+        'div',
+        { class: 'form' },
+        h(
+            'ul',
+            { class: 'warnings' },
+            effect.warnings.map((warning) => h('li', {}, warning)),
+        ),
+        h('p', {}, `It would apply to ${objectsText(effect)}.`),
+    );
+
+/** Names the objects of a dry run, such as "queue a, queue b and 7 more". */
+function objectsText({ count: total, objects }) {
+    if (total === 0) return 'no queue or exchange at the moment';
+    const names = objects.slice(0, NAMED_MAX).map(({ type, name }) => `${type} ${name || '(default)'}`);
+    if (total > names.length) names.push(`${count(total - names.length)} more`);
+    return new Intl.ListFormat('en-GB').format(names);
 }

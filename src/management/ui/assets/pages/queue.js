@@ -9,7 +9,9 @@ import { argumentTags, button, card, definitionList, heading, loading, rangePick
 import { pagedBindings } from '../parts/binding_pages.js';
 import { bindingTable } from '../parts/bindings.js';
 import { messageRates, queuedMessages } from '../parts/charts.js';
+import { connectionLink } from '../parts/client.js';
 import { consumerTable } from '../parts/consumers.js';
+import { findings } from '../parts/findings.js';
 import { flowCard } from '../parts/flow.js';
 import { messages } from '../parts/messages.js';
 import { featureTabs, featureWarnings } from '../parts/queue_features.js';
@@ -18,6 +20,7 @@ import { hasRetries, queueState, queueTags } from '../parts/queue_tags.js';
 import { isStream, retentionCard } from '../parts/stream.js';
 import { tabs } from '../parts/tabs.js';
 import { attempt } from '../parts/toast.js';
+import { waitingNotice } from '../parts/waiting_for.js';
 
 export function open(page) {
     const { vhost, name } = page;
@@ -26,8 +29,10 @@ export function open(page) {
     const bindings = pagedBindings({ page, endpoint: `${endpoint}/bindings`, name: 'bindings' });
     const messagesTab = messages(page, { vhost, name, queue: () => queue });
     const features = featureTabs(page, () => queue);
+    const attention = findings(page, { type: 'queue', name });
 
     async function load(signal) {
+        attention.refresh(signal, vhost);
         const requests = [get(endpoint, historyOf('lengths', 'msg_rates'), { signal })];
         if (page.query.tab === 'bindings') requests.push(bindings.load(signal));
         [queue] = await Promise.all(requests);
@@ -70,6 +75,7 @@ export function open(page) {
                 beside: queue && queueTags(queue),
                 actions: queue && actions(),
             }),
+            attention.view(),
             queue && featureWarnings(queue),
             queue === null
                 ? loading(page)
@@ -123,6 +129,7 @@ function overview(queue) {
             { name: 'Deliver / get', text: rate(stats.deliver_get_details?.rate ?? 0) },
             { name: 'Consumers', text: count(queue.consumers ?? 0) },
         ]),
+        waitingNotice(queue),
         isStream(queue) && retentionCard(queue),
         h(
             'div',
@@ -178,10 +185,7 @@ function details(queue) {
             `${bytes(queue.message_bytes_persistent)} in ${count(queue.messages_persistent ?? 0)} messages`,
         ],
         queue.memory !== undefined && ['Queue memory', bytes(queue.memory)],
-        queue.owner_pid_details?.name && [
-            'Owner',
-            h('a', { href: link(['connections', queue.owner_pid_details.name]) }, queue.owner_pid_details.name),
-        ],
+        queue.owner_pid_details?.name && ['Owner', connectionLink(queue.owner_pid_details)],
     ]);
 }
 

@@ -11,6 +11,7 @@ import { isStream } from '../parts/stream.js';
 import { figure } from '../parts/table.js';
 import { declareQueue, deleteQueues, purgeQueues } from '../parts/queue_forms.js';
 import { hasRetries, queueState, queueTags } from '../parts/queue_tags.js';
+import { waitingHint } from '../parts/waiting_for.js';
 
 const number = (label, field, rank) => ({
     label,
@@ -34,7 +35,7 @@ const COLUMNS = [
         sort: 'name',
         isHead: true,
         class: 'clip',
-        cell: (queue) => h('a', { href: link(['queues', queue.vhost, queue.name]) }, queue.name),
+        cell: (queue) => [h('a', { href: link(['queues', queue.vhost, queue.name]) }, queue.name), waitingHint(queue)],
     },
     { label: 'Features', rank: 'less', cell: queueTags },
     { label: 'State', sort: 'state', rank: 'least', cell: queueState },

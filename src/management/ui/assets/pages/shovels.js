@@ -7,6 +7,7 @@ import { may } from '../core/session.js';
 import { count, rate } from '../core/format.js';
 import { button, heading, state } from '../parts/elements.js';
 import { openDialog, confirm } from '../parts/dialog.js';
+import { findings } from '../parts/findings.js';
 import { toObject } from '../parts/form.js';
 import { each, vhostField } from '../parts/queue_forms.js';
 import { done } from '../parts/toast.js';
@@ -34,6 +35,7 @@ const OPTIONS = [
 
 export function open(page) {
     let shovels = null;
+    const attention = findings(page, { type: 'shovel' });
 
     const list = wholeList({
         page,
@@ -74,10 +76,12 @@ export function open(page) {
     return {
         title: 'Shovels',
         async load(signal) {
+            attention.refresh(signal, settings.vhost);
             shovels = await get(settings.vhost ? path('shovels', settings.vhost) : 'shovels', undefined, { signal });
         },
         view: () => [
             heading('Shovels', { actions: may('policymaker') && button('Add a shovel', () => add(page), { kind: 'primary' }) }),
+            attention.view(),
             list.view(shovels),
         ],
     };

@@ -1,8 +1,8 @@
 // The table of channels, for the list of all channels and for a connection.
 
 import { h } from '../core/view.js';
-import { link } from '../core/router.js';
 import { count, rate } from '../core/format.js';
+import { channelLink } from './client.js';
 import { state, tag } from './elements.js';
 import { figure, table } from './table.js';
 
@@ -40,7 +40,7 @@ export const CHANNEL_COLUMNS = [
         sort: 'name',
         isHead: true,
         class: 'clip',
-        cell: (channel) => h('a', { href: link(['channels', channel.name]) }, channel.name),
+        cell: channelLink,
     },
     { label: 'User', sort: 'user', rank: 'least', cell: (channel) => channel.user },
     { label: 'Mode', rank: 'less', cell: mode },

@@ -3,6 +3,7 @@
 import { h } from '../core/view.js';
 import { path, remove } from '../core/api.js';
 import { plural } from '../core/format.js';
+import { clientName } from './client.js';
 import { openDialog } from './dialog.js';
 import { each } from './queue_forms.js';
 import { done } from './toast.js';
@@ -10,7 +11,7 @@ import { done } from './toast.js';
 export function closeConnections(connections) {
     const connectionText = connections.length === 1 ? 'connection' : plural(connections.length, 'connection');
     return openDialog({
-        title: `Close ${connections.length === 1 ? `connection ${connections[0].name}` : connectionText}?`,
+        title: `Close ${connections.length === 1 ? `connection ${clientName(connections[0]) ?? connections[0].name}` : connectionText}?`,
         text: h(
             'p',
             {},

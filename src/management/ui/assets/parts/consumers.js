@@ -2,16 +2,16 @@
 
 import { h } from '../core/view.js';
 import { link } from '../core/router.js';
-import { count } from '../core/format.js';
+import { count, duration } from '../core/format.js';
+import { channelLink } from './client.js';
 import { state, tag } from './elements.js';
-import { table } from './table.js';
+import { countColumn, table } from './table.js';
 
 export const CHANNEL_COLUMN = {
     label: 'Channel',
     sort: 'channel_details.name',
     class: 'clip',
-    cell: ({ channel_details: channel }) =>
-        channel?.name ? h('a', { href: link(['channels', channel.name]) }, channel.name) : '–',
+    cell: ({ channel_details: channel }) => (channel?.name ? channelLink(channel) : '–'),
 };
 export const QUEUE_COLUMN = {
     label: 'Queue',
@@ -21,7 +21,7 @@ export const QUEUE_COLUMN = {
 };
 
 export const CONSUMER_COLUMNS = [
-    { label: 'Consumer tag', sort: 'consumer_tag', class: 'clip', cell: (consumer) => consumer.consumer_tag },
+    { label: 'Consumer tag', sort: 'consumer_tag', class: 'clip narrow', cell: (consumer) => consumer.consumer_tag },
     {
         label: 'Ack required',
         sort: 'ack_required',
@@ -35,6 +35,14 @@ export const CONSUMER_COLUMNS = [
         rank: 'least',
         number: true,
         cell: (consumer) => (consumer.prefetch_count ? count(consumer.prefetch_count) : 'no limit'),
+    },
+    countColumn('Unacked', 'messages_unacknowledged'),
+    {
+        label: 'Oldest',
+        help: 'The age of the oldest unacknowledged delivery',
+        sort: 'oldest_unacknowledged_age_ms',
+        number: true,
+        cell: (consumer) => duration(consumer.oldest_unacknowledged_age_ms),
     },
     {
         label: 'State',
@@ -53,6 +61,7 @@ export const consumerKey = (consumer) => `${consumer.channel_details?.name} ${co
 export function consumerTable(consumers, { isOfQueue }) {
     return table({
         caption: 'Consumers',
+        isStacked: true,
         rows: consumers,
         keyOf: consumerKey,
         columns: [{ ...(isOfQueue ? CHANNEL_COLUMN : QUEUE_COLUMN), isHead: true }, ...CONSUMER_COLUMNS],

@@ -5,6 +5,9 @@ import { makeForm } from './form.js';
 
 let dialogs = 0;
 
+/** The result of an `onSubmit` that has done nothing and returns the user to the form. */
+export const KEEP_OPEN = Symbol('keep open');
+
 /**
  * Opens a dialog: `{ title, text?, fields?, submit, isDanger?, isWide?, onSubmit(values) }`. If `onSubmit` fails, it stays open and
  * shows the reason. Returns the result of `onSubmit`, or undefined if the dialog was closed.
@@ -24,13 +27,16 @@ export function openDialog({ title, text, fields = [], submit, isDanger, isWide,
         state.failure = '';
         draw();
         try {
-            state.result = (await onSubmit(form.values)) ?? true;
-            node.close();
+            const result = await onSubmit(form.values);
+            if (result !== KEEP_OPEN) {
+                state.result = result ?? true;
+                return node.close();
+            }
         } catch (error) {
-            state.isBusy = false;
             state.failure = error.status ? `${error.message} (${error.status})` : error.message;
-            draw();
         }
+        state.isBusy = false;
+        draw();
     }
 
     function view() {

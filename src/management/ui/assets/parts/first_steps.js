@@ -2,8 +2,8 @@
 
 import { h } from '../core/view.js';
 import { userName } from '../core/session.js';
+import { copyText } from './copy.js';
 import { button, card } from './elements.js';
-import { done, failed } from './toast.js';
 
 export const isUnused = ({ object_totals: objects = {}, message_stats: stats = {} }) =>
     !objects.queues && !objects.connections && !stats.publish;
@@ -45,10 +45,3 @@ channel.queue_declare("hello", durable=True)
 channel.basic_publish("", "hello", b"Hello!")
 connection.close()
 `;
-
-/** Copies the text of an element. The newer clipboard interface is not available on pages without HTTPS. */
-function copyText(element) {
-    getSelection().selectAllChildren(element);
-    if (document.execCommand('copy')) done('Copied');
-    else failed('Copy', 'the browser does not allow it; the text is selected');
-}

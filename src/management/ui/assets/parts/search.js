@@ -34,7 +34,13 @@ const KINDS = [
         columns: 'name,vhost,user_provided_name',
         entry: ({ name, user_provided_name: given }) => given && { name: `${given} (${name})` },
     },
-    { page: 'channels', label: 'Channel' },
+    {
+        page: 'channels',
+        label: 'Channel',
+        columns: 'name,vhost,connection_details.user_provided_name',
+        entry: ({ name, connection_details: client }) =>
+            client?.user_provided_name && { name: `${client.user_provided_name} (${name})` },
+    },
     {
         page: 'consumers',
         label: 'Consumer',

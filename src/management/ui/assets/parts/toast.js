@@ -6,10 +6,10 @@ import { icon } from './icons.js';
 const SUCCESS_MS = 5000;
 const TOASTS_MAX = 5;
 
-/** Shows that an action succeeded. */
-export function done(text) {
-    const node = show(text, '', 'status');
-    setTimeout(() => node.remove(), SUCCESS_MS);
+/** Shows that an action succeeded. With a `detail`, there is more time to read it. */
+export function done(text, detail = '') {
+    const node = show(text, detail, 'status');
+    setTimeout(() => node.remove(), detail ? 2 * SUCCESS_MS : SUCCESS_MS);
 }
 
 /** Shows a failed action and the reason: `failed('Declare queue orders', error)`. */
