@@ -97,7 +97,7 @@ export function open(page) {
                 rows: found.global,
                 keyOf: (row) => row.name,
                 columns: [
-                    { label: 'Name', isHead: true, cell: (row) => row.name },
+                    { label: 'Name', isHead: true, class: 'clip narrow', cell: (row) => row.name },
                     { label: 'Value', class: 'clip', cell: (row) => h('code', {}, value(row.value)) },
                     {
                         label: 'Action',
@@ -124,6 +124,7 @@ export function open(page) {
             {},
             table({
                 caption: 'Virtual host parameters',
+                isStacked: true,
                 rows: found.parameters,
                 keyOf: (row) => `${row.component} ${row.vhost} ${row.name}`,
                 columns: [

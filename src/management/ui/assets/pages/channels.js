@@ -14,7 +14,7 @@ export function open(page) {
         keyOf: (channel) => channel.name,
         caption: 'Channels',
         unit: ['channel', 'channels'],
-        sort: 'name',
+        sort: CHANNEL_COLUMNS[0].sort,
     });
     return { title: 'Channels', load: list.load, view: () => [heading('Channels'), list.view()] };
 }

@@ -22,7 +22,7 @@ const COLUMNS = [
     { label: 'Virtual host', sort: 'vhost', rank: 'least', cell: (connection) => connection.vhost },
     {
         label: 'Name',
-        sort: 'name',
+        sort: 'user_provided_name',
         isHead: true,
         class: 'clip',
         cell: connectionLink,
@@ -58,7 +58,7 @@ export function open(page) {
         keyOf: (connection) => connection.name,
         caption: 'Connections',
         unit: ['connection', 'connections'],
-        sort: 'name',
+        sort: 'user_provided_name',
         picking: {
             label: (connection) => connection.name,
             actions: (chosen, clear) => button('Close', () => close(chosen, clear), { kind: 'small danger' }),

@@ -85,7 +85,7 @@ export function open(page) {
     }
 
     const actions = () => [
-        rangePicker(page),
+        !page.query.tab && rangePicker(page),
         !exchange.internal &&
             button('Publish a message', () => publish({ vhost, exchange: name, title: `Publish to ${title}` }), {
                 kind: 'primary',
@@ -100,7 +100,7 @@ export function open(page) {
             actions: exchange && actions(),
         }),
         attention.view(),
-        exchange?.transactions && transactionWarnings(exchange.transactions),
+        exchange?.transactions && attention.withoutFound(transactionWarnings(exchange.transactions)),
         exchange === null ? loading(page) : body(),
     ];
 

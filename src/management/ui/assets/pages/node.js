@@ -49,6 +49,7 @@ export function open(page) {
 
     const content = () => [
         (node.mem_alarm || node.disk_free_alarm) &&
+            !attention.has('resource_alarm') &&
             h(
                 'div',
                 { class: 'notice bad', role: 'alert', key: 'alarms' },

@@ -37,7 +37,7 @@ export function open(page) {
                 : h(
                       'div',
                       { class: 'stack' },
-                      nodes && alarms(nodes),
+                      nodes && alarms(nodes, attention),
                       figures(overview),
                       isUnused(overview) ? firstSteps(overview) : chartCards(overview, nodes),
                       nodes && nodeTable(nodes),
@@ -78,11 +78,12 @@ function figures({ queue_totals: totals = {}, message_stats: stats = {}, object_
     ]);
 }
 
-function alarms(nodes) {
+/** Alarms come with the nodes, and so earlier than the findings that replace them. */
+function alarms(nodes, { has }) {
     const all = nodes.flatMap((node) => [
-        node.running === false && `${node.name} is down.`,
-        node.mem_alarm && `Memory alarm on ${node.name}: publishers are blocked.`,
-        node.disk_free_alarm && `Disk space alarm on ${node.name}: publishers are blocked.`,
+        node.running === false && !has('node_down') && `${node.name} is down.`,
+        node.mem_alarm && !has('resource_alarm') && `Memory alarm on ${node.name}: publishers are blocked.`,
+        node.disk_free_alarm && !has('resource_alarm') && `Disk space alarm on ${node.name}: publishers are blocked.`,
         node.partitions?.length > 0 && `${node.name} cannot reach ${node.partitions.join(', ')}.`,
     ]);
     const texts = all.filter(Boolean);
@@ -218,7 +219,7 @@ function listeners({ listeners: list = [], product_name: product, product_versio
             keyOf: (one) => `${one.node} ${one.protocol} ${one.ip_address} ${one.port}`,
             columns: [
                 { label: 'Protocol', isHead: true, cell: (one) => one.protocol },
-                { label: 'Address', cell: (one) => one.ip_address, class: 'mono' },
+                { label: 'Address', cell: (one) => one.ip_address, class: 'mono', rank: 'least' },
                 { label: 'Port', number: true, cell: (one) => one.port },
                 { label: 'Node', class: 'clip narrow', cell: (one) => one.node },
             ],

@@ -60,7 +60,7 @@ export function open(page) {
     const resume = () => attempt('Resume the queue', () => put(`${endpoint}/resume`, {}), 'Queue resumed').then(page.reload);
 
     const actions = () => [
-        rangePicker(page),
+        !page.query.tab && rangePicker(page),
         queue.state === 'paused'
             ? button('Resume', resume, { kind: 'primary' })
             : button('Pause', pause, { title: 'A paused queue accepts messages, but delivers none until it is resumed' }),
@@ -76,7 +76,7 @@ export function open(page) {
                 actions: queue && actions(),
             }),
             attention.view(),
-            queue && featureWarnings(queue),
+            queue && attention.withoutFound(featureWarnings(queue)),
             queue === null
                 ? loading(page)
                 : tabs(

@@ -29,15 +29,30 @@ const perSecond = (label, field, rank) => ({
 });
 
 const COLUMNS = [
-    { label: 'Virtual host', sort: 'vhost', rank: 'least', when: (queue) => queue.vhost !== '/', cell: (queue) => queue.vhost },
+    {
+        label: 'Virtual host',
+        sort: 'vhost',
+        rank: 'least',
+        class: 'clip narrow',
+        when: (queue) => queue.vhost !== '/',
+        cell: (queue) => queue.vhost,
+    },
     {
         label: 'Name',
         sort: 'name',
         isHead: true,
         class: 'clip',
-        cell: (queue) => [h('a', { href: link(['queues', queue.vhost, queue.name]) }, queue.name), waitingHint(queue)],
+        // The tags share the cell of the name, because two narrow columns would break both names and tags.
+        cell: (queue) => [
+            h(
+                'div',
+                { class: 'name-line' },
+                h('a', { href: link(['queues', queue.vhost, queue.name]) }, queue.name),
+                waitingHint(queue),
+            ),
+            h('div', { class: 'less' }, queueTags(queue)),
+        ],
     },
-    { label: 'Features', rank: 'less', cell: queueTags },
     { label: 'State', sort: 'state', rank: 'least', cell: queueState },
     number('Ready', 'messages_ready'),
     number('Unacked', 'messages_unacknowledged'),

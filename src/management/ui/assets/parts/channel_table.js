@@ -37,7 +37,7 @@ const perSecond = (label, field, rank) => ({
 export const CHANNEL_COLUMNS = [
     {
         label: 'Channel',
-        sort: 'name',
+        sort: 'connection_details.user_provided_name',
         isHead: true,
         class: 'clip',
         cell: channelLink,

@@ -15,9 +15,10 @@ export function channelName(channel) {
     return name && `${name} (${channel.number})`;
 }
 
+/** Below a name, only the client's end of the address is shown: the broker's end is the same in almost all rows. */
 const namedLink = (list, address, name) => [
     h('a', { href: link([list, address]) }, name ?? address),
-    name && h('div', { class: 'hint' }, address),
+    name && h('div', { class: 'hint', title: address }, address.split(' -> ')[0]),
 ];
 
 export const connectionLink = (connection) => namedLink('connections', connection.name, clientName(connection));

@@ -9,7 +9,7 @@ import { countColumn, table } from './table.js';
 
 export const CHANNEL_COLUMN = {
     label: 'Channel',
-    sort: 'channel_details.name',
+    sort: 'channel_details.user_provided_name',
     class: 'clip',
     cell: ({ channel_details: channel }) => (channel?.name ? channelLink(channel) : '–'),
 };

@@ -114,7 +114,12 @@ export function findings(page, { type, name } = {}) {
             failure ? `Findings are not available: ${failure.message}` : list && state('Nothing needs attention', 'good'),
         );
 
-    return { refresh, view, status };
+    const has = (kind) => list?.some((finding) => finding.kind === kind);
+
+    /** Pages show some conditions at once, as notices with the kind of finding as their key. The finding replaces its notice. */
+    const withoutFound = (notices) => notices.filter((notice) => notice && !has(notice.key));
+
+    return { refresh, view, status, has, withoutFound };
 }
 
 /** Gives each finding a `key` that stays when the figures in its texts change. An object can have several of one kind. */

@@ -33,7 +33,7 @@ const RESOLUTIONS = {
 export const transactionWarnings = ({ in_doubt: inDoubt, check_queue: queue, check_queue_exists: exists }) => [
     inDoubt > 0 &&
         notice(
-            'in-doubt',
+            'transactions_in_doubt',
             `${plural(inDoubt, 'transaction is', 'transactions are')} in doubt: no check was answered. Commit or roll back each one.`,
         ),
     queue &&

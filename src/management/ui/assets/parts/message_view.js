@@ -58,7 +58,7 @@ export function messageDetails(message, at) {
             pairs('Headers', otherHeaders),
             deaths.length > 0 && ['History', deathHistory(deaths)],
             ['Size', bytes(message.payload_bytes)],
-            ['ID in the broker', message.id],
+            ['Internal ID', message.id],
         ]),
         h('pre', { class: 'payload', tabindex: 0, role: 'region', 'aria-label': `Body of message ${at + 1}` }, bodyText(message)),
     );

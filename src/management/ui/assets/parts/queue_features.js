@@ -75,10 +75,13 @@ export const featureWarnings = ({ missed_messages: missed, message_groups: group
             `Named consumers have missed ${plural(missed, 'message')} that retention deleted. Keep messages longer or consume faster.`,
         ),
     groups?.stalled &&
-        notice('stalled', `The queue is stalled: it can park no more messages. Group ${groups.stalled_by} has most of them.`),
+        notice(
+            'stalled_group',
+            `The queue is stalled: it can park no more messages. Group ${groups.stalled_by} has most of them.`,
+        ),
     producers?.missing > 0 &&
         notice(
-            'missing',
+            'sequence_gap',
             `${plural(producers.missing, 'sequence number is', 'sequence numbers are')} missing. The tab Producers lists them.`,
         ),
     producers?.refused > 0 &&

@@ -4,20 +4,21 @@ import { h } from '../core/view.js';
 
 /** A few words for each reason. Those that an operator must end have a second element; the others are normal under load. */
 const REASONS = {
-    no_consumers: ['Waiting for a consumer'],
-    paused: ['Waiting to be resumed', 'warn'],
+    no_consumers: ['No consumers'],
+    paused: ['Paused', 'warn'],
     prefetch: ['Waiting for acks'],
-    slow_client: ['Waiting for a slow client'],
-    retry_delay: ['Waiting for a retry delay'],
-    message_groups: ['Waiting for busy groups'],
-    tenant_max_unacked: ['Tenants at their unacked limit'],
+    slow_client: ['Slow client'],
+    retry_delay: ['Waiting to retry'],
+    message_groups: ['All groups are busy'],
+    tenant_max_unacked: ['Tenants at their limit'],
     max_unacked: ['At its unacked limit'],
     rate: ['At its rate limit'],
-    tenant_rate: ['Tenants at their rate limit'],
-    dead_letters: ['Waiting for dead-lettering', 'warn'],
-    leader: ['Waiting for a leader', 'bad'],
-    node: ['Waiting for its node', 'bad'],
-    damaged: ['Waiting for a repair', 'bad'],
+    tenant_rate: ['Tenants at their rate'],
+    migration: ['Being migrated'],
+    dead_letters: ['Dead letters pending', 'warn'],
+    leader: ['No leader', 'bad'],
+    node: ['Node is down', 'bad'],
+    damaged: ['Damaged', 'bad'],
 };
 
 const describe = ({ reason }) => REASONS[reason] ?? ['Waiting'];
