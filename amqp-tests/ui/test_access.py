@@ -37,6 +37,7 @@ while (walker.nextNode()) {
 }
 return faults;
 """
+SCROLLING_TABLES = "return [...document.querySelectorAll('main .table')].filter((one) => one.scrollWidth > one.clientWidth).map((one) => one.ariaLabel)"
 
 
 @pytest.fixture
@@ -61,6 +62,7 @@ def test_every_page_fits_is_accessible_and_logs_no_errors(screen, pages, width, 
         assert screen.texts("main [role=alert]") == [], place
         assert screen.run(FAULTS) == [], place
         assert screen.run("return document.documentElement.scrollWidth") <= width, place
+        assert width > 390 or screen.run(SCROLLING_TABLES) == [], place
         # The browser requests favicon.ico for the image that `forget` opens, not for a page.
         assert [entry for entry in screen.driver.get_log("browser") if entry["level"] == "SEVERE" and "/favicon.ico" not in entry["message"]] == [], place
 

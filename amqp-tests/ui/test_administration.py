@@ -90,6 +90,7 @@ def test_a_policy_is_added_changed_and_deleted(screen, api, unique, shared_queue
     screen.pair("Add a key", "max-length", "77")
     screen.click("Add", "//dialog")
     screen.closed()
+    screen.wait_for(f"It applies to queue {shared_queue}.")
     screen.row(name)
     screen.until(lambda: api("GET", "queues", "/", shared_queue).get("policy") == name, "the policy to apply")
     screen.click(f"Change {name}")
@@ -102,6 +103,29 @@ def test_a_policy_is_added_changed_and_deleted(screen, api, unique, shared_queue
     screen.click("Delete", "//dialog")
     screen.closed()
     assert screen.until(lambda: api("GET", "policies", "/", name) is None)
+
+
+def test_a_policy_that_removes_settings_needs_a_confirmation(vhost, screen, api):
+    api("PUT", "queues", vhost, "work", body={"durable": True})
+    api("PUT", "policies", vhost, "dead", body={"pattern": "^work$", "definition": {"dead-letter-exchange": "amq.fanout"}})
+    screen.open("policies")
+    screen.click("Add a policy")
+    screen.choose("Virtual host", vhost)
+    screen.fill("Name", "limit")
+    screen.fill("Pattern", "^work$")
+    screen.fill("Priority", "5")
+    screen.pair("Add a key", "max-length", "77")
+    screen.click("Add", "//dialog")
+    assert "dead-letter-exchange" in screen.one("dialog .warnings").text
+    screen.click("Cancel")
+    screen.until(lambda: len(screen.all("dialog[open]")) == 1, "the form alone")
+    assert screen.field("Name").get_attribute("value") == "limit"
+    assert api("GET", "policies", vhost, "limit") is None
+    screen.click("Add", "//dialog")
+    screen.click("Save anyway")
+    screen.closed()
+    screen.wait_for("It applies to queue work.")
+    assert api("GET", "policies", vhost, "limit")["priority"] == 5
 
 
 def test_an_operator_policy_is_added(screen, api, unique):

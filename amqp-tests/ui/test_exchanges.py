@@ -124,3 +124,30 @@ def test_charts_show_the_history_of_an_object_as_soon_as_its_page_opens(screen, 
         screen.open(*page)
         points = screen.run("return [...document.querySelectorAll('main figure.chart path:not(.area)')].map((path) => path.getAttribute('d').split('L').length)")
         assert max(points) > 2, f"{page}: the chart has only the values since the page was opened"
+
+
+def test_the_exchanges_of_the_user_are_listed_first(screen, api, vhost):
+    api("PUT", "exchanges", vhost, "zebra", body={"type": "direct"})
+    screen.open("exchanges")
+    is_predeclared = [name.startswith(("amq.", "(default")) for name in screen.texts("main tbody th")]
+    assert not is_predeclared[0] and is_predeclared == sorted(is_predeclared)
+
+
+def test_clients_are_shown_and_found_by_their_name(screen, unique, queue):
+    name = unique("client")
+    with pika.BlockingConnection(pika.ConnectionParameters(*_address(), client_properties={"connection_name": name})) as connection:
+        channel = connection.channel()
+        channel.basic_consume(queue, lambda *_: None)
+        for _ in range(3):
+            channel.basic_publish("", queue, b"x")
+        for page, title in (("connections", name), ("channels", f"{name} (1)")):
+            screen.open(page, query=f"?name={name}")
+            screen.until(lambda: screen.texts("main tbody th a") == [title], page)
+            assert screen.one("main tbody th .hint").text.rsplit(":", 1)[1].isdigit(), "the address comes second"
+            screen.one("main tbody th a").click()
+            screen.until(lambda: screen.texts("h1") == [title], "the heading")
+        for segments, query in ((["consumers"], f"?name={name}"), (["queues", "/", queue], "?tab=consumers")):
+            screen.open(*segments, query=query)
+            screen.row(f"{name} (1)")
+            screen.until(lambda: screen.texts("td[data-label=Unacked]") == ["3"], "the unacknowledged messages")
+            assert screen.texts("td[data-label=Oldest]")[0].endswith("s")

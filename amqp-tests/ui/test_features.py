@@ -48,7 +48,7 @@ def wait_for_row(screen, *cells):
 
 
 def wait_for_messages(screen, *bodies):
-    screen.until(lambda: screen.texts("article pre") == list(bodies), f"messages {bodies}")
+    screen.until(lambda: screen.texts(".message pre, .message-line .preview") == list(bodies), f"messages {bodies}")
 
 
 def follow(screen, row, text):
@@ -215,6 +215,8 @@ def test_transactions_in_doubt_are_found_and_resolved(channel, vhost, screen, ap
     follow(screen, vhost, "2 in doubt")
     screen.until(lambda: sorted(screen.texts("article pre")) == [LONG, "t/1"])
     screen.wait_for("The check queue checks does not exist")
+    screen.one(".findings")
+    assert len(screen.all("main .notice")) == 1, "the finding replaces the notice about transactions in doubt"
     check_layout(screen)
     channel.queue_declare("checks", durable=True)
     screen.wait_without("does not exist")
@@ -229,13 +231,20 @@ def test_transactions_in_doubt_are_found_and_resolved(channel, vhost, screen, ap
     screen.until(lambda: (bodies("out"), bodies("checks")) == (["t/1"], ["open"]))
 
 
-def test_retries_are_released(channel, vhost, screen, api):
+def test_retries_are_visible_and_released(channel, vhost, screen, api):
     channel.queue_declare("q", durable=True, arguments={"x-delayed-retry-type": "all", "x-delayed-retry-min": HOUR_MS})
     publish(channel, "again")
     channel.basic_reject(channel.basic_get("q")[0].delivery_tag)
     screen.until(lambda: api("GET", "queues", vhost, "q", "messages")["messages"][0]["state"] == "delayed")
-    screen.open("queues", vhost, "q", query="?tab=messages")
-    screen.click("Show messages")
+    screen.open("queues", query="?name=^q$&regex=1")
+    screen.until(lambda: screen.texts("td[data-label='Retry delay']") == ["1"], "the column")
+    for page in ([], ["vhosts", vhost], ["queues", vhost, "q"]):
+        screen.open(*page)
+        screen.one(".legend [aria-label^='Retry delay']")
+    screen.until(lambda: screen.tile("Retry delay") == "1", "the delayed message")
+    screen.click("Messages")
+    screen.wait_for("delivery count 1")
+    assert screen.texts("#browse article .tag") == ["retry delay", "delivery count 1"]
     screen.click("Release retries")
     submit(screen, "Release")
     screen.until(lambda: channel.basic_get("q", auto_ack=True)[2] == b"again")
@@ -281,7 +290,7 @@ def test_producers_show_gaps_and_refusals_and_are_forgotten(channel, vhost, scre
         publish(channel, "row", {"x-producer-name": "other", "x-sequence-number": 1})
     screen.open("queues", vhost, "q", query="?tab=producers")
     wait_for_row(screen, LONG, "7", "3", "1", "4 2, 4–6")
-    screen.wait_for("4 sequence numbers are missing")
+    screen.until(lambda: screen.has("4 sequence numbers are missing") or screen.all(".findings"), "the notice or its finding")
     screen.wait_for("refused: the queue has reached x-max-producers")
     check_layout(screen)
     screen.click(f"Forget producer {LONG}")

@@ -1,6 +1,13 @@
 """The map of a virtual host."""
 
 NODE_POSITIONS = "return [...document.querySelectorAll('.map rect')].map((one) => JSON.stringify(one.getBoundingClientRect()))"
+COVERING_KEYS = """
+const all = (css) => [...document.querySelectorAll(css)];
+const points = all('.map .edge').flatMap((edge) => Array.from({ length: edge.getTotalLength() / 2 }, (_, at) => edge.getPointAtLength(2 * at)));
+const overlap = (a, b) => a.x < b.x + (b.width ?? 0) && b.x < a.x + a.width && a.y < b.y + (b.height ?? 0) && b.y < a.y + a.height;
+const others = (key) => [...points, ...all('.map .key, .map rect').filter((one) => one !== key).map((one) => one.getBBox())];
+return all('.map .key').filter((key) => others(key).some(overlap.bind(null, key.getBBox()))).map((key) => key.textContent);
+"""
 
 
 def test_the_map_shows_bindings_and_dead_letter_paths(screen, api, vhost):
@@ -33,3 +40,27 @@ def test_a_large_map_is_limited_and_the_filter_finds_the_rest(screen, api, vhost
     screen.wait_for("200 of 210 exchanges and queues")
     screen.fill("Filter the map by name", "e209")
     screen.until(lambda: screen.texts(".node text:not(.sub)") == ["e209"], "the last exchange")
+
+
+def test_routing_keys_cover_neither_each_other_nor_edges_nor_nodes(screen, api, vhost):
+    exchanges, queues = [f"e{number}" for number in range(4)], [f"q{number}" for number in range(3)]
+    back = {"x-dead-letter-exchange": "e0", "x-dead-letter-routing-key": "try.again"}
+    definitions = {
+        "exchanges": [{"name": name, "type": "topic", "durable": True} for name in exchanges],
+        "queues": [{"name": name, "durable": True, "arguments": back} for name in queues],
+        "bindings": [
+            {"source": source, "destination": queue, "destination_type": "queue", "routing_key": f"{source}.{queue}.a.rather.long.routing.key"}
+            for source in exchanges
+            for queue in queues
+        ],
+    }
+    api("POST", "definitions", vhost, body=definitions)
+    screen.open("map", query=f"?vhost={vhost}")
+    screen.until(lambda: len(screen.all(".map .key")) == 15, "all keys")
+    assert screen.run(COVERING_KEYS) == []
+
+
+def test_the_map_shows_rates(screen, queue, traffic):
+    traffic(queue)
+    screen.open("map", query=f"?vhost=%2F&name={queue}")
+    screen.until(lambda: any(text.endswith("/s in · 0/s out") for text in screen.texts(".node.here .rates")), "the rates")

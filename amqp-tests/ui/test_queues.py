@@ -213,3 +213,11 @@ def test_the_consumers_page_is_filtered_and_paged(screen, channel, queue):
     screen.until(lambda: screen.rows() == 1 and screen.has("worker-007"), "one consumer")
     screen.one("main tbody th a").click()
     screen.until(lambda: screen.texts("h1") == [queue], "the queue")
+
+
+def test_tags_are_words_with_their_values(screen, channel, unique):
+    arguments = {"x-max-length-bytes": 2048, "x-message-ttl": 15000, "x-single-active-consumer": False, "x-producer-sequences": "detect-gaps"}
+    name = channel.queue_declare(unique(), durable=True, arguments=arguments).method.queue
+    screen.open("queues", query=f"?name={name}")
+    screen.until(lambda: screen.texts("main tbody .tag") == ["message TTL 15 s", "max 2 KiB", "producer sequences"], "the tags")
+    channel.queue_delete(name)

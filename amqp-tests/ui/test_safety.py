@@ -50,6 +50,8 @@ def test_markup_in_names_is_shown_and_never_run(screen, hostile):
         if hostile in segments:
             assert screen.run("return document.querySelector('main h1').innerText") == hostile
     screen.open("queues", "/", hostile, query="?tab=messages")
+    screen.one(".message-line .disclosure").click()
+    screen.until(lambda: MARKUP in screen.one("#browse pre").text)
     screen.click("Get messages")
     screen.until(lambda: MARKUP in screen.one("#received pre").text)
     assert is_safe(screen)
