@@ -23,7 +23,7 @@ def pretend(screen, findings):
 
 
 def finding(kind, name, summary):
-    texts = {"summary": summary, "evidence": MARKUP, "remedy": "Repair it.", "command": f"warren why {name}"}
+    texts = {"summary": summary, "evidence": MARKUP, "remedy": "Run `warren doctor`.", "command": f"warren why {name}"}
     return {"kind": "test", "severity": "critical", "object": {"type": kind, "vhost": "/", "name": name}, "since": 0, **texts}
 
 
@@ -61,6 +61,7 @@ def test_many_findings_are_folded_and_a_command_is_copied(screen):
     screen.button("Show all 30")
     assert (len(screen.all(".finding")), len(screen.all(".advice"))) == (4, 1)
     assert screen.has(MARKUP) and is_safe(screen)
+    assert screen.texts(".advice p code") == ["warren doctor"]
     screen.click("Show all 30")
     screen.click("critical Problem 29.")
     screen.click("Copy the command")
@@ -99,7 +100,7 @@ def test_a_queue_says_why_it_waits(screen, api, channel, queue):
     channel.basic_consume(queue, lambda *_: None)
     screen.open("queues", "/", queue)
     screen.wait_for("Waiting for acks")
-    screen.wait_for(api("GET", "queues", "/", queue)["waiting_for"]["remedy"])
+    screen.wait_for(api("GET", "queues", "/", queue)["waiting_for"]["remedy"].replace("`", ""))
     check_layout(screen)
 
 

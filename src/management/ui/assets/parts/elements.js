@@ -58,6 +58,9 @@ export const disclosure = (isOpen, click, ...content) =>
 
 export const tag = (text, kind = '', title) => h('span', { class: ['tag', kind], title }, text);
 
+/** Shows a remedy of the broker, which puts commands between backticks. */
+export const withCode = (text) => text.split(/`([^`]+)`/).map((part, at) => (at % 2 === 1 ? h('code', {}, part) : part));
+
 /** A coloured dot and a word; the colour alone would not be accessible. */
 export const state = (text, kind) =>
     h('span', { class: 'state' }, h('span', { class: ['dot', kind], 'aria-hidden': 'true' }), text);

@@ -6,7 +6,7 @@ import { link } from '../core/router.js';
 import { may } from '../core/session.js';
 import { count, date, duration } from '../core/format.js';
 import { copyText } from './copy.js';
-import { button, card, disclosure, state, tag } from './elements.js';
+import { button, card, disclosure, state, tag, withCode } from './elements.js';
 
 const SHOWN_MAX = 4;
 /** The broker examines all objects for a request, so the page waits this many times as long as it took before the next. */
@@ -145,7 +145,7 @@ function details({ evidence, remedy, command }) {
         'div',
         { class: 'advice' },
         h('p', { class: 'muted' }, evidence),
-        h('p', {}, remedy),
+        h('p', {}, withCode(remedy)),
         command &&
             h(
                 'div',

@@ -1,6 +1,7 @@
 // The reason why a queue does not deliver the messages that it has.
 
 import { h } from '../core/view.js';
+import { withCode } from './elements.js';
 
 /** A few words for each reason. Those that an operator must end have a second element; the others are normal under load. */
 const REASONS = {
@@ -38,6 +39,6 @@ export function waitingNotice({ waiting_for: waiting }) {
         'p',
         { class: 'card waiting-for', key: 'waiting' },
         h('strong', {}, h('span', { class: ['dot', kind], 'aria-hidden': 'true' }), title),
-        h('span', {}, waiting.text, ' ', h('span', { class: 'muted' }, waiting.remedy)),
+        h('span', {}, waiting.text, ' ', h('span', { class: 'muted' }, withCode(waiting.remedy ?? ''))),
     );
 }
