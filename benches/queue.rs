@@ -151,6 +151,7 @@ impl QueueBench {
             is_recovered: false,
             was_active: false,
             stream: None,
+            partition: None,
         };
         self.apply(QueueCommand::Consume(spec));
     }

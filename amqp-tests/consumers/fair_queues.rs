@@ -30,10 +30,13 @@ fn arguments_are_checked_and_compared() {
     let conn = broker.connect();
     let ch = conn.channel(1);
     let with_header = |name, value| table([(HEADER, "key".into()), (name, value)]);
-    ch.expect_refused(table([(HEADER, "".into())]), "for queue 'q' in vhost '/': empty_string");
-    ch.expect_refused(table([(PROPERTY, "type".into())]), "invalid_tenant_property");
-    ch.expect_refused(table([(LIMIT, 2.into())]), "invalid_tenant_max_unacked");
-    ch.expect_refused(with_header(LIMIT, (-1).into()), "{value_negative,-1}");
+    ch.expect_refused(
+        table([(HEADER, "".into())]),
+        "for queue 'q' in vhost '/': expected a string of 1 to 255 bytes",
+    );
+    ch.expect_refused(table([(PROPERTY, "type".into())]), "expected one of the strings");
+    ch.expect_refused(table([(LIMIT, 2.into())]), "it needs x-");
+    ch.expect_refused(with_header(LIMIT, (-1).into()), "got the integer '-1'");
     for (name, value) in [(PROPERTY, "app_id".into()), ("x-max-priority", 5.into())] {
         ch.expect_refused(with_header(name, value), &format!("{HEADER} and {name} are mutually exclusive"));
     }

@@ -23,11 +23,14 @@ fn arguments_are_checked_and_compared() {
     let conn = broker.connect();
     let ch = conn.channel(1);
     let with_header = |name, value| table([(HEADER, "key".into()), (name, value)]);
-    ch.expect_refused(table([(HEADER, "".into())]), "for queue 'q' in vhost '/': empty_string");
-    ch.expect_refused(table([(PROPERTY, "type".into())]), "invalid_message_group_property");
-    ch.expect_refused(table([(LIMIT, 2.into())]), "invalid_message_group_max_unacked");
-    for (limit, text) in [(0, "{value_zero,0}"), (-1, "{value_negative,-1}"), (65_536, "65536}")] {
-        ch.expect_refused(with_header(LIMIT, limit.into()), text);
+    ch.expect_refused(
+        table([(HEADER, "".into())]),
+        "for queue 'q' in vhost '/': expected a string of 1 to 255 bytes",
+    );
+    ch.expect_refused(table([(PROPERTY, "type".into())]), "expected one of the strings");
+    ch.expect_refused(table([(LIMIT, 2.into())]), "it needs x-");
+    for limit in [0, -1, 65_536] {
+        ch.expect_refused(with_header(LIMIT, limit.into()), &format!("to 65535, got the integer '{limit}'"));
     }
     for (name, value) in [(PROPERTY, "app_id".into()), ("x-max-priority", 5.into())] {
         ch.expect_refused(with_header(name, value), &format!("{HEADER} and {name} are mutually exclusive"));

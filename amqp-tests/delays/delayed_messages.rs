@@ -89,12 +89,12 @@ fn consumers_do_not_receive_flags_that_are_false() {
 fn invalid_headers_close_the_channel_but_other_exchanges_ignore_them() {
     let Some((_broker, conn, _)) = start() else { return };
     for (header, value, blamed, reason) in [
-        ("id", Value::I32(7), "id", "{unacceptable_type,signedint}"),
-        ("id", "".into(), "id", "empty_string"),
-        ("id", Value::Str("x".repeat(256)), "id", "{max_length_exceeded,256}"),
-        ("replace", true.into(), "id", "missing"),
-        ("cancel", true.into(), "id", "missing"),
-        ("cancel", "yes".into(), "cancel", "{unacceptable_type,longstr}"),
+        ("id", Value::I32(7), "id", "expected a string of 1 to 255 bytes, got the integer '7'"),
+        ("id", "".into(), "id", "expected a string of 1 to 255 bytes..."),
+        ("id", Value::Str("x".repeat(256)), "id", "expected a string of 1 to 255 bytes..."),
+        ("replace", true.into(), "id", "it is missing..."),
+        ("cancel", true.into(), "id", "it is missing..."),
+        ("cancel", "yes".into(), "cancel", "expected the boolean true or false..."),
     ] {
         let (ch, header) = (conn.channel(1), format!("x-delay-{header}"));
         ch.publish("", "q", "").header(&header, value.clone()).send();

@@ -16,7 +16,7 @@ fn put_and_delete_are_idempotent_for_equal_declarations() {
     assert_eq!((unequal.status, &unequal.body["error"]), (400, &json!("bad_request")));
     let reason =
         "inequivalent arg 'durable' for queue 'q' in vhost '/': received 'true' but current is 'false'";
-    assert_eq!(unequal.reason(), reason);
+    assert_eq!(unequal.reason(), format!("{reason}. Hint: declare it as before, or delete it first"));
     let bad = http.put("/queues/%2F/q2", r#"{"arguments": {"x-max-length": "a"}}"#);
     assert_eq!(bad.status, 400);
     assert!(bad.reason().starts_with("invalid arg 'x-max-length' for queue 'q2' in vhost '/'"), "{bad:?}");

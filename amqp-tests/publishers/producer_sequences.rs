@@ -34,9 +34,10 @@ fn arguments_are_checked_and_compared() {
     let ch = conn.channel(1);
     ch.expect_refused(
         table([(MODE, "yes".into())]),
-        "for queue 'q' in vhost '/': invalid_producer_sequences",
+        "for queue 'q' in vhost '/': expected one of the strings",
     );
-    for (max, text) in [(0, "{value_zero,0}"), (1_000_001, "{max_value_exceeded,1000001}")] {
+    for max in [0, 1_000_001] {
+        let text = &format!("expected an integer from 1 to 1000000, got the integer '{max}'");
         ch.expect_refused(table([(MODE, "deduplicate".into()), ("x-max-producers", max.into())]), text);
     }
     declare(ch).ok();

@@ -151,10 +151,10 @@ fn failed_resolutions_are_counted_and_logged_once() {
 fn invalid_arguments_and_headers_close_the_channel() {
     let Some((_broker, conn, _)) = start(HOUR_MS, HOUR_MS) else { return };
     for (name, value, reason) in [
-        ("x-transaction-timeout", Value::I32(0), "{value_zero,0}"),
-        ("x-transaction-check-interval", "1".into(), "{unacceptable_type,longstr}"),
-        ("x-transaction-check-max", 1001.into(), "{max_value_exceeded,1001}"),
-        ("x-transaction-check-queue", "".into(), "empty_string"),
+        ("x-transaction-timeout", Value::I32(0), "expected an integer of 1 or more..."),
+        ("x-transaction-check-interval", "1".into(), "expected an integer of 1 or more, got the string '1'"),
+        ("x-transaction-check-max", 1001.into(), "expected an integer from 1 to 1000..."),
+        ("x-transaction-check-queue", "".into(), "expected a string of 1 to 255 bytes..."),
     ] {
         let text =
             format!("PRECONDITION_FAILED - invalid arg '{name}' for exchange 'x' in vhost '/': {reason}");
@@ -169,12 +169,13 @@ fn invalid_arguments_and_headers_close_the_channel() {
         format!("...invalid header 'x-transaction-{name}' for exchange 'shop' in vhost '/': {reason}")
     };
     resolve(conn.channel(1), "abort", "a")
-        .expect_close(406, &invalid("action", "invalid_transaction_action"));
-    resolve(conn.channel(1), "commit", "").expect_close(406, &invalid("id", "empty_string"));
+        .expect_close(406, &invalid("action", "expected one of the strings"));
+    resolve(conn.channel(1), "commit", "")
+        .expect_close(406, &invalid("id", "expected a string of 1 to 255 bytes"));
     conn.channel(1)
         .publish("shop", "", "")
         .header("x-transaction-action", "prepare")
-        .expect_close(406, &invalid("id", "missing"));
+        .expect_close(406, &invalid("id", "it is missing"));
     transactional(conn.channel(1).publish("amq.topic", "", ""), "prepare", "a").expect_close(
         406,
         "PRECONDITION_FAILED - exchange 'amq.topic' in vhost '/' has no transaction-check-queue",

@@ -1,4 +1,4 @@
-"""The Celery application of test_findings.py."""
+"""The Celery application of test_findings.py and test_rate_limits.py."""
 
 import os
 import time
@@ -13,6 +13,12 @@ app.conf.update(task_send_sent_event=True, worker_send_task_events=True)
 def add(one, other):
     time.sleep(0.02)
     return one + other
+
+
+@app.task(name="stamp", ignore_result=True)
+def stamp(path):
+    with open(path, "a") as file:
+        print(time.monotonic(), os.getpid(), file=file)
 
 
 if __name__ == "__main__":

@@ -48,9 +48,11 @@ def clean(channel):
             channel.queue_delete(queue)
         for queue in ["events", "reminders", "shop.checks", "shipping", "steps", "work", "invoices", "traced", "warren.trace"]:
             channel.queue_delete(queue)
-        for queue in ["paid", "tickets", "mail.welcome", "offers", "offers.expired", "outgoing", "orders.backlog"]:
+        for queue in ["paid", "tickets", "mail.welcome", "offers", "offers.expired", "outgoing", "orders.backlog", "sms"]:
             channel.queue_delete(queue)
-        for exchange in ["kettle", "later", "shop", "expired"]:
+        for index in range(6):
+            channel.queue_delete(f"parcels-{index}")
+        for exchange in ["kettle", "later", "shop", "expired", "parcels"]:
             channel.exchange_delete(exchange)
 
     delete()
@@ -163,6 +165,17 @@ def test_checks_resolve_the_transactions_of_a_failed_producer(language):
     # On a slow machine, the first order is checked before its commit.
     lines = [line for line in output(language("transactional")) if line != "check of order 1: commit"]
     assert lines == shown("transactional-messages", "transactional")
+
+
+@pytest.mark.parametrize("language", [python, rust])
+def test_a_peak_leaves_at_the_rate_of_its_queue(language):
+    check_times(output(language("rate_limit")), [(number * 2 / 10, f"text {number}") for number in range(6)])
+
+
+@pytest.mark.parametrize("language", [python, rust])
+def test_three_workers_share_six_partitions(language):
+    shell(blocks("guides/partitions", "Example")[0].splitlines()[0])
+    assert output(language("partitions")) == shown("partitions", "partitions")
 
 
 def test_a_message_is_traced():

@@ -5,7 +5,7 @@ import time
 
 import pika
 import pytest
-from brokers import Brokers, eventually
+from brokers import Brokers, await_reason, eventually, fill
 
 
 @pytest.fixture(scope="module", params=[1, 3], ids=["single", "cluster"])
@@ -21,21 +21,6 @@ def channel(brokers):
     yield channel
     if channel.connection.is_open:
         channel.connection.close()
-
-
-def fill(channel, queue, arguments=None, count=3, body=b"x"):
-    channel.queue_declare(queue, durable=True, arguments=arguments)
-    for _ in range(count):
-        channel.basic_publish("", queue, body)
-
-
-def await_reason(brokers, queue, reason):
-    def attempt():
-        waiting = brokers.api(f"queues/%2F/{queue}")["waiting_for"]
-        assert (waiting or {}).get("reason") == reason
-        return waiting
-
-    return eventually(attempt)
 
 
 def test_a_queue_says_what_it_is_waiting_for(brokers, channel):

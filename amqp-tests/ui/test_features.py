@@ -309,3 +309,30 @@ def test_the_broker_accepts_the_suggested_policy_keys_and_stream_arguments(chann
         if key["name"] not in ("ha-params", "delayed-retry-type"):  # these need a second key
             api("PUT", "policies", vhost, "p", body={"pattern": "^none$", "definition": example(key)})
     declare_stream(channel, "", **{name: value for key in arguments for name, value in example(key).items()})
+
+
+@pytest.mark.parametrize("kind", ["quorum", "stream"])
+def test_a_topic_shows_its_partitions_with_their_workers_and_lag(screen, vhost, channel, kind):
+    group = {"x-stream-consumer-name": "billing", "x-stream-offset": "first"} if kind == "stream" else {}
+    channel.exchange_declare("orders", "x-consistent-hash", durable=True)
+    for index in range(2):
+        arguments = {"x-queue-type": kind} if group else {"x-queue-type": kind, "x-single-active-consumer": True}
+        channel.queue_declare(f"orders-{index}", durable=True, arguments=arguments)
+        channel.queue_bind(f"orders-{index}", "orders", "1")
+        for _ in range(3 + index):
+            channel.basic_publish("", f"orders-{index}", b"")
+    workers = []
+    for name in ["first", "second"]:
+        parameters = pika.ConnectionParameters(AMQP_HOST, int(AMQP_PORT), vhost, client_properties={"connection_name": name})
+        workers.append(pika.BlockingConnection(parameters).channel())
+        workers[-1].basic_qos(prefetch_count=1)
+    # The second worker comes first to its partition, because nothing is acknowledged here.
+    for index in range(2):
+        for worker in workers[index:] + workers[:index]:
+            worker.basic_consume(f"orders-{index}", lambda *_: None, arguments={**group, "x-partition-index": index})
+    screen.open("exchanges", vhost, "orders")
+    script = "return [...document.querySelectorAll('[aria-label=Partitions] tbody tr')].map((row) => row.innerText.split(/\\s+/))"
+    expected = [("orders-0", True, False, "1", "3"), ("orders-1", False, True, "1", "4")]
+    screen.until(lambda: [(row[0], "first" in row, "second" in row, *row[-2:]) for row in screen.run(script)] == expected)
+    for worker in workers:
+        worker.connection.close()

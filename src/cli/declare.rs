@@ -32,6 +32,8 @@ pub(crate) enum ObjectSpec {
         #[command(flatten)]
         options: DeclareOptions,
     },
+    /// A hash exchange with this name, and the partitions NAME-0, NAME-1, ... behind it
+    Partitions(Partitions),
     /// A binding from an exchange to a queue or another exchange
     Binding {
         #[command(flatten)]
@@ -129,6 +131,20 @@ pub(crate) struct DeclareOptions {
 }
 
 #[derive(Args, Debug)]
+pub(crate) struct Partitions {
+    name: String,
+    /// Number of partitions; changing it later moves keys, which can break their order once
+    #[arg(long, short = 'n', value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    count: u32,
+    /// Type of the partitions
+    #[arg(long = "type", value_name = "TYPE", default_value = "quorum", value_parser = ["classic", "quorum", "stream"])]
+    kind: String,
+    /// Argument of each partition as NAME=VALUE; VALUE is JSON or plain text
+    #[arg(long = "argument", short, value_name = "NAME=VALUE", value_parser = argument)]
+    arguments: Vec<(String, Value)>,
+}
+
+#[derive(Args, Debug)]
 pub(crate) struct Policy {
     name: String,
     /// Regular expression for the names of queues and exchanges
@@ -177,6 +193,7 @@ impl BindingArgs {
 pub(crate) fn run(VhostCommand { command, scope }: VhostCommand<ObjectSpec>) -> Result<(), CliError> {
     let node = scope.access.client()?;
     let is_dry_run = match &command {
+        ObjectSpec::Partitions(partitions) => return declare_partitions(&node, partitions, &scope),
         ObjectSpec::Policy(policy) | ObjectSpec::OperatorPolicy(policy) => Some(policy.dry_run),
         _ => None,
     };
@@ -195,6 +212,48 @@ pub(crate) fn run(VhostCommand { command, scope }: VhostCommand<ObjectSpec>) -> 
     let checked = if is_queue { node.get(&request.path).ok() } else { preview };
     let warnings = checked.iter().flat_map(|object| items(&object["warnings"]));
     warnings.for_each(|warning| print_warning(&printable(&cell_text(warning))));
+    Ok(())
+}
+
+/// The bindings come last, so that a refused argument leaves no topic with some of its partitions.
+fn declare_partitions(
+    node: &ApiClient,
+    partitions: &Partitions,
+    scope: &VhostAccess,
+) -> Result<(), CliError> {
+    let Partitions { name, count, kind, arguments } = partitions;
+    let exchange = scope.path("exchanges", name);
+    let bound = node.list(&format!("{exchange}/bindings/source")).unwrap_or_default().len();
+    if bound > *count as usize {
+        return Err(CliError::usage(format!(
+            "'{name}' has {bound} partitions; empty the last ones and delete them first"
+        )));
+    } else if (1..*count as usize).contains(&bound) {
+        print_warning("keys move to the new partitions, and can overtake their messages in the old ones");
+        scope.access.confirm(&format!("raise the number of partitions from {bound} to {count}"))?;
+    }
+    let mut arguments = Map::from_iter(arguments.iter().cloned());
+    arguments.insert("x-queue-type".to_owned(), json!(kind));
+    if kind != "stream" {
+        arguments.insert("x-single-active-consumer".to_owned(), json!(true));
+    }
+    node.create("PUT", &exchange, &json!({"type": "x-consistent-hash", "durable": true}))?;
+    let queues = || (0..*count).map(|index| format!("{name}-{index}"));
+    for queue in queues() {
+        node.create("PUT", &scope.path("queues", &queue), &json!({"durable": true, "arguments": arguments}))?;
+    }
+    for destination in queues() {
+        let binding = BindingArgs {
+            source: name.clone(),
+            destination,
+            key: "1".to_owned(),
+            destination_type: DestinationType::Queue,
+        };
+        node.create("POST", &binding.path(&scope.vhost), &json!({"routing_key": binding.key}))?;
+    }
+    let text =
+        format!("{} has the partitions {name}-0 to {name}-{}", scope.describe("exchange", name), count - 1);
+    print_result(&text, scope.access.output);
     Ok(())
 }
 
@@ -259,6 +318,7 @@ fn request(node: &ApiClient, object: ObjectSpec, scope: &VhostAccess) -> Result<
             });
             ApiRequest::declare(scope.path("exchanges", &name), body, &scope.describe("exchange", &name))
         }
+        ObjectSpec::Partitions(_) => unreachable!("partitions need several requests"),
         ObjectSpec::Binding { binding, arguments } => {
             let BindingArgs { source, destination, key, .. } = &binding;
             let body = json!({"routing_key": key, "arguments": Map::from_iter(arguments)});

@@ -71,7 +71,7 @@ impl ObjectKind {
             }
             Self::Consumers => {
                 "queue.vhost,queue.name,channel_details.user_provided_name,consumer_tag,messages_unacknowledged,\
-                 oldest_unacknowledged_age_ms,channel_details.name,ack_required,prefetch_count,active"
+                 oldest_unacknowledged_age_ms,channel_details.name,ack_required,prefetch_count,partition_index,active"
             }
             Self::Users => "name,tags,hashing_algorithm",
             Self::Vhosts => "name,description,tags,default_queue_type,messages",

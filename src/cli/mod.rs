@@ -86,6 +86,7 @@ pub(crate) enum ClientCommand {
     #[command(
         after_help = "Examples:\n  warren declare queue orders --type quorum --argument x-delivery-limit=5\n  \
         warren declare queue history --type stream --argument x-max-age=7D\n  \
+        warren declare partitions orders --count 6 --type stream\n  \
         warren declare exchange events topic\n  warren declare binding events orders --key 'order.#'\n  \
         warren declare user ann --password-stdin --tags monitoring\n  warren declare permissions ann '^ann' '.*' '.*'"
     )]

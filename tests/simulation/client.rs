@@ -210,9 +210,11 @@ impl Connection {
         self.request(&Encoder::method(90, 20), Purpose::Commit(commit, messages));
     }
 
-    pub(crate) fn consume(&mut self, place: Place, kind: QueueType, no_ack: bool, model: &mut Model) {
-        let no_ack = no_ack && kind != QueueType::Stream;
-        self.call(&wire::consume(&place.name(), &self.consumers.len().to_string(), kind, no_ack));
+    pub(crate) fn consume(&mut self, place: Place, no_ack: bool, model: &mut Model) {
+        let queue = model.spec_of(place);
+        let no_ack = no_ack && queue.kind != QueueType::Stream && queue.partition_index().is_none();
+        self.call(&wire::consume(&place.name(), &self.consumers.len().to_string(), &queue, no_ack));
+        model.subscribes(place, (self.number, self.consumers.len()), true);
         model.reads(place, self.number);
         let removal = no_ack.then(|| model.consumes_without_ack(place));
         let consuming_since = self.consuming_since(place).unwrap_or_else(crate::model::now);
@@ -226,19 +228,20 @@ impl Connection {
         active.next().map(|consumer| consumer.consuming_since)
     }
 
-    pub(crate) fn cancel(&mut self, place: Place) {
+    pub(crate) fn cancel(&mut self, place: Place, model: &mut Model) {
         let Some(tag) = self.consumers.iter().position(|known| known.place == place && known.is_active)
         else {
             return;
         };
         self.consumers[tag].is_active = false;
+        model.subscribes(place, (self.number, tag), false);
         self.request(&Encoder::method(60, 30).short(tag.to_string()).u8(0), Purpose::Cancel(tag));
     }
 
-    pub(crate) fn cancel_consumers_without_ack(&mut self) {
+    pub(crate) fn cancel_consumers_without_ack(&mut self, model: &mut Model) {
         let loses = |consumer: &&Consumer| consumer.is_active && consumer.removal.is_some();
         while let Some(place) = self.consumers.iter().find(loses).map(|consumer| consumer.place) {
-            self.cancel(place);
+            self.cancel(place, model);
         }
     }
 
@@ -406,16 +409,18 @@ impl Connection {
         };
         model.check(tag == self.last_tag + 1, || format!("the delivery tag {tag} follows {}", self.last_tag));
         self.last_tag = tag;
+        let no_ack = consumer.is_some_and(|consumer| self.consumers[consumer].removal.is_some());
         model.delivered(&Delivery {
             id,
             place,
             connection: self.number,
             consumer,
+            no_ack,
             is_redelivered,
             props,
             body,
         });
-        if consumer.is_some_and(|consumer| self.consumers[consumer].removal.is_some()) {
+        if no_ack {
             return model.settled(id, place, Settlement::Ack, self.number, None);
         }
         self.unsettled.insert(tag, (id, place, consumer, crate::model::now()));

@@ -5,13 +5,13 @@ use std::panic::AssertUnwindSafe;
 use futures_util::FutureExt;
 use serde_json::{Value, json};
 
-use crate::client::Connection;
 use crate::http::Request;
-use crate::machines::{self, FROM_FILE, Report, USER};
+use crate::machines::{FROM_FILE, Report, USER};
 use crate::model::{Place, WORK_MS, now};
 use crate::run::{Run, resolve};
 use crate::scenario::{ClientSpec, Fault, Feature, Op, QueueSpec, QueueType, Scenario};
-use crate::wire::{self, CHECKS, FOUND};
+use crate::wire::{CHECKS, FOUND};
+use crate::{machines, wire};
 
 /// A healthy broker that does not finish something in this time is stuck.
 const PATIENCE_MS: u64 = 120_000;
@@ -199,7 +199,9 @@ impl Run {
         self.await_answers().await?;
         let number = self.connect(OBSERVER);
         resolve(&mut self.connections[number], &mut self.model, usize::MAX, true);
-        self.connections.iter_mut().for_each(Connection::cancel_consumers_without_ack);
+        self.connections
+            .iter_mut()
+            .for_each(|connection| connection.cancel_consumers_without_ack(&mut self.model));
         self.await_answers().await?;
         self.close_all().await?;
         if !self.setup.is_rabbitmq {
@@ -265,10 +267,8 @@ impl Run {
         self.wait(1).await;
         self.model.drain_begins();
         let number = self.connect(OBSERVER);
-        let queues =
-            self.setup.queues.iter().enumerate().map(|(queue, spec)| (Place::Queue(queue), spec.kind));
-        for (place, kind) in queues.chain([(Place::Undeliverable, QueueType::Classic)]) {
-            self.connections[number].consume(place, kind, false, &mut self.model);
+        for place in (0..self.setup.queues.len()).map(Place::Queue).chain([Place::Undeliverable]) {
+            self.connections[number].consume(place, false, &mut self.model);
         }
         self.connections[number].acknowledge_everything();
         self.wait(self.model.longest_wait_ms()).await;

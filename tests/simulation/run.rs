@@ -12,13 +12,14 @@ use tokio::time::sleep;
 use crate::client::Connection;
 use crate::codec::Encoder;
 use crate::faults::Faults;
-use crate::http::{self, Request};
+use crate::http::Request;
 use crate::machines::Machines;
 use crate::model::{ChangeId, Fact, Model, Origin, Place, Sent};
 use crate::scenario::{
     ClientId, ClientSpec, Exchange, Feature, JobAction, NodeId, Op, Publish, QueueId, Setup, Target,
 };
-use crate::wire::{self, queue_name};
+use crate::wire::queue_name;
+use crate::{http, wire};
 
 type Response = Option<(u16, Value)>;
 
@@ -216,10 +217,9 @@ impl Run {
                 }
             }
             Op::Consume { client, queue, no_ack } => {
-                let spec = &self.setup.queues[queue];
-                let (kind, is_auto_delete) = (spec.kind, spec.has(Feature::AutoDelete));
+                let is_auto_delete = self.setup.queues[queue].has(Feature::AutoDelete);
                 let (connection, model) = self.client(client);
-                connection.consume(Place::Queue(queue), kind, no_ack, model);
+                connection.consume(Place::Queue(queue), no_ack, model);
                 if is_auto_delete {
                     connection.may_cause(model.deletes(queue, Origin::LastConsumer));
                 }
@@ -234,7 +234,10 @@ impl Run {
                 connection.violate(how, model);
                 self.clients[client] = None;
             }
-            Op::Cancel { client, queue } => self.client(client).0.cancel(Place::Queue(queue)),
+            Op::Cancel { client, queue } => {
+                let (connection, model) = self.client(client);
+                connection.cancel(Place::Queue(queue), model);
+            }
             Op::Get { client, queue } if self.setup.queues[queue].supports_get() => {
                 let (connection, model) = self.client(client);
                 connection.get(Place::Queue(queue), model);

@@ -123,6 +123,12 @@ pub(crate) enum Feature {
     /// A group may have many unacknowledged messages at its consumer.
     WideGroups,
     Tenants,
+    /// Deliveries per second, and the burst.
+    Rate(i32, i32),
+    TenantRate(i32, i32),
+    MaxUnacked(i32),
+    /// Not an argument of the queue: its consumers have this `x-partition-index`.
+    Partition(i32),
     /// Only in a policy: migrates a classic queue to a replicated one.
     Replicated,
 }
@@ -426,6 +432,12 @@ impl QueueSpec {
     pub(crate) fn supports_get(&self) -> bool {
         self.kind == QueueType::Classic
             || self.kind == QueueType::Quorum && !self.has(Feature::SingleActiveConsumer)
+    }
+
+    pub(crate) fn partition_index(&self) -> Option<i32> {
+        self.features
+            .iter()
+            .find_map(|feature| if let Feature::Partition(index) = feature { Some(*index) } else { None })
     }
 
     pub(crate) fn dead_letter_target(&self) -> Option<QueueId> {

@@ -86,9 +86,11 @@ pub(crate) fn bind(queue: QueueId, exchange: Exchange, is_bound: bool) -> Encode
     if is_bound { method.u8(0) } else { method }.table(&Table::new())
 }
 
-pub(crate) fn consume(name: &str, tag: &str, kind: QueueType, no_ack: bool) -> Encoder {
-    let arguments =
-        Vec::from_iter((kind == QueueType::Stream).then(|| ("x-stream-offset".to_owned(), "first".into())));
+pub(crate) fn consume(name: &str, tag: &str, queue: &QueueSpec, no_ack: bool) -> Encoder {
+    let mut arguments = Vec::from_iter(
+        (queue.kind == QueueType::Stream).then(|| ("x-stream-offset".to_owned(), "first".into())),
+    );
+    arguments.extend(queue.partition_index().map(|index| ("x-partition-index".to_owned(), index.into())));
     Encoder::method(60, 20).u16(0).short(name).short(tag).u8(u8::from(no_ack) << 1).table(&arguments)
 }
 
@@ -111,7 +113,7 @@ fn settings(feature: Feature) -> Vec<(&'static str, Value)> {
             ]
         }
         Feature::DeadLetterKeyBytes(bytes) => one("dead-letter-routing-key", (&"k".repeat(bytes)).into()),
-        Feature::AutoDelete => Vec::new(),
+        Feature::AutoDelete | Feature::Partition(_) => Vec::new(),
         Feature::AtLeastOnce => one("dead-letter-strategy", "at-least-once".into()),
         Feature::MaxLength(length) => one("max-length", length.into()),
         Feature::RejectPublish => one("overflow", "reject-publish".into()),
@@ -130,6 +132,13 @@ fn settings(feature: Feature) -> Vec<(&'static str, Value)> {
         Feature::Groups => one("message-group-header", "key".into()),
         Feature::WideGroups => one("message-group-max-unacked", 100.into()),
         Feature::Tenants => one("tenant-header", "tenant".into()),
+        Feature::Rate(count, burst) => {
+            vec![("delivery-rate", count.into()), ("delivery-burst", burst.into())]
+        }
+        Feature::TenantRate(count, burst) => {
+            vec![("tenant-delivery-rate", count.into()), ("delivery-burst", burst.into())]
+        }
+        Feature::MaxUnacked(count) => one("max-unacked", count.into()),
         Feature::Replicated => one("ha-mode", "all".into()),
     }
 }

@@ -5,6 +5,7 @@ use axum::routing::get;
 use serde::{Serialize, Serializer};
 
 use super::common::{Object, Table};
+use crate::broker::arguments::{PARTITION_INDEX, integer};
 use crate::management::http::{Api, ApiResult, ListQuery, ListScope};
 use crate::node::ConsumerInfo;
 
@@ -59,6 +60,8 @@ impl Serialize for ConsumerRow {
         object.field("exclusive", details.exclusive)?;
         object.field("messages_unacknowledged", details.unacked)?;
         object.field("oldest_unacknowledged_age_ms", details.oldest_unacked_age_ms)?;
+        object
+            .optional("partition_index", details.arguments.inner().get(PARTITION_INDEX).and_then(integer))?;
         object.field("prefetch_count", details.prefetch)?;
         object.field("queue", QueueName { name: &details.queue, vhost: &details.vhost })?;
         object.end()

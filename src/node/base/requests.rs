@@ -321,6 +321,8 @@ pub(crate) enum ConsumeError {
     Exclusive,
     /// The stream cannot store the offset of another named consumer.
     TooManyNames,
+    /// The consumer and its peers disagree about `x-partition-index`.
+    OtherPartition,
     /// The queue has stopped.
     Stopped,
 }

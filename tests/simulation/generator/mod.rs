@@ -83,6 +83,8 @@ fn new_generator(seed: u64, nodes_max: usize) -> Generator {
             log_segments_max: random.pick(&[2, 4, 16]),
             messages_bytes: if swarm.is_on("little memory") {
                 4 << 10
+            } else if swarm.is_on("quiet tenant") {
+                4 << 20
             } else {
                 random.pick(&[4 << 10, 64 << 10, 4 << 20])
             },
@@ -152,7 +154,7 @@ impl Generator {
         self.setup.exchanges =
             exchanges.into_iter().filter(|(name, _)| self.swarm.is_on(name)).map(|on| on.1).collect();
         let needs_several =
-            ["dead letters", "jobs", "shovels"].into_iter().any(|name| self.swarm.is_on(name));
+            ["dead letters", "jobs", "shovels", "partitions"].into_iter().any(|name| self.swarm.is_on(name));
         let queues = self.random.pick(if needs_several { &[2, 2, 3, 3, 4] } else { &[1, 1, 2, 2, 4] });
         self.setup.queues = (0..queues).map(|queue| self.queue_spec(queue, queues)).collect();
         for _ in 0..self.random.pick(&[1, 2, 3, 3, 4]) {
@@ -197,8 +199,15 @@ impl Generator {
                 features.push(Feature::WideGroups);
             }
             features.extend(has_target.then_some(Feature::DeadLetterTo(target)));
-            features
-                .extend(self.swarm.sometimes("single active", 2).then_some(Feature::SingleActiveConsumer));
+            let has_rate = features.iter().any(|feature| matches!(feature, Feature::Rate(..)));
+            if features.contains(&Feature::Tenants) && !has_rate && self.swarm.sometimes("tenant rates", 2) {
+                features.push(Feature::TenantRate(self.random.pick(&[100, 500]), self.random.pick(&[1, 20])));
+            }
+            if self.swarm.sometimes("partitions", 1) {
+                features.extend([Feature::SingleActiveConsumer, Feature::Partition(queue as i32)]);
+            } else if self.swarm.sometimes("single active", 2) {
+                features.push(Feature::SingleActiveConsumer);
+            }
             if kind == QueueType::Quorum && has_target && self.swarm.sometimes("at least once", 3) {
                 features.extend([Feature::AtLeastOnce, Feature::RejectPublish]);
             } else if self.swarm.sometimes("reject-publish", 2) {
@@ -225,6 +234,8 @@ impl Generator {
             ("retry delay", Feature::RetryDelayMs(self.random.pick(&[1, 200, 1500]))),
             ("groups", Feature::Groups),
             ("tenants", Feature::Tenants),
+            ("rates", Feature::Rate(self.random.pick(&[100, 500]), self.random.pick(&[1, 20]))),
+            ("max unacked", Feature::MaxUnacked(self.random.pick(&[1, 2, 30]))),
         ];
         all.into_iter()
             .filter(|(name, _)| self.swarm.sometimes(name, 2))

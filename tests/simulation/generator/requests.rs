@@ -1,6 +1,7 @@
 //! The requests of clients and operators.
 
 use super::{Generator, edges};
+use crate::model::WORK_MS;
 use crate::scenario::{
     ClientId, DAY_MS, Fault, Feature, JobAction, Op, Publish, QueueId, QueueType, Settlement, Target,
     Violation,
@@ -12,7 +13,7 @@ const LISTS: [&str; 8] =
     ["overview", "queues", "exchanges", "connections", "channels", "consumers", "nodes", "definitions"];
 
 /// The switches of requests beyond publishing, consuming and acknowledging.
-pub(super) const CLIENT_REQUESTS: [&str; 15] = [
+pub(super) const CLIENT_REQUESTS: [&str; 17] = [
     "backlog",
     "requeue",
     "reject",
@@ -28,6 +29,8 @@ pub(super) const CLIENT_REQUESTS: [&str; 15] = [
     "half messages",
     "delays",
     "catch up",
+    "workers",
+    "quiet tenant",
 ];
 pub(super) const ADMIN_REQUESTS: [&str; 11] = [
     "delete",
@@ -181,6 +184,8 @@ impl Generator {
                 ops.extend([ack, Op::EndTransaction { client, commits: true }, self.wait()]);
                 ops
             }
+            "workers" => self.workers(),
+            "quiet tenant" => self.quiet_tenant(),
             "races" => self.race(),
             // A consumer is hardest to stop while messages arrive, and can only settle what it has.
             "violations" | "disconnect" | "cancel" | "reject" | "requeue" if self.random.one_in(2) => {
@@ -237,7 +242,7 @@ impl Generator {
                 false => self.random.pick(&[0, 1, 80, 1000, 4000]),
             },
             key: self.random.below(3) as u8,
-            tenant: self.random.below(2) as u8,
+            tenant: self.random.below(if self.swarm.is_on("many tenants") { 5 } else { 2 }) as u8,
             identity,
         };
         *self.last_publish.insert(publish)
@@ -291,6 +296,48 @@ impl Generator {
         let mut ops = vec![backlog, Op::AwaitAnswers, Op::Consume { client, queue, no_ack: false }];
         ops.extend([Op::AwaitAnswers, Op::Wait { ms: self.random.pick(&[5, 200, 200]) }]);
         (client, queue, ops)
+    }
+
+    /// Workers join all queues one after the other while messages flow, and later all queues get more.
+    fn workers(&mut self) -> Vec<Op> {
+        let (queues, clients, mut ops) =
+            (0..self.setup.queues.len(), 0..self.setup.clients.len(), Vec::new());
+        let traffic = |generator: &mut Self| {
+            let publishes = queues
+                .clone()
+                .map(|queue| Op::Publish(Publish { count: 1, ..generator.direct_publish(queue) }));
+            let acks = clients.clone().map(|client| Op::Settle {
+                client,
+                skip: 0,
+                count: usize::MAX,
+                how: Settlement::Ack,
+            });
+            publishes.chain(acks).chain([Op::Wait { ms: 100 }]).collect::<Vec<_>>()
+        };
+        for client in clients.clone().take(1 + self.index(4)) {
+            for queue in queues.clone() {
+                ops.extend([Op::Cancel { client, queue }, Op::Consume { client, queue, no_ack: false }]);
+                self.consumers.push((client, queue));
+            }
+            ops.extend(traffic(self));
+        }
+        ops.push(Op::Wait { ms: WORK_MS });
+        [ops, traffic(self), traffic(self)].concat()
+    }
+
+    /// A new tenant publishes behind the backlogs of others, and then a consumer starts.
+    fn quiet_tenant(&mut self) -> Vec<Op> {
+        let (queue, client) = (self.queue(), self.index(self.setup.clients.len()));
+        let tenants = (0..=self.random.below(5) as u8)
+            .map(|tenant| (tenant, 5))
+            .chain([(5 + self.random.below(200) as u8, 1)]);
+        let publish = |(tenant, count)| {
+            Op::Publish(Publish { tenant, count, body_bytes: 16, ..self.direct_publish(queue) })
+        };
+        let mut ops: Vec<_> = tenants.map(publish).collect();
+        ops.extend([Op::AwaitAnswers, Op::Wait { ms: 2 }, Op::Consume { client, queue, no_ack: false }]);
+        self.consumers.push((client, queue));
+        ops
     }
 
     /// A consumer with transactions publishes to the next queue in the same commit that settles its jobs.
@@ -376,8 +423,12 @@ impl Generator {
                 Op::Job { node, action, from, to, key_bytes: self.random.pick(&edges::NAME_BYTES) }
             }
             "retry undeliverable" => Op::RetryUndeliverable { node },
-            // Shovels in a circle would never rest.
-            "shovels" if queue < other && !is_stream => Op::Shovel { node, from: queue, to: other, is_on },
+            // Shovels in a circle would never rest. Workers of a partition are refused beside a shovel, which has no index.
+            "shovels"
+                if queue < other && !is_stream && self.setup.queues[queue].partition_index().is_none() =>
+            {
+                Op::Shovel { node, from: queue, to: other, is_on }
+            }
             "lists" => Op::Look { node, path: self.random.pick(&LISTS).to_owned() },
             "edges" => return (0..3).flat_map(|_| edges::requests(&mut self.random, node)).collect(),
             _ => return Vec::new(),

@@ -57,7 +57,13 @@ const FAULT_SUBJECTS: [FaultSubject; 16] = [
 
 /// With the faults that their code has to handle. Half of the seeds take one of these, the others any. Requests are in an
 /// order in which each gives the next one something to work on.
-const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 16] = [
+const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 19] = [
+    (
+        &["rates", "tenants", "tenant rates", "max unacked", "catch up", "many consumers", "requeue"],
+        &[NEW_LEADERS, FAILOVERS],
+    ),
+    (&["partitions", "workers", "cancel", "disconnect", "workers"], &[NONE, NEW_LEADERS]),
+    (&["tenants", "many tenants", "quiet tenant", "crowds", "requeue"], &[NONE, CRASHES, FAILOVERS]),
     (&["groups", "tenants", "slow consumers", "many consumers", "crowds", "requeue"], &[NEW_LEADERS]),
     (
         &[

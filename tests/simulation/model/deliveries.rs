@@ -16,13 +16,14 @@ pub(crate) struct Delivery {
     pub(crate) connection: usize,
     /// `None` for `basic.get`.
     pub(crate) consumer: Option<usize>,
+    pub(crate) no_ack: bool,
     pub(crate) is_redelivered: bool,
     pub(crate) props: Props,
     pub(crate) body: Vec<u8>,
 }
 
 /// A consumer: its connection and its tag.
-type ConsumerId = (usize, Option<usize>);
+pub(super) type ConsumerId = (usize, Option<usize>);
 
 /// Messages that must stay in order: the receiver and its queue, the publisher and its target, the key and the tenant.
 type Lane = (ConsumerId, QueueId, usize, String, Option<u8>, Option<u8>);
@@ -51,9 +52,9 @@ impl Seen {
     }
 }
 
-type Rule = Result<(), String>;
+pub(super) type Rule = Result<(), String>;
 
-fn require(holds: bool, problem: impl FnOnce() -> String) -> Rule {
+pub(super) fn require(holds: bool, problem: impl FnOnce() -> String) -> Rule {
     if holds { Ok(()) } else { Err(problem()) }
 }
 
@@ -114,6 +115,7 @@ impl Model {
             self.check_offset(delivery, queue)?;
         }
         self.check_removal(delivery, queue)?;
+        self.check_sharing(delivery, queue)?;
         // The other rules need to know which copy this is.
         if is_dead_letter || self.has_transfers(queue) {
             return Ok(());
@@ -314,7 +316,7 @@ impl Model {
         })
     }
 
-    fn holder_of(&self, copy: &super::Copy) -> Option<usize> {
+    pub(super) fn holder_of(&self, copy: &super::Copy) -> Option<usize> {
         copy.holder.filter(|holder| !self.may_be_leaving(*holder))
     }
 

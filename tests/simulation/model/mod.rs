@@ -4,6 +4,7 @@
 //! - `history`: what may have been true when: queues, bindings, policies, faults
 //! - `routes`: the queues that a message may or must have reached
 //! - `deliveries`: rules for each delivery: content, place, time, order, duplicates
+//! - `sharing`: rates, the workers of partitions, and the turns of tenants
 //! - `transactions`: a commit takes effect as a whole
 //! - `conservation`: at the end, each confirmed message is consumed, or gone for a reason that the documents name
 //!
@@ -13,6 +14,7 @@ mod conservation;
 mod deliveries;
 mod history;
 mod routes;
+mod sharing;
 mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +25,7 @@ use history::{History, Rejection};
 use transactions::Commit;
 pub(crate) use transactions::CommitId;
 
-use crate::scenario::{DAY_MS, Exchange, Feature, Publish, QueueId, Settlement, Setup, Target};
+use crate::scenario::{DAY_MS, Exchange, Feature, Publish, QueueId, QueueSpec, Settlement, Setup, Target};
 use crate::wire;
 
 /// Index into the list of all published messages.
@@ -116,6 +118,7 @@ pub(crate) struct Model {
     /// Earlier messages are not published again.
     repeated_below: MessageId,
     deliveries: deliveries::Seen,
+    shares: BTreeMap<QueueId, sharing::Shares>,
     /// Whether connections have ended in order, so that the broker has read all that they have sent.
     ended: BTreeMap<usize, bool>,
     /// When a connection has first asked for messages of a queue.
@@ -165,6 +168,7 @@ impl Model {
             ended,
             readers,
             leaving,
+            shares: BTreeMap::new(),
             asking: BTreeMap::new(),
             commits: Vec::new(),
             repeated_below: 0,
@@ -172,6 +176,10 @@ impl Model {
             severity: Severity::None,
             problem,
         }
+    }
+
+    pub(crate) fn spec_of(&self, place: Place) -> QueueSpec {
+        if let Place::Queue(queue) = place { self.setup.queues[queue].clone() } else { QueueSpec::default() }
     }
 
     pub(crate) fn problem(&self) -> Option<&str> {
@@ -511,6 +519,7 @@ impl Model {
     /// A connection is about to end, so its messages may go to others.
     pub(crate) fn releases(&mut self, connection: usize) {
         self.leaving.insert(connection);
+        self.shares.values_mut().for_each(|shares| shares.remove_workers(connection));
         let copies = self.messages.iter_mut().flat_map(|message| message.copies.values_mut());
         copies.filter(|copy| copy.holder == Some(connection)).for_each(|copy| copy.holder = None);
     }

@@ -232,11 +232,13 @@ impl ClusterStatistics {
     }
 
     fn consumer_info(&self, details: ConsumerDetails, queue: Option<&QueueInfo>) -> ConsumerInfo {
-        let only = queue.and_then(|queue| queue.stats.as_ref()?.consumers.active);
+        let peers = queue.and_then(|queue| Some(&queue.stats.as_ref()?.consumers));
         let own_ms =
             details.timeout_ms.or_else(|| queue.and_then(|queue| queue.entry.settings.consumer_timeout_ms));
         ConsumerInfo {
-            active: only.is_none_or(|only| only == details.id),
+            active: peers.is_none_or(|it| {
+                it.active.is_none_or(|only| only == details.id) && !it.standby.contains(&details.id)
+            }),
             timeout_ms: own_ms.unwrap_or_else(|| self.shared.live_config.load().limits.consumer_timeout_ms),
             details,
         }

@@ -31,6 +31,8 @@ const LOOP_MEMORY_MS: u64 = 60_000;
 pub(super) const SAMPLES: usize = 4;
 const GROWTH_MIN: u64 = 20;
 const WAIT_MS_MIN: u64 = 3000;
+/// The backlog of a queue with a rate limit is reported if it reaches a limit within this time.
+const PEAK_MS_MAX: u64 = 60 * 60_000;
 /// Estimated disk space for a message besides its body.
 const OVERHEAD_BYTES: u64 = 100;
 /// Frameworks and people use these words for queues in which failed messages wait for a human.
@@ -103,7 +105,12 @@ fn stuck_consumer(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report
     let pause_ms_max = slowest.usual_pause_ms.map_or(first_job_ms, |usual_ms| usual_ms * PAUSE_FACTOR);
     let blocks_others = matches!(
         obstacles.waiting_for,
-        Some(WaitReason::Prefetch { .. } | WaitReason::SlowClient { .. } | WaitReason::MessageGroups { .. })
+        Some(
+            WaitReason::Prefetch { .. }
+                | WaitReason::SlowClient { .. }
+                | WaitReason::MaxUnacked { .. }
+                | WaitReason::MessageGroups { .. }
+        )
     );
     if slowest.pause_ms < pause_ms_max || slowest.overtaken_by < OVERTAKEN_MIN && !blocks_others {
         return None;
@@ -203,7 +210,16 @@ fn growing_backlog(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
     let waited_ms = survey.now_ms.saturating_sub(stats.head.oldest_ms?);
     let is_large = growth.now.ready >= growth.first.ready + GROWTH_MIN && waited_ms >= WAIT_MS_MIN;
     let is_overrun = is_full(&growth.now) && stats.consumers.count > 0 && growth.now.ready >= GROWTH_MIN;
-    if samples.len() < SAMPLES || !samples.windows(2).all(is_worse) || !is_large && !is_overrun {
+    // A rate limit exists to let a backlog grow during a peak.
+    let reason = surveyed.obstacles().and_then(|it| it.waiting_for.as_ref());
+    let is_planned = matches!(reason, Some(WaitReason::Rate { .. } | WaitReason::TenantRate { .. }))
+        && growth
+            .times_left_ms(entry, &survey.node.resources)
+            .into_iter()
+            .flatten()
+            .all(|ms| ms > PEAK_MS_MAX);
+    if is_planned || samples.len() < SAMPLES || !samples.windows(2).all(is_worse) || !is_large && !is_overrun
+    {
         return None;
     }
     report.add(FindingKind::GrowingBacklog, queue(entry), "", || {
@@ -211,7 +227,7 @@ fn growing_backlog(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
             (growth.now.entered.saturating_sub(growth.first.entered), stats.consumers.count);
         let left = entered.saturating_sub(growth.now.ready.saturating_sub(growth.first.ready));
         let needed = (entered * u64::from(consumers)).div_ceil(left.max(1)).saturating_sub(consumers.into());
-        let remedy = match surveyed.obstacles().and_then(|it| it.waiting_for.as_ref()) {
+        let remedy = match reason {
             Some(WaitReason::Paused) => "The queue is paused. Resume it, or stop its publishers.".to_owned(),
             Some(WaitReason::NoConsumers { .. }) => {
                 "Find out why these messages arrive, or add a consumer.".to_owned()
@@ -265,8 +281,8 @@ impl Growth {
         self.now.at_ms - self.first.at_ms
     }
 
-    /// Says which limit the backlog reaches first, and when. The sentence begins with a space, or is empty.
-    fn forecast(&self, entry: &QueueEntry, resources: &ResourceStats) -> String {
+    /// Returns the times until the backlog reaches its length limit, and until it fills the disk.
+    fn times_left_ms(&self, entry: &QueueEntry, resources: &ResourceStats) -> [Option<u64>; 2] {
         let (now, settings) = (&self.now, &entry.settings);
         let (more, more_bytes) =
             (now.ready.saturating_sub(self.first.ready), now.bytes.saturating_sub(self.first.bytes));
@@ -281,7 +297,12 @@ impl Growth {
             time_ms(settings.max_length_bytes.map(|limit| limit.saturating_sub(now.bytes)), more_bytes),
         ];
         let disk_bytes = resources.disk_free_bytes.saturating_sub(resources.disk_free_limit_bytes);
-        let disk_ms = time_ms(Some(disk_bytes), more_bytes + more * OVERHEAD_BYTES);
+        [of_queue.into_iter().flatten().min(), time_ms(Some(disk_bytes), more_bytes + more * OVERHEAD_BYTES)]
+    }
+
+    /// Says which limit the backlog reaches first, and when. The sentence begins with a space, or is empty.
+    fn forecast(&self, entry: &QueueEntry, resources: &ResourceStats) -> String {
+        let ([length_ms, disk_ms], settings) = (self.times_left_ms(entry, resources), &entry.settings);
         let effect = match settings.overflow {
             Overflow::DropHead if settings.dead_letter_exchange.is_some() => {
                 "dead-letters its oldest messages"
@@ -289,10 +310,7 @@ impl Growth {
             Overflow::DropHead => "drops its oldest messages",
             Overflow::RejectPublish | Overflow::RejectPublishDlx => "refuses new messages",
         };
-        match (
-            of_queue.into_iter().flatten().min().filter(|ms| disk_ms.is_none_or(|disk_ms| *ms <= disk_ms)),
-            disk_ms,
-        ) {
+        match (length_ms.filter(|ms| disk_ms.is_none_or(|disk_ms| *ms <= disk_ms)), disk_ms) {
             (Some(0), _) => format!(" The queue is at its length limit, and {effect}."),
             (Some(ms), _) => {
                 format!(" In about {} the queue reaches its length limit, and {effect}.", duration(ms))

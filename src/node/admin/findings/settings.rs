@@ -1,5 +1,9 @@
 //! Findings about settings without effect, and about expensive habits of clients.
 
+use std::time::Duration;
+
+use warren_machine::time::thread_cpu_time;
+
 use super::report::{Advice, Object, Report, command, consumer_name, queue};
 use super::survey::Survey;
 use super::{FindingKind, ObjectType};
@@ -12,6 +16,9 @@ use crate::node::base::statistics::episodes::Habit;
 const HABIT_MS_MIN: u64 = 20_000;
 const HABIT_COUNT_MIN: u64 = 20;
 const HABIT_INTERVAL_MS_MAX: u64 = 2000;
+
+/// Limit for matching the unused policies of a vhost with its queues.
+const MATCH_TIME_MAX: Duration = Duration::from_millis(10);
 
 const REDECLARE: &str = "Correct the application or the policy. The arguments of an existing object change only if it \
                          is deleted and declared again; a policy can set most of them at once.";
@@ -44,7 +51,8 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
                 ineffective(report, object, &setting, REDECLARE, "exchanges");
             }
         }
-        for (policy, setting) in topology.ineffective_policies(&vhost) {
+        let end = thread_cpu_time() + MATCH_TIME_MAX;
+        for (policy, setting) in topology.ineffective_policies(&vhost, || thread_cpu_time() < end) {
             let object = (ObjectType::Policy, Some(&*vhost), &*policy.name);
             ineffective(report, object, &setting, "Correct the policy, or delete it.", "policies");
         }

@@ -102,6 +102,26 @@ fn describe(reason: &WaitReason, queue: &QueueInfo) -> (String, &'static str) {
                 .to_owned(),
             "Wait. If nothing moves, start the node that had the queue.",
         ),
+        WaitReason::Handover => (
+            "The partition has a new worker, but the previous one has not settled its messages yet."
+                .to_owned(),
+            "Wait, or close the channel of the previous worker.",
+        ),
+        WaitReason::Rate { limit, period_ms, drained_in_ms } => (
+            format!("The queue delivers at most {}", rate(*limit, *period_ms, *drained_in_ms)),
+            "Wait, or raise delivery-rate. More consumers do not help.",
+        ),
+        WaitReason::TenantRate { limit, period_ms, drained_in_ms } => (
+            format!("Each tenant gets at most {}", rate(*limit, *period_ms, *drained_in_ms)),
+            "Wait, or raise tenant-delivery-rate. More consumers do not help.",
+        ),
+        WaitReason::MaxUnacked { limit } => (
+            format!(
+                "The consumers have {}, the limit of the queue.",
+                count(*limit, "unacknowledged message")
+            ),
+            "Raise max-unacked, or make the consumers faster.",
+        ),
         WaitReason::TenantMaxUnacked { limit } => (
             format!(
                 "Each tenant with ready messages has {}, its limit.",
@@ -135,4 +155,9 @@ fn describe(reason: &WaitReason, queue: &QueueInfo) -> (String, &'static str) {
             "Check this client and its network. With a prefetch count, other consumers get its share.",
         ),
     }
+}
+
+fn rate(limit: u64, period_ms: u64, drained_in_ms: u64) -> String {
+    let (limit, period, drained_in) = (messages(limit), duration(period_ms), duration(drained_in_ms));
+    format!("{limit} in {period}. At this rate the backlog is gone in {drained_in}.")
 }

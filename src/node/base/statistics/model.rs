@@ -219,6 +219,9 @@ pub struct QueueConsumers {
     /// The consumer that receives messages, if the queue has a single active consumer.
     #[serde(rename = "active_consumer", skip_serializing_if = "is_default")]
     pub active: Option<ConsumerId>,
+    /// The named consumers of a stream that wait behind others.
+    #[serde(rename = "standby_consumers", skip_serializing_if = "Vec::is_empty")]
+    pub standby: Vec<ConsumerId>,
     /// Fraction of time in which consumers could receive messages immediately.
     #[serde(rename = "consumer_capacity", skip_serializing_if = "is_default")]
     pub capacity: f32,

@@ -11,7 +11,9 @@ use super::declare::{generate_name, unimplemented};
 use super::release::channel_consumers;
 use super::session::Session;
 use super::timeouts::{ack_timed_out, ack_timeout_ms, queue_ack_timeout_ms};
-use crate::broker::arguments::{QueueType, StreamConsumer, StreamStart, describe_object, integer, type_name};
+use crate::broker::arguments::{
+    PARTITION_INDEX, Partition, QueueType, StreamConsumer, StreamStart, describe_object, integer, type_name,
+};
 use crate::broker::channel::consumers::ChannelConsumer;
 use crate::broker::channel::unacked::DeliverySource;
 use crate::broker::ids::{Home, TargetQueue};
@@ -104,7 +106,7 @@ impl Session {
         let (bytes, bytes_max) = (consumer_bytes(&consume.arguments), self.context.shared.vhost_bytes_max());
         self.context.shared.connections.registry.check_consumer(&entry.vhost, bytes, bytes_max)?;
         let timeout_ms = consumer_timeout(&consume.arguments, &entry)?;
-        let spec = self.consumer_spec(number, &consume, &entry)?;
+        let spec = self.consumer_spec(number, &consume, &tag, &entry)?;
         let (id, window_bytes) = (spec.id, spec.window_bytes);
         let is_named = spec.stream.as_ref().is_some_and(|stream| stream.name.is_some());
         let initial_timeout_ms = ack_timeout_ms(
@@ -145,6 +147,7 @@ impl Session {
         &mut self,
         number: u16,
         consume: &basic::Consume,
+        tag: &str,
         entry: &QueueEntry,
     ) -> Result<ConsumerSpec, AmqpError> {
         let priority = priority(&consume.arguments, entry)?;
@@ -152,6 +155,10 @@ impl Session {
         check_global_limit(entry, is_limited)?;
         let stream =
             entry.settings.is_stream().then(|| self.stream_consumer(number, consume, entry)).transpose()?;
+        let is_one_active =
+            stream.as_ref().map_or(entry.settings.single_active_consumer, |it| it.name.is_some());
+        let queue = describe_object("queue", &entry.name, &entry.vhost);
+        Partition::check(&consume.arguments, is_one_active, consume.no_ack, &queue)?;
         let window = self.context.shared.config.limits.outbox_bytes / (self.consumers.len() + 1);
         let (id, connection) = (self.context.shared.next_id(), self.context.link.id);
         let channel = self.context.channel(number)?;
@@ -167,6 +174,7 @@ impl Session {
             is_recovered: false,
             was_active: false,
             stream,
+            partition: Partition::read(&consume.arguments, connection, tag),
         })
     }
 
@@ -363,6 +371,11 @@ fn consume_error(reason: ConsumeError, entry: &QueueEntry) -> AmqpError {
         ConsumeError::TooManyNames => {
             invalid_argument("x-stream-consumer-name", entry, "too many stored offsets; delete unused ones")
         }
+        ConsumeError::OtherPartition => invalid_argument(
+            PARTITION_INDEX,
+            entry,
+            "the other consumers have another index; give all of them the same one, or none",
+        ),
         ConsumeError::Exclusive => {
             let text = format!("queue '{}' in vhost '{}' in exclusive use", entry.name, entry.vhost);
             AmqpError::channel(ReplyCode::AccessRefused, text)

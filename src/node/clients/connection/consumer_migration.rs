@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use super::session::Session;
+use crate::broker::arguments::Partition;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ConsumerId, ConsumerSpec};
 use crate::broker::topology::QueueEntry;
@@ -71,6 +72,11 @@ impl Session {
             is_recovered: false,
             was_active: false,
             stream: None,
+            partition: Partition::read(
+                &record.arguments,
+                self.context.link.id,
+                &String::from_utf8_lossy(&record.tag),
+            ),
         });
         let target = successor.target();
         let result = self.context.shared.consume(target, spec, &self.context.link).await;

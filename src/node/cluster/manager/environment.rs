@@ -48,6 +48,8 @@ pub(crate) trait Environment: Send + Sync + 'static {
     fn is_rescuing(&self) -> impl Future<Output = bool> + Send;
     /// Returns the most replicas that a queue of the group asks for; 0 if none does.
     fn requested_replicas(&self, group: GroupId) -> usize;
+    /// Returns for each topic the groups of its partitions.
+    fn groups_of_partitions(&self) -> Vec<Vec<GroupId>>;
     /// Returns all replicated queues.
     fn replicated_queues(&self) -> Vec<QueueOverview>;
     /// Returns the state of all groups, as seen by this node, sorted by group ID.

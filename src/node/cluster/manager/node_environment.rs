@@ -204,6 +204,10 @@ impl Environment for NodeEnvironment {
         rescue::is_unfinished(&self.shared, &self.cluster).await
     }
 
+    fn groups_of_partitions(&self) -> Vec<Vec<GroupId>> {
+        self.shared.topology().groups_of_partitions()
+    }
+
     fn requested_replicas(&self, group: GroupId) -> usize {
         self.shared.topology().requested_replicas(group)
     }

@@ -141,7 +141,12 @@ impl<E: Environment> Manager<E> {
             (node, NodeView { is_up: report.is_some(), intent, placement: known.placement, syncs_in_time })
         });
         let groups = self.merged_groups(reports);
-        ClusterView { nodes: nodes.collect(), next_node, groups }
+        ClusterView {
+            nodes: nodes.collect(),
+            next_node,
+            groups,
+            topics: self.local.environment.groups_of_partitions(),
+        }
     }
 
     async fn execute(self: &Arc<Self>, step: &PlanStep) {

@@ -371,6 +371,9 @@ impl Shard {
         if !slot.queue.may_consume(spec.exclusive) {
             return Err(ConsumeError::Exclusive);
         }
+        if !slot.queue.fits_partition(&spec) {
+            return Err(ConsumeError::OtherPartition);
+        }
         let name = spec.stream.as_ref().and_then(|stream| stream.name.as_deref());
         if name.is_some_and(|name| !slot.queue.accepts_consumer_name(name)) {
             return Err(ConsumeError::TooManyNames);

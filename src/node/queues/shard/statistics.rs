@@ -58,6 +58,7 @@ impl Slot {
                 count: counts.consumers,
                 ids: if with_consumers { queue.consumer_ids() } else { Vec::new() },
                 active: queue.active_consumer(),
+                standby: queue.standby_consumers(),
                 capacity: queue.consumer_capacity(now_ms),
             },
             head: QueueHead { oldest_ms: sizes.oldest_ms, timestamp_s: sizes.head_timestamp_s },

@@ -1,8 +1,10 @@
 //! Declaration arguments: validation, typed settings and equivalence checks.
 
 mod deduplication;
+mod delivery_limits;
 mod equivalence;
 mod keys;
+mod partition;
 mod producers;
 mod retry;
 mod settings;
@@ -14,9 +16,12 @@ mod value;
 pub(crate) use deduplication::{
     DEDUPLICATION_ARGUMENTS, check_deduplication, deduplication_cache, has_deduplication,
 };
+pub use delivery_limits::{DeliveryLimits, Rate};
+pub(crate) use delivery_limits::{PERIOD_MS_MAX, RATE_MAX, UNACKED_MAX, key_without_rate};
 pub(crate) use equivalence::{check_equivalence, compare_argument, compare_property};
 pub(crate) use keys::PROPERTIES as KEY_PROPERTIES;
 pub use keys::{KeySettings, MessageKey};
+pub use partition::{PARTITION_INDEX, Partition};
 pub(crate) use producers::{MODES as PRODUCER_MODES, PRODUCERS_MAX};
 pub use producers::{ProducerSettings, SequenceMode};
 pub use retry::{RequeueCause, RetrySchedule, RetrySettings, RetryType};

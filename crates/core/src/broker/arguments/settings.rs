@@ -8,8 +8,8 @@ use super::retry::RetrySettings;
 use super::validate::{ArgumentSpec, QUEUE_ARGUMENTS};
 use super::value::{flag, integer, number, string_argument, text};
 use super::{
-    KeySettings, ProducerSettings, StreamSettings, TransactionSettings, deduplication, describe_object, keys,
-    stream,
+    DeliveryLimits, KeySettings, ProducerSettings, StreamSettings, TransactionSettings, deduplication,
+    delivery_limits, describe_object, keys, stream,
 };
 use crate::broker::deduplication::Deduplication;
 use crate::broker::readable::alternatives;
@@ -67,6 +67,8 @@ pub struct Features {
     pub groups: Option<KeySettings>,
     /// `x-tenant-header` and related arguments.
     pub tenants: Option<KeySettings>,
+    /// `x-delivery-rate` and related arguments.
+    pub limits: DeliveryLimits,
     /// `x-producer-sequences` and `x-max-producers`.
     pub producers: Option<ProducerSettings>,
     /// Present if the queue stores the half messages of an exchange.
@@ -87,6 +89,7 @@ impl Features {
             stream: None,
             groups: None,
             tenants: None,
+            limits: DeliveryLimits::NONE,
             producers: None,
             transactions: None,
             exchange: None,
@@ -101,6 +104,7 @@ impl Features {
             stream: (queue_type == QueueType::Stream).then(|| StreamSettings::read(merged)),
             groups: keys::GROUPS.read(merged),
             tenants: keys::TENANTS.read(merged),
+            limits: DeliveryLimits::read(merged),
             producers: ProducerSettings::read(merged),
             transactions: None,
             exchange: None,
@@ -242,7 +246,9 @@ fn check(arguments: &FieldTable, name: &str, vhost: &str) -> Result<(), AmqpErro
     check_applicable(arguments, &queue)?;
     match queue_type(arguments) {
         QueueType::Stream => stream::check(arguments, &queue),
-        QueueType::Classic | QueueType::Quorum => keys::check(arguments, &queue),
+        QueueType::Classic | QueueType::Quorum => {
+            keys::check(arguments, &queue).and_then(|()| delivery_limits::check(arguments, &queue))
+        }
     }
 }
 

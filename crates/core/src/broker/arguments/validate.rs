@@ -5,7 +5,9 @@ use amq_protocol::types::{AMQPValue, FieldTable, LongString};
 
 use super::retry::{jitter_percent, multiplier_milli};
 use super::value::{integer, number_or_digits, plain_text, type_name};
-use super::{KEY_PROPERTIES, PRODUCER_MODES, PRODUCERS_MAX, QueueType, age_ms};
+use super::{
+    KEY_PROPERTIES, PERIOD_MS_MAX, PRODUCER_MODES, PRODUCERS_MAX, QueueType, RATE_MAX, UNACKED_MAX, age_ms,
+};
 use crate::broker::readable::alternatives;
 use crate::protocol::error::{AmqpError, precondition_failed};
 
@@ -19,7 +21,11 @@ pub(super) const CACHE_SIZE_MAX: i64 = 1_000_000;
 const NAME_BYTES_MAX: usize = 255;
 
 /// Arguments that RabbitMQ does not have. Their errors are sentences instead of Erlang terms.
-const OWN_PREFIXES: [&str; 7] = [
+const OWN_PREFIXES: [&str; 11] = [
+    "x-delivery-rate",
+    "x-delivery-burst",
+    "x-max-unacked",
+    "x-partition-",
     "x-message-group-",
     "x-tenant-",
     "x-producer-",
@@ -128,6 +134,11 @@ pub(crate) const QUEUE_ARGUMENTS: &[ArgumentSpec] = &[
     both("x-tenant-header", ArgumentCheck::Identifier),
     both("x-tenant-property", ArgumentCheck::OneOf(KEY_PROPERTIES, "unknown_value")),
     both("x-tenant-max-unacked", ArgumentCheck::Between(0, 65_535)),
+    both("x-delivery-rate", ArgumentCheck::Between(1, RATE_MAX)),
+    both("x-tenant-delivery-rate", ArgumentCheck::Between(1, RATE_MAX)),
+    both("x-delivery-rate-period", ArgumentCheck::Between(1, PERIOD_MS_MAX)),
+    both("x-delivery-burst", ArgumentCheck::Between(1, RATE_MAX)),
+    both("x-max-unacked", ArgumentCheck::Between(1, UNACKED_MAX)),
     all("x-producer-sequences", ArgumentCheck::OneOf(PRODUCER_MODES, "unknown_value")),
     all("x-max-producers", ArgumentCheck::Between(1, PRODUCERS_MAX)),
 ];

@@ -9,7 +9,8 @@ use self::ValueCheck::{
 use super::{ApplyTo, Pattern, PolicyScope};
 use crate::broker::arguments::QueueType::{Classic, Quorum};
 use crate::broker::arguments::{
-    KEY_PROPERTIES, PRODUCER_MODES, PRODUCERS_MAX, QUEUE_ARGUMENTS, QueueType, age_ms, erlang_term, integer,
+    KEY_PROPERTIES, PERIOD_MS_MAX, PRODUCER_MODES, PRODUCERS_MAX, QUEUE_ARGUMENTS, QueueType, RATE_MAX,
+    UNACKED_MAX, age_ms, erlang_term, integer, key_without_rate,
 };
 use crate::broker::readable::alternatives;
 use crate::broker::spelling::nearest_setting;
@@ -64,7 +65,10 @@ const POLICY_KEYS: &[PolicyKey] = &[
     operator_key("delayed-retry-max", AtLeast(1), DELAY_MAX),
     operator_key("delayed-retry-min", AtLeast(1), DELAY_MIN),
     operator_key("delayed-retry-type", OneOf(&["all", "failed", "returned", "disabled"]), DELAY_TYPE),
+    key("delivery-burst", Between(1, RATE_MAX), "is not a valid number of deliveries"),
     operator_key("delivery-limit", Integer, "is not a valid delivery limit").unsupported_by(&[Classic]),
+    key("delivery-rate", Between(1, RATE_MAX), "is not a valid number of deliveries"),
+    key("delivery-rate-period", Between(1, PERIOD_MS_MAX), "is not a valid period"),
     operator_key("expires", AtLeast(1), "is not a valid queue expiry"),
     key("federation-upstream", Text, "is not a valid federation upstream name"),
     key("federation-upstream-pattern", Regex, "is not a valid federation upstream pattern name"),
@@ -84,6 +88,7 @@ const POLICY_KEYS: &[PolicyKey] = &[
     operator_key("max-length", AtLeast(0), "is not a valid maximum length"),
     operator_key("max-length-bytes", AtLeast(0), "is not a valid maximum length in bytes"),
     key("max-producers", Between(1, PRODUCERS_MAX), "is not a valid number of producers"),
+    key("max-unacked", Between(1, UNACKED_MAX), "is not a valid number of messages"),
     operator_key("member-placement-tag", NotEmpty, PLACEMENT_TAG),
     key("message-group-header", Identifier, "is not a valid header name"),
     key("message-group-max-unacked", Between(1, 65_535), "is not a valid number of messages"),
@@ -107,6 +112,7 @@ const POLICY_KEYS: &[PolicyKey] = &[
         .unsupported_by(&[Classic, Quorum]),
     operator_key("target-group-size", AtLeast(1), "is not a valid qq target count value")
         .unsupported_by(&[Classic]),
+    key("tenant-delivery-rate", Between(1, RATE_MAX), "is not a valid number of deliveries"),
     key("tenant-header", Identifier, "is not a valid header name"),
     key("tenant-max-unacked", Between(0, 65_535), "is not a valid number of messages"),
     key("tenant-property", OneOf(KEY_PROPERTIES), "is not a valid property"),
@@ -232,6 +238,9 @@ pub(super) fn check(definition: &FieldTable, scope: PolicyScope) -> Result<(), S
         }
     }
     check_retries(definition)?;
+    if let Some(name) = key_without_rate(definition, "x-").filter(|_| unknown.is_empty()) {
+        return Err(format!("{name} needs delivery-rate or tenant-delivery-rate in the same policy"));
+    }
     for (header, property) in
         [("message-group-header", "message-group-property"), ("tenant-header", "tenant-property")]
     {

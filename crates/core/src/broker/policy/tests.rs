@@ -73,7 +73,7 @@ fn error_texts_match_rabbitmq() {
     }
     let exchange = [("dead-letter-exchange", string("x"))];
     let expected = "[{<<\"dead-letter-exchange\">>,<<\"x\">>}] are not recognised policy settings";
-    assert_eq!(error(PolicyScope::Operator, &exchange), expected);
+    assert_eq!(crate::protocol::error::without_hint(&error(PolicyScope::Operator, &exchange)), expected);
 }
 
 #[test]

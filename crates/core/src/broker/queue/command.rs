@@ -521,7 +521,7 @@ impl Queue {
         }
         for (first, length) in ranges {
             for seq in self.states.recover_range(*first, first.saturating_add(*length)) {
-                self.kind.keyed_mut().into_iter().for_each(|keyed| keyed.recover_delivery(seq));
+                self.kind.keyed_mut().into_iter().for_each(|keyed| keyed.recover_delivery(&self.states, seq));
             }
         }
         self.consumers.recover_unacked(consumer, ranges.iter().map(|(_, length)| length).sum());

@@ -17,7 +17,8 @@
 //! Messages in the queue:
 //!
 //! - `states`: which are ready, unacknowledged or withheld; length limits
-//! - `consumers`, `turns`, `prefetch`: consumer capacity and order; `settling`: what follows a delivery
+//! - `consumers`, `turns`, `prefetch`: consumer capacity and order; `throttle`: rate limits
+//! - `settling`: what follows a delivery
 //! - `due_times`, `due_loading`: expiry, and loading from the cold store before it
 //! - `dead_letters`: sends dead letters in order; `pending_deletion`: an automatic deletion that waits for them
 //! - `history_replay`: copies of all messages for new bindings
@@ -60,6 +61,7 @@ mod states;
 mod store;
 #[cfg(test)]
 mod tests;
+mod throttle;
 mod turns;
 
 use serde::{Deserialize, Serialize};
@@ -173,6 +175,9 @@ impl Queue {
         let states = MessageStates::new(store, &options, delivered_below, now_ms);
         let mut queue = Self { states, last_used_ms: now_ms, is_starting: true, ..Self::default() };
         queue.consumers.set_single_active(options.single_active_consumer, options.is_quorum);
+        // In a cluster, a new queue also begins with an election.
+        let is_used = queue.states.lanes().iter().any(|lane| lane.next_seq() > lane.base());
+        queue.consumers.throttle.configure(options.settings().limits, is_used, now_ms);
         queue.store_options(options);
         queue.due_loading.reset(&mut queue.states);
         if !queue.states.chunks_without_lengths().is_empty() {
@@ -194,6 +199,7 @@ impl Queue {
             self.pending_deletion.take_if(|deletion| deletion.effect == Effect::QueueExpired);
         }
         self.states.change_limits(&options);
+        self.consumers.throttle.configure(options.settings().limits, false, now_ms);
         self.store_options(options);
         self.configure_kind(now_ms);
         self.configure_producers(now_ms);
@@ -256,6 +262,26 @@ impl Queue {
         self.options.is_stream()
             || !(self.consumers.has_exclusive()
                 || exclusive && (others || self.options.single_active_consumer))
+    }
+
+    /// Whether a new consumer has the same partition index as those that it takes turns with, or like them none.
+    #[must_use]
+    pub fn fits_partition(&self, spec: &ConsumerSpec) -> bool {
+        let peer = match (self.kind.stream(), spec.stream.as_ref().and_then(|stream| stream.name.as_deref()))
+        {
+            (Some(stream), Some(name)) => stream.first_member(name),
+            _ if self.options.is_stream() => None,
+            _ => self.consumers.paces().next().map(|(id, ..)| id),
+        };
+        let index = |spec: &ConsumerSpec| spec.partition.as_ref().map(|partition| partition.index);
+        spec.is_recovered
+            || peer.and_then(|id| self.consumers.spec(id)).is_none_or(|peer| index(peer) == index(spec))
+    }
+
+    /// Returns the named consumers of a stream that wait behind others.
+    #[must_use]
+    pub fn standby_consumers(&self) -> Vec<ConsumerId> {
+        self.kind.stream().map(|stream| stream.standby_readers().collect()).unwrap_or_default()
     }
 
     /// Returns the active consumer of a queue with a single active consumer.

@@ -47,6 +47,22 @@ pub enum WaitReason {
     },
     /// Older messages are still moving here from the queue that a policy has replaced by a replicated one.
     Migration,
+    /// The queue, or each tenant with ready messages, has used its `limit` of deliveries per period. At this rate, the
+    /// backlog is gone after `drained_in_ms`.
+    Rate {
+        limit: u64,
+        period_ms: u64,
+        drained_in_ms: u64,
+    },
+    TenantRate {
+        limit: u64,
+        period_ms: u64,
+        drained_in_ms: u64,
+    },
+    /// The consumers together have `limit` unacknowledged messages.
+    MaxUnacked {
+        limit: u64,
+    },
     /// All tenants with ready messages have `limit` unacknowledged ones.
     TenantMaxUnacked {
         limit: u32,
@@ -56,6 +72,8 @@ pub enum WaitReason {
         group: String,
         parked: u64,
     },
+    /// The partition has a new worker, which waits until the previous one has settled its deliveries.
+    Handover,
     /// All consumers have as many deliveries as their prefetch allows. `consumer` has settled none for the longest time.
     Prefetch {
         consumer: ConsumerId,
@@ -167,10 +185,16 @@ impl Queue {
         if full.is_none() && self.options.migration == MigrationState::InProgress {
             return Some(WaitReason::Migration);
         }
-        let of_tenants = self.kind.tenants().and_then(|tenants| tenants.wait_reason(&self.states));
+        // A round that has ended with full consumers has not asked all tenants.
+        let (throttle, tenants) = (&self.consumers.throttle, self.kind.tenants().filter(|_| full.is_none()));
+        let of_limits = throttle
+            .rate_reason(self.states.ready())
+            .or_else(|| tenants?.rate_reason(&self.states))
+            .or_else(|| throttle.unacked_reason())
+            .or_else(|| tenants?.limits.unacked_reason());
         let are_all_parked = self.states.requeued().len() as u64 == self.states.ready();
         let groups = self.kind.groups().filter(|_| full.is_none() || are_all_parked);
-        of_tenants.or_else(|| groups?.wait_reason()).or(full)
+        of_limits.or_else(|| groups?.wait_reason()).or(full)
     }
 
     fn slowest_consumer(&self, now_ms: u64) -> Option<SlowestConsumer> {

@@ -127,6 +127,9 @@ impl Queue {
         self.dead_letters.set_recovered(now_ms, self.states.store.issue_stamp());
         if !self.options.replicated && !self.options.is_stream() {
             self.states.skip_used_seqs(now_ms);
+            // The store has no trace of transient messages, so even an unused one may have delivered some.
+            self.consumers.throttle = super::throttle::Throttle::default();
+            self.consumers.throttle.configure(self.options.settings().limits, true, now_ms);
         }
         self.drop_idle_lanes();
     }

@@ -38,10 +38,30 @@ impl Turns {
     }
 
     /// Ends the turn of the first slot.
-    pub(super) fn rotate(&mut self) {
+    fn rotate(&mut self) {
         if let Some(ring) = self.rings.first_mut() {
             ring.head = self.links[ring.head].next;
         }
+    }
+
+    /// Ends the turn of a slot, which is nearly always the first one.
+    #[inline]
+    pub(super) fn end_turn(&mut self, slot: usize, priority: i32) {
+        if self.first() == Some(slot) {
+            self.rotate();
+        } else {
+            self.remove(slot, priority);
+            self.push(slot, priority);
+        }
+    }
+
+    /// Returns the slots in the order of their turns.
+    pub(super) fn iter(&self) -> impl Iterator<Item = usize> {
+        self.rings.iter().flat_map(|ring| {
+            std::iter::successors(Some(ring.head), |slot| {
+                Some(self.links[*slot].next).filter(|next| *next != ring.head)
+            })
+        })
     }
 
     /// Adds a slot after all others of its priority. It must not be in a ring.

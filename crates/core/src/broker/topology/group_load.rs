@@ -10,9 +10,14 @@ use std::collections::BTreeMap;
 
 use amq_protocol::types::FieldTable;
 
-use super::QueueEntry;
+use super::vhost::Vhost;
+use super::{QueueEntry, Topology};
 use crate::broker::arguments::{number, text};
+use crate::broker::exchange::{ExchangeKind, Hop};
 use crate::broker::ids::{GroupId, Home, QueueId, group_of};
+
+/// Partitions with lower numbers get groups of their own. The others are placed by load alone.
+const SPREAD_PARTITIONS_MAX: u16 = 16;
 
 /// A number of replicas that a queue or policy asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,12 +95,14 @@ impl GroupLoad {
     /// Groups with equally many queues take their turns in another order in each round. In a fixed order, applications
     /// that each declare as many queues as there are groups would all have their first queue in the same group, and
     /// that is often the busy one.
-    pub(super) fn choose_id(&self, next_id: u64) -> u64 {
+    ///
+    /// The groups in `avoided` come last.
+    pub(super) fn choose_id(&self, next_id: u64, avoided: &[GroupId]) -> u64 {
         let groups = u16::try_from(self.0.len()).unwrap_or(u16::MAX);
         let rank = |id: &u64| {
             let group = group_of(QueueId(*id), groups)?;
             let count: u64 = self.counts(group)?.values().sum();
-            Some((count, turn(count, group)))
+            Some((avoided.contains(&group), count, turn(count, group)))
         };
         (next_id..next_id + u64::from(groups)).min_by_key(rank).unwrap_or(next_id)
     }
@@ -105,4 +112,36 @@ impl GroupLoad {
 fn turn(count: u64, group: GroupId) -> u64 {
     let mixed = count.wrapping_mul(u64::from(group)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (mixed ^ (mixed >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9)
+}
+
+impl Vhost {
+    /// Returns the groups of the queues that look like earlier partitions of the same topic: `orders-0` and `orders-1` for
+    /// `orders-2`. Partitions in one group would always have the same leader.
+    pub(super) fn groups_of_earlier_partitions(&self, name: &str) -> Vec<GroupId> {
+        let stem = name.trim_end_matches(|letter: char| letter.is_ascii_digit());
+        let index =
+            name[stem.len()..].parse().ok().filter(|index| *index < SPREAD_PARTITIONS_MAX).unwrap_or(0);
+        (0..index)
+            .filter_map(|earlier| replicated_in(self.queues.get(&*format!("{stem}{earlier}"))?))
+            .collect()
+    }
+}
+
+impl Topology {
+    /// Returns for each hash exchange the groups of its replicated queues, one entry for each queue.
+    #[must_use]
+    pub fn groups_of_partitions(&self) -> Vec<Vec<GroupId>> {
+        let exchanges = self.vhosts.values().flat_map(|vhost| vhost.exchanges.iter());
+        let topics = exchanges
+            .filter(|it| matches!(it.kind, ExchangeKind::ConsistentHash | ExchangeKind::ModulusHash));
+        let group = |hop| match hop {
+            Hop::Queue(target) => replicated_in(self.queue_by_id(target.id)?),
+            Hop::Exchange(_) => None,
+        };
+        topics.map(|topic| topic.matcher.hops().into_iter().filter_map(group).collect()).collect()
+    }
+}
+
+fn replicated_in(queue: &QueueEntry) -> Option<GroupId> {
+    if let Home::Group(group) = queue.home { Some(group) } else { None }
 }

@@ -5,6 +5,8 @@
 
 use amq_protocol::types::FieldTable;
 
+use std::collections::BTreeSet;
+
 use super::{ExchangeEntry, QueueEntry, Topology};
 use crate::broker::arguments::{
     DEDUPLICATION_ARGUMENTS, QUEUE_ARGUMENTS, QueueType, TRANSACTION_ARGUMENTS, has_deduplication, text,
@@ -13,7 +15,8 @@ use crate::broker::exchange::ExchangeKind;
 use crate::broker::policy::{ApplyTo, EffectivePolicy, ObjectKind, Policy, PolicyScope, concerns};
 use crate::broker::spelling::nearest_setting;
 
-const CONSUMER_ARGUMENTS: [&str; 9] = [
+const CONSUMER_ARGUMENTS: [&str; 10] = [
+    "x-partition-index",
     "x-priority",
     "x-consumer-timeout",
     "x-cancel-on-ha-failover",
@@ -28,6 +31,7 @@ const EXCHANGE_ARGUMENTS: [&str; 5] =
     ["alternate-exchange", "x-delayed-type", "x-recent-history-length", "hash-header", "hash-property"];
 /// Maximum number of queues that an unused policy is matched with.
 const MATCHED_MAX: usize = 1000;
+const MATCHES_PER_TIME_CHECK: usize = 16;
 
 /// An argument or policy key without effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -158,7 +162,7 @@ impl QueueEntry {
                 "a header or property for the group, and a queue without x-max-priority",
             ),
             (
-                &["x-tenant-header", "x-tenant-property", "x-tenant-max-unacked"],
+                &["x-tenant-header", "x-tenant-property", "x-tenant-max-unacked", "x-tenant-delivery-rate"],
                 features.tenants.is_some(),
                 "a header or property for the tenant, and a queue without x-max-priority",
             ),
@@ -201,7 +205,7 @@ impl ExchangeEntry {
 pub fn ineffective_consumer_arguments(arguments: &FieldTable, queue: &QueueEntry) -> Vec<IneffectiveSetting> {
     let mut found = Owner::Consumer.unknown_among(arguments);
     found.extend(unmet(
-        &[(&CONSUMER_ARGUMENTS[4..], queue.settings.is_stream(), "a stream")],
+        &[(&CONSUMER_ARGUMENTS[5..], queue.settings.is_stream(), "a stream")],
         arguments,
         None,
     ));
@@ -210,24 +214,39 @@ pub fn ineffective_consumer_arguments(arguments: &FieldTable, queue: &QueueEntry
 
 impl Topology {
     /// Returns the policies of a vhost, each with a key that has no effect.
+    ///
+    /// A user chooses the patterns, and some are slow. They are only matched while `has_time` returns true, because all
+    /// changes of the topology wait for the caller.
     #[must_use]
-    pub fn ineffective_policies(&self, vhost: &str) -> Vec<(&Policy, IneffectiveSetting)> {
+    pub fn ineffective_policies(
+        &self,
+        vhost: &str,
+        has_time: impl Fn() -> bool,
+    ) -> Vec<(&Policy, IneffectiveSetting)> {
         let Some(vhost) = self.vhosts.get(vhost) else { return Vec::new() };
         let mut found = Vec::new();
         for scope in [PolicyScope::User, PolicyScope::Operator] {
-            let policy_of = |queue: &'_ QueueEntry| queue.effective_policy.as_ref()?.in_scope(scope).cloned();
+            if vhost.policies.in_scope(scope).iter().next().is_none() {
+                continue;
+            }
+            let with_policy = vhost
+                .queues
+                .values()
+                .map(|queue| (queue, queue.effective_policy.as_ref().and_then(|it| it.in_scope(scope))));
+            let used: BTreeSet<_> =
+                with_policy.clone().filter_map(|(_, policy)| Some(&*policy?.name)).collect();
+            let mut queues: Vec<_> = with_policy.take(MATCHED_MAX).collect();
+            queues.sort_unstable_by_key(|(queue, _)| &queue.name);
             for policy in vhost.policies.in_scope(scope).iter() {
                 let keys = policy.definition.inner().keys().map(|key| key.as_str());
                 found.extend(keys.filter_map(|key| Some((&**policy, foreign_key(key, policy.apply_to)?))));
                 // A policy for some types of queues, or behind others, is normal as long as it applies anywhere.
-                let is_used = |queue| policy_of(queue).is_some_and(|used| used.name == policy.name);
-                if vhost.queues.values().any(|queue| is_used(queue)) {
+                if used.contains(&*policy.name) {
                     continue;
                 }
-                let mut queues: Vec<_> = vhost.queues.values().take(MATCHED_MAX).collect();
-                queues.sort_unstable_by_key(|queue| &queue.name);
+                let mut examined = queues.chunks(MATCHES_PER_TIME_CHECK).take_while(|_| has_time()).flatten();
                 let excluded =
-                    queues.into_iter().find_map(|queue| excluded(policy, queue, policy_of(queue).as_deref()));
+                    examined.find_map(|(queue, winner)| excluded(policy, queue, winner.map(|it| &**it)));
                 found.extend(excluded.map(|setting| (&**policy, setting)));
             }
         }
@@ -258,7 +277,9 @@ fn excluded(policy: &Policy, queue: &QueueEntry, winner: Option<&Policy>) -> Opt
     let (kind, name) = (ObjectKind::Queue(queue.settings.queue_type), &queue.name);
     let mut keys = policy.definition.inner().keys().map(|key| key.as_str());
     let first_key = keys.find(|key| foreign_key(key, ApplyTo::Queues).is_none())?;
-    if !policy.selects(kind, name) || winner.is_some_and(|winner| winner.priority > policy.priority) {
+    let may_be_excluded =
+        winner.map_or_else(|| policy.unsupported_key(kind).is_some(), |it| it.priority <= policy.priority);
+    if !may_be_excluded || !policy.selects(kind, name) {
         return None;
     }
     Some(if let Some(key) = policy.unsupported_key(kind) {

@@ -5,23 +5,22 @@ use std::sync::Arc;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 
+use super::errors::without_line_breaks;
+use super::group_load::GroupLoad;
+use super::memory::queue_bytes;
+use super::vhost::Vhost;
+use super::{Change, ExchangeEntry, MigrationState, Outcome, Row, VhostQueue, errors};
 use crate::broker::arguments::{
     QueueSettings, QueueType, check_equivalence, compare_property, describe_object,
 };
 use crate::broker::exchange::Hop;
 use crate::broker::ids::{
-    ConnectionId, FIRST_NODE, Home, MailboxLayout, NodeId, QueueId, TargetQueue, group_of,
+    ConnectionId, FIRST_NODE, GroupId, Home, MailboxLayout, NodeId, QueueId, TargetQueue, group_of,
 };
 use crate::broker::maps::Map;
 use crate::broker::policy::{EffectivePolicy, ObjectKind};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
-
-use super::errors::{self, without_line_breaks};
-use super::group_load::GroupLoad;
-use super::memory::queue_bytes;
-use super::vhost::Vhost;
-use super::{Change, ExchangeEntry, MigrationState, Outcome, Row, VhostQueue};
 
 /// Number of queue IDs reserved by one row, so that declaring a transient queue seldom has to persist
 /// anything.
@@ -217,7 +216,8 @@ impl Vhost {
             return Err(errors::node_is_leaving(name, &self.name));
         }
         let mut changes = Vec::new();
-        let (id, home) = queues.place_next(is_replicated, requesting_node.node, &mut changes);
+        let avoided = if is_replicated { self.groups_of_earlier_partitions(name) } else { Vec::new() };
+        let (id, home) = queues.place_apart_from(&avoided, is_replicated, requesting_node.node, &mut changes);
         let queue = Arc::new(QueueEntry {
             durable: declaration.is_durable(),
             exclusive: declaration.exclusive,
@@ -472,7 +472,17 @@ impl Queues {
         node: NodeId,
         changes: &mut Vec<Change>,
     ) -> (QueueId, Home) {
-        let id = if is_replicated { self.group_load.choose_id(self.next_id) } else { self.next_id };
+        self.place_apart_from(&[], is_replicated, node, changes)
+    }
+
+    fn place_apart_from(
+        &mut self,
+        avoided: &[GroupId],
+        is_replicated: bool,
+        node: NodeId,
+        changes: &mut Vec<Change>,
+    ) -> (QueueId, Home) {
+        let id = if is_replicated { self.group_load.choose_id(self.next_id, avoided) } else { self.next_id };
         self.next_id = id + 1;
         if id >= self.reserved_below {
             // In a cluster IDs are persisted one by one, so that a restarted node continues with the same ID

@@ -14,6 +14,7 @@ import { flowCard } from '../parts/flow.js';
 import { graph } from '../parts/graph.js';
 import { halfMessages, transactionWarnings } from '../parts/half_messages.js';
 import { messages } from '../parts/messages.js';
+import { isTopic, partitionList } from '../parts/partitions.js';
 import { publish } from '../parts/publish.js';
 import { routeForm } from '../parts/route.js';
 import { tabs } from '../parts/tabs.js';
@@ -38,6 +39,7 @@ export function open(page) {
     const halves = halfMessages(page, endpoint);
     const attention = findings(page, { type: 'exchange', name });
     const route = routeForm(page, endpoint);
+    const partitions = partitionList(vhost);
     let exchange = null;
     let followedBindings = [];
 
@@ -49,6 +51,7 @@ export function open(page) {
             incoming.load(signal),
         ]);
         followedBindings = await follow(outgoing.rows() ?? [], signal);
+        if (isTopic(exchange)) await partitions.load(outgoing.rows() ?? [], signal);
         if (page.query.tab === 'delayed' && isDelayed()) await delayed.load(signal);
         else delayed.invalidate();
         if (page.query.tab === 'transactions' && exchange.transactional) await halves.load(signal, exchange.transactions);
@@ -115,6 +118,7 @@ export function open(page) {
     }
 
     const content = () => [
+        isTopic(exchange) && partitions.view(),
         h(
             'div',
             { class: 'columns' },

@@ -36,6 +36,13 @@ export const CONSUMER_COLUMNS = [
         number: true,
         cell: (consumer) => (consumer.prefetch_count ? count(consumer.prefetch_count) : 'no limit'),
     },
+    {
+        label: 'Partition',
+        sort: 'partition_index',
+        number: true,
+        when: (consumer) => consumer.partition_index !== undefined,
+        cell: (consumer) => consumer.partition_index ?? '–',
+    },
     countColumn('Unacked', 'messages_unacknowledged'),
     {
         label: 'Oldest',

@@ -34,6 +34,11 @@ const QUEUE = [
     text('tenant-header', 'Header that identifies the tenant; tenants take turns', 'customer'),
     choice('tenant-property', KEY_PROPERTIES, 'Property that identifies the tenant instead of a header'),
     number('tenant-max-unacked', 'Unacknowledged messages per tenant; 0 means no limit', '5'),
+    number('delivery-rate', 'Deliveries per period over all consumers', '200'),
+    number('tenant-delivery-rate', 'Deliveries per period for each tenant', '10'),
+    number('delivery-rate-period', 'The period of both rates, in milliseconds', '1000'),
+    number('delivery-burst', 'Deliveries that may follow each other at once after a pause', '1'),
+    number('max-unacked', 'Unacknowledged messages over all consumers', '20'),
     choice(
         'producer-sequences',
         ['deduplicate', 'detect-gaps', 'increasing'],

@@ -21,6 +21,9 @@ const TAGS = {
     'x-message-group-property': () => 'message groups',
     'x-tenant-header': () => 'fair to tenants',
     'x-tenant-property': () => 'fair to tenants',
+    'x-delivery-rate': () => 'rate limit',
+    'x-tenant-delivery-rate': () => 'rate limit per tenant',
+    'x-max-unacked': (max) => `max ${count(max)} unacked`,
     'x-producer-sequences': () => 'producer sequences',
 };
 

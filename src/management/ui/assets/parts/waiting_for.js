@@ -15,6 +15,7 @@ const REASONS = {
     max_unacked: ['At its unacked limit'],
     rate: ['At its rate limit'],
     tenant_rate: ['Tenants at their rate'],
+    handover: ['Moving to another worker'],
     migration: ['Being migrated'],
     dead_letters: ['Dead letters pending', 'warn'],
     leader: ['No leader', 'bad'],

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{ClusterView, GroupOverview, NodeIntent, PlanStep, Planner};
-use crate::broker::ids::NodeId;
+use crate::broker::ids::{GroupId, NodeId};
 
 /// Number of groups that each node leads.
 type LeaderCounts = BTreeMap<NodeId, usize>;
@@ -16,7 +16,9 @@ impl Planner {
         let mut counts = leader_counts(view);
         self.plan_drains(now_ms, view, &mut counts, steps);
         while self.transfer_allowance >= TRANSFER_COST {
-            let Some((group, to)) = self.best_transfer(view, &counts) else { return };
+            let Some((group, to)) = self.best_transfer(view, &counts) else {
+                return self.spread_partitions(now_ms, view, &mut counts, steps);
+            };
             self.transfer_allowance -= TRANSFER_COST;
             self.transfer_leadership(now_ms, group, to, &mut counts, steps);
         }
@@ -55,6 +57,50 @@ impl Planner {
         transfers.max_by_key(|(gain, ..)| *gain).map(|(_, group, to)| (group, to))
     }
 
+    /// Exchanges the leaders of two groups if that spreads the partitions of topics better.
+    ///
+    /// Equal numbers of groups are not enough: all six partitions of a busy topic could be in the groups of one node. An
+    /// exchange keeps these numbers, and lowers the number of pairs of partitions with the same leader. So it is never
+    /// undone, and the exchanges come to an end.
+    fn spread_partitions(
+        &mut self,
+        now_ms: u64,
+        view: &ClusterView,
+        counts: &mut LeaderCounts,
+        steps: &mut Vec<PlanStep>,
+    ) {
+        // Leaders that are changing would make the count wrong.
+        if !steps.is_empty() || !view.led_groups().all(|group| self.may_transfer(group)) {
+            return;
+        }
+        let pairs = partition_pairs(view);
+        let is_led_by = |group, node| view.led_groups().any(|it| it.group == group && it.leader == node);
+        let neighbours = |group: &GroupOverview, node, except: GroupId| -> u64 {
+            let of_group = pairs.range((group.group, 0)..=(group.group, GroupId::MAX));
+            of_group
+                .filter(|((_, other), _)| *other != except && is_led_by(*other, node))
+                .map(|(_, count)| count)
+                .sum()
+        };
+        let can_lead =
+            |node, group| view.is_fit_to_lead(node) && view.ready_voters(group).any(|voter| voter == node);
+        let all = view.led_groups().flat_map(|one| view.led_groups().map(move |other| (one, other)));
+        let possible = all.filter(|(one, other)| {
+            one.leader < other.leader && can_lead(one.leader, other) && can_lead(other.leader, one)
+        });
+        let gains = possible.filter_map(|(one, other)| {
+            let crowding =
+                |first, second| neighbours(one, first, other.group) + neighbours(other, second, one.group);
+            let gain = crowding(one.leader, other.leader).checked_sub(crowding(other.leader, one.leader))?;
+            (gain > 0).then_some((gain, one, other))
+        });
+        if let Some((_, one, other)) = gains.max_by_key(|(gain, ..)| *gain) {
+            self.transfer_allowance -= TRANSFER_COST;
+            self.transfer_leadership(now_ms, one, other.leader, counts, steps);
+            self.transfer_leadership(now_ms, other, one.leader, counts, steps);
+        }
+    }
+
     fn may_transfer(&self, group: &GroupOverview) -> bool {
         !self.changes.contains_key(&group.group) && !self.transferred_at_ms.contains_key(&group.group)
     }
@@ -72,6 +118,21 @@ impl Planner {
         self.transferred_at_ms.insert(group.group, now_ms);
         steps.push(PlanStep::TransferLeadership { group: group.group, from: group.leader, to });
     }
+}
+
+/// Returns for each two groups the number of pairs of partitions that belong to one topic and are in these groups.
+fn partition_pairs(view: &ClusterView) -> BTreeMap<(GroupId, GroupId), u64> {
+    let mut pairs = BTreeMap::new();
+    for topic in &view.topics {
+        let mut counts = BTreeMap::<_, u64>::new();
+        topic.iter().for_each(|group| *counts.entry(*group).or_default() += 1);
+        for (one, count) in &counts {
+            for (other, other_count) in counts.iter().filter(|(other, _)| *other != one) {
+                *pairs.entry((*one, *other)).or_default() += count * other_count;
+            }
+        }
+    }
+    pairs
 }
 
 /// Returns the member with the fewest leaders among those that can take over.

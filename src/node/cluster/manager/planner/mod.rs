@@ -50,6 +50,8 @@ pub(crate) struct ClusterView {
     pub(crate) next_node: NodeId,
     /// Groups as reported by their leaders. A group without a known leader has no members.
     pub(crate) groups: Vec<GroupOverview>,
+    /// For each topic, the groups of its partitions.
+    pub(crate) topics: Vec<Vec<GroupId>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -61,6 +61,10 @@ impl Environment for FakeEnvironment {
         false
     }
 
+    fn groups_of_partitions(&self) -> Vec<Vec<GroupId>> {
+        Vec::new()
+    }
+
     fn requested_replicas(&self, _: GroupId) -> usize {
         0
     }

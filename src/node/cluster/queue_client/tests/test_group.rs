@@ -164,6 +164,7 @@ pub(in crate::node::cluster) fn consumer_spec(id: ConsumerId) -> ConsumerSpec {
         is_recovered: false,
         was_active: false,
         stream: None,
+        partition: None,
     }
 }
 

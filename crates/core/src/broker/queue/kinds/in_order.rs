@@ -108,7 +108,8 @@ impl Queue {
     /// Answers pending `basic.get` requests until a chunk must be loaded.
     fn answer_gets(&mut self, effects: &mut Vec<Effect>) {
         while let Some(no_ack) = self.consumers.next_get() {
-            let next = if self.options.paused { None } else { self.states.next_deliverable(&self.options) };
+            let is_allowed = !self.options.paused && self.consumers.throttle.room(no_ack) > 0;
+            let next = if is_allowed { self.states.next_deliverable(&self.options) } else { None };
             match next {
                 None => self.answer_empty(effects),
                 Some((at, _)) if !self.states.ensure_hot(at, effects) => return,
@@ -139,6 +140,7 @@ impl Queue {
         let requeues = if self.options.shows_requeues() { segment.requeues(seq) } else { 0 };
         let redelivered = self.states.take_one(at, seq, no_ack)
             || batch::read(&record).is_some_and(|(message, _)| message.may_be_duplicate);
+        self.consumers.throttle.count(1, no_ack);
         let counts = &mut self.counters.messages;
         *(if no_ack { &mut counts.get_no_ack } else { &mut counts.get }) += 1;
         counts.redeliver += u64::from(redelivered);

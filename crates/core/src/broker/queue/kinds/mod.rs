@@ -112,7 +112,7 @@ impl Queue {
             }
             old => {
                 let mut keyed = if let Kind::Keyed(keyed) = old { keyed } else { Box::default() };
-                keyed.configure(groups, &mut self.states, now_ms);
+                keyed.configure(groups, self.options.settings().limits.tenant_rate, &mut self.states, now_ms);
                 Kind::Keyed(keyed)
             }
         };
@@ -152,6 +152,7 @@ impl Queue {
         if self.has_overdue_messages || self.are_deliveries_recovering {
             return;
         }
+        self.consumers.begin_round(self.states.unacked());
         match std::mem::take(&mut self.kind) {
             Kind::InOrder => self.serve_in_order(effects),
             Kind::Keyed(mut keyed) => {
@@ -217,7 +218,18 @@ impl Queue {
             return Some(0);
         }
         let stream_ms = self.kind.stream().map(|stream| stream.due_at_ms(self.may_deliver()));
-        stream_ms.into_iter().chain(self.producers.as_ref().and_then(|watch| watch.due_at_ms())).min()
+        stream_ms
+            .into_iter()
+            .chain(self.next_token_ms())
+            .chain(self.producers.as_ref().and_then(|watch| watch.due_at_ms()))
+            .min()
+    }
+
+    /// Returns when a rate limit allows the next delivery, if a message and a consumer are waiting for that.
+    fn next_token_ms(&self) -> Option<u64> {
+        let is_waiting = self.states.ready() > 0 && self.has_ready_consumer() && !self.has_overdue_messages;
+        let of_tenants = || self.kind.tenants()?.limits.next_token_ms();
+        self.consumers.throttle.next_token_ms().or_else(of_tenants).filter(|_| is_waiting)
     }
 
     /// Returns the stored offsets of a stream, also of one that has not executed a command yet.

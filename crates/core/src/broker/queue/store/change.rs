@@ -61,9 +61,9 @@ pub(crate) enum Change {
     ForgetProducer(Vec<u8>),
     /// Forgets all producers, because the queue no longer tracks sequences.
     ForgetProducers,
-    /// The lane with this priority belongs to a tenant. After a restart the tenant would otherwise get another lane, and
-    /// its new messages could pass the old ones.
-    LaneTenant(u8, Vec<u8>),
+    /// The last message of a tenant is in the lane with this priority, or the tenant is forgotten. After a restart it
+    /// would otherwise get another lane, and its new messages could pass the old ones.
+    TenantLane(Vec<u8>, Option<u8>),
     /// Sets or deletes the offset of a named stream consumer.
     SetOffset(String, Option<StoredOffset>),
     /// Moves the offset of a named stream consumer, but never backwards. The record of a commit can precede an older
@@ -212,8 +212,11 @@ impl Store {
                     self.lanes.join();
                 }
                 let tables = self.tables_mut();
+                let key = |layout: &Layout| layout.tenants.clone().map(|tenants| tenants.key);
+                if key(&tables.layout) != key(layout) {
+                    tables.tenant_lanes.clear();
+                }
                 tables.layout.clone_from(layout);
-                tables.lane_tenants.retain(|_, _| layout.tenants.is_some());
             }
             Change::Id { id, lifetime, is_durable } => {
                 self.tables_mut().ids.insert(id, *lifetime, *is_durable);
@@ -224,9 +227,10 @@ impl Store {
             }
             Change::ForgetProducer(name) => self.tables_mut().producers.forget(name),
             Change::ForgetProducers => self.tables_mut().producers = super::Producers::default(),
-            Change::LaneTenant(lane, name) => {
-                drop(self.tables_mut().lane_tenants.insert(*lane, name.clone()));
+            Change::TenantLane(name, Some(lane)) => {
+                _ = self.tables_mut().tenant_lanes.insert(name.clone(), *lane)
             }
+            Change::TenantLane(name, None) => _ = self.tables_mut().tenant_lanes.remove(name),
             Change::SetOffset(name, Some(offset)) => {
                 _ = self.tables_mut().offsets.insert(name.clone(), *offset);
             }
@@ -276,7 +280,7 @@ pub(super) fn examples() -> Vec<Change> {
             at_ms: 13,
         },
         Change::ForgetProducer(b"gone".to_vec()),
-        Change::LaneTenant(8, b"t".to_vec()),
+        Change::TenantLane(b"t".to_vec(), Some(8)),
         Change::SetOffset("gone".to_owned(), None),
         Change::AdvanceOffset("name".to_owned(), offset),
         Change::Outcome([16; 12], 17_000),

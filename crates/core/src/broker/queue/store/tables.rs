@@ -82,8 +82,8 @@ pub(crate) struct Tables {
     pub(super) layout: Layout,
     pub(super) ids: Ids,
     pub(super) producers: Producers,
-    /// The tenant that took each lane when it was empty, by the priority of the lane.
-    pub(super) lane_tenants: BTreeMap<u8, Vec<u8>>,
+    /// For each tenant by its name, the priority of the lane with its last persistent message.
+    pub(super) tenant_lanes: BTreeMap<Vec<u8>, u8>,
     pub(super) offsets: BTreeMap<String, StoredOffset>,
     pub(super) outcomes: Outcomes,
     /// The numbers of the commits of half messages that are still here, by message number and in their own order.
@@ -103,8 +103,8 @@ impl Tables {
         &self.producers
     }
 
-    pub(crate) fn lane_tenants(&self) -> &BTreeMap<u8, Vec<u8>> {
-        &self.lane_tenants
+    pub(crate) fn tenant_lanes(&self) -> &BTreeMap<Vec<u8>, u8> {
+        &self.tenant_lanes
     }
 
     pub(crate) fn offsets(&self) -> &BTreeMap<String, StoredOffset> {

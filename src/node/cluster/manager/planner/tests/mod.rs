@@ -20,6 +20,7 @@ struct Model {
     next_node: NodeId,
     groups: Vec<Group>,
     transfers: Vec<(u64, GroupId)>,
+    topics: Vec<Vec<GroupId>>,
 }
 
 #[derive(Clone)]
@@ -43,6 +44,7 @@ impl Model {
             next_node: 1,
             groups: vec![group; groups + 1],
             transfers: Vec::new(),
+            topics: Vec::new(),
         };
         model.join(1);
         model
@@ -75,7 +77,12 @@ impl Model {
     fn view(&self) -> ClusterView {
         let groups = (0..).zip(&self.groups).map(|(number, group)| self.status(number, group));
         let next_node = self.next_node;
-        ClusterView { nodes: self.nodes.clone(), next_node, groups: groups.collect() }
+        ClusterView {
+            nodes: self.nodes.clone(),
+            next_node,
+            groups: groups.collect(),
+            topics: self.topics.clone(),
+        }
     }
 
     fn status(&self, number: GroupId, group: &Group) -> GroupOverview {
@@ -371,6 +378,20 @@ fn leaders_are_balanced_at_a_limited_rate() {
     for start in &transfers {
         let in_second = transfers.iter().filter(|at| (*start..start + 1000).contains(at)).count();
         assert!(in_second <= 2 + 1, "{transfers:?}");
+    }
+}
+
+#[test]
+fn the_partitions_of_a_topic_get_different_leaders() {
+    let mut model = Model::of(3, 17);
+    let led_by =
+        |node| (1..=17).filter(|group| model.groups[usize::from(*group)].leader == node).take(5).collect();
+    model.topics = vec![led_by(1), led_by(2)];
+    model.settle();
+    model.assert_at_rest();
+    for (topic, node) in model.topics.iter().flat_map(|topic| (1..=3).map(move |node| (topic, node))) {
+        let led = topic.iter().filter(|group| model.groups[usize::from(**group)].leader == node);
+        assert!((1..=2).contains(&led.count()), "{topic:?} on node {node}");
     }
 }
 

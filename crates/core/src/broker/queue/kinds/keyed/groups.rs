@@ -44,8 +44,22 @@ struct Group {
     /// A message was returned while later ones are unacknowledged. No new one is delivered until these are settled or
     /// returned too, because the consumer would otherwise get a third message before the second one again.
     is_draining: bool,
+    trial: Trial,
     /// Known once a message has had to wait.
     name: Box<[u8]>,
+}
+
+/// After a failure, a group gets one message at a time until one of them succeeds.
+///
+/// A consumer that crashes returns all its messages, and each counts as failed. If it got the same ten messages again and
+/// again, nine that it has never tried would reach the delivery limit together with the one that makes it crash.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Trial {
+    #[default]
+    None,
+    Pending,
+    /// A consumer has this message.
+    Running(u64),
 }
 
 /// Permission to deliver a message.
@@ -53,6 +67,7 @@ struct Group {
 pub(super) struct Admission {
     group: Option<GroupId>,
     consumer: Option<ConsumerId>,
+    is_trial: bool,
 }
 
 impl Admission {
@@ -147,14 +162,20 @@ impl Groups {
         let idle = Group::default();
         let group = self.groups.get(&id).unwrap_or(&idle);
         let is_next = is_ready && (group.waiting == 0 || self.head(id).is_none_or(|head| seq <= head));
+        // Messages that have failed twice are always tried alone. Otherwise each of several bad messages in a row would
+        // cost the good ones behind them another failure, and so would each change of the leader.
+        let failures_min = queue.options.delivery_limit.unwrap_or(u64::MAX).clamp(1, 2);
+        let is_trial =
+            group.trial != Trial::None || u64::from(queue.states.store.requeues(seq)) >= failures_min;
         if is_next
+            && !matches!(group.trial, Trial::Running(_))
             && group.unacked < self.settings.unacked_max
             && (!group.is_draining || queue.states.was_returned(seq))
         {
             let consumer = (group.unacked > 0).then_some(group.consumer);
             if consumer.is_none_or(|consumer| !is_get && queue.consumers.can_receive(consumer) == Some(true))
             {
-                return Some(Admission { group: Some(id), consumer });
+                return Some(Admission { group: Some(id), consumer, is_trial });
             }
             self.deferred.entry(group.consumer).or_default().insert(seq);
         }
@@ -176,6 +197,11 @@ impl Groups {
         let Some(id) = admission.group else { return };
         self.remove_waiting(id, seq);
         holder.into_iter().for_each(|consumer| self.add_unacked(id, seq, consumer));
+        if admission.is_trial
+            && let Some(group) = self.groups.get_mut(&id)
+        {
+            group.trial = if holder.is_some() { Trial::Running(seq) } else { Trial::None };
+        }
         self.advance(states, id);
     }
 
@@ -203,6 +229,13 @@ impl Groups {
                 self.members.remove(&seq);
                 group.unacked -= 1;
                 group.is_draining = group.unacked > 0 && (group.is_draining || !has_left);
+                // A dead letter is still in the store.
+                group.trial = match group.trial {
+                    Trial::Running(tried) if tried == seq && !states.store.is_alive(seq) => Trial::None,
+                    Trial::Running(tried) if tried == seq => Trial::Pending,
+                    Trial::None if !has_left => Trial::Pending,
+                    other => other,
+                };
             }
             if !has_left {
                 self.add_waiting(id, seq);

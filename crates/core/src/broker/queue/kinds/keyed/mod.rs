@@ -6,26 +6,28 @@
 //! limits, purges and claims therefore need not know about groups.
 //!
 //! - `groups`: the order within each group
-//! - `tenants`: the lane of each tenant
+//! - `tenants`: the lanes and limits of tenants
 
 mod groups;
 mod tenants;
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
+
+use crate::broker::arguments::{KeySettings, Rate};
+use crate::broker::maps::Map;
+use crate::broker::queue::states::MessageStates;
+use crate::broker::queue::store::{Lanes, SegmentPosition, base_of, to_u32};
+use crate::broker::queue::{
+    BASIC_GET_CONSUMER, ConsumerId, Delivery, DeliveryEntry, Effect, MigrationState, Options, Queue,
+};
+use groups::Admission;
+use tenants::{LEVELS, TenantId};
 
 pub(in crate::broker::queue) use groups::Groups;
 pub use groups::{GroupInfo, GroupStats};
 pub use tenants::{TenantInfo, TenantStats};
 pub(in crate::broker::queue) use tenants::{TenantShares, Tenants};
-
-use crate::broker::arguments::KeySettings;
-use crate::broker::maps::Map;
-use crate::broker::queue::states::MessageStates;
-use crate::broker::queue::store::{SegmentPosition, priority_of, to_u32};
-use crate::broker::queue::{
-    BASIC_GET_CONSUMER, ConsumerId, Delivery, DeliveryEntry, Effect, MigrationState, Options, Queue,
-};
-use groups::Admission;
 
 /// Messages that one command examines before other queues have their turn.
 const MESSAGES_PER_STEP: u32 = if crate::HAS_SMALL_LIMITS { 100 } else { 8192 };
@@ -47,12 +49,21 @@ pub(in crate::broker::queue) struct KeyedDelivery {
     /// Deliveries of the previous leader whose groups are not known yet.
     recovered: BTreeSet<u64>,
     /// The lanes that may still have a message in this round, in the order in which they are served.
-    round: VecDeque<usize>,
-    /// The lane that had the last turn.
-    last_lane: usize,
+    round: VecDeque<Turn>,
+    /// The base of the lane that had the last turn.
+    last_base: u64,
+    /// The messages that the levels may still deliver before the next lane has its turn.
+    level_turns: u64,
     examined: u32,
     /// Messages may be deliverable although the last command has not delivered them.
     has_more: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Turn {
+    Lane(usize),
+    /// The lanes that tenants share.
+    Levels,
 }
 
 /// A message that may be delivered now.
@@ -60,6 +71,7 @@ struct Choice {
     at: SegmentPosition,
     seq: u64,
     admission: Admission,
+    tenant: Option<TenantId>,
 }
 
 /// Reason why there is no such message.
@@ -68,11 +80,16 @@ enum NoChoice {
     Empty,
     /// A chunk is being loaded, or the step is over.
     NotYet,
+    /// The tenant of the next message is at a limit.
+    Limited,
 }
 
 impl KeyedDelivery {
     pub(in crate::broker::queue) fn serve(&mut self, queue: &mut Queue, effects: &mut Vec<Effect>) {
         (self.examined, self.has_more) = (0, false);
+        self.tenants
+            .iter_mut()
+            .for_each(|tenants| tenants.limits.begin_round(queue.consumers.progress().now_ms));
         if let Some(groups) = &mut self.groups {
             groups.update(&mut queue.states);
             groups.resume_consumers(queue);
@@ -121,12 +138,15 @@ impl KeyedDelivery {
     fn answer_gets(&mut self, queue: &mut Queue, effects: &mut Vec<Effect>) {
         while let Some(no_ack) = queue.consumers.next_get() {
             self.start_round(queue);
+            if queue.consumers.throttle.room(no_ack) == 0 {
+                self.round.clear();
+            }
             match self.choose(queue, true, effects) {
                 Ok(choice) => {
                     queue.answer_get(choice.at, choice.seq, no_ack, effects);
                     self.delivered(queue, &choice, (!no_ack).then_some(BASIC_GET_CONSUMER));
                 }
-                Err(NoChoice::Empty) => queue.answer_empty(effects),
+                Err(NoChoice::Empty | NoChoice::Limited) => queue.answer_empty(effects),
                 Err(NoChoice::NotYet) => return,
             }
             queue.consumers.pop_get();
@@ -139,13 +159,22 @@ impl KeyedDelivery {
             return;
         }
         // The first lane has the messages of a predecessor, which are older than all others.
-        self.round.push_back(0);
-        if queue.options.migration != MigrationState::InProgress {
-            let lanes = queue.states.lanes();
-            let start = if self.tenants.is_some() { (self.last_lane + 1).min(lanes.count()) } else { 1 };
-            self.round
-                .extend((start..lanes.count()).chain(1..start).filter(|lane| lanes.get(*lane).alive() > 0));
+        self.round.push_back(Turn::Lane(0));
+        if queue.options.migration == MigrationState::InProgress {
+            return;
         }
+        let lanes = queue.states.lanes();
+        let used = |lanes_in_turn: Range<usize>| {
+            lanes_in_turn.filter(|lane| lanes.get(*lane).alive() > 0).map(Turn::Lane)
+        };
+        if self.tenants.is_none() {
+            return self.round.extend(used(1..lanes.count()));
+        }
+        let first = levels(lanes).end;
+        let next =
+            if self.level_turns > 0 { lanes.count() } else { (lanes.lane_of(self.last_base) + 1).max(first) };
+        let levels = used(levels(lanes)).next().map(|_| Turn::Levels);
+        self.round.extend(used(next..lanes.count()).chain(levels).chain(used(first..next)));
     }
 
     /// Whether the lane with this base takes turns. Other lanes come first, one after the other.
@@ -161,24 +190,55 @@ impl KeyedDelivery {
         effects: &mut Vec<Effect>,
     ) -> Result<Choice, NoChoice> {
         let mut reason = NoChoice::Empty;
-        while let Some(lane) = self.round.pop_front() {
-            let takes_turns = self.takes_turns(queue.states.lanes().get(lane).base());
-            match self.choose_in(queue, lane, is_get, effects) {
+        while let Some(turn) = self.round.pop_front() {
+            let (result, takes_turns) = match turn {
+                Turn::Lane(lane) => {
+                    let takes_turns = self.takes_turns(queue.states.lanes().get(lane).base());
+                    (self.choose_in(queue, lane, is_get, effects), takes_turns)
+                }
+                Turn::Levels => (self.choose_in_levels(queue, is_get, effects), true),
+            };
+            match result {
                 Ok(choice) => {
-                    if takes_turns {
-                        self.round.push_back(lane);
+                    if takes_turns && (matches!(turn, Turn::Lane(_)) || self.level_turns == 0) {
+                        self.round.push_back(turn);
                     } else {
-                        self.round.push_front(lane);
+                        self.round.push_front(turn);
                     }
                     return Ok(choice);
                 }
                 // Other tenants need not wait for the disk.
                 Err(NoChoice::NotYet) if takes_turns => reason = NoChoice::NotYet,
                 Err(NoChoice::NotYet) => return Err(NoChoice::NotYet),
-                Err(NoChoice::Empty) => {}
+                Err(NoChoice::Empty | NoChoice::Limited) => {}
             }
         }
         Err(reason)
+    }
+
+    /// Returns the next message of the first level that has one. If that message must wait, so do the deeper levels,
+    /// because they have later messages of the tenants behind it.
+    fn choose_in_levels(
+        &mut self,
+        queue: &mut Queue,
+        is_get: bool,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Choice, NoChoice> {
+        for lane in levels(queue.states.lanes()) {
+            match self.choose_in(queue, lane, is_get, effects) {
+                Ok(choice) => {
+                    if let Some(tenants) = self.tenants.as_ref().filter(|_| self.level_turns == 0) {
+                        self.level_turns = tenants.tenants_in_levels(&queue.states);
+                    }
+                    self.level_turns = self.level_turns.saturating_sub(1);
+                    return Ok(choice);
+                }
+                Err(NoChoice::Empty) => {}
+                Err(reason) => return Err(reason),
+            }
+        }
+        self.level_turns = 0;
+        Err(NoChoice::Empty)
     }
 
     fn choose_in(
@@ -189,10 +249,8 @@ impl KeyedDelivery {
         effects: &mut Vec<Effect>,
     ) -> Result<Choice, NoChoice> {
         let base = queue.states.lanes().get(lane).base();
-        if self.tenants.as_ref().is_some_and(|tenants| tenants.is_at_limit(priority_of(base)))
-            && self.takes_turns(base)
-        {
-            return Err(NoChoice::Empty);
+        if self.tenants.as_mut().is_some_and(|tenants| !tenants.allow_lane(base)) {
+            return Err(NoChoice::Limited);
         }
         while self.examined < MESSAGES_PER_STEP {
             let cursor = queue.states.marks_of(lane).cursor;
@@ -213,12 +271,16 @@ impl KeyedDelivery {
                 if !queue.states.ensure_hot(at, effects) {
                     return Err(NoChoice::NotYet);
                 }
+                let tenant = self.tenants.as_ref().and_then(|tenants| tenants.tenant_of(&queue.states, seq));
+                if is_ready && self.tenants.as_mut().is_some_and(|tenants| !tenants.allow(tenant)) {
+                    return Err(if self.takes_turns(base) { NoChoice::Limited } else { self.end_round() });
+                }
                 let admission = match &mut self.groups {
                     Some(groups) => groups.admit(queue, at, seq, is_ready, is_get),
                     None => Some(Admission::default()),
                 };
                 if let Some(admission) = admission {
-                    return Ok(Choice { at, seq, admission });
+                    return Ok(Choice { at, seq, admission, tenant });
                 }
             }
             if seq < cursor {
@@ -231,6 +293,12 @@ impl KeyedDelivery {
         Err(NoChoice::NotYet)
     }
 
+    /// Keeps all other lanes from passing a lane that comes first.
+    fn end_round(&mut self) -> NoChoice {
+        self.round.clear();
+        NoChoice::Limited
+    }
+
     /// Whether a stalled queue examines no new message of the lane with this base.
     ///
     /// A lane that comes first then ends the round, because its other messages may precede any later one of their
@@ -241,7 +309,11 @@ impl KeyedDelivery {
             return true;
         }
         let (requeued, lanes) = (queue.states.requeued(), queue.states.lanes());
-        let later = self.round.iter().map(|lane| lanes.get(*lane));
+        let later = self.round.iter().flat_map(|turn| match turn {
+            Turn::Lane(lane) => *lane..lane + 1,
+            Turn::Levels => levels(lanes),
+        });
+        let later = later.map(|lane| lanes.get(lane));
         let later: usize = later.map(|lane| requeued.count_in(lane.base()..lane.next_seq())).sum();
         let is_stalled = requeued.len() - later >= PARKED_MAX;
         if is_stalled {
@@ -253,9 +325,9 @@ impl KeyedDelivery {
     /// `holder` is `None` if the message needs no acknowledgement.
     fn delivered(&mut self, queue: &mut Queue, choice: &Choice, holder: Option<ConsumerId>) {
         queue.states.watch.remove_candidate(choice.seq);
-        self.last_lane = choice.at.lane;
+        self.last_base = queue.states.lanes().get(choice.at.lane).base();
         if let Some(tenants) = &mut self.tenants {
-            tenants.count_delivery(choice.seq, holder.is_some());
+            tenants.count_delivery(choice.seq, choice.tenant, holder.is_some());
         }
         if let Some(groups) = &mut self.groups {
             groups.delivered(&mut queue.states, choice.seq, choice.admission, holder);
@@ -276,6 +348,11 @@ impl KeyedDelivery {
     pub(in crate::broker::queue) fn has_more(&self) -> bool {
         self.has_more
     }
+}
+
+/// Returns the positions of the levels among the lanes of a fair queue. They follow the first lane.
+fn levels(lanes: &Lanes) -> Range<usize> {
+    1..lanes.lane_of(base_of(*LEVELS.start())) + 1
 }
 
 /// Requests the next chunk of a lane, unless the messages are large.
@@ -300,7 +377,7 @@ impl Deliveries {
         choice: &Choice,
         effects: &mut Vec<Effect>,
     ) -> Option<(ConsumerId, bool)> {
-        let Choice { at, seq, admission } = *choice;
+        let Choice { at, seq, admission, .. } = *choice;
         let segment = queue.states.store.get(at)?;
         let record = segment.record(seq)?;
         let (consumer, no_ack) = queue.consumers.assign_one(admission.consumer(), to_u32(record.len()))?;
@@ -371,21 +448,29 @@ impl KeyedDelivery {
     }
 
     /// Counts a delivery of the previous leader.
-    pub(in crate::broker::queue) fn recover_delivery(&mut self, seq: u64) {
-        self.tenants.iter_mut().for_each(|tenants| tenants.count_delivery(seq, true));
+    pub(in crate::broker::queue) fn recover_delivery(&mut self, states: &MessageStates, seq: u64) {
+        self.tenants
+            .iter_mut()
+            .for_each(|tenants| tenants.begin_delivery(seq, tenants.tenant_of(states, seq)));
         self.recovered.extend(self.groups.is_some().then_some(seq));
     }
 
     /// Follows the settings for groups, and the tenants of the store's layout.
-    pub(super) fn configure(&mut self, groups: Option<KeySettings>, states: &mut MessageStates, now_ms: u64) {
+    pub(super) fn configure(
+        &mut self,
+        groups: Option<KeySettings>,
+        tenant_rate: Option<Rate>,
+        states: &mut MessageStates,
+        now_ms: u64,
+    ) {
         states.watch.start();
         if groups.is_none() {
             states.watch.reset_changed(false);
         }
         self.groups = groups.map(|settings| Groups::configure(self.groups.take(), settings, states));
         let tenants = states.store.layout().tenants.clone();
-        self.tenants =
-            tenants.map(|settings| Tenants::configure(self.tenants.take(), settings, states, now_ms));
+        self.tenants = tenants
+            .map(|settings| Tenants::configure(self.tenants.take(), settings, tenant_rate, states, now_ms));
         let passed = states.withheld().iter().filter(|seq| **seq < states.cursor(**seq));
         let candidates: Vec<_> = states.requeued().iter().chain(passed.copied()).collect();
         candidates.into_iter().for_each(|seq| states.watch.examine(seq));

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Stream, offset_of, retained_offsets};
-use crate::broker::arguments::StreamStart;
+use crate::broker::arguments::{Partition, StreamStart};
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Change, StoredOffset, Tables};
 use crate::broker::queue::{CommitSettlement, ConsumerId, ConsumerSpec, OperationResult, Queue, SeqRange};
@@ -57,7 +57,9 @@ pub struct OffsetInfo {
 
 impl Names {
     pub(super) fn join(&mut self, name: &str, spec: &ConsumerSpec) {
-        let ConsumerSpec { id, priority, was_active, .. } = *spec;
+        let ConsumerSpec { id, priority, .. } = *spec;
+        // A partition may have moved since its consumer was last active.
+        let was_active = spec.was_active && spec.partition.is_none();
         let members = &mut self.in_use.entry(name.to_owned()).or_default().members;
         let at =
             members.partition_point(|other| (other.priority, other.was_active) >= (priority, was_active));
@@ -137,22 +139,39 @@ impl Stream {
         self.elect(queue, &name, now_ms);
     }
 
+    pub(in crate::broker::queue) fn first_member(&self, name: &str) -> Option<ConsumerId> {
+        Some(self.names.in_use.get(name)?.members.first()?.id)
+    }
+
+    pub(in crate::broker::queue) fn standby_readers(&self) -> impl Iterator<Item = ConsumerId> {
+        let names = self.names.in_use.values();
+        names.flat_map(|name| {
+            name.members.iter().map(|member| member.id).filter(|id| name.active != Some(*id))
+        })
+    }
+
     pub(in crate::broker::queue) fn elect_all(&mut self, queue: &mut Queue, now_ms: u64) {
         for name in self.names.in_use.keys().cloned().collect::<Vec<_>>() {
             self.elect(queue, &name, now_ms);
         }
     }
 
-    /// Activates the first consumer of a name. One that is still there first settles its deliveries.
+    /// Activates the first consumer of a name, or the one that the partition belongs to. The previous one first settles
+    /// its deliveries, if it is still there.
     pub(super) fn elect(&mut self, queue: &mut Queue, name: &str, now_ms: u64) {
         let Some(state) = self.names.in_use.get(name) else { return };
         let may_start = |member: &&Member| member.was_active || !queue.consumers.are_recovering();
-        let (old, new) = (state.active, state.members.iter().find(may_start).map(|member| member.id));
+        let mut candidates = state.members.iter().filter(may_start);
+        let claim =
+            |it: &Member| Some((it.id, it.priority, queue.consumers.spec(it.id)?.partition.as_deref()?));
+        let of_partition = Partition::choose(candidates.clone().filter_map(claim));
+        let (old, new) = (state.active, of_partition.or_else(|| candidates.next().map(|member| member.id)));
         if let Some(id) = old.filter(|_| old != new) {
             let is_cancelled = queue.consumers.can_receive(id).is_none();
             let Some(reader) = self.readers.get_mut(&id) else { return };
             reader.set_paused(true);
-            if reader.has_unacked() && !(is_cancelled && new.is_some()) {
+            // A worker that leaves still settles its messages, and the next one of a partition must not repeat them.
+            if reader.has_unacked() && !(is_cancelled && new.is_some() && of_partition.is_none()) {
                 return;
             }
             self.store_offset(queue, name, id, now_ms);

@@ -383,3 +383,40 @@ fn a_blocked_group_forgets_messages_that_were_dropped_or_purged() {
 
     assert_eq!(listed(&mut stored), []);
 }
+
+/// The consumer acknowledges in order, and crashes when it comes to a bad message.
+#[test]
+fn a_bad_message_does_not_use_up_the_delivery_limit_of_its_group() {
+    for (bad, delivery_limit) in [(&[0][..], 1), (&[3], 3), (&[2, 3, 4, 7], 3)] {
+        let features = Features { groups: Some(by_header("group", 10)), ..Features::default() };
+        let delivery_limit = Some(delivery_limit);
+        let mut stored =
+            StoredQueue::new(Options { delivery_limit, dead_letters: true, ..options(features) });
+        stored.publish((0..10).map(message));
+        let mut acked = Vec::new();
+        for id in 1..30 {
+            stored.consume(id, 10, None);
+            stored.wait(0);
+            while stored.received.front().is_some_and(|next| !bad.contains(&next.number)) {
+                acked.extend(stored.ack_next());
+            }
+            stored.apply(QueueCommand::Cancel(id));
+            let held = stored.received.drain(..).map(|held| (held.seq, 1)).collect();
+            stored.apply(QueueCommand::Settle(Settlement::Fail, id, held));
+        }
+        assert_eq!((&stored.sent[..], acked.len()), (bad, 10 - bad.len()));
+    }
+}
+
+#[test]
+fn a_group_gets_many_messages_again_after_one_has_succeeded() {
+    let mut stored =
+        StoredQueue::new(options(Features { groups: Some(by_header("group", 10)), ..Features::default() }));
+    stored.publish((0..4).map(message));
+    stored.consume(1, 10, None);
+    let held = stored.received.drain(..).map(|held| (held.seq, 1)).collect();
+    stored.apply(QueueCommand::Settle(Settlement::Fail, 1, held));
+    assert_eq!(received(&stored), [0]);
+    stored.ack_next();
+    assert_eq!(received(&stored), [1, 2, 3]);
+}

@@ -2,9 +2,10 @@
 //! and crashes.
 
 mod groups;
-
 mod named;
+mod partitions;
 mod producers;
+mod rates;
 mod stored_queue;
 mod streams;
 mod tenants;

@@ -90,12 +90,42 @@ fn a_tenant_in_the_overflow_lane_keeps_its_order_when_other_lanes_become_free() 
     assert!(stored.drain().into_iter().eq(0..32_000));
 }
 
+#[test]
+fn a_quiet_tenant_waits_for_at_most_one_message_of_each_of_10_000() {
+    for (is_interleaved, delivered_before, restarts) in [
+        (false, 0, false),
+        (true, 0, false),
+        (true, 4321, false),
+        (false, 23_456, false),
+        (true, 15_000, true),
+    ] {
+        let (mut stored, tenants) = (fair_queue(), 10_000);
+        let tenant_of = |at| if is_interleaved { at % tenants } else { at / 6 };
+        stored.publish(
+            (0..tenants * 6).map(|at| Numbered::new(tenant_of(at)).with_text("tenant", tenant_of(at))),
+        );
+        stored.consume(1, 1, None);
+        assert_eq!(std::iter::from_fn(|| stored.ack_next()).take(delivered_before).count(), delivered_before);
+        if restarts {
+            stored.undergo(Incident::Crash);
+            stored.consume(1, 1, None);
+        }
+        stored.publish([Numbered::new(tenants).with_text("tenant", tenants)]);
+        // This message was delivered before the quiet tenant came.
+        stored.ack_next();
+        let mut ahead: Vec<_> =
+            std::iter::from_fn(|| stored.ack_next()).take_while(|tenant| *tenant != tenants).collect();
+        ahead.sort_unstable();
+        assert_eq!(ahead.windows(2).find(|pair| pair[0] == pair[1]), None, "{} were ahead", ahead.len());
+    }
+}
+
 proptest! {
     #[test]
     fn each_tenant_keeps_its_order(
-        tenants in prop::sample::select(vec![3u64, 120]),
+        tenants in prop::sample::select(vec![3u64, 120, 160]),
         rounds in prop::collection::vec(
-            (prop::collection::vec(0..120u64, 1..40), 0..40usize, incident()),
+            (prop::collection::vec(0..480u64, 1..150), 0..100usize, incident()),
             1..30,
         ),
     ) {
@@ -103,7 +133,7 @@ proptest! {
         stored.consume(1, 1, None);
         for (batch, acks, incident) in rounds {
             stored.publish(batch.into_iter().map(|tenant| {
-                let number = published.len() as u64 * 120 + tenant;
+                let number = published.len() as u64 * 480 + tenant;
                 published.push(number);
                 Numbered::new(number).with_text("tenant", number % tenants)
             }));

@@ -3,6 +3,10 @@
 //! After a leader change, the new leader does not know the consumers of the previous one. The nodes of the
 //! clients register them again one by one. Until this recovery ends, no other consumer replaces the single
 //! active one, and an auto-delete queue is not deleted.
+//!
+//! - `single_active`: the single active consumer, and partitions
+
+mod single_active;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -12,9 +16,10 @@ use super::effect::DeliveryEntry;
 use super::pace::{Pace, Progress};
 use super::prefetch::SharedPrefetch;
 use super::store::Segment;
+use super::throttle::Throttle;
 use super::turns::Turns;
 use super::{Options, WaitReason};
-use crate::broker::arguments::StreamConsumer;
+use crate::broker::arguments::{Partition, StreamConsumer};
 use crate::broker::maps::Map;
 
 /// Unique in the cluster.
@@ -77,6 +82,8 @@ pub struct ConsumerSpec {
     pub was_active: bool,
     /// Present if the queue is a stream.
     pub stream: Option<Box<StreamConsumer>>,
+    /// Present if the consumer has `x-partition-index`.
+    pub partition: Option<Box<Partition>>,
 }
 
 #[derive(Debug)]
@@ -121,8 +128,8 @@ impl QueueConsumer {
         self.unacked += count;
     }
 
-    /// Assigns up to `max` messages.
-    fn take(&mut self, max: u64, source: &mut impl MessageSource, now: Progress) {
+    /// Assigns up to `max` messages, and returns their number.
+    fn take(&mut self, max: u64, source: &mut impl MessageSource, now: Progress) -> u64 {
         let needs_ack = !self.spec.no_ack;
         let limited = self.spec.shared.is_limited();
         let before = self.pending.len();
@@ -144,6 +151,7 @@ impl QueueConsumer {
             self.add_unacked(count, now);
             self.uncounted_in_prefetch += if limited { 0 } else { count };
         }
+        count
     }
 }
 
@@ -171,6 +179,8 @@ pub(super) struct QueueConsumers {
     /// messages, until all its deliveries are settled.
     yields_to_priority: bool,
     is_yielding: bool,
+    /// The active consumer has just got its partition, and waits until no message is unacknowledged.
+    is_taking_over: bool,
     /// Consumers from before a leader change may still be registered. One of them may be the active one.
     are_recovering: bool,
     /// A consumer ended during this recovery.
@@ -178,18 +188,12 @@ pub(super) struct QueueConsumers {
     /// `basic.get` requests that wait for a chunk, with their `no_ack` flag.
     pending_gets: VecDeque<bool>,
     progress: Progress,
+    pub(super) throttle: Throttle,
+    /// The number of consumers that do not acknowledge.
+    no_ack: usize,
 }
 
 impl QueueConsumers {
-    pub(super) fn set_single_active(&mut self, single_active: bool, yields_to_priority: bool) {
-        self.yields_to_priority = yields_to_priority;
-        if self.single_active != single_active {
-            self.single_active = single_active;
-            self.active = None;
-            self.activate_next();
-        }
-    }
-
     pub(super) fn len(&self) -> usize {
         self.by_id.len()
     }
@@ -210,6 +214,9 @@ impl QueueConsumers {
 
     /// Returns why no consumer can receive a message, or `None` if one can.
     pub(super) fn reason_if_full(&self, now_ms: u64) -> Option<WaitReason> {
+        if self.is_taking_over {
+            return Some(WaitReason::Handover);
+        }
         let slots = self.slots.iter().enumerate();
         let serving = slots.filter(|(slot, _)| !self.single_active || self.active == Some(*slot));
         let serving = serving.filter_map(|(_, consumer)| consumer.as_ref());
@@ -223,6 +230,10 @@ impl QueueConsumers {
         let now = Progress { now_ms, ..self.progress };
         let slowest = serving.max_by_key(|it| (it.unacked > 0, it.pace.recent(now)))?;
         Some(WaitReason::Prefetch { consumer: slowest.spec.id })
+    }
+
+    pub(super) fn spec(&self, id: ConsumerId) -> Option<&ConsumerSpec> {
+        Some(&self.slots.get(*self.by_id.get(&id)?)?.as_ref()?.spec)
     }
 
     pub(super) fn has_exclusive(&self) -> bool {
@@ -254,7 +265,9 @@ impl QueueConsumers {
         self.arrivals += 1;
         self.by_id.insert(spec.id, slot);
         self.exclusive += usize::from(spec.exclusive);
-        let was_active = spec.was_active;
+        self.no_ack += usize::from(spec.no_ack);
+        // A partition may have moved since its consumer was last active.
+        let was_active = spec.was_active && spec.partition.is_none();
         self.slots[slot] = Some(QueueConsumer {
             unacked: 0,
             window_bytes: i64::try_from(spec.window_bytes).unwrap_or(i64::MAX),
@@ -266,55 +279,10 @@ impl QueueConsumers {
             spec,
         });
         if self.single_active && self.active.is_none() && (!self.are_recovering || was_active) {
-            self.active = Some(slot);
+            self.activate(Some(slot));
         }
         self.wake(slot);
-        self.yield_to_priority();
-    }
-
-    /// Activates the consumer with the highest priority once the active one has no unacknowledged messages.
-    /// Waits until consumer recovery has ended, because the highest priority is not known before.
-    fn yield_to_priority(&mut self) {
-        let Some(active) = self.active.filter(|_| self.yields_to_priority && !self.are_recovering) else {
-            return;
-        };
-        let Some(Some(consumer)) = self.slots.get(active) else { return };
-        let (priority, is_free) = (consumer.spec.priority, consumer.unacked == 0);
-        let was_yielding = self.is_yielding;
-        self.is_yielding = self.slots.iter().flatten().any(|other| other.spec.priority > priority);
-        if !self.is_yielding {
-            if was_yielding {
-                self.wake(active);
-            }
-            return;
-        }
-        if let Some(Some(consumer)) = self.slots.get_mut(active)
-            && std::mem::take(&mut consumer.in_ring)
-        {
-            self.turns.remove(active, priority);
-        }
-        if is_free {
-            self.activate_next();
-        }
-    }
-
-    /// Starts or ends the recovery of consumers. After its end one of them is active.
-    pub(super) fn set_recovering(&mut self, are_recovering: bool) {
-        self.are_recovering = are_recovering;
-        if self.active.is_none() {
-            self.activate_next();
-        }
-        self.yield_to_priority();
-    }
-
-    pub(super) fn are_recovering(&self) -> bool {
-        self.are_recovering
-    }
-
-    /// Ends the recovery. Returns whether a consumer has ended during it.
-    pub(super) fn finish_recovery(&mut self) -> bool {
-        self.set_recovering(false);
-        std::mem::take(&mut self.lost_one_in_recovery)
+        self.yield_if_replaced();
     }
 
     /// Removes a consumer. Returns whether the queue must check now if it was the last one.
@@ -341,6 +309,7 @@ impl QueueConsumers {
                 self.turns.remove(slot, consumer.spec.priority);
             }
             self.exclusive -= usize::from(consumer.spec.exclusive);
+            self.no_ack -= usize::from(consumer.spec.no_ack);
             self.leave_channel(channel_of(&consumer.spec));
             self.free.push(slot);
         }
@@ -348,23 +317,9 @@ impl QueueConsumers {
             self.active = None;
             self.activate_next();
         } else {
-            self.yield_to_priority();
+            self.yield_if_replaced();
         }
         true
-    }
-
-    /// Activates the consumer with the highest priority, or the oldest of them (RabbitMQ: Single Active
-    /// Consumer).
-    fn activate_next(&mut self) {
-        if !self.single_active || self.slots.is_empty() || self.are_recovering {
-            return;
-        }
-        let consumers =
-            self.slots.iter().enumerate().filter_map(|(slot, consumer)| Some((slot, consumer.as_ref()?)));
-        let rank = |consumer: &QueueConsumer| (consumer.spec.priority, std::cmp::Reverse(consumer.arrival));
-        self.active = consumers.max_by_key(|(_, consumer)| rank(consumer)).map(|(slot, _)| slot);
-        self.is_yielding = false;
-        self.active.into_iter().for_each(|slot| self.wake(slot));
     }
 
     /// Queues a consumer for its turn if it can receive messages.
@@ -388,7 +343,7 @@ impl QueueConsumers {
         }
         consumer.unacked = consumer.unacked.saturating_sub(count);
         if self.is_yielding {
-            self.yield_to_priority();
+            self.yield_if_replaced();
         } else if !consumer.spec.shared.is_limited() {
             self.wake(slot);
         }
@@ -397,8 +352,9 @@ impl QueueConsumers {
     /// Counts deliveries that a consumer received from the previous leader.
     pub(super) fn recover_unacked(&mut self, id: ConsumerId, count: u64) {
         let now = self.progress;
-        if let Some((_, consumer)) = self.find_mut(id) {
+        if let Some((slot, consumer)) = self.find_mut(id).filter(|_| count > 0) {
             consumer.add_unacked(count, now);
+            self.activate_holder(slot);
         }
     }
 
@@ -438,11 +394,6 @@ impl QueueConsumers {
         Some((slot, self.slots.get_mut(slot)?.as_mut()?))
     }
 
-    /// Returns the single active consumer.
-    pub(super) fn active(&self) -> Option<ConsumerId> {
-        Some(self.slots.get(self.active?)?.as_ref()?.spec.id)
-    }
-
     /// Whether a consumer can receive messages now.
     #[inline]
     pub(super) fn any_ready(&self, options: &Options) -> bool {
@@ -465,6 +416,9 @@ impl QueueConsumers {
 
     /// Returns the consumer whose turn it is. Removes consumers without capacity from the turns.
     pub(super) fn next_ready(&mut self) -> Option<usize> {
+        if self.throttle.room(false) == 0 {
+            return self.next_without_acks();
+        }
         loop {
             let slot = self.turns.first()?;
             let consumer = self.slots.get_mut(slot)?.as_mut()?;
@@ -476,24 +430,36 @@ impl QueueConsumers {
         }
     }
 
+    /// Returns a consumer that `x-max-unacked` does not apply to. The others keep their places in the turns.
+    #[cold]
+    fn next_without_acks(&mut self) -> Option<usize> {
+        if self.no_ack == 0 || self.throttle.room(true) == 0 {
+            return None;
+        }
+        let can_receive =
+            |slot: &usize| self.slots[*slot].as_ref().is_some_and(|it| it.spec.no_ack && it.has_capacity());
+        self.turns.iter().find(can_receive)
+    }
+
     /// Assigns messages until there are none left or no consumer has capacity. A consumer without others of
     /// the same priority receives as many as possible at once. Adds the slots that received messages to
     /// `served`.
     pub(super) fn serve(&mut self, source: &mut impl MessageSource, hint: u64, served: &mut Vec<usize>) {
         while !source.is_empty() {
             let Some(slot) = self.next_ready() else { return };
-            let is_alone = self.turns.is_alone();
+            let is_alone = self.turns.is_alone() && self.turns.first() == Some(slot);
             let Some(Some(consumer)) = self.slots.get_mut(slot) else { return };
-            let max = if is_alone { consumer.prefetch_left() } else { 1 };
+            let ConsumerSpec { no_ack, priority, .. } = consumer.spec;
+            let max = if is_alone { consumer.prefetch_left().min(self.throttle.room(no_ack)) } else { 1 };
             if consumer.pending.is_empty() {
                 served.push(slot);
                 consumer
                     .pending
                     .reserve(usize::try_from(max.min(hint).min(RESERVED_ENTRIES_MAX)).unwrap_or(0));
             }
-            consumer.take(max, source, self.progress);
+            self.throttle.count(consumer.take(max, source, self.progress), no_ack);
             if !is_alone {
-                self.turns.rotate();
+                self.turns.end_turn(slot, priority);
             }
         }
     }
@@ -501,11 +467,8 @@ impl QueueConsumers {
     /// Returns whether a consumer can receive a message now, or `None` if it does not exist.
     pub(super) fn can_receive(&self, id: ConsumerId) -> Option<bool> {
         let slot = *self.by_id.get(&id)?;
-        Some(self.is_active(slot) && self.slots.get(slot)?.as_ref()?.has_capacity())
-    }
-
-    fn is_active(&self, slot: usize) -> bool {
-        !self.single_active || self.active == Some(slot) && !self.is_yielding
+        let consumer = self.slots.get(slot)?.as_ref()?;
+        Some(self.is_active(slot) && consumer.has_capacity() && self.throttle.room(consumer.spec.no_ack) > 0)
     }
 
     /// Returns as many messages as one consumer can receive, regardless of turns.
@@ -525,11 +488,15 @@ impl QueueConsumers {
     pub(super) fn assign_one(&mut self, id: Option<ConsumerId>, length: u32) -> Option<(ConsumerId, bool)> {
         let slot = match id {
             Some(id) => *self.by_id.get(&id)?,
-            None => self.next_ready().inspect(|_| self.turns.rotate())?,
+            None => self.next_ready()?,
         };
         let consumer = self.slots.get_mut(slot)?.as_mut()?;
+        if id.is_none() {
+            self.turns.end_turn(slot, consumer.spec.priority);
+        }
         let ConsumerSpec { id, no_ack, .. } = consumer.spec;
         consumer.has_shared_capacity(!no_ack).then(|| {
+            self.throttle.count(1, no_ack);
             consumer.window_bytes -= i64::from(length);
             consumer.add_unacked(u64::from(!no_ack), self.progress);
             (id, no_ack)
