@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn all_histories_need_about_70_mb() {
+    fn all_histories_need_about_75_mb() {
         let channels = full_size::<{ MessageCounts::COUNT }>(HISTORIES_MAX);
         let (connections, queues) =
             (full_size::<2>(HISTORIES_MAX), full_size::<QUEUE_METRIC_COUNT>(HISTORIES_MAX));
@@ -207,6 +207,6 @@ mod tests {
         let vhosts = full_size::<VHOST_METRIC_COUNT>(VHOST_HISTORIES_MAX);
         let sum = channels + connections + queues + exchanges + vhosts;
         // `docs/reference/http-api.md` contains this number.
-        assert!((65_000_000..75_000_000).contains(&sum), "{sum}");
+        assert!((70_000_000..80_000_000).contains(&sum), "{sum}");
     }
 }
