@@ -94,6 +94,16 @@ def stage_incidents(stage):
 
     stage.queue("orphans", QUORUM, messages=3)
 
+    channel.exchange_declare("failures", "direct")
+    stage.queue("notices", {"x-dead-letter-exchange": "failures"})
+    stage.queue("notices.dead")
+    channel.queue_bind("notices.dead", "failures", "dead")
+    stage.repeat("expires", 1, lambda it: it.basic_publish("", "notices", b"", pika.BasicProperties(expiration="0")))
+
+    stage.queue("quotes", {"x-message-ttl": 2000})
+    stage.consume("trader", "quotes", pause=1)
+    stage.feed("quotes", 0.2)
+
     stage.queue("reports", {"x-max-length": 100_000})
     stage.consume("reporter", "reports", pause=0.2)
     stage.feed("reports", 0.08)
@@ -174,6 +184,8 @@ def stage_incidents(stage):
         ("growing_backlog", "reports"): ("reaches its length limit", add_consumers),
         ("unroutable", "orders"): ("'order.refund.*' to queue 'refunds' nearly matches", advised),
         ("dead_end", "payments"): ("Did you mean 'orders'?", lambda finding: declare_and_bind(finding, "ordrs")),
+        ("dead_end", "notices"): ("Dropped lately", lambda _: stage.stopped.add("expires") or run("warren delete queue notices")),
+        ("growing_backlog", "quotes"): ("Expired and lost", lambda _: stage.consume("fast trader", "quotes")),
         ("dead_end", "events"): ("does not exist", lambda finding: declare_and_bind(finding, "rest")),
         ("undeliverable", "mails"): ("too often", repair_and_retry),
         ("stuck_shovel", "abroad"): ("127.0.0.1:1", lambda _: run("warren delete parameter shovel abroad; warren purge outbox")),

@@ -192,3 +192,15 @@ def test_lists_have_samples_and_top_shows_the_busiest_queue_first(brokers, chann
         assert brokers.run("warren top --count 1").splitlines()[1].split()[1] == "busy"
 
     eventually(attempt)
+
+
+def test_a_plain_move_leaves_the_deliveries_of_a_restarted_worker_alone(brokers, channel):
+    fill(channel, "deployed", count=8)
+    fill(channel, "elsewhere", count=0)
+    channel.basic_qos(prefetch_count=5)
+    channel.basic_consume("deployed", lambda *_: None)
+    for _ in range(2):
+        channel.connection.sleep(0.1)
+        channel.basic_recover(requeue=True)
+    brokers.run("warren move deployed elsewhere")
+    assert channel.queue_declare("elsewhere", passive=True).method.message_count == 3

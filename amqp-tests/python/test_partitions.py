@@ -72,6 +72,7 @@ def test_workers_and_nodes_get_equal_shares(tmp_path, kind):
         ("single", {"x-partition-index": 0}, {}, False),
         ("plain", None, {"x-partition-index": 1}, False),
         ("stream", None, {"x-partition-index": 1}, False),
+        ("stream", None, {**KINDS["stream"], "x-partition-index": 1}, True),
         ("stream", KINDS["stream"], {**KINDS["stream"], "x-partition-index": 1}, False),
     ],
     ids=str,

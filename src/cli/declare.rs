@@ -215,7 +215,7 @@ pub(crate) fn run(VhostCommand { command, scope }: VhostCommand<ObjectSpec>) -> 
     Ok(())
 }
 
-/// The bindings come last, so that a refused argument leaves no topic with some of its partitions.
+/// The exchange and its bindings come last, so that a refused argument leaves no topic with some of its partitions.
 fn declare_partitions(
     node: &ApiClient,
     partitions: &Partitions,
@@ -237,11 +237,12 @@ fn declare_partitions(
     if kind != "stream" {
         arguments.insert("x-single-active-consumer".to_owned(), json!(true));
     }
-    node.create("PUT", &exchange, &json!({"type": "x-consistent-hash", "durable": true}))?;
+
     let queues = || (0..*count).map(|index| format!("{name}-{index}"));
     for queue in queues() {
         node.create("PUT", &scope.path("queues", &queue), &json!({"durable": true, "arguments": arguments}))?;
     }
+    node.create("PUT", &exchange, &json!({"type": "x-consistent-hash", "durable": true}))?;
     for destination in queues() {
         let binding = BindingArgs {
             source: name.clone(),

@@ -25,7 +25,7 @@ pub(super) struct Shares {
     owner: Option<ConsumerId>,
     /// The last consumer of each message.
     consumers: BTreeMap<MessageId, ConsumerId>,
-    /// The number of deliveries by consumer and tenant.
+    /// The number of first deliveries by consumer and tenant.
     turns: BTreeMap<(ConsumerId, u8), u32>,
 }
 
@@ -57,9 +57,9 @@ impl Model {
         let shares = self.shares.entry(queue).or_default();
         shares.departures.insert(shares.departures.partition_point(|other| *other < departure), departure);
         shares.consumers.insert(delivery.id, consumer);
-        *shares.turns.entry((consumer, departure.1)).or_default() += 1;
-        // A queue that is declared again, or replaced by a replicated one, begins again.
-        if !self.history.is_certain(Fact::Exists(queue), 0, now()) || self.is_migrated(queue) {
+        *shares.turns.entry((consumer, departure.1)).or_default() += u32::from(!delivery.is_redelivered);
+        // A queue that is declared again begins with a full bucket and without deliveries.
+        if !self.history.is_certain(Fact::Exists(queue), 0, now()) {
             return Ok(());
         }
         // docs/reference/message-groups.md: "A consumer that stays connected during a leader change keeps its deliveries."
@@ -67,6 +67,8 @@ impl Model {
         for feature in self.setup.queues[queue].features.clone() {
             match feature {
                 Feature::Rate(count, burst) => self.check_rate(queue, None, count, burst)?,
+                // A migration requeues all deliveries, and the tenants are new to the successor.
+                _ if self.is_migrated(queue) => {}
                 Feature::TenantRate(count, burst) => {
                     self.check_rate(queue, Some(departure.1), count, burst)?
                 }

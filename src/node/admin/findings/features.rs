@@ -51,15 +51,23 @@ fn transactions_in_doubt(surveyed: &SurveyedQueue, report: &mut Report) -> Optio
     let in_doubt = Some(surveyed.features()?.waiting.as_ref()?.in_doubt).filter(|count| *count > 0)?;
     let check_queue =
         entry.settings.features().transactions.as_ref()?.check_queue.as_deref().unwrap_or_default();
-    report.add(FindingKind::TransactionsInDoubt, (ObjectType::Exchange, Some(&entry.vhost), exchange), "", || Advice {
-        summary: "Transactional messages were neither committed nor rolled back.".to_owned(),
-        evidence: format!("In doubt: {}. All checks in queue '{check_queue}' went unanswered.", messages(in_doubt)),
-        remedy: "Start the consumer of the checks. Then resolve each message with `warren transactions check`, `commit` \
-                 or `rollback`."
-            .to_owned(),
-        command: command(Some(&entry.vhost), &["transactions", "list", exchange, "--state", "in_doubt"]),
-        since_ms: None,
-    });
+    report.add(
+        FindingKind::TransactionsInDoubt,
+        (ObjectType::Exchange, Some(&entry.vhost), exchange),
+        "",
+        || Advice {
+            summary: "Transactional messages were neither committed nor rolled back.".to_owned(),
+            evidence: format!(
+                "In doubt: {}. All checks in queue '{check_queue}' went unanswered.",
+                messages(in_doubt)
+            ),
+            remedy: "Make sure that this queue exists and has its consumer. Then resolve each message with \
+                 `warren transactions check`, `commit` or `rollback`."
+                .to_owned(),
+            command: command(Some(&entry.vhost), &["transactions", "list", exchange, "--state", "in_doubt"]),
+            since_ms: None,
+        },
+    );
     Some(())
 }
 

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 use warren_machine::task;
 
 use super::queues::SAMPLES;
-use super::survey::{BacklogSample, Survey, SurveyedQueue};
+use super::survey::{BacklogSample, Survey, SurveyedQueue, unrouted};
 use super::{Finding, diagnose};
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
@@ -129,7 +129,8 @@ impl Memory {
         let shared = &admin.shared;
         let (half_queues, undeliverable_queues) = internal_queues(shared);
         let mut stats = own_queue_stats(shared, &half_queues, false).await;
-        let is_notable = |queue: &&QueueStats| queue.messages() > 0 || queue.features.is_some();
+        let is_notable =
+            |queue: &&QueueStats| queue.messages() > 0 || queue.features.is_some() || unrouted(queue) > 0;
         let totals =
             own_queue_totals(shared, |used| stats.extend(used.iter().filter(is_notable).cloned())).await;
         let now_ms = shared.clock.now_ms();
@@ -165,7 +166,7 @@ impl Memory {
         let survey = |stats: QueueStats| {
             let entry = Arc::clone(topology.queue_by_id(QueueId(stats.id))?);
             let mut samples = Vec::new();
-            if stats.ready > 0 {
+            if stats.ready > 0 || unrouted(&stats) > 0 {
                 samples = before.remove(&entry.id).unwrap_or_default();
                 samples.extend(sample_ms.map(|at_ms| BacklogSample::of(&stats, at_ms)));
                 samples.drain(..samples.len().saturating_sub(SAMPLES));

@@ -129,9 +129,15 @@ fn replica(cluster: &ClusterStatus, member: &NodeStatus, topology: &Topology, re
         report.add(FindingKind::NodeDown, node(&member.name), "", || {
             let own_queues =
                 topology.named_queues().filter(|queue| queue.home == Home::Node(member.node)).count();
+            let effect = match cluster.groups.iter().filter(|group| !group.has_leader()).count() as u64 {
+                0 => format!("Its replica is missing in {}.", count(replicas.count() as u64, "group")),
+                groups => format!(
+                    "Without a majority, so that their replicated queues are unavailable: {}.",
+                    count(groups, "group")
+                ),
+            };
             let evidence = format!(
-                "Its replica is missing in {}. Unavailable, because only this node has them: {}.",
-                count(replicas.count() as u64, "group"),
+                "{effect} Unavailable, because only this node has them: {}.",
                 count(own_queues as u64, "queue")
             );
             let remedy =

@@ -8,7 +8,7 @@ use super::report::{Advice, Report, command, consumer_name, messages, queue};
 use super::survey::{BacklogSample, Survey, SurveyedQueue};
 use crate::broker::arguments::Overflow;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::{MostRequeued, WaitReason};
+use crate::broker::queue::{LOOP_REQUEUES_MIN, MostRequeued, WaitReason};
 use crate::broker::readable::{count, duration};
 use crate::broker::topology::{QueueEntry, Topology};
 use crate::node::base::statistics::ResourceStats;
@@ -22,8 +22,7 @@ const FIRST_JOB_MS_MAX: u64 = 45_000;
 const FIRST_JOBS_MS_MAX: u64 = 5 * 60_000;
 /// Others must have settled this number of messages. A consumer that keeps a task for later still gets its turns.
 const OVERTAKEN_MIN: u64 = 3;
-/// A message loops if it was returned this often. Retry delays and delivery limits up to `RETRIES_MAX` are deliberate.
-const REQUEUES_MIN: u32 = 10;
+/// Retry delays and delivery limits up to `RETRIES_MAX` are deliberate.
 const RETRIES_MAX: u32 = 100;
 /// A loop has ended if the message was not returned for this time.
 const LOOP_MEMORY_MS: u64 = 60_000;
@@ -36,8 +35,29 @@ const PEAK_MS_MAX: u64 = 60 * 60_000;
 /// Estimated disk space for a message besides its body.
 const OVERHEAD_BYTES: u64 = 100;
 /// Frameworks and people use these words for queues in which failed messages wait for a human.
-const PARKING_WORDS: [&str; 9] =
-    ["dead", "dlq", "error", "fail", "fault", "park", "poison", "quarantine", "skipped"];
+const PARKING_WORDS: [&str; 17] = [
+    "dead",
+    "deadletter",
+    "dlq",
+    "dlx",
+    "error",
+    "fail",
+    "failed",
+    "failure",
+    "fault",
+    "faulted",
+    "park",
+    "parked",
+    "parking",
+    "parkinglot",
+    "poison",
+    "quarantine",
+    "skipped",
+];
+/// A shorter queue at its limit probably keeps only the latest values.
+const OVERRUN_LENGTH_MIN: u64 = 5;
+/// A forecast beyond this time says nothing.
+const FORECAST_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
 pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report) {
     let dead_letter_targets = LazyCell::new(|| dead_letter_targets(topology));
@@ -57,10 +77,7 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
         let was_consumed = stats.counts.deliver + stats.counts.deliver_no_ack > 0;
         let is_polled =
             surveyed.samples.first().is_some_and(|first| first.gets < BacklogSample::of(stats, 0).gets);
-        let is_parking = || {
-            let name = entry.name.to_ascii_lowercase();
-            PARKING_WORDS.iter().any(|word| name.contains(word)) || dead_letter_targets.contains(&entry.id)
-        };
+        let is_parking = || has_parking_word(&entry.name) || dead_letter_targets.contains(&entry.id);
         match surveyed.obstacles().and_then(|it| it.waiting_for.as_ref()) {
             _ if has_cause => {}
             Some(WaitReason::NoConsumers { .. }) if is_shoveled => {}
@@ -73,6 +90,18 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
     }
 }
 
+/// Whole words count, also in the plural and in camel case: `ordersDLQ` and `mail.errors`, but not `default`.
+pub(super) fn has_parking_word(name: &str) -> bool {
+    let is_same_word = |one: &u8, next: &u8| {
+        one.is_ascii_alphabetic() && next.is_ascii_lowercase()
+            || one.is_ascii_uppercase() && next.is_ascii_uppercase()
+    };
+    name.as_bytes().chunk_by(is_same_word).any(|word| {
+        let word = word.strip_suffix(b"s").unwrap_or(word);
+        PARKING_WORDS.iter().any(|known| known.as_bytes().eq_ignore_ascii_case(word))
+    })
+}
+
 /// Returns the vhosts and names of the queues that shovels consume from without a network.
 fn shovel_sources(topology: &Topology) -> BTreeSet<(&str, &str)> {
     let mut sources = BTreeSet::new();
@@ -83,7 +112,7 @@ fn shovel_sources(topology: &Topology) -> BTreeSet<(&str, &str)> {
     sources
 }
 
-/// Returns the queues for failed messages. The target of a queue with a time to live is one for delayed work instead.
+/// Returns the queues for failed and unroutable messages. The target of a queue with a time to live is one for delayed work instead.
 fn dead_letter_targets(topology: &Topology) -> BTreeSet<QueueId> {
     let sources = topology.named_queues().filter(|source| source.settings.message_ttl_ms.is_none());
     let ways = sources.filter_map(|source| {
@@ -93,7 +122,16 @@ fn dead_letter_targets(topology: &Topology) -> BTreeSet<QueueId> {
     });
     let ways = ways.collect::<BTreeSet<_>>().into_iter();
     let targets = ways.filter_map(|(vhost, exchange, key)| topology.reachable_queues(vhost, exchange, key));
-    targets.flatten().map(|target| target.id).collect()
+    let mut targets: BTreeSet<_> = targets.flatten().map(|target| target.id).collect();
+    for vhost in topology.vhosts() {
+        let exchanges = topology.exchanges(&vhost);
+        let alternates: BTreeSet<_> =
+            exchanges.iter().filter_map(|exchange| exchange.alternate.as_deref()).collect();
+        let collecting =
+            alternates.into_iter().filter_map(|alternate| topology.reachable_queues(&vhost, alternate, None));
+        targets.extend(collecting.flatten().map(|target| target.id));
+    }
+    targets
 }
 
 fn stuck_consumer(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
@@ -134,7 +172,7 @@ fn stuck_consumer(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report
                 duration(held_ms),
                 messages(stats.ready)
             ),
-            remedy: "Restart this client, or close its connection. Its messages are then delivered again."
+            remedy: "Unless this is an unusually long job, restart the client or close its connection. Its messages are then delivered again."
                 .to_owned(),
             command: command(None, &["close", "connection", &consumer.connection_name]),
             since_ms: None,
@@ -146,14 +184,14 @@ fn stuck_consumer(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report
 fn redelivery_loop(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
     let (entry, settings) = (&surveyed.entry, &surveyed.entry.settings);
     let MostRequeued { seq, count: requeues, at_ms } = surveyed.obstacles()?.most_requeued?;
-    let requeues_min = if settings.retry.schedule().is_some() { RETRIES_MAX } else { REQUEUES_MIN };
+    let requeues_min = if settings.retry.schedule().is_some() { RETRIES_MAX } else { LOOP_REQUEUES_MIN };
     let ends_soon = settings.delivery_limit.is_some_and(|limit| limit <= RETRIES_MAX.into());
     if requeues < requeues_min || ends_soon || at_ms + LOOP_MEMORY_MS < survey.now_ms {
         return None;
     }
     report.add(FindingKind::RedeliveryLoop, queue(entry), "", || {
         let (parked, vhost) = (format!("{}.parked", entry.name), Some(&*entry.vhost));
-        let declare = command(vhost, &["declare", "queue", &parked]);
+        let declare = command(vhost, &["declare", "queue", &parked, "--type", settings.queue_type.name()]);
         let park = command(vhost, &["move", &entry.name, &parked, "--id", &seq.to_string()]);
         Advice {
             summary: "Consumers return the same message again and again.".to_owned(),
@@ -199,17 +237,23 @@ fn growing_backlog(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
     let SurveyedQueue { entry, stats, samples } = surveyed;
     // A burst does not grow for long, and a queue at its limit cannot grow any more.
     let is_full = |sample: &BacklogSample| {
-        let is_near = |value: u64, limit: Option<u64>| limit.is_some_and(|limit| value >= limit - limit / 50);
+        let is_near =
+            |value: u64, limit: Option<u64>| limit.is_some_and(|limit| value + 1 >= limit - limit / 50);
         is_near(sample.ready, entry.settings.max_length)
             || is_near(sample.bytes, entry.settings.max_length_bytes)
     };
     let is_worse = |pair: &[BacklogSample]| {
-        pair[0].ready < pair[1].ready || is_full(&pair[1]) && pair[0].entered < pair[1].entered
+        pair[0].ready < pair[1].ready
+            || pair[0].expired < pair[1].expired
+            || is_full(&pair[1]) && pair[0].entered < pair[1].entered
     };
     let growth = Growth::of(survey, surveyed)?;
     let waited_ms = survey.now_ms.saturating_sub(stats.head.oldest_ms?);
     let is_large = growth.now.ready >= growth.first.ready + GROWTH_MIN && waited_ms >= WAIT_MS_MIN;
-    let is_overrun = is_full(&growth.now) && stats.consumers.count > 0 && growth.now.ready >= GROWTH_MIN;
+    let expired = growth.now.expired.saturating_sub(growth.first.expired);
+    let is_overrun = stats.consumers.count > 0
+        && growth.now.ready >= OVERRUN_LENGTH_MIN
+        && (is_full(&growth.now) || expired >= GROWTH_MIN);
     // A rate limit exists to let a backlog grow during a peak.
     let reason = surveyed.obstacles().and_then(|it| it.waiting_for.as_ref());
     let is_planned = matches!(reason, Some(WaitReason::Rate { .. } | WaitReason::TenantRate { .. }))
@@ -235,7 +279,7 @@ fn growing_backlog(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
             _ if entry.settings.single_active_consumer => {
                 "Only one consumer is active. Make it faster.".to_owned()
             }
-            Some(WaitReason::Prefetch { .. }) | None if left > 0 && !is_full(&growth.now) => {
+            Some(WaitReason::Prefetch { .. }) | None if left > 0 && !is_overrun => {
                 format!(
                     "At their present speed, {} would hold the backlog.",
                     count(needed.max(1), "more consumer")
@@ -255,7 +299,11 @@ fn growing_backlog(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
                 messages(left),
                 messages(stats.ready),
                 duration(waited_ms),
-                growth.forecast(entry, &survey.node.resources)
+                if expired > 0 {
+                    format!(" Expired and lost: {}.", messages(expired))
+                } else {
+                    growth.forecast(entry, &survey.node.resources)
+                }
             ),
             remedy,
             command: command(Some(&entry.vhost), &["why", &entry.name]),
@@ -298,6 +346,7 @@ impl Growth {
         ];
         let disk_bytes = resources.disk_free_bytes.saturating_sub(resources.disk_free_limit_bytes);
         [of_queue.into_iter().flatten().min(), time_ms(Some(disk_bytes), more_bytes + more * OVERHEAD_BYTES)]
+            .map(|ms| ms.filter(|ms| *ms <= FORECAST_MS_MAX))
     }
 
     /// Says which limit the backlog reaches first, and when. The sentence begins with a space, or is empty.

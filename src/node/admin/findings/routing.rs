@@ -1,18 +1,23 @@
 //! Findings about messages that reach no queue, and about settings that would let that happen.
 
+use std::sync::Arc;
+
 use super::report::{Advice, Report, command, messages, queue};
-use super::survey::Survey;
+use super::survey::{Survey, SurveyedQueue, unrouted};
 use super::{FindingKind, ObjectType};
 use crate::broker::exchange::ExchangeKind;
 use crate::broker::maps::Map;
 use crate::broker::readable::duration;
 use crate::broker::spelling::typing_errors;
-use crate::broker::topology::{BindingEntry, Destination, RouteQuery, Topology};
+use crate::broker::topology::{BindingEntry, Destination, QueueEntry, RouteQuery, Topology};
 use crate::broker::undeliverable::SourceKind;
+use crate::node::admin::message_jobs::undeliverable::UndeliverableGroup;
 use crate::node::base::statistics::episodes::Episode;
 
 /// The way of a message that depends on its headers cannot be tried again, so only recent ones count.
 const HEADERS_MEMORY_MS: u64 = 30_000;
+/// Fewer unroutable messages at a topic exchange count only if a binding nearly matches.
+const UNSUBSCRIBED_MIN: u64 = 3;
 /// A name with this number of hexadecimal digits in a row, apart from hyphens, was generated.
 const GENERATED_DIGITS_MIN: usize = 16;
 
@@ -21,6 +26,12 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
         let routes = keys.iter().filter_map(|key| Unroutable::of(topology, vhost, exchange, key));
         let routes =
             routes.filter(|it| !it.needs_headers || survey.now_ms <= episode.last_ms + HEADERS_MEMORY_MS);
+        // An exchange with bindings may get a rare event that no service has subscribed to.
+        let is_bound = topology
+            .exchange(vhost, exchange)
+            .is_some_and(|it| it.bindings_from() > 0 && it.kind == ExchangeKind::Topic);
+        let routes =
+            routes.filter(|it| it.nearest.is_some() || !is_bound || episode.count >= UNSUBSCRIBED_MIN);
         if let Some(route) = routes.min_by_key(|route| route.nearest.is_none()) {
             let object = (ObjectType::Exchange, Some(&**vhost), &**exchange);
             report.add(FindingKind::Unroutable, object, "", || route.advice(episode, survey.now_ms));
@@ -28,6 +39,7 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
     }
     undeliverable(survey, report);
     dead_ends(topology, report);
+    dropped_dead_letters(survey, topology, report);
 }
 
 /// A routing key that still reaches no queue.
@@ -185,6 +197,38 @@ fn dead_ends(topology: &Topology, report: &mut Report) {
                     },
                 );
             }
+        }
+    }
+}
+
+/// Reports dead letters whose own routing keys match no binding. Persistent ones are kept as undeliverable, and reported so.
+fn dropped_dead_letters(survey: &Survey, topology: &Topology, report: &mut Report) {
+    for SurveyedQueue { entry, stats, samples } in &survey.queues {
+        let dropped = samples.first().map_or(0, |first| unrouted(stats).saturating_sub(first.unrouted));
+        let Some(exchange) = entry.settings.dead_letter_exchange.as_deref().filter(|_| dropped > 0) else {
+            continue;
+        };
+        let are_kept = |(of, group): &(Arc<QueueEntry>, UndeliverableGroup)| {
+            of.vhost == entry.vhost && *group.source == *entry.name
+        };
+        let has_bindings =
+            topology.reachable_queues(&entry.vhost, exchange, None).is_some_and(|queues| !queues.is_empty());
+        if entry.settings.dead_letter_routing_key.is_none()
+            && has_bindings
+            && !survey.undeliverable.iter().any(are_kept)
+        {
+            report.add(FindingKind::DeadEnd, queue(entry), "", || Advice {
+                summary: format!("Dead letters match no binding of the exchange '{exchange}'."),
+                evidence: format!(
+                    "Dropped lately: {}. They keep the routing keys of their publishers.",
+                    messages(dropped)
+                ),
+                remedy:
+                    "Bind a queue with these keys, or set dead-letter-routing-key to the key of a binding."
+                        .to_owned(),
+                command: command(Some(&entry.vhost), &["route", exchange, &entry.name]),
+                since_ms: None,
+            });
         }
     }
 }

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use crate::broker::exit::Exit;
 use crate::broker::maps::Map;
 use crate::broker::queue::{ConsumerId, FeatureStats, Obstacles};
 use crate::broker::topology::QueueEntry;
+use crate::broker::undeliverable::Reason;
 use crate::node::admin::message_jobs::undeliverable::UndeliverableGroup;
 use crate::node::base::statistics::episodes::{Episode, Habits};
 use crate::node::base::statistics::registry::ExchangeKey;
@@ -38,7 +40,7 @@ pub(super) struct Survey {
 pub(super) struct SurveyedQueue {
     pub(super) entry: Arc<QueueEntry>,
     pub(super) stats: QueueStats,
-    /// The last few samples, ten seconds apart, the oldest first. They begin anew when no message is ready.
+    /// The last few samples, ten seconds apart, the oldest first. Most queues have none while no message is ready.
     pub(super) samples: Vec<BacklogSample>,
 }
 
@@ -60,11 +62,27 @@ pub(super) struct BacklogSample {
     /// Counters of the messages that have entered, and of the requests with `basic.get`.
     pub(super) entered: u64,
     pub(super) gets: u64,
+    /// Counters of the messages that have expired without a dead-letter exchange, and of dead letters without a target.
+    pub(super) expired: u64,
+    pub(super) unrouted: u64,
 }
 
 impl BacklogSample {
     pub(super) fn of(stats: &QueueStats, at_ms: u64) -> Self {
         let gets = stats.counts.get + stats.counts.get_no_ack;
-        Self { at_ms, ready: stats.ready, bytes: stats.ready_bytes, entered: stats.flow.entered(), gets }
+        Self {
+            at_ms,
+            ready: stats.ready,
+            bytes: stats.ready_bytes,
+            entered: stats.flow.entered(),
+            gets,
+            expired: stats.flow.count(Exit::Expired),
+            unrouted: unrouted(stats),
+        }
     }
+}
+
+/// Returns the number of dead letters that have matched no binding.
+pub(super) fn unrouted(stats: &QueueStats) -> u64 {
+    stats.flow.count(Exit::Undeliverable(Reason::NoRoute))
 }

@@ -64,3 +64,17 @@ fn names_in_commands_cannot_escape_their_quotes() {
     assert_eq!(shlex::split(&line).unwrap(), ["warren", "why", "x'; rm -rf $HOME", "--vhost", "a b"]);
     assert_eq!(report::command(None, &["why", "\x1b[2J"]), None);
 }
+
+#[test]
+fn only_whole_words_mark_a_queue_for_failed_messages() {
+    assert!(
+        ["orders.dlq", "ordersDLQ", "mail_errors", "DeadLetters", "q.parked"]
+            .into_iter()
+            .all(queues::has_parking_word)
+    );
+    assert!(
+        !["default", "celery.default", "deadline-reminders", "spark"]
+            .into_iter()
+            .any(queues::has_parking_word)
+    );
+}

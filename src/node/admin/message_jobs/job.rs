@@ -19,7 +19,8 @@ use super::{Yielding, read_message};
 use crate::broker::batch;
 use crate::broker::exit::Exit;
 use crate::broker::queue::{
-    BrowseRequest, MessageState, Operation, OperationResult, POISON_REQUEUES_MIN, is_before_ends,
+    BrowseRequest, LOOP_REQUEUES_MIN, MessageState, Operation, OperationResult, POISON_REQUEUES_MIN,
+    is_before_ends,
 };
 use crate::node::admin::Admin;
 use crate::node::admin::message_jobs::job_request::{
@@ -249,6 +250,9 @@ impl JobRun<'_> {
         let ends_retries =
             self.spec.action == JobAction::Release && self.queue.entry.delay_queue_of.is_none();
         let state = if ends_retries { MessageState::Delayed } else { MessageState::Ready };
+        // Two restarts of a worker return its healthy messages twice as well, and a job that takes all must leave them alone.
+        let requeues_min =
+            if self.spec.filter.ids.is_some() { POISON_REQUEUES_MIN } else { LOOP_REQUEUES_MIN };
         let mut yielding = Yielding::new(&self.shared.clock);
         let (mut page, mut selected) = (page.into_iter(), Vec::new());
         while (selected.len() as u64) < limit
@@ -256,7 +260,7 @@ impl JobRun<'_> {
         {
             self.job.status().scanned += 1;
             let is_poison = !ends_retries
-                && message.requeues >= POISON_REQUEUES_MIN
+                && message.requeues >= requeues_min
                 && message.state != MessageState::DeadLettering;
             let is_available = message.state == state || is_poison;
             if !is_available && (ends_retries || message.state != MessageState::Unacked)

@@ -186,6 +186,7 @@ impl Session {
     ) -> Result<Box<StreamConsumer>, AmqpError> {
         let queue = describe_object("queue", &entry.name, &entry.vhost);
         if consume.no_ack {
+            Partition::check(&consume.arguments, true, true, &queue)?;
             let text = format!("automatic acknowledgement not supported by stream {queue}");
             return Err(AmqpError::connection(ReplyCode::NotImplemented, text));
         }

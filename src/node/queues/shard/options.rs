@@ -39,6 +39,7 @@ pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
         paused: entry.paused,
         features,
         migration: match entry.migration {
+            None if entry.successor.is_some() => MigrationState::Replaced,
             None => MigrationState::None,
             Some(migration) if migration.is_complete => MigrationState::Complete,
             Some(_) => MigrationState::InProgress,

@@ -50,12 +50,17 @@ impl DeliveryLimits {
 fn read_rate(merged: &MergedArguments<'_>, name: &str) -> Option<Rate> {
     let read = |table, prefix: &str| {
         let value = |name: &str| number(table, name.strip_prefix(prefix)?).filter(|value| *value > 0);
-        Some((value(name)?, value(PERIOD).unwrap_or(PERIOD_MS_DEFAULT), value(BURST)))
+        let (count, period_ms) = (value(name)?, value(PERIOD).unwrap_or(PERIOD_MS_DEFAULT));
+        Some(Rate {
+            count,
+            period_ms,
+            burst: value(BURST).unwrap_or((count * BURST_MS_DEFAULT / period_ms).max(1)),
+        })
     };
     let all = [read(merged.arguments, ""), read(merged.policy, "x-")].into_iter().flatten();
-    let (count, period_ms, _) = all.clone().min_by(|one, other| (one.0 * other.1).cmp(&(other.0 * one.1)))?;
-    let burst = all.filter_map(|(.., burst)| burst).min();
-    Some(Rate { count, period_ms, burst: burst.unwrap_or((count * BURST_MS_DEFAULT / period_ms).max(1)) })
+    let lower =
+        all.clone().min_by(|one, other| (one.count * other.period_ms).cmp(&(other.count * one.period_ms)))?;
+    Some(Rate { burst: all.map(|rate| rate.burst).min()?, ..lower })
 }
 
 /// Returns the period or burst in a table that has no rate. The names in a policy lack the `prefix` `x-`.

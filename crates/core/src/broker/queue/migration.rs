@@ -23,6 +23,8 @@ pub enum MigrationState {
     None,
     /// The predecessor still has messages.
     InProgress,
+    /// The queue is the predecessor, and delivers only to the migration.
+    Replaced,
     /// All messages of the predecessor have arrived, except those that a late node still publishes to it.
     Complete,
 }
@@ -32,8 +34,8 @@ impl Options {
     #[inline]
     pub(super) fn lane_base(&self, priority: u8, is_migrated: bool) -> u64 {
         match self.migration {
-            MigrationState::None if self.priorities.is_none() => 0,
-            MigrationState::None => base_of(priority),
+            MigrationState::None | MigrationState::Replaced if self.priorities.is_none() => 0,
+            MigrationState::None | MigrationState::Replaced => base_of(priority),
             _ => base_of(priority.min(MIGRATED_PRIORITY_MAX) * 2 + u8::from(is_migrated)),
         }
     }

@@ -83,7 +83,7 @@ pub use migration::{MIGRATED_PRIORITY_MAX, MigrationState};
 pub use obstacles::{LastReader, MostRequeued, Obstacles, SlowestConsumer, WaitReason};
 pub use operations::{Operation, OperationResult};
 pub use options::Options;
-pub use poison::POISON_REQUEUES_MIN;
+pub use poison::{LOOP_REQUEUES_MIN, POISON_REQUEUES_MIN};
 pub use prefetch::SharedPrefetch;
 pub use priorities::Priorities;
 pub use producers::{ProducerInfo, ProducerStats};
@@ -176,7 +176,8 @@ impl Queue {
         let mut queue = Self { states, last_used_ms: now_ms, is_starting: true, ..Self::default() };
         queue.consumers.set_single_active(options.single_active_consumer, options.is_quorum);
         // In a cluster, a new queue also begins with an election.
-        let is_used = queue.states.lanes().iter().any(|lane| lane.next_seq() > lane.base());
+        let is_used = queue.states.lanes().iter().any(|lane| lane.next_seq() > lane.base())
+            || options.migration != MigrationState::None;
         queue.consumers.throttle.configure(options.settings().limits, is_used, now_ms);
         queue.store_options(options);
         queue.due_loading.reset(&mut queue.states);

@@ -143,7 +143,8 @@ impl Queue {
 
     pub(super) fn note_requeue(&mut self, seq: u64, count: u32, now_ms: u64) {
         let is_outdone = |known: MostRequeued| {
-            known.count <= count
+            // A consumer that crashes returns the messages behind the bad one just as often.
+            (known.count, seq) <= (count, known.seq)
                 || known.at_ms + REQUEUE_MEMORY_MS < now_ms
                 || self.states.has_left(known.seq)
         };

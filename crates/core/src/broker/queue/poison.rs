@@ -12,6 +12,8 @@ use crate::broker::exit::Exit;
 
 /// A message that was returned this often can be claimed while it is delivered or in a retry delay.
 pub const POISON_REQUEUES_MIN: u32 = 2;
+/// A message that was returned this often is in a loop, even if no operator has pointed at it.
+pub const LOOP_REQUEUES_MIN: u32 = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct PoisonClaims {

@@ -379,6 +379,19 @@ impl QueueConsumers {
         }
     }
 
+    /// Suspends the consumers of clients in a queue that a replicated one has replaced.
+    ///
+    /// Such a queue has lost its settings, so that the migration can take all messages. Until the consumers have moved to
+    /// the successor, they would otherwise get them too, regardless of a rate, a pause or their groups.
+    pub(super) fn suspend_clients(&mut self) {
+        let clients = self.slots.iter().flatten().filter(|consumer| consumer.spec.channel.is_some());
+        clients
+            .map(|consumer| consumer.spec.id)
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|id| self.suspend(id));
+    }
+
     /// Adds credit after bytes were written to the consumer's socket.
     pub(super) fn credit(&mut self, id: ConsumerId, bytes: u64) {
         let Some((slot, consumer)) = self.find_mut(id) else { return };

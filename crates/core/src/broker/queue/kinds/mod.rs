@@ -15,18 +15,17 @@ mod waiting;
 
 use serde::{Deserialize, Serialize};
 
+use super::store::{Change, Layout};
+use super::{DeathReason, Effect, MigrationState, ProducerStats, Queue};
+use crate::broker::trace::Event;
 pub(super) use keyed::TenantShares;
 pub use keyed::{GroupInfo, GroupStats, TenantInfo, TenantStats};
-pub(super) use stream::offset_of;
-pub use stream::{OffsetInfo, StreamStats};
-pub use waiting::WaitingStats;
-
-use super::store::{Change, Layout};
-use super::{DeathReason, Effect, ProducerStats, Queue};
-use crate::broker::trace::Event;
 use keyed::{Groups, KeyedDelivery, Tenants, is_stalled};
 use stream::Stream;
+pub(super) use stream::offset_of;
+pub use stream::{OffsetInfo, StreamStats};
 use waiting::FailedResolutions;
+pub use waiting::WaitingStats;
 
 /// The state that only a leader of this kind has.
 #[derive(Debug, Default)]
@@ -151,6 +150,13 @@ impl Queue {
     pub(super) fn serve_consumers(&mut self, effects: &mut Vec<Effect>) {
         if self.has_overdue_messages || self.are_deliveries_recovering {
             return;
+        }
+        if self.options.migration == MigrationState::Replaced {
+            self.consumers.suspend_clients();
+            while self.consumers.next_get().is_some() {
+                self.answer_empty(effects);
+                self.consumers.pop_get();
+            }
         }
         self.consumers.begin_round(self.states.unacked());
         match std::mem::take(&mut self.kind) {

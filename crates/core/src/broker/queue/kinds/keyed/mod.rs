@@ -3,12 +3,13 @@
 //!
 //! Tenants decide which lane has its turn. Groups decide whether the next message of the lane may be delivered.
 //! A message that must wait for its group is *parked*: the cursor passes it, and it counts as requeued. Expiry,
-//! limits, purges and claims therefore need not know about groups.
+//! limits, purges and claims therefore need not know about groups. So is a message in a shared lane whose tenant is at a limit.
 //!
 //! - `groups`: the order within each group
-//! - `tenants`: the lanes and limits of tenants
+//! - `tenants`: the lanes and limits of tenants; `levels`: the turn of the lanes that they share
 
 mod groups;
+mod levels;
 mod tenants;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -17,12 +18,13 @@ use std::ops::Range;
 use crate::broker::arguments::{KeySettings, Rate};
 use crate::broker::maps::Map;
 use crate::broker::queue::states::MessageStates;
-use crate::broker::queue::store::{Lanes, SegmentPosition, base_of, to_u32};
+use crate::broker::queue::store::{SegmentPosition, to_u32};
 use crate::broker::queue::{
     BASIC_GET_CONSUMER, ConsumerId, Delivery, DeliveryEntry, Effect, MigrationState, Options, Queue,
 };
 use groups::Admission;
-use tenants::{LEVELS, TenantId};
+use levels::{LevelTurn, levels};
+use tenants::{TenantId, Verdict};
 
 pub(in crate::broker::queue) use groups::Groups;
 pub use groups::{GroupInfo, GroupStats};
@@ -50,10 +52,9 @@ pub(in crate::broker::queue) struct KeyedDelivery {
     recovered: BTreeSet<u64>,
     /// The lanes that may still have a message in this round, in the order in which they are served.
     round: VecDeque<Turn>,
-    /// The base of the lane that had the last turn.
+    /// The base of the last lane that had its turn, apart from the levels.
     last_base: u64,
-    /// The messages that the levels may still deliver before the next lane has its turn.
-    level_turns: u64,
+    level_turn: LevelTurn,
     examined: u32,
     /// Messages may be deliverable although the last command has not delivered them.
     has_more: bool,
@@ -82,14 +83,16 @@ enum NoChoice {
     NotYet,
     /// The tenant of the next message is at a limit.
     Limited,
+    /// The levels have more messages, for the next round.
+    TurnIsOver,
 }
 
 impl KeyedDelivery {
     pub(in crate::broker::queue) fn serve(&mut self, queue: &mut Queue, effects: &mut Vec<Effect>) {
         (self.examined, self.has_more) = (0, false);
-        self.tenants
-            .iter_mut()
-            .for_each(|tenants| tenants.limits.begin_round(queue.consumers.progress().now_ms));
+        if let Some(tenants) = &mut self.tenants {
+            tenants.limits.begin_round(&mut queue.states, queue.consumers.progress().now_ms);
+        }
         if let Some(groups) = &mut self.groups {
             groups.update(&mut queue.states);
             groups.resume_consumers(queue);
@@ -146,8 +149,8 @@ impl KeyedDelivery {
                     queue.answer_get(choice.at, choice.seq, no_ack, effects);
                     self.delivered(queue, &choice, (!no_ack).then_some(BASIC_GET_CONSUMER));
                 }
-                Err(NoChoice::Empty | NoChoice::Limited) => queue.answer_empty(effects),
                 Err(NoChoice::NotYet) => return,
+                Err(_) => queue.answer_empty(effects),
             }
             queue.consumers.pop_get();
         }
@@ -167,14 +170,20 @@ impl KeyedDelivery {
         let used = |lanes_in_turn: Range<usize>| {
             lanes_in_turn.filter(|lane| lanes.get(*lane).alive() > 0).map(Turn::Lane)
         };
-        if self.tenants.is_none() {
-            return self.round.extend(used(1..lanes.count()));
-        }
+        let Some(tenants) = &self.tenants else { return self.round.extend(used(1..lanes.count())) };
         let first = levels(lanes).end;
-        let next =
-            if self.level_turns > 0 { lanes.count() } else { (lanes.lane_of(self.last_base) + 1).max(first) };
-        let levels = used(levels(lanes)).next().map(|_| Turn::Levels);
-        self.round.extend(used(next..lanes.count()).chain(levels).chain(used(first..next)));
+        let next = (lanes.lane_of(self.last_base) + 1).max(first);
+        let own_lanes = used(next..lanes.count()).chain(used(first..next));
+        if used(levels(lanes)).next().is_none() {
+            self.level_turn = LevelTurn::default();
+            return self.round.extend(own_lanes);
+        }
+        // The turn of the levels is long, so a lane that gets its first message during it does not wait for its end.
+        let is_due =
+            |lane: usize| !self.level_turn.served.contains(&tenants.turn_holder(lanes.get(lane).base()));
+        let (due, later): (Vec<_>, Vec<_>) =
+            own_lanes.partition(|turn| matches!(turn, Turn::Lane(lane) if is_due(*lane)));
+        self.round.extend(due.into_iter().chain([Turn::Levels]).chain(later));
     }
 
     /// Whether the lane with this base takes turns. Other lanes come first, one after the other.
@@ -200,7 +209,7 @@ impl KeyedDelivery {
             };
             match result {
                 Ok(choice) => {
-                    if takes_turns && (matches!(turn, Turn::Lane(_)) || self.level_turns == 0) {
+                    if takes_turns && matches!(turn, Turn::Lane(_)) {
                         self.round.push_back(turn);
                     } else {
                         self.round.push_front(turn);
@@ -210,35 +219,11 @@ impl KeyedDelivery {
                 // Other tenants need not wait for the disk.
                 Err(NoChoice::NotYet) if takes_turns => reason = NoChoice::NotYet,
                 Err(NoChoice::NotYet) => return Err(NoChoice::NotYet),
+                Err(NoChoice::TurnIsOver) => self.round.push_back(turn),
                 Err(NoChoice::Empty | NoChoice::Limited) => {}
             }
         }
         Err(reason)
-    }
-
-    /// Returns the next message of the first level that has one. If that message must wait, so do the deeper levels,
-    /// because they have later messages of the tenants behind it.
-    fn choose_in_levels(
-        &mut self,
-        queue: &mut Queue,
-        is_get: bool,
-        effects: &mut Vec<Effect>,
-    ) -> Result<Choice, NoChoice> {
-        for lane in levels(queue.states.lanes()) {
-            match self.choose_in(queue, lane, is_get, effects) {
-                Ok(choice) => {
-                    if let Some(tenants) = self.tenants.as_ref().filter(|_| self.level_turns == 0) {
-                        self.level_turns = tenants.tenants_in_levels(&queue.states);
-                    }
-                    self.level_turns = self.level_turns.saturating_sub(1);
-                    return Ok(choice);
-                }
-                Err(NoChoice::Empty) => {}
-                Err(reason) => return Err(reason),
-            }
-        }
-        self.level_turns = 0;
-        Err(NoChoice::Empty)
     }
 
     fn choose_in(
@@ -266,22 +251,32 @@ impl KeyedDelivery {
                 }
             };
             self.examined += 1;
+            let mut is_held = false;
             if let Some(at) = at.filter(|_| is_ready || self.groups.is_some() && !queue.states.has_left(seq))
             {
                 if !queue.states.ensure_hot(at, effects) {
                     return Err(NoChoice::NotYet);
                 }
                 let tenant = self.tenants.as_ref().and_then(|tenants| tenants.tenant_of(&queue.states, seq));
-                if is_ready && self.tenants.as_mut().is_some_and(|tenants| !tenants.allow(tenant)) {
-                    return Err(if self.takes_turns(base) { NoChoice::Limited } else { self.end_round() });
+                if let Some((tenants, tenant)) = self.tenants.as_mut().zip(tenant).filter(|_| is_ready) {
+                    match tenants.limits.admit(tenant, seq) {
+                        Verdict::Allowed => {}
+                        Verdict::Parked => is_held = true,
+                        Verdict::Blocks if self.takes_turns(base) => return Err(NoChoice::Limited),
+                        Verdict::Blocks => return Err(self.end_round()),
+                    }
                 }
                 let admission = match &mut self.groups {
+                    _ if is_held => None,
                     Some(groups) => groups.admit(queue, at, seq, is_ready, is_get),
                     None => Some(Admission::default()),
                 };
                 if let Some(admission) = admission {
                     return Ok(Choice { at, seq, admission, tenant });
                 }
+            }
+            if let Some(tenants) = self.tenants.as_mut().filter(|_| !is_held) {
+                tenants.limits.unpark(&mut queue.states, seq);
             }
             if seq < cursor {
                 queue.states.watch.remove_candidate(seq);
@@ -325,8 +320,17 @@ impl KeyedDelivery {
     /// `holder` is `None` if the message needs no acknowledgement.
     fn delivered(&mut self, queue: &mut Queue, choice: &Choice, holder: Option<ConsumerId>) {
         queue.states.watch.remove_candidate(choice.seq);
-        self.last_base = queue.states.lanes().get(choice.at.lane).base();
         if let Some(tenants) = &mut self.tenants {
+            let (lanes, lane) = (queue.states.lanes(), choice.at.lane);
+            if levels(lanes).contains(&lane) {
+                self.level_turn.served.extend(choice.tenant);
+            } else {
+                self.last_base = lanes.get(lane).base();
+                self.level_turn
+                    .served
+                    .extend((!levels(lanes).is_empty()).then(|| tenants.turn_holder(self.last_base)));
+            }
+            tenants.limits.unpark(&mut queue.states, choice.seq);
             tenants.count_delivery(choice.seq, choice.tenant, holder.is_some());
         }
         if let Some(groups) = &mut self.groups {
@@ -342,17 +346,13 @@ impl KeyedDelivery {
         // Without consumers no candidate is examined.
         while let Some(seq) = states.watch.first_candidate(..).filter(|seq| !states.store.is_alive(*seq)) {
             states.watch.remove_candidate(seq);
+            self.has_more |= self.tenants.as_mut().is_some_and(|tenants| tenants.limits.unpark(states, seq));
         }
     }
 
     pub(in crate::broker::queue) fn has_more(&self) -> bool {
         self.has_more
     }
-}
-
-/// Returns the positions of the levels among the lanes of a fair queue. They follow the first lane.
-fn levels(lanes: &Lanes) -> Range<usize> {
-    1..lanes.lane_of(base_of(*LEVELS.start())) + 1
 }
 
 /// Requests the next chunk of a lane, unless the messages are large.

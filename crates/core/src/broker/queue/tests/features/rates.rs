@@ -156,17 +156,26 @@ fn a_tenant_without_tokens_delays_no_other_lane() {
 }
 
 #[test]
-fn tenants_that_share_lanes_get_no_more_than_their_rate() {
+fn tenants_that_share_lanes_get_their_rate_and_delay_no_others() {
     let mut stored =
         StoredQueue::new(limited(DeliveryLimits { tenant_rate: per_second(2, 1), ..DeliveryLimits::NONE }));
-    stored.publish((0..300).flat_map(|tenant| [tenant; 4]).map(of_tenant));
+    stored.publish((0..150).flat_map(|tenant| [tenant; 6]).map(of_tenant));
     stored.consume(1, 50, None);
-    let mut total = stored.drain().len();
-    for tenants in run(&mut stored, 2000, 500) {
-        total += tenants.len();
-        assert!(tenants.windows(2).all(|pair| pair[0] != pair[1]), "{tenants:?}");
-    }
-    assert_eq!(total, 1200);
+    assert_eq!(run(&mut stored, 1, 0), [Vec::from_iter(0..150)]);
+    stored.publish([of_tenant(1000)]);
+    assert_eq!(stored.drain(), [1000]);
+    assert_eq!(run(&mut stored, 5, 500), vec![Vec::from_iter(0..150); 5]);
+}
+
+#[test]
+fn a_tenant_with_too_many_unacknowledged_messages_delays_no_others_in_its_lane() {
+    let mut stored =
+        StoredQueue::new(options(Features { tenants: Some(by_header("tenant", 1)), ..Features::default() }));
+    stored.publish((0..150).flat_map(|tenant| [tenant; 4]).map(of_tenant));
+    stored.consume(1, 0, None);
+    stored.wait(0);
+    stored.received.retain(|held| held.number != 130);
+    assert_eq!(stored.drain().len(), 149 * 4);
 }
 
 #[test]

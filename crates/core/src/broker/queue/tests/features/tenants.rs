@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::stored_queue::{Incident, Received, StoredQueue, incident};
 use super::{Numbered, by_header, options};
-use crate::broker::arguments::Features;
+use crate::broker::arguments::{DeliveryLimits, Features, Rate};
 use crate::broker::queue::tests::test_queue::consumer;
 use crate::broker::queue::{ConsumerSpec, Operation, OperationResult, Options, QueueCommand};
 
@@ -120,16 +120,53 @@ fn a_quiet_tenant_waits_for_at_most_one_message_of_each_of_10_000() {
     }
 }
 
+/// A light tenant publishes its next messages as soon as it has got the last ones.
+#[test]
+fn a_light_tenant_does_not_starve_the_backlogs_in_shared_lanes() {
+    for burst in [1, 3] {
+        let (mut stored, mut counts, light) = (fair_queue(), [0; 124], 123);
+        let of = |tenant: u64| Numbered::new(tenant).with_text("tenant", tenant);
+        stored.publish((0..light).flat_map(|tenant| [tenant; 60]).map(of));
+        stored.publish(vec![of(light); burst]);
+        stored.consume(1, 1, None);
+        for _ in 0..5000 {
+            let tenant = stored.ack_next().unwrap();
+            counts[usize::try_from(tenant).unwrap()] += 1;
+            if tenant == light && counts[123] % burst == 0 {
+                stored.publish(vec![of(light); burst]);
+            }
+        }
+        assert!(counts[120..123].iter().all(|count| *count >= counts[0] / 3), "{counts:?}");
+    }
+}
+
+#[test]
+fn a_quiet_tenant_in_its_own_lane_does_not_wait_for_the_turn_of_the_levels() {
+    let mut stored = fair_queue();
+    let of = |tenant: u64| Numbered::new(tenant).with_text("tenant", tenant);
+    stored.publish((0..120).chain((120..400).flat_map(|tenant| [tenant; 20])).map(of));
+    stored.consume(1, 1, None);
+    assert_eq!(std::iter::from_fn(|| stored.ack_next()).take(1500).count(), 1500);
+    stored.publish([of(1000)]);
+    assert_eq!(stored.drain()[1], 1000);
+}
+
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
     #[test]
     fn each_tenant_keeps_its_order(
         tenants in prop::sample::select(vec![3u64, 120, 160]),
+        has_rate in any::<bool>(),
         rounds in prop::collection::vec(
             (prop::collection::vec(0..480u64, 1..150), 0..100usize, incident()),
             1..30,
         ),
     ) {
-        let (mut stored, mut published, mut acked) = (fair_queue(), Vec::new(), Vec::new());
+        let tenant_rate = has_rate.then_some(Rate { count: 5, period_ms: 1000, burst: 2 });
+        let limits = DeliveryLimits { tenant_rate, ..DeliveryLimits::NONE };
+        let options = options(Features { tenants: Some(by_header("tenant", 0)), limits, ..Features::default() });
+        let (mut stored, mut published, mut acked) = (StoredQueue::new(options), Vec::new(), Vec::new());
         stored.consume(1, 1, None);
         for (batch, acks, incident) in rounds {
             stored.publish(batch.into_iter().map(|tenant| {
@@ -143,7 +180,12 @@ proptest! {
                 stored.consume(1, 1, None);
             }
         }
-        acked.extend(stored.drain());
+        while acked.len() < published.len() {
+            stored.wait(400);
+            let more = stored.drain();
+            prop_assert!(!more.is_empty(), "messages are stuck");
+            acked.extend(more);
+        }
         for numbers in [&mut published, &mut acked] {
             numbers.sort_by_key(|number| number % tenants);
         }

@@ -1,13 +1,20 @@
 //! The limits of each tenant: its rate, and its unacknowledged messages.
 //!
 //! They belong to the tenant and not to its lane, so they also hold when a tenant shares a lane or has none for a while.
+//!
+//! A lane of one tenant simply waits. In a shared lane that would hold up the others, so the messages of a tenant at a limit
+//! are parked. Its first parked message is examined again when the tenant has a token or settles a delivery, and each
+//! further one when the message before it is gone.
 
+use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 
 use super::TENANTS_MAX;
 use crate::broker::arguments::Rate;
-use crate::broker::maps::{HashState, Map};
+use crate::broker::maps::{HashState, Map, Set};
 use crate::broker::queue::WaitReason;
+use crate::broker::queue::kinds::keyed::PARKED_MAX;
+use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::throttle::Bucket;
 
 /// Full buckets are forgotten at most this often.
@@ -17,6 +24,42 @@ const OVERFLOW: TenantId = 0;
 
 /// A hash of the name. Tenants with the same one would only share their limits.
 pub(in crate::broker::queue) type TenantId = u64;
+
+/// The decision about the next message of a lane.
+pub(in crate::broker::queue) enum Verdict {
+    Allowed,
+    Parked,
+    /// It must wait, and no more messages can be parked.
+    Blocks,
+}
+
+#[derive(Debug, Default)]
+struct Parked {
+    messages: BTreeSet<(TenantId, u64)>,
+    tenant_of: Map<u64, TenantId>,
+    /// The tenants of these messages that wait for a token, by its time, and those that wait for a settlement.
+    awaiting_token: BTreeSet<(u64, TenantId)>,
+    awaiting_settlement: Set<TenantId>,
+    /// The tenants that have settled a delivery since the last round.
+    settled: Vec<TenantId>,
+}
+
+impl Parked {
+    fn first(&self, tenant: TenantId) -> Option<u64> {
+        self.messages.range((tenant, 0)..=(tenant, u64::MAX)).next().map(|(_, seq)| *seq)
+    }
+
+    /// Makes the first message of a tenant a candidate, and forgets those before it that have expired or were removed.
+    fn wake(&mut self, states: &mut MessageStates, tenant: TenantId) {
+        while let Some(seq) = self.first(tenant) {
+            if !states.has_left(seq) {
+                return states.watch.examine(seq);
+            }
+            self.messages.remove(&(tenant, seq));
+            self.tenant_of.remove(&seq);
+        }
+    }
+}
 
 #[derive(Debug, Default)]
 pub(in crate::broker::queue) struct TenantLimits {
@@ -29,6 +72,7 @@ pub(in crate::broker::queue) struct TenantLimits {
     unacked: Map<TenantId, u32>,
     /// The tenant of each unacknowledged message in a shared lane, so that a settlement need not read the message.
     holders: Map<u64, TenantId>,
+    parked: Parked,
     now_ms: u64,
     cleaned_ms: u64,
     /// Why tenants had to wait in the last round: the time of the first next token, and whether one was at its limit.
@@ -41,7 +85,9 @@ impl TenantLimits {
         self.hasher.hash_one(name)
     }
 
+    /// The caller must make all parked messages candidates.
     pub(super) fn configure(&mut self, rate: Option<Rate>, unacked_max: u32, now_ms: u64) {
+        self.parked = Parked::default();
         match self.rate.zip(rate) {
             Some((old, new)) => self.buckets.values_mut().for_each(|bucket| bucket.convert(old, new, now_ms)),
             None => self.buckets = Map::default(),
@@ -54,7 +100,16 @@ impl TenantLimits {
         self.buckets.extend(self.rate.map(|_| (tenant, Bucket::empty(self.now_ms))));
     }
 
-    pub(in crate::broker::queue) fn begin_round(&mut self, now_ms: u64) {
+    pub(in crate::broker::queue) fn begin_round(&mut self, states: &mut MessageStates, now_ms: u64) {
+        while let Some((_, tenant)) =
+            self.parked.awaiting_token.first().copied().filter(|(at_ms, _)| *at_ms <= now_ms)
+        {
+            self.parked.awaiting_token.pop_first();
+            self.parked.wake(states, tenant);
+        }
+        while let Some(tenant) = self.parked.settled.pop() {
+            self.parked.wake(states, tenant);
+        }
         (self.now_ms, self.next_token_ms, self.has_reached_unacked_max) = (now_ms, None, false);
         if let Some(rate) = self.rate.filter(|_| now_ms >= self.cleaned_ms + CLEANUP_INTERVAL_MS) {
             self.cleaned_ms = now_ms;
@@ -90,6 +145,39 @@ impl TenantLimits {
         false
     }
 
+    /// Decides about a ready message.
+    #[inline]
+    pub(in crate::broker::queue) fn admit(&mut self, tenant: TenantId, seq: u64) -> Verdict {
+        let is_behind = self.parked.first(tenant).is_some_and(|first| first < seq);
+        if !is_behind && self.allow(tenant) {
+            return Verdict::Allowed;
+        }
+        // The other half is left for message groups.
+        if self.parked.messages.len() >= PARKED_MAX / 2 && !self.parked.tenant_of.contains_key(&seq) {
+            return Verdict::Blocks;
+        }
+        self.parked.messages.insert((tenant, seq));
+        self.parked.tenant_of.insert(seq, tenant);
+        if is_behind {
+            // The first message decides what the tenant waits for.
+        } else if self.is_at_unacked_max(tenant) {
+            self.parked.awaiting_settlement.insert(tenant);
+        } else if let Some(at_ms) = self.bucket(tenant).and_then(|(rate, bucket)| bucket.next_token_ms(rate))
+        {
+            self.parked.awaiting_token.insert((at_ms, tenant));
+        }
+        Verdict::Parked
+    }
+
+    /// Forgets a message that is delivered, gone, or waits for something else. Returns whether it was parked.
+    #[inline]
+    pub(in crate::broker::queue) fn unpark(&mut self, states: &mut MessageStates, seq: u64) -> bool {
+        let Some(tenant) = self.parked.tenant_of.remove(&seq) else { return false };
+        self.parked.messages.remove(&(tenant, seq));
+        self.parked.wake(states, tenant);
+        true
+    }
+
     pub(super) fn unacked(&self, tenant: TenantId) -> u32 {
         self.unacked.get(&tenant).copied().unwrap_or(0)
     }
@@ -111,6 +199,7 @@ impl TenantLimits {
     /// `owner` is the tenant of the message's lane, unless that is shared.
     pub(super) fn end_delivery(&mut self, owner: Option<TenantId>, seq: u64) {
         let Some(tenant) = owner.or_else(|| self.holders.remove(&seq)) else { return };
+        self.parked.settled.extend(self.parked.awaiting_settlement.take(&tenant));
         match self.unacked.get_mut(&tenant) {
             Some(count @ 2..) => *count -= 1,
             _ => drop(self.unacked.remove(&tenant)),
@@ -118,17 +207,24 @@ impl TenantLimits {
     }
 
     pub(in crate::broker::queue) fn next_token_ms(&self) -> Option<u64> {
-        self.next_token_ms
+        self.parked
+            .awaiting_token
+            .first()
+            .map(|(at_ms, _)| *at_ms)
+            .into_iter()
+            .chain(self.next_token_ms)
+            .min()
     }
 
     /// `backlog` is that of the largest tenant.
     pub(super) fn rate_reason(&self, backlog: impl FnOnce() -> u64) -> Option<WaitReason> {
-        let Rate { count, period_ms, .. } = self.next_token_ms.and(self.rate)?;
+        let Rate { count, period_ms, .. } = self.next_token_ms().and(self.rate)?;
         let drained_in_ms = backlog().saturating_mul(period_ms) / count;
         Some(WaitReason::TenantRate { limit: count, period_ms, drained_in_ms })
     }
 
     pub(in crate::broker::queue) fn unacked_reason(&self) -> Option<WaitReason> {
-        self.has_reached_unacked_max.then_some(WaitReason::TenantMaxUnacked { limit: self.unacked_max })
+        (self.has_reached_unacked_max || !self.parked.awaiting_settlement.is_empty())
+            .then_some(WaitReason::TenantMaxUnacked { limit: self.unacked_max })
     }
 }

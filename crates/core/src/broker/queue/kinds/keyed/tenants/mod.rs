@@ -2,7 +2,7 @@
 //!
 //! Lanes are named by their priority, which has no other meaning here. Each costs memory, chunks and work per round, so
 //! there are only 120 for single tenants. All further tenants share the *levels*: lanes that take 1, 2, 4, 8, ... messages
-//! of each of them, and that are served strictly from the first to the last.
+//! of each of them, and that are served from the first to the last.
 //!
 //! ```text
 //! own lanes    A A A A A A A       one message of each in a round
@@ -22,7 +22,7 @@
 mod limits;
 mod placement;
 
-pub(in crate::broker::queue) use limits::TenantId;
+pub(in crate::broker::queue) use limits::{TenantId, Verdict};
 
 use std::cmp::Reverse;
 use std::ops::{Range, RangeInclusive};
@@ -174,6 +174,27 @@ impl Tenants {
         self.usage[usize::from(priority_of(seq))].owner.as_ref().map(|(id, _)| *id)
     }
 
+    /// Identifies the turn of a lane that is no level. An own lane has a new one when another tenant takes it.
+    pub(super) fn turn_holder(&self, base: u64) -> TenantId {
+        self.owner(base).unwrap_or(base)
+    }
+
+    /// Whether a message in memory can be delivered without passing one of its tenant in an earlier level.
+    pub(super) fn has_none_in_earlier_levels(&self, states: &MessageStates, seq: u64) -> bool {
+        let message = states.store.segment_of(seq).and_then(|segment| segment.message(seq));
+        let tenant = message.and_then(|message| self.by_name.get(&self.settings.key.name(&message)[..]));
+        let is_earlier = |span: &&Span| priority_of(span.seqs.start) > priority_of(seq);
+        tenant.is_some_and(|tenant| {
+            !tenant.spans.is_empty()
+                && !tenant.spans.iter().filter(is_earlier).any(|span| span.has_messages(states))
+        })
+    }
+
+    /// Returns the number of undelivered messages in the first level.
+    pub(super) fn newcomers(&self, states: &MessageStates) -> u64 {
+        states.lanes().find(*LEVELS.end()).map_or(0, |lane| self.waiting_in(lane))
+    }
+
     /// Returns the tenant of a message, or `None` if that is in a shared lane and not in memory.
     #[inline]
     pub(super) fn tenant_of(&self, states: &MessageStates, seq: u64) -> Option<TenantId> {
@@ -182,16 +203,10 @@ impl Tenants {
         self.owner(seq).or_else(read)
     }
 
-    /// Returns whether the limits of a tenant allow a delivery.
-    #[inline]
-    pub(super) fn allow(&mut self, tenant: Option<TenantId>) -> bool {
-        tenant.is_none_or(|tenant| self.limits.allow(tenant))
-    }
-
-    /// Like [`Self::allow`] for the tenant of an own lane, before its next message is loaded.
+    /// Returns whether the limits allow a delivery to the tenant of an own lane, before its next message is loaded.
     #[inline]
     pub(super) fn allow_lane(&mut self, base: u64) -> bool {
-        self.allow(self.owner(base))
+        self.owner(base).is_none_or(|tenant| self.limits.allow(tenant))
     }
 
     pub(super) fn count_delivery(&mut self, seq: u64, tenant: Option<TenantId>, needs_ack: bool) {
