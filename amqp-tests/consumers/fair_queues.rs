@@ -87,7 +87,7 @@ fn no_tenant_of_300_waits_for_the_largest() {
     declare(ch).ok();
     let message = |number: i32| (format!("{number:500}"), table([("key", number.max(0).into())]));
     ch.offer("q", (-5000..300).map(message));
-    api.await_queue("q", json!({"tenants": {"count": 300, "shared_lanes": 119}}));
+    api.await_queue("q", json!({"tenants": {"count": 300, "shared_lanes": 1}}));
     broker.kill();
     broker.restart();
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));

@@ -160,7 +160,7 @@ impl Generator {
         vec![Op::Fault(fault)]
     }
 
-    fn move_leaders(&self, to: NodeId) -> Vec<Op> {
+    pub(super) fn move_leaders(&self, to: NodeId) -> Vec<Op> {
         (1..=self.setup.limits.groups).map(|group| Op::Fault(Fault::MoveLeader { group, to })).collect()
     }
 

@@ -201,7 +201,7 @@ impl Generator {
             features.extend(has_target.then_some(Feature::DeadLetterTo(target)));
             let has_rate = features.iter().any(|feature| matches!(feature, Feature::Rate(..)));
             if features.contains(&Feature::Tenants) && !has_rate && self.swarm.sometimes("tenant rates", 2) {
-                features.push(Feature::TenantRate(self.random.pick(&[100, 500]), self.random.pick(&[1, 20])));
+                features.push(Feature::TenantRate(self.random.pick(&[100, 500]), self.random.pick(&[1, 50])));
             }
             if self.swarm.sometimes("partitions", 1) {
                 features.extend([Feature::SingleActiveConsumer, Feature::Partition(queue as i32)]);
@@ -234,7 +234,7 @@ impl Generator {
             ("retry delay", Feature::RetryDelayMs(self.random.pick(&[1, 200, 1500]))),
             ("groups", Feature::Groups),
             ("tenants", Feature::Tenants),
-            ("rates", Feature::Rate(self.random.pick(&[100, 500]), self.random.pick(&[1, 20]))),
+            ("rates", Feature::Rate(self.random.pick(&[100, 500]), self.random.pick(&[1, 50]))),
             ("max unacked", Feature::MaxUnacked(self.random.pick(&[1, 2, 30]))),
         ];
         all.into_iter()

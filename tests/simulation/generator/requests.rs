@@ -13,7 +13,7 @@ const LISTS: [&str; 8] =
     ["overview", "queues", "exchanges", "connections", "channels", "consumers", "nodes", "definitions"];
 
 /// The switches of requests beyond publishing, consuming and acknowledging.
-pub(super) const CLIENT_REQUESTS: [&str; 17] = [
+pub(super) const CLIENT_REQUESTS: [&str; 18] = [
     "backlog",
     "requeue",
     "reject",
@@ -29,6 +29,7 @@ pub(super) const CLIENT_REQUESTS: [&str; 17] = [
     "half messages",
     "delays",
     "catch up",
+    "peak",
     "workers",
     "quiet tenant",
 ];
@@ -184,6 +185,7 @@ impl Generator {
                 ops.extend([ack, Op::EndTransaction { client, commits: true }, self.wait()]);
                 ops
             }
+            "peak" => self.peak(),
             "workers" => self.workers(),
             "quiet tenant" => self.quiet_tenant(),
             "races" => self.race(),
@@ -296,6 +298,20 @@ impl Generator {
         let mut ops = vec![backlog, Op::AwaitAnswers, Op::Consume { client, queue, no_ack: false }];
         ops.extend([Op::AwaitAnswers, Op::Wait { ms: self.random.pick(&[5, 200, 200]) }]);
         (client, queue, ops)
+    }
+
+    /// A consumer takes a backlog as fast as its queue allows, and the leaders move meanwhile.
+    fn peak(&mut self) -> Vec<Op> {
+        let (queue, client) = (self.queue(), self.index(self.setup.clients.len()));
+        let peak = Publish { count: 100, body_bytes: 16, identity: None, ..self.direct_publish(queue) };
+        let consume = Op::Consume { client, queue, no_ack: true };
+        let mut ops = vec![Op::Publish(peak), Op::AwaitAnswers, consume, Op::Wait { ms: 100 }];
+        if self.setup.nodes > 1 && self.swarm.is_on("move leader") {
+            let to = self.node();
+            ops.extend(self.move_leaders(to).into_iter().chain([Op::Wait { ms: 300 }, Op::Heal]));
+        }
+        ops.push(Op::Cancel { client, queue });
+        ops
     }
 
     /// Workers join all queues one after the other while messages flow, and later all queues get more.

@@ -59,7 +59,7 @@ const FAULT_SUBJECTS: [FaultSubject; 16] = [
 /// order in which each gives the next one something to work on.
 const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 19] = [
     (
-        &["rates", "tenants", "tenant rates", "max unacked", "catch up", "many consumers", "requeue"],
+        &["rates", "tenants", "tenant rates", "max unacked", "peak", "catch up", "many consumers", "requeue"],
         &[NEW_LEADERS, FAILOVERS],
     ),
     (&["partitions", "workers", "cancel", "disconnect", "workers"], &[NONE, NEW_LEADERS]),
