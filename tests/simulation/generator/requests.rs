@@ -446,7 +446,11 @@ impl Generator {
                 Op::Shovel { node, from: queue, to: other, is_on }
             }
             "lists" => Op::Look { node, path: self.random.pick(&LISTS).to_owned() },
-            "edges" => return (0..3).flat_map(|_| edges::requests(&mut self.random, node)).collect(),
+            "edges" => {
+                return (0..3)
+                    .flat_map(|_| edges::requests(&mut self.random, node, self.is_replicated))
+                    .collect();
+            }
             _ => return Vec::new(),
         };
         vec![op]

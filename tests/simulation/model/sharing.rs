@@ -31,7 +31,8 @@ pub(super) struct Shares {
 
 impl Shares {
     pub(super) fn remove_workers(&mut self, connection: usize) {
-        if self.workers.extract_if(.., |(other, _)| *other == connection).count() > 0 {
+        if self.connections().contains(&connection) {
+            self.workers.retain(|(other, _)| *other != connection);
             (self.changed, self.owner) = (now(), None);
         }
     }
@@ -56,7 +57,10 @@ impl Model {
             (message.sent.max(self.readers[&(delivery.place, delivery.connection)]), message.spec.tenant);
         let shares = self.shares.entry(queue).or_default();
         shares.departures.insert(shares.departures.partition_point(|other| *other < departure), departure);
-        shares.consumers.insert(delivery.id, consumer);
+        // A delivery to a connection that is ending can arrive after the next one of the same message.
+        shares
+            .consumers
+            .extend((!self.leaving.contains(&delivery.connection)).then_some((delivery.id, consumer)));
         *shares.turns.entry((consumer, departure.1)).or_default() += u32::from(!delivery.is_redelivered);
         // A queue that is declared again begins with a full bucket and without deliveries.
         if !self.history.is_certain(Fact::Exists(queue), 0, now()) {
@@ -70,7 +74,7 @@ impl Model {
                 // A migration requeues all deliveries, and the tenants are new to the successor.
                 _ if self.is_migrated(queue) => {}
                 Feature::TenantRate(count, burst) => {
-                    self.check_rate(queue, Some(departure.1), count, burst)?
+                    self.check_rate(queue, Some(departure.1), count, burst)?;
                 }
                 Feature::MaxUnacked(limit) if is_stable && !delivery.no_ack => {
                     let held = self.held_by_consumers(delivery, queue).count();
@@ -101,15 +105,11 @@ impl Model {
 
     /// Returns the consumer of each other message that is certainly unacknowledged.
     fn held_by_consumers(&self, delivery: &Delivery, queue: QueueId) -> impl Iterator<Item = ConsumerId> {
-        let is_held = |id: MessageId| {
-            let copy = self.messages[id].copies.get(&delivery.place);
-            id != delivery.id && copy.is_some_and(|copy| self.holder_of(copy).is_some())
+        let is_held = |(id, consumer): &(&MessageId, &ConsumerId)| {
+            let copy = self.messages[**id].copies.get(&delivery.place);
+            **id != delivery.id && copy.is_some_and(|copy| self.holder_of(copy) == Some(consumer.0))
         };
-        self.shares[&queue]
-            .consumers
-            .iter()
-            .filter(move |(id, _)| is_held(**id))
-            .map(|(_, consumer)| *consumer)
+        self.shares[&queue].consumers.iter().filter(is_held).map(|(_, consumer)| *consumer)
     }
 
     /// docs/reference/partitions.md: "The one at position `index` modulo their number is active."

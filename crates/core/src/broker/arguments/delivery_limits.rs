@@ -54,7 +54,7 @@ fn read_rate(merged: &MergedArguments<'_>, name: &str) -> Option<Rate> {
         Some(Rate {
             count,
             period_ms,
-            burst: value(BURST).unwrap_or((count * BURST_MS_DEFAULT / period_ms).max(1)),
+            burst: value(BURST).unwrap_or_else(|| (count * BURST_MS_DEFAULT / period_ms).max(1)),
         })
     };
     let all = [read(merged.arguments, ""), read(merged.policy, "x-")].into_iter().flatten();

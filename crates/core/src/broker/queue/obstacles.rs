@@ -207,7 +207,7 @@ impl Queue {
         let mut longest_ms: Vec<_> = others.filter_map(|(.., pace)| pace.longest_ms()).collect();
         longest_ms.sort_unstable();
         let usual_pause_ms =
-            longest_ms.get(longest_ms.len().saturating_sub(1) / 2).copied().or(pace.longest_ms());
+            longest_ms.get(longest_ms.len().saturating_sub(1) / 2).copied().or_else(|| pace.longest_ms());
         Some(SlowestConsumer { id, pause_ms: pause.ms, overtaken_by: pause.overtaken_by, usual_pause_ms })
     }
 }

@@ -275,7 +275,13 @@ function groupCard(cluster, act) {
     return card(
         'Groups',
         { beside: h('span', { class: 'hint' }, 'A Raft group replicates its queues to all members') },
-        table({ caption: 'Groups', isStacked: true, rows: cluster.groups, keyOf: (group) => group.group, columns: columns.filter(Boolean) }),
+        table({
+            caption: 'Groups',
+            isStacked: true,
+            rows: cluster.groups,
+            keyOf: (group) => group.group,
+            columns: columns.filter(Boolean),
+        }),
     );
 }
 

@@ -62,7 +62,12 @@ export function partitionList(vhost) {
         { label: 'Leader', rank: 'least', cell: (row) => row.leader ?? '–' },
         { label: 'Group', class: 'clip narrow', when: (row) => row.group, cell: (row) => row.group ?? '–' },
         { label: 'Worker', class: 'clip', cell: workers },
-        { label: 'Standby', rank: 'least', number: true, cell: (row) => count(row.consumers.filter((one) => !one.active).length) },
+        {
+            label: 'Standby',
+            rank: 'least',
+            number: true,
+            cell: (row) => count(row.consumers.filter((one) => !one.active).length),
+        },
         countColumn('Lag', 'lag'),
     ];
 

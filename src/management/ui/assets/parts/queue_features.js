@@ -134,7 +134,8 @@ const tenantList = (page) =>
     listOf(page, 'Tenants', 'tenant', [
         nameColumn('Tenant', 'tenant', (tenant) => [
             tenant.at_max_unacked && tag('at its limit', 'warn', 'It has reached x-tenant-max-unacked'),
-            tenant.shares_lane && tag('shared lane', '', 'Its backlog is an upper bound, and its rates include the other tenants of its lane'),
+            tenant.shares_lane &&
+                tag('shared lane', '', 'Its backlog is an upper bound, and its rates include the other tenants of its lane'),
         ]),
         countColumn('Ready', 'ready'),
         countColumn('Unacked', 'unacked', 'least'),

@@ -445,7 +445,7 @@ impl QueueConsumers {
 
     /// Returns a consumer that `x-max-unacked` does not apply to. The others keep their places in the turns.
     #[cold]
-    fn next_without_acks(&mut self) -> Option<usize> {
+    fn next_without_acks(&self) -> Option<usize> {
         if self.no_ack == 0 || self.throttle.room(true) == 0 {
             return None;
         }

@@ -228,7 +228,7 @@ impl Store {
             Change::ForgetProducer(name) => self.tables_mut().producers.forget(name),
             Change::ForgetProducers => self.tables_mut().producers = super::Producers::default(),
             Change::TenantLane(name, Some(lane)) => {
-                _ = self.tables_mut().tenant_lanes.insert(name.clone(), *lane)
+                _ = self.tables_mut().tenant_lanes.insert(name.clone(), *lane);
             }
             Change::TenantLane(name, None) => _ = self.tables_mut().tenant_lanes.remove(name),
             Change::SetOffset(name, Some(offset)) => {

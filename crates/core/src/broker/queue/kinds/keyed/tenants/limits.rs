@@ -126,7 +126,7 @@ impl TenantLimits {
         let bucket = self
             .buckets
             .entry(if has_room { tenant } else { OVERFLOW })
-            .or_insert(Bucket::full(rate, self.now_ms));
+            .or_insert_with(|| Bucket::full(rate, self.now_ms));
         bucket.refill(rate, self.now_ms);
         Some((rate, bucket))
     }
