@@ -102,6 +102,8 @@ fn the_last_node_continues_alone_by_command() {
     assert!(!nodes.await_end(0).success(), "the node must end with an error");
     nodes.kill(2);
     nodes.start_node(2);
+    // The first seed creates a new cluster if it has no data and no member answers.
+    eventually("the last node", || nodes.command(2, &["status"]).ok());
     for index in [0, 1] {
         nodes.wipe(index);
         nodes.start_node(index);

@@ -96,9 +96,9 @@ impl Options {
     }
 
     /// Whether deliveries say how often they were requeued. All queues count that, but an ordinary classic queue of
-    /// RabbitMQ adds no header, and consumers that publish a message again would pass it on.
+    /// RabbitMQ adds no header, and consumers that publish a message again would pass it on. A migration needs the counts.
     #[inline]
     pub(super) fn shows_requeues(&self) -> bool {
-        self.delivery_limit.is_some() || self.retry.is_some()
+        self.delivery_limit.is_some() || self.retry.is_some() || self.migration == MigrationState::Replaced
     }
 }

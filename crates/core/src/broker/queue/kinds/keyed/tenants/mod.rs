@@ -13,8 +13,8 @@
 //! ```
 //!
 //! The first message of the quiet tenant q waits for at most one message of each other tenant, however many there are.
-//! Its n-th message waits for less than 2n of each. A tenant only goes to deeper levels while it has messages, so its order
-//! holds. The tables have the lane of each tenant, so that the order also holds after a restart.
+//! A tenant only goes to deeper levels while it has messages, so its order holds. The tables have the lane of each tenant,
+//! so that the order also holds after a restart.
 //!
 //! - `placement`: chooses the lane for each new message
 //! - `limits`: the rate and the unacknowledged messages of each tenant
