@@ -20,7 +20,8 @@ def refused(connection):
             action(channel)
             channel.queue_declare("", exclusive=True)  # waits for the error of an asynchronous method
         assert connection.is_open
-        return error.value.reply_code, error.value.reply_text
+        # A hint follows RabbitMQ's text. test_mistakes.py checks the hints.
+        return error.value.reply_code, error.value.reply_text.split(". Hint: ")[0]
 
     return attempt
 

@@ -112,7 +112,9 @@ def without_other_fields(schema):
 
 
 def resolve(item):
-    """Returns the component that a `$ref` names."""
+    """Returns the component that a `$ref` names, or the item itself."""
+    if "$ref" not in item:
+        return item
     *_, kind, name = item["$ref"].split("/")
     return DESCRIPTION["components"][kind][name]
 

@@ -177,7 +177,8 @@ def test_a_migration_keeps_the_rate_and_the_pause(tmp_path):
         brokers.run("""warren set policy ha '' '{"ha-mode": "all"}'""")
 
         def check_migrated():
-            assert [(len(queue.get("members", [])), queue["messages"]) for queue in brokers.api("queues")] == [(3, 49), (3, 50)]
+            assert (tmp_path / "node1.log").read_text().count("queue migrated") == 2
+            assert [queue["messages"] for queue in brokers.api("queues")] == [49, 50]
 
         eventually(check_migrated)
         channel.connection.sleep(0.2)

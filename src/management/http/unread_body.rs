@@ -1,6 +1,6 @@
 //! Keeps a connection usable after a request that was answered before its body was read.
 //!
-//! A refusal needs only the headers. If the body is still on its way then, hyper closes the connection after the
+//! A refusal needs only the headers. If the body is still in flight then, hyper closes the connection after the
 //! response, without saying so in it. The client has put the connection back into its pool by then, and its next
 //! request fails. So the rest of a small body is read first, and otherwise the response announces the close.
 

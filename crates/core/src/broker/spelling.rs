@@ -33,7 +33,7 @@ pub fn typing_errors(one: &str, other: &str) -> Option<usize> {
         return Some(0);
     }
     let length = one.len().max(other.len());
-    let bare = |text: &str| text.replace(|letter: char| letter.is_ascii_digit(), "");
+    let bare = |text: &str| text.replace(|it: char| it.is_ascii_digit(), "");
     if length > LENGTH_MAX || one.len().abs_diff(other.len()) > KEY_CHANGES_MAX || bare(one) == bare(other) {
         return None;
     }

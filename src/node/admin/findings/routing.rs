@@ -53,7 +53,7 @@ struct Unroutable<'a> {
 }
 
 impl<'a> Unroutable<'a> {
-    /// Returns `None` if the key has a way by now, or if its messages are meant for whoever happens to listen.
+    /// Returns `None` if the key has a way by now, or if its messages are meant for optional listeners.
     fn of(topology: &Topology, vhost: &'a str, exchange: &'a str, key: &'a str) -> Option<Self> {
         let entry = topology.exchange(vhost, exchange);
         let needs_headers = entry.is_some_and(|entry| entry.kind == ExchangeKind::Headers);
@@ -126,7 +126,7 @@ fn destination_type(destination: &Destination) -> &'static str {
 }
 
 fn is_generated(name: &str) -> bool {
-    let mut runs = name.split(|letter: char| !letter.is_ascii_hexdigit() && letter != '-');
+    let mut runs = name.split(|it: char| !it.is_ascii_hexdigit() && it != '-');
     name.starts_with("amq.")
         || name.starts_with("spring.gen-")
         || runs.any(|run| run.len() >= GENERATED_DIGITS_MIN)

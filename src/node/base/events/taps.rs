@@ -111,7 +111,7 @@ impl Taps {
         Some(Tapped::default())
     }
 
-    /// Copies a message for the taps on its way. The caller must not hold the lock of the topology.
+    /// Copies a message for the taps of the exchanges that it passes. The caller must not hold the lock of the topology.
     #[cold]
     pub(crate) fn offer(&self, shared: &Shared, vhost: &str, message: &Message<'_>, is_routed: bool) {
         let (exchange, key) =

@@ -55,7 +55,7 @@ impl Topology {
         (!path.steps.is_empty()).then_some(path)
     }
 
-    /// Returns whether a message passes an exchange on its way.
+    /// Returns whether a message passes an exchange.
     #[must_use]
     pub fn passes_exchange(&self, query: &RouteQuery<'_>, exchange: &str) -> bool {
         let mut passes = false;

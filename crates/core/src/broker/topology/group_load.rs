@@ -118,7 +118,7 @@ impl Vhost {
     /// Returns the groups of the queues that look like earlier partitions of the same topic: `orders-0` and `orders-1` for
     /// `orders-2`. Partitions in one group would always have the same leader.
     pub(super) fn groups_of_earlier_partitions(&self, name: &str) -> Vec<GroupId> {
-        let stem = name.trim_end_matches(|letter: char| letter.is_ascii_digit());
+        let stem = name.trim_end_matches(|it: char| it.is_ascii_digit());
         let index =
             name[stem.len()..].parse().ok().filter(|index| *index < SPREAD_PARTITIONS_MAX).unwrap_or(0);
         (0..index)
