@@ -306,7 +306,8 @@ def test_the_broker_accepts_the_suggested_policy_keys_and_stream_arguments(chann
     keys, arguments = call(fresh, "parts/known_arguments.js", "[m.POLICY_KEYS, m.STREAM_ARGUMENTS]")
     assert {"trace", "max-age", "tenant-header", "transaction-timeout"} <= {key["name"] for key in keys}
     for key in keys:
-        if key["name"] not in ("ha-params", "delayed-retry-type"):  # these need a second key
+        # These need a second key.
+        if key["name"] not in ("ha-params", "delayed-retry-type", "delivery-rate-period", "delivery-burst"):
             api("PUT", "policies", vhost, "p", body={"pattern": "^none$", "definition": example(key)})
     declare_stream(channel, "", **{name: value for key in arguments for name, value in example(key).items()})
 

@@ -251,6 +251,9 @@ impl Connection {
     }
 
     pub(crate) fn settle(&mut self, skip: usize, count: usize, how: Settlement, model: &mut Model) {
+        if self.awaited.is_some() || self.script.iter().any(|step| step.request.is_some()) {
+            model.settles_behind_request(self.number);
+        }
         let tags: Vec<_> = self.unsettled.keys().copied().skip(skip).take(count).collect();
         // One frame can settle all deliveries up to a tag, unless some of them have been rolled back.
         let is_multiple = skip == 0 && how == Settlement::Ack && !self.spec.is_transactional;

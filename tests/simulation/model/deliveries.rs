@@ -346,7 +346,10 @@ impl Model {
         let Some((acknowledged, connection)) = copy.acknowledged else { return Ok(()) };
         // A refused commit returns the messages that it has acknowledged, and they can arrive before its refusal.
         let may_be_refused = self.asking.get(&connection) == Some(&true) && self.may_refuse_with(406, true);
-        let may_be_unread = self.ended.get(&connection) == Some(&false) || may_be_refused;
+        let is_unsent = self.unsent_since.get(&connection).is_some_and(|since| *since <= acknowledged);
+        let may_be_unread = self.ended.get(&connection) == Some(&false)
+            || may_be_refused
+            || is_unsent && self.may_be_leaving(connection);
         require(may_be_unread || is_disturbed(acknowledged + WORK_MS), || {
             "it is back after its acknowledgement".to_owned()
         })

@@ -127,6 +127,8 @@ pub(crate) struct Model {
     leaving: BTreeSet<usize>,
     /// Connections that await the answer to a request, and whether it is a commit.
     asking: BTreeMap<usize, bool>,
+    /// Since when the settlements of such a connection wait behind its request. A refusal means that they are never sent.
+    unsent_since: BTreeMap<usize, Time>,
     /// When the observer has begun to read all queues, and each stream from its beginning.
     drain_began: Time,
     /// The worst fault so far.
@@ -170,6 +172,7 @@ impl Model {
             leaving,
             shares: BTreeMap::new(),
             asking: BTreeMap::new(),
+            unsent_since: BTreeMap::new(),
             commits: Vec::new(),
             repeated_below: 0,
             drain_began: Time::MAX,
@@ -358,6 +361,13 @@ impl Model {
     pub(crate) fn awaits(&mut self, connection: usize, is_commit: Option<bool>) {
         self.asking.remove(&connection);
         self.asking.extend(is_commit.map(|is_commit| (connection, is_commit)));
+        if is_commit.is_none() {
+            self.unsent_since.remove(&connection);
+        }
+    }
+
+    pub(crate) fn settles_behind_request(&mut self, connection: usize) {
+        self.unsent_since.entry(connection).or_insert_with(now);
     }
 
     /// The broker requeues the messages of a channel before it closes it, so others may get them first.
