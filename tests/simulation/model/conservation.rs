@@ -292,7 +292,16 @@ impl Model {
         // docs/reference/producer-sequences.md: "stores all messages as persistent"
         let stores_all =
             spec.kind != QueueType::Classic || spec.has(Feature::Sequences) || self.is_migrated(queue);
-        !self.messages[twin].spec.is_transient || self.messages[id].spec.is_transient || stores_all
+        // A quorum queue makes its messages persistent, and they stay so as dead letters.
+        let is_source = |source: &QueueId| {
+            self.setup.queues[*source].kind == QueueType::Quorum
+                && self.dead_letter_queue(twin, *source) == Some(queue)
+        };
+        let may_be_made_persistent = || self.reachable_queues(twin).iter().any(is_source);
+        !self.messages[twin].spec.is_transient
+            || self.messages[id].spec.is_transient
+            || stores_all
+            || may_be_made_persistent()
     }
 
     /// Whether a queue certainly no longer knew the ID and the number of a message at a time.

@@ -366,7 +366,11 @@ impl Model {
         }
         let may_hold_many = self.setup.queues[queue].has(Feature::WideGroups).then_some(delivery.connection);
         let is_held = |(id, other): &(MessageId, &super::Message)| {
-            let holder = other.copies.get(&delivery.place).and_then(|copy| self.holder_of(copy));
+            // A delivery with `no_ack` frees its group when it leaves, so the next message can arrive before it.
+            let may_be_later =
+                |copy: &&super::Copy| delivery.no_ack && copy.last_delivered + WORK_MS >= now();
+            let copy = other.copies.get(&delivery.place).filter(|copy| !may_be_later(copy));
+            let holder = copy.and_then(|copy| self.holder_of(copy));
             let is_held = holder.is_some() && holder != may_hold_many;
             is_held && other.spec.key == key && *id != delivery.id
         };
