@@ -317,9 +317,15 @@ impl Model {
     /// Whether a shovel must empty its source once no client holds messages.
     pub(crate) fn must_shovel(&self, from: QueueId, to: QueueId) -> bool {
         let facts = [Fact::ShovelIsOn(from, to), Fact::Exists(from), Fact::Exists(to)];
+        // docs/reference/shovels.md: "So the shovel keeps its deliveries"
+        // That also holds for another shovel from this source, whose destination is missing or full.
+        let is_stalled = |other: QueueId| {
+            self.history.is_possible(Fact::ShovelIsOn(from, other), now())
+                && (self.may_refuse(other) || !self.history.is_certain(Fact::Exists(other), now(), now()))
+        };
         // Dead letters could return to the source, so that it never becomes empty.
         facts.into_iter().all(|fact| self.history.is_certain(fact, now(), now()))
-            && !self.may_refuse(to)
+            && !(0..self.setup.queues.len()).any(is_stalled)
             && !self.setup.queues[from].has(Feature::AutoDelete)
             && !self.gets_dead_letters(from)
     }
