@@ -101,8 +101,12 @@ impl Model {
             return usize::MAX;
         }
         let place = Place::Queue(queue);
+        // During a fault, a request for a queue on an unreachable node closes its channel, and its client learns that last.
+        let may_be_closed = |connection| {
+            self.may_be_leaving(connection) || self.asking.contains_key(&connection) && !self.is_calm()
+        };
         let has_left = |(from, connection): &&(Place, usize)| {
-            *from == place && (self.severity == Severity::NodesEnd || self.may_be_leaving(*connection))
+            *from == place && (self.severity == Severity::NodesEnd || may_be_closed(*connection))
         };
         let returns = self.messages[id].copies.get(&place).map_or(0, |copy| copy.returns);
         returns + self.readers.keys().filter(has_left).count()
