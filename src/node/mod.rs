@@ -63,6 +63,7 @@ pub use base::resources::machine::{FileLimits, memory_bytes};
 pub use base::statistics;
 pub use base::tls::{
     ExpiringCertificate, PeerCertificate, ReloadOutcome, Tls, TlsSession, expiring_certificates,
+    install_crypto_provider,
 };
 pub(crate) use clients::auth::{HashingAlgorithm, StoredHash};
 pub use clients::auth::{

@@ -1,6 +1,7 @@
 //! AMQP over WebSocket. A WebSocket request with the subprotocol `amqp` on any path opens an AMQP connection
 //! in binary messages.
 
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
@@ -8,7 +9,6 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper_util::rt::TokioIo;
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use warren_machine::task;
 
 use super::web_pages::is_from_foreign_page;

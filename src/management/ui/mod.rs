@@ -37,7 +37,7 @@ const CACHE_REVALIDATE: &str = "no-cache";
 const VERSION_PLACEHOLDER: &str = "{version}";
 
 static VERSION: LazyLock<String> = LazyLock::new(|| {
-    let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
+    let mut digest = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
     for asset in ASSETS.iter() {
         digest.update(asset.path.as_bytes());
         digest.update(asset.content);

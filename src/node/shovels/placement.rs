@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use ring::digest::{SHA256, digest};
+use aws_lc_rs::digest::{SHA256, digest};
 
 use crate::broker::ids::{Home, NodeId};
 use crate::broker::shovel::{DeleteAfter, Shovel};

@@ -21,12 +21,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
 
 use crate::config::TlsConfig;
 pub use expiry::{ExpiringCertificate, expiring_certificates};
 use files::ReloadableFiles;
 pub use peer::{PeerCertificate, TlsSession};
 use settings::ServerConfigs;
+
+/// Chooses the cryptography for HTTPS requests of this process. Call it before creating a `ureq::Agent`, which has
+/// none of its own and would panic at the first handshake.
+pub fn install_crypto_provider() {
+    // An error means that an earlier call has installed it.
+    let _ = default_provider().install_default();
+}
 
 /// Certificates and client authentication for all TLS listeners.
 pub struct Tls(ReloadableFiles<ServerConfigs>);

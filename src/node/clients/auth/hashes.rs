@@ -4,9 +4,9 @@
 use argon2::password_hash::PasswordVerifier;
 use argon2::password_hash::phc::PasswordHash;
 use argon2::{Argon2, Params};
+use aws_lc_rs::digest::{Algorithm, SHA256, SHA512, digest};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use ring::digest::{Algorithm, SHA256, SHA512, digest};
 
 /// RabbitMQ puts the salt before the hash.
 const SALT_BYTES: usize = 4;

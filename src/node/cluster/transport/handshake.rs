@@ -15,7 +15,7 @@
 //! The version in the `Hello` is the cluster version of the connection. A dialer offers its newest one, and if that is
 //! refused, the one before.
 
-use ring::hmac;
+use aws_lc_rs::hmac;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

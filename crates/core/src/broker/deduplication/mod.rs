@@ -4,8 +4,8 @@ mod former_places;
 
 use std::sync::Arc;
 
-use ring::digest;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use crate::protocol::table;
 
@@ -87,10 +87,8 @@ impl Deduplication {
         if value.len() <= VALUE_BYTES_MAX {
             return Some(with_kind(kind, value));
         }
-        let mut hash = digest::Context::new(&digest::SHA256);
-        hash.update(&[kind]);
-        hash.update(value);
-        Some(with_kind(HASHED, hash.finish().as_ref()))
+        let hash = Sha256::new().chain_update([kind]).chain_update(value).finalize();
+        Some(with_kind(HASHED, &hash))
     }
 
     /// Returns the lifetime of the ID of a message with this number and these headers.

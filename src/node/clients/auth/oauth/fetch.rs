@@ -25,6 +25,7 @@ pub(super) struct Fetcher {
 impl Fetcher {
     pub(super) fn new(config: &Oauth2) -> Option<Self> {
         let url = config.jwks_url.clone()?;
+        crate::node::base::tls::install_crypto_provider();
         let mut builder = Agent::config_builder().timeout_global(Some(TIMEOUT)).max_redirects(0);
         if !config.jwks_ca.is_empty() {
             let items = parse_pem(&config.jwks_ca).filter_map(Result::ok);

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use ring::digest;
+use sha2::{Digest, Sha256};
 
 use super::{BitSet, Segment, SegmentPosition, Store, to_u32, to_usize};
 use crate::broker::batch::{Batch, Message, Role};
@@ -23,7 +23,7 @@ pub(crate) struct NameHash(pub(super) [u8; 11]);
 
 impl NameHash {
     pub(crate) fn new(id: &[u8]) -> Self {
-        Self(digest::digest(&digest::SHA256, id).as_ref().first_chunk().copied().unwrap_or_default())
+        Self(Sha256::digest(id).first_chunk().copied().unwrap_or_default())
     }
 
     pub(crate) fn of(message: &Message<'_>) -> Option<Self> {
