@@ -11,6 +11,7 @@
 )]
 
 mod admin;
+mod cluster;
 mod connections;
 mod consumers;
 mod dead_letters;
@@ -19,6 +20,7 @@ mod differential;
 mod durability;
 mod first_steps;
 mod management;
+mod policies;
 mod publishers;
 mod resources;
 mod support;

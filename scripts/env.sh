@@ -85,7 +85,7 @@ ensure_build_tools() {
 # Builds $CARGO_TARGET_DIR/release/warren.
 build_warren() {
     say "building in $CARGO_TARGET_DIR"
-    cargo build --release --locked --bin warren
+    cargo build --release --locked --package warren
 }
 
 # Installs cargo from the packages of the distribution, never with a script from the network.

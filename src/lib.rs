@@ -11,9 +11,6 @@
 //! - [`management`]: the HTTP API, metrics and web UI
 
 pub mod config;
-#[cfg(test)]
-#[path = "../tests/golden.rs"]
-mod golden;
 pub mod management;
 pub mod node;
 

@@ -16,7 +16,7 @@ mod temporary;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -28,6 +28,7 @@ use warren::management;
 use warren::node::{
     DEMO_DEFINITIONS, FileLimits, HttpListener, HttpListeners, Logging, Node, StartError, start_demo_traffic,
 };
+use warren_core::broker::versions;
 
 use cli::{CliError, print_line, print_warning, rabbitmq};
 use reload::Reload;
@@ -36,18 +37,19 @@ use settings::ServerArgs;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Text of `--version`: release, commit, target, build profile and compiler.
-const VERSION_DETAILS: &str = concat!(
-    env!("CARGO_PKG_VERSION"),
-    "\ncommit:  ",
-    env!("WARREN_BUILD_COMMIT"),
-    "\ntarget:  ",
-    env!("WARREN_BUILD_TARGET"),
-    "\nprofile: ",
-    env!("WARREN_BUILD_PROFILE"),
-    "\nrustc:   ",
-    env!("WARREN_BUILD_RUSTC"),
-);
+/// Text of `--version`: release, commit, target, build profile, compiler and formats.
+static VERSION_DETAILS: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "{}\ncommit:  {}\ntarget:  {}\nprofile: {}\nrustc:   {}\nformats: revision {}, cluster version {}",
+        env!("CARGO_PKG_VERSION"),
+        env!("WARREN_BUILD_COMMIT"),
+        env!("WARREN_BUILD_TARGET"),
+        env!("WARREN_BUILD_PROFILE"),
+        env!("WARREN_BUILD_RUSTC"),
+        versions::REVISION,
+        versions::NEWEST,
+    )
+});
 
 /// Threads for HTTP requests. Large lists, searches and regular expressions must not delay AMQP clients.
 const MANAGEMENT_THREADS: usize = 2;
@@ -60,7 +62,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An AMQP 0-9-1 message broker.
 #[derive(Parser)]
-#[command(name = "warren", version, long_version = VERSION_DETAILS, after_help = cli::EXIT_CODES)]
+#[command(name = "warren", version, long_version = VERSION_DETAILS.as_str(), after_help = cli::EXIT_CODES)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,

@@ -64,7 +64,7 @@ jobs:
           persist-credentials: false
       - run: scripts/package dist
       - run: scripts/test-packages contents wrappers
-      - run: tests/packages/restart.sh ~/.cache/warren/target/release/warren
+      - run: amqp-tests/packages/restart.sh ~/.cache/warren/target/release/warren
       # The job "chart" builds it once, with the name of the published image.
       - run: rm "dist/warren-$VERSION.tgz"
         env:
@@ -92,7 +92,7 @@ jobs:
       - run: brew install protobuf
       - run: cargo build --release --locked --bin warren
       - name: Check that a message survives a restart
-        run: tests/packages/restart.sh target/release/warren
+        run: amqp-tests/packages/restart.sh target/release/warren
       - name: Pack the program
         run: |
           mkdir -p dist "warren-$VERSION/bin"

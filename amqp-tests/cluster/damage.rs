@@ -17,8 +17,8 @@ use tokio::time::timeout;
 use super::declarations::{self, TIMEOUT};
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
-use super::support::bad_sector::BadSectors;
 use super::{alone, program};
+use crate::support::bad_sector::BadSectors;
 
 const BACKLOG: &str = "backlog";
 const TRAFFIC: &str = "traffic";

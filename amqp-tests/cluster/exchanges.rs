@@ -6,7 +6,7 @@ use std::ops::Range;
 use super::alone;
 use super::http_api::eventually;
 use super::nodes::Nodes;
-use super::support::wire::{Channel, Conn, Dial};
+use crate::support::wire::{Channel, Conn, Dial};
 
 const ID: &str = "x-deduplication-header";
 

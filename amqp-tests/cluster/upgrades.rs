@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use warren::broker::versions::NEWEST;
 
 use super::http_api::{HttpApi, eventually};
 use super::load::Load;
@@ -14,8 +13,10 @@ use crate::support::wire;
 /// In the order of publishing.
 const PRIORITIES: [u64; 4] = [0, 4, 9, 31];
 
-/// The version that only the tests have.
-const NEXT: u16 = NEWEST + 1;
+/// Returns the version that only the tests have.
+fn next_version() -> u16 {
+    fixtures::newest_version() + 1
+}
 
 /// The variables with which a node runs this release, and the next one.
 const OLD: &[(&str, &str)] = &[];
@@ -52,7 +53,7 @@ fn with_features(nodes: &Nodes, place: &str, step: fn(&wire::Conn, &wire::HttpAp
 
 /// Starts three nodes with the golden data, which has the queues `cold` and `log`.
 fn golden_cluster() -> Nodes {
-    let archive = fixtures::archive("cluster", NEWEST);
+    let archive = fixtures::archive("cluster");
     fixtures::write_if_requested(|| {
         let mut nodes = Nodes::on_loopback(3);
         nodes.await_healthy();
@@ -104,10 +105,10 @@ fn a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load() {
         nodes.start_program(killed, &program(), releases[killed]);
         load.await_healthy(&mut nodes);
     }
-    assert!(has_version(&nodes, NEWEST));
+    assert!(has_version(&nodes, fixtures::newest_version()));
     load.fault("finalize");
     eventually("the command", || nodes.command(1, &["finalize-upgrade"]).ok());
-    assert!(has_version(&nodes, NEXT));
+    assert!(has_version(&nodes, next_version()));
     fill_queue(&nodes, "finalized");
     load.fault("kill");
     nodes.kill(0);
@@ -134,7 +135,7 @@ fn an_upgrade_is_finalized_when_the_last_node_has_waited() {
     let _alone = alone();
     let mut nodes = golden_cluster();
     for index in 0..3 {
-        assert!(has_version(&nodes, NEWEST));
+        assert!(has_version(&nodes, fixtures::newest_version()));
         nodes.stop(index);
         nodes.start_program(
             index,
@@ -144,7 +145,7 @@ fn an_upgrade_is_finalized_when_the_last_node_has_waited() {
         nodes.await_healthy();
         std::thread::sleep(Duration::from_secs(2));
     }
-    eventually("the new version", || has_version(&nodes, NEXT).then_some(()));
+    eventually("the new version", || has_version(&nodes, next_version()).then_some(()));
     (0..3).for_each(|index| nodes.await_log(index, "cluster version in use"));
 }
 

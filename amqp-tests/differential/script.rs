@@ -163,5 +163,5 @@ fn parse_channel(word: &str) -> Option<(char, u16)> {
 
 /// Returns the folder with the scripts and the list of differences.
 pub(crate) fn folder() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("amqp-tests/differential")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("differential")
 }

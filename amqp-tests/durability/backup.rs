@@ -142,7 +142,7 @@ fn everything_that_is_confirmed_returns_and_is_on_disk() {
 /// Each file is a backup of [`create_everything`]. Unlike the other golden files, none may ever be written again.
 #[test]
 fn files_of_all_versions_can_be_restored() {
-    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/backup");
+    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/backup");
     let Some(broker) = Broker::own() else { return };
     let _conn = create_everything(&broker);
     let newest = BackupFile::of(broker.management());

@@ -5,12 +5,11 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use warren::storage::{ColdBatch, ColdOptions, ColdStore};
-
 use crate::durability::damaged_files::{body, copy_dir, files, newest_table, number_of};
 use crate::durability::startup::startup_error;
 use crate::support::bad_sector::BadSectors;
-use crate::support::program::{CommandOutput, run, warren};
+use crate::support::fixtures;
+use crate::support::program::{CommandOutput, output_of, run, warren};
 use crate::support::wire::*;
 
 const SMALL_LOG: &str = "[storage]\nsegment_bytes = 1048576\nlog_bytes_max = 2097152\n";
@@ -308,25 +307,23 @@ fn scrubbing_finds_damaged_messages_before_a_consumer_and_the_health_check_fails
     assert_eq!(broker.metric("warren_storage_damage_found_total"), 1);
 }
 
-/// Replaces the first stored chunk by one without messages. Its checksum is correct.
-fn empty_first_chunk(data: &Path) {
-    let store = ColdStore::open(&data.join("cold"), &ColdOptions::default()).expect("a store");
-    let (queue, first) = store.chunk_after(None).expect("readable rows").expect("a chunk");
-    let (_, descriptor) = store.chunks(queue).next().expect("a chunk").expect("a descriptor");
-    let mut batch = ColdBatch::new();
-    batch.put_chunk(queue, first, &descriptor, &0u32.to_le_bytes());
-    store.write(batch).and_then(|()| store.flush()).expect("a writable store");
-}
-
 #[test]
 fn a_chunk_that_does_not_fit_its_descriptor_is_reported_and_can_be_salvaged() {
     let Some(mut broker) = Broker::own_with(SMALL_LOG) else { return };
-    declare(&broker, "archive", "classic");
-    publish(&broker, "archive", short_bodies("archive", 0..3));
-    checkpoint(&broker);
-    publish(&broker, "archive", [b"later".to_vec()]);
-    stop(&mut broker);
-    empty_first_chunk(&broker.data_dir());
+    let (archive, dir) = (fixtures::archive("empty-chunk"), broker.data_dir().with_file_name(""));
+    // Only code of the broker can write a wrong row with a correct checksum, so `scripts/write-fixtures` builds a tool.
+    if let Some(tool) = std::env::var_os("WARREN_TEST_EMPTY_FIRST_CHUNK") {
+        declare(&broker, "archive", "classic");
+        publish(&broker, "archive", short_bodies("archive", 0..3));
+        checkpoint(&broker);
+        publish(&broker, "archive", [b"later".to_vec()]);
+        stop(&mut broker);
+        output_of(std::process::Command::new(tool).arg(broker.data_dir().join("cold")), "").expect_success();
+        fixtures::pack(&dir, &archive);
+    } else {
+        stop(&mut broker);
+    }
+    fixtures::unpack(&archive, &dir);
     broker.restart();
     let conn = broker.connect();
     conn.channel(1).consume("archive", "stuck").ok();

@@ -3,15 +3,16 @@
 use std::process::Command;
 
 use serde_json::json;
-use warren::broker::versions::{NEWEST, REVISION};
 
 use crate::durability::startup::startup_error;
 use crate::support::fixtures::{self, FIFTY_YEARS_MS};
 use crate::support::program::warren;
 use crate::support::wire::*;
 
-/// The version that only the tests have.
-const NEXT: u16 = NEWEST + 1;
+/// Returns the version that only the tests have.
+fn next_version() -> u16 {
+    fixtures::newest_version() + 1
+}
 
 /// The same objects exist in the cold store and in the log.
 const PLACES: [&str; 2] = ["cold", "log"];
@@ -83,7 +84,7 @@ fn names(place: &str) -> [String; 5] {
 /// Starts a broker with the golden data directory.
 fn broker_with_golden_data() -> Option<Broker> {
     let mut broker = Broker::with_small_log()?;
-    let (archive, dir) = (fixtures::archive("node", NEWEST), broker.data_dir().with_file_name(""));
+    let (archive, dir) = (fixtures::archive("node"), broker.data_dir().with_file_name(""));
     fixtures::write_if_requested(|| {
         fill(&broker, PLACES[0]);
         broker.connect().channel(1).fill_log();
@@ -124,7 +125,7 @@ fn data_is_read_before_and_after_an_upgrade_and_after_a_return() {
             broker.kill();
             broker.restart();
         }
-        let version = if finalizes { NEXT } else { NEWEST };
+        let version = if finalizes { next_version() } else { fixtures::newest_version() };
         assert!(status(&broker).contains(&format!("cluster version {version}\n")));
         check(&broker, PLACES[1]);
     }
@@ -135,8 +136,9 @@ fn an_upgrade_is_finalized_after_the_configured_time() {
     let Some(mut broker) = Broker::with_small_log() else { return };
     broker.kill();
     broker.restart_as_next_release();
-    let newest = format!("cluster version {NEXT}");
-    let pending = format!("cluster version {NEWEST} (all nodes support {NEXT}");
+    let newest = format!("cluster version {}", next_version());
+    let pending =
+        format!("cluster version {} (all nodes support {}", fixtures::newest_version(), next_version());
     assert!(status(&broker).contains(&format!("{pending}, in use within 60 min)")));
     for (after_s, expected) in [(0, format!("{pending}: run `warren cluster")), (2, format!("{newest}\n"))] {
         assert!(!format_file(&broker).contains(&newest));
@@ -150,7 +152,11 @@ fn an_upgrade_is_finalized_after_the_configured_time() {
 
 #[test]
 fn data_of_a_later_release_is_refused_and_unchanged() {
-    let format = format!("warren formats {REVISION}, cluster version {NEXT} of release 9.1.0\n");
+    let format = format!(
+        "warren formats {}, cluster version {} of release 9.1.0\n",
+        fixtures::revision(),
+        next_version()
+    );
     check_refusal(&format, "install Warren 9.1.0");
 }
 

@@ -210,7 +210,7 @@ fn the_start_is_refused_where_ignoring_a_setting_would_weaken_security_or_split_
         let error = container.refusal();
         assert!(error.contains(key) && error.contains(document), "{text}: {error}");
         let named = error.split_whitespace().last().unwrap();
-        assert!(std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(named).exists(), "{named}");
+        assert!(crate::support::repository().join(named).exists(), "{named}");
         assert!(!container.path("var").exists());
     }
 }
@@ -491,7 +491,7 @@ fn only_plugins_that_are_built_in_can_be_enabled() {
 
 #[test]
 fn the_compose_files_set_valid_settings() {
-    let read = |file| std::fs::read_to_string(format!("{}/{file}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+    let read = |file| std::fs::read_to_string(crate::support::repository().join(file)).unwrap();
     for file in ["compose.yaml", "config/cluster/compose.yaml"] {
         let text = read(file);
         let pairs = text.lines().filter_map(|line| line.trim().split_once(": "));

@@ -9,9 +9,6 @@ use serde_json::{Value as Json, json};
 use crate::support::program::run;
 use crate::support::wire::*;
 
-#[path = "../../examples/rust/testing.rs"]
-mod example;
-
 const HOUR_MS: u64 = 3_600_000;
 
 fn spawn(dir: &Path, arguments: &[&str]) -> Child {

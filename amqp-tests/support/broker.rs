@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 use tokio::net::TcpSocket;
+pub(crate) use warren_test_support::program;
 
 use super::conn::{Conn, Dial};
 use super::http_api::HttpApi;
@@ -353,15 +354,6 @@ impl Drop for Broker {
 
 fn external() -> Option<String> {
     std::env::var("WARREN_TEST_ADDR").ok().filter(|address| !address.is_empty())
-}
-
-/// Returns the path of the program under test.
-pub(crate) fn program() -> PathBuf {
-    let built = option_env!("CARGO_BIN_EXE_warren").map(PathBuf::from);
-    let selected = std::env::var_os("WARREN_TEST_BIN").map(PathBuf::from);
-    selected
-        .or(built)
-        .expect("a broker to test: build with cargo, or set WARREN_TEST_BIN or WARREN_TEST_ADDR")
 }
 
 /// Starts the process and reads its addresses from the output. The AMQP address is printed last.

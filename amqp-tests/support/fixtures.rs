@@ -9,9 +9,27 @@ use super::wire::*;
 
 pub(crate) const FIFTY_YEARS_MS: i64 = 50 * 365 * 24 * 3600 * 1000;
 
-/// Returns the archive of a `node` or a `cluster` with this cluster version.
-pub(crate) fn archive(kind: &str, version: u16) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/data/{version}/{kind}.tar.gz"))
+/// Returns the newest cluster version of the program under test.
+pub(crate) fn newest_version() -> u16 {
+    version_detail("cluster version ")
+}
+
+/// Returns the revision of the program's formats.
+pub(crate) fn revision() -> u16 {
+    version_detail("revision ")
+}
+
+/// Returns the number that follows `label` in the output of `warren --version`.
+fn version_detail(label: &str) -> u16 {
+    let text = super::program::run(&[], &["--version"], "").expect_success().out;
+    let number = text.split_once(label).and_then(|(_, rest)| rest.split([',', '\n']).next()?.parse().ok());
+    number.unwrap_or_else(|| panic!("no {label}in {text}"))
+}
+
+/// Returns the archive with this name, such as `node` or `cluster`, for the newest cluster version.
+pub(crate) fn archive(kind: &str) -> PathBuf {
+    let version = newest_version();
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("fixtures/data/{version}/{kind}.tar.gz"))
 }
 
 /// The variable that makes the program act as the next release, which supports one more cluster version.

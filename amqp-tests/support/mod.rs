@@ -6,21 +6,27 @@ pub(crate) mod broker;
 pub(crate) mod call;
 pub(crate) mod certificates;
 pub(crate) mod channel;
-pub(crate) mod codec;
 pub(crate) mod conn;
 pub(crate) mod container;
 pub(crate) mod event;
 pub(crate) mod fixtures;
 pub(crate) mod http_api;
 pub(crate) mod program;
-pub(crate) mod props;
 pub(crate) mod publish;
 pub(crate) mod request;
 pub(crate) mod setup;
-pub(crate) mod skip;
 pub(crate) mod tunnel;
 pub(crate) mod wait;
 pub(crate) mod waiting;
+
+use std::path::Path;
+
+pub(crate) use warren_test_support::{codec, props, skip};
+
+/// Returns the top folder of the repository.
+pub(crate) fn repository() -> &'static Path {
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+}
 
 /// The complete raw client, for `use crate::support::wire::*`.
 pub(crate) mod wire {

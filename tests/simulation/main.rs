@@ -27,17 +27,12 @@
 )]
 
 mod client;
-#[expect(dead_code, reason = "shared with the tests of the real program")]
-#[path = "../../amqp-tests/support/codec.rs"]
-mod codec;
 mod faults;
 mod generator;
 mod http;
 mod machines;
 mod model;
 mod phases;
-#[path = "../../amqp-tests/support/props.rs"]
-mod props;
 #[cfg(feature = "simulation")]
 #[path = "../fuzz/replay.rs"]
 mod replay;
@@ -45,9 +40,6 @@ mod run;
 mod scenario;
 #[cfg(feature = "simulation")]
 mod shrink;
-#[cfg(not(feature = "simulation"))]
-#[path = "../../amqp-tests/support/skip.rs"]
-mod skip;
 mod wire;
 
 use std::collections::BTreeSet;
@@ -56,6 +48,7 @@ use std::path::{Path, PathBuf};
 
 use generator::generate;
 use scenario::Scenario;
+use warren_test_support::{codec, props};
 
 /// The system's allocator makes a seed a tenth slower.
 #[global_allocator]

@@ -4,14 +4,7 @@
 //! - [`protocol`]: AMQP encoding and decoding, and the state of one connection
 //! - [`broker`]: queues, exchanges and channels; uses `protocol`
 
-// All crates share the module `golden`, which uses this name.
-#[cfg(test)]
-extern crate self as warren_core;
-
 pub mod broker;
-#[cfg(test)]
-#[path = "../../../tests/golden.rs"]
-mod golden;
 pub mod protocol;
 
 /// Tests and simulations use small limits, so that they reach them with few messages.

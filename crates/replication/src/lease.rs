@@ -163,6 +163,12 @@ mod tests {
     #[test]
     fn the_format_is_unchanged() {
         let context = proptest::strategy::Just(HeartbeatContext { term: 1, sent_ms: 2000, promised_ms: 400 });
-        crate::golden::check("raft-heartbeat", context, |context| context.encode(), HeartbeatContext::decode);
+        warren_test_support::golden::check(
+            "raft-heartbeat",
+            warren_core::broker::versions::supported(),
+            context,
+            |context| context.encode(),
+            HeartbeatContext::decode,
+        );
     }
 }

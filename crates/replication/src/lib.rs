@@ -31,9 +31,6 @@
 mod damage;
 mod emitter;
 mod entries;
-#[cfg(test)]
-#[path = "../../../tests/golden.rs"]
-mod golden;
 mod group;
 mod invariants;
 mod lease;

@@ -225,8 +225,9 @@ mod tests {
             leadership: (13, 14),
             has_unhandled_loss: true,
         };
-        crate::golden::check(
+        warren_test_support::golden::check(
             "raft-state",
+            warren_core::broker::versions::supported(),
             proptest::strategy::Just(record),
             |record| record.append(0, 0).head,
             StateRecord::decode,

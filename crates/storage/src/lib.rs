@@ -14,10 +14,6 @@ pub mod cold;
 mod directory;
 pub mod error;
 mod format_file;
-#[cfg(test)]
-#[cfg(feature = "rocksdb")]
-#[path = "../../../tests/golden.rs"]
-mod golden;
 pub mod log;
 mod marks;
 mod scratch_copy;

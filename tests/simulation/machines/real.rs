@@ -108,7 +108,7 @@ impl Machines {
         let variable =
             |(key, value): (&str, _)| (format!("WARREN_{}", key.replace('.', "__").to_uppercase()), value);
         let log = File::options().append(true).open(node.dir.path().join("log")).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_warren"));
+        let mut command = Command::new(warren_test_support::program());
         command.args(["server", "--log", "warn"]).stdout(log.try_clone().unwrap()).stderr(log);
         command.envs(super::settings(&self.setup, number).into_iter().chain(own).map(variable));
         command.envs(node.is_upgraded.then_some((NEXT_VERSION, "1")));
@@ -210,7 +210,7 @@ impl RealNode {
         fs::create_dir(node.disk()).unwrap();
         node.is_mounted = succeeds(Command::new("mkfs.ext4").arg("-q").arg(image)) && node.mount();
         if !node.is_mounted {
-            crate::skip::skip("power failures need mkfs.ext4 and permission to mount a file");
+            warren_test_support::skip::skip("power failures need mkfs.ext4 and permission to mount a file");
         }
         node
     }

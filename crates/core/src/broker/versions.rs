@@ -3,6 +3,8 @@
 //! A release supports its own version and the one before, so that nodes can be upgraded one at a time. A feature that
 //! changes a format stays off until the cluster version has been raised. See `docs/internals/formats.md`.
 
+use std::ops::RangeInclusive;
+
 /// Counts from 1.
 pub type ClusterVersion = u16;
 
@@ -22,6 +24,12 @@ const RELEASES: [&str; NEWEST as usize] = ["0.1.0"];
 #[must_use]
 pub fn oldest(newest: ClusterVersion) -> ClusterVersion {
     newest.saturating_sub(1).max(FIRST)
+}
+
+/// Returns the versions that this release supports.
+#[must_use]
+pub fn supported() -> RangeInclusive<ClusterVersion> {
+    oldest(NEWEST)..=NEWEST
 }
 
 /// Returns whether a release whose newest version is `newest` supports `version`.

@@ -26,8 +26,9 @@ fn the_format_is_unchanged() {
         (message.clone(), Vec::new(), false, Some(Note::Answer { question: 9, index: 10 }), false),
         (message, Vec::new(), false, None, true),
     ];
-    crate::golden::check(
+    warren_test_support::golden::check(
         "raft-message",
+        warren_core::broker::versions::supported(),
         proptest::sample::select(values),
         |(message, _, needs_snapshot, note, is_removal)| match is_removal {
             true => encode_removal_notice(message).to_vec(),

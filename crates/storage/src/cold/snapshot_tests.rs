@@ -318,8 +318,9 @@ fn the_format_is_unchanged() {
         content = dump(store, 7..8);
         encoded = warren_core::broker::codec::encode(1, &pieces(store.snapshot(of(&[7])).unwrap()));
     });
-    crate::golden::check(
+    warren_test_support::golden::check(
         "snapshot",
+        warren_core::broker::versions::supported(),
         Just(content),
         |_| encoded.clone(),
         |bytes| {

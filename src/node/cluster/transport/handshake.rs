@@ -375,8 +375,12 @@ mod tests {
                 [Side::Dialer, Side::Acceptor].map(|side| encode_proof(b"secret", side, &first, &second));
             codec::encode(1, &vec![first, second, proofs.concat(), encode_refusal(INCOMPATIBLE)])
         };
-        crate::golden::check("handshake", hellos, dialogue, |bytes| {
-            Hello::decode(&codec::decode::<Vec<Vec<u8>>>(1, bytes).ok()?[0]).ok()
-        });
+        warren_test_support::golden::check(
+            "handshake",
+            crate::broker::versions::supported(),
+            hellos,
+            dialogue,
+            |bytes| Hello::decode(&codec::decode::<Vec<Vec<u8>>>(1, bytes).ok()?[0]).ok(),
+        );
     }
 }

@@ -405,9 +405,13 @@ fn the_format_is_unchanged() {
         entry.encode(&mut bytes);
         bytes
     };
-    crate::golden::check("metadata-entry", any_entry(), encode, |bytes| {
-        MetadataEntry::decode_all(bytes).ok()?.pop()
-    });
+    warren_test_support::golden::check(
+        "metadata-entry",
+        crate::broker::versions::supported(),
+        any_entry(),
+        encode,
+        |bytes| MetadataEntry::decode_all(bytes).ok()?.pop(),
+    );
 }
 
 /// The response waits for all nodes only after a change.

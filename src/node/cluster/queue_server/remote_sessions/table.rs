@@ -121,8 +121,9 @@ mod tests {
 
     #[test]
     fn the_format_is_unchanged() {
-        crate::golden::check(
+        warren_test_support::golden::check(
             "remote-session",
+            crate::broker::versions::supported(),
             Just(row(7, 9, 4, &[5, 8])),
             |row| mark(3, row),
             |bytes| {

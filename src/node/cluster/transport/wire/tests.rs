@@ -486,5 +486,11 @@ fn the_format_is_unchanged() {
         written(&mut frames, 4096)
     };
     let short = messages().prop_filter("a short frame", |message| estimated_bytes(message) < 1000);
-    crate::golden::check("peer-frame", short, frame, |bytes| decode(&contents(bytes)[0], 0).ok()?);
+    warren_test_support::golden::check(
+        "peer-frame",
+        crate::broker::versions::supported(),
+        short,
+        frame,
+        |bytes| decode(&contents(bytes)[0], 0).ok()?,
+    );
 }

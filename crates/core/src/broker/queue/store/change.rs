@@ -297,5 +297,11 @@ pub(super) fn examples() -> Vec<Change> {
 fn the_format_is_unchanged() {
     let encode = |change: &Change| codec::encode(1, change);
     let changes = proptest::sample::select(examples());
-    crate::golden::check("queue-change", changes, encode, |bytes| codec::decode(1, bytes).ok());
+    warren_test_support::golden::check(
+        "queue-change",
+        crate::broker::versions::supported(),
+        changes,
+        encode,
+        |bytes| codec::decode(1, bytes).ok(),
+    );
 }

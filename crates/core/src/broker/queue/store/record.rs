@@ -126,5 +126,11 @@ fn the_format_is_unchanged() {
         bytes.push(0);
         assert_eq!((from_bytes(&bytes), from_bytes(&bytes[..bytes.len() - 2])), (None, None));
     }
-    crate::golden::check("queue-record", proptest::sample::select(records), to_bytes, from_bytes);
+    warren_test_support::golden::check(
+        "queue-record",
+        crate::broker::versions::supported(),
+        proptest::sample::select(records),
+        to_bytes,
+        from_bytes,
+    );
 }

@@ -202,8 +202,9 @@ fn the_format_is_unchanged() {
         super::change::examples().iter().for_each(|change| store.record(change));
         store.tables.unwrap()
     };
-    crate::golden::check(
+    warren_test_support::golden::check(
         "queue-tables",
+        crate::broker::versions::supported(),
         proptest::strategy::LazyJust::new(tables),
         |tables| codec::encode(1, tables),
         |bytes| codec::decode(1, bytes).ok(),

@@ -216,8 +216,9 @@ fn deeply_nested_arguments_are_rejected() {
 #[test]
 fn the_format_is_unchanged() {
     let commands = prop_oneof![any_settings_command(), any_object_command(), any_id_command()];
-    crate::golden::check(
+    warren_test_support::golden::check(
         "topology-command",
+        versions::supported(),
         commands,
         |command| encode(1, command),
         |bytes| decode(1, bytes).ok(),

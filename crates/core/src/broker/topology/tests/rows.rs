@@ -412,7 +412,7 @@ fn the_format_is_unchanged() {
         Change::delete(row.clone()).encode(&mut bytes);
         bytes
     };
-    crate::golden::check("topology-row", rows, encode, |mut bytes| {
+    warren_test_support::golden::check("topology-row", versions::supported(), rows, encode, |mut bytes| {
         match Change::decode(&mut bytes).ok()? {
             Change::Put(row) => Some(row),
             Change::Delete(_) => None,

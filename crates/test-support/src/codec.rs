@@ -1,11 +1,11 @@
 //! A small encoder and decoder for AMQP 0-9-1 fields, independent of the broker's.
 
 /// A field table. It keeps order and duplicate keys, so that a round trip can be compared.
-pub(crate) type Table = Vec<(String, Value)>;
+pub type Table = Vec<(String, Value)>;
 
 /// A field value, with RabbitMQ's interpretation of the type codes.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Value {
+pub enum Value {
     Bool(bool),
     I8(i8),
     U8(u8),
@@ -29,7 +29,7 @@ pub(crate) enum Value {
 
 impl Value {
     /// Returns an integer of any width.
-    pub(crate) fn int(&self) -> i64 {
+    pub fn int(&self) -> i64 {
         match self {
             Self::I8(v) => i64::from(*v),
             Self::U8(v) => i64::from(*v),
@@ -43,7 +43,7 @@ impl Value {
     }
 
     /// Returns a long string.
-    pub(crate) fn text(&self) -> &str {
+    pub fn text(&self) -> &str {
         match self {
             Self::Str(v) => v,
             other => panic!("expected a long string, got {other:?}"),
@@ -51,7 +51,7 @@ impl Value {
     }
 
     /// Returns a table.
-    pub(crate) fn fields(&self) -> &Table {
+    pub fn fields(&self) -> &Table {
         match self {
             Self::Table(v) => v,
             other => panic!("expected a table, got {other:?}"),
@@ -59,7 +59,7 @@ impl Value {
     }
 
     /// Returns an array.
-    pub(crate) fn items(&self) -> &[Self] {
+    pub fn items(&self) -> &[Self] {
         match self {
             Self::Array(v) => v,
             other => panic!("expected an array, got {other:?}"),
@@ -104,59 +104,59 @@ impl From<Vec<Self>> for Value {
 }
 
 /// Creates a table from pairs.
-pub(crate) fn table<const N: usize>(pairs: [(&str, Value); N]) -> Table {
+pub fn table<const N: usize>(pairs: [(&str, Value); N]) -> Table {
     pairs.into_iter().map(|(k, v)| (k.to_owned(), v)).collect()
 }
 
 /// Returns the value of `key`.
-pub(crate) fn lookup<'t>(table: &'t Table, key: &str) -> Option<&'t Value> {
+pub fn lookup<'t>(table: &'t Table, key: &str) -> Option<&'t Value> {
     table.iter().find(|(k, _)| k == key).map(|(_, v)| v)
 }
 
 /// Builder for encoded fields.
 #[derive(Clone, Default)]
-pub(crate) struct Encoder(pub(crate) Vec<u8>);
+pub struct Encoder(pub Vec<u8>);
 
 impl Encoder {
     /// Starts the payload of a method with its class and method ID.
-    pub(crate) fn method(class: u16, id: u16) -> Self {
+    pub fn method(class: u16, id: u16) -> Self {
         Self::default().u16(class).u16(id)
     }
 
-    pub(crate) fn u8(self, v: u8) -> Self {
+    pub fn u8(self, v: u8) -> Self {
         self.raw(&[v])
     }
 
-    pub(crate) fn u16(self, v: u16) -> Self {
+    pub fn u16(self, v: u16) -> Self {
         self.raw(&v.to_be_bytes())
     }
 
-    pub(crate) fn u32(self, v: u32) -> Self {
+    pub fn u32(self, v: u32) -> Self {
         self.raw(&v.to_be_bytes())
     }
 
-    pub(crate) fn u64(self, v: u64) -> Self {
+    pub fn u64(self, v: u64) -> Self {
         self.raw(&v.to_be_bytes())
     }
 
-    pub(crate) fn raw(mut self, bytes: &[u8]) -> Self {
+    pub fn raw(mut self, bytes: &[u8]) -> Self {
         self.0.extend_from_slice(bytes);
         self
     }
 
     /// Appends a short string.
-    pub(crate) fn short(self, v: impl AsRef<[u8]>) -> Self {
+    pub fn short(self, v: impl AsRef<[u8]>) -> Self {
         let v = v.as_ref();
         self.u8(u8::try_from(v.len()).expect("a short string is at most 255 octets")).raw(v)
     }
 
     /// Appends a long string.
-    pub(crate) fn long(self, v: impl AsRef<[u8]>) -> Self {
+    pub fn long(self, v: impl AsRef<[u8]>) -> Self {
         let v = v.as_ref();
         self.u32(u32::try_from(v.len()).expect("a length of 32 bits")).raw(v)
     }
 
-    pub(crate) fn table(self, v: &Table) -> Self {
+    pub fn table(self, v: &Table) -> Self {
         let inner = v.iter().fold(Self::default(), |out, (key, value)| out.short(key).value(value));
         self.long(inner.0)
     }
@@ -189,10 +189,10 @@ impl Encoder {
 }
 
 /// Reads encoded fields; malformed ones fail the test.
-pub(crate) struct Decoder<'b>(pub(crate) &'b [u8]);
+pub struct Decoder<'b>(pub &'b [u8]);
 
 impl<'b> Decoder<'b> {
-    pub(crate) fn take(&mut self, n: usize) -> &'b [u8] {
+    pub fn take(&mut self, n: usize) -> &'b [u8] {
         let (head, tail) = self.0.split_at_checked(n).expect("the broker's method is cut short");
         self.0 = tail;
         head
@@ -202,37 +202,37 @@ impl<'b> Decoder<'b> {
         self.take(N).try_into().expect("take gives N octets")
     }
 
-    pub(crate) fn u8(&mut self) -> u8 {
+    pub fn u8(&mut self) -> u8 {
         u8::from_be_bytes(self.array())
     }
 
-    pub(crate) fn u16(&mut self) -> u16 {
+    pub fn u16(&mut self) -> u16 {
         u16::from_be_bytes(self.array())
     }
 
-    pub(crate) fn u32(&mut self) -> u32 {
+    pub fn u32(&mut self) -> u32 {
         u32::from_be_bytes(self.array())
     }
 
-    pub(crate) fn u64(&mut self) -> u64 {
+    pub fn u64(&mut self) -> u64 {
         u64::from_be_bytes(self.array())
     }
 
-    pub(crate) fn short(&mut self) -> String {
+    pub fn short(&mut self) -> String {
         let n = usize::from(self.u8());
         String::from_utf8(self.take(n).to_vec()).expect("short strings are UTF-8")
     }
 
-    pub(crate) fn long(&mut self) -> &'b [u8] {
+    pub fn long(&mut self) -> &'b [u8] {
         let n = usize::try_from(self.u32()).expect("a length fits");
         self.take(n)
     }
 
-    pub(crate) fn text(&mut self) -> String {
+    pub fn text(&mut self) -> String {
         String::from_utf8_lossy(self.long()).into_owned()
     }
 
-    pub(crate) fn table(&mut self) -> Table {
+    pub fn table(&mut self) -> Table {
         let mut inner = Decoder(self.long());
         let mut out = Table::new();
         while !inner.0.is_empty() {

@@ -4,42 +4,42 @@ use super::codec::{Decoder, Encoder, Table, Value, lookup};
 
 /// The properties of the Basic class. `None` means absent, which differs from empty.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Props {
-    pub(crate) content_type: Option<String>,
-    pub(crate) content_encoding: Option<String>,
-    pub(crate) headers: Option<Table>,
-    pub(crate) delivery_mode: Option<u8>,
-    pub(crate) priority: Option<u8>,
-    pub(crate) correlation_id: Option<String>,
-    pub(crate) reply_to: Option<String>,
-    pub(crate) expiration: Option<String>,
-    pub(crate) message_id: Option<String>,
-    pub(crate) timestamp: Option<u64>,
-    pub(crate) kind: Option<String>,
-    pub(crate) user_id: Option<String>,
-    pub(crate) app_id: Option<String>,
-    pub(crate) cluster_id: Option<String>,
+pub struct Props {
+    pub content_type: Option<String>,
+    pub content_encoding: Option<String>,
+    pub headers: Option<Table>,
+    pub delivery_mode: Option<u8>,
+    pub priority: Option<u8>,
+    pub correlation_id: Option<String>,
+    pub reply_to: Option<String>,
+    pub expiration: Option<String>,
+    pub message_id: Option<String>,
+    pub timestamp: Option<u64>,
+    pub kind: Option<String>,
+    pub user_id: Option<String>,
+    pub app_id: Option<String>,
+    pub cluster_id: Option<String>,
 }
 
 impl Props {
     /// Returns the header `key`; the test fails if it is missing.
-    pub(crate) fn header(&self, key: &str) -> &Value {
+    pub fn header(&self, key: &str) -> &Value {
         let headers = self.headers.as_ref().expect("the message has headers");
         lookup(headers, key).unwrap_or_else(|| panic!("no header {key} in {headers:?}"))
     }
 
     /// Returns whether the header `key` exists.
-    pub(crate) fn has_header(&self, key: &str) -> bool {
+    pub fn has_header(&self, key: &str) -> bool {
         self.headers.as_ref().is_some_and(|h| lookup(h, key).is_some())
     }
 
     /// Returns the entries of `x-death`, latest first.
-    pub(crate) fn deaths(&self) -> Vec<&Table> {
+    pub fn deaths(&self) -> Vec<&Table> {
         self.header("x-death").items().iter().map(Value::fields).collect()
     }
 
     /// Returns the payload of a content header frame for a body of `size` octets.
-    pub(crate) fn encode(&self, class: u16, size: u64) -> Vec<u8> {
+    pub fn encode(&self, class: u16, size: u64) -> Vec<u8> {
         let mut flags = 0_u16;
         let mut fields = Encoder::default();
         let texts = |at: usize| match at {
@@ -71,7 +71,7 @@ impl Props {
     }
 
     /// Parses the payload of a content header frame into the body size and the properties.
-    pub(crate) fn decode(payload: &[u8]) -> (u64, Self) {
+    pub fn decode(payload: &[u8]) -> (u64, Self) {
         let mut d = Decoder(payload);
         assert_eq!((d.u16(), d.u16()), (60, 0), "a content header is of class 60, weight 0");
         let size = d.u64();

@@ -1,5 +1,5 @@
-//! Golden files: encoded values of every cluster version, in `tests/fixtures/wire/VERSION/FORMAT.txt`. This module is
-//! compiled into the unit tests of each crate. `docs/internals/formats.md` says what to do if a check fails.
+//! Golden files: encoded values of every cluster version, in `fixtures/wire/VERSION/FORMAT.txt` of this crate.
+//! `docs/internals/formats.md` says what to do if a check fails.
 //!
 //! Each value has two lines: its bytes, and what they mean. The second one reveals fields and variants that have
 //! changed places.
@@ -7,29 +7,29 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::fs;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
 
-use warren_core::broker::versions::{self, ClusterVersion};
-
 /// Number of random values from which those for a new file are chosen.
 const CANDIDATES: usize = 3000;
 
-/// Checks that the values of all versions are decoded as before, and those of the supported ones encoded as before.
+/// Checks that the values of all versions are decoded as before, and those of the `supported` ones encoded as before.
 ///
 /// With `WARREN_WRITE_FIXTURES`, writes the newest version's file again from `values`. In the files of earlier versions
 /// it updates only the meanings.
-pub(crate) fn check<T: Debug>(
+pub fn check<T: Debug>(
     format: &str,
+    supported: RangeInclusive<u16>,
     values: impl Strategy<Value = T>,
     encode: impl Fn(&T) -> Vec<u8>,
     decode: impl Fn(&[u8]) -> Option<T>,
 ) {
     let writes = std::env::var_os("WARREN_WRITE_FIXTURES").is_some();
-    let newest = file(versions::NEWEST, format);
+    let newest = file(*supported.end(), format);
     assert!(writes || newest.exists(), "{} is missing", newest.display());
     if writes {
         let lines =
@@ -37,7 +37,7 @@ pub(crate) fn check<T: Debug>(
         fs::create_dir_all(newest.parent().unwrap()).unwrap();
         fs::write(newest, lines.collect::<String>()).unwrap();
     }
-    for version in versions::FIRST..=versions::NEWEST {
+    for version in 1..=*supported.end() {
         let path = file(version, format);
         let Ok(text) = fs::read_to_string(&path) else { continue };
         let mut updated = String::new();
@@ -45,10 +45,7 @@ pub(crate) fn check<T: Debug>(
             let place = format!("{}: {meaning}", path.display());
             let bytes = BASE64_STANDARD.decode(line).unwrap();
             let value = decode(&bytes).unwrap_or_else(|| panic!("cannot decode {place}"));
-            assert!(
-                version < versions::oldest(versions::NEWEST) || encode(&value) == bytes,
-                "another encoding for {place}"
-            );
+            assert!(!supported.contains(&version) || encode(&value) == bytes, "another encoding for {place}");
             assert!(writes || describe(&value) == *meaning, "{value:?} instead of {place}");
             updated += &format!("{line}\n{}\n", describe(&value));
         }
@@ -58,10 +55,8 @@ pub(crate) fn check<T: Debug>(
     }
 }
 
-fn file(version: ClusterVersion, format: &str) -> PathBuf {
-    let mut folders =
-        Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().map(|dir| dir.join("tests/fixtures/wire"));
-    folders.find(|folder| folder.exists()).unwrap().join(format!("{version}/{format}.txt"))
+fn file(version: u16, format: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("fixtures/wire/{version}/{format}.txt"))
 }
 
 /// Escapes all characters outside ASCII, because `Debug` escapes other ones in each version of Rust.

@@ -25,8 +25,6 @@
 //!
 //! `WARREN_CLUSTER_ROUNDS` sets how often each list of faults is run; the default is once. If it is set, a
 //! node is also paused for 30 seconds.
-#![expect(clippy::print_stderr, reason = "tests print their results; failed ones print the nodes' logs")]
-#![expect(clippy::disallowed_methods, reason = "tests read clocks and the environment; src/ may not")]
 
 mod backup;
 mod consumers;
@@ -57,17 +55,14 @@ mod shovels;
 mod slow_disks;
 mod small_disk;
 mod streams;
-#[path = "../support/mod.rs"]
-#[expect(dead_code, unused_imports, reason = "the tests of a single node use the rest")]
-mod support;
 mod transactions;
 mod upgrades;
 mod waiting_messages;
 
-use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use support::fixtures;
+use crate::support::broker::program;
+use crate::support::fixtures;
 
 /// Returns how often each list of faults is run.
 fn rounds() -> usize {
@@ -83,10 +78,4 @@ fn is_thorough() -> bool {
 fn alone() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::new(());
     ALONE.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Returns the program under test. `WARREN_TEST_BIN` selects another one than cargo has built.
-fn program() -> PathBuf {
-    let selected = std::env::var_os("WARREN_TEST_BIN").map(PathBuf::from);
-    selected.unwrap_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_warren")))
 }
