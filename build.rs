@@ -2,18 +2,13 @@
 //! git, because cargo would not rerun this script after every commit. Also lets the program find a prebuilt RocksDB.
 #![expect(clippy::disallowed_methods, reason = "cargo passes its settings in environment variables")]
 
-#[path = "crates/storage/rocksdb_path.rs"]
-mod rocksdb_path;
-
 use std::env::var;
 use std::process::Command;
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
-    // The compiler does not notice a new file in this folder.
-    println!("cargo:rerun-if-changed=src/management/ui/assets");
     println!("cargo:rerun-if-env-changed=WARREN_COMMIT");
-    rocksdb_path::record_in_programs();
+    record_rocksdb_folder();
     let variable = |name: &str| var(name).ok().filter(|text| !text.is_empty());
     let unknown = || "unknown".to_owned();
     let rustc =
@@ -26,4 +21,15 @@ fn main() {
         "cargo:rustc-env=WARREN_BUILD_RUSTC={}",
         rustc.map_or_else(unknown, |output| output.trim().to_owned())
     );
+}
+
+/// Records the folder of a prebuilt RocksDB in the program, which would otherwise start only with `LD_LIBRARY_PATH`.
+fn record_rocksdb_folder() {
+    println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
+    println!("cargo::rerun-if-env-changed=ROCKSDB_COMPILE");
+    let is_compiled = var("ROCKSDB_COMPILE").is_ok_and(|on| on == "1" || on.eq_ignore_ascii_case("true"));
+    let Some(folder) = std::env::var_os("ROCKSDB_LIB_DIR").filter(|_| !is_compiled) else { return };
+    // The first place is where scripts/install copies the libraries, so that its program outlives the cache.
+    println!("cargo::rustc-link-arg=-Wl,-rpath,$ORIGIN/../lib/warren");
+    println!("cargo::rustc-link-arg=-Wl,-rpath,{}", folder.display());
 }

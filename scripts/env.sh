@@ -144,7 +144,7 @@ run_biome() {
         mkdir -p "$folder"
         npm install --silent --no-audit --no-fund --prefix "$folder" "@biomejs/biome@$version" || fail "npm could not install Biome"
     fi
-    (cd src/management/ui && "$folder/node_modules/.bin/biome" "$@")
+    (cd crates/management/src/ui && "$folder/node_modules/.bin/biome" "$@")
 }
 
 # Starts the built broker on free ports, with data and log in the folder $1, and waits until it is listening. Sets broker
@@ -179,7 +179,7 @@ stop_broker() {
 
 # Builds the test $1 for simulated machines, with the feature $2 (simulation), and prints the path of its program.
 build_simulated() {
-    cargo test --locked --profile simulation --no-default-features --features "${2:-simulation}" --test "$1" \
+    cargo test --locked --profile simulation --package warren-simulation --features "${2:-simulation}" --test "$1" \
         --no-run --message-format json-render-diagnostics | sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | tail -n 1
 }
 

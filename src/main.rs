@@ -1,17 +1,15 @@
-//! The `warren` command.
+//! The program `warren`, an AMQP 0-9-1 message broker. It starts the node and the HTTP API, which are in `crates/`, and
+//! has the commands that talk to a running one. `ARCHITECTURE.md` shows how the crates fit together.
+//!
+//! - `server`: the process around a node: its settings, log and service manager
+//! - `cli`: the commands that use a node over HTTP
 
-mod check;
 #[expect(
     clippy::disallowed_methods,
     reason = "the commands are clients of a node: they read the clock and environment"
 )]
 mod cli;
-mod load_definitions;
-mod logging;
-mod reload;
-mod settings;
-mod systemd;
-mod temporary;
+mod server;
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -23,16 +21,17 @@ use arc_swap::ArcSwap;
 use clap::{CommandFactory, Parser, Subcommand};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use warren::config::{Config, EffectiveConfig};
-use warren::management;
-use warren::node::{
+use warren_config::{Config, EffectiveConfig};
+use warren_core::broker::versions;
+use warren_management as management;
+use warren_node::{
     DEMO_DEFINITIONS, FileLimits, HttpListener, HttpListeners, Logging, Node, StartError, start_demo_traffic,
 };
-use warren_core::broker::versions;
 
 use cli::{CliError, print_line, print_warning, rabbitmq};
-use reload::Reload;
-use settings::ServerArgs;
+use server::reload::Reload;
+use server::settings::ServerArgs;
+use server::{check, load_definitions, logging, settings, systemd, temporary};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -251,7 +250,7 @@ async fn serve(
             () = &mut input_closed => tracing::info!("standard input is closed: stopping"),
             _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
             _ = interrupt.recv() => tracing::info!("SIGINT: stopping"),
-            () = node.stopped() => *restarts = warren::node::is_repair_due(&config.node.data_dir),
+            () = node.stopped() => *restarts = warren_node::is_repair_due(&config.node.data_dir),
             _ = hangup.recv() => {
                 if is_demo {
                     // The terminal of a temporary broker was closed, and such a broker has no configuration to reload.

@@ -1,4 +1,4 @@
-"""The HTTP API answers as its OpenAPI description says. A unit test in src/management checks that no route is missing.
+"""The HTTP API answers as its OpenAPI description says. A unit test in crates/management/src checks that no route is missing.
 
 Each operation first gets the example request of the description, on a broker that has all objects of the examples.
 That request must succeed, so that the schema of a real answer is checked and not only that of an error. Schemathesis
@@ -28,7 +28,7 @@ from schemathesis.specs.openapi import checks
 
 ROOT = pathlib.Path(__file__).parents[2]
 PROGRAM = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "release/warren"
-DESCRIPTION = json.loads((ROOT / "src/management/api/openapi.json").read_text())
+DESCRIPTION = json.loads((ROOT / "crates/management/src/api/openapi.json").read_text())
 OPERATIONS = {
     operation["operationId"]: (path, method)
     for path, methods in DESCRIPTION["paths"].items()

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Deserialize;
 use ureq::tls::{Certificate, PemItem, parse_pem};
-use warren::config::Config;
-use warren::node::control_socket_path;
+use warren_config::Config;
+use warren_node::control_socket_path;
 
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment};
-use crate::settings;
+use crate::server::settings;
 
 const DEFAULT_NODE: &str = "http://127.0.0.1:15672";
 const DEFAULT_USER: &str = "guest";

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use serde_json::Value;
-use warren::node::rabbitmq_hash;
-use warren::protocol::uri::HIDDEN_PASSWORD;
+use warren_core::protocol::uri::HIDDEN_PASSWORD;
+use warren_node::rabbitmq_hash;
 
 use super::access::{Access, Output};
 use super::error::CliError;

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use serde_json::{Map, Value};
-use warren::broker::readable::count;
+use warren_core::broker::readable::count;
 
 use super::access::{Access, Output, VhostAccess};
 use super::declare::argument;

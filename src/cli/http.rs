@@ -46,7 +46,7 @@ impl ApiClient {
 
     /// Returns a client whose requests fail after `timeout`.
     pub(crate) fn with_timeout(target: Target, timeout: Duration) -> Self {
-        warren::node::install_crypto_provider();
+        warren_node::install_crypto_provider();
         let mut config = Agent::config_builder().http_status_as_error(false).timeout_global(Some(timeout));
         if let Some(authorities) = &target.authorities {
             let authorities = RootCerts::new_with_certs(authorities);

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use serde::Serialize;
 use serde_json::Value;
-use warren::broker::readable;
+use warren_core::broker::readable;
 
 use super::access::Output;
 

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use warren::broker::shovel;
-use warren::node::BackupSource;
+use warren_core::broker::shovel;
+use warren_node::BackupSource;
 
 use super::Selection;
 use crate::cli::output::items;

@@ -20,7 +20,7 @@ use std::io::{self, Read, Write};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use warren::node::{BackupSource, SAVED_BYTES_MAX, SavedMessage};
+use warren_node::{BackupSource, SAVED_BYTES_MAX, SavedMessage};
 
 const MAGIC: &[u8; 8] = b"WARRENBK";
 const VERSION: u32 = 1;

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant, SystemTime};
 use clap::Args;
 use serde_json::{Value, json};
 use ureq::http::StatusCode;
-use warren::broker::policy::Pattern;
-use warren::node::{BackupSource, MessageSource, QueueName};
+use warren_core::broker::policy::Pattern;
+use warren_node::{BackupSource, MessageSource, QueueName};
 
 pub(super) use restore::{Restore, restore};
 pub(super) use save::{Backup, backup};

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
-use warren::node::{BackupSource, MessageSource, RestoreOutcome, SavedMessage};
+use warren_node::{BackupSource, MessageSource, RestoreOutcome, SavedMessage};
 
 use super::file::{Block, Contents, FileReader};
 use super::progress::ProgressBar;

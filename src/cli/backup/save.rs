@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Value, json};
-use warren::node::{BackupPlan, BackupSource, MessageSource, QueueName, ReadPosition, SavedMessage};
+use warren_node::{BackupPlan, BackupSource, MessageSource, QueueName, ReadPosition, SavedMessage};
 
 use super::file::{Contents, FileWriter};
 use super::progress::ProgressBar;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use warren::broker::shovel::hide_passwords;
+use warren_core::broker::shovel::hide_passwords;
 
 use super::{Migration, QueueKey, key_of};
 use crate::cli::definitions::send_import;

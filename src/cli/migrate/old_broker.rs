@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
-use warren::protocol::uri::{AmqpUri, with_vhost};
+use warren_core::protocol::uri::{AmqpUri, with_vhost};
 
 use super::tally::Tally;
 use crate::cli::access::{Target, config_dir};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use warren::protocol::uri::AmqpUri;
+use warren_core::protocol::uri::AmqpUri;
 
 use super::links::{self, Direction};
 use super::tally::Tally;

@@ -27,12 +27,12 @@ mod translate;
 use std::path::{Path, PathBuf};
 
 use tokio::task::JoinHandle;
-use warren::config::{Config, LogFormat, Overlay};
-use warren::node::Control;
+use warren_config::{Config, LogFormat, Overlay};
+use warren_node::Control;
 
 use super::error::CliError;
 use super::output::print_progress;
-use crate::settings::{self, ServerArgs};
+use crate::server::settings::{self, ServerArgs};
 use conf::Entries;
 use data_dir::DataDir;
 use sources::Sources;

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::net::Ipv6Addr;
 
 use toml::{Table, Value};
-use warren::config::{Config, Overlay, Unit};
+use warren_config::{Config, Overlay, Unit};
 
 use super::conf::{Entries, Entry};
 use super::refusals;
@@ -146,7 +146,7 @@ impl Translator {
     /// relative ones are shares of the memory.
     fn resources(&mut self) -> Result<(), String> {
         let assumed = self.entries.take("total_memory_available_override_value")?;
-        let memory_bytes = assumed.as_ref().map(size_bytes).transpose()?.or_else(warren::node::memory_bytes);
+        let memory_bytes = assumed.as_ref().map(size_bytes).transpose()?.or_else(warren_node::memory_bytes);
         // A watermark of 0 blocks all publishers in RabbitMQ, but selects the default in Warren.
         for (from, key, bytes_min) in [
             ("vm_memory_high_watermark", "memory.limit_bytes", 1),

@@ -1,0 +1,139 @@
+//! Limits of virtual hosts and users.
+
+use axum::Router;
+use axum::extract::Path;
+use axum::routing::{get, put};
+use serde_json::{Map, Value, json};
+use warren_core::broker::topology::{Command, User, UserLimits, VhostLimits};
+use warren_node::Control;
+
+use super::policies::invalid;
+use super::vhosts;
+use crate::http::{Administrator, Api, ApiError, ApiResult, Body, ListQuery, ListScope, ObjectPath, reply};
+
+pub(super) fn routes() -> Router<Api> {
+    Router::new()
+        .route("/api/vhost-limits", get(list_vhost_limits))
+        .route("/api/vhost-limits/{vhost}", get(list_vhost_limits))
+        .route("/api/vhost-limits/{vhost}/{name}", put(set_vhost_limit).delete(clear_vhost_limit))
+        .route("/api/user-limits", get(list_user_limits))
+        .route("/api/user-limits/{user}", get(show_user_limits))
+        .route("/api/user-limits/{user}/{name}", put(set_user_limit).delete(clear_user_limit))
+}
+
+/// The limits of a virtual host or user by name.
+type Limits = [(&'static str, Option<u64>); 2];
+
+/// Returns the limits that are set as a JSON object.
+pub(crate) fn limits_object(limits: Limits) -> Map<String, Value> {
+    let set = limits.into_iter().filter_map(|(name, value)| Some((name.to_owned(), Value::from(value?))));
+    set.collect()
+}
+
+fn row(kind: &str, name: &str, limits: Limits) -> Option<Value> {
+    let value = limits_object(limits);
+    (!value.is_empty()).then(|| json!({kind: name, "value": value}))
+}
+
+async fn list_vhost_limits(ListScope { caller, vhost }: ListScope, query: ListQuery) -> ApiResult {
+    let names = vhost.map_or_else(|| vhosts::visible(&caller), |vhost| vec![vhost.into()]);
+    let row = |name: &str| row("vhost", name, vhosts::settings(&caller.control, name)?.limits.named());
+    query.reply(names.iter().filter_map(|name| row(name)).collect())
+}
+
+async fn set_vhost_limit(caller: Administrator, Path((vhost, name)): ObjectPath, body: Body) -> ApiResult {
+    let mut limits = vhosts::settings(&caller.control, &vhost).ok_or_else(ApiError::vhost_not_found)?.limits;
+    *vhost_limit(&mut limits, &name).ok_or_else(|| unknown(&name))? = value(&name, &body)?;
+    caller.control.apply(Command::SetVhostLimits { name: vhost, limits }).await?;
+    Ok(reply::no_content())
+}
+
+async fn clear_vhost_limit(caller: Administrator, Path((vhost, name)): ObjectPath) -> ApiResult {
+    let mut limits = vhosts::settings(&caller.control, &vhost).ok_or_else(ApiError::object_not_found)?.limits;
+    if let Some(limit) = vhost_limit(&mut limits, &name) {
+        *limit = None;
+        caller.control.apply(Command::SetVhostLimits { name: vhost, limits }).await?;
+    }
+    Ok(reply::no_content())
+}
+
+fn limits_of(control: &Control, user: &str) -> Option<UserLimits> {
+    control.topology().user(user).map(|user| user.limits)
+}
+
+async fn list_user_limits(caller: Administrator, query: ListQuery) -> ApiResult {
+    let row = |user: &User| row("user", &user.name, user.limits.named());
+    let rows: Vec<_> = caller.control.topology().users().into_iter().filter_map(row).collect();
+    query.reply(rows)
+}
+
+async fn show_user_limits(caller: Administrator, Path(user): Path<String>, query: ListQuery) -> ApiResult {
+    let limits = limits_of(&caller.control, &user).ok_or_else(ApiError::object_not_found)?;
+    query.reply(row("user", &user, limits.named()).into_iter().collect::<Vec<_>>())
+}
+
+async fn set_user_limit(
+    caller: Administrator,
+    Path((user, name)): Path<(String, String)>,
+    body: Body,
+) -> ApiResult {
+    let mut limits =
+        limits_of(&caller.control, &user).ok_or_else(|| ApiError::not_found("user_not_found"))?;
+    *user_limit(&mut limits, &name).ok_or_else(|| unknown(&name))? = value(&name, &body)?;
+    caller.control.apply(Command::SetUserLimits { name: user, limits }).await?;
+    Ok(reply::no_content())
+}
+
+async fn clear_user_limit(caller: Administrator, Path((user, name)): Path<(String, String)>) -> ApiResult {
+    let mut limits = limits_of(&caller.control, &user).ok_or_else(ApiError::object_not_found)?;
+    if let Some(limit) = user_limit(&mut limits, &name) {
+        *limit = None;
+        caller.control.apply(Command::SetUserLimits { name: user, limits }).await?;
+    }
+    Ok(reply::no_content())
+}
+
+fn vhost_limit<'a>(limits: &'a mut VhostLimits, name: &str) -> Option<&'a mut Option<u64>> {
+    match name {
+        "max-connections" => Some(&mut limits.max_connections),
+        "max-queues" => Some(&mut limits.max_queues),
+        _ => None,
+    }
+}
+
+fn user_limit<'a>(limits: &'a mut UserLimits, name: &str) -> Option<&'a mut Option<u64>> {
+    match name {
+        "max-connections" => Some(&mut limits.max_connections),
+        "max-channels" => Some(&mut limits.max_channels),
+        _ => None,
+    }
+}
+
+fn unknown(name: &str) -> ApiError {
+    invalid(&format!("Unrecognised terms [{{<<\"{name}\">>}}] in limits"))
+}
+
+/// Parses all limits of a virtual host. Missing limits are removed.
+pub(super) fn parse_vhost_limits(value: &Value) -> Result<VhostLimits, ApiError> {
+    let fields = value.as_object().ok_or_else(|| invalid(&format!("limits not a list {value}")))?;
+    let mut limits = VhostLimits::default();
+    for (name, value) in fields {
+        *vhost_limit(&mut limits, name).ok_or_else(|| unknown(name))? = parse_limit(name, value)?;
+    }
+    Ok(limits)
+}
+
+/// Parses the limit in a request body.
+fn value(name: &str, body: &Body) -> Result<Option<u64>, ApiError> {
+    body.require(&["value"])?;
+    parse_limit(name, &body.0["value"])
+}
+
+/// Parses a limit; a negative number means no limit.
+fn parse_limit(name: &str, value: &Value) -> Result<Option<u64>, ApiError> {
+    if value.as_i64().is_some_and(|value| value < 0) {
+        return Ok(None);
+    }
+    let type_error = || invalid(&format!("{name} should be a number, actually was {value}"));
+    value.as_u64().map(Some).ok_or_else(type_error)
+}

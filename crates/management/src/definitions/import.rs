@@ -1,0 +1,243 @@
+//! Imports definitions. An object that fails is reported, and the import continues.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use serde_json::{Map, Value};
+use tokio::task::JoinSet;
+use warren_core::broker::ids::MailboxLayout;
+use warren_core::broker::topology::{Command, Topology};
+use warren_machine::task;
+use warren_node::{Control, ControlError, NO_MAJORITY};
+
+use super::report::{ImportOutcome, ImportReport, ReportedObject};
+use super::section::{BINDING, SECTIONS, Section, unknown_keys};
+use super::step::{Context, ImportStep};
+
+/// Number of objects that are imported concurrently, so that one log sync serves many of them.
+const BATCH_SIZE: usize = 256;
+
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
+/// Whether an import changes the node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// Changes the node.
+    Import,
+    /// Changes a temporary copy of the topology.
+    DryRun,
+}
+
+/// Parses a file. Some editors start it with a byte order mark, which is not valid JSON.
+pub(super) fn parse(file: &[u8]) -> serde_json::Result<Value> {
+    serde_json::from_slice(file.strip_prefix(BYTE_ORDER_MARK).unwrap_or(file))
+}
+
+/// Imports a file, into a single virtual host if `only` is set.
+///
+/// # Errors
+/// If the file contains no definitions or the virtual host does not exist. Nothing has been changed then.
+pub async fn import(
+    control: &Control,
+    file: &Value,
+    only: Option<&str>,
+    mode: Mode,
+) -> Result<ImportReport, String> {
+    if mode == Mode::Import {
+        return import_to(Target::Node(control.clone()), file, only).await;
+    }
+    let copy = Topology::restore(MailboxLayout::single_node(1), control.topology().rows().into_iter());
+    dry_run(&mut copy.map_err(|error| error.to_string())?, file, only).await
+}
+
+/// Like [`import`], but changes only a topology that no node uses. It never has to wait.
+///
+/// # Errors
+/// Like [`import`].
+pub async fn dry_run(copy: &mut Topology, file: &Value, only: Option<&str>) -> Result<ImportReport, String> {
+    import_to(Target::Copy(copy), file, only).await
+}
+
+async fn import_to(mut target: Target<'_>, file: &Value, only: Option<&str>) -> Result<ImportReport, String> {
+    let file = sections(file)?;
+    if let Some(vhost) = only.filter(|vhost| !target.read(|topology| topology.has_vhost(vhost))) {
+        return Err(format!("vhost '{vhost}' does not exist"));
+    }
+    let mut report = ImportReport { dry_run: matches!(target, Target::Copy(_)), ..ImportReport::default() };
+    let version = ["rabbitmq_version", "rabbit_version"].iter().find_map(|key| file.get(*key)?.as_str());
+    let version = version.unwrap_or_default();
+    for section in SECTIONS {
+        let Some(objects) = file.get(section.key).and_then(Value::as_array) else { continue };
+        if only.is_some() && !section.is_per_vhost {
+            // Like RabbitMQ, the import continues with the other sections.
+            if !objects.is_empty() {
+                let reason = "not imported into a single vhost";
+                report.add(report_section(section.key, ImportOutcome::Skipped, reason));
+            }
+            continue;
+        }
+        let typed_vhosts = target.vhosts_with_default_type();
+        let context = Context { target_vhost: only, version, typed_vhosts: &typed_vhosts };
+        for objects in objects.chunks(BATCH_SIZE) {
+            for reported in target.apply(section.steps(objects, context), section.kind).await {
+                report.add(reported);
+            }
+        }
+    }
+    for key in unknown_keys(file) {
+        report.add(report_section(key, ImportOutcome::Failed, "unknown section"));
+    }
+    Ok(report)
+}
+
+/// Imports the files of `management.load_definitions`, and logs the results.
+///
+/// A node of a cluster may start long before the others, or lose them during the import. It would not be repeated
+/// until the next start, so it waits for a majority, and imports a file again if that was missing for one of its objects.
+///
+/// # Errors
+/// If a file contains no definitions.
+pub async fn import_at_start(control: &Control, files: &[Value]) -> Result<(), String> {
+    tracing::info!("importing the definitions of management.load_definitions");
+    let lacked_majority =
+        |object: &ReportedObject| object.reason.as_ref().is_some_and(|reason| reason.contains(NO_MAJORITY));
+    for file in files {
+        let report = loop {
+            control.cluster().wait_for_majority().await;
+            let report = import(control, file, None, Mode::Import).await?;
+            if !report.failed().any(lacked_majority) {
+                break report;
+            }
+        };
+        for object in report.with_reason() {
+            tracing::warn!("{object}");
+        }
+        tracing::info!(counts = ?report.counts, "definitions imported");
+    }
+    Ok(())
+}
+
+fn sections(file: &Value) -> Result<&Map<String, Value>, String> {
+    let file = file.as_object().ok_or("definitions must be a JSON object")?;
+    for Section { key, .. } in SECTIONS {
+        if file.get(*key).is_some_and(|section| !section.is_array() && !section.is_null()) {
+            return Err(format!("section '{key}' of the definitions is not a list"));
+        }
+    }
+    Ok(file)
+}
+
+/// Reads a local file for [`import`].
+///
+/// # Errors
+/// If the file cannot be read or contains no definitions.
+pub fn read(path: &Path) -> Result<Value, String> {
+    let failed = |reason: String| format!("definitions in {}: {reason}", path.display());
+    let bytes = std::fs::read(path).map_err(|error| failed(error.to_string()))?;
+    let file = parse(&bytes).map_err(|error| failed(error.to_string()))?;
+    sections(&file).map_err(failed)?;
+    Ok(file)
+}
+
+/// The target of an import.
+enum Target<'t> {
+    Node(Control),
+    Copy(&'t mut Topology),
+}
+
+impl Target<'_> {
+    fn read<T>(&self, read: impl FnOnce(&Topology) -> T) -> T {
+        match self {
+            Self::Node(control) => read(&control.topology()),
+            Self::Copy(topology) => read(topology),
+        }
+    }
+
+    /// Returns the virtual hosts whose default queue type is not classic.
+    fn vhosts_with_default_type(&self) -> BTreeSet<String> {
+        self.read(|topology| {
+            let vhosts = topology.vhosts().into_iter();
+            let has_default = |name: &str| {
+                let default = topology.vhost_settings(name)?.default_queue_type.as_deref()?;
+                Some(default != "classic")
+            };
+            vhosts.filter(|name| has_default(name).unwrap_or(false)).map(|name| name.to_string()).collect()
+        })
+    }
+
+    /// Applies the steps of one section. They do not depend on each other, so a node applies them concurrently.
+    async fn apply(&mut self, steps: Vec<ImportStep>, kind: &'static str) -> Vec<ReportedObject> {
+        match self {
+            Self::Copy(topology) => {
+                let apply =
+                    |mut step: ImportStep| report_step(kind, apply_on_copy(topology, &mut step), step);
+                steps.into_iter().map(apply).collect()
+            }
+            Self::Node(control) => {
+                let mut running = JoinSet::new();
+                for (index, mut step) in steps.into_iter().enumerate() {
+                    let control = control.clone();
+                    running.spawn(task::adopt(async move {
+                        (index, report_step(kind, apply_on_node(&control, &mut step).await, step))
+                    }));
+                }
+                let mut reported = running.join_all().await;
+                reported.sort_unstable_by_key(|(index, _)| *index);
+                reported.into_iter().map(|(_, reported)| reported).collect()
+            }
+        }
+    }
+}
+
+/// Returns whether the step has created an object.
+async fn apply_on_node(control: &Control, step: &mut ImportStep) -> Result<bool, ControlError> {
+    if let Some(password) = step.password.take() {
+        let hash = control.hash_password(password).await?;
+        step.commands.iter_mut().for_each(|command| set_hash(command, &hash));
+    }
+    let mut is_new = false;
+    for command in std::mem::take(&mut step.commands) {
+        is_new |= control.apply(command).await?;
+    }
+    Ok(is_new)
+}
+
+fn apply_on_copy(topology: &mut Topology, step: &mut ImportStep) -> Result<bool, ControlError> {
+    let mut is_new = false;
+    for command in std::mem::take(&mut step.commands) {
+        // Only the node knows its limit for the memory.
+        topology.check_request(&command, usize::MAX)?;
+        is_new |= topology.apply(command)?.created;
+    }
+    Ok(is_new)
+}
+
+fn set_hash(command: &mut Command, hash: &str) {
+    if let Command::PutUser { password_hash, .. } = command {
+        hash.clone_into(password_hash);
+    }
+}
+
+fn report_section(key: &str, outcome: ImportOutcome, reason: &str) -> ReportedObject {
+    let (name, reason) = (key.to_owned(), Some(reason.to_owned()));
+    ReportedObject { kind: "section", vhost: None, name, outcome, reason }
+}
+
+fn report_step(kind: &'static str, result: Result<bool, ControlError>, step: ImportStep) -> ReportedObject {
+    let notes = (!step.notes.is_empty()).then(|| step.notes.join("; "));
+    let (outcome, reason) = match result {
+        _ if step.error.is_some() => (ImportOutcome::Failed, step.error),
+        Err(ControlError::Invalid(reason))
+            if step.is_declaration && reason.starts_with("inequivalent arg") =>
+        {
+            (ImportOutcome::Skipped, Some(reason))
+        }
+        // Like RabbitMQ, the import continues without the binding.
+        Err(ControlError::NotFound(reason)) if kind == BINDING => (ImportOutcome::Skipped, Some(reason)),
+        Err(error) => (ImportOutcome::Failed, Some(error.to_string())),
+        Ok(_) if notes.is_some() => (ImportOutcome::Adapted, notes),
+        Ok(is_new) if step.is_declaration && !is_new => (ImportOutcome::Unchanged, None),
+        Ok(_) => (ImportOutcome::Imported, None),
+    };
+    ReportedObject { kind, vhost: step.vhost, name: step.name, outcome, reason }
+}

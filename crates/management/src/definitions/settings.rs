@@ -1,0 +1,91 @@
+//! Imports policies, parameters and global parameters.
+
+use serde_json::Value;
+use warren_core::broker::policy::{PolicyScope, PolicySpec};
+use warren_core::broker::shovel::{self, ShovelSpec};
+use warren_core::broker::topology::{Command, VhostLimits};
+
+use super::fields::{Fields, limits};
+use super::step::{Context, ImportStep};
+use super::vhosts::LIMITS;
+use crate::json::table_from_json;
+
+const MIRRORING: &str = "ha-mode";
+/// Settings of classic mirroring that have no effect in Warren.
+const MIRRORING_DETAILS: [&str; 4] =
+    ["ha-sync-mode", "ha-sync-batch-size", "ha-promote-on-shutdown", "ha-promote-on-failure"];
+
+pub(super) fn policy(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportStep, String> {
+    let (vhost, name) = (fields.vhost(context)?, fields.required("name")?.to_owned());
+    let step = ImportStep::new(Some(&vhost), &name);
+    with_policy(step, vhost, name, PolicyScope::User, fields)
+}
+
+pub(super) fn parameter(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportStep, String> {
+    let (component, name) = (fields.required("component")?, fields.required("name")?.to_owned());
+    let vhost = fields.vhost(context)?;
+    let value = fields.get("value").ok_or("'value' is missing")?;
+    let step = ImportStep::new(Some(&vhost), &format!("{component} {name}"));
+    match component {
+        "vhost-limits" => {
+            let [max_connections, max_queues] = limits(value, LIMITS)?;
+            let limits = VhostLimits { max_connections, max_queues };
+            Ok(step.with(Command::SetVhostLimits { name: vhost, limits }))
+        }
+        "operator_policy" => with_policy(step, vhost, name, PolicyScope::Operator, &Fields::new(value)?),
+        "policy" => with_policy(step, vhost, name, PolicyScope::User, &Fields::new(value)?),
+        shovel::COMPONENT => {
+            // Only administrators import, and they often have no permissions in the vhosts of the file.
+            let spec = Some(ShovelSpec { definition: value.to_string(), owner: None });
+            Ok(step.with(Command::PutShovel { vhost, name, spec, expected: None }))
+        }
+        "federation-upstream" | "federation-upstream-set" => {
+            Err(format!("component {component} not found: federation is not supported"))
+        }
+        other => Err(format!("component {other} not found")),
+    }
+}
+
+pub(super) fn global_parameter(fields: &Fields<'_>, _: Context<'_>) -> Result<ImportStep, String> {
+    let name = fields.required("name")?.to_owned();
+    let value = fields.get("value").unwrap_or(&Value::Null).to_string();
+    Ok(ImportStep::new(None, &name).with(Command::PutParameter { name, value: Some(value) }))
+}
+
+fn with_policy(
+    step: ImportStep,
+    vhost: String,
+    name: String,
+    scope: PolicyScope,
+    fields: &Fields<'_>,
+) -> Result<ImportStep, String> {
+    let definition = fields.get("definition").ok_or("'definition' is missing")?;
+    let spec = PolicySpec {
+        pattern: fields.required("pattern")?.to_owned(),
+        apply_to: fields.text("apply-to")?.unwrap_or_default().to_owned(),
+        priority: fields.integer("priority")?.unwrap_or(0),
+        definition: table_from_json(definition)?,
+    };
+    Ok(ImportStep { notes: notes(&spec), ..step }.with(Command::SetPolicy { vhost, scope, name, spec }))
+}
+
+/// Returns notes on settings that behave differently in Warren.
+fn notes(spec: &PolicySpec) -> Vec<String> {
+    let keys = || spec.definition.inner().keys().map(|key| key.as_str());
+    let mut notes = Vec::new();
+    if keys().any(|key| key == MIRRORING) {
+        let details: Vec<_> = keys().filter(|key| MIRRORING_DETAILS.contains(key)).collect();
+        let details = match details.as_slice() {
+            [] => String::new(),
+            settings => format!("; {} have no effect", settings.join(", ")),
+        };
+        notes.push(format!(
+            "{MIRRORING}: in a cluster, durable queues are replicated like quorum queues{details}"
+        ));
+    }
+    let federation: Vec<_> = keys().filter(|key| key.starts_with("federation-")).collect();
+    if !federation.is_empty() {
+        notes.push(format!("{} have no effect, because federation is not supported", federation.join(", ")));
+    }
+    notes
+}

@@ -1,0 +1,45 @@
+//! The HTTP API, metrics and web UI, with the paths, fields and status codes of RabbitMQ. They use the node
+//! only through [`warren_node::Control`].
+//!
+//! - `http`: server, authentication, responses, errors, and lists with pages
+//! - `router`: all paths; `audit`: logs changes with the user's name
+//! - `api`: the handlers, one file for each type of object
+//! - `definitions`: export and import of definitions
+//! - `health`: probes without a login
+//! - `metrics`: Prometheus metrics on separate listeners
+//! - `ui`: the web UI
+
+mod api;
+mod audit;
+pub mod definitions;
+mod health;
+pub mod http;
+pub mod metrics;
+mod router;
+mod ui;
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use tokio::runtime::Handle;
+use warren_config::{Config, EffectiveConfig};
+pub use warren_core::protocol::json;
+use warren_node::{Control, HttpListener};
+
+pub use health::start_unavailable;
+pub use http::HttpServer;
+
+/// Serves the HTTP API and the web UI on these listeners until [`HttpServer::stop`]. `effective` contains the
+/// effective settings, which change when the configuration is reloaded. HTTP requests run on `threads`, AMQP over
+/// WebSocket runs on the threads of the caller.
+#[must_use]
+pub fn start(
+    control: Control,
+    config: &Config,
+    effective: Arc<ArcSwap<EffectiveConfig>>,
+    listeners: Vec<HttpListener>,
+    threads: &Handle,
+) -> HttpServer {
+    let api = http::Api::new(control, config, effective);
+    HttpServer::start(router::router(api), listeners, threads)
+}

@@ -1,0 +1,307 @@
+//! Collects statistics from the queues of this node, and answers statistics requests of other nodes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+use warren_core::broker::ids::METADATA_GROUP;
+use warren_core::broker::queue::ConsumerId;
+use warren_core::broker::topology::QueueEntry;
+
+use super::findings::Finding;
+use crate::admin::Admin;
+use crate::base::events::taps::{TapSpec, Tapped};
+use crate::base::resources::resource_alarm::Resource;
+use crate::base::shared::Shared;
+use crate::base::statistics::history::{Series, Spans};
+use crate::base::statistics::model::{
+    ClientStats, ConnectionDetails, ConnectionStats, ConsumerDetails, ExchangeStats, GroupStats, MemberStats,
+    NodeStats, QueueStats, ResourceStats, VhostStats,
+};
+use crate::base::statistics::queues::{ANSWER_TIMEOUT, own_queue_stats, own_queue_totals};
+use crate::base::statistics::registry::{ExchangeKey, TotalsByType};
+use crate::base::statistics::{ConnectionState, ConsumerRecord, HistoryOf};
+use crate::cluster::inputs::{GroupControl, GroupStatus};
+use crate::shovels::status::ShovelStatus;
+
+/// Statistics request to another node.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) enum StatsRequest {
+    /// Queues led by the node, optionally only those of one vhost, or only one queue.
+    Queues {
+        vhost: Option<String>,
+        name: Option<String>,
+    },
+    /// Connections with their channels.
+    Connections,
+    /// All consumers, or those with these IDs.
+    Consumers(Option<BTreeSet<ConsumerId>>),
+    Exchanges,
+    Node,
+    /// Vhosts, or only one.
+    Vhosts {
+        name: Option<String>,
+    },
+    History {
+        of: Vec<HistoryOf>,
+        spans: Spans,
+    },
+    Shovels,
+    Findings,
+    /// Empties a tap, or starts it.
+    Tap(TapSpec),
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
+pub(crate) enum StatsResponse {
+    Queues(Vec<QueueStats>),
+    Connections(Vec<(ConnectionDetails, ConnectionStats)>),
+    Consumers(Vec<ConsumerDetails>),
+    Exchanges(Vec<ExchangeStats>),
+    Node(Box<NodeStats>),
+    Vhosts(Vec<VhostStats>),
+    History(Vec<Option<Series>>),
+    Shovels(Vec<ShovelStatus>),
+    Findings(Vec<Finding>),
+    /// `None` if the node has too many taps.
+    Tap(Option<Tapped>),
+}
+
+/// Answers a request with the data of this node.
+pub(crate) async fn respond(admin: &Admin, request: StatsRequest) -> StatsResponse {
+    let shared = &admin.shared;
+    match request {
+        StatsRequest::Queues { vhost, name } => {
+            let with_consumers = name.is_some();
+            let queues = declared_queues(shared, vhost.as_deref(), name.as_deref());
+            let mut stats = own_queue_stats(shared, &queues, with_consumers).await;
+            for queue in &mut stats {
+                queue.active_ms = shared.clock.to_unix_ms(queue.active_ms);
+                queue.head.oldest_ms =
+                    queue.head.oldest_ms.map(|oldest_ms| shared.clock.to_unix_ms(oldest_ms));
+            }
+            StatsResponse::Queues(stats)
+        }
+        StatsRequest::Connections => StatsResponse::Connections(connection_stats(shared)),
+        StatsRequest::Consumers(ids) => StatsResponse::Consumers(consumer_details(shared, |record| {
+            ids.as_ref().is_none_or(|ids| ids.contains(&record.id))
+        })),
+        StatsRequest::Findings => StatsResponse::Findings(admin.findings.current().await),
+        StatsRequest::Tap(spec) => {
+            StatsResponse::Tap(shared.events.taps.take(spec, shared.clock.steady_ms()))
+        }
+        StatsRequest::Exchanges => StatsResponse::Exchanges(exchange_stats(shared)),
+        StatsRequest::Node => StatsResponse::Node(Box::new(node_stats(admin).await)),
+        StatsRequest::Vhosts { name } => StatsResponse::Vhosts(vhost_stats(shared, name.as_deref())),
+        StatsRequest::History { of, spans } => {
+            StatsResponse::History(of.into_iter().map(|of| history(shared, of, spans)).collect())
+        }
+        StatsRequest::Shovels => StatsResponse::Shovels(admin.shovels.statuses()),
+    }
+}
+
+/// Returns the histories of an object, with the times of the system clock.
+fn history(shared: &Shared, of: HistoryOf, spans: Spans) -> Option<Series> {
+    let now_ms = shared.clock.steady_ms();
+    let connection = |id| shared.statistics.connections.get(&id).map(|record| Arc::clone(&record));
+    let histories = || shared.statistics.histories();
+    let mut series = match of {
+        HistoryOf::Connection(id) => connection(id)?.history(spans, now_ms),
+        HistoryOf::Channel(id, number) => connection(id)?.channel_history(number, spans, now_ms),
+        HistoryOf::Node => Some(histories().node(spans, now_ms)),
+        HistoryOf::Queue(id) => histories().queue(id, spans, now_ms),
+        HistoryOf::Exchange { vhost, name } => {
+            histories().exchange(&(vhost.into(), name.into()), spans, now_ms)
+        }
+        HistoryOf::Vhost(name) => histories().vhost(&name, spans, now_ms),
+    }?;
+    for sample in series.0.iter_mut().flat_map(|(_, details)| &mut details.samples) {
+        sample.timestamp = shared.clock.to_unix_ms(sample.timestamp);
+    }
+    Some(series)
+}
+
+/// Returns declared queues that clients can name, which excludes internal ones.
+pub(crate) fn declared_queues(
+    shared: &Shared,
+    vhost: Option<&str>,
+    name: Option<&str>,
+) -> Vec<Arc<QueueEntry>> {
+    let topology = shared.topology();
+    match (vhost, name) {
+        (Some(vhost), Some(name)) => topology.queue(vhost, name).cloned().into_iter().collect(),
+        (Some(vhost), None) => topology.queues(vhost),
+        (None, _) => topology.vhosts().iter().flat_map(|vhost| topology.queues(vhost)).collect(),
+    }
+}
+
+pub(crate) fn connection_stats(shared: &Shared) -> Vec<(ConnectionDetails, ConnectionStats)> {
+    let name = &shared.config.node.name;
+    let has_alarm = shared.resources.alarms.any_active();
+    let all = shared.statistics.connections.iter();
+    all.map(|record| {
+        let mut stats = record.stats();
+        if has_alarm && stats.state == ConnectionState::Running {
+            stats.state = ConnectionState::Blocking;
+        }
+        (record.details(name), stats)
+    })
+    .collect()
+}
+
+pub(super) fn consumer_details(
+    shared: &Shared,
+    is_wanted: impl Fn(&ConsumerRecord) -> bool,
+) -> Vec<ConsumerDetails> {
+    let (name, now_ms) = (&shared.config.node.name, shared.clock.now_unix_ms());
+    let wanted = shared.statistics.consumers.iter().filter(|record| is_wanted(record));
+    wanted.map(|record| record.details(name, now_ms)).collect()
+}
+
+pub(crate) fn exchange_stats(shared: &Shared) -> Vec<ExchangeStats> {
+    let stats = |(key, counts): (ExchangeKey, _)| {
+        let rates = shared.statistics.histories().exchange_rates(&key);
+        let unroutable_keys = shared.statistics.unroutable_keys(&key);
+        ExchangeStats { vhost: key.0.into(), name: key.1.into(), counts, rates, unroutable_keys }
+    };
+    shared.statistics.exchanges().into_iter().map(stats).collect()
+}
+
+fn vhost_stats(shared: &Shared, only: Option<&str>) -> Vec<VhostStats> {
+    let all = shared.topology().vhosts().into_iter();
+    let stats = |name: Arc<str>| {
+        let counts = shared.statistics.vhost_counts(&name);
+        let (traffic_rates, rates) = shared.statistics.histories().vhost_rates(&name);
+        VhostStats {
+            name: name.to_string(),
+            recv_oct: counts.recv_oct,
+            send_oct: counts.send_oct,
+            counts: counts.messages,
+            traffic_rates,
+            rates,
+        }
+    };
+    all.filter(|name| only.is_none_or(|only| *only == **name)).map(stats).collect()
+}
+
+pub(crate) async fn node_stats(admin: &Admin) -> NodeStats {
+    node_stats_with(admin, own_queue_totals(&admin.shared, |_| {}).await).await
+}
+
+/// Returns the statistics of this node, with queue totals that the caller has just collected.
+pub(crate) async fn node_stats_with(admin: &Admin, [classic, quorum, stream]: TotalsByType) -> NodeStats {
+    let shared = &admin.shared;
+    let statistics = &shared.statistics;
+    let client_counts = statistics.client_counts();
+    let message_rates = statistics.histories().node_rates();
+    let (mut channels, mut publishers) = (0, 0);
+    for record in &statistics.connections {
+        record.with_stats(|stats| {
+            channels += stats.channels.len() as u64;
+            let publishing = stats.channels.iter().filter(|channel| channel.counts.publish > 0);
+            publishers += publishing.count() as u64;
+        });
+    }
+    let alarms = &shared.resources.alarms;
+    NodeStats {
+        node: shared.own_node(),
+        name: shared.config.node.name.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        started_ms: shared.clock.started_ms(),
+        now_ms: shared.clock.now_ms(),
+        process_id: std::process::id(),
+        stopped: shared.stopped_parts.list(),
+        processors: warren_machine::thread::cores() as u64,
+        resources: ResourceStats {
+            memory_alarm: alarms.has_memory_alarm(),
+            disk_alarm: alarms.has_disk_alarm(),
+            majority_alarm: alarms.is_active(Resource::Majority),
+            ..statistics.resources()
+        },
+        clients: ClientStats {
+            connections: statistics.connections.len() as u64,
+            connections_max: shared.config.listener.connections_max as u64,
+            channels,
+            consumers: statistics.consumers.len() as u64,
+            publishers,
+            messages: client_counts.messages,
+            received_confirm: client_counts.received_confirm,
+            routed: client_counts.routed,
+            message_rates,
+            traffic: client_counts.traffic,
+            sizes: cumulative_counts(&client_counts.sizes),
+            size_sum: client_counts.size_sum,
+        },
+        deaths: statistics.deaths(),
+        churn: statistics.churn(),
+        classic,
+        quorum,
+        stream,
+        storage: statistics.storage_stats(),
+        groups: group_stats(admin).await,
+    }
+}
+
+/// Converts counts per bucket to cumulative counts.
+fn cumulative_counts(bucket_counts: &[u64]) -> Vec<u64> {
+    let sum = |sum: &mut u64, count: &u64| {
+        *sum += count;
+        Some(*sum)
+    };
+    bucket_counts.iter().scan(0, sum).collect()
+}
+
+/// Returns the state of all groups, as seen by this node.
+async fn group_stats(admin: &Admin) -> Vec<GroupStats> {
+    let Some(cluster) = &admin.cluster else { return Vec::new() };
+    let pending = (METADATA_GROUP..=cluster.layout.groups).map(|group| {
+        let (reply, answer) = oneshot::channel();
+        cluster.control(group, GroupControl::Status(reply));
+        answer
+    });
+    let pending: Vec<_> = pending.collect();
+    let deadline = Instant::now() + ANSWER_TIMEOUT;
+    let mut groups = Vec::new();
+    for answer in pending {
+        if let Ok(Ok(status)) = timeout_at(deadline, answer).await {
+            groups.push(group_stats_of(status));
+        }
+    }
+    groups
+}
+
+fn group_stats_of(status: GroupStatus) -> GroupStats {
+    let members = status.members.into_iter().map(|member| MemberStats {
+        node: member.node,
+        is_in_sync: member.is_in_sync,
+        lag_entries: member.lag_entries,
+        lag_bytes: member.lag_bytes,
+    });
+    GroupStats {
+        group: status.group,
+        leader: status.leader.unwrap_or(0),
+        term: status.term,
+        commit: status.commit_index,
+        applied: status.applied_index,
+        queues: status.queues,
+        members: members.collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json, to_value};
+
+    use super::*;
+
+    #[test]
+    fn nodes_exchange_the_fields_of_all_parts_in_one_object() {
+        let queue = json!({"id": 1, "consumers": 2, "consumer_ids": [3, 4], "active_consumer": 3,
+            "consumer_capacity": 0.5, "active_ms": 5});
+        assert_eq!(to_value(from_value::<QueueStats>(queue.clone()).unwrap()).unwrap(), queue);
+        let node: NodeStats = from_value(json!({"fds": 1, "channels": 2, "unknown": 3})).unwrap();
+        assert_eq!((node.resources.fds, node.clients.channels), (1, 2));
+    }
+}

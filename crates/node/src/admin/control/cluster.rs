@@ -1,0 +1,138 @@
+//! Cluster status and administration.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use warren_core::broker::ids::GroupId;
+
+use super::ControlError;
+use crate::admin::Admin;
+use crate::base::shared::Shared;
+use crate::cluster::inputs::ManagerInput;
+use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
+use crate::cluster::manager::cluster_status::{ClusterStatus, NodeStatus};
+use crate::cluster::upgrade;
+
+const MAJORITY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Handle for the cluster's status and commands.
+pub struct ClusterAdmin {
+    shared: Arc<Shared>,
+    admin: Arc<Admin>,
+}
+
+impl ClusterAdmin {
+    pub(super) fn new(admin: &Arc<Admin>) -> Self {
+        Self { shared: Arc::clone(&admin.shared), admin: Arc::clone(admin) }
+    }
+
+    /// Returns the cluster's status, with its replicated queues if `queues` is set. A single node has no groups.
+    ///
+    /// # Errors
+    /// Fails if the node is stopping.
+    pub async fn status(&self, queues: bool) -> Result<ClusterStatus, ControlError> {
+        if self.shared.cluster.is_none() {
+            return Ok(self.single_node_status());
+        }
+        match ask_manager(&self.admin, &AdminRequest::Status { queues }).await? {
+            AdminResponse::Status(status) => Ok(status),
+            _ => Err(ControlError::Stopping),
+        }
+    }
+
+    /// Waits until this node has contact with a majority and knows all declarations, or is stopping.
+    pub async fn wait_for_majority(&self) {
+        while !self.shared.is_up_to_date(self.shared.clock.now_ms()) && !self.shared.is_stopping() {
+            tokio::time::sleep(MAJORITY_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the status of a single node in the form of a cluster with one member.
+    fn single_node_status(&self) -> ClusterStatus {
+        let this_node = NodeStatus {
+            node: 1,
+            name: self.shared.config.node.name.clone(),
+            client_address: self.shared.config.listener.bind.to_string(),
+            is_up: true,
+            cluster_versions: upgrade::own_versions(&self.shared),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            ..NodeStatus::default()
+        };
+        ClusterStatus { reporting_node: 1, replicas: 1, nodes: vec![this_node], ..ClusterStatus::default() }
+    }
+
+    /// Executes a cluster command and returns a line for the operator.
+    ///
+    /// # Errors
+    /// Fails if the node is not clustered, or the cluster rejects the command.
+    pub async fn run(&self, command: ClusterCommand) -> Result<String, ControlError> {
+        if self.shared.cluster.is_none() {
+            if command == ClusterCommand::FinalizeUpgrade {
+                let raise = |version| upgrade::raise(&self.shared, version);
+                return upgrade::finalize(&self.single_node_status(), raise)
+                    .await
+                    .map_err(ControlError::Invalid);
+            }
+            return Err(ControlError::Invalid("this node is not clustered".to_owned()));
+        }
+        match ask_manager(&self.admin, &command.into_request()).await? {
+            AdminResponse::Done(text) => Ok(text),
+            _ => Err(ControlError::Stopping),
+        }
+    }
+}
+
+/// An operator's command for the cluster. Nodes are named by `node.name`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ClusterCommand {
+    /// Balances the leaders at once.
+    Rebalance,
+    /// Transfers the leadership of a group to a node.
+    TransferLeadership { group: GroupId, node: String },
+    /// Starts (`true`) or ends draining a node, by default this one.
+    Drain { node: Option<String>, on: bool },
+    /// Moves all replicas away from a node, then removes it.
+    Leave { node: String, force: bool },
+    /// Removes a node that is permanently lost; with `force` also if a group then never has a majority again.
+    Forget { node: String, force: bool },
+    /// Lets this node continue alone after the others were lost for good.
+    ContinueAlone,
+    /// Raises the cluster version if all nodes support a newer one.
+    FinalizeUpgrade,
+}
+
+impl ClusterCommand {
+    fn into_request(self) -> AdminRequest {
+        match self {
+            Self::Rebalance => AdminRequest::Rebalance,
+            Self::TransferLeadership { group, node } => AdminRequest::TransferLeadership { group, node },
+            Self::Drain { node, on } => AdminRequest::Drain { node, on },
+            Self::Leave { node, force } => AdminRequest::Leave { node, force },
+            Self::Forget { node, force } => AdminRequest::Forget { node, force },
+            Self::ContinueAlone => AdminRequest::ContinueAlone,
+            Self::FinalizeUpgrade => AdminRequest::FinalizeUpgrade,
+        }
+    }
+}
+
+/// Sends a request to the cluster manager of this node.
+pub(in crate::admin) async fn ask_manager(
+    admin: &Admin,
+    request: &AdminRequest,
+) -> Result<AdminResponse, ControlError> {
+    let Some(cluster) = &admin.cluster else { return Err(ControlError::Stopping) };
+    let (reply, answer) = oneshot::channel();
+    cluster.manager.push(ManagerInput::LocalRequest(encode(request).into(), reply));
+    let stopped = admin.shared.stopped();
+    let answer = tokio::select! {
+        biased;
+        answer = answer => answer.ok(),
+        () = stopped => None,
+    };
+    match answer.and_then(|answer| decode(&answer)) {
+        Some(AdminResponse::Rejected(rejected)) => Err(ControlError::Invalid(rejected.reason)),
+        Some(answer) => Ok(answer),
+        None => Err(ControlError::Stopping),
+    }
+}

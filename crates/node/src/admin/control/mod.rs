@@ -1,0 +1,263 @@
+//! Typed interface for administration. The management layer accesses a node only through this module.
+//!
+//! [`Control`] reads the topology and applies commands to it. A change is durable and in effect when its call
+//! returns.
+//!
+//! - `queues`, `users`, `shovels`: changes that need more than a command, and logins
+//! - `permissions`: checks of the user's permissions
+//! - `policies`: checks and side effects of changes of policies
+//! - `cluster`, `statistics`: one handle each. [`Control`] provides them, and also [`Messages`].
+
+mod cluster;
+mod permissions;
+mod policies;
+mod queues;
+mod shovels;
+pub(crate) mod statistics;
+mod users;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::ops::Deref;
+use std::pin::pin;
+use std::sync::Arc;
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use warren_core::broker::topology::{Command, Topology};
+use warren_core::protocol::error::AmqpError;
+use warren_core::protocol::reply_code::ReplyCode;
+
+use super::logging::Logging;
+use super::message_jobs::handle::Messages;
+use super::testing::TestControl;
+use crate::admin::Admin;
+use crate::base::events::topology::INTERNAL_USER;
+use crate::base::inputs::ShardInput;
+use crate::base::shared::Shared;
+use crate::clients::auth::Identity;
+use crate::clients::client_endpoint::ClientEndpoint;
+use crate::clients::connection::{self, Socket};
+pub(super) use cluster::ask_manager;
+pub use cluster::{ClusterAdmin, ClusterCommand};
+pub(super) use queues::no_queue;
+pub use queues::{NO_CONNECTION, QueueSpec};
+pub use statistics::{
+    ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, QueueDetail, QueueInfo, QueueState,
+};
+pub use users::NewPassword;
+
+/// Handle to a running node. Cheap to clone.
+#[derive(Clone)]
+pub struct Control {
+    shared: Arc<Shared>,
+    admin: Arc<Admin>,
+    /// User on whose behalf calls are made.
+    identity: Arc<Identity>,
+}
+
+/// Reason why a request failed. Nothing has changed, except possibly for [`Self::Stopping`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ControlError {
+    /// The object does not exist.
+    #[error("{0}")]
+    NotFound(String),
+    /// The request is invalid. Texts match RabbitMQ's.
+    #[error("{0}")]
+    Invalid(String),
+    /// The object is reserved, or the user lacks permission. Texts match RabbitMQ's.
+    #[error("{0}")]
+    Refused(String),
+    /// The node is stopping. The change may or may not have been made.
+    #[error("the node is stopping")]
+    Stopping,
+}
+
+impl From<AmqpError> for ControlError {
+    fn from(error: AmqpError) -> Self {
+        match error.code {
+            // Clients get 530 if a vhost does not exist.
+            ReplyCode::NotFound | ReplyCode::NotAllowed => Self::NotFound(error.text),
+            ReplyCode::AccessRefused => Self::Refused(error.text),
+            ReplyCode::ConnectionForced => Self::Stopping,
+            _ => Self::Invalid(error.text),
+        }
+    }
+}
+
+impl Control {
+    pub(crate) fn new(admin: Arc<Admin>) -> Self {
+        Self { shared: Arc::clone(&admin.shared), admin, identity: Arc::new(Identity::named(INTERNAL_USER)) }
+    }
+
+    /// Returns a handle that acts on behalf of this user. Events name the user. Message operations check the
+    /// user's permissions; for all other calls, the caller must do so.
+    #[must_use]
+    pub fn as_user(&self, identity: &Identity) -> Self {
+        Self { identity: Arc::new(identity.clone()), ..self.clone() }
+    }
+
+    /// Returns the log configuration of the process, if the node has access to it.
+    #[must_use]
+    pub fn logging(&self) -> Option<&Logging> {
+        self.admin.logging.get().map(|logging| &**logging)
+    }
+
+    /// Returns the handle for the cluster's status and commands.
+    #[must_use]
+    pub fn cluster(&self) -> ClusterAdmin {
+        ClusterAdmin::new(&self.admin)
+    }
+
+    /// Returns the handle for statistics and connections.
+    #[must_use]
+    pub fn statistics(&self) -> ClusterStatistics {
+        ClusterStatistics::new(&self.admin)
+    }
+
+    /// Returns the handle for the requests of tests, if the broker is temporary.
+    #[must_use]
+    pub fn testing(&self) -> Option<TestControl> {
+        self.shared.config.node.is_temporary.then(|| TestControl::new(Arc::clone(&self.admin)))
+    }
+
+    /// Returns the handle for this user's operations on messages.
+    #[must_use]
+    pub fn messages(&self) -> Messages {
+        Messages::new(Arc::clone(&self.admin), Arc::clone(&self.identity), self.clone())
+    }
+
+    /// Locks the declared objects for reading. Declarations wait until the result is dropped, so drop it soon,
+    /// and before the next call to the node, which could otherwise deadlock.
+    #[must_use]
+    pub fn topology(&self) -> impl Deref<Target = Topology> {
+        self.shared.topology()
+    }
+
+    /// Applies a command and waits until it is durable and in effect. Returns whether it created an object.
+    ///
+    /// Must not be used to delete queues, because their messages would remain.
+    ///
+    /// # Errors
+    /// Fails if the command is invalid; nothing has changed then.
+    pub async fn apply(&self, mut command: Command) -> Result<bool, ControlError> {
+        // `node.default_queue_type` is stored in each new vhost instead of being read at each declaration. So all nodes of
+        // a cluster agree on it, and a changed setting does not make redeclarations of existing queues fail.
+        let Some(queue_type) = self.shared.config.node.default_queue_type else {
+            return self.apply_unchanged(command).await;
+        };
+        let vhost = match &mut command {
+            Command::CreateVhost { name } => Some(name.clone()),
+            Command::UpdateVhostMetadata { name, default_queue_type: default @ None, .. } => {
+                *default = self.topology().vhost_settings(name).and_then(|it| it.default_queue_type.clone());
+                None
+            }
+            _ => None,
+        };
+        let is_new = self.apply_unchanged(command).await?;
+        if let Some(name) = vhost.filter(|_| is_new) {
+            let (description, tags, default_queue_type) =
+                (String::new(), String::new(), Some(queue_type.to_owned()));
+            self.apply_unchanged(Command::UpdateVhostMetadata {
+                name,
+                description,
+                tags,
+                default_queue_type,
+            })
+            .await?;
+        }
+        Ok(is_new)
+    }
+
+    async fn apply_unchanged(&self, command: Command) -> Result<bool, ControlError> {
+        policies::check_match_time(&self.shared, &command)?;
+        let trace_stream = policies::missing_trace_stream(&command, &self.topology());
+        let mut applied = self.shared.apply(&self.identity.name, command).await?;
+        if let Some(command) = trace_stream {
+            applied.log_index =
+                applied.log_index.max(self.shared.apply(&self.identity.name, command).await?.log_index);
+        }
+        let shards: BTreeMap<_, _> =
+            applied.outcome.changed_queues.iter().map(|queue| (queue.shard, queue.target())).collect();
+        for target in shards.into_values() {
+            let (reply, applied) = tokio::sync::oneshot::channel();
+            self.shared.shard(target).push(ShardInput::ReconfigureBarrier(reply));
+            let _ = applied.await;
+        }
+        if self.shared.wait_for_metadata_sync(applied.log_index).await {
+            Ok(applied.outcome.created)
+        } else {
+            Err(ControlError::Stopping)
+        }
+    }
+
+    /// Returns the time of the system clock in Unix milliseconds.
+    #[must_use]
+    pub fn now_ms(&self) -> u64 {
+        self.shared.clock.now_unix_ms()
+    }
+
+    /// Returns the node's listeners with RabbitMQ's protocol names.
+    #[must_use]
+    pub fn listeners(&self) -> Vec<(&'static str, SocketAddr)> {
+        let config = &self.shared.config;
+        let mut all = vec![("amqp", config.listener.bind)];
+        all.extend(config.listener.additional_binds.iter().map(|bind| ("amqp", *bind)));
+        let optional = [
+            ("amqp/ssl", config.tls.as_ref().and_then(|tls| tls.bind)),
+            ("http", config.management.bind),
+            ("https", config.management.tls_bind),
+            ("http/prometheus", config.metrics.bind),
+            ("https/prometheus", config.metrics.tls_bind),
+            ("clustering", config.cluster.as_ref().map(|cluster| cluster.bind)),
+        ];
+        all.extend(optional.into_iter().filter_map(|(protocol, bind)| Some((protocol, bind?))));
+        all
+    }
+
+    /// Returns the configured cluster name, or by default that of the cluster's first node.
+    #[must_use]
+    pub fn cluster_name(&self) -> String {
+        self.shared.cluster_name()
+    }
+
+    /// Enables or disables copying all messages of a vhost to its trace exchange (RabbitMQ: Firehose Tracer).
+    /// Applies to this node, until it restarts.
+    ///
+    /// # Errors
+    /// Fails if the vhost does not exist.
+    pub fn set_tracing(&self, vhost: &str, is_on: bool) -> Result<(), ControlError> {
+        if !self.shared.topology().has_vhost(vhost) {
+            return Err(ControlError::NotFound(format!("no vhost '{vhost}'")));
+        }
+        self.shared.events.tracing.set(vhost, is_on);
+        Ok(())
+    }
+
+    /// Returns whether this node traces a vhost.
+    #[must_use]
+    pub fn is_traced(&self, vhost: &str) -> bool {
+        self.shared.events.tracing.is_on(vhost)
+    }
+
+    /// Serves AMQP over a stream until the connection ends. Returns false if the connection limit is reached.
+    ///
+    /// Set `may_be_foreign_page` if a web page of another host may have opened the stream: users restricted
+    /// to this machine cannot log in over it.
+    pub async fn serve_stream(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Send + 'static,
+        peer: SocketAddr,
+        may_be_foreign_page: bool,
+    ) -> bool {
+        let Some(slot) = self.admin.clients.slots.take().map(Arc::new) else { return false };
+        let client =
+            ClientEndpoint { is_websocket: true, may_be_foreign_page, ..ClientEndpoint::new(peer, None) };
+        let serving = connection::run(
+            Arc::clone(&self.admin.clients),
+            Socket::buffered(stream),
+            client,
+            Arc::clone(&slot),
+        );
+        slot.run(pin!(serving)).await.is_some()
+    }
+}

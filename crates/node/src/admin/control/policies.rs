@@ -1,0 +1,121 @@
+//! Checks and side effects of changes of policies.
+
+use std::time::Duration;
+
+use amq_protocol::types::{AMQPValue, FieldTable};
+use warren_core::broker::policy::{Policy, PolicyPreview, PolicyScope, PolicySpec};
+use warren_core::broker::topology::{Command, MatchedObject, Topology};
+use warren_core::broker::trace;
+use warren_machine::time::thread_cpu_time;
+
+use super::{Control, ControlError, QueueSpec};
+use crate::base::shared::Shared;
+
+/// Matches of a name with a pattern between two checks of the time.
+const MATCHES_PER_TIME_CHECK: usize = 256;
+
+/// Limit for a new trace stream. A policy can change it.
+const TRACE_BYTES: i64 = 1 << 30;
+
+/// Returns the declaration of the stream that a new policy with the key `trace` needs.
+pub(super) fn missing_trace_stream(command: &Command, topology: &Topology) -> Option<Command> {
+    let Command::SetPolicy { vhost, spec, .. } = command else { return None };
+    let is_traced = spec.definition.inner().get("trace") == Some(&AMQPValue::Boolean(true));
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-queue-type".into(), AMQPValue::LongString("stream".into()));
+    arguments.insert("x-max-length-bytes".into(), AMQPValue::LongLongInt(TRACE_BYTES));
+    let spec = QueueSpec { durable: true, auto_delete: false, arguments };
+    (is_traced && topology.queue(vhost, trace::STREAM).is_none()).then(|| spec.declare(vhost, trace::STREAM))
+}
+
+/// Checks that the names in a vhost can be matched within `limits.policy_match_ms` for a change of a policy. The
+/// metadata task repeats this work, and all declarations wait for it.
+///
+/// # Errors
+/// Names the limit, and the first name that takes too long by itself.
+pub(super) fn check_match_time(shared: &Shared, command: &Command) -> Result<(), ControlError> {
+    let (Command::SetPolicy { vhost, scope, name, .. } | Command::ClearPolicy { vhost, scope, name }) =
+        command
+    else {
+        return Ok(());
+    };
+    let limit_ms = shared.config.limits.policy_match_ms;
+    let (mut policies, objects) = shared.topology().policy_matches(vhost, *scope);
+    policies.remove(name);
+    if let Command::SetPolicy { spec, .. } = command {
+        // The faults of the policy are reported when the command is applied.
+        let Ok(policy) = Policy::new(name, *scope, spec.clone()) else { return Ok(()) };
+        // Also the names that other policies hide for now.
+        let mut timer = MatchTimer::start(limit_ms);
+        for MatchedObject { name, .. } in &objects {
+            if policy.pattern.try_match(name).is_none() {
+                let text = format!("pattern takes too long to match the name '{name}'; use a simpler one");
+                return Err(ControlError::Invalid(text));
+            }
+            if timer.is_over_after(1) {
+                return Err(ControlError::Invalid(format!(
+                    "pattern takes more than {limit_ms} ms to match all names in vhost '{vhost}' \
+                     (limits.policy_match_ms); use a simpler one"
+                )));
+            }
+        }
+        policies.insert(policy);
+    }
+    // The names that lose the policy are matched with the policies after it.
+    let (mut timer, matches) = (MatchTimer::start(limit_ms), policies.iter().count());
+    for object in objects.iter().filter(|object| object.policy.as_ref().is_some_and(|it| *it.name == **name))
+    {
+        std::hint::black_box(policies.find_again(object.kind, &object.name, object.policy.as_ref()));
+        if timer.is_over_after(matches) {
+            return Err(ControlError::Invalid(format!(
+                "the policies after '{name}' take more than {limit_ms} ms to match its names in vhost '{vhost}' \
+                 (limits.policy_match_ms); delete the slow ones first, from the lowest priority up"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Measures the processor time of this thread, because other threads may use the processor in the meantime.
+struct MatchTimer {
+    end: Duration,
+    /// Matches since the time was last read.
+    matches: usize,
+}
+
+impl MatchTimer {
+    fn start(limit_ms: u64) -> Self {
+        Self { end: thread_cpu_time() + Duration::from_millis(limit_ms), matches: 0 }
+    }
+
+    fn is_over_after(&mut self, matches: usize) -> bool {
+        self.matches += matches;
+        if self.matches < MATCHES_PER_TIME_CHECK {
+            return false;
+        }
+        self.matches = 0;
+        thread_cpu_time() > self.end
+    }
+}
+
+impl Control {
+    /// Returns the effects that a policy would have, without setting it.
+    ///
+    /// # Errors
+    /// Fails like the command that sets the policy.
+    pub fn preview_policy(
+        &self,
+        vhost: &str,
+        scope: PolicyScope,
+        name: &str,
+        spec: PolicySpec,
+    ) -> Result<PolicyPreview, ControlError> {
+        let policy = Policy::new(name, scope, spec.clone()).map_err(ControlError::Invalid)?;
+        check_match_time(
+            &self.shared,
+            &Command::SetPolicy { vhost: vhost.to_owned(), scope, name: name.to_owned(), spec },
+        )?;
+        let (policies, objects) = self.shared.topology().policy_matches(vhost, scope);
+        Ok(PolicyPreview::new(policy, policies, objects))
+    }
+}

@@ -1,0 +1,447 @@
+//! Statistics of this node and of the whole cluster.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use serde::Serialize;
+use warren_core::broker::ids::{ConnectionId, Home, NodeId, node_of};
+use warren_core::broker::maps::Map;
+use warren_core::broker::queue::{ConsumerId, WaitReason};
+use warren_core::broker::topology::QueueEntry;
+use warren_core::protocol::error::AmqpError;
+use warren_core::protocol::reply_code::ReplyCode;
+
+use super::ClusterAdmin;
+use crate::admin::collector::{StatsRequest, StatsResponse};
+use crate::admin::findings::Finding;
+use crate::admin::node_requests::{NodeRequest, read_response};
+use crate::admin::{Admin, collector};
+use crate::base::events::taps::{TapSpec, Tapped};
+use crate::base::inputs::ClientInput;
+use crate::base::shared::Shared;
+use crate::base::statistics::queues::own_queue_stats;
+use crate::base::statistics::{
+    ConnectionDetails, ConnectionStats, ConsumerDetails, ExchangeStats, HistoryOf, NodeStats, QueueStats,
+    Series, Spans, VhostStats,
+};
+use crate::shovels::status::ShovelStatus;
+
+/// Combined answer of all nodes.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterResult<T> {
+    /// Data of the nodes that responded.
+    pub value: T,
+    /// Names of the nodes that did not respond in time.
+    pub missing_nodes: Vec<String>,
+}
+
+/// Availability of a queue, with RabbitMQ's names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum QueueState {
+    Running,
+    /// An operator has paused deliveries; the queue accepts messages.
+    Paused,
+    /// The queue has no leader, because a majority of its replicas is missing.
+    Minority,
+    /// The queue's node does not respond.
+    Down,
+    /// The queue has stopped after an internal error, or by configuration. It keeps its messages.
+    Stopped,
+}
+
+/// A queue with its statistics.
+#[derive(Clone, Debug)]
+pub struct QueueInfo {
+    /// Declaration.
+    pub entry: Arc<QueueEntry>,
+    /// Statistics, if the queue's leader responded.
+    pub stats: Option<QueueStats>,
+    pub state: QueueState,
+    /// Node that leads the queue; empty if there is none.
+    pub node: String,
+    /// Known nodes with a replica of the queue.
+    pub members: Vec<String>,
+    /// Members that responded.
+    pub online: Vec<String>,
+    /// Why a queue in a cluster is not replicated although a policy asks for it.
+    pub migration_obstacle: Option<String>,
+    /// The consumer that the queue is waiting for.
+    pub awaited_consumer: Option<Box<ConsumerDetails>>,
+}
+
+/// A queue with its consumers.
+#[derive(Clone, Debug)]
+pub struct QueueDetail {
+    pub queue: QueueInfo,
+    /// Consumers, oldest first.
+    pub consumers: Vec<ConsumerInfo>,
+    /// Connection that owns the queue, if it is exclusive.
+    pub owner: Option<ConnectionDetails>,
+}
+
+/// A consumer and its state.
+#[derive(Clone, Debug)]
+pub struct ConsumerInfo {
+    pub details: ConsumerDetails,
+    /// Whether it receives messages. False for consumers that wait behind a single active consumer.
+    pub active: bool,
+    /// Acknowledgement timeout in milliseconds; 0 means no limit.
+    pub timeout_ms: u64,
+}
+
+/// A connection with its statistics.
+#[derive(Clone, Debug)]
+pub struct ConnectionInfo {
+    pub details: ConnectionDetails,
+    /// Statistics, including those of its channels.
+    pub stats: ConnectionStats,
+}
+
+/// Handle for the statistics and connections of all nodes.
+pub struct ClusterStatistics {
+    shared: Arc<Shared>,
+    admin: Arc<Admin>,
+}
+
+impl ClusterStatistics {
+    pub(super) fn new(admin: &Arc<Admin>) -> Self {
+        Self { shared: Arc::clone(&admin.shared), admin: Arc::clone(admin) }
+    }
+
+    /// Queries this node and all other nodes at the same time.
+    async fn query_nodes(&self, request: StatsRequest) -> ClusterResult<Vec<(NodeId, StatsResponse)>> {
+        let shared = &self.shared;
+        let others = async {
+            let Some(cluster) = &self.admin.cluster else { return Vec::new() };
+            cluster.request_all(NodeRequest::Statistics(request.clone()).to(None)).await
+        };
+        let (own, others) = tokio::join!(collector::respond(&self.admin, request.clone()), others);
+        let mut result = ClusterResult { value: vec![(shared.own_node(), own)], missing_nodes: Vec::new() };
+        for (node, answer) in others {
+            match answer.as_ref().and_then(read_response) {
+                Some(response) => result.value.push((node, response)),
+                None => result.missing_nodes.push(shared.node_name(node)),
+            }
+        }
+        result
+    }
+
+    /// Returns the statistics of all nodes.
+    pub async fn node_list(&self) -> ClusterResult<Vec<NodeStats>> {
+        let ClusterResult { value, missing_nodes } = self.query_nodes(StatsRequest::Node).await;
+        let nodes = value.into_iter().filter_map(|(_, response)| match response {
+            StatsResponse::Node(node) => Some(*node),
+            _ => None,
+        });
+        ClusterResult { value: nodes.collect(), missing_nodes }
+    }
+
+    pub async fn own_node(&self) -> NodeStats {
+        collector::node_stats(&self.admin).await
+    }
+
+    /// Returns all declared queues of the cluster.
+    #[must_use]
+    pub fn declared_queues(&self) -> Vec<Arc<QueueEntry>> {
+        collector::declared_queues(&self.shared, None, None)
+    }
+
+    /// Returns statistics of those `queues` that this node leads.
+    pub async fn own_queue_stats(&self, queues: &[Arc<QueueEntry>]) -> Vec<QueueStats> {
+        own_queue_stats(&self.shared, queues, false).await
+    }
+
+    /// Returns the connections of this node.
+    #[must_use]
+    pub fn own_connections(&self) -> Vec<ConnectionInfo> {
+        let all = collector::connection_stats(&self.shared).into_iter();
+        all.map(|(details, stats)| ConnectionInfo { details, stats }).collect()
+    }
+
+    /// Returns the messages that clients of this node published, by exchange.
+    #[must_use]
+    pub fn own_exchange_stats(&self) -> Vec<ExchangeStats> {
+        collector::exchange_stats(&self.shared)
+    }
+
+    /// Returns the histories of several objects from each node by its name, in the order of `of`. An object has none if
+    /// it has been idle for long, or too many others have one.
+    pub async fn histories(&self, of: Vec<HistoryOf>, spans: Spans) -> Vec<(String, Vec<Option<Series>>)> {
+        let responses = self.query_nodes(StatsRequest::History { of, spans }).await.value;
+        let histories = responses.into_iter().filter_map(|(node, response)| match response {
+            StatsResponse::History(series) => Some((self.shared.node_name(node), series)),
+            _ => None,
+        });
+        histories.collect()
+    }
+
+    /// Returns the findings of all nodes that respond, the most severe first. Several nodes may report the same one.
+    pub async fn findings(&self) -> Vec<Finding> {
+        let mut all = Vec::new();
+        for (_, response) in self.query_nodes(StatsRequest::Findings).await.value {
+            let StatsResponse::Findings(findings) = response else { continue };
+            all.extend(findings);
+        }
+        all.sort_by(|one, other| (one.key(), one.since_ms).cmp(&(other.key(), other.since_ms)));
+        all.dedup_by(|one, other| one.key() == other.key());
+        all
+    }
+
+    /// Returns the findings of this node's last examination, without waiting.
+    #[must_use]
+    pub fn own_findings(&self) -> Vec<Finding> {
+        self.admin.findings.latest()
+    }
+
+    /// Empties a tap on all nodes, or starts it. Returns the messages by time, or `None` if a node has too many taps.
+    pub async fn tap(&self, spec: TapSpec) -> Option<Tapped> {
+        let mut all = Tapped::default();
+        for (_, response) in self.query_nodes(StatsRequest::Tap(spec)).await.value {
+            let StatsResponse::Tap(tapped) = response else { continue };
+            let Tapped { messages, skipped } = tapped?;
+            all.messages.extend(messages);
+            all.skipped += skipped;
+        }
+        all.messages.sort_by_key(|message| message.at_ms);
+        Some(all)
+    }
+
+    /// Returns all queues, or those of one vhost, sorted by vhost and name.
+    pub async fn queue_list(&self, vhost: Option<&str>) -> Vec<QueueInfo> {
+        self.find_queues(vhost, None).await
+    }
+
+    /// Returns a queue with its consumers, or `None` if it does not exist.
+    pub async fn queue_detail(&self, vhost: &str, name: &str) -> Option<QueueDetail> {
+        let queue = self.find_queues(Some(vhost), Some(name)).await.pop()?;
+        let consumers = self.consumers_of(&queue).await;
+        let owner = match queue.entry.exclusive {
+            Some(owner) => self.connection_by_id(owner).await.map(|connection| connection.details),
+            None => None,
+        };
+        Some(QueueDetail { queue, consumers, owner })
+    }
+
+    async fn consumers_of(&self, queue: &QueueInfo) -> Vec<ConsumerInfo> {
+        let ids = queue.stats.as_ref().map(|stats| &stats.consumers.ids);
+        let Some(ids) = ids else { return Vec::new() };
+        let mut by_id = self.consumers_by_id(ids.iter().copied().collect()).await;
+        let found = ids.iter().filter_map(|id| by_id.remove(id));
+        found.map(|details| self.consumer_info(details, Some(queue))).collect()
+    }
+
+    fn consumer_info(&self, details: ConsumerDetails, queue: Option<&QueueInfo>) -> ConsumerInfo {
+        let peers = queue.and_then(|queue| Some(&queue.stats.as_ref()?.consumers));
+        let own_ms =
+            details.timeout_ms.or_else(|| queue.and_then(|queue| queue.entry.settings.consumer_timeout_ms));
+        ConsumerInfo {
+            active: peers.is_none_or(|it| {
+                it.active.is_none_or(|only| only == details.id) && !it.standby.contains(&details.id)
+            }),
+            timeout_ms: own_ms.unwrap_or_else(|| self.shared.live_config.load().limits.consumer_timeout_ms),
+            details,
+        }
+    }
+
+    async fn find_queues(&self, vhost: Option<&str>, name: Option<&str>) -> Vec<QueueInfo> {
+        let entries = collector::declared_queues(&self.shared, vhost, name);
+        let request = StatsRequest::Queues { vhost: vhost.map(str::to_owned), name: name.map(str::to_owned) };
+        let responses = self.query_nodes(request).await.value;
+        let answered: BTreeSet<NodeId> = responses.iter().map(|(node, _)| *node).collect();
+        let mut stats: Map<u64, (NodeId, QueueStats)> = Map::default();
+        for (node, response) in responses {
+            let StatsResponse::Queues(queues) = response else { continue };
+            stats.extend(queues.into_iter().map(|queue| (queue.id, (node, queue))));
+        }
+        let members = self.group_members(&entries).await;
+        let info = |entry: Arc<QueueEntry>| {
+            let (leader, stats) = stats.remove(&entry.id.0).unzip();
+            self.queue_info(entry, leader, stats, &answered, &members)
+        };
+        let mut queues: Vec<_> = entries.into_iter().map(info).collect();
+        let awaited =
+            |queue: &QueueInfo| match queue.stats.as_ref()?.obstacles.as_ref()?.waiting_for.as_ref()? {
+                WaitReason::Prefetch { consumer } | WaitReason::SlowClient { consumer } => Some(*consumer),
+                _ => None,
+            };
+        let mut consumers = self.consumers_by_id(queues.iter().filter_map(awaited).collect()).await;
+        for queue in &mut queues {
+            queue.awaited_consumer = awaited(queue).and_then(|id| consumers.remove(&id)).map(Box::new);
+        }
+        queues
+    }
+
+    fn queue_info(
+        &self,
+        entry: Arc<QueueEntry>,
+        leader: Option<NodeId>,
+        stats: Option<QueueStats>,
+        answered: &BTreeSet<NodeId>,
+        members: &BTreeMap<u16, Vec<NodeId>>,
+    ) -> QueueInfo {
+        let nodes = match entry.home {
+            Home::Node(home) => vec![home],
+            Home::Group(group) => members.get(&group).cloned().unwrap_or_default(),
+        };
+        let state = match (stats.is_some(), entry.home) {
+            (true, _) if stats.as_ref().is_some_and(|stats| stats.is_stopped) => QueueState::Stopped,
+            (true, _) if entry.paused => QueueState::Paused,
+            (true, _) => QueueState::Running,
+            (false, Home::Group(_)) => QueueState::Minority,
+            (false, Home::Node(_)) => QueueState::Down,
+        };
+        let name = |node: &NodeId| self.shared.node_name(*node);
+        QueueInfo {
+            node: leader.as_ref().map(name).unwrap_or_default(),
+            members: nodes.iter().map(name).collect(),
+            online: nodes.iter().filter(|node| answered.contains(node)).map(name).collect(),
+            migration_obstacle: self.shared.cluster.as_ref().and_then(|_| entry.migration_obstacle()),
+            awaited_consumer: None,
+            stats,
+            state,
+            entry,
+        }
+    }
+
+    /// Returns the members of each group, as reported by its leader. Sends no request if all queues are local
+    /// to a node.
+    async fn group_members(&self, entries: &[Arc<QueueEntry>]) -> BTreeMap<u16, Vec<NodeId>> {
+        if entries.iter().all(|entry| matches!(entry.home, Home::Node(_))) {
+            return BTreeMap::new();
+        }
+        let groups = ClusterAdmin::new(&self.admin).status(false).await.unwrap_or_default().groups;
+        groups
+            .iter()
+            .map(|group| (group.group, group.members.iter().map(|member| member.node).collect()))
+            .collect()
+    }
+
+    /// Returns all connections, sorted by the client's address.
+    pub async fn connection_list(&self) -> Vec<ConnectionInfo> {
+        let mut connections = Vec::new();
+        for (_, response) in self.query_nodes(StatsRequest::Connections).await.value {
+            let StatsResponse::Connections(more) = response else { continue };
+            connections.extend(more.into_iter().map(|(details, stats)| ConnectionInfo { details, stats }));
+        }
+        connections.sort_unstable_by_key(|connection| (connection.details.peer, connection.details.id));
+        connections
+    }
+
+    /// Returns the connection with this name.
+    pub async fn connection_detail(&self, name: &str) -> Option<ConnectionInfo> {
+        self.connection_list().await.into_iter().find(|connection| connection.details.name() == name)
+    }
+
+    async fn connection_by_id(&self, id: ConnectionId) -> Option<ConnectionInfo> {
+        self.connection_list().await.into_iter().find(|connection| connection.details.id == id)
+    }
+
+    /// Returns those of these consumers that still exist, from whichever nodes.
+    pub(in crate::admin) async fn consumers_by_id(
+        &self,
+        ids: BTreeSet<ConsumerId>,
+    ) -> Map<ConsumerId, ConsumerDetails> {
+        if ids.is_empty() {
+            return Map::default();
+        }
+        self.consumer_details(Some(ids)).await.into_iter().map(|details| (details.id, details)).collect()
+    }
+
+    async fn consumer_details(&self, ids: Option<BTreeSet<ConsumerId>>) -> Vec<ConsumerDetails> {
+        let responses = self.query_nodes(StatsRequest::Consumers(ids)).await.value;
+        let lists = responses.into_iter().filter_map(|(_, response)| match response {
+            StatsResponse::Consumers(consumers) => Some(consumers),
+            _ => None,
+        });
+        lists.flatten().collect()
+    }
+
+    /// Returns all consumers, or those of one vhost.
+    pub async fn consumer_list(&self, vhost: Option<&str>) -> Vec<ConsumerInfo> {
+        let (all, queues) = tokio::join!(self.consumer_details(None), self.queue_list(vhost));
+        let by_name: Map<_, _> =
+            queues.iter().map(|queue| ((&*queue.entry.vhost, &*queue.entry.name), queue)).collect();
+        let matching = all.into_iter().filter(|details| vhost.is_none_or(|vhost| details.vhost == vhost));
+        let info = |details: ConsumerDetails| {
+            let queue = by_name.get(&(details.vhost.as_str(), details.queue.as_str())).copied();
+            self.consumer_info(details, queue)
+        };
+        let mut consumers: Vec<_> = matching.map(info).collect();
+        consumers.sort_unstable_by_key(|consumer| consumer.details.id);
+        consumers
+    }
+
+    /// Returns message counts of exchanges, summed over all nodes, by vhost and name. Exchanges without traffic are
+    /// omitted.
+    pub async fn exchange_stats(&self) -> HashMap<(String, String), ExchangeStats> {
+        let responses = self.query_nodes(StatsRequest::Exchanges).await.value;
+        let mut sums: HashMap<_, ExchangeStats> = HashMap::new();
+        for (_, response) in responses {
+            let StatsResponse::Exchanges(exchanges) = response else { continue };
+            for exchange in exchanges {
+                let key = (exchange.vhost.clone(), exchange.name.clone());
+                match sums.get_mut(&key) {
+                    None => drop(sums.insert(key, exchange)),
+                    Some(sum) => {
+                        sum.counts.add(&exchange.counts);
+                        sum.unroutable_keys.add_all(&exchange.unroutable_keys);
+                        sum.rates.iter_mut().zip(exchange.rates).for_each(|(sum, rate)| *sum += rate);
+                    }
+                }
+            }
+        }
+        sums
+    }
+
+    /// Returns the statistics of all vhosts or only one, summed over all nodes.
+    pub async fn vhost_stats(&self, name: Option<&str>) -> BTreeMap<String, VhostStats> {
+        let request = StatsRequest::Vhosts { name: name.map(str::to_owned) };
+        let mut sums: BTreeMap<String, VhostStats> = BTreeMap::new();
+        for (_, response) in self.query_nodes(request).await.value {
+            let StatsResponse::Vhosts(vhosts) = response else { continue };
+            for vhost in vhosts {
+                sums.entry(vhost.name.clone()).or_default().add(&vhost);
+            }
+        }
+        sums
+    }
+
+    /// Returns the status of the shovels on this node.
+    #[must_use]
+    pub fn own_shovels(&self) -> Vec<ShovelStatus> {
+        self.admin.shovels.statuses()
+    }
+
+    /// Returns the status of the shovels on all nodes that respond, by vhost and name.
+    pub async fn running_shovels(&self) -> BTreeMap<(String, String), ShovelStatus> {
+        let responses = self.query_nodes(StatsRequest::Shovels).await.value;
+        let statuses = responses.into_iter().flat_map(|(_, response)| match response {
+            StatsResponse::Shovels(statuses) => statuses,
+            _ => Vec::new(),
+        });
+        statuses.map(|status| ((status.vhost.clone(), status.name.clone()), status)).collect()
+    }
+
+    /// Closes a connection with a reason. Returns whether it existed, or `None` if its node does not respond.
+    pub async fn close_connection(&self, id: ConnectionId, reason: &str) -> Option<bool> {
+        let Some(cluster) = self.admin.cluster.as_ref().filter(|cluster| cluster.own_node() != node_of(id))
+        else {
+            return Some(close_own_connection(&self.shared, id, reason));
+        };
+        let responses = cluster
+            .request_all(NodeRequest::CloseConnection { id, reason: reason.to_owned() }.to(None))
+            .await;
+        let (_, response) = responses.into_iter().find(|(node, _)| *node == node_of(id))?;
+        Some(read_response(&response?) == Some(true))
+    }
+}
+
+/// Closes a connection of this node with RabbitMQ's reply code for operators. Returns false if there is no
+/// such connection.
+pub(crate) fn close_own_connection(shared: &Shared, id: ConnectionId, reason: &str) -> bool {
+    let Some(client) = shared.connections.links.get(&id) else { return false };
+    let error = AmqpError::connection(ReplyCode::ConnectionForced, reason);
+    client.mailbox.push(ClientInput::Close(Box::new(error)));
+    true
+}

@@ -1,0 +1,136 @@
+//! Findings about shovels, transactional messages, producer sequences, message groups and streams.
+
+use warren_core::broker::readable::{count, duration};
+
+use super::report::{Advice, Report, command, consumer_name, messages, queue};
+use super::survey::{Survey, SurveyedQueue};
+use super::{FindingKind, ObjectType};
+use crate::shovels::status::{ShovelState, ShovelStatus};
+
+/// A reader of a stream is in danger when its unread messages fill this part of the retention.
+const RETENTION_PERCENT: u128 = 80;
+
+pub(super) fn examine(survey: &Survey, report: &mut Report) {
+    for (status, forwarded_before) in &survey.shovels {
+        stuck_shovel(status, *forwarded_before, report);
+    }
+    for surveyed in &survey.queues {
+        transactions_in_doubt(surveyed, report);
+        sequence_gap(surveyed, report);
+        stalled_group(surveyed, report);
+        stream_overrun(survey, surveyed, report);
+    }
+}
+
+fn stuck_shovel(status: &ShovelStatus, forwarded_before: Option<u64>, report: &mut Report) {
+    let is_still = forwarded_before == Some(status.forwarded);
+    let evidence = match (status.state, &status.problem, &status.last_error) {
+        (ShovelState::Running, Some(problem), _) if is_still || status.refused > 0 => {
+            format!("It holds {}: {problem}.", messages(status.pending))
+        }
+        (ShovelState::Running, ..) if is_still && status.pending > 0 => {
+            format!("It holds {} that the destination does not confirm.", messages(status.pending))
+        }
+        (ShovelState::Running, ..) => return,
+        (_, _, Some(error)) => format!("Its last error was: {error}."),
+        (_, _, None) => "It has not connected yet.".to_owned(),
+    };
+    let object = (ObjectType::Shovel, Some(&*status.vhost), &*status.name);
+    report.add(FindingKind::StuckShovel, object, "", || Advice {
+        summary: "The shovel makes no progress.".to_owned(),
+        evidence,
+        remedy:
+            "Repair the end that fails, or correct or delete the shovel. Its messages stay at the source."
+                .to_owned(),
+        command: command(Some(&status.vhost), &["list", "shovels"]),
+        since_ms: None,
+    });
+}
+
+fn transactions_in_doubt(surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
+    let (entry, exchange) = (&surveyed.entry, surveyed.entry.delay_queue_of.as_deref()?);
+    let in_doubt = Some(surveyed.features()?.waiting.as_ref()?.in_doubt).filter(|count| *count > 0)?;
+    let check_queue =
+        entry.settings.features().transactions.as_ref()?.check_queue.as_deref().unwrap_or_default();
+    report.add(
+        FindingKind::TransactionsInDoubt,
+        (ObjectType::Exchange, Some(&entry.vhost), exchange),
+        "",
+        || Advice {
+            summary: "Transactional messages were neither committed nor rolled back.".to_owned(),
+            evidence: format!(
+                "In doubt: {}. All checks in queue '{check_queue}' went unanswered.",
+                messages(in_doubt)
+            ),
+            remedy: "Make sure that this queue exists and has its consumer. Then resolve each message with \
+                 `warren transactions check`, `commit` or `rollback`."
+                .to_owned(),
+            command: command(Some(&entry.vhost), &["transactions", "list", exchange, "--state", "in_doubt"]),
+            since_ms: None,
+        },
+    );
+    Some(())
+}
+
+fn sequence_gap(surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
+    let entry = &surveyed.entry;
+    let missing = Some(surveyed.features()?.producers.as_ref()?.missing).filter(|count| *count > 0)?;
+    report.add(FindingKind::SequenceGap, queue(entry), "", || Advice {
+        summary: "Messages of a producer have not arrived.".to_owned(),
+        evidence: format!("Missing: {}, although later ones have arrived.", count(missing, "sequence number")),
+        remedy: "Let the producer publish the missing numbers, which the command lists. If they are lost, add the name \
+                 of the producer and --forget."
+            .to_owned(),
+        command: command(Some(&entry.vhost), &["producers", &entry.name]),
+        since_ms: None,
+    });
+    Some(())
+}
+
+fn stalled_group(surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
+    let (entry, groups) =
+        (&surveyed.entry, surveyed.features()?.groups.as_ref().filter(|groups| groups.stalled)?);
+    report.add(FindingKind::StalledGroup, queue(entry), "", || Advice {
+        summary: "Blocked message groups keep all other groups waiting.".to_owned(),
+        evidence: format!(
+            "The queue has set aside {}, which is its limit. Group '{}' has the most.",
+            messages(groups.parked),
+            groups.stalled_by.as_deref().unwrap_or_default()
+        ),
+        remedy:
+            "Restart the consumer that holds this group, or move the messages of the group to another queue."
+                .to_owned(),
+        command: command(Some(&entry.vhost), &["why", &entry.name]),
+        since_ms: None,
+    });
+    Some(())
+}
+
+fn stream_overrun(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
+    let (entry, stream) = (&surveyed.entry, surveyed.features()?.stream.as_ref()?);
+    let (reader, retention) =
+        (surveyed.obstacles()?.last_reader.as_ref()?, entry.settings.features().stream?);
+    let retained =
+        u64::try_from(stream.committed_offset + 1).ok()?.saturating_sub(stream.first_offset).max(1);
+    let lag_bytes = u128::from(stream.stream_bytes) * u128::from(reader.lag) / u128::from(retained);
+    let percent = |used: u128, limit: Option<u64>| (used * 100).checked_div(limit?.into());
+    let used =
+        percent(lag_bytes, retention.bytes_max).max(percent(reader.lag_ms.into(), retention.age_max_ms));
+    let used = used.filter(|used| *used >= RETENTION_PERCENT)?.min(100);
+    let consumer = reader.consumer.and_then(|id| survey.consumers.get(&id)).map(consumer_name);
+    let name = reader.name.as_ref().map(|name| format!("consumer '{name}'")).or(consumer)?;
+    report.add(FindingKind::StreamOverrun, queue(entry), "", || Advice {
+        summary: format!("The stream is about to delete messages that {name} has not read."),
+        evidence: format!(
+            "It is {} and {} behind, which is {used} % of what the stream keeps.",
+            messages(reader.lag),
+            duration(reader.lag_ms)
+        ),
+        remedy: "Start this consumer or make it faster, or raise max-age and max-length-bytes with a policy. Delete a \
+                 stored offset that is no longer used."
+            .to_owned(),
+        command: reader.name.as_ref().and_then(|_| command(Some(&entry.vhost), &["offsets", "list", &entry.name])),
+        since_ms: None,
+    });
+    Some(())
+}

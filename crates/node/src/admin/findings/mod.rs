@@ -1,0 +1,163 @@
+//! Findings: what is wrong, on which object, since when, the evidence, and what to do.
+//!
+//! ```text
+//! statistics of this node --> Survey --+
+//!                                      +--> diagnose --> findings of now --> those that have lasted long enough
+//!                           Topology --+
+//! ```
+//!
+//! Each node examines the queues that it leads, its clients, its shovels and itself. A request merges the lists of all
+//! nodes. A false alarm is a fault: each rule says which ordinary use it must not report.
+//!
+//! - `monitor`: the task that collects surveys, and remembers since when each finding has lasted
+//! - `survey`: the input of the rules; `report`: their output, and the words that they share
+//! - `queues`, `routing`, `features`, `settings`, `nodes`: the rules
+//! - `waiting`: why a queue is waiting, as sentences
+
+mod features;
+mod monitor;
+mod nodes;
+mod queues;
+mod report;
+mod routing;
+mod settings;
+mod survey;
+#[cfg(test)]
+mod tests;
+mod waiting;
+
+use serde::{Deserialize, Serialize};
+use warren_core::broker::topology::Topology;
+
+pub(crate) use monitor::{Monitor, run};
+use report::Report;
+use survey::Survey;
+pub use waiting::{Waiting, WaitingClient};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finding {
+    pub kind: FindingKind,
+    pub object: FindingObject,
+    /// Tells apart findings of one kind about one object, such as two arguments.
+    pub topic: String,
+    /// Unix milliseconds. Within a node, the time of its own clock.
+    pub since_ms: u64,
+    /// One sentence that says what is wrong.
+    pub summary: String,
+    pub evidence: String,
+    pub remedy: String,
+    /// A command line that applies the remedy, or else shows more.
+    pub command: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FindingObject {
+    #[serde(rename = "type")]
+    pub object_type: ObjectType,
+    /// `None` for nodes and global parameters.
+    pub vhost: Option<String>,
+    /// For a client, the name of its user.
+    pub name: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ObjectType {
+    Node,
+    Queue,
+    Exchange,
+    Shovel,
+    Policy,
+    Client,
+    Parameter,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Severity {
+    /// Messages do not arrive, or data is in danger.
+    Critical,
+    Warning,
+}
+
+impl Severity {
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        if self == Self::Critical { "critical" } else { "warning" }
+    }
+}
+
+macro_rules! kinds {
+    ($($kind:ident $name:literal $severity:ident $patience_s:literal,)+) => {
+        /// The kinds of findings. `docs/reference/findings.md` has their rules.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        pub enum FindingKind {
+            $(#[serde(rename = $name)] $kind,)+
+        }
+
+        impl FindingKind {
+            pub const ALL: &[Self] = &[$(Self::$kind),+];
+
+            /// Returns the name in the HTTP API and in metrics.
+            #[must_use]
+            pub fn name(self) -> &'static str {
+                [$($name),+][self as usize]
+            }
+
+            #[must_use]
+            pub fn severity(self) -> Severity {
+                [$(Severity::$severity),+][self as usize]
+            }
+
+            /// Returns how long a finding must last before it is shown. Most causes also occur for a moment when an
+            /// application starts or a node restarts.
+            fn patience_ms(self) -> u64 {
+                [$($patience_s),+][self as usize] * 1000
+            }
+        }
+    };
+}
+
+// In the order in which they are shown.
+kinds! {
+    ResourceAlarm "resource_alarm" Critical 0,
+    NodeDown "node_down" Critical 15,
+    DamagedStorage "damaged_storage" Critical 0,
+    StoppedPart "stopped_part" Critical 0,
+    Undeliverable "undeliverable" Critical 5,
+    StuckShovel "stuck_shovel" Critical 15,
+    StalledGroup "stalled_group" Critical 10,
+    TransactionsInDoubt "transactions_in_doubt" Critical 0,
+    StreamOverrun "stream_overrun" Critical 20,
+    Unroutable "unroutable" Warning 0,
+    StuckConsumer "stuck_consumer" Warning 5,
+    RedeliveryLoop "redelivery_loop" Warning 10,
+    NoConsumers "no_consumers" Warning 40,
+    GrowingBacklog "growing_backlog" Warning 0,
+    SequenceGap "sequence_gap" Warning 20,
+    DeadEnd "dead_end" Warning 10,
+    SlowReplica "slow_replica" Warning 30,
+    MissingReplicas "missing_replicas" Warning 30,
+    ExpiringCertificate "expiring_certificate" Warning 0,
+    IneffectiveSetting "ineffective_setting" Warning 0,
+    ConnectionPerMessage "connection_per_message" Warning 0,
+    DeclarationPerMessage "declaration_per_message" Warning 0,
+}
+
+impl Finding {
+    /// Returns what identifies a finding over time and among nodes, and orders the list.
+    pub(crate) fn key(&self) -> (FindingKind, &FindingObject, &str) {
+        (self.kind, &self.object, &self.topic)
+    }
+}
+
+/// Returns what is wrong at the time of a survey. The result depends on nothing but the arguments.
+fn diagnose(survey: &Survey, topology: &Topology) -> Vec<Finding> {
+    let mut report = Report::new(topology, survey.now_ms);
+    nodes::examine(survey, topology, &mut report);
+    routing::examine(survey, topology, &mut report);
+    queues::examine(survey, topology, &mut report);
+    features::examine(survey, &mut report);
+    settings::examine(survey, topology, &mut report);
+    report.into_findings()
+}

@@ -1,0 +1,248 @@
+//! The task that examines this node every few seconds, and whenever the findings are requested.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+use warren_core::broker::ids::QueueId;
+use warren_core::broker::maps::Map;
+use warren_core::broker::queue::ConsumerId;
+use warren_core::broker::topology::{QueueEntry, VhostQueue};
+use warren_machine::task;
+
+use super::queues::SAMPLES;
+use super::survey::{BacklogSample, Survey, SurveyedQueue, unrouted};
+use super::{Finding, diagnose};
+use crate::admin::Admin;
+use crate::admin::collector::{consumer_details, node_stats_with};
+use crate::admin::control::Control;
+use crate::admin::message_jobs::filter::MessageFilter;
+use crate::admin::message_jobs::queue_access::QueueAccess;
+use crate::admin::message_jobs::undeliverable::{self, UndeliverableGroup};
+use crate::base::shared::Shared;
+use crate::base::statistics::QueueStats;
+use crate::base::statistics::queues::{own_queue_stats, own_queue_totals};
+use crate::base::tls::expiring_certificates;
+use crate::cluster::manager::cluster_status::ClusterStatus;
+use crate::shovels::status::ShovelStatus;
+
+const INTERVAL: Duration = Duration::from_secs(10);
+/// After an examination the task rests this many times as long as it took, so that requests cannot keep it busy.
+const REST_FACTOR: u32 = 4;
+/// A request waits this long for a new examination, and otherwise gets the last one. Other nodes wait a second for it.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(600);
+/// Certificates are reported this number of days before they expire.
+const CERTIFICATE_DAYS: i64 = 14;
+
+/// The latest findings of this node.
+#[derive(Debug, Default)]
+pub(crate) struct Monitor {
+    is_requested: Notify,
+    /// With the start of their examination.
+    latest: watch::Sender<(Option<Instant>, Vec<Finding>)>,
+}
+
+impl Monitor {
+    pub(crate) fn latest(&self) -> Vec<Finding> {
+        self.latest.borrow().1.clone()
+    }
+
+    /// Examines the node again, so that a command sees the effect of the one before it.
+    pub(crate) async fn current(&self) -> Vec<Finding> {
+        let (now, mut latest) = (Instant::now(), self.latest.subscribe());
+        self.is_requested.notify_one();
+        let is_examined = async { latest.wait_for(|(started, _)| *started >= Some(now)).await.is_ok() };
+        let _ = timeout(REQUEST_TIMEOUT, is_examined).await;
+        self.latest()
+    }
+}
+
+/// Examines the node until it stops.
+pub(crate) async fn run(admin: Arc<Admin>) {
+    let mut memory = Memory::default();
+    let work = async {
+        let mut sample_at = Instant::now() + INTERVAL;
+        loop {
+            let _ = tokio::time::timeout_at(sample_at, admin.findings.is_requested.notified()).await;
+            let is_sample_due = Instant::now() >= sample_at;
+            if is_sample_due {
+                sample_at = Instant::now() + INTERVAL;
+                // This waits for nodes that hang, so requests use the last answer.
+                let cluster = Control::new(Arc::clone(&admin)).cluster();
+                memory.cluster = cluster.status(false).await.ok().filter(|_| admin.cluster.is_some());
+            }
+            let started = Instant::now();
+            if let Some(findings) = memory.examine(&admin, is_sample_due).await {
+                admin.findings.latest.send_replace((Some(started), findings));
+            }
+            sleep(started.elapsed().saturating_mul(REST_FACTOR).min(INTERVAL)).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = admin.shared.stopped() => {}
+        () = work => {}
+    }
+}
+
+/// The state that lasts from one examination to the next.
+#[derive(Default)]
+struct Memory {
+    /// The last findings, also those that have not lasted long enough to be shown. Sorted by their keys.
+    findings: Vec<Finding>,
+    cluster: Option<ClusterStatus>,
+    backlogs: Map<QueueId, Vec<BacklogSample>>,
+    /// For each shovel by vhost and name: the forwarded messages at the last two samples.
+    forwarded: BTreeMap<(String, String), [Option<u64>; 2]>,
+    /// For each queue of undeliverable messages: its counts of entered and ready ones when it was last read.
+    undeliverable: BTreeMap<QueueId, ((u64, u64), Vec<UndeliverableGroup>)>,
+}
+
+impl Memory {
+    /// Returns the findings to show, with the times of the system clock.
+    async fn examine(&mut self, admin: &Arc<Admin>, is_sample_due: bool) -> Option<Vec<Finding>> {
+        let mut survey = self.survey(admin, is_sample_due).await;
+        let (shared, now_ms) = (Arc::clone(&admin.shared), survey.now_ms);
+        // Certificates are files, and the rules look at every declared queue.
+        let found = task::spawn_blocking(move || {
+            survey.certificates = expiring_certificates(&shared.config, CERTIFICATE_DAYS);
+            diagnose(&survey, &shared.topology())
+        });
+        let mut found = found.await.ok()?;
+        for finding in &mut found {
+            if let Ok(at) = self.findings.binary_search_by(|known| known.key().cmp(&finding.key())) {
+                finding.since_ms = finding.since_ms.min(self.findings[at].since_ms);
+            }
+        }
+        self.findings = found;
+        let lasting = self.findings.iter().filter(|it| it.since_ms + it.kind.patience_ms() <= now_ms);
+        Some(
+            lasting
+                .map(|it| Finding { since_ms: admin.shared.clock.to_unix_ms(it.since_ms), ..it.clone() })
+                .collect(),
+        )
+    }
+
+    async fn survey(&mut self, admin: &Arc<Admin>, is_sample_due: bool) -> Survey {
+        let shared = &admin.shared;
+        let (half_queues, undeliverable_queues) = internal_queues(shared);
+        let mut stats = own_queue_stats(shared, &half_queues, false).await;
+        let is_notable =
+            |queue: &&QueueStats| queue.messages() > 0 || queue.features.is_some() || unrouted(queue) > 0;
+        let totals =
+            own_queue_totals(shared, |used| stats.extend(used.iter().filter(is_notable).cloned())).await;
+        let now_ms = shared.clock.now_ms();
+        let queues = self.queues(shared, stats, is_sample_due.then_some(now_ms));
+        let statistics = Control::new(Arc::clone(admin)).statistics();
+        let mut own_consumers = consumer_details(shared, |record| !record.arguments.inner().is_empty());
+        own_consumers.sort_unstable_by_key(|consumer| consumer.id);
+        Survey {
+            now_ms,
+            node: node_stats_with(admin, totals).await,
+            cluster: self.cluster.clone(),
+            certificates: Vec::new(),
+            consumers: statistics
+                .consumers_by_id(queues.iter().filter_map(mentioned_consumer).collect())
+                .await,
+            own_consumers,
+            queues,
+            unroutable: shared.statistics.unroutable(now_ms),
+            undeliverable: self.undeliverable(shared, &undeliverable_queues).await,
+            shovels: self.shovels(admin, is_sample_due),
+            habits: shared.statistics.habits(now_ms),
+        }
+    }
+
+    fn queues(
+        &mut self,
+        shared: &Shared,
+        mut all: Vec<QueueStats>,
+        sample_ms: Option<u64>,
+    ) -> Vec<SurveyedQueue> {
+        all.sort_unstable_by_key(|stats| stats.id);
+        let (topology, mut before) = (shared.topology(), std::mem::take(&mut self.backlogs));
+        let survey = |stats: QueueStats| {
+            let entry = Arc::clone(topology.queue_by_id(QueueId(stats.id))?);
+            let mut samples = Vec::new();
+            if stats.ready > 0 || unrouted(&stats) > 0 {
+                samples = before.remove(&entry.id).unwrap_or_default();
+                samples.extend(sample_ms.map(|at_ms| BacklogSample::of(&stats, at_ms)));
+                samples.drain(..samples.len().saturating_sub(SAMPLES));
+                self.backlogs.insert(entry.id, samples.clone());
+            }
+            Some(SurveyedQueue { entry, stats, samples })
+        };
+        all.into_iter().filter_map(survey).collect()
+    }
+
+    fn shovels(&mut self, admin: &Admin, is_sample_due: bool) -> Vec<(ShovelStatus, Option<u64>)> {
+        let mut before = std::mem::take(&mut self.forwarded);
+        let survey = |status: ShovelStatus| {
+            let name = (status.vhost.clone(), status.name.clone());
+            let mut samples = before.remove(&name).unwrap_or_default();
+            if is_sample_due {
+                samples = [samples[1], Some(status.forwarded)];
+            }
+            self.forwarded.insert(name, samples);
+            (status, samples[0])
+        };
+        admin.shovels.statuses().into_iter().map(survey).collect()
+    }
+
+    /// Counting reads the messages, so it is repeated only if they have changed, and stops after its first step.
+    async fn undeliverable(
+        &mut self,
+        shared: &Shared,
+        queues: &[Arc<QueueEntry>],
+    ) -> Vec<(Arc<QueueEntry>, UndeliverableGroup)> {
+        let (mut before, mut found) = (std::mem::take(&mut self.undeliverable), Vec::new());
+        for stats in own_queue_stats(shared, queues, false).await.into_iter().filter(|stats| stats.ready > 0)
+        {
+            let Some(entry) = queues.iter().find(|entry| entry.id.0 == stats.id) else { continue };
+            let counts = (stats.flow.entered(), stats.ready);
+            let groups = if let Some((_, groups)) =
+                before.remove(&entry.id).filter(|(known, _)| *known == counts)
+            {
+                groups
+            } else {
+                let queue = QueueAccess::new(shared, Arc::clone(entry));
+                let Ok((groups, _)) = undeliverable::count(shared, queue, &MessageFilter::default(), 0).await
+                else {
+                    continue;
+                };
+                groups
+            };
+            found.extend(groups.iter().map(|group| {
+                let oldest_ms = shared.clock.node_ms_of(group.oldest_ms);
+                (Arc::clone(entry), UndeliverableGroup { oldest_ms, ..group.clone() })
+            }));
+            self.undeliverable.insert(entry.id, (counts, groups));
+        }
+        found
+    }
+}
+
+/// Returns the queues with half messages, and those with undeliverable ones.
+fn internal_queues(shared: &Shared) -> (Vec<Arc<QueueEntry>>, Vec<Arc<QueueEntry>>) {
+    let (topology, mut half_queues, mut undeliverable) = (shared.topology(), Vec::new(), Vec::new());
+    for vhost in topology.vhosts() {
+        half_queues.extend(
+            topology.exchanges(&vhost).into_iter().filter_map(|exchange| exchange.half_queue.clone()),
+        );
+        let purposes = [VhostQueue::Undeliverable, VhostQueue::AtLeastOnce];
+        undeliverable.extend(
+            purposes.into_iter().filter_map(|purpose| topology.vhost_queue(&vhost, purpose).cloned()),
+        );
+    }
+    (half_queues, undeliverable)
+}
+
+fn mentioned_consumer(queue: &SurveyedQueue) -> Option<ConsumerId> {
+    let obstacles = queue.obstacles()?;
+    match &obstacles.last_reader {
+        Some(reader) => reader.consumer,
+        None => obstacles.slowest_consumer.map(|consumer| consumer.id),
+    }
+}

@@ -1,0 +1,372 @@
+//! Findings about queues that do not drain. A queue gets the finding for the cause, not also one for its backlog.
+
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
+
+use warren_core::broker::arguments::Overflow;
+use warren_core::broker::ids::QueueId;
+use warren_core::broker::queue::{LOOP_REQUEUES_MIN, MostRequeued, WaitReason};
+use warren_core::broker::readable::{count, duration};
+use warren_core::broker::topology::{QueueEntry, Topology};
+
+use super::FindingKind;
+use super::report::{Advice, Report, command, consumer_name, messages, queue};
+use super::survey::{BacklogSample, Survey, SurveyedQueue};
+use crate::base::statistics::ResourceStats;
+
+/// A consumer is stuck if it has held a message for this time, and pauses this many times longer than is usual.
+const HELD_MS_MIN: u64 = 30_000;
+const PAUSE_FACTOR: u64 = 10;
+/// Before the first settlement nothing is known about the length of a job. Several consumers that are all silent are
+/// probably all at work.
+const FIRST_JOB_MS_MAX: u64 = 45_000;
+const FIRST_JOBS_MS_MAX: u64 = 5 * 60_000;
+/// Others must have settled this number of messages. A consumer that keeps a task for later still gets its turns.
+const OVERTAKEN_MIN: u64 = 3;
+/// Retry delays and delivery limits up to `RETRIES_MAX` are deliberate.
+const RETRIES_MAX: u32 = 100;
+/// A loop has ended if the message was not returned for this time.
+const LOOP_MEMORY_MS: u64 = 60_000;
+/// A backlog grows if it has grown between all of these samples, by this number of messages, and if messages wait so long.
+pub(super) const SAMPLES: usize = 4;
+const GROWTH_MIN: u64 = 20;
+const WAIT_MS_MIN: u64 = 3000;
+/// The backlog of a queue with a rate limit is reported if it reaches a limit within this time.
+const PEAK_MS_MAX: u64 = 60 * 60_000;
+/// Estimated disk space for a message besides its body.
+const OVERHEAD_BYTES: u64 = 100;
+/// Frameworks and people use these words for queues in which failed messages wait for a human.
+const PARKING_WORDS: [&str; 17] = [
+    "dead",
+    "deadletter",
+    "dlq",
+    "dlx",
+    "error",
+    "fail",
+    "failed",
+    "failure",
+    "fault",
+    "faulted",
+    "park",
+    "parked",
+    "parking",
+    "parkinglot",
+    "poison",
+    "quarantine",
+    "skipped",
+];
+/// A shorter queue at its limit probably keeps only the latest values.
+const OVERRUN_LENGTH_MIN: u64 = 5;
+/// A forecast beyond this time says nothing.
+const FORECAST_MS_MAX: u64 = 30 * 24 * 3_600_000;
+
+pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report) {
+    let dead_letter_targets = LazyCell::new(|| dead_letter_targets(topology));
+    let shovel_sources = shovel_sources(topology);
+    for surveyed in &survey.queues {
+        let SurveyedQueue { entry, stats, .. } = surveyed;
+        // The backlog of a shovel's source is explained by the finding about the shovel.
+        let is_shoveled = shovel_sources.contains(&(&*entry.vhost, &*entry.name));
+        if entry.settings.is_stream() || entry.delay_queue_of.is_some() {
+            continue;
+        }
+        let is_stalled =
+            surveyed.features().and_then(|it| it.groups.as_ref()).is_some_and(|groups| groups.stalled);
+        let has_cause = is_stalled
+            || redelivery_loop(survey, surveyed, report).is_some()
+            || !is_shoveled && stuck_consumer(survey, surveyed, report).is_some();
+        let was_consumed = stats.counts.deliver + stats.counts.deliver_no_ack > 0;
+        let is_polled =
+            surveyed.samples.first().is_some_and(|first| first.gets < BacklogSample::of(stats, 0).gets);
+        let is_parking = || has_parking_word(&entry.name) || dead_letter_targets.contains(&entry.id);
+        match surveyed.obstacles().and_then(|it| it.waiting_for.as_ref()) {
+            _ if has_cause => {}
+            Some(WaitReason::NoConsumers { .. }) if is_shoveled => {}
+            Some(WaitReason::NoConsumers { is_dead_lettering: true }) if !was_consumed => {}
+            Some(WaitReason::NoConsumers { .. }) if !is_polled && (was_consumed || !is_parking()) => {
+                report.add(FindingKind::NoConsumers, queue(entry), "", || no_consumers(survey, surveyed));
+            }
+            _ => drop(growing_backlog(survey, surveyed, report)),
+        }
+    }
+}
+
+/// Whole words count, also in the plural and in camel case: `ordersDLQ` and `mail.errors`, but not `default`.
+pub(super) fn has_parking_word(name: &str) -> bool {
+    let is_same_word = |one: &u8, next: &u8| {
+        one.is_ascii_alphabetic() && next.is_ascii_lowercase()
+            || one.is_ascii_uppercase() && next.is_ascii_uppercase()
+    };
+    name.as_bytes().chunk_by(is_same_word).any(|word| {
+        let word = word.strip_suffix(b"s").unwrap_or(word);
+        PARKING_WORDS.iter().any(|known| known.as_bytes().eq_ignore_ascii_case(word))
+    })
+}
+
+/// Returns the vhosts and names of the queues that shovels consume from without a network.
+fn shovel_sources(topology: &Topology) -> BTreeSet<(&str, &str)> {
+    let mut sources = BTreeSet::new();
+    for source in topology.shovels().map(|shovel| &shovel.settings().source) {
+        let local = source.uris.iter().filter(|uri| uri.address().is_none());
+        sources.extend(local.filter_map(|uri| Some((uri.vhost(), source.queue.as_ref()?.as_str()))));
+    }
+    sources
+}
+
+/// Returns the queues for failed and unroutable messages. The target of a queue with a time to live is one for delayed work instead.
+fn dead_letter_targets(topology: &Topology) -> BTreeSet<QueueId> {
+    let sources = topology.named_queues().filter(|source| source.settings.message_ttl_ms.is_none());
+    let ways = sources.filter_map(|source| {
+        let (exchange, key) =
+            (&source.settings.dead_letter_exchange, &source.settings.dead_letter_routing_key);
+        Some((&*source.vhost, exchange.as_deref()?, key.as_deref()))
+    });
+    let ways = ways.collect::<BTreeSet<_>>().into_iter();
+    let targets = ways.filter_map(|(vhost, exchange, key)| topology.reachable_queues(vhost, exchange, key));
+    let mut targets: BTreeSet<_> = targets.flatten().map(|target| target.id).collect();
+    for vhost in topology.vhosts() {
+        let exchanges = topology.exchanges(&vhost);
+        let alternates: BTreeSet<_> =
+            exchanges.iter().filter_map(|exchange| exchange.alternate.as_deref()).collect();
+        let collecting =
+            alternates.into_iter().filter_map(|alternate| topology.reachable_queues(&vhost, alternate, None));
+        targets.extend(collecting.flatten().map(|target| target.id));
+    }
+    targets
+}
+
+fn stuck_consumer(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
+    let (SurveyedQueue { entry, stats, .. }, obstacles) = (surveyed, surveyed.obstacles()?);
+    let slowest = obstacles.slowest_consumer?;
+    let consumer = survey.consumers.get(&slowest.id)?;
+    let held_ms = consumer.oldest_unacked_age_ms.filter(|held_ms| *held_ms >= HELD_MS_MIN)?;
+    let first_job_ms = if stats.consumers.count == 1 { FIRST_JOB_MS_MAX } else { FIRST_JOBS_MS_MAX };
+    let pause_ms_max = slowest.usual_pause_ms.map_or(first_job_ms, |usual_ms| usual_ms * PAUSE_FACTOR);
+    let blocks_others = matches!(
+        obstacles.waiting_for,
+        Some(
+            WaitReason::Prefetch { .. }
+                | WaitReason::SlowClient { .. }
+                | WaitReason::MaxUnacked { .. }
+                | WaitReason::MessageGroups { .. }
+        )
+    );
+    if slowest.pause_ms < pause_ms_max || slowest.overtaken_by < OVERTAKEN_MIN && !blocks_others {
+        return None;
+    }
+    report.add(FindingKind::StuckConsumer, queue(entry), "", || {
+        let comparison = match (slowest.usual_pause_ms, slowest.overtaken_by) {
+            (None, _) => "It has not settled any message yet.".to_owned(),
+            (Some(usual_ms), 0) => format!("So far, consumers have needed at most {}.", duration(usual_ms)),
+            (Some(usual_ms), others) => format!(
+                "It has settled none for {}, in which the others have settled {}; they need at most {}.",
+                duration(slowest.pause_ms),
+                messages(others),
+                duration(usual_ms)
+            ),
+        };
+        Advice {
+            summary: format!("The client {} holds messages far too long.", consumer_name(consumer)),
+            evidence: format!(
+                "It has {}, the oldest for {}. {comparison} Ready in the queue: {}.",
+                count(consumer.unacked, "unacknowledged message"),
+                duration(held_ms),
+                messages(stats.ready)
+            ),
+            remedy: "Unless this is an unusually long job, restart the client or close its connection. Its messages are then delivered again."
+                .to_owned(),
+            command: command(None, &["close", "connection", &consumer.connection_name]),
+            since_ms: None,
+        }
+    });
+    Some(())
+}
+
+fn redelivery_loop(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
+    let (entry, settings) = (&surveyed.entry, &surveyed.entry.settings);
+    let MostRequeued { seq, count: requeues, at_ms } = surveyed.obstacles()?.most_requeued?;
+    let requeues_min = if settings.retry.schedule().is_some() { RETRIES_MAX } else { LOOP_REQUEUES_MIN };
+    let ends_soon = settings.delivery_limit.is_some_and(|limit| limit <= RETRIES_MAX.into());
+    if requeues < requeues_min || ends_soon || at_ms + LOOP_MEMORY_MS < survey.now_ms {
+        return None;
+    }
+    report.add(FindingKind::RedeliveryLoop, queue(entry), "", || {
+        let (parked, vhost) = (format!("{}.parked", entry.name), Some(&*entry.vhost));
+        let declare = command(vhost, &["declare", "queue", &parked, "--type", settings.queue_type.name()]);
+        let park = command(vhost, &["move", &entry.name, &parked, "--id", &seq.to_string()]);
+        Advice {
+            summary: "Consumers return the same message again and again.".to_owned(),
+            evidence: format!(
+                "The message with the ID {seq} was returned {}, last {} ago.",
+                count(requeues.into(), "time"),
+                duration(survey.now_ms.saturating_sub(at_ms))
+            ),
+            remedy: "Move the message aside. To end such loops by themselves, give the queue a delivery limit and a \
+                     dead-letter exchange."
+                .to_owned(),
+            command: declare.zip(park).map(|(declare, park)| format!("{declare} && {park}")),
+            since_ms: None,
+        }
+    });
+    Some(())
+}
+
+fn no_consumers(survey: &Survey, surveyed: &SurveyedQueue) -> Advice {
+    let SurveyedQueue { entry, stats, .. } = surveyed;
+    let age = stats
+        .head
+        .oldest_ms
+        .map(|at_ms| format!(", the oldest for {}", duration(survey.now_ms.saturating_sub(at_ms))));
+    let forecast = Growth::of(survey, surveyed).map(|growth| growth.forecast(entry, &survey.node.resources));
+    Advice {
+        summary: "Messages wait, and the queue has no consumer.".to_owned(),
+        evidence: format!(
+            "Waiting: {}{}.{}",
+            messages(stats.ready + stats.delayed),
+            age.unwrap_or_default(),
+            forecast.unwrap_or_default()
+        ),
+        remedy:
+            "Start the application that consumes this queue. If there is none any more, delete the queue."
+                .to_owned(),
+        command: command(Some(&entry.vhost), &["peek", &entry.name]),
+        since_ms: None,
+    }
+}
+
+fn growing_backlog(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
+    let SurveyedQueue { entry, stats, samples } = surveyed;
+    // A burst does not grow for long, and a queue at its limit cannot grow any more.
+    let is_full = |sample: &BacklogSample| {
+        let is_near =
+            |value: u64, limit: Option<u64>| limit.is_some_and(|limit| value + 1 >= limit - limit / 50);
+        is_near(sample.ready, entry.settings.max_length)
+            || is_near(sample.bytes, entry.settings.max_length_bytes)
+    };
+    let is_worse = |pair: &[BacklogSample]| {
+        pair[0].ready < pair[1].ready
+            || pair[0].expired < pair[1].expired
+            || is_full(&pair[1]) && pair[0].entered < pair[1].entered
+    };
+    let growth = Growth::of(survey, surveyed)?;
+    let waited_ms = survey.now_ms.saturating_sub(stats.head.oldest_ms?);
+    let is_large = growth.now.ready >= growth.first.ready + GROWTH_MIN && waited_ms >= WAIT_MS_MIN;
+    let expired = growth.now.expired.saturating_sub(growth.first.expired);
+    let is_overrun = stats.consumers.count > 0
+        && growth.now.ready >= OVERRUN_LENGTH_MIN
+        && (is_full(&growth.now) || expired >= GROWTH_MIN);
+    // A rate limit exists to let a backlog grow during a peak.
+    let reason = surveyed.obstacles().and_then(|it| it.waiting_for.as_ref());
+    let is_planned = matches!(reason, Some(WaitReason::Rate { .. } | WaitReason::TenantRate { .. }))
+        && growth
+            .times_left_ms(entry, &survey.node.resources)
+            .into_iter()
+            .flatten()
+            .all(|ms| ms > PEAK_MS_MAX);
+    if is_planned || samples.len() < SAMPLES || !samples.windows(2).all(is_worse) || !is_large && !is_overrun
+    {
+        return None;
+    }
+    report.add(FindingKind::GrowingBacklog, queue(entry), "", || {
+        let (entered, consumers) =
+            (growth.now.entered.saturating_sub(growth.first.entered), stats.consumers.count);
+        let left = entered.saturating_sub(growth.now.ready.saturating_sub(growth.first.ready));
+        let needed = (entered * u64::from(consumers)).div_ceil(left.max(1)).saturating_sub(consumers.into());
+        let remedy = match reason {
+            Some(WaitReason::Paused) => "The queue is paused. Resume it, or stop its publishers.".to_owned(),
+            Some(WaitReason::NoConsumers { .. }) => {
+                "Find out why these messages arrive, or add a consumer.".to_owned()
+            }
+            _ if entry.settings.single_active_consumer => {
+                "Only one consumer is active. Make it faster.".to_owned()
+            }
+            Some(WaitReason::Prefetch { .. }) | None if left > 0 && !is_overrun => {
+                format!(
+                    "At their present speed, {} would hold the backlog.",
+                    count(needed.max(1), "more consumer")
+                )
+            }
+            Some(WaitReason::Prefetch { .. }) | None => "Add consumers, or make them faster.".to_owned(),
+            Some(_) => {
+                "More consumers would not help. The command says what the queue is waiting for.".to_owned()
+            }
+        };
+        Advice {
+            summary: "Messages arrive faster than they are consumed.".to_owned(),
+            evidence: format!(
+                "In the last {}, {} arrived and {} left. Ready: {}, the oldest for {}.{}",
+                duration(growth.ms()),
+                messages(entered),
+                messages(left),
+                messages(stats.ready),
+                duration(waited_ms),
+                if expired > 0 {
+                    format!(" Expired and lost: {}.", messages(expired))
+                } else {
+                    growth.forecast(entry, &survey.node.resources)
+                }
+            ),
+            remedy,
+            command: command(Some(&entry.vhost), &["why", &entry.name]),
+            since_ms: Some(growth.first.at_ms),
+        }
+    });
+    Some(())
+}
+
+/// A backlog at its oldest sample and now.
+struct Growth {
+    first: BacklogSample,
+    now: BacklogSample,
+}
+
+impl Growth {
+    fn of(survey: &Survey, surveyed: &SurveyedQueue) -> Option<Self> {
+        let first = *surveyed.samples.first().filter(|first| first.at_ms < survey.now_ms)?;
+        Some(Self { first, now: BacklogSample::of(&surveyed.stats, survey.now_ms) })
+    }
+
+    fn ms(&self) -> u64 {
+        self.now.at_ms - self.first.at_ms
+    }
+
+    /// Returns the times until the backlog reaches its length limit, and until it fills the disk.
+    fn times_left_ms(&self, entry: &QueueEntry, resources: &ResourceStats) -> [Option<u64>; 2] {
+        let (now, settings) = (&self.now, &entry.settings);
+        let (more, more_bytes) =
+            (now.ready.saturating_sub(self.first.ready), now.bytes.saturating_sub(self.first.bytes));
+        let time_ms = |room: Option<u64>, growth: u64| match room? {
+            0 => Some(0),
+            room => {
+                u64::try_from((u128::from(room) * u128::from(self.ms())).checked_div(growth.into())?).ok()
+            }
+        };
+        let of_queue = [
+            time_ms(settings.max_length.map(|limit| limit.saturating_sub(now.ready)), more),
+            time_ms(settings.max_length_bytes.map(|limit| limit.saturating_sub(now.bytes)), more_bytes),
+        ];
+        let disk_bytes = resources.disk_free_bytes.saturating_sub(resources.disk_free_limit_bytes);
+        [of_queue.into_iter().flatten().min(), time_ms(Some(disk_bytes), more_bytes + more * OVERHEAD_BYTES)]
+            .map(|ms| ms.filter(|ms| *ms <= FORECAST_MS_MAX))
+    }
+
+    /// Says which limit the backlog reaches first, and when. The sentence begins with a space, or is empty.
+    fn forecast(&self, entry: &QueueEntry, resources: &ResourceStats) -> String {
+        let ([length_ms, disk_ms], settings) = (self.times_left_ms(entry, resources), &entry.settings);
+        let effect = match settings.overflow {
+            Overflow::DropHead if settings.dead_letter_exchange.is_some() => {
+                "dead-letters its oldest messages"
+            }
+            Overflow::DropHead => "drops its oldest messages",
+            Overflow::RejectPublish | Overflow::RejectPublishDlx => "refuses new messages",
+        };
+        match (length_ms.filter(|ms| disk_ms.is_none_or(|disk_ms| *ms <= disk_ms)), disk_ms) {
+            (Some(0), _) => format!(" The queue is at its length limit, and {effect}."),
+            (Some(ms), _) => {
+                format!(" In about {} the queue reaches its length limit, and {effect}.", duration(ms))
+            }
+            (None, Some(ms)) => format!(" At this rate the disk is full in about {}.", duration(ms)),
+            (None, None) => String::new(),
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Collects findings, without those that operators have asked to ignore.
+
+use std::collections::BTreeMap;
+
+use warren_core::broker::policy::Pattern;
+use warren_core::broker::readable;
+use warren_core::broker::spelling::nearest_setting;
+use warren_core::broker::topology::{QueueEntry, Topology};
+
+use super::{Finding, FindingKind, FindingObject, ObjectType};
+use crate::base::statistics::ConsumerDetails;
+
+/// The global parameter that maps kinds of findings to patterns for the names of objects.
+const IGNORED: &str = "ignored-findings";
+/// Maximum number of findings of one kind in one vhost. One policy can affect 100,000 queues.
+const FINDINGS_PER_KIND_MAX: usize = 100;
+
+/// The type, vhost and name of an object.
+pub(super) type Object<'a> = (ObjectType, Option<&'a str>, &'a str);
+
+pub(super) fn queue(entry: &QueueEntry) -> Object<'_> {
+    (ObjectType::Queue, Some(&entry.vhost), &entry.name)
+}
+
+/// The texts of a finding.
+#[derive(Default)]
+pub(super) struct Advice {
+    pub(super) summary: String,
+    pub(super) evidence: String,
+    pub(super) remedy: String,
+    pub(super) command: Option<String>,
+    /// Set if the evidence shows when the problem began. Otherwise it began when it was first found.
+    pub(super) since_ms: Option<u64>,
+}
+
+pub(super) struct Report {
+    now_ms: u64,
+    ignored: BTreeMap<FindingKind, Pattern>,
+    counts: BTreeMap<(FindingKind, Option<String>), usize>,
+    findings: Vec<Finding>,
+}
+
+impl Report {
+    pub(super) fn new(topology: &Topology, now_ms: u64) -> Self {
+        let mut report =
+            Self { now_ms, ignored: BTreeMap::new(), counts: BTreeMap::new(), findings: Vec::new() };
+        match topology.parameter(IGNORED).map(parse_ignored).transpose() {
+            Ok(ignored) => report.ignored = ignored.unwrap_or_default(),
+            Err(evidence) => {
+                report.add(
+                    FindingKind::IneffectiveSetting,
+                    (ObjectType::Parameter, None, IGNORED),
+                    "",
+                    || Advice {
+                        summary: format!("The global parameter '{IGNORED}' has no effect."),
+                        evidence,
+                        remedy: r#"Set it to an object such as {"no_consumers": "^audit$"}, or delete it."#
+                            .to_owned(),
+                        command: command(None, &["delete", "global-parameter", IGNORED]),
+                        since_ms: None,
+                    },
+                );
+            }
+        }
+        report
+    }
+
+    pub(super) fn add(
+        &mut self,
+        kind: FindingKind,
+        object: Object<'_>,
+        topic: &str,
+        advice: impl FnOnce() -> Advice,
+    ) {
+        let (object_type, vhost, name) = (object.0, object.1.map(str::to_owned), object.2);
+        let count = self.counts.entry((kind, vhost.clone())).or_default();
+        if *count >= FINDINGS_PER_KIND_MAX || self.ignored.get(&kind).is_some_and(|names| names.matches(name))
+        {
+            return;
+        }
+        *count += 1;
+        let Advice { summary, evidence, remedy, command, since_ms } = advice();
+        let (object, topic) = (FindingObject { object_type, vhost, name: name.to_owned() }, topic.to_owned());
+        let since_ms = since_ms.unwrap_or(self.now_ms);
+        self.findings.push(Finding { kind, object, topic, since_ms, summary, evidence, remedy, command });
+    }
+
+    pub(super) fn into_findings(mut self) -> Vec<Finding> {
+        self.findings.sort_by(|one, other| one.key().cmp(&other.key()));
+        self.findings.dedup_by(|one, other| one.key() == other.key());
+        self.findings
+    }
+}
+
+fn parse_ignored(json: &str) -> Result<BTreeMap<FindingKind, Pattern>, String> {
+    let patterns: BTreeMap<String, String> =
+        serde_json::from_str(json).map_err(|_| "It is not an object with strings.".to_owned())?;
+    let parse = |(name, pattern): (String, String)| {
+        let Some(kind) = FindingKind::ALL.iter().find(|kind| kind.name() == name) else {
+            let nearest = nearest_setting(&name, FindingKind::ALL.iter().map(|kind| kind.name()));
+            let hint = nearest.map(|kind| format!(" Did you mean '{kind}'?")).unwrap_or_default();
+            return Err(format!("'{name}' is not a kind of finding.{hint}"));
+        };
+        Ok((
+            *kind,
+            Pattern::new(pattern)
+                .map_err(|reason| format!("The pattern for '{name}' is invalid: {reason}"))?,
+        ))
+    };
+    patterns.into_iter().map(parse).collect()
+}
+
+/// Returns a command line for a shell. Names come from clients, so every word is quoted where necessary.
+pub(super) fn command(vhost: Option<&str>, words: &[&str]) -> Option<String> {
+    let vhost = vhost.filter(|vhost| *vhost != "/").into_iter().flat_map(|vhost| ["--vhost", vhost]);
+    let words = std::iter::once("warren").chain(words.iter().copied()).chain(vhost);
+    // Quotes do not protect a terminal from control characters.
+    shlex::try_join(words).ok().filter(|line| !line.contains(char::is_control))
+}
+
+pub(super) fn messages(count: u64) -> String {
+    readable::count(count, "message")
+}
+
+/// Names a consumer by its client's name, if it has one, and by its tag and address.
+pub(super) fn consumer_name(consumer: &ConsumerDetails) -> String {
+    let ConsumerDetails { tag, peer, .. } = consumer;
+    match &consumer.client_name {
+        Some(name) => format!("'{name}' (consumer '{tag}' at {peer})"),
+        None => format!("consumer '{tag}' at {peer}"),
+    }
+}

@@ -1,0 +1,261 @@
+//! Findings about messages that reach no queue, and about settings that would let that happen.
+
+use std::sync::Arc;
+
+use warren_core::broker::exchange::ExchangeKind;
+use warren_core::broker::maps::Map;
+use warren_core::broker::readable::duration;
+use warren_core::broker::spelling::typing_errors;
+use warren_core::broker::topology::{BindingEntry, Destination, QueueEntry, RouteQuery, Topology};
+use warren_core::broker::undeliverable::SourceKind;
+
+use super::report::{Advice, Report, command, messages, queue};
+use super::survey::{Survey, SurveyedQueue, unrouted};
+use super::{FindingKind, ObjectType};
+use crate::admin::message_jobs::undeliverable::UndeliverableGroup;
+use crate::base::statistics::episodes::Episode;
+
+/// The way of a message that depends on its headers cannot be tried again, so only recent ones count.
+const HEADERS_MEMORY_MS: u64 = 30_000;
+/// Fewer unroutable messages at a topic exchange count only if a binding nearly matches.
+const UNSUBSCRIBED_MIN: u64 = 3;
+/// A name with this number of hexadecimal digits in a row, apart from hyphens, was generated.
+const GENERATED_DIGITS_MIN: usize = 16;
+
+pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report) {
+    for ((vhost, exchange), keys, episode) in &survey.unroutable {
+        let routes = keys.iter().filter_map(|key| Unroutable::of(topology, vhost, exchange, key));
+        let routes =
+            routes.filter(|it| !it.needs_headers || survey.now_ms <= episode.last_ms + HEADERS_MEMORY_MS);
+        // An exchange with bindings may get a rare event that no service has subscribed to.
+        let is_bound = topology
+            .exchange(vhost, exchange)
+            .is_some_and(|it| it.bindings_from() > 0 && it.kind == ExchangeKind::Topic);
+        let routes =
+            routes.filter(|it| it.nearest.is_some() || !is_bound || episode.count >= UNSUBSCRIBED_MIN);
+        if let Some(route) = routes.min_by_key(|route| route.nearest.is_none()) {
+            let object = (ObjectType::Exchange, Some(&**vhost), &**exchange);
+            report.add(FindingKind::Unroutable, object, "", || route.advice(episode, survey.now_ms));
+        }
+    }
+    undeliverable(survey, report);
+    dead_ends(topology, report);
+    dropped_dead_letters(survey, topology, report);
+}
+
+/// A routing key that still reaches no queue.
+struct Unroutable<'a> {
+    vhost: &'a str,
+    exchange: &'a str,
+    key: &'a str,
+    needs_headers: bool,
+    nearest: Option<BindingEntry>,
+    note: Option<String>,
+}
+
+impl<'a> Unroutable<'a> {
+    /// Returns `None` if the key has a way by now, or if its messages are meant for optional listeners.
+    fn of(topology: &Topology, vhost: &'a str, exchange: &'a str, key: &'a str) -> Option<Self> {
+        let entry = topology.exchange(vhost, exchange);
+        let needs_headers = entry.is_some_and(|entry| entry.kind == ExchangeKind::Headers);
+        let path =
+            topology.explain_route(&RouteQuery { vhost, exchange, keys: &[key], ..RouteQuery::default() })?;
+        if !path.queues.is_empty() && !needs_headers {
+            return None;
+        }
+        let nearest = path.steps.iter().find_map(|step| step.nearest.clone());
+        let is_broadcast = match entry {
+            // A reply for a client that has gone.
+            None => is_generated(key),
+            // Celery's events and remote control.
+            Some(_) if exchange == "celeryev" || exchange.ends_with(".pidbox") => true,
+            Some(entry) if entry.bindings_from() == 0 => !entry.durable && entry.kind == ExchangeKind::Fanout,
+            Some(_) => {
+                let queues = topology.reachable_queues(vhost, exchange, None).unwrap_or_default();
+                let are_temporary = queues.iter().all(|queue| queue.exclusive.is_some() || queue.auto_delete);
+                nearest.is_none() && (is_generated(key) || !queues.is_empty() && are_temporary)
+            }
+        };
+        let note = path.steps.into_iter().rev().find_map(|step| step.note);
+        (!is_broadcast).then_some(Self { vhost, exchange, key, needs_headers, nearest, note })
+    }
+
+    fn advice(self, episode: &Episode, now_ms: u64) -> Advice {
+        let Self { vhost, exchange, key, .. } = self;
+        let mut evidence = format!(
+            "No queue was found for {}, last {} ago.",
+            messages(episode.count),
+            duration(now_ms.saturating_sub(episode.last_ms))
+        );
+        let mut command = command(Some(vhost), &["route", exchange, key]);
+        let remedy = match &self.nearest {
+            Some(near) if exchange.is_empty() => {
+                evidence = format!("{evidence} There is a queue '{}'.", near.routing_key);
+                "Correct the routing key of the publisher, or declare the queue."
+            }
+            Some(near) => {
+                let (name, kind) = (near.destination.name(), destination_type(&near.destination));
+                evidence = format!(
+                    "{evidence} The binding '{}' to {kind} '{name}' nearly matches.",
+                    near.routing_key
+                );
+                let bind =
+                    ["declare", "binding", &near.source, name, "--key", key, "--destination-type", kind];
+                command = super::report::command(Some(vhost), &bind[..if kind == "queue" { 6 } else { 8 }]);
+                "Correct the binding, or the routing key of the publisher. The command binds this key as well."
+            }
+            None if exchange.is_empty() => "Declare the queue, or correct the routing key of the publisher.",
+            None if self.needs_headers => {
+                "Compare the headers of the messages with the arguments of the bindings."
+            }
+            None => {
+                "Bind a queue with this key. An alternate exchange can collect all messages that match no binding."
+            }
+        };
+        Advice {
+            summary: format!("Messages with the routing key '{key}' reach no queue."),
+            evidence: self.note.into_iter().fold(evidence, |evidence, note| format!("{evidence} {note}")),
+            remedy: remedy.to_owned(),
+            command,
+            since_ms: Some(episode.since_ms),
+        }
+    }
+}
+
+fn destination_type(destination: &Destination) -> &'static str {
+    if matches!(destination, Destination::Queue(_)) { "queue" } else { "exchange" }
+}
+
+fn is_generated(name: &str) -> bool {
+    let mut runs = name.split(|it: char| !it.is_ascii_hexdigit() && it != '-');
+    name.starts_with("amq.")
+        || name.starts_with("spring.gen-")
+        || runs.any(|run| run.len() >= GENERATED_DIGITS_MIN)
+}
+
+fn undeliverable(survey: &Survey, report: &mut Report) {
+    for (entry, group) in &survey.undeliverable {
+        let object_type =
+            if group.source_kind == SourceKind::Queue { ObjectType::Queue } else { ObjectType::Exchange };
+        let (object, reason) = ((object_type, Some(&*entry.vhost), &*group.source), group.reason.name());
+        report.add(FindingKind::Undeliverable, object, reason, || {
+            let (cause, repair) = group.reason.remedy().split_once(": ").unwrap_or_default();
+            let way = match &group.queue {
+                Some(queue) => format!("queue '{queue}'"),
+                None => format!("exchange '{}' with the key '{}'", group.exchange, group.routing_key),
+            };
+            Advice {
+                summary: "Messages that left here could not be placed, and are kept aside.".to_owned(),
+                evidence: format!(
+                    "Kept: {}{}, because {cause}. The last one was meant for {way}.",
+                    if group.is_complete { "" } else { "at least " },
+                    messages(group.count)
+                ),
+                remedy: format!("First {repair}. Then retry the messages, or move or delete them."),
+                command: command(
+                    Some(&entry.vhost),
+                    &["undeliverable", "retry", "--source", object.2, "--reason", reason],
+                ),
+                since_ms: Some(group.oldest_ms),
+            }
+        });
+    }
+}
+
+fn dead_ends(topology: &Topology, report: &mut Report) {
+    let mut known = Map::default();
+    let mut is_dead_end = |vhost, exchange, key| {
+        let find = || topology.reachable_queues(vhost, exchange, key).is_some_and(|queues| queues.is_empty());
+        *known.entry((vhost, exchange, key)).or_insert_with(find)
+    };
+    let mut sources: Vec<_> =
+        topology.named_queues().filter(|it| it.settings.dead_letter_exchange.is_some()).collect();
+    sources.sort_unstable_by_key(|source| source.id);
+    for source in sources {
+        let exchange = source.settings.dead_letter_exchange.as_deref().unwrap_or_default();
+        let key = source.settings.dead_letter_routing_key.as_deref();
+        if is_dead_end(&*source.vhost, exchange, key) {
+            report.add(FindingKind::DeadEnd, queue(source), "", || Advice {
+                summary: format!("The dead-letter exchange '{exchange}' leads nowhere."),
+                ..dead_end(topology, &source.vhost, exchange, key)
+            });
+        }
+    }
+    for vhost in topology.vhosts() {
+        for source in topology.exchanges(&vhost) {
+            let Some(alternate) = source.alternate.as_deref() else { continue };
+            // A policy for all exchanges also gives the alternate exchange itself as its own one.
+            if *source.name != *alternate
+                && topology.reachable_queues(&vhost, alternate, None).is_some_and(|queues| queues.is_empty())
+            {
+                report.add(
+                    FindingKind::DeadEnd,
+                    (ObjectType::Exchange, Some(&vhost), &source.name),
+                    "",
+                    || Advice {
+                        summary: format!("The alternate exchange '{alternate}' leads nowhere."),
+                        ..dead_end(topology, &vhost, alternate, None)
+                    },
+                );
+            }
+        }
+    }
+}
+
+/// Reports dead letters whose own routing keys match no binding. Persistent ones are kept as undeliverable, and reported so.
+fn dropped_dead_letters(survey: &Survey, topology: &Topology, report: &mut Report) {
+    for SurveyedQueue { entry, stats, samples } in &survey.queues {
+        let dropped = samples.first().map_or(0, |first| unrouted(stats).saturating_sub(first.unrouted));
+        let Some(exchange) = entry.settings.dead_letter_exchange.as_deref().filter(|_| dropped > 0) else {
+            continue;
+        };
+        let are_kept = |(of, group): &(Arc<QueueEntry>, UndeliverableGroup)| {
+            of.vhost == entry.vhost && *group.source == *entry.name
+        };
+        let has_bindings =
+            topology.reachable_queues(&entry.vhost, exchange, None).is_some_and(|queues| !queues.is_empty());
+        if entry.settings.dead_letter_routing_key.is_none()
+            && has_bindings
+            && !survey.undeliverable.iter().any(are_kept)
+        {
+            report.add(FindingKind::DeadEnd, queue(entry), "", || Advice {
+                summary: format!("Dead letters match no binding of the exchange '{exchange}'."),
+                evidence: format!(
+                    "Dropped lately: {}. They keep the routing keys of their publishers.",
+                    messages(dropped)
+                ),
+                remedy:
+                    "Bind a queue with these keys, or set dead-letter-routing-key to the key of a binding."
+                        .to_owned(),
+                command: command(Some(&entry.vhost), &["route", exchange, &entry.name]),
+                since_ms: None,
+            });
+        }
+    }
+}
+
+/// Returns all of the advice but its summary.
+fn dead_end(topology: &Topology, vhost: &str, exchange: &str, key: Option<&str>) -> Advice {
+    let route = ["route", exchange, key.unwrap_or_default()];
+    let (evidence, remedy, words) = match key {
+        Some(key) if exchange.is_empty() => {
+            (format!("There is no queue '{key}'."), "Declare this queue.", ["declare", "queue", key].to_vec())
+        }
+        _ if topology.exchange(vhost, exchange).is_none() => {
+            let all = topology.exchanges(vhost);
+            let near = all.iter().filter_map(|it| Some((typing_errors(&it.name, exchange)?, &it.name))).min();
+            let hint = near.map(|(_, name)| format!(" Did you mean '{name}'?")).unwrap_or_default();
+            let remedy = "Correct the name, or declare the exchange and bind a queue to it.";
+            (
+                format!("The exchange does not exist.{hint}"),
+                remedy,
+                ["declare", "exchange", exchange, "fanout"].to_vec(),
+            )
+        }
+        Some(key) => {
+            (format!("No queue matches the key '{key}'."), "Bind a queue with this key.", route.to_vec())
+        }
+        None => ("No queue is bound to it.".to_owned(), "Bind a queue to the exchange.", route.to_vec()),
+    };
+    Advice { evidence, remedy: remedy.to_owned(), command: command(Some(vhost), &words), ..Advice::default() }
+}

@@ -1,0 +1,81 @@
+//! The rules for incidents that are hard to stage. `amqp-tests/python/test_findings.py` stages the others.
+
+use warren_core::broker::ids::MailboxLayout;
+
+use super::*;
+use crate::base::statistics::StoppedPart;
+use crate::base::tls::ExpiringCertificate;
+use crate::cluster::manager::cluster_status::{ClusterStatus, GroupMember, GroupOverview, NodeStatus};
+
+fn found(survey: &Survey) -> Vec<(FindingKind, String)> {
+    let findings = diagnose(survey, &Topology::new(MailboxLayout::single_node(1)));
+    findings.into_iter().map(|finding| (finding.kind, finding.object.name)).collect()
+}
+
+#[test]
+fn a_node_reports_its_own_troubles_in_the_order_of_their_severity() {
+    let mut survey = Survey::default();
+    assert_eq!(found(&survey), []);
+    (survey.node.resources.disk_alarm, survey.node.storage.damaged_places) = (true, 1);
+    survey.node.stopped.push(StoppedPart::default());
+    let [subject, file, expires_on] = [const { String::new() }; 3];
+    survey.certificates.push(ExpiringCertificate { subject, file, expires_on, seconds_left: -5 });
+    let kinds: Vec<_> = found(&survey).into_iter().map(|(kind, _)| kind.name()).collect();
+    assert_eq!(kinds, ["resource_alarm", "damaged_storage", "stopped_part", "expiring_certificate"]);
+}
+
+#[test]
+fn a_slow_or_missing_replica_gives_one_finding() {
+    let after = |change: fn(&mut ClusterStatus)| {
+        let node =
+            |node| NodeStatus { node, name: format!("node{node}"), is_up: true, ..NodeStatus::default() };
+        let member = |node| GroupMember { node, is_voter: true, is_in_sync: true, ..GroupMember::default() };
+        let group = GroupOverview {
+            group: 1,
+            leader: 1,
+            members: (1..=3).map(member).collect(),
+            ..Default::default()
+        };
+        let mut status = ClusterStatus {
+            replicas: 3,
+            nodes: (1..=3).map(node).collect(),
+            groups: vec![group],
+            ..Default::default()
+        };
+        change(&mut status);
+        found(&Survey { cluster: Some(status), ..Survey::default() })
+    };
+    let only = |kind, name: &str| vec![(kind, name.to_owned())];
+    assert_eq!(after(|_| {}), []);
+    assert_eq!(after(|status| status.nodes[1].has_slow_disk = true), only(FindingKind::SlowReplica, "node2"));
+    assert_eq!(
+        after(|status| status.groups[0].members[2].is_in_sync = false),
+        only(FindingKind::SlowReplica, "node3")
+    );
+    assert_eq!(after(|status| status.nodes[2].is_up = false), only(FindingKind::NodeDown, "node3"));
+    assert_eq!(
+        after(|status| status.groups[0].members.truncate(2)),
+        only(FindingKind::MissingReplicas, "node1")
+    );
+}
+
+#[test]
+fn names_in_commands_cannot_escape_their_quotes() {
+    let line = report::command(Some("a b"), &["why", "x'; rm -rf $HOME"]).unwrap();
+    assert_eq!(shlex::split(&line).unwrap(), ["warren", "why", "x'; rm -rf $HOME", "--vhost", "a b"]);
+    assert_eq!(report::command(None, &["why", "\x1b[2J"]), None);
+}
+
+#[test]
+fn only_whole_words_mark_a_queue_for_failed_messages() {
+    assert!(
+        ["orders.dlq", "ordersDLQ", "mail_errors", "DeadLetters", "q.parked"]
+            .into_iter()
+            .all(queues::has_parking_word)
+    );
+    assert!(
+        !["default", "celery.default", "deadline-reminders", "spark"]
+            .into_iter()
+            .any(queues::has_parking_word)
+    );
+}

@@ -1,0 +1,30 @@
+//! Publishes the node's log lines to an exchange.
+
+use std::sync::Arc;
+
+use warren_core::broker::report_timer::ReportTimer;
+
+use crate::admin::logging::log_lines::{LogLines, without_republishing};
+use crate::base::shared::Shared;
+
+/// Publishes log lines until the node stops.
+pub(crate) async fn run(shared: Arc<Shared>, lines: LogLines) {
+    let mut warnings = ReportTimer::default();
+    loop {
+        tokio::select! {
+            biased;
+            () = shared.stopped() => return,
+            () = lines.filled() => {}
+        }
+        let dropped = lines.publish(&shared);
+        if dropped > 0 && warnings.is_due(shared.clock.steady_ms()) {
+            without_republishing(|| {
+                tracing::warn!(
+                    dropped,
+                    "dropped log lines for the exchange amq.rabbitmq.log, because its queues cannot keep up; \
+                     raise the level in logging.exchange to publish fewer"
+                );
+            });
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Runs message jobs, on the node that leads the queue.
+
+use warren_core::broker::ids::NodeId;
+use warren_core::broker::maps::Set;
+use warren_core::broker::queue::{Operation, OperationResult};
+use warren_core::broker::rights::Right;
+use warren_core::broker::topology::QueueEntry;
+
+use super::{ControlError, Messages};
+use crate::admin::message_jobs;
+use crate::admin::message_jobs::job_request::{
+    JobAction, JobRequest, JobResponse, JobSpec, JobStatus, QueueName,
+};
+use crate::admin::message_jobs::queue_access;
+
+impl Messages {
+    /// Starts a job on the messages of a queue.
+    ///
+    /// # Errors
+    /// Fails if the queue or the destination does not exist, the filter is invalid, or too many jobs are
+    /// running.
+    pub async fn start_job(&self, mut spec: JobSpec) -> Result<JobStatus, ControlError> {
+        self.check_job(&spec)?;
+        self.restrict(&spec.name, &mut spec.filter);
+        let entry = match self.source_of_messages(&spec.name) {
+            Err(_) if spec.name.source.is_undeliverable() => {
+                return message_jobs::finish_empty_job(&self.admin, spec).map_err(job_error);
+            }
+            entry => entry?,
+        };
+        if !matches!(spec.action, JobAction::Copy(_)) {
+            entry.check_not_stream(spec.action.name())?;
+        }
+        match self.send_to_leader(&entry, JobRequest::Begin(spec)).await? {
+            JobResponse::Job(job) => Ok(*job),
+            other => Err(job_error(other)),
+        }
+    }
+
+    /// Executes an operation on the features of a queue or exchange, if the user has this right for it.
+    ///
+    /// # Errors
+    /// Fails if the queue does not exist or has no leader.
+    pub async fn operate(
+        &self,
+        name: QueueName,
+        right: Option<Right>,
+        operation: Operation,
+    ) -> Result<OperationResult, ControlError> {
+        right.map_or(Ok(()), |right| self.check_source(&name, right))?;
+        let entry = name.find(&self.shared.topology()).map_err(ControlError::NotFound)?;
+        match self.send_to_leader(&entry, JobRequest::Operate(name, operation)).await? {
+            JobResponse::Operated(result) => Ok(result),
+            other => Err(job_error(other)),
+        }
+    }
+
+    /// Returns recent jobs of all reachable nodes, newest first.
+    pub async fn jobs(&self) -> Vec<JobStatus> {
+        let mut jobs = Vec::new();
+        for node in self.nodes() {
+            if let Ok(JobResponse::Jobs(node_jobs)) = self.send_to_node(node, JobRequest::Jobs).await {
+                jobs.extend(node_jobs);
+            }
+        }
+        jobs.sort_by(|one, other| (other.started_ms, &other.id).cmp(&(one.started_ms, &one.id)));
+        // During a handover, two nodes have the job.
+        let mut ids = Set::default();
+        jobs.retain(|job| ids.insert(job.id.clone()));
+        jobs
+    }
+
+    /// Returns a job by its ID.
+    ///
+    /// # Errors
+    /// Fails if the job does not exist, or its node does not respond.
+    pub async fn job(&self, id: &str) -> Result<JobStatus, ControlError> {
+        Ok(self.find_job(id).await?.1)
+    }
+
+    /// Cancels a job. Messages it has already processed stay that way.
+    ///
+    /// # Errors
+    /// Fails if the job does not exist, or its node does not respond.
+    pub async fn cancel_job(&self, id: &str) -> Result<JobStatus, ControlError> {
+        match self.send_to_node(self.find_job(id).await?.0, JobRequest::Cancel(id.to_owned())).await? {
+            JobResponse::Job(job) => Ok(*job),
+            other => Err(job_error(other)),
+        }
+    }
+
+    /// Sends a request to the node that leads the queue.
+    pub(super) async fn send_to_leader(
+        &self,
+        entry: &QueueEntry,
+        request: JobRequest,
+    ) -> Result<JobResponse, ControlError> {
+        let node = queue_access::find_leader(&self.admin, entry).await.map_err(ControlError::Invalid)?;
+        self.send_to_node(node, request).await
+    }
+
+    async fn send_to_node(&self, node: NodeId, request: JobRequest) -> Result<JobResponse, ControlError> {
+        if node == self.shared.own_node() {
+            return Ok(message_jobs::handle_request(&self.admin, request).await);
+        }
+        message_jobs::handover::ask_node(&self.admin, node, request).await
+    }
+
+    fn nodes(&self) -> Vec<NodeId> {
+        let own = self.shared.own_node();
+        let members = self.shared.cluster.as_ref().map(|cluster| cluster.members());
+        let mut nodes: Vec<_> = members.iter().flat_map(|members| members.nodes.keys().copied()).collect();
+        if !nodes.contains(&own) {
+            nodes.push(own);
+        }
+        nodes
+    }
+
+    /// Returns a job and its node. That is usually the node whose ID begins that of the job.
+    async fn find_job(&self, id: &str) -> Result<(NodeId, JobStatus), ControlError> {
+        let first = id.split('-').next().and_then(|node| node.parse::<NodeId>().ok());
+        let (mut nodes, mut error) = (self.nodes(), no_job(id));
+        nodes.sort_by_key(|node| Some(*node) != first);
+        // Twice, because a job may be handed over to a node that has just been asked.
+        for node in nodes.iter().chain(&nodes).copied() {
+            match self.send_to_node(node, JobRequest::Jobs).await {
+                Ok(JobResponse::Jobs(jobs)) => {
+                    if let Some(job) = jobs.into_iter().find(|job| job.id == id) {
+                        return Ok((node, job));
+                    }
+                }
+                Ok(other) => error = job_error(other),
+                Err(other) => error = other,
+            }
+        }
+        Err(error)
+    }
+}
+
+fn no_job(id: &str) -> ControlError {
+    ControlError::NotFound(format!("no job '{id}'"))
+}
+
+pub(super) fn job_error(answer: JobResponse) -> ControlError {
+    match answer {
+        JobResponse::NotFound(text) => ControlError::NotFound(text),
+        JobResponse::Rejected(text) => ControlError::Invalid(text),
+        _ => ControlError::Invalid("a node sent an unexpected response".to_owned()),
+    }
+}

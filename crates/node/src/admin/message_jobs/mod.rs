@@ -1,0 +1,291 @@
+//! Runs requests for messages in queues of this node. Searches run while the client waits, jobs run in their
+//! own tasks.
+//!
+//! - `handle`: the interface for the HTTP API; checks permissions and sends requests to the queue's node
+//! - `queue_access`: access to a queue, or the node that leads it
+//! - `pages`: reads messages page by page, including those in the cold store
+//! - `operations`: requests for the features of a queue
+//! - `job`: runs a job; `handover`: passes it to the next leader of its queue
+//! - `transfers`: prepares messages for their destination
+//! - `undeliverable`: selects and counts undeliverable messages; `retry`: sends them the way that has failed;
+//!   `at_least_once`: does so automatically for dead letters
+//! - `backup`: reads all messages for a backup, and restores them
+
+pub(crate) mod at_least_once;
+pub(crate) mod backup;
+pub(crate) mod filter;
+pub(crate) mod found_message;
+pub(crate) mod handle;
+mod handover;
+mod job;
+pub(crate) mod job_request;
+pub(crate) mod jobs;
+mod operations;
+mod pages;
+pub(crate) mod queue_access;
+mod retry;
+#[cfg(test)]
+mod tests;
+mod transfers;
+pub(crate) mod undeliverable;
+
+use std::sync::Arc;
+
+use warren_core::broker::batch::{self, Role};
+use warren_core::broker::queue::{BrowseRequest, MessageState};
+use warren_machine::task;
+
+use crate::admin::Admin;
+use crate::admin::message_jobs::found_message::FoundMessage;
+use crate::admin::message_jobs::job_request::{
+    JobPosition, JobRequest, JobResponse, JobSpec, JobState, JobStatus, MessageSearch, QueueName,
+    SearchResult,
+};
+use crate::admin::message_jobs::jobs::MessageJob;
+use crate::base::clock::Clock;
+use crate::base::shared::Shared;
+use pages::{FIRST_PAGE, MessagePages};
+use queue_access::{QueueAccess, find_leader};
+
+/// Time after which long work lets other tasks run.
+const YIELD_INTERVAL_US: u64 = 1000;
+/// Reading the clock for each small message would take a quarter of the time of a search.
+const BYTES_PER_CLOCK_READ: usize = 4096;
+
+/// Handles a request if this node leads the queue.
+pub(crate) async fn handle_request(admin: &Arc<Admin>, request: JobRequest) -> JobResponse {
+    try_request(admin, request).await.unwrap_or_else(|error| error)
+}
+
+async fn try_request(admin: &Arc<Admin>, request: JobRequest) -> Result<JobResponse, JobResponse> {
+    let shared = &admin.shared;
+    let jobs = &admin.message_jobs;
+    match request {
+        JobRequest::Search(name, search) => {
+            let found = search_messages(shared, own_queue(admin, &name).await?, search).await;
+            found.map(JobResponse::Findings).map_err(JobResponse::Rejected)
+        }
+        JobRequest::Operate(name, operation) => {
+            let result = operations::run(&admin.shared, own_queue(admin, &name).await?, operation).await;
+            result.map(JobResponse::Operated).map_err(JobResponse::Rejected)
+        }
+        JobRequest::Begin(spec) => start_job(admin, own_queue(admin, &spec.name).await?, spec),
+        JobRequest::Continue(status, position) => {
+            continue_job(admin, own_queue(admin, &status.spec.name).await?, *status, position)
+        }
+        JobRequest::Groups(name, filter, from) => {
+            let counted = undeliverable::count(shared, own_queue(admin, &name).await?, &filter, from).await;
+            let (groups, next) = counted.map_err(|error| JobResponse::Rejected(error.into()))?;
+            Ok(JobResponse::Groups(groups, next))
+        }
+        JobRequest::Read(name, request) => {
+            let page = backup::read::read(shared, own_queue(admin, &name).await?, request).await;
+            page.map(JobResponse::Records).map_err(JobResponse::Rejected)
+        }
+        JobRequest::Jobs => {
+            Ok(JobResponse::Jobs(jobs.list().iter().map(|job| status(shared, job)).collect()))
+        }
+        JobRequest::Cancel(id) => {
+            let job = jobs.get(&id).ok_or_else(|| JobResponse::NotFound(format!("no job '{id}'")))?;
+            job.cancel();
+            Ok(JobResponse::Job(Box::new(status(shared, &job))))
+        }
+    }
+}
+
+/// Returns access to a queue that this node leads.
+async fn own_queue(admin: &Arc<Admin>, name: &QueueName) -> Result<QueueAccess, JobResponse> {
+    let shared = &admin.shared;
+    let entry = name.find(&shared.topology()).map_err(JobResponse::NotFound)?;
+    let leader = find_leader(admin, &entry).await.map_err(JobResponse::Rejected)?;
+    if leader != shared.own_node() {
+        let node = shared.node_name(leader);
+        let text =
+            format!("queue '{}' is led by node '{node}' now: send the request to that node", name.queue);
+        return Err(JobResponse::Rejected(text));
+    }
+    Ok(QueueAccess::new(shared, entry))
+}
+
+fn prepare_filter(filter: &mut filter::MessageFilter, queue: &QueueAccess) -> Result<(), String> {
+    if filter.is_for_undeliverable() && !undeliverable::is_queue_for_them(&queue.entry) {
+        return Err("only undeliverable messages have a source and a reason".to_owned());
+    }
+    filter.tenant_key = queue.entry.settings.features().tenants.as_ref().map(|tenants| tenants.key.clone());
+    filter.prepare()
+}
+
+/// Lets other tasks run during long work. Also ends work whose requester has left.
+struct Yielding<'a> {
+    clock: &'a Clock,
+    yielded_at_us: u64,
+    /// Last reading of the clock, and the size of the messages since then.
+    now_us: u64,
+    bytes: usize,
+}
+
+impl<'a> Yielding<'a> {
+    fn new(clock: &'a Clock) -> Self {
+        let now_us = clock.now_us();
+        Self { clock, yielded_at_us: now_us, now_us, bytes: 0 }
+    }
+
+    /// `bytes` is the size of the next message.
+    async fn yield_if_due(&mut self, bytes: usize) {
+        if self.bytes >= BYTES_PER_CLOCK_READ {
+            (self.now_us, self.bytes) = (self.clock.now_us(), 0);
+            if self.now_us >= self.yielded_at_us + YIELD_INTERVAL_US {
+                tokio::task::yield_now().await;
+                self.yielded_at_us = self.clock.now_us();
+            }
+        }
+        self.bytes += bytes;
+    }
+}
+
+/// Searches until the limit is reached or the time is over.
+async fn search_messages(
+    shared: &Arc<Shared>,
+    queue: QueueAccess,
+    mut search: MessageSearch,
+) -> Result<SearchResult, String> {
+    prepare_filter(&mut search.filter, &queue)?;
+    let is_exchange = queue.entry.delay_queue_of.is_some();
+    let until_ms = shared.clock.now_ms() + search.timeout_ms;
+    let mut yielding = Yielding::new(&shared.clock);
+    let request = BrowseRequest { from: search.from, skip: search.offset, ..FIRST_PAGE };
+    let mut pages = MessagePages::new(queue, request);
+    pages.narrow(&search.filter, shared).await?;
+    let (mut result, mut bytes) = (SearchResult::default(), 0);
+    while let Some(page) = pages.next(search.filter.ids.as_deref()).await? {
+        // Pages of undeliverable messages are empty if all belong to other sources.
+        if page.is_empty() && pages.position() < u64::MAX && shared.clock.now_ms() >= until_ms {
+            return Ok(SearchResult { next: Some(pages.position()), timed_out: true, ..result });
+        }
+        for found in page {
+            result.next = Some(found.seq);
+            if result.messages.len() >= search.limit || bytes >= search.result_bytes_max {
+                return Ok(result);
+            }
+            yielding.yield_if_due(found.record.len()).await;
+            // At least one message is checked, so that repeated searches reach the end.
+            if result.scanned > 0 && yielding.now_us / 1000 >= until_ms {
+                result.timed_out = true;
+                return Ok(result);
+            }
+            result.scanned += 1;
+            let Some(message) = read_message(shared, &found.record) else { continue };
+            if search.filter.matches(found.seq, &message) {
+                let body_bytes = search.body_bytes_max.min(message.body.len());
+                bytes += body_bytes + message.header.len();
+                result.messages.push(found_message(shared, &found, &message, body_bytes, is_exchange));
+            }
+        }
+    }
+    result.next = None;
+    Ok(result)
+}
+
+/// Returns the status of a job with times of the system clock.
+fn status(shared: &Shared, job: &MessageJob) -> JobStatus {
+    let mut status = job.status().clone();
+    status.node = shared.node_name(shared.own_node());
+    status.started_ms = shared.clock.to_unix_ms(status.started_ms);
+    status.ended_ms = status.ended_ms.map(|ended_ms| shared.clock.to_unix_ms(ended_ms));
+    status
+}
+
+/// Returns a message with times of the system clock, as operators know them.
+fn read_message<'r>(shared: &Shared, record: &'r [u8]) -> Option<batch::Message<'r>> {
+    let (mut message, _) = batch::read(record)?;
+    message.enqueued_ms = shared.clock.to_unix_ms(message.enqueued_ms);
+    message.due_at_ms = message.due_at_ms.map(|due_at_ms| shared.clock.to_unix_ms(due_at_ms));
+    Some(message)
+}
+
+fn found_message(
+    shared: &Shared,
+    found: &pages::PageMessage,
+    message: &batch::Message<'_>,
+    shown_bytes: usize,
+    is_exchange: bool,
+) -> FoundMessage {
+    let state = match (message.role, found.state) {
+        (Role::Half, MessageState::Ready) => "pending",
+        (Role::InDoubt, MessageState::Ready) => "in_doubt",
+        (Role::Half | Role::InDoubt, _) => "committed",
+        _ if is_exchange => "delayed",
+        (_, MessageState::Ready) => "ready",
+        (_, MessageState::Unacked) => "unacknowledged",
+        (_, MessageState::Delayed) => "delayed",
+        (_, MessageState::DeadLettering) => "dead_lettering",
+    };
+    FoundMessage {
+        number: found.seq,
+        state: state.to_owned(),
+        checks: message.role.is_transactional().then(|| batch::copies(&found.record)),
+        redelivered: found.redelivered || message.may_be_duplicate,
+        requeues: found.requeues,
+        exchange: String::from_utf8_lossy(message.exchange).into_owned(),
+        routing_key: String::from_utf8_lossy(message.routing_key).into_owned(),
+        arrived_ms: message.enqueued_ms,
+        expires_at_ms: message.due_at_ms.filter(|_| message.role != Role::InDoubt),
+        header: message.header.to_vec(),
+        body: message.body.get(..shown_bytes).unwrap_or_default().to_vec(),
+        body_bytes: message.body.len() as u64,
+        undeliverable: found.undeliverable.clone().map(|mut description| {
+            description.due_at_ms = description.due_at_ms.map(|due_at_ms| shared.clock.to_unix_ms(due_at_ms));
+            description
+        }),
+    }
+}
+
+fn start_job(admin: &Arc<Admin>, queue: QueueAccess, mut spec: JobSpec) -> Result<JobResponse, JobResponse> {
+    let shared = &admin.shared;
+    prepare_filter(&mut spec.filter, &queue).map_err(JobResponse::Rejected)?;
+    transfers::check_destination(shared, &spec).map_err(JobResponse::NotFound)?;
+    let job = admin.message_jobs.begin(shared.own_node(), spec, shared.clock.now_ms());
+    let job = job.map_err(JobResponse::Rejected)?;
+    let position = JobPosition::start_of(queue.entry.id);
+    Ok(spawn_job(admin, queue, job, position))
+}
+
+/// Records a job for undeliverable messages in a vhost that has never had any, and so has no queue for them.
+fn finish_empty_job(admin: &Admin, mut spec: JobSpec) -> Result<JobStatus, JobResponse> {
+    let shared = &admin.shared;
+    spec.filter.prepare().map_err(JobResponse::Rejected)?;
+    transfers::check_destination(shared, &spec).map_err(JobResponse::NotFound)?;
+    let now_ms = shared.clock.now_ms();
+    let job = admin.message_jobs.begin(shared.own_node(), spec, now_ms).map_err(JobResponse::Rejected)?;
+    job.end(JobState::Finished, now_ms);
+    Ok(status(shared, &job))
+}
+
+fn continue_job(
+    admin: &Arc<Admin>,
+    queue: QueueAccess,
+    mut status: JobStatus,
+    position: JobPosition,
+) -> Result<JobResponse, JobResponse> {
+    if position.queue != queue.entry.id {
+        return Err(JobResponse::NotFound(queue_access::AccessError::Deleted.into()));
+    }
+    prepare_filter(&mut status.spec.filter, &queue).map_err(JobResponse::Rejected)?;
+    let started_ms = admin.shared.clock.node_ms_of(status.started_ms);
+    Ok(match admin.message_jobs.take_over(JobStatus { started_ms, ..status.clone() }) {
+        Some(job) => spawn_job(admin, queue, job, position),
+        None => JobResponse::Job(Box::new(status)),
+    })
+}
+
+#[expect(clippy::disallowed_methods, reason = "each job runs in its own task")]
+fn spawn_job(
+    admin: &Arc<Admin>,
+    queue: QueueAccess,
+    job: Arc<MessageJob>,
+    position: JobPosition,
+) -> JobResponse {
+    let (status, admin) = (status(&admin.shared, &job), Arc::clone(admin));
+    task::spawn(async move { job::run(&admin, queue, &job, position).await });
+    JobResponse::Job(Box::new(status))
+}

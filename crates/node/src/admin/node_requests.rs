@@ -1,0 +1,48 @@
+//! The requests of operators to other nodes. The cluster's manager carries them as JSON.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use warren_core::broker::ids::{ConnectionId, NodeId};
+
+use super::collector::StatsRequest;
+use super::control::statistics::close_own_connection;
+use super::message_jobs::job_request::JobRequest;
+use super::{Admin, collector, message_jobs};
+use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse, Opaque};
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(super) enum NodeRequest {
+    /// Searches messages or controls jobs on the node that holds the queue. The response is a `JobResponse`.
+    MessageJob(Box<JobRequest>),
+    /// The response is a `StatsResponse`.
+    Statistics(StatsRequest),
+    /// The response says whether the node had this connection.
+    CloseConnection { id: ConnectionId, reason: String },
+}
+
+impl NodeRequest {
+    /// Addresses the request to one node, or with `None` to each node that receives it.
+    pub(super) fn to(&self, to: Option<NodeId>) -> AdminRequest {
+        AdminRequest::Operator { to, request: Opaque::of(self) }
+    }
+}
+
+/// Returns `None` if the node has refused the request, or runs another version.
+pub(super) fn read_response<T: serde::de::DeserializeOwned>(response: &AdminResponse) -> Option<T> {
+    if let AdminResponse::Operator(response) = response { response.decode() } else { None }
+}
+
+/// Answers a request with the queues and clients of this node.
+pub(crate) async fn answer(admin: Arc<Admin>, request: Opaque) -> AdminResponse {
+    AdminResponse::Operator(match request.decode() {
+        Some(NodeRequest::MessageJob(request)) => {
+            Opaque::of(&message_jobs::handle_request(&admin, *request).await)
+        }
+        Some(NodeRequest::Statistics(request)) => Opaque::of(&collector::respond(&admin, request).await),
+        Some(NodeRequest::CloseConnection { id, reason }) => {
+            Opaque::of(&close_own_connection(&admin.shared, id, &reason))
+        }
+        None => return AdminResponse::reject("unknown request; the node runs another version"),
+    })
+}

@@ -1,0 +1,88 @@
+//! The nodes of a cluster, as recorded in the replicated metadata.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use warren_core::broker::ids::{FIRST_NODE, NODES_MAX, NodeId, RunNumber};
+use warren_core::protocol::error::{AmqpError, not_found, precondition_failed};
+use warren_core::protocol::reply_code::ReplyCode;
+
+use super::placement::Placement;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ClusterMembers {
+    /// Random number chosen when the cluster was created.
+    pub(crate) cluster_id: u64,
+    /// Number of groups that hold queues. It never changes.
+    pub(crate) groups: u16,
+    /// ID for the next node that joins. IDs are never reused.
+    pub(crate) next_node: NodeId,
+    pub(crate) nodes: BTreeMap<NodeId, MemberNode>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MemberNode {
+    /// Unique in the cluster.
+    pub(crate) name: String,
+    /// Address for other nodes, as host and port.
+    pub(crate) peer_address: String,
+    /// Address for clients.
+    pub(crate) client_address: String,
+    /// Number of the latest run that was up; 0 before the first start.
+    pub(crate) run: RunNumber,
+    pub(crate) is_up: bool,
+    /// The node is giving up its replicas and will then be removed.
+    pub(crate) is_leaving: bool,
+    pub(crate) placement: Placement,
+    /// The node has found its disk much slower than those of the others. It leads no group.
+    pub(crate) has_slow_disk: bool,
+}
+
+impl ClusterMembers {
+    /// Creates a cluster with one node.
+    pub(crate) fn create(cluster_id: u64, groups: u16, first: MemberNode) -> Self {
+        Self { cluster_id, groups, next_node: FIRST_NODE + 1, nodes: BTreeMap::from([(FIRST_NODE, first)]) }
+    }
+
+    pub(crate) fn name(&self, node: NodeId) -> Option<&str> {
+        self.nodes.get(&node).map(|member| member.name.as_str())
+    }
+
+    /// Returns whether the cluster considers the node available.
+    pub(crate) fn is_up(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|member| member.is_up)
+    }
+
+    /// Adds a node and returns its ID.
+    pub(crate) fn add(&mut self, member: MemberNode, replaces: Option<NodeId>) -> Result<NodeId, AmqpError> {
+        let same = self.nodes.iter().find(|(_, known)| known.name == member.name).map(|(number, _)| *number);
+        if let Some(number) = same.filter(|number| Some(*number) != replaces) {
+            let text = format!("node '{}' is already a member with ID {number}", member.name);
+            return Err(precondition_failed(text));
+        }
+        if self.next_node >= NODES_MAX {
+            let text = format!("all node IDs up to {NODES_MAX} are used");
+            return Err(AmqpError::channel(ReplyCode::ResourceError, text));
+        }
+        let number = self.next_node;
+        self.next_node += 1;
+        self.nodes.insert(number, member);
+        Ok(number)
+    }
+
+    /// Removes a node and returns the node that takes over its duties.
+    pub(crate) fn remove(&mut self, node: NodeId) -> Result<NodeId, AmqpError> {
+        self.get(node)?;
+        let others = self.nodes.keys().copied().filter(|number| *number != node);
+        // Prefer a node that is up.
+        let successor = others.min_by_key(|number| (!self.is_up(*number), *number));
+        let successor =
+            successor.ok_or_else(|| precondition_failed("the last node of a cluster cannot be removed"))?;
+        self.nodes.remove(&node);
+        Ok(successor)
+    }
+
+    pub(crate) fn get(&mut self, node: NodeId) -> Result<&mut MemberNode, AmqpError> {
+        self.nodes.get_mut(&node).ok_or_else(|| not_found(format!("no node with ID {node} in this cluster")))
+    }
+}

@@ -1,0 +1,140 @@
+//! A node's knowledge of its cluster. The tasks in `node/cluster` and `node/metadata` keep it up to date.
+//!
+//! - `members`: the nodes
+//! - `placement`: zones, and the number of replicas that they allow
+
+pub(crate) mod members;
+pub(crate) mod placement;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use arc_swap::ArcSwap;
+use warren_core::broker::ids::{GroupId, Home, MailboxLayout, QueueId};
+use warren_core::broker::queue::Queue;
+use warren_core::broker::topology::QueueEntry;
+
+use super::inputs::ShardInput;
+use super::requests::Leadership;
+use crate::lock;
+use members::ClusterMembers;
+
+/// The tasks of the groups on this node, as far as those that know nothing of Raft need them.
+pub(crate) trait LocalGroups: fmt::Debug + Send + Sync {
+    /// Passes an input to the shard of a group. It is dropped unless this node leads the group.
+    fn inspect(&self, group: GroupId, input: ShardInput);
+    /// Asks a group to get the messages of a queue from another replica.
+    fn report_unreadable(&self, group: GroupId, queue: QueueId);
+}
+
+#[derive(Debug)]
+pub(crate) struct ClusterState {
+    groups: Box<dyn LocalGroups>,
+    /// Until this time, Unix milliseconds, this node knows all metadata whose declaration was confirmed.
+    up_to_date_until_ms: AtomicU64,
+    members: ArcSwap<ClusterMembers>,
+    /// For each remote mailbox, whether too many dead letters wait for its leader or home node. If so,
+    /// further ones stay in their source queues.
+    dead_letter_backlogs: Vec<AtomicBool>,
+    /// The highest known term of each group, by its number.
+    terms: Vec<AtomicU64>,
+    /// Number of this node's replicas that wait for a repair.
+    pub(crate) damaged_replicas: AtomicU64,
+    /// Number of files with rescued messages (`rescue`).
+    pub(crate) rescued_files: AtomicU64,
+    /// Set when a replica has diverged, until `rescue` has noted that in its folder.
+    pub(crate) has_diverged: AtomicBool,
+    /// Queues whose messages were recovered while their declarations were in a damaged part of the log.
+    undeclared_queues: Mutex<BTreeMap<QueueId, Queue>>,
+}
+
+impl ClusterState {
+    pub(crate) fn new(layout: MailboxLayout, groups: Box<dyn LocalGroups>) -> Self {
+        Self {
+            groups,
+            up_to_date_until_ms: AtomicU64::new(0),
+            members: ArcSwap::default(),
+            dead_letter_backlogs: (0..layout.mailbox_count()).map(|_| AtomicBool::new(false)).collect(),
+            terms: (0..=layout.groups).map(|_| AtomicU64::new(0)).collect(),
+            damaged_replicas: AtomicU64::new(0),
+            rescued_files: AtomicU64::new(0),
+            has_diverged: AtomicBool::new(false),
+            undeclared_queues: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn groups(&self) -> &dyn LocalGroups {
+        &*self.groups
+    }
+
+    /// Reports that stored messages of a queue cannot be read. Returns whether it belongs to a group, which then gets
+    /// the messages from another replica. They must not be dropped in that case, or the replicas would differ.
+    pub(crate) fn report_unreadable(&self, queue: &QueueEntry) -> bool {
+        let Home::Group(group) = queue.home else { return false };
+        self.groups.report_unreadable(group, queue.id);
+        true
+    }
+
+    /// Returns the number of problems that make the health check fail, besides unreadable files.
+    pub(crate) fn damage_alarms(&self) -> u64 {
+        self.damaged_replicas.load(Ordering::Relaxed) + self.rescued_files.load(Ordering::Relaxed)
+    }
+
+    /// Keeps recovered queues until their declarations arrive from the other nodes.
+    pub(crate) fn keep_undeclared_queues(&self, queues: BTreeMap<QueueId, Queue>) {
+        *lock(&self.undeclared_queues) = queues;
+    }
+
+    pub(crate) fn undeclared_queues(&self) -> Vec<QueueId> {
+        lock(&self.undeclared_queues).keys().copied().collect()
+    }
+
+    pub(crate) fn take_undeclared_queue(&self, id: QueueId) -> Option<Queue> {
+        lock(&self.undeclared_queues).remove(&id)
+    }
+
+    /// Returns whether this node knows all metadata whose declaration was confirmed before `now_ms`.
+    pub(crate) fn is_up_to_date(&self, now_ms: u64) -> bool {
+        now_ms < self.up_to_date_until_ms()
+    }
+
+    pub(crate) fn up_to_date_until_ms(&self) -> u64 {
+        self.up_to_date_until_ms.load(Ordering::Acquire)
+    }
+
+    /// Only the metadata task may call this.
+    pub(crate) fn set_up_to_date_until_ms(&self, until_ms: u64) {
+        self.up_to_date_until_ms.store(until_ms, Ordering::Release);
+    }
+
+    /// Returns whether too many dead letters wait for the queues behind this mailbox. Further ones must stay
+    /// in their source queues.
+    pub(crate) fn has_dead_letter_backlog(&self, mailbox: u16) -> bool {
+        self.dead_letter_backlogs.get(usize::from(mailbox)).is_some_and(|full| full.load(Ordering::Acquire))
+    }
+
+    /// Only the queue client of this mailbox may call this.
+    pub(crate) fn set_dead_letter_backlog(&self, mailbox: u16, is_full: bool) {
+        if let Some(full) = self.dead_letter_backlogs.get(usize::from(mailbox)) {
+            full.store(is_full, Ordering::Release);
+        }
+    }
+
+    /// Records that a group has reached a term. Returns its highest known term.
+    pub(crate) fn observe_term(&self, Leadership { group, term }: Leadership) -> u64 {
+        let known = self.terms.get(usize::from(group));
+        known.map_or(term, |known| known.fetch_max(term, Ordering::AcqRel).max(term))
+    }
+
+    /// Returns the members of the cluster, as far as this node knows.
+    pub(crate) fn members(&self) -> Arc<ClusterMembers> {
+        self.members.load_full()
+    }
+
+    /// Only the metadata task may call this.
+    pub(crate) fn set_members(&self, members: ClusterMembers) {
+        self.members.store(Arc::new(members));
+    }
+}

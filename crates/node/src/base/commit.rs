@@ -1,0 +1,116 @@
+//! A `tx.commit` as a request to one node or group. `queues/commit.rs` says how these requests make it atomic.
+
+use serde::{Deserialize, Serialize};
+use warren_core::broker::arguments::describe_object;
+use warren_core::broker::batch::Batch;
+use warren_core::broker::channel::unacked::Settlement;
+use warren_core::broker::ids::QueueId;
+use warren_core::broker::queue::{CommitPart, CommitSettlement};
+use warren_core::protocol::error::{AmqpError, precondition_failed};
+
+use crate::base::errors::stopped_error;
+use crate::base::inputs::ShardInput;
+use crate::base::requests::{QueueRequest, ReplyTo};
+use crate::base::shared::Shared;
+
+/// The part of a transaction for one place.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Commit {
+    /// One for each queue, because each is compared with the queue's limits separately.
+    pub(crate) parts: Vec<(QueueId, CommitPart)>,
+    /// The messages for other places, if this one decides. The first queue of `parts` keeps them.
+    pub(crate) forwards: Vec<Forward>,
+    /// Identifies the forwarded messages in [`QueueRequest::AwaitCommit`].
+    pub(crate) token: u64,
+    /// The place only says whether it would refuse the commit. It stores, settles and requeues nothing.
+    pub(crate) is_check: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Forward {
+    pub(crate) target: QueueId,
+    /// `cluster::transport::wire` encodes it without a copy.
+    #[serde(skip)]
+    pub(crate) batch: Batch,
+}
+
+/// Reason why a place has not executed a commit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum CommitRefusal {
+    /// A target does not take the messages. The text follows the name of the queue.
+    Target(QueueId, String),
+    /// A settled message no longer belongs to the channel, so another worker may have it or may have finished it.
+    Returned(QueueId),
+    Stopped(QueueId),
+    /// The commit does not fit into one log record. It has this number of bytes.
+    TooLarge(usize),
+    /// A previous leader has refused the commit. The group keeps only this fact, not the reason.
+    Forgotten,
+}
+
+impl Commit {
+    /// Returns the queue that stands for the commit in requests and in errors.
+    pub(crate) fn first_queue(&self) -> Option<QueueId> {
+        self.parts.first().map(|(queue, _)| *queue)
+    }
+
+    pub(crate) fn batches(&self) -> impl Iterator<Item = &Batch> {
+        self.parts
+            .iter()
+            .map(|(_, part)| &part.batch)
+            .chain(self.forwards.iter().map(|forward| &forward.batch))
+    }
+
+    pub(crate) fn batches_mut(&mut self) -> impl Iterator<Item = &mut Batch> {
+        let forwarded = self.forwards.iter_mut().map(|forward| &mut forward.batch);
+        self.parts.iter_mut().map(|(_, part)| &mut part.batch).chain(forwarded)
+    }
+
+    pub(crate) fn message_bytes(&self) -> usize {
+        self.batches().map(|batch| batch.records.len()).sum()
+    }
+
+    pub(crate) fn settlements(&self) -> impl Iterator<Item = (QueueId, &CommitSettlement)> {
+        self.parts
+            .iter()
+            .flat_map(|(queue, part)| part.settlements.iter().map(|settlement| (*queue, settlement)))
+    }
+
+    /// Returns the requests that return the deliveries of a commit that has failed. Messages that no consumer holds are
+    /// in their queue already.
+    ///
+    /// This does not count towards the delivery limit. The job is not to blame for a full target. Besides, its consumer may
+    /// get it once more before the error closes the channel, and one failure would then count twice.
+    pub(crate) fn requeues(&self) -> impl Iterator<Item = ShardInput> {
+        self.settlements().filter_map(|(queue, held)| {
+            let request = QueueRequest::Settle {
+                consumer: held.consumer?,
+                kind: Settlement::Withdraw,
+                ranges: held.ranges.clone(),
+            };
+            Some(ShardInput::Request(queue, request, ReplyTo::None))
+        })
+    }
+}
+
+impl CommitRefusal {
+    pub(crate) fn into_error(self, shared: &Shared) -> AmqpError {
+        let entry = |id| shared.topology().queue_by_id(id).cloned();
+        let name = |id| {
+            let deleted = || "a deleted queue".to_owned();
+            entry(id).map_or_else(deleted, |queue| describe_object("queue", &queue.name, &queue.vhost))
+        };
+        precondition_failed(match self {
+            Self::Target(id, reason) => format!("cannot commit: {} {reason}", name(id)),
+            Self::Returned(id) => format!("cannot commit: a message was returned to {}", name(id)),
+            Self::Stopped(id) => match entry(id) {
+                Some(queue) => return stopped_error(&queue),
+                None => "cannot commit: a queue has stopped".to_owned(),
+            },
+            Self::TooLarge(bytes) => format!("a transaction of {bytes} bytes is too large"),
+            Self::Forgotten => {
+                "cannot commit: a queue has refused the transaction just before its leader changed".to_owned()
+            }
+        })
+    }
+}

@@ -1,0 +1,35 @@
+//! The open connections of clients, as far as other tasks must find them.
+//!
+//! - `registry`: connections by vhost and user, with their limits
+//! - `replies`: direct reply-to
+//! - `slots`: the maximum number of connections of a listener
+
+pub(crate) mod registry;
+pub(crate) mod replies;
+pub(crate) mod slots;
+
+use std::sync::Arc;
+
+use warren_core::broker::ids::ConnectionId;
+
+use super::concurrent_map::ConcurrentMap;
+use super::inputs::ClientLink;
+use registry::ConnectionRegistry;
+use replies::Replies;
+
+#[derive(Debug, Default)]
+pub(crate) struct Connections {
+    pub(crate) links: ConcurrentMap<ConnectionId, Arc<ClientLink>>,
+    /// The connections that have opened a vhost.
+    pub(crate) registry: ConnectionRegistry,
+    /// Channels that wait for direct replies.
+    pub(crate) replies: Replies,
+}
+
+impl Connections {
+    /// Forgets a connection that has ended.
+    pub(crate) fn remove(&self, id: ConnectionId) {
+        self.registry.unregister(id);
+        self.links.remove(&id);
+    }
+}

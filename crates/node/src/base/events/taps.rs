@@ -1,0 +1,161 @@
+//! Taps: copies of the messages that reach an exchange, for `warren tail`.
+//!
+//! A temporary queue with a binding would change what it watches. Unroutable messages would count as routed, an
+//! alternate exchange would get none, and a hash exchange would give the watcher its share. So each node keeps a small
+//! buffer instead, which the watcher empties several times per second. Messages that do not fit are only counted, and
+//! publishers never wait. While a vhost has a tap, its publishers bypass their caches.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use serde::{Deserialize, Serialize};
+use warren_core::broker::batch::Message;
+use warren_core::broker::exchange::TopicPattern;
+use warren_core::broker::topology::RouteQuery;
+use warren_core::protocol::properties::Properties;
+
+use crate::base::shared::Shared;
+use crate::lock;
+
+/// Maximum number of taps on a node, and of those for one user.
+const TAPS_MAX: usize = 64;
+const TAPS_PER_USER_MAX: usize = 8;
+/// A buffer is full with this number of messages, or with this size of their headers and bodies.
+const MESSAGES_MAX: usize = 200;
+const BUFFER_BYTES_MAX: usize = 128 * 1024;
+/// Longer bodies are cut.
+const BODY_BYTES_MAX: usize = 4096;
+/// A tap ends when it has not been emptied for this time.
+const IDLE_MS_MAX: u64 = 5000;
+
+/// Identifies a tap, and says what it copies.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TapSpec {
+    pub user: String,
+    /// Chosen by the watcher, so that several of them get the same messages.
+    pub id: String,
+    pub vhost: String,
+    pub exchange: String,
+    /// Selects routing keys, like the binding key of a topic exchange.
+    pub pattern: String,
+}
+
+/// The messages since a tap was last emptied.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tapped {
+    pub messages: Vec<TappedMessage>,
+    /// The number of messages that did not fit.
+    pub skipped: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TappedMessage {
+    /// Unix milliseconds.
+    pub at_ms: u64,
+    /// The exchange that the message was published or dead-lettered to.
+    pub exchange: String,
+    pub routing_key: String,
+    pub is_routed: bool,
+    /// The encoded content header.
+    pub header: Vec<u8>,
+    /// The beginning of the body, and the size of all of it.
+    pub body: Vec<u8>,
+    pub body_bytes: u64,
+}
+
+#[derive(Debug)]
+struct Tap {
+    spec: TapSpec,
+    pattern: TopicPattern,
+    buffer: Tapped,
+    buffer_bytes: usize,
+    /// By the steady clock.
+    emptied_ms: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Taps {
+    all: Mutex<Vec<Tap>>,
+    has_any: AtomicBool,
+    version: AtomicU64,
+}
+
+impl Taps {
+    /// Returns a number that changes with the set of taps, so that callers can cache [`Self::watches`].
+    #[inline]
+    pub(crate) fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    #[inline]
+    pub(crate) fn watches(&self, vhost: &str) -> bool {
+        self.has_any.load(Ordering::Acquire) && lock(&self.all).iter().any(|tap| tap.spec.vhost == vhost)
+    }
+
+    /// Empties a tap, or starts it. Returns `None` if there are too many.
+    pub(crate) fn take(&self, spec: TapSpec, steady_ms: u64) -> Option<Tapped> {
+        let mut all = lock(&self.all);
+        self.end_idle(&mut all, steady_ms);
+        if let Some(tap) = all.iter_mut().find(|tap| tap.spec == spec) {
+            (tap.emptied_ms, tap.buffer_bytes) = (steady_ms, 0);
+            return Some(std::mem::take(&mut tap.buffer));
+        }
+        if all.len() >= TAPS_MAX
+            || all.iter().filter(|tap| tap.spec.user == spec.user).count() >= TAPS_PER_USER_MAX
+        {
+            return None;
+        }
+        let pattern = TopicPattern::new(&spec.pattern);
+        all.push(Tap { spec, pattern, buffer: Tapped::default(), buffer_bytes: 0, emptied_ms: steady_ms });
+        self.publish_change(&all);
+        Some(Tapped::default())
+    }
+
+    /// Copies a message for the taps of the exchanges that it passes. The caller must not hold the lock of the topology.
+    #[cold]
+    pub(crate) fn offer(&self, shared: &Shared, vhost: &str, message: &Message<'_>, is_routed: bool) {
+        let (exchange, key) =
+            (String::from_utf8_lossy(message.exchange), String::from_utf8_lossy(message.routing_key));
+        let is_on_the_way = |watched: &str| {
+            let (keys, properties) = ([&*key], Properties::parse(message.header).unwrap_or_default());
+            let query =
+                RouteQuery { properties: Some(&properties), ..shared.route_query(vhost, &exchange, &keys) };
+            shared.topology().passes_exchange(&query, watched)
+        };
+        let mut all = lock(&self.all);
+        self.end_idle(&mut all, shared.clock.steady_ms());
+        for tap in all.iter_mut().filter(|tap| tap.spec.vhost == vhost && tap.pattern.matches(&key)) {
+            if tap.spec.exchange != exchange && !is_on_the_way(&tap.spec.exchange) {
+                continue;
+            }
+            if tap.buffer.messages.len() >= MESSAGES_MAX || tap.buffer_bytes >= BUFFER_BYTES_MAX {
+                tap.buffer.skipped += 1;
+                continue;
+            }
+            let body = message.body.get(..BODY_BYTES_MAX).unwrap_or(message.body);
+            tap.buffer_bytes += message.header.len() + body.len();
+            tap.buffer.messages.push(TappedMessage {
+                at_ms: shared.clock.now_unix_ms(),
+                exchange: exchange.to_string(),
+                routing_key: key.to_string(),
+                is_routed,
+                header: message.header.to_vec(),
+                body: body.to_vec(),
+                body_bytes: message.body.len() as u64,
+            });
+        }
+    }
+
+    fn end_idle(&self, all: &mut Vec<Tap>, steady_ms: u64) {
+        let before = all.len();
+        all.retain(|tap| steady_ms <= tap.emptied_ms + IDLE_MS_MAX);
+        if all.len() < before {
+            self.publish_change(all);
+        }
+    }
+
+    fn publish_change(&self, all: &[Tap]) {
+        self.has_any.store(!all.is_empty(), Ordering::Release);
+        self.version.fetch_add(1, Ordering::AcqRel);
+    }
+}

@@ -1,0 +1,204 @@
+//! Messages between the tasks of a node.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use warren_core::broker::channel::outgoing::PendingConfirms;
+use warren_core::broker::channel::unacked::SettledDeliveries;
+use warren_core::broker::ids::{ConnectionId, QueueId};
+use warren_core::broker::queue::{ConsumerId, Delivery, DueMessages};
+use warren_core::broker::topology::{Outcome, QueueEntry};
+use warren_core::broker::{queue, topology};
+use warren_core::protocol::error::AmqpError;
+
+use super::mailbox::Mailbox;
+use crate::base::commit::{Commit, CommitRefusal};
+use crate::base::requests::{DeleteCondition, QueueRequest, ReplyTo};
+use crate::base::statistics::{QueueStats, TotalsByType};
+use crate::base::ticket::{Origin, Refusal, TransferOutcome};
+
+/// Used by other tasks to send to a client task.
+#[derive(Debug)]
+pub(crate) struct ClientLink {
+    pub(crate) id: ConnectionId,
+    pub(crate) mailbox: Mailbox<ClientInput>,
+}
+
+/// Reply channel for the time at which a task has its next work that clients can notice. Only tests ask for it.
+pub(crate) type DueReply = oneshot::Sender<Option<u64>>;
+
+/// Inputs of a client task.
+#[derive(Debug)]
+pub(crate) enum ClientInput {
+    /// Messages for a consumer.
+    Deliver(Delivery),
+    /// A consumer of a stream begins at this offset. Only sessions of other nodes need to know.
+    StreamPosition(ConsumerId, u64),
+    /// A queue has stored these publishes (`true`) or rejected them.
+    Confirmed(PendingConfirms, bool),
+    /// The messages of a decided transaction have reached their queues (`true`), or the wait for them has ended.
+    CommitArrived(bool),
+    /// The consumer's queue was deleted.
+    ConsumerCancelled(ConsumerId),
+    /// The consumer's queue was migrated to this one; the consumer must follow.
+    QueueMigrated(QueueId),
+    /// An encoded message for the direct reply-to consumer of a channel.
+    Reply {
+        channel: u16,
+        consumer: ConsumerId,
+        record: Vec<u8>,
+    },
+    /// Changes of the topology became durable.
+    MetadataSynced,
+    /// Memory is available again: continue receiving the large message.
+    ContinueLargeMessage,
+    /// All resource alarms have ended.
+    AlarmsCleared,
+    /// Published messages cannot be confirmed because a group has no majority.
+    MajorityMissing,
+    /// The connection must be closed with this error.
+    Close(Box<AmqpError>),
+    /// Replies with the next consumer timeout, when the received input and the due timeouts are handled.
+    NextDue(DueReply),
+    Stopping,
+}
+
+/// Request for queue statistics.
+#[derive(Debug)]
+pub(crate) struct QueueStatsRequest {
+    pub(crate) queues: Vec<QueueId>,
+    pub(crate) with_consumers: bool,
+    pub(crate) reply: QueueStatsReplyTo,
+}
+
+/// Reply channel for queue statistics.
+#[derive(Debug)]
+pub(crate) enum QueueStatsReplyTo {
+    PerQueue(oneshot::Sender<Vec<QueueStats>>),
+    /// With the statistics of the queues that have had messages.
+    Totals(oneshot::Sender<(TotalsByType, Vec<QueueStats>)>),
+}
+
+/// Inputs of a shard.
+#[derive(Debug)]
+pub(crate) enum ShardInput {
+    /// The only input that also reaches queues on other nodes.
+    Request(QueueId, QueueRequest, ReplyTo),
+    /// All targets of a transfer have responded.
+    Transferred(Origin, TransferOutcome),
+    /// A target has refused a dead letter of a queue in this shard.
+    Refused(Box<Refusal>),
+    /// A command of the node itself for a local queue.
+    Command(QueueId, queue::QueueCommand),
+    /// Lets queues decide their parts of a transaction. The reply goes to the transactions task.
+    Reserve(Box<ReservationRequest>),
+    /// Commits or aborts the reserved parts.
+    FinishCommit(Vec<(QueueId, queue::QueueCommand)>),
+    Create(Arc<QueueEntry>),
+    /// Applies new settings to queues.
+    Reconfigure(Vec<Arc<QueueEntry>>),
+    /// Replies when all earlier [`Self::Reconfigure`] inputs were applied.
+    ReconfigureBarrier(oneshot::Sender<()>),
+    Statistics(Box<QueueStatsRequest>),
+    /// The log is synced up to this index of the shard.
+    LogSynced(u64),
+    /// A chunk was written; `true` if its memory must be released.
+    ChunkStored(QueueId, u64, bool),
+    /// A chunk was read; `None` if it is missing.
+    ChunkLoaded(QueueId, u64, Option<Bytes>),
+    /// Messages that are due next were read from the cold store.
+    DueMessagesLoaded(QueueId, Box<DueMessages>),
+    /// Writes the complete state to the cold store. Replies with the log index that it includes.
+    Checkpoint(oneshot::Sender<u64>),
+    /// Replies with the next timer of a queue, when all due work is done and its messages have reached their queues.
+    NextDue(DueReply),
+    /// The node stops. Logs what the next start needs, then replies.
+    Stop(oneshot::Sender<()>),
+}
+
+impl ShardInput {
+    /// Returns the input for messages of a publisher.
+    #[cfg(test)]
+    pub(crate) fn publish(
+        queue: QueueId,
+        batch: warren_core::broker::batch::Batch,
+        reply_to: ReplyTo,
+    ) -> Self {
+        let source = super::requests::PublishSource::Publisher;
+        Self::Request(queue, QueueRequest::publish(batch, source), reply_to)
+    }
+
+    pub(crate) fn settle(settled: SettledDeliveries) -> Self {
+        let SettledDeliveries { source, settlement: kind, ranges } = settled;
+        Self::Request(
+            source.target.id,
+            QueueRequest::Settle { consumer: source.consumer, kind, ranges },
+            ReplyTo::None,
+        )
+    }
+
+    /// Returns the number of published messages.
+    pub(crate) fn message_count(&self) -> usize {
+        match self {
+            Self::Request(_, request, _) => request.batch().map_or(0, |batch| batch.count as usize),
+            _ => 0,
+        }
+    }
+}
+
+/// Inputs of the metadata task.
+#[derive(Debug)]
+pub(crate) enum MetadataInput {
+    /// A change of the topology.
+    Apply(Box<topology::Command>, oneshot::Sender<Result<AppliedCommand, AmqpError>>),
+    /// A `queue.delete`. Replies with the number of ready messages.
+    DeleteQueue(DeleteQueue, oneshot::Sender<Result<(u64, AppliedCommand), AmqpError>>),
+    /// A shard found that a queue must be deleted, because of auto-delete or because it was unused up to this
+    /// time.
+    DropQueue(QueueId, Option<u64>),
+    /// The log is synced up to this index of the topology's records.
+    LogSynced(u64),
+    /// Replies with the log index up to which all rows were passed to the cold store.
+    Checkpoint(oneshot::Sender<u64>),
+}
+
+/// Inputs of the transactions task.
+#[derive(Debug)]
+pub(crate) enum TransactionInput {
+    /// Commits all or nothing, in queues of this node. The response is sent when the commit is durable.
+    Commit(Box<Commit>, ReplyTo),
+    /// A shard's reply for its part of a transaction: transaction, shard, result.
+    Reserved(u64, u16, Result<Vec<(QueueId, queue::Reserved)>, CommitRefusal>),
+    /// The log is synced up to this index.
+    LogSynced(u64),
+    /// Replies with a log index when the shards have received all commits up to it, and all that are logged by now.
+    Checkpoint(oneshot::Sender<u64>),
+}
+
+/// One shard's part of a transaction.
+#[derive(Debug)]
+pub(crate) struct ReservationRequest {
+    pub(crate) transaction: u64,
+    pub(crate) shard: u16,
+    pub(crate) commit: Commit,
+}
+
+/// The arguments of a `queue.delete`.
+#[derive(Clone, Debug)]
+pub(crate) struct DeleteQueue {
+    pub(crate) vhost: String,
+    pub(crate) name: String,
+    /// The requesting connection.
+    pub(crate) connection: ConnectionId,
+    pub(crate) condition: DeleteCondition,
+}
+
+/// Result of a change.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct AppliedCommand {
+    pub(crate) outcome: Outcome,
+    /// The client must get no reply before the log is synced up to this index. `None` if nothing durable
+    /// changed, or if the metadata group has committed the change.
+    pub(crate) log_index: Option<u64>,
+}

@@ -1,0 +1,163 @@
+//! The channel between tasks. The receiver takes all queued items at once.
+
+use std::future::poll_fn;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll, Waker};
+
+use tokio::sync::Notify;
+
+use crate::lock;
+
+/// A mailbox. Senders of messages wait for [`Self::capacity_available`] first; control items are always
+/// accepted.
+#[derive(Debug)]
+pub(crate) struct Mailbox<T> {
+    state: Mutex<MailboxState<T>>,
+    bytes: AtomicUsize,
+    bytes_max: usize,
+    paused: AtomicBool,
+    drained: Notify,
+}
+
+#[derive(Debug)]
+struct MailboxState<T> {
+    items: Vec<T>,
+    /// Waker of the receiver while it waits for items.
+    receiver: Option<Waker>,
+}
+
+impl<T> Mailbox<T> {
+    /// Creates an empty mailbox. Publishers wait while it contains more than `bytes_max` bytes.
+    #[must_use]
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        Self {
+            state: Mutex::new(MailboxState { items: Vec::new(), receiver: None }),
+            bytes: AtomicUsize::new(0),
+            bytes_max,
+            paused: AtomicBool::new(false),
+            drained: Notify::new(),
+        }
+    }
+
+    /// Adds an item and wakes the receiver.
+    pub(crate) fn push(&self, item: T) {
+        let waker = {
+            let mut state = lock(&self.state);
+            state.items.push(item);
+            state.receiver.take()
+        };
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
+    /// Wakes the receiver without an item, so that it checks its timers.
+    pub(crate) fn wake(&self) {
+        let waker = lock(&self.state).receiver.take();
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
+    /// Adds an item whose size counts until the receiver takes it.
+    pub(crate) fn push_counted(&self, item: T, bytes: usize) {
+        self.bytes.fetch_add(bytes, Ordering::AcqRel);
+        self.push(item);
+    }
+
+    /// Returns the total size of queued items.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Acquire)
+    }
+
+    /// Waits until more messages may be sent.
+    pub(crate) async fn capacity_available(&self) {
+        while !self.has_capacity() {
+            let drained = self.drained.notified();
+            tokio::pin!(drained);
+            drained.as_mut().enable();
+            if self.has_capacity() {
+                return;
+            }
+            drained.await;
+        }
+    }
+
+    /// Returns whether messages may be sent without waiting.
+    #[must_use]
+    pub(crate) fn has_capacity(&self) -> bool {
+        !self.paused.load(Ordering::Acquire) && self.bytes() <= self.bytes_max
+    }
+
+    /// Stops or resumes the acceptance of messages.
+    pub(crate) fn set_paused(&self, paused: bool) {
+        if self.paused.swap(paused, Ordering::AcqRel) && !paused {
+            self.drained.notify_waiters();
+        }
+    }
+
+    /// Takes all items. `into` must be empty.
+    pub(crate) fn take(&self, into: &mut Vec<T>) {
+        std::mem::swap(&mut lock(&self.state).items, into);
+        if self.bytes.swap(0, Ordering::AcqRel) > 0 {
+            self.drained.notify_waiters();
+        }
+    }
+
+    #[must_use]
+    pub(crate) fn is_empty(&self) -> bool {
+        lock(&self.state).items.is_empty()
+    }
+
+    /// Releases the memory of an empty mailbox after a burst.
+    pub(crate) fn shrink_if_empty(&self) {
+        let mut state = lock(&self.state);
+        if state.items.is_empty() {
+            state.items = Vec::new();
+        }
+    }
+
+    /// Waits for an item.
+    pub(crate) async fn wait_until_filled(&self) {
+        poll_fn(|cx| self.poll_filled(cx)).await;
+    }
+
+    /// Becomes ready when the mailbox has an item. Only the receiver may call this; it is woken then.
+    pub(crate) fn poll_filled(&self, cx: &Context<'_>) -> Poll<()> {
+        let mut state = lock(&self.state);
+        if !state.items.is_empty() {
+            return Poll::Ready(());
+        }
+        if !state.receiver.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
+            state.receiver = Some(cx.waker().clone());
+        }
+        Poll::Pending
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn messages_wait_for_capacity_and_control_items_do_not() {
+        let mailbox = Arc::new(Mailbox::new(10));
+        mailbox.push_counted(1, 11);
+        mailbox.push(2);
+        let waiting = {
+            let mailbox = Arc::clone(&mailbox);
+            async move { mailbox.capacity_available().await }
+        };
+        tokio::pin!(waiting);
+        assert!(futures_util::poll!(waiting.as_mut()).is_pending());
+        let mut items = Vec::new();
+        mailbox.take(&mut items);
+        assert_eq!(items, [1, 2]);
+        waiting.await;
+        mailbox.set_paused(true);
+        assert!(!mailbox.has_capacity());
+    }
+}

@@ -1,0 +1,464 @@
+//! Requests to a queue and their responses. They are the same wherever the queue is: a shard executes them, and a
+//! queue client forwards them to the shard of another node or of a group's leader.
+//!
+//! The order of variants and fields is part of the format between nodes. Variants that are never sent come last.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot::{self, error::TryRecvError};
+use warren_core::broker::batch::{self, Batch};
+use warren_core::broker::channel::outgoing::PendingConfirms;
+use warren_core::broker::channel::unacked::Settlement;
+use warren_core::broker::exit::Exit;
+use warren_core::broker::ids::{GroupId, QueueId};
+use warren_core::broker::named::Failure;
+use warren_core::broker::queue::{
+    BrowsePage, BrowseRequest, BrowsedMessage, CommitKey, ConsumerId, ConsumerSpec, GetReply, Operation,
+    OperationResult, QueueCounts, SeqRange,
+};
+use warren_core::broker::topology::ReplayTarget;
+
+use crate::base::commit::{Commit, CommitRefusal};
+use crate::base::inputs::{ClientInput, ClientLink};
+use crate::base::ticket::Ticket;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum QueueRequest {
+    Publish {
+        #[serde(skip)]
+        batch: Batch,
+        source: PublishSource,
+        /// Present if the leader of a group sends the messages.
+        leadership: Option<Leadership>,
+    },
+    Settle {
+        consumer: ConsumerId,
+        kind: Settlement,
+        ranges: Vec<SeqRange>,
+    },
+    /// Starts a consumer, or restores it after a change of the leader.
+    Consume(Box<ConsumerSpec>),
+    /// Deliveries of the previous leader that a client still has. The consumer may have been cancelled.
+    RecoverDeliveries {
+        consumer: ConsumerId,
+        ranges: Vec<SeqRange>,
+    },
+    /// Stops deliveries to a consumer. None follow the response.
+    Suspend(ConsumerId),
+    /// Removes a consumer. No deliveries follow the response.
+    Cancel(ConsumerId),
+    /// This number of bytes was written to the consumer's socket.
+    Credit(ConsumerId, u64),
+    /// Sets the maximum number of unacknowledged messages; 0 means no limit.
+    SetPrefetch(ConsumerId, u16),
+    Get {
+        no_ack: bool,
+    },
+    Purge,
+    Delete(DeleteCondition),
+    /// Counts as a use of the queue.
+    Counts,
+    /// Fills a gap in the numbering: the request was completed or cancelled earlier.
+    Noop,
+    /// For the internal queue of an exchange: transfers a message unless its ID has been seen.
+    Deduplicate {
+        /// The forms of one message: as published, and as it waits in delay queues.
+        #[serde(skip)]
+        batch: Batch,
+        check: Box<DedupRequest>,
+    },
+    /// For the internal queue of an exchange: copies its messages to a new binding.
+    ReplayHistory {
+        target: ReplayTarget,
+        /// An earlier leader may have executed the request, so the copies are marked as redelivered.
+        is_repeated: bool,
+    },
+    /// The queue is about to be deleted: dead letters whose targets are not available become undeliverable.
+    GiveUpDeadLetters,
+    /// The part of a transaction for all queues in the same place as this one.
+    Commit(Box<Commit>),
+    /// Gets its response when the transaction with this token, which the queue has decided, has reached all its targets.
+    AwaitCommit(u64),
+    /// For the internal queue of an exchange: one mandatory cancellation, commit or rollback, as its publisher has sent it.
+    /// The result is a [`Failure`] or none.
+    Resolve {
+        #[serde(skip)]
+        batch: Batch,
+    },
+    /// The prefetch that the consumers of a channel share has capacity again, or has changed.
+    #[serde(skip)]
+    Resume(ConsumerId),
+    #[serde(skip)]
+    Operator(Box<OperatorRequest>),
+}
+
+impl QueueRequest {
+    /// Returns a request for messages that do not come from the leader of a group.
+    pub(crate) fn publish(batch: Batch, source: PublishSource) -> Self {
+        Self::Publish { batch, source, leadership: None }
+    }
+
+    /// Returns the messages in the request.
+    pub(crate) fn batch(&self) -> Option<&Batch> {
+        match self {
+            Self::Publish { batch, .. } | Self::Deduplicate { batch, .. } | Self::Resolve { batch } => {
+                Some(batch)
+            }
+            _ => None,
+        }
+    }
+
+    pub(crate) fn message_bytes(&self) -> usize {
+        match self {
+            Self::Commit(commit) => commit.message_bytes(),
+            request => request.batch().map_or(0, |batch| batch.records.len()),
+        }
+    }
+
+    /// Returns the commit in the request, unless it is only checked.
+    pub(crate) fn effective_commit(&self) -> Option<&Commit> {
+        if let Self::Commit(commit) = self { Some(&**commit).filter(|commit| !commit.is_check) } else { None }
+    }
+
+    /// Returns the number of positions that the queue accepts or rejects.
+    pub(crate) fn result_count(&self) -> u32 {
+        match self {
+            Self::Publish { batch, .. } => batch.count,
+            Self::Deduplicate { check, .. } if check.is_returned => Failure::RESULTS,
+            Self::Deduplicate { .. } => 1,
+            Self::Resolve { .. } => Failure::RESULTS,
+            _ => 0,
+        }
+    }
+
+    /// Whether the request has messages from a [final](PublishSource::is_final) source. Most of these are dead letters.
+    pub(crate) fn has_dead_letters(&self) -> bool {
+        matches!(self, Self::Publish { source, .. } if source.is_final())
+    }
+
+    /// Whether the requester gets a [`QueueResponse`].
+    pub(crate) fn has_response(&self) -> bool {
+        self.affects_deliveries()
+            || matches!(
+                self,
+                Self::Purge
+                    | Self::Delete(_)
+                    | Self::Counts
+                    | Self::ReplayHistory { .. }
+                    | Self::Commit(_)
+                    | Self::AwaitCommit(_)
+                    | Self::Operator(_)
+            )
+    }
+
+    /// Whether the request begins or ends deliveries. Its response matters even if the requester has gone.
+    pub(crate) fn affects_deliveries(&self) -> bool {
+        matches!(self, Self::Get { .. } | Self::Consume(_) | Self::Suspend(_) | Self::Cancel(_))
+    }
+
+    /// Returns the consumer that the operation starts.
+    pub(crate) fn started_consumer(&self) -> Option<ConsumerId> {
+        match self {
+            Self::Consume(consumer) => Some(consumer.id),
+            _ => None,
+        }
+    }
+}
+
+/// Requests of operators. Only the node that leads the queue makes them, so queue clients do not forward them.
+#[derive(Clone, Debug)]
+pub(crate) enum OperatorRequest {
+    /// Reads messages without changing the queue.
+    Browse(BrowseRequest),
+    /// Reads messages by sequence number.
+    BrowseMessages(Vec<u64>),
+    /// Reads the chunk that begins with this sequence number, without loading it into the queue.
+    ReadChunk(u64),
+    /// Claims ready messages for a job, which must settle or release them.
+    Claim(Vec<u64>),
+    SettleClaimed(Vec<u64>, Exit),
+    ReleaseClaims(Vec<u64>),
+    /// Gets its response when all earlier changes are durable.
+    Sync,
+    /// Executes an operation with the records that it needs. The response waits until its effects are durable.
+    Operate {
+        operation: Operation,
+        records: Vec<(u64, Bytes)>,
+    },
+}
+
+impl From<OperatorRequest> for QueueRequest {
+    fn from(request: OperatorRequest) -> Self {
+        Self::Operator(Box::new(request))
+    }
+}
+
+/// The ID and the route of a message for an exchange with deduplication.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct DedupRequest {
+    /// Messages without one always pass.
+    pub(crate) id: Option<Vec<u8>>,
+    /// Unix milliseconds.
+    pub(crate) id_expires_at_ms: u64,
+    /// The queues for each record of the batch.
+    pub(crate) targets: Vec<Vec<QueueId>>,
+    /// The message is mandatory and unroutable. If it is new, the publisher gets [`Failure::NotFound`].
+    pub(crate) is_returned: bool,
+}
+
+/// Origin of published messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum PublishSource {
+    Publisher,
+    /// Dead letters of another queue.
+    DeadLetters,
+    /// An operator's move or copy. Skips deduplication; if the queue is full or deleted, the source keeps the
+    /// message.
+    Transfer,
+    /// A half message that its producer has committed.
+    HalfMessage(CommitKey),
+    /// All messages of a transaction for this queue, from the queue that has decided it.
+    Transaction(CommitKey),
+    /// Messages of the queue's predecessor, which were requeued this number of times.
+    Migration {
+        requeues: u32,
+    },
+    /// Like [`Self::Transfer`], from a backup. Messages of a stream name the offset that the first of them must get.
+    Restore {
+        first_offset: Option<u64>,
+    },
+}
+
+impl PublishSource {
+    /// Whether an operator sends the messages, and still has them if the queue is full or deleted.
+    pub(crate) fn is_operator(self) -> bool {
+        matches!(self, Self::Transfer | Self::Restore { .. })
+    }
+
+    /// Whether a refusal could reach no client. Such messages wait for an unavailable queue as long as necessary, and
+    /// return to their source if the queue does not store them.
+    pub(crate) fn is_final(self) -> bool {
+        matches!(
+            self,
+            Self::DeadLetters | Self::HalfMessage(_) | Self::Transaction(_) | Self::Migration { .. }
+        )
+    }
+
+    /// Whether a client waits until the target has stored these committed messages.
+    pub(crate) fn is_commit(self) -> bool {
+        matches!(self, Self::HalfMessage(_) | Self::Transaction(_))
+    }
+}
+
+/// A Raft term of a group. It has at most one leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Leadership {
+    pub(crate) group: GroupId,
+    pub(crate) term: u64,
+}
+
+/// `None` means that the queue no longer exists.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum QueueResponse {
+    Counts(Option<QueueCounts>),
+    Consume(Result<(), ConsumeError>),
+    /// The request has no other result.
+    Done,
+    Get(Option<GetReply>),
+    /// The number of deleted messages.
+    Purge(Option<u64>),
+    /// The number of ready messages.
+    Delete(Result<u64, DeleteError>),
+    /// The queue has stopped, and has not executed the request.
+    Stopped,
+    Commit(Result<(), CommitRefusal>),
+    /// The node stops, or cannot reach the queue. The request may have been executed.
+    #[serde(skip)]
+    Unavailable,
+    #[serde(skip)]
+    Browse(Option<Box<BrowsePage>>),
+    #[serde(skip)]
+    BrowseMessages(Option<Vec<BrowsedMessage>>),
+    /// `None` if the queue no longer exists, or the chunk is no longer in the cold store.
+    #[serde(skip)]
+    ReadChunk(Option<Bytes>),
+    /// The sequence numbers of the claimed messages.
+    #[serde(skip)]
+    Claim(Option<Vec<u64>>),
+    #[serde(skip)]
+    Operate(Option<OperationResult>),
+}
+
+/// Conditions for deleting a queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DeleteCondition {
+    /// Only without consumers.
+    pub(crate) if_unused: bool,
+    /// Only without messages, except unacknowledged ones.
+    pub(crate) if_empty: bool,
+    /// Only if the queue was not used after this time, Unix milliseconds.
+    pub(crate) idle_since_ms: Option<u64>,
+    /// Only check the conditions. The queue is deleted later, together with its declaration.
+    pub(crate) check_only: bool,
+}
+
+/// Reason why a queue was not deleted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum DeleteError {
+    InUse,
+    NotEmpty,
+}
+
+/// Reason why a consumer was rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ConsumeError {
+    QueueGone,
+    /// Another consumer is exclusive, or exclusive access was requested and the queue has consumers.
+    Exclusive,
+    /// The stream cannot store the offset of another named consumer.
+    TooManyNames,
+    /// The consumer and its peers disagree about `x-partition-index`.
+    OtherPartition,
+    /// The queue has stopped.
+    Stopped,
+}
+
+/// Receives the result of a request.
+#[derive(Debug, Default)]
+pub(crate) enum ReplyTo {
+    #[default]
+    None,
+    Requester(oneshot::Sender<QueueResponse>),
+    /// A requester that starts a consumer, with the receiver of its deliveries.
+    Consumer(Arc<ClientLink>, oneshot::Sender<QueueResponse>),
+    /// Gets its confirms when the messages are durable.
+    Publisher(Arc<ClientLink>, PendingConfirms),
+    /// One for each transferred message whose source waits for the result.
+    Tickets(Vec<Option<Arc<Ticket>>>),
+}
+
+impl ReplyTo {
+    /// Returns both ends for one response.
+    pub(crate) fn requester() -> (Self, PendingResponse) {
+        let (sender, receiver) = oneshot::channel();
+        (Self::Requester(sender), PendingResponse::Waiting(receiver))
+    }
+
+    /// Returns both ends for the response to [`QueueRequest::Consume`].
+    pub(crate) fn consumer(client: &Arc<ClientLink>) -> (Self, PendingResponse) {
+        let (sender, receiver) = oneshot::channel();
+        (Self::Consumer(Arc::clone(client), sender), PendingResponse::Waiting(receiver))
+    }
+
+    /// Returns whether a requester has received the response.
+    pub(crate) fn respond(self, response: QueueResponse) -> bool {
+        let (Self::Requester(sender) | Self::Consumer(_, sender)) = self else { return false };
+        sender.send(response).is_ok()
+    }
+
+    /// Reports that a queue has stored `count` messages, except those at the `rejected` positions: (first, count).
+    pub(crate) fn report(mut self, count: u32, rejected: &[(u32, u32)]) {
+        if !rejected.is_empty() {
+            self.split_off(count, rejected).complete(false);
+        }
+        self.complete(true);
+    }
+
+    /// Reports the same result for all messages.
+    pub(crate) fn complete(self, is_stored: bool) {
+        match self {
+            Self::Publisher(client, confirm) if !confirm.ranges.is_empty() => {
+                client.mailbox.push(ClientInput::Confirmed(confirm, is_stored));
+            }
+            Self::Tickets(tickets) => {
+                for ticket in tickets.iter().flatten() {
+                    if !is_stored {
+                        ticket.mark_refused();
+                    }
+                    ticket.target_done();
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the dead letters at these positions of a batch to their sources, because `target` has not stored them.
+    pub(crate) fn refuse_dead_letters(&mut self, target: QueueId, batch: &Batch, positions: &[(u32, u32)]) {
+        let Self::Tickets(tickets) = self else { return };
+        if positions.is_empty() {
+            return;
+        }
+        let records: Vec<_> = batch::split_records(batch.records.clone()).collect();
+        for at in positions.iter().flat_map(|(first, count)| *first..first.saturating_add(*count)) {
+            let Some((ticket, record)) = tickets.get_mut(at as usize).zip(records.get(at as usize)) else {
+                break;
+            };
+            if let Some(ticket) = ticket.take() {
+                ticket.refuse(target, record.clone());
+            }
+        }
+    }
+
+    /// Removes and returns the part for some of `count` messages. The positions are ascending: (first, count).
+    pub(crate) fn split_off(&mut self, count: u32, positions: &[(u32, u32)]) -> Self {
+        match self {
+            Self::Publisher(client, confirm) => {
+                let (kept, removed) = confirm.clone().split(count, positions);
+                *confirm = kept;
+                Self::Publisher(Arc::clone(client), removed)
+            }
+            Self::Tickets(tickets) => {
+                let positions =
+                    positions.iter().flat_map(|(first, count)| *first..first.saturating_add(*count));
+                Self::Tickets(positions.map_while(|at| Some(tickets.get_mut(at as usize)?.take())).collect())
+            }
+            _ => Self::None,
+        }
+    }
+
+    /// Whether a requester still waits for a response.
+    pub(crate) fn is_waiting(&self) -> bool {
+        matches!(self, Self::Requester(sender) | Self::Consumer(_, sender) if !sender.is_closed())
+    }
+}
+
+/// A response that may not have arrived yet.
+#[derive(Debug)]
+pub(crate) enum PendingResponse {
+    Waiting(oneshot::Receiver<QueueResponse>),
+    Ready(QueueResponse),
+}
+
+impl PendingResponse {
+    /// Returns the response if it has arrived.
+    pub(crate) fn get(&mut self) -> Option<QueueResponse> {
+        match self {
+            Self::Ready(response) => return Some(response.clone()),
+            Self::Waiting(receiver) => match receiver.try_recv() {
+                Err(TryRecvError::Empty) => return None,
+                response => *self = Self::Ready(response.unwrap_or(QueueResponse::Unavailable)),
+            },
+        }
+        self.get()
+    }
+
+    /// Like [`Self::get`], but wakes the task when the response arrives.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<QueueResponse> {
+        if let Self::Waiting(receiver) = self {
+            let response = std::task::ready!(Pin::new(receiver).poll(cx));
+            *self = Self::Ready(response.unwrap_or(QueueResponse::Unavailable));
+        }
+        self.get().map_or(Poll::Pending, Poll::Ready)
+    }
+
+    pub(crate) async fn wait(self) -> QueueResponse {
+        match self {
+            Self::Waiting(receiver) => receiver.await.unwrap_or(QueueResponse::Unavailable),
+            Self::Ready(response) => response,
+        }
+    }
+}

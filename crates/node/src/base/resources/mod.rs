@@ -1,0 +1,90 @@
+//! Limits for memory, disk space and file descriptors.
+//!
+//! - `resource_alarm`: blocks publishers during an alarm
+//! - `disk_budget`: disk space for accepted messages that are not written yet
+//! - `full_queues`: queues whose publishers must wait
+//! - `large_message_budget`: memory for incomplete messages
+//! - `machine`: the limits of the machine
+
+pub(crate) mod disk_budget;
+pub(crate) mod full_queues;
+pub(crate) mod large_message_budget;
+pub(crate) mod machine;
+pub(crate) mod resource_alarm;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+
+use warren_config::Config;
+
+use crate::base::resources::full_queues::FullQueues;
+use disk_budget::DiskBudget;
+use large_message_budget::LargeMessageBudget;
+use resource_alarm::ResourceAlarms;
+
+/// Default memory limit in percent of the machine's memory, as in RabbitMQ 4.
+const MEMORY_LIMIT_PERCENT: u64 = 60;
+/// Lowest default for `memory.vhost_bytes`. An operator may set a low memory limit to block publishers.
+const VHOST_BYTES_MIN: usize = 64 << 20;
+
+/// Highest default for `undeliverable.bytes_max`.
+const UNDELIVERABLE_BYTES: u64 = 1 << 30;
+
+/// The limits that concern all tasks of a node.
+#[derive(Debug)]
+pub(crate) struct Resources {
+    pub(crate) alarms: ResourceAlarms,
+    pub(crate) disk_budget: DiskBudget,
+    pub(crate) large_message_budget: LargeMessageBudget,
+    /// Memory for message IDs in the queues of all shards and groups.
+    pub(crate) message_id_bytes: Arc<AtomicUsize>,
+    pub(crate) full_queues: FullQueues,
+    /// Memory of the machine or container, if it is known.
+    machine_bytes: Option<u64>,
+    /// Size of the file system with the data directory, if it is known.
+    disk_bytes: Option<u64>,
+}
+
+impl Resources {
+    pub(crate) fn new(config: &Config) -> Self {
+        Self {
+            alarms: ResourceAlarms::default(),
+            disk_budget: DiskBudget::default(),
+            large_message_budget: LargeMessageBudget::new(config.memory.large_messages_bytes),
+            message_id_bytes: Arc::default(),
+            full_queues: FullQueues::default(),
+            machine_bytes: machine::memory_bytes(),
+            disk_bytes: machine::disk_bytes(&config.node.data_dir),
+        }
+    }
+
+    pub(crate) fn machine_bytes(&self) -> Option<u64> {
+        self.machine_bytes
+    }
+
+    /// Returns the memory use at which the alarm begins.
+    pub(crate) fn memory_limit_bytes(&self, config: &Config) -> u64 {
+        match config.memory.limit_bytes {
+            0 => self.machine_bytes.map_or(u64::MAX, |bytes| bytes / 100 * MEMORY_LIMIT_PERCENT),
+            bytes => bytes,
+        }
+    }
+
+    /// Returns the size of the undeliverable messages that each vhost keeps.
+    pub(crate) fn undeliverable_bytes_max(&self, config: &Config) -> u64 {
+        match config.undeliverable.bytes_max {
+            0 => self.disk_bytes.map_or(u64::MAX, |bytes| bytes / 10).min(UNDELIVERABLE_BYTES),
+            bytes => bytes,
+        }
+    }
+
+    /// Returns the memory that the objects of a vhost may need. Its consumers may need the same again.
+    pub(crate) fn vhost_bytes_max(&self, config: &Config) -> usize {
+        match config.memory.vhost_bytes {
+            0 => usize::try_from(self.memory_limit_bytes(config) / 4)
+                .unwrap_or(usize::MAX)
+                .max(VHOST_BYTES_MIN),
+            bytes => bytes,
+        }
+    }
+}

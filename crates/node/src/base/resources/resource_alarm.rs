@@ -1,0 +1,235 @@
+//! Resource alarms: publishing connections are blocked while a resource is low (RabbitMQ: Memory and Disk
+//! Alarms).
+
+use std::collections::BTreeSet;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU8, Ordering};
+
+use serde::{Deserialize, Serialize};
+use warren_core::broker::ids::NodeId;
+
+use crate::base::events::emit::text;
+use crate::base::inputs::ClientInput;
+use crate::base::shared::Shared;
+use crate::lock;
+
+/// An alarm ends when the value is better than its limit by a sixteenth, or by this if less. This avoids
+/// rapid changes.
+const SLACK_BYTES_MAX: u64 = 64 << 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Resource {
+    /// Memory of the process.
+    Memory,
+    /// Disk space of the data directory.
+    Disk,
+    /// Disk space of other nodes, which may store messages of this node's publishers.
+    OtherDisks,
+    /// Disk space for messages that were accepted and are not written yet.
+    DiskBudget,
+    /// A majority of nodes for each group that this node's publishers use.
+    Majority,
+    /// Alarms that a test has started. They have bits of their own, because the monitor would end them at once.
+    TestMemory,
+    TestDisk,
+}
+
+impl Resource {
+    const fn bit(self) -> u8 {
+        1 << self as u8
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct ResourceAlarms {
+    bits: AtomicU8,
+    /// Number of queue clients whose group has no majority.
+    missing_majorities: Mutex<usize>,
+    /// Other nodes that are low on disk space.
+    full_nodes: Mutex<BTreeSet<NodeId>>,
+}
+
+impl ResourceAlarms {
+    /// Returns whether publishers are blocked.
+    #[inline]
+    pub(crate) fn any_active(&self) -> bool {
+        self.bits.load(Ordering::Acquire) != 0
+    }
+
+    /// Returns the reason for `connection.blocked`.
+    pub(crate) fn reason(&self) -> Option<&'static str> {
+        let is_active = |resource| self.is_active(resource);
+        let is_disk_low =
+            self.has_disk_alarm() || is_active(Resource::OtherDisks) || is_active(Resource::DiskBudget);
+        match (self.has_memory_alarm(), is_disk_low) {
+            // A missing majority is the most important reason.
+            _ if is_active(Resource::Majority) => {
+                Some("the cluster has no majority for queues of this node's publishers")
+            }
+            (false, false) => None,
+            (true, false) => Some("low on memory"),
+            (false, true) => Some("low on disk"),
+            (true, true) => Some("low on memory & disk"),
+        }
+    }
+
+    pub(crate) fn has_memory_alarm(&self) -> bool {
+        self.is_active(Resource::Memory) || self.is_active(Resource::TestMemory)
+    }
+
+    /// Returns whether this node's own disk has an alarm.
+    pub(crate) fn has_disk_alarm(&self) -> bool {
+        self.is_active(Resource::Disk) || self.is_active(Resource::TestDisk)
+    }
+
+    /// Starts or ends an alarm. Returns true if this ended the last one.
+    pub(crate) fn set(&self, resource: Resource, on: bool) -> bool {
+        let bit = resource.bit();
+        let before = if on {
+            self.bits.fetch_or(bit, Ordering::AcqRel)
+        } else {
+            self.bits.fetch_and(!bit, Ordering::AcqRel)
+        };
+        !on && before == bit
+    }
+
+    /// Counts a group that lost or regained its majority. Returns true if this ended the last alarm.
+    pub(crate) fn track_missing_majority(&self, is_missing: bool) -> bool {
+        let mut count = lock(&self.missing_majorities);
+        *count = if is_missing { *count + 1 } else { count.saturating_sub(1) };
+        self.set(Resource::Majority, *count > 0)
+    }
+
+    /// Sets whether another node is low on disk space. Returns whether that has changed, and whether this ended
+    /// the last alarm.
+    pub(crate) fn track_full_node(&self, node: NodeId, is_full: bool) -> (bool, bool) {
+        let mut nodes = lock(&self.full_nodes);
+        let has_changed = if is_full { nodes.insert(node) } else { nodes.remove(&node) };
+        (has_changed, has_changed && self.set(Resource::OtherDisks, !nodes.is_empty()))
+    }
+
+    pub(crate) fn is_active(&self, resource: Resource) -> bool {
+        self.bits.load(Ordering::Acquire) & resource.bit() != 0
+    }
+}
+
+/// A node's report about its disk, which the publishers of all nodes fill.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DiskSpace {
+    pub(crate) has_alarm: bool,
+    /// The space that new messages may use up.
+    pub(crate) room_bytes: u64,
+}
+
+impl Shared {
+    /// Starts or ends the memory alarm or the disk alarm of this node, and publishes the event.
+    pub(crate) fn set_alarm(&self, resource: Resource, on: bool) {
+        let event = if on { "alarm.set" } else { "alarm.cleared" };
+        self.emit_event(event, || {
+            let name =
+                if matches!(resource, Resource::Memory | Resource::TestMemory) { "memory" } else { "disk" };
+            vec![("resource", text(name)), ("node", text(&self.config.node.name))]
+        });
+        if self.resources.alarms.set(resource, on) {
+            self.unblock_publishers();
+        }
+    }
+
+    /// Notifies all clients that the last alarm has ended.
+    pub(crate) fn unblock_publishers(&self) {
+        for client in &self.connections.links {
+            client.mailbox.push(ClientInput::AlarmsCleared);
+        }
+    }
+
+    /// Handles the report of another node about its disk space, or with `None` the end of the link to it.
+    pub(crate) fn disk_space_reported(&self, node: NodeId, space: Option<DiskSpace>) {
+        self.resources.disk_budget.set_room_of(node, space.map(|space| space.room_bytes));
+        let is_on = space.is_some_and(|space| space.has_alarm);
+        let (has_changed, is_last) = self.resources.alarms.track_full_node(node, is_on);
+        if has_changed && is_on {
+            tracing::warn!(node, "disk alarm on another node: publishers are blocked");
+        } else if has_changed {
+            tracing::warn!(node, "disk alarm on another node cleared");
+        }
+        if is_last {
+            self.unblock_publishers();
+        }
+    }
+}
+
+/// Returns whether usage is over the limit. An active alarm ends only when usage is clearly lower.
+pub(crate) fn is_over(was_over: bool, used: u64, limit: u64) -> bool {
+    if was_over { used > limit.saturating_sub(slack(limit)) } else { used > limit }
+}
+
+/// Returns whether free space is under the limit. An active alarm ends only when it is clearly higher.
+pub(crate) fn is_under(was_under: bool, free: u64, least: u64) -> bool {
+    if was_under { free < least.saturating_add(slack(least)) } else { free < least }
+}
+
+fn slack(limit: u64) -> u64 {
+    (limit / 16).min(SLACK_BYTES_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_of_the_last_alarm_is_reported() {
+        let alarms = ResourceAlarms::default();
+        assert_eq!((alarms.any_active(), alarms.reason()), (false, None));
+        for resource in [Resource::Memory, Resource::Disk] {
+            assert!(!alarms.set(resource, true) && alarms.is_active(resource));
+        }
+        assert_eq!(alarms.reason(), Some("low on memory & disk"));
+        assert!(!alarms.set(Resource::Memory, false));
+        assert_eq!((alarms.any_active(), alarms.reason()), (true, Some("low on disk")));
+        assert!(alarms.set(Resource::Disk, false));
+        assert!(!alarms.set(Resource::Disk, false), "the alarm had already ended");
+        assert!(!alarms.any_active());
+    }
+
+    #[test]
+    fn the_majority_alarm_lasts_until_all_groups_have_a_majority() {
+        let alarms = ResourceAlarms::default();
+        assert!(!alarms.track_missing_majority(true) && !alarms.track_missing_majority(true));
+        alarms.set(Resource::Memory, true);
+        let reason = "the cluster has no majority for queues of this node's publishers";
+        assert_eq!(alarms.reason(), Some(reason));
+        assert!(!alarms.track_missing_majority(false));
+        assert_eq!(alarms.reason(), Some(reason), "another group still has no majority");
+        assert!(!alarms.track_missing_majority(false));
+        assert_eq!(alarms.reason(), Some("low on memory"));
+        assert!(alarms.set(Resource::Memory, false));
+    }
+
+    #[test]
+    fn publishers_wait_until_all_nodes_have_disk_space() {
+        let alarms = ResourceAlarms::default();
+        assert_eq!(
+            [true, true].map(|is_full| alarms.track_full_node(2, is_full)),
+            [(true, false), (false, false)]
+        );
+        assert_eq!((alarms.track_full_node(3, true), alarms.reason()), ((true, false), Some("low on disk")));
+        assert_eq!((alarms.track_full_node(2, false), alarms.any_active()), ((true, false), true));
+        assert_eq!((alarms.track_full_node(3, false), alarms.any_active()), ((true, true), false));
+        assert_eq!(alarms.track_full_node(3, false), (false, false));
+    }
+
+    #[test]
+    fn an_alarm_does_not_toggle_at_its_limit() {
+        assert_eq!([1600, 1601].map(|used| is_over(false, used, 1600)), [false, true]);
+        assert_eq!([1500, 1501].map(|used| is_over(true, used, 1600)), [false, true]);
+        assert_eq!([1600, 1599].map(|free| is_under(false, free, 1600)), [false, true]);
+        assert_eq!([1700, 1699].map(|free| is_under(true, free, 1600)), [false, true]);
+        assert!(is_over(true, (1 << 40) - SLACK_BYTES_MAX + 1, 1 << 40));
+        assert!(!is_over(true, (1 << 40) - SLACK_BYTES_MAX, 1 << 40));
+    }
+
+    #[test]
+    fn a_minimum_of_zero_never_raises_an_alarm() {
+        assert!(!is_under(false, 0, 0) && !is_under(true, 0, 0));
+    }
+}

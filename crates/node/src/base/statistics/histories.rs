@@ -1,0 +1,213 @@
+//! Histories of the node, its active queues, exchanges and vhosts. Those of connections and channels are in the
+//! `registry`, and disappear with them.
+
+use std::sync::Arc;
+
+use warren_core::broker::counts::{ExchangeCounts, MessageCounts};
+use warren_core::broker::maps::Map;
+
+use super::history::{History, HistorySlots, ObjectHistory, Series, Spans};
+use super::model::{NodeStats, QueueStats, TrafficRates};
+use super::registry::{ExchangeKey, VhostCounts};
+
+/// Maximum number of queues with a history, and the same for exchanges, connections and channels. Others only have
+/// current rates.
+pub(crate) const HISTORIES_MAX: usize = 2_000;
+/// Maximum number of vhosts with a history.
+const VHOST_HISTORIES_MAX: usize = 500;
+/// Queues without activity are not sampled after this time.
+const QUEUE_EXPIRY_MS: u64 = 8 * 60 * 60 * 1000;
+
+const QUEUE_METRIC_NAMES: [&str; 3] = ["messages_ready", "messages_unacknowledged", "messages_delayed"];
+const QUEUE_METRIC_COUNT: usize = QUEUE_METRIC_NAMES.len() + MessageCounts::COUNT;
+/// Metrics of a vhost, without the message counts that follow them.
+const VHOST_METRIC_NAMES: [&str; 5] =
+    ["messages_ready", "messages_unacknowledged", "messages_delayed", "recv_oct", "send_oct"];
+const VHOST_METRIC_COUNT: usize = VHOST_METRIC_NAMES.len() + MessageCounts::COUNT;
+/// RabbitMQ's names of the node metrics, without the message counts that follow them.
+const NODE_METRIC_NAMES: [&str; 17] = [
+    "messages_ready",
+    "messages_unacknowledged",
+    "messages_delayed",
+    "mem_used",
+    "disk_free",
+    "fd_used",
+    "sockets_used",
+    "connection_created",
+    "connection_closed",
+    "channel_created",
+    "channel_closed",
+    "queue_declared",
+    "queue_created",
+    "queue_deleted",
+    "recv_oct",
+    "send_oct",
+    "io_write_bytes",
+];
+const NODE_METRIC_COUNT: usize = NODE_METRIC_NAMES.len() + MessageCounts::COUNT;
+
+#[derive(Debug, Default)]
+pub(crate) struct Histories {
+    node: History<NODE_METRIC_COUNT>,
+    queues: Map<u64, ObjectHistory<QUEUE_METRIC_COUNT>>,
+    queue_slots: HistorySlots,
+    exchanges: Map<ExchangeKey, ObjectHistory<{ ExchangeCounts::COUNT }>>,
+    exchange_slots: HistorySlots,
+    vhosts: Map<Arc<str>, ObjectHistory<VHOST_METRIC_COUNT>>,
+    vhost_slots: HistorySlots,
+}
+
+/// Concatenates two groups of metrics.
+fn concatenate<const N: usize>(
+    first: impl IntoIterator<Item = u64>,
+    second: impl IntoIterator<Item = u64>,
+) -> [u64; N] {
+    let mut all = first.into_iter().chain(second);
+    std::array::from_fn(|_| all.next().unwrap_or(0))
+}
+
+impl Histories {
+    pub(crate) fn record_node(&mut self, node: &NodeStats, now_ms: u64) {
+        let (queues, churn) = (node.queues(), &node.churn);
+        let own = [
+            queues.ready,
+            queues.unacked,
+            queues.delayed,
+            node.resources.memory_bytes,
+            node.resources.disk_free_bytes,
+            node.resources.fds,
+            node.clients.connections,
+            churn.connection_created,
+            churn.connection_closed,
+            churn.channel_created,
+            churn.channel_closed,
+            churn.queue_declared,
+            churn.queue_created,
+            churn.queue_deleted,
+            node.clients.traffic.recv_oct,
+            node.clients.traffic.send_oct,
+            node.storage.log_written_bytes,
+        ];
+        self.node.record(now_ms, concatenate(own, node.clients.messages.to_array()));
+    }
+
+    /// Returns the current message rates of the node's clients.
+    pub(crate) fn node_rates(&self) -> Vec<f32> {
+        let rates = self.node.rates().map(|rates| rates[NODE_METRIC_NAMES.len()..].to_vec());
+        rates.unwrap_or_else(|| vec![0.0; MessageCounts::COUNT])
+    }
+
+    pub(crate) fn node(&self, spans: Spans, now_ms: u64) -> Series {
+        self.node.series(NODE_METRIC_NAMES.iter().chain(&MessageCounts::NAMES), spans, now_ms)
+    }
+
+    /// Starts a round of samples of all objects.
+    pub(crate) fn start_round(&mut self) {
+        self.queue_slots.start_round(HISTORIES_MAX);
+        self.exchange_slots.start_round(HISTORIES_MAX);
+        self.vhost_slots.start_round(VHOST_HISTORIES_MAX);
+    }
+
+    /// Records a sample of a queue, if the queue was recently active.
+    pub(crate) fn record_queue(&mut self, queue: &QueueStats, now_ms: u64) {
+        if queue.active_ms + QUEUE_EXPIRY_MS < now_ms || queue.counts.is_zero() && queue.messages() == 0 {
+            self.queues.remove(&queue.id);
+            return;
+        }
+        let values = concatenate([queue.ready, queue.unacked, queue.delayed], queue.counts.to_array());
+        self.queues.entry(queue.id).or_default().record(now_ms, values, &mut self.queue_slots);
+    }
+
+    /// Removes queues that this node no longer leads.
+    pub(crate) fn retain_queues(&mut self, exists: impl Fn(u64) -> bool) {
+        self.queues.retain(|id, _| exists(*id));
+    }
+
+    /// Returns the current message rates of a queue.
+    pub(crate) fn queue_rates(&self, id: u64) -> Option<Box<[f32; MessageCounts::COUNT]>> {
+        let rates = self.queues.get(&id)?.rates();
+        Some(Box::new(std::array::from_fn(|at| rates[at + QUEUE_METRIC_NAMES.len()])))
+    }
+
+    /// Returns the histories of a queue, if they are kept.
+    pub(crate) fn queue(&self, id: u64, spans: Spans, now_ms: u64) -> Option<Series> {
+        let names = QUEUE_METRIC_NAMES.iter().chain(&MessageCounts::NAMES);
+        Some(self.queues.get(&id)?.samples()?.series(names, spans, now_ms))
+    }
+
+    /// Records samples of exchanges, and removes all others.
+    pub(crate) fn record_exchanges(&mut self, all: Vec<(ExchangeKey, ExchangeCounts)>, now_ms: u64) {
+        let mut before = std::mem::take(&mut self.exchanges);
+        for (key, counts) in all {
+            let mut history = before.remove(&key).unwrap_or_default();
+            history.record(now_ms, counts.to_array(), &mut self.exchange_slots);
+            self.exchanges.insert(key, history);
+        }
+    }
+
+    /// Returns the current message rates of an exchange.
+    pub(crate) fn exchange_rates(&self, key: &ExchangeKey) -> [f32; ExchangeCounts::COUNT] {
+        self.exchanges.get(key).map(ObjectHistory::rates).unwrap_or_default()
+    }
+
+    /// Returns the histories of an exchange, if they are kept.
+    pub(crate) fn exchange(&self, key: &ExchangeKey, spans: Spans, now_ms: u64) -> Option<Series> {
+        Some(self.exchanges.get(key)?.samples()?.series(&ExchangeCounts::NAMES, spans, now_ms))
+    }
+
+    /// Records samples of vhosts, and removes all others. `lengths` are the ready, unacknowledged and delayed messages in
+    /// queues that this node leads.
+    pub(crate) fn record_vhosts(
+        &mut self,
+        all: &[(Arc<str>, VhostCounts)],
+        lengths: &Map<Arc<str>, [u64; 3]>,
+        now_ms: u64,
+    ) {
+        let mut before = std::mem::take(&mut self.vhosts);
+        for (name, counts) in all {
+            let mut history = before.remove(name).unwrap_or_default();
+            let lengths = lengths.get(name).copied().unwrap_or_default();
+            let own = lengths.into_iter().chain([counts.recv_oct, counts.send_oct]);
+            history.record(now_ms, concatenate(own, counts.messages.to_array()), &mut self.vhost_slots);
+            self.vhosts.insert(Arc::clone(name), history);
+        }
+    }
+
+    /// Returns the current rates of a vhost: network traffic and messages.
+    pub(crate) fn vhost_rates(&self, name: &str) -> (TrafficRates, [f32; MessageCounts::COUNT]) {
+        let Some(history) = self.vhosts.get(name) else { return Default::default() };
+        let rates = history.rates();
+        let traffic = TrafficRates { recv_oct: rates[3], send_oct: rates[4] };
+        (traffic, std::array::from_fn(|at| rates[at + VHOST_METRIC_NAMES.len()]))
+    }
+
+    /// Returns the histories of a vhost, if they are kept.
+    pub(crate) fn vhost(&self, name: &str, spans: Spans, now_ms: u64) -> Option<Series> {
+        let names = VHOST_METRIC_NAMES.iter().chain(&MessageCounts::NAMES);
+        Some(self.vhosts.get(name)?.samples()?.series(names, spans, now_ms))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the size of `max` histories of `N` metrics after eight hours.
+    fn full_size<const N: usize>(max: usize) -> usize {
+        let mut history = History::<N>::default();
+        (0..8 * 3600).step_by(5).for_each(|at_s| history.record(at_s * 1000, [0; N]));
+        max * (size_of::<History<N>>() + history.allocated_bytes())
+    }
+
+    #[test]
+    fn all_histories_need_about_75_mb() {
+        let channels = full_size::<{ MessageCounts::COUNT }>(HISTORIES_MAX);
+        let (connections, queues) =
+            (full_size::<2>(HISTORIES_MAX), full_size::<QUEUE_METRIC_COUNT>(HISTORIES_MAX));
+        let exchanges = full_size::<{ ExchangeCounts::COUNT }>(HISTORIES_MAX);
+        let vhosts = full_size::<VHOST_METRIC_COUNT>(VHOST_HISTORIES_MAX);
+        let sum = channels + connections + queues + exchanges + vhosts;
+        // `docs/reference/http-api.md` contains this number.
+        assert!((70_000_000..80_000_000).contains(&sum), "{sum}");
+    }
+}

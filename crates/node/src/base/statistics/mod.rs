@@ -1,0 +1,36 @@
+//! Statistics of a running node.
+//!
+//! Each task counts its own work with plain integers, once per batch. Clients add their counts to the
+//! registry at most twice a second; queues are queried. One task samples all counters for the histories. No
+//! message waits for statistics.
+//!
+//! - `episodes`: repeated unroutable publishes, and expensive habits of clients
+//! - `histories`: the metrics whose history is kept
+//! - `history`: history of metrics in several resolutions, for a limited number of objects
+//! - `model`: statistics as values that nodes exchange
+//! - `queues`: asks the queues that this node leads
+//! - `recent_keys`: routing keys that matched no queue
+//! - `registry`: connections, consumers and counts reported by clients
+
+pub(crate) mod episodes;
+mod histories;
+pub(crate) mod history;
+pub(crate) mod model;
+pub(crate) mod queues;
+mod recent_keys;
+pub(crate) mod registry;
+
+pub use warren_storage::log::SYNC_BUCKETS_US;
+
+pub use history::{HistoryOf, MetricDetails, Sample, Series, Span, Spans};
+pub use model::{
+    ChannelStats, Churn, ClientStats, ConnectionDetails, ConnectionState, ConnectionStats, ConsumerDetails,
+    ExchangeStats, GroupStats, HeldDeliveries, MemberStats, NodeStats, QueueConsumers, QueueHead, QueueStats,
+    QueueTotals, ResourceStats, SIZE_BOUNDS_BYTES, StoppedPart, StorageStats, TlsDetails, Traffic,
+    TrafficRates, VhostStats,
+};
+pub use recent_keys::RecentKeys;
+pub(crate) use registry::{
+    ClientCounts, ClientSlots, ConnectionActivity, ConnectionRecord, ConsumerRecord, Statistics,
+    TotalsByType, type_index,
+};

@@ -1,0 +1,544 @@
+//! Registry of connections, consumers and counts reported by client tasks.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+
+use amq_protocol::types::FieldTable;
+use bytes::Bytes;
+use warren_core::broker::arguments::QueueType;
+use warren_core::broker::counts::{DeadLetterCounts, ExchangeCounts, MessageCounts};
+use warren_core::broker::exit::{Exit, MessageFlow};
+use warren_core::broker::ids::ConnectionId;
+use warren_core::broker::queue::{ConsumerId, DeathReason};
+use warren_core::broker::topology::QueueEntry;
+use warren_storage::DamageCount;
+use warren_storage::log::LogMetrics;
+
+use super::RecentKeys;
+use super::episodes::{ClientHabit, Episode, Habit, Habits, UNROUTABLE_MEMORY_MS};
+use super::histories::{HISTORIES_MAX, Histories};
+use super::history::{HistorySlots, ObjectHistory, Series, Spans};
+use super::model::{
+    Churn, ConnectionDetails, ConnectionStats, ConsumerDetails, QueueTotals, ResourceStats,
+    SIZE_BOUNDS_BYTES, StorageStats, TlsDetails, Traffic, TrafficRates, client_name,
+};
+use crate::base::concurrent_map::ConcurrentMap;
+use crate::base::tls::TlsSession;
+use crate::lock;
+
+/// An open connection.
+#[derive(Debug)]
+pub(crate) struct ConnectionRecord {
+    pub(crate) id: ConnectionId,
+    pub(crate) peer: SocketAddr,
+    pub(crate) local: SocketAddr,
+    pub(crate) user: Box<str>,
+    pub(crate) vhost: Box<str>,
+    pub(crate) auth_mechanism: Box<str>,
+    pub(crate) tls: Option<Arc<TlsSession>>,
+    pub(crate) protocol: &'static str,
+    pub(crate) client_properties: Arc<FieldTable>,
+    pub(crate) timeout_s: u16,
+    pub(crate) frame_max: u32,
+    pub(crate) channel_max: u16,
+    pub(crate) connected_at_ms: u64,
+    pub(crate) activity: ConnectionActivity,
+}
+
+/// Statistics that the connection's task has published, and samples of them.
+#[derive(Debug, Default)]
+pub(crate) struct ConnectionActivity {
+    stats: Mutex<ConnectionStats>,
+    samples: Mutex<ConnectionSamples>,
+}
+
+/// Rates and histories of a connection and its channels.
+#[derive(Debug, Default)]
+struct ConnectionSamples {
+    /// Bytes received and sent.
+    traffic: ObjectHistory<2>,
+    /// Channels with messages, sorted by number.
+    channels: Vec<(u16, ObjectHistory<{ MessageCounts::COUNT }>)>,
+}
+
+/// Limits the histories of connections and channels.
+#[derive(Debug, Default)]
+pub(crate) struct ClientSlots {
+    connections: HistorySlots,
+    channels: HistorySlots,
+}
+
+impl ClientSlots {
+    /// Starts a round of samples of all connections.
+    pub(crate) fn start_round(&mut self) {
+        self.connections.start_round(HISTORIES_MAX);
+        self.channels.start_round(HISTORIES_MAX);
+    }
+}
+
+impl ConnectionRecord {
+    pub(crate) fn name(&self) -> String {
+        format!("{} -> {}", self.peer, self.local)
+    }
+
+    pub(crate) fn details(&self, node: &str) -> ConnectionDetails {
+        ConnectionDetails {
+            id: self.id,
+            node: node.to_owned(),
+            peer: self.peer,
+            local: self.local,
+            user: self.user.to_string(),
+            vhost: self.vhost.to_string(),
+            auth_mechanism: self.auth_mechanism.to_string(),
+            tls: self.tls.as_deref().map(tls_details),
+            protocol: self.protocol.to_owned(),
+            client_properties: FieldTable::clone(&self.client_properties),
+            timeout_s: self.timeout_s,
+            frame_max: self.frame_max,
+            channel_max: self.channel_max,
+            connected_at_ms: self.connected_at_ms,
+        }
+    }
+
+    /// Updates the published statistics. Called by the connection's task only.
+    pub(crate) fn update(&self, change: impl FnOnce(&mut ConnectionStats)) {
+        change(&mut lock(&self.activity.stats));
+    }
+
+    /// Calls `read` with the published statistics.
+    pub(crate) fn with_stats<T>(&self, read: impl FnOnce(&ConnectionStats) -> T) -> T {
+        read(&lock(&self.activity.stats))
+    }
+
+    /// Returns the published statistics with current rates.
+    pub(crate) fn stats(&self) -> ConnectionStats {
+        let mut stats = lock(&self.activity.stats).clone();
+        let samples = lock(&self.activity.samples);
+        let [recv_oct, send_oct] = samples.traffic.rates();
+        stats.rates = TrafficRates { recv_oct, send_oct };
+        for channel in &mut stats.channels {
+            channel.rates = samples.channel(channel.number).map(|history| Box::new(history.rates()));
+        }
+        stats
+    }
+
+    /// Takes a sample. Idle connections get no history, because there may be very many of them.
+    pub(crate) fn sample(&self, now_ms: u64, slots: &mut ClientSlots) {
+        let stats = lock(&self.activity.stats);
+        let mut samples = lock(&self.activity.samples);
+        let mut before = std::mem::take(&mut samples.channels).into_iter().peekable();
+        let mut is_active = false;
+        for channel in stats.channels.iter().filter(|channel| !channel.counts.is_zero()) {
+            while before.next_if(|(number, _)| *number < channel.number).is_some() {}
+            let known = before.next_if(|(number, _)| *number == channel.number);
+            let (_, mut history) = known.unwrap_or_default();
+            is_active |= history.record(now_ms, channel.counts.to_array(), &mut slots.channels);
+            samples.channels.push((channel.number, history));
+        }
+        let traffic = [stats.traffic.recv_oct, stats.traffic.send_oct];
+        samples.traffic.record_if_active(now_ms, traffic, is_active, &mut slots.connections);
+    }
+
+    /// Returns the history of the network traffic, if it is kept.
+    pub(crate) fn history(&self, spans: Spans, now_ms: u64) -> Option<Series> {
+        Some(lock(&self.activity.samples).traffic.samples()?.series(&["recv_oct", "send_oct"], spans, now_ms))
+    }
+
+    /// Returns the histories of a channel, if they are kept.
+    pub(crate) fn channel_history(&self, number: u16, spans: Spans, now_ms: u64) -> Option<Series> {
+        let samples = lock(&self.activity.samples);
+        Some(samples.channel(number)?.samples()?.series(&MessageCounts::NAMES, spans, now_ms))
+    }
+}
+
+impl ConnectionSamples {
+    fn channel(&self, number: u16) -> Option<&ObjectHistory<{ MessageCounts::COUNT }>> {
+        let at = self.channels.binary_search_by_key(&number, |(number, _)| *number).ok()?;
+        Some(&self.channels[at].1)
+    }
+}
+
+fn tls_details(tls: &TlsSession) -> TlsDetails {
+    let certificate = tls.certificate.as_ref();
+    TlsDetails {
+        protocol: tls.version.to_owned(),
+        cipher: tls.cipher.clone(),
+        peer_subject: certificate.map(|certificate| certificate.subject.clone()),
+        peer_issuer: certificate.map(|certificate| certificate.issuer.clone()),
+        peer_validity: certificate.map(|certificate| certificate.validity.clone()),
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct ConsumerRecord {
+    pub(crate) id: ConsumerId,
+    pub(crate) connection: Arc<ConnectionRecord>,
+    pub(crate) channel: u16,
+    pub(crate) tag: Bytes,
+    pub(crate) queue: Arc<QueueEntry>,
+    pub(crate) no_ack: bool,
+    pub(crate) exclusive: bool,
+    pub(crate) prefetch: u16,
+    pub(crate) priority: i32,
+    pub(crate) arguments: FieldTable,
+    pub(crate) timeout_ms: Option<u64>,
+}
+
+impl ConsumerRecord {
+    /// `now_ms` is the time of the system clock.
+    pub(crate) fn details(&self, node: &str, now_ms: u64) -> ConsumerDetails {
+        let held = self.connection.with_stats(|stats| {
+            let at = stats.held_deliveries.binary_search_by_key(&self.id, |held| held.consumer).ok()?;
+            Some(stats.held_deliveries[at])
+        });
+        ConsumerDetails {
+            id: self.id,
+            node: node.to_owned(),
+            connection: self.connection.id,
+            connection_name: self.connection.name(),
+            client_name: client_name(&self.connection.client_properties).map(str::to_owned),
+            peer: self.connection.peer,
+            user: self.connection.user.to_string(),
+            channel: self.channel,
+            tag: String::from_utf8_lossy(&self.tag).into_owned(),
+            vhost: self.queue.vhost.to_string(),
+            queue: self.queue.name.to_string(),
+            ack_required: !self.no_ack,
+            exclusive: self.exclusive,
+            prefetch: self.prefetch,
+            priority: self.priority,
+            arguments: self.arguments.clone(),
+            timeout_ms: self.timeout_ms,
+            unacked: held.map_or(0, |held| held.count),
+            oldest_unacked_age_ms: held.map(|held| now_ms.saturating_sub(held.oldest_ms)),
+        }
+    }
+}
+
+/// Counters that several tasks update occasionally.
+#[derive(Debug)]
+struct AtomicCounts<const N: usize>([AtomicU64; N]);
+
+impl<const N: usize> Default for AtomicCounts<N> {
+    fn default() -> Self {
+        Self(std::array::from_fn(|_| AtomicU64::new(0)))
+    }
+}
+
+impl<const N: usize> AtomicCounts<N> {
+    fn add(&self, counts: [u64; N]) {
+        for (sum, count) in self.0.iter().zip(counts).filter(|(_, count)| *count > 0) {
+            sum.fetch_add(count, Ordering::Relaxed);
+        }
+    }
+
+    fn clear(&self) {
+        self.0.iter().for_each(|sum| sum.store(0, Ordering::Relaxed));
+    }
+
+    fn get(&self) -> [u64; N] {
+        self.0.each_ref().map(|sum| sum.load(Ordering::Relaxed))
+    }
+}
+
+/// Counts of a client since its last report.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ClientCounts {
+    pub(crate) messages: MessageCounts,
+    pub(crate) received_confirm: u64,
+    pub(crate) routed: u64,
+    pub(crate) traffic: Traffic,
+    /// Messages by size: one bucket for each of [`SIZE_BOUNDS_BYTES`], and one for larger messages.
+    pub(crate) sizes: [u64; SIZE_BOUNDS_BYTES.len() + 1],
+    pub(crate) size_sum: u64,
+    /// Bucket of the last message, and its bounds. Most messages have about the same size as the previous
+    /// one.
+    last_size_index: usize,
+    last_size_above: u64,
+    last_size_up_to: u64,
+}
+
+impl ClientCounts {
+    /// Counts a published message with this body size.
+    #[inline]
+    pub(crate) fn count_size(&mut self, bytes: usize) {
+        let bytes = bytes as u64;
+        if bytes <= self.last_size_above || bytes > self.last_size_up_to {
+            self.find_size(bytes);
+        }
+        if let Some(bucket) = self.sizes.get_mut(self.last_size_index) {
+            *bucket += 1;
+        }
+        self.size_sum += bytes;
+    }
+
+    #[inline(never)]
+    fn find_size(&mut self, bytes: u64) {
+        self.last_size_index = SIZE_BOUNDS_BYTES.partition_point(|bound| *bound < bytes);
+        self.last_size_above = self.last_size_index.checked_sub(1).map_or(0, |at| SIZE_BOUNDS_BYTES[at]);
+        self.last_size_up_to = SIZE_BOUNDS_BYTES.get(self.last_size_index).copied().unwrap_or(u64::MAX);
+    }
+}
+
+/// Network traffic and messages of the clients of a vhost.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct VhostCounts {
+    pub(crate) recv_oct: u64,
+    pub(crate) send_oct: u64,
+    pub(crate) messages: MessageCounts,
+}
+
+/// Vhost and name of an exchange.
+pub(crate) type ExchangeKey = (Box<str>, Box<str>);
+
+/// Statistics reported by the node's tasks.
+#[derive(Debug, Default)]
+pub(crate) struct Statistics {
+    pub(crate) connections: ConcurrentMap<ConnectionId, Arc<ConnectionRecord>>,
+    pub(crate) consumers: ConcurrentMap<ConsumerId, Arc<ConsumerRecord>>,
+    /// For each exchange: its counts, and the keys and the episode of its latest unroutable publishes.
+    exchanges: ConcurrentMap<ExchangeKey, (ExchangeCounts, RecentKeys, Episode)>,
+    habits: Mutex<Habits>,
+    vhosts: ConcurrentMap<Box<str>, VhostCounts>,
+    messages: AtomicCounts<{ MessageCounts::COUNT }>,
+    /// Publishes with confirms, routed publishes, the four fields of [`Traffic`], and the sum of message
+    /// sizes.
+    other_counts: AtomicCounts<7>,
+    sizes: AtomicCounts<{ SIZE_BOUNDS_BYTES.len() + 1 }>,
+    /// Metrics of the log, once it is open.
+    log: OnceLock<LogMetrics>,
+    churn: Mutex<Churn>,
+    deaths: AtomicCounts<{ DeadLetterCounts::COUNT }>,
+    /// Counts of queues that were deleted or moved to another node, by type.
+    deleted_queues: Mutex<[(MessageCounts, MessageFlow); QueueType::ALL.len()]>,
+    /// The latest measurements. The alarms are not set.
+    resources: Mutex<ResourceStats>,
+    cold_bytes: AtomicU64,
+    damage: Mutex<DamageCount>,
+    histories: Mutex<Histories>,
+}
+
+impl Statistics {
+    /// Sets all counts of messages and clients to zero, and forgets their histories.
+    pub(crate) fn clear(&self) {
+        self.exchanges.clear();
+        self.vhosts.clear();
+        *lock(&self.habits) = Habits::default();
+        self.messages.clear();
+        self.other_counts.clear();
+        self.sizes.clear();
+        self.deaths.clear();
+        *lock(&self.churn) = Churn::default();
+        *lock(&self.deleted_queues) = Default::default();
+        *lock(&self.histories) = Histories::default();
+    }
+
+    pub(crate) fn add_client_counts(&self, counts: &ClientCounts) {
+        self.messages.add(counts.messages.to_array());
+        let Traffic { recv_oct, recv_cnt, send_oct, send_cnt } = counts.traffic;
+        let ClientCounts { received_confirm, routed, size_sum, .. } = *counts;
+        self.other_counts.add([received_confirm, routed, recv_oct, recv_cnt, send_oct, send_cnt, size_sum]);
+        self.sizes.add(counts.sizes);
+    }
+
+    /// Returns the sum of all client counts.
+    pub(crate) fn client_counts(&self) -> ClientCounts {
+        let [received_confirm, routed, recv_oct, recv_cnt, send_oct, send_cnt, size_sum] =
+            self.other_counts.get();
+        ClientCounts {
+            messages: MessageCounts::from_array(self.messages.get()),
+            received_confirm,
+            routed,
+            traffic: Traffic { recv_oct, recv_cnt, send_oct, send_cnt },
+            sizes: self.sizes.get(),
+            size_sum,
+            ..ClientCounts::default()
+        }
+    }
+
+    pub(crate) fn set_log_metrics(&self, log: LogMetrics) {
+        let _ = self.log.set(log);
+    }
+
+    /// See [`LogMetrics::disk_delay_ms`].
+    pub(crate) fn disk_delay_ms(&self) -> u64 {
+        self.log.get().map_or(0, LogMetrics::disk_delay_ms)
+    }
+
+    pub(crate) fn set_damage(&self, damage: DamageCount) {
+        *lock(&self.damage) = damage;
+    }
+
+    /// Returns disk use and activity.
+    pub(crate) fn storage_stats(&self) -> StorageStats {
+        let log = self.log.get().map(LogMetrics::stats).unwrap_or_default();
+        let damage = *lock(&self.damage);
+        StorageStats {
+            damaged_places: damage.present,
+            damaged_places_found: damage.found,
+            log_bytes: log.live_bytes,
+            cold_bytes: self.cold_bytes.load(Ordering::Relaxed),
+            log_syncs: log.syncs,
+            log_written_bytes: log.written_bytes,
+            log_sync_us: log.sync_us,
+            log_syncs_within: log.syncs_within.to_vec(),
+        }
+    }
+
+    /// Adds messages that a client has published to an exchange.
+    pub(crate) fn add_exchange_counts(
+        &self,
+        vhost: &str,
+        exchange: &str,
+        counts: &ExchangeCounts,
+        unroutable_keys: &RecentKeys,
+        now_ms: u64,
+    ) {
+        let mut entry = self.exchanges.entry((vhost.into(), exchange.into())).or_default();
+        entry.0.add(counts);
+        if counts.unroutable > 0 {
+            if entry.2.is_over(UNROUTABLE_MEMORY_MS, now_ms) {
+                entry.1 = RecentKeys::default();
+            }
+            entry.1.add_all(unroutable_keys);
+            entry.2.add(counts.unroutable, UNROUTABLE_MEMORY_MS, now_ms);
+        }
+    }
+
+    /// Returns the exchanges with recent unroutable publishes, sorted.
+    pub(crate) fn unroutable(&self, now_ms: u64) -> Vec<(ExchangeKey, RecentKeys, Episode)> {
+        let recent = self.exchanges.iter().filter(|entry| !entry.2.is_over(UNROUTABLE_MEMORY_MS, now_ms));
+        let mut recent: Vec<_> =
+            recent.map(|entry| (entry.key().clone(), entry.1.clone(), entry.2)).collect();
+        recent.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+        recent
+    }
+
+    pub(crate) fn note_habit(&self, habit: Habit, connection: &ConnectionRecord, now_ms: u64) {
+        let (vhost, user) = (connection.vhost.clone(), connection.user.clone());
+        let habit = ClientHabit { habit, vhost, user, host: connection.peer.ip() };
+        lock(&self.habits).note(habit, client_name(&connection.client_properties), now_ms);
+    }
+
+    pub(crate) fn habits(&self, now_ms: u64) -> Habits {
+        let mut habits = lock(&self.habits);
+        habits.forget_ended(now_ms);
+        habits.clone()
+    }
+
+    pub(crate) fn unroutable_keys(&self, key: &ExchangeKey) -> RecentKeys {
+        self.exchanges.get(key).map(|entry| entry.1.clone()).unwrap_or_default()
+    }
+
+    pub(crate) fn exchanges(&self) -> Vec<(ExchangeKey, ExchangeCounts)> {
+        self.exchanges.iter().map(|entry| (entry.key().clone(), entry.value().0)).collect()
+    }
+
+    /// Removes deleted exchanges.
+    pub(crate) fn retain_exchanges(&self, exists: impl Fn(&str, &str) -> bool) {
+        self.exchanges.retain(|(vhost, name), _| exists(vhost, name));
+    }
+
+    /// Adds the counts of a client of this vhost.
+    pub(crate) fn add_vhost_counts(&self, vhost: &str, counts: &ClientCounts) {
+        let mut sum = self.vhosts.entry(vhost.into()).or_default();
+        sum.recv_oct += counts.traffic.recv_oct;
+        sum.send_oct += counts.traffic.send_oct;
+        sum.messages.add(&counts.messages);
+    }
+
+    pub(crate) fn vhost_counts(&self, vhost: &str) -> VhostCounts {
+        self.vhosts.get(vhost).map(|counts| *counts).unwrap_or_default()
+    }
+
+    /// Removes deleted vhosts.
+    pub(crate) fn retain_vhosts(&self, exists: impl Fn(&str) -> bool) {
+        self.vhosts.retain(|name, _| exists(name));
+    }
+
+    /// Counts created or deleted objects.
+    pub(crate) fn count_churn(&self, change: impl FnOnce(&mut Churn)) {
+        change(&mut lock(&self.churn));
+    }
+
+    pub(crate) fn churn(&self) -> Churn {
+        *lock(&self.churn)
+    }
+
+    /// Counts messages that left a queue without an acknowledgement.
+    pub(crate) fn count_deaths(&self, reason: DeathReason, count: u64) {
+        let mut counts = DeadLetterCounts::default();
+        *match reason {
+            DeathReason::MaxLength => &mut counts.maxlen,
+            DeathReason::Rejected => &mut counts.rejected,
+            DeathReason::Expired => &mut counts.expired,
+            DeathReason::DeliveryLimit => &mut counts.delivery_limit,
+        } = count;
+        self.deaths.add(counts.to_array());
+    }
+
+    /// Counts dead letters that their target queues have confirmed.
+    pub(crate) fn count_confirmed_dead_letters(&self, count: u64) {
+        self.deaths.add(DeadLetterCounts { confirmed: count, ..DeadLetterCounts::default() }.to_array());
+    }
+
+    /// Counts messages that have become undeliverable, and such messages that are gone for good.
+    pub(crate) fn count_undeliverable(&self, undeliverable: u64, dropped: u64) {
+        self.deaths
+            .add(DeadLetterCounts { undeliverable, dropped, ..DeadLetterCounts::default() }.to_array());
+    }
+
+    /// Counts publishes that reached a queue just after its deletion.
+    pub(crate) fn count_deleted_with_queue(&self, count: u64) {
+        let (_, flow) = &mut lock(&self.deleted_queues)[type_index(QueueType::Classic)];
+        flow.pass_through(Exit::QueueDeleted, count);
+    }
+
+    pub(crate) fn deaths(&self) -> DeadLetterCounts {
+        DeadLetterCounts::from_array(self.deaths.get())
+    }
+
+    /// Keeps the counts of a queue that was deleted or moved to another node.
+    pub(crate) fn add_deleted_queue(
+        &self,
+        queue_type: QueueType,
+        counts: &MessageCounts,
+        flow: &MessageFlow,
+    ) {
+        if !counts.is_zero() || flow.entered() > 0 {
+            let (all_counts, all_flow) = &mut lock(&self.deleted_queues)[type_index(queue_type)];
+            all_counts.add(counts);
+            all_flow.add(flow);
+        }
+    }
+
+    /// Returns the counts of queues that were deleted or moved to another node, by type.
+    pub(crate) fn deleted_queue_counts(&self) -> [(MessageCounts, MessageFlow); QueueType::ALL.len()] {
+        *lock(&self.deleted_queues)
+    }
+
+    pub(crate) fn histories(&self) -> MutexGuard<'_, Histories> {
+        lock(&self.histories)
+    }
+
+    pub(crate) fn update_resources(&self, change: impl FnOnce(&mut ResourceStats)) {
+        change(&mut lock(&self.resources));
+    }
+
+    pub(crate) fn resources(&self) -> ResourceStats {
+        lock(&self.resources).clone()
+    }
+
+    pub(crate) fn set_cold_bytes(&self, bytes: u64) {
+        self.cold_bytes.store(bytes, Ordering::Relaxed);
+    }
+}
+
+/// Index of a queue type in [`TotalsByType`].
+pub(crate) fn type_index(queue_type: QueueType) -> usize {
+    queue_type as usize
+}
+
+/// Totals of classic queues, quorum queues and streams, in this order; see [`type_index`].
+pub(crate) type TotalsByType = [QueueTotals; QueueType::ALL.len()];

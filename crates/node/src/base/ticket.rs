@@ -1,0 +1,158 @@
+//! Tickets tell the source of a transfer when all targets have its message, so that it may forget its own copy.
+//! `queues/transfer.rs` has the transfers themselves.
+
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use warren_core::broker::batch::{self, Role};
+use warren_core::broker::exit::Exit;
+use warren_core::broker::ids::QueueId;
+use warren_core::broker::topology::QueueEntry;
+use warren_core::broker::undeliverable::Reason;
+
+use crate::base::inputs::ShardInput;
+use crate::base::mailbox::Mailbox;
+
+/// Identifies a transfer at its source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The queue keeps the message with this number until the transfer is complete, and then counts this exit.
+    Queue(QueueId, u64, Exit),
+    /// The dead letter of a publish that a full queue has refused. Its publisher has got a nack and waits no longer.
+    RefusedPublish,
+    /// The queue keeps the messages of the transaction with this number for a target until the transfer is complete.
+    Forward {
+        source: QueueId,
+        number: u64,
+        target: QueueId,
+    },
+    Deduplication(u64),
+    HistoryReplay(u64),
+    /// A number of a task that is not a shard.
+    Task(u64),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TransferOutcome {
+    /// All targets have stored the message.
+    Stored,
+    /// A target was full, was deleted, or could not be reached.
+    Refused,
+}
+
+/// Tracks the transfer of a message. After the last target, its source gets [`ShardInput::Transferred`].
+///
+/// A target reports only when its copy is durable, and the source removes its own copy only after the last report. So
+/// at every moment at least one log has the message. A ticket is never completed by being dropped: without a report the
+/// source keeps the message, and sends it again after a restart or an election.
+#[derive(Debug)]
+pub(crate) struct Ticket {
+    source: Arc<Mailbox<ShardInput>>,
+    origin: Origin,
+    /// The queue whose shard takes back the message if a target refuses it, even after the queue's deletion.
+    sender: Option<Arc<QueueEntry>>,
+    pending_targets: AtomicU32,
+    is_refused: AtomicBool,
+    is_passed_on: AtomicBool,
+    undeliverable: OnceLock<Reason>,
+}
+
+/// A dead letter that a target has not stored. That target is still pending on the ticket.
+#[derive(Debug)]
+pub(crate) struct Refusal {
+    pub(crate) sender: Arc<QueueEntry>,
+    pub(crate) ticket: Arc<Ticket>,
+    pub(crate) target: QueueId,
+    pub(crate) record: Bytes,
+}
+
+impl Ticket {
+    /// Creates a ticket for one target.
+    pub(crate) fn new(source: &Arc<Mailbox<ShardInput>>, origin: Origin) -> Arc<Self> {
+        Self::with_sender(source, origin, None)
+    }
+
+    /// Creates a ticket for one target. With a `sender`, a refusal arrives as [`ShardInput::Refused`].
+    pub(crate) fn with_sender(
+        source: &Arc<Mailbox<ShardInput>>,
+        origin: Origin,
+        sender: Option<Arc<QueueEntry>>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            source: Arc::clone(source),
+            origin,
+            sender,
+            pending_targets: 1.into(),
+            is_refused: false.into(),
+            is_passed_on: false.into(),
+            undeliverable: OnceLock::new(),
+        })
+    }
+
+    pub(crate) fn origin(&self) -> Origin {
+        match (self.origin, self.undeliverable.get()) {
+            (Origin::Queue(id, seq, _), Some(reason)) => Origin::Queue(id, seq, Exit::Undeliverable(*reason)),
+            (origin, _) => origin,
+        }
+    }
+
+    pub(crate) fn sender(&self) -> Option<&QueueEntry> {
+        self.sender.as_deref()
+    }
+
+    /// Replaces one pending target by this number of targets, at least one.
+    pub(crate) fn split_target(&self, targets: usize) {
+        let more = u32::try_from(targets.saturating_sub(1)).unwrap_or(u32::MAX);
+        self.pending_targets.fetch_add(more, Ordering::AcqRel);
+    }
+
+    /// Makes the outcome [`TransferOutcome::Refused`].
+    pub(crate) fn mark_refused(&self) {
+        self.is_refused.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_refused(&self) -> bool {
+        self.is_refused.load(Ordering::Acquire)
+    }
+
+    /// A full target dead-letters the message instead of storing it, and stays pending until then.
+    pub(crate) fn mark_passed_on(&self) {
+        self.is_passed_on.store(true, Ordering::Release);
+    }
+
+    /// Whether the target's own log lacks the message.
+    pub(crate) fn has_missed_target(&self) -> bool {
+        self.is_refused() || self.is_passed_on.load(Ordering::Acquire)
+    }
+
+    /// Lets the source count the message as undeliverable. With several targets, the first reason applies.
+    pub(crate) fn mark_undeliverable(&self, reason: Reason) {
+        self.undeliverable.get_or_init(|| reason);
+    }
+
+    /// One target has not stored a dead letter with this record, and will not pass it on.
+    pub(crate) fn refuse(self: Arc<Self>, target: QueueId, record: Bytes) {
+        // The queue for undeliverable messages refuses them only after its vhost was deleted.
+        let is_last_target =
+            batch::read(&record).is_some_and(|(message, _)| message.role == Role::Undeliverable);
+        match self.sender.clone().filter(|_| !is_last_target) {
+            Some(sender) => {
+                let source = Arc::clone(&self.source);
+                source.push(ShardInput::Refused(Box::new(Refusal { sender, ticket: self, target, record })));
+            }
+            None => {
+                self.mark_refused();
+                self.target_done();
+            }
+        }
+    }
+
+    /// One target has stored the message, or has refused it for good.
+    pub(crate) fn target_done(&self) {
+        if self.pending_targets.fetch_sub(1, Ordering::AcqRel) == 1 {
+            let outcome = if self.is_refused() { TransferOutcome::Refused } else { TransferOutcome::Stored };
+            self.source.push(ShardInput::Transferred(self.origin(), outcome));
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Reads certificates and keys from PEM files, and reloads them after changes.
+
+use std::fmt;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use arc_swap::ArcSwap;
+use tokio_rustls::rustls::RootCertStore;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use super::ReloadOutcome;
+use crate::lock;
+
+/// A file that cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{file}: {reason}")]
+pub(crate) struct FileError {
+    file: PathBuf,
+    reason: String,
+}
+
+impl FileError {
+    pub(crate) fn new(file: &Path, reason: &dyn fmt::Display) -> Self {
+        Self { file: file.to_owned(), reason: reason.to_string() }
+    }
+
+    pub(crate) fn file(&self) -> &Path {
+        &self.file
+    }
+}
+
+/// Reads the certificates of a file; at least one is required.
+pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> {
+    let found = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let found = found.map_err(|error| FileError::new(file, &error))?;
+    if found.is_empty() { Err(FileError::new(file, &"it contains no certificate")) } else { Ok(found) }
+}
+
+/// Reads a file of certificate authorities.
+pub(crate) fn authorities(file: &Path) -> Result<RootCertStore, FileError> {
+    let mut roots = RootCertStore::empty();
+    for certificate in certificates(file)? {
+        roots.add(certificate).map_err(|error| FileError::new(file, &error))?;
+    }
+    Ok(roots)
+}
+
+/// Reads the private key of a file.
+pub(crate) fn key(file: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
+    PrivateKeyDer::from_pem_file(file).map_err(|error| FileError::new(file, &error))
+}
+
+/// A value created from files and replaced when they change. If the new files are invalid, the old value
+/// stays.
+pub(crate) struct ReloadableFiles<T> {
+    files: Vec<PathBuf>,
+    stamps: Mutex<FileStamps>,
+    make: Box<dyn Fn() -> Result<T, FileError> + Send + Sync>,
+    current: ArcSwap<T>,
+}
+
+/// File versions seen by the last checks.
+#[derive(Debug)]
+struct FileStamps {
+    /// At the last check.
+    last_seen: Vec<FileStamp>,
+    /// At the last load, successful or not.
+    loaded: Vec<FileStamp>,
+}
+
+impl<T> ReloadableFiles<T> {
+    /// Creates the value for the first time. `make` reads the files.
+    pub(crate) fn load(
+        files: Vec<PathBuf>,
+        make: impl Fn() -> Result<T, FileError> + Send + Sync + 'static,
+    ) -> Result<Self, FileError> {
+        let stamps = stamps(&files);
+        let seen = Mutex::new(FileStamps { last_seen: stamps.clone(), loaded: stamps });
+        let current = ArcSwap::from_pointee(make()?);
+        Ok(Self { files, stamps: seen, make: Box::new(make), current })
+    }
+
+    /// Returns the current value.
+    pub(crate) fn get(&self) -> Arc<T> {
+        self.current.load_full()
+    }
+
+    /// Reloads the files if they have changed and were the same at the last two checks, because writing
+    /// several files takes a moment.
+    pub(crate) fn reload_if_changed(&self) -> ReloadOutcome {
+        let now = stamps(&self.files);
+        {
+            let mut seen = lock(&self.stamps);
+            let is_settled = seen.last_seen == now;
+            seen.last_seen.clone_from(&now);
+            if !is_settled || seen.loaded == now {
+                return ReloadOutcome::Unchanged;
+            }
+        }
+        self.read(now)
+    }
+
+    /// Reloads the files even if they have not changed.
+    pub(crate) fn reload(&self) -> ReloadOutcome {
+        self.read(stamps(&self.files))
+    }
+
+    fn read(&self, now: Vec<FileStamp>) -> ReloadOutcome {
+        let made = (self.make)();
+        lock(&self.stamps).loaded = now;
+        match made {
+            Ok(made) => {
+                self.current.store(Arc::new(made));
+                ReloadOutcome::Changed
+            }
+            Err(problem) => ReloadOutcome::Failed(problem.to_string()),
+        }
+    }
+}
+
+fn stamps(files: &[PathBuf]) -> Vec<FileStamp> {
+    files.iter().map(|file| FileStamp::of(file)).collect()
+}
+
+/// Detects a changed file or link target.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct FileStamp {
+    inode: u64,
+    length: u64,
+    modified: (i64, i64),
+}
+
+impl FileStamp {
+    /// A missing file has the default stamp.
+    fn of(file: &Path) -> Self {
+        let stamp = |found: fs::Metadata| Self {
+            inode: found.ino(),
+            length: found.len(),
+            modified: (found.mtime(), found.mtime_nsec()),
+        };
+        fs::metadata(file).map(stamp).unwrap_or_default()
+    }
+}

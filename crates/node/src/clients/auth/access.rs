@@ -1,0 +1,167 @@
+//! Permissions of an identity in one vhost.
+
+use std::sync::Arc;
+
+use warren_core::broker::arguments::describe_object;
+use warren_core::broker::exchange::ExchangeKind;
+use warren_core::broker::rights::{DEFAULT_EXCHANGE, Permission, Right, VhostRights};
+use warren_core::broker::topology::Topology;
+use warren_core::protocol::error::AmqpError;
+use warren_core::protocol::reply_code::ReplyCode;
+
+use super::identity::{Identity, Token};
+
+/// Permissions of an identity in a vhost, as of one version of the topology.
+#[derive(Clone, Debug)]
+pub(crate) struct VhostAccess(AccessSource);
+
+#[derive(Clone, Debug)]
+enum AccessSource {
+    Nothing,
+    /// The permissions of the user.
+    Rights(Arc<VhostRights>),
+    /// The scopes of the token, applied to this vhost.
+    Token(Arc<Token>, Arc<str>),
+}
+
+impl VhostAccess {
+    pub(crate) fn of(identity: &Identity, vhost: &str, topology: &Topology) -> Self {
+        if let Some(token) = &identity.token {
+            return Self(AccessSource::Token(Arc::clone(token), vhost.into()));
+        }
+        let rights = topology.user(&identity.name).and_then(|user| user.permissions_in(vhost));
+        Self(rights.map_or(AccessSource::Nothing, |rights| AccessSource::Rights(Arc::clone(rights))))
+    }
+
+    pub(crate) fn may_access_vhost(&self) -> bool {
+        match &self.0 {
+            AccessSource::Nothing => false,
+            AccessSource::Rights(rights) => rights.permission.is_some(),
+            AccessSource::Token(token, vhost) => token.scopes.may_access_vhost(vhost),
+        }
+    }
+
+    /// Returns whether the identity has this right on the queue or exchange `name`.
+    pub(crate) fn allows(&self, right: Right, name: &str) -> bool {
+        let name = if name.is_empty() { DEFAULT_EXCHANGE } else { name };
+        match &self.0 {
+            AccessSource::Nothing => false,
+            AccessSource::Rights(rights) => rights.allows(right, name),
+            AccessSource::Token(token, vhost) => token.scopes.allows(vhost, right, name),
+        }
+    }
+
+    /// Checks the topic permissions for a routing key. Exchanges of other types accept every key.
+    pub(crate) fn check_key(
+        &self,
+        topology: &Topology,
+        right: Right,
+        vhost: &str,
+        exchange: &str,
+        key: &str,
+        user: &str,
+    ) -> Result<(), AmqpError> {
+        if !self.has_topic_restrictions()
+            || !is_topic(topology, vhost, exchange)
+            || self.allows_key(right, exchange, key)
+        {
+            return Ok(());
+        }
+        Err(key_refused(right, exchange, key, vhost, user))
+    }
+
+    /// Returns whether messages with any routing key may be published to the exchange. Returns false if the
+    /// permissions do not allow a definite answer.
+    pub(crate) fn allows_every_key(&self, topology: &Topology, vhost: &str, exchange: &str) -> bool {
+        !is_topic(topology, vhost, exchange)
+            || matches!(&self.0, AccessSource::Rights(rights) if !rights.topics.contains_key(exchange))
+    }
+
+    /// Returns whether messages with any routing key may be published to every exchange. Returns false if the
+    /// permissions do not allow a definite answer.
+    pub(crate) fn allows_every_exchange(&self) -> bool {
+        let AccessSource::Rights(rights) = &self.0 else { return false };
+        let writes_all = |permission: &Permission| permission.allows_all(Right::Write);
+        rights.topics.is_empty() && rights.permission.as_ref().is_some_and(writes_all)
+    }
+
+    /// Returns whether some routing keys of topic exchanges are forbidden.
+    pub(crate) fn has_topic_restrictions(&self) -> bool {
+        match &self.0 {
+            AccessSource::Nothing => false,
+            AccessSource::Rights(rights) => !rights.topics.is_empty(),
+            AccessSource::Token(..) => true,
+        }
+    }
+
+    /// Returns whether the identity has this right for a routing key of a topic exchange.
+    fn allows_key(&self, right: Right, exchange: &str, key: &str) -> bool {
+        match &self.0 {
+            AccessSource::Nothing => true,
+            AccessSource::Rights(rights) => rights.allows_key(right, exchange, key),
+            AccessSource::Token(token, vhost) => token.scopes.allows_key(vhost, right, exchange, key),
+        }
+    }
+
+    /// Returns whether both are known to grant the same permissions. Compares pointers only, so `false` may
+    /// be wrong.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        match (&self.0, &other.0) {
+            (AccessSource::Rights(own), AccessSource::Rights(others)) => Arc::ptr_eq(own, others),
+            (AccessSource::Token(own, vhost), AccessSource::Token(others, other)) => {
+                Arc::ptr_eq(own, others) && vhost == other
+            }
+            (AccessSource::Nothing, AccessSource::Nothing) => true,
+            _ => false,
+        }
+    }
+}
+
+fn is_topic(topology: &Topology, vhost: &str, exchange: &str) -> bool {
+    topology.exchange(vhost, exchange).is_some_and(|exchange| exchange.kind == ExchangeKind::Topic)
+}
+
+/// A type of object that permissions apply to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ObjectKind {
+    Queue,
+    Exchange,
+}
+
+impl ObjectKind {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Queue => "queue",
+            Self::Exchange => "exchange",
+        }
+    }
+}
+
+/// Builds the same error as RabbitMQ 4.
+pub(crate) fn access_refused(
+    right: Right,
+    kind: ObjectKind,
+    name: &str,
+    vhost: &str,
+    user: &str,
+) -> AmqpError {
+    let name = if name.is_empty() && kind == ObjectKind::Exchange { DEFAULT_EXCHANGE } else { name };
+    let object = describe_object(kind.name(), name, vhost);
+    let text = format!("{} access to {object} refused for user '{user}'", right.name());
+    AmqpError::channel(ReplyCode::AccessRefused, text)
+}
+
+/// Builds the same error as RabbitMQ 4 for a forbidden routing key.
+fn key_refused(right: Right, exchange: &str, key: &str, vhost: &str, user: &str) -> AmqpError {
+    let text = format!(
+        "{} access to topic '{key}' in exchange '{exchange}' in vhost '{vhost}' refused for user '{user}'",
+        right.name()
+    );
+    AmqpError::channel(ReplyCode::AccessRefused, text)
+}
+
+/// Builds the error for a user without access to a vhost.
+pub(crate) fn vhost_access_refused(vhost: &str, user: &str) -> AmqpError {
+    let text = format!("access to vhost '{vhost}' refused for user '{user}'");
+    AmqpError::connection(ReplyCode::NotAllowed, text)
+}

@@ -1,0 +1,109 @@
+//! The result of a successful login.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use warren_core::broker::rights::Scopes;
+use warren_core::broker::topology::User;
+
+/// An authenticated user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Identity {
+    pub name: Arc<str>,
+    /// User tags such as `administrator`, which grant access to the management API.
+    pub tags: Vec<String>,
+    /// Present if the user logged in with a token. Its scopes then replace the user's permissions.
+    pub(crate) token: Option<Arc<Token>>,
+}
+
+/// A validated access token.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Token {
+    pub(crate) scopes: Scopes,
+    /// Expiry time, Unix milliseconds.
+    pub(crate) expires_ms: u64,
+    /// Made by the node with all permissions, not sent by a client.
+    pub(crate) is_unrestricted: bool,
+}
+
+impl Identity {
+    /// Creates an identity without tags.
+    pub(crate) fn named(name: &str) -> Self {
+        Self { name: name.into(), tags: Vec::new(), token: None }
+    }
+
+    pub(crate) fn of(user: &User) -> Self {
+        Self { name: Arc::clone(&user.name), tags: user.tag_list().map(str::to_owned).collect(), token: None }
+    }
+
+    /// Creates an identity that has all permissions in all vhosts, and may publish with any `user_id`.
+    pub(crate) fn unrestricted(name: &str) -> Self {
+        let all = ["configure:*/*", "write:*/*/*", "read:*/*/*", "tag:impersonator"];
+        let scopes = Scopes::new(all.into_iter(), "");
+        let token = Token { scopes, expires_ms: u64::MAX, is_unrestricted: true };
+        Self { name: name.into(), tags: token.scopes.tags.clone(), token: Some(Arc::new(token)) }
+    }
+
+    /// Creates the identity of requests through the control socket: an administrator with all permissions. It is
+    /// unrelated to a user of the same name.
+    pub fn of_control_socket() -> Self {
+        let mut identity = Self::unrestricted("control-socket");
+        identity.tags.push("administrator".to_owned());
+        identity
+    }
+
+    pub(crate) fn is_unrestricted(&self) -> bool {
+        self.token.as_ref().is_some_and(|token| token.is_unrestricted)
+    }
+
+    /// Returns whether the rights come from a token, and not from a user in the topology.
+    #[must_use]
+    pub fn has_token(&self) -> bool {
+        self.token.is_some()
+    }
+
+    /// Returns when the login expires, in Unix milliseconds. Only logins with a token expire.
+    #[must_use]
+    pub fn expires_ms(&self) -> Option<u64> {
+        self.token.as_ref().map(|token| token.expires_ms)
+    }
+
+    #[must_use]
+    pub fn has_tag(&self, tag: &str) -> bool {
+        self.tags.iter().any(|own| own == tag)
+    }
+}
+
+/// The part of an identity that another node needs to check its permissions.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Requester {
+    name: String,
+    /// Present if the user logged in with a token.
+    scopes: Option<Scopes>,
+}
+
+impl Requester {
+    pub(crate) fn of(identity: &Identity) -> Self {
+        Self {
+            name: identity.name.to_string(),
+            scopes: identity.token.as_ref().map(|token| token.scopes.clone()),
+        }
+    }
+
+    /// Returns an identity with the same permissions, but without tags.
+    pub(crate) fn identity(&self) -> Identity {
+        let token = |scopes| Arc::new(Token { scopes, expires_ms: u64::MAX, is_unrestricted: false });
+        Identity { token: self.scopes.clone().map(token), ..Identity::named(&self.name) }
+    }
+}
+
+/// Reason why a login was rejected. Meant for the log, not for the client.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct LoginError(pub String);
+
+impl LoginError {
+    pub(crate) fn new(reason: impl Into<String>) -> Self {
+        Self(reason.into())
+    }
+}

@@ -1,0 +1,50 @@
+//! Origin of client connections.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use super::auth::{Identity, LoginSource};
+use crate::base::tls::TlsSession;
+
+/// Addresses and transport of a client connection.
+#[derive(Clone, Debug)]
+pub(crate) struct ClientEndpoint {
+    /// Address of the client, also behind a proxy.
+    pub(crate) peer: SocketAddr,
+    /// Local address.
+    pub(crate) local: Option<SocketAddr>,
+    /// TLS parameters and client certificate.
+    pub(crate) tls: Option<Arc<TlsSession>>,
+    /// AMQP over WebSocket.
+    pub(crate) is_websocket: bool,
+    /// A browser may have connected for a web page of another host.
+    pub(crate) may_be_foreign_page: bool,
+    /// The user of a shovel that connects from inside this node and needs no password.
+    pub(crate) identity: Option<Box<Identity>>,
+}
+
+impl ClientEndpoint {
+    /// Creates the endpoint of a direct TCP connection.
+    pub(crate) fn new(peer: SocketAddr, local: Option<SocketAddr>) -> Self {
+        Self { peer, local, tls: None, is_websocket: false, may_be_foreign_page: false, identity: None }
+    }
+
+    /// Returns the origin of a login over this connection.
+    pub(crate) fn login_source(&self) -> LoginSource {
+        LoginSource { address: self.peer.ip(), may_be_foreign_page: self.may_be_foreign_page }
+    }
+
+    /// Returns the connection name as RabbitMQ's tools show it.
+    pub(crate) fn name(&self) -> String {
+        format!("{} -> {}", self.peer, self.local.unwrap_or(self.peer))
+    }
+
+    /// Returns the protocol for display.
+    pub(crate) fn protocol(&self) -> &'static str {
+        match (self.is_websocket, &self.tls) {
+            (true, _) => "AMQP over WebSocket",
+            (false, Some(_)) => "AMQP over TLS",
+            (false, None) => "AMQP",
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! A memory budget that all connections share limits how many large messages are received at a time.
+
+use std::future::poll_fn;
+use std::task::Poll;
+
+use super::Client;
+use super::context::Context;
+use super::session::Session;
+use crate::base::resources::large_message_budget::Usage;
+
+/// Time after which a small decrease of the usage is reported. An idle connection wakes once after this time.
+const USAGE_REPORT_INTERVAL_MS: u64 = super::IDLE_AFTER_MS;
+
+/// A connection's share of the budget.
+#[derive(Default)]
+pub(super) struct BudgetShare {
+    usage: Usage,
+    /// When it was last reported.
+    reported_ms: u64,
+    /// Reading waits for the budget. The request is repeated at this time.
+    retry_ms: Option<u64>,
+}
+
+impl BudgetShare {
+    /// Gives the share back.
+    pub(super) fn leave(&mut self, context: &Context) {
+        self.retry_ms = None;
+        self.set_usage(context, Usage::default());
+    }
+
+    /// Reports the connection's usage if it differs much from the last report, or if that is old.
+    pub(super) fn report(&mut self, context: &Context, usage: Usage) {
+        if usage.differs_much_from(self.usage)
+            || context.steady_ms >= self.reported_ms + USAGE_REPORT_INTERVAL_MS
+        {
+            self.set_usage(context, usage);
+        }
+    }
+
+    fn set_usage(&mut self, context: &Context, usage: Usage) {
+        self.reported_ms = context.steady_ms;
+        if std::mem::replace(&mut self.usage, usage) != usage {
+            context.shared.resources.large_message_budget.set_usage(
+                &context.link,
+                &context.access.identity().name,
+                usage,
+            );
+        }
+    }
+
+    /// Returns a time while reading must wait until other connections have finished their large messages.
+    pub(super) fn retry_ms(&self) -> Option<u64> {
+        self.retry_ms
+    }
+}
+
+impl Client {
+    /// Reports the memory used for incomplete messages and open transactions, and requests permission to
+    /// continue. Called once per loop.
+    pub(super) async fn update_budget(&mut self) {
+        let Session { context, publisher, budget: share, .. } = &mut self.session;
+        let unhandled_bytes = self.read.len() - self.consumed;
+        let incomplete_bytes =
+            self.inbound.incomplete_bytes() + publisher.transaction_bytes() + unhandled_bytes;
+        share.report(context, Usage::new(incomplete_bytes, publisher.sent_large_bytes()));
+        let budget = &context.shared.resources.large_message_budget;
+        if share.usage.is_empty() || !budget.is_exceeded() {
+            share.retry_ms = None;
+            return;
+        }
+        // Connections without input do not wait in the queue for the budget.
+        let has_input = poll_fn(|cx| Poll::Ready(self.socket.poll_read_ready(cx).is_ready())).await;
+        share.retry_ms = if publisher.is_waiting() {
+            // Reading is stopped by a full shard already. The connection keeps its place.
+            budget.keep_turn(&context.link);
+            None
+        } else if !has_input {
+            budget.yield_turn(&context.link, context.steady_ms);
+            None
+        } else {
+            budget.try_continue(&context.link, context.steady_ms).err()
+        };
+    }
+
+    /// Drops incomplete messages of a closed connection. The client may take long to answer the close.
+    pub(super) fn drop_incomplete_if_closed(&mut self) {
+        if self.inbound.incomplete_bytes() > 0 && !self.session.connection.is_running() {
+            self.inbound.skip_to_close_ok();
+            self.session.budget.leave(&self.session.context);
+        }
+    }
+}

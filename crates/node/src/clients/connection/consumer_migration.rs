@@ -1,0 +1,95 @@
+//! Moves consumers to the successor when a queue is migrated to a replicated type. Clients do not notice the
+//! migration.
+
+use std::sync::Arc;
+
+use warren_core::broker::arguments::Partition;
+use warren_core::broker::ids::QueueId;
+use warren_core::broker::queue::{ConsumerId, ConsumerSpec};
+use warren_core::broker::topology::QueueEntry;
+
+use super::session::Session;
+use crate::base::requests::{QueueRequest, QueueResponse};
+use crate::base::statistics::ConsumerRecord;
+
+impl Session {
+    /// Whether this connection consumes from a queue or holds unacknowledged messages of it.
+    pub(super) fn uses_queue(&self, queue: QueueId) -> bool {
+        self.context.channels.iter().any(|(_, channel)| {
+            channel.consumers.iter().any(|consumer| consumer.target.id == queue)
+                || channel.unacked.sources().iter().any(|source| source.target.id == queue)
+        })
+    }
+
+    /// Moves consumers of migrated queues to their successors.
+    pub(super) async fn migrate_consumers(&mut self) {
+        // After `connection.close`, the consumers must stay suspended.
+        while let Some(queue) = self.migrated_queues.pop()
+            && self.connection.is_running()
+        {
+            let successor = self.context.shared.topology().successor_of(queue).cloned();
+            let Some(successor) = successor else { continue };
+            for number in self.context.channels.numbers().collect::<Vec<_>>() {
+                self.migrate_queue(number, queue, &successor).await;
+            }
+        }
+    }
+
+    /// Requeues unacknowledged messages first; the successor delivers them again. Late acknowledgements are
+    /// ignored.
+    async fn migrate_queue(&mut self, number: u16, queue: QueueId, successor: &Arc<QueueEntry>) {
+        let Some(channel) = self.context.channels.get(number) else { return };
+        let of_queue = channel.consumers.iter().filter(|consumer| consumer.target.id == queue);
+        let mut consumers: Vec<_> = of_queue.map(|consumer| (consumer.id, consumer.target)).collect();
+        // Oldest first, so that a single active consumer stays active.
+        consumers.sort_unstable_by_key(|(id, _)| *id);
+        self.suspend_consumers(&consumers).await;
+        self.context.requeue_from(number, |source| source.target.id == queue);
+        for (id, target) in consumers {
+            self.context.shared.request(target, QueueRequest::Cancel(id)).wait().await;
+            self.drain_mailbox();
+            self.consume_from_successor(number, id, successor).await;
+        }
+    }
+
+    async fn consume_from_successor(&mut self, number: u16, id: ConsumerId, successor: &Arc<QueueEntry>) {
+        let record =
+            self.context.shared.statistics.consumers.get(&id).map(|record| Arc::clone(record.value()));
+        let channel = self.context.channels.get(number);
+        let consumer =
+            channel.and_then(|channel| Some((channel.consumers.get(id)?, &channel.shared_prefetch)));
+        let (Some(record), Some((consumer, shared_prefetch))) = (record, consumer) else {
+            return self.on_consumer_cancelled(id);
+        };
+        let spec = Box::new(ConsumerSpec {
+            id,
+            no_ack: consumer.no_ack,
+            exclusive: record.exclusive,
+            prefetch: record.prefetch,
+            priority: record.priority,
+            window_bytes: consumer.window_bytes,
+            channel: Some((self.context.link.id, number)),
+            shared: Arc::clone(shared_prefetch),
+            is_recovered: false,
+            was_active: false,
+            stream: None,
+            partition: Partition::read(
+                &record.arguments,
+                self.context.link.id,
+                &String::from_utf8_lossy(&record.tag),
+            ),
+        });
+        let target = successor.target();
+        let result = self.context.shared.consume(target, spec, &self.context.link).await;
+        if !matches!(result, QueueResponse::Consume(Ok(()))) {
+            return self.on_consumer_cancelled(id);
+        }
+        let channel = self.context.channels.get_mut(number);
+        if let Some(consumer) = channel.and_then(|channel| channel.consumers.get_mut(id)) {
+            consumer.target = target;
+            consumer.uncredited_bytes = 0;
+        }
+        let record = ConsumerRecord { queue: Arc::clone(successor), ..ConsumerRecord::clone(&record) };
+        self.context.shared.statistics.consumers.insert(id, Arc::new(record));
+    }
+}

@@ -1,0 +1,124 @@
+//! The consumers of a connection and their deliveries.
+
+use warren_core::broker::arguments::OFFSET;
+use warren_core::broker::channel::consumers::ChannelConsumer;
+use warren_core::broker::channel::unacked::DeliverySource;
+use warren_core::broker::maps::Map;
+use warren_core::broker::queue::{ConsumerId, Delivery};
+use warren_core::broker::{batch, delivery_count};
+use warren_core::protocol::inbound::LARGE_BODY_BYTES;
+use warren_core::protocol::properties;
+
+use super::context::Context;
+use super::timeouts::AckTimeouts;
+use crate::base::requests::QueueRequest;
+
+#[derive(Default)]
+pub(super) struct Consumers {
+    /// Channel number of each consumer.
+    numbers: Map<ConsumerId, u16>,
+    /// Consumers that have used a quarter of their window since their last credit.
+    uncredited: Vec<ConsumerId>,
+}
+
+impl Consumers {
+    pub(super) fn len(&self) -> usize {
+        self.numbers.len()
+    }
+
+    /// Returns the number of a consumer's channel.
+    pub(super) fn channel_of(&self, id: ConsumerId) -> Option<u16> {
+        self.numbers.get(&id).copied()
+    }
+
+    pub(super) fn add(&mut self, id: ConsumerId, number: u16) {
+        self.numbers.insert(id, number);
+    }
+
+    /// Removes a consumer that its queue has already removed. Returns it with the number of its channel.
+    pub(super) fn remove(&mut self, context: &mut Context, id: ConsumerId) -> Option<(u16, ChannelConsumer)> {
+        let number = self.numbers.remove(&id)?;
+        context.unregister_consumer(id);
+        Some((number, context.channels.get_mut(number)?.consumers.remove(id)?))
+    }
+
+    pub(super) fn deliver(&mut self, context: &mut Context, delivery: &Delivery, timeouts: &mut AckTimeouts) {
+        let Some(number) = self.channel_of(delivery.consumer) else { return };
+        let Some(channel) = context.channels.get_mut(number) else { return };
+        let Some(consumer) = channel.consumers.get_mut(delivery.consumer) else { return };
+        let ChannelConsumer { target, id, timeout_ms, is_stream, is_named, .. } = *consumer;
+        // Messages without acknowledgement need no source, because they are never settled.
+        let source = (!consumer.no_ack)
+            .then(|| channel.unacked.source(DeliverySource { target, consumer: id, timeout_ms, is_named }));
+        channel.unacked.set_time(context.now_ms);
+        let initial_timeout_ms = Some(consumer.initial_timeout_ms).filter(|_| !consumer.no_ack);
+        let queued_before = context.output.begin_deliveries();
+        let (mut bytes, mut redelivered) = (0, 0);
+        let mut stream_header = Vec::new();
+        for entry in &delivery.entries {
+            let record = usize::try_from(entry.offset).ok().and_then(|offset| delivery.data.get(offset..));
+            let record = record.unwrap_or_default();
+            let tag = match source {
+                Some(source) => channel.unacked.deliver(source, entry.seq),
+                None => channel.unacked.next_tag(),
+            };
+            let Some((message, length)) = batch::read(record) else {
+                debug_assert!(false, "deliveries contain complete records");
+                continue;
+            };
+            let header = delivery_count::header_with_count(message.header, entry.requeues.into());
+            let has_offset = is_stream
+                && properties::with_integer_header(
+                    message.header,
+                    OFFSET.as_bytes(),
+                    entry.seq,
+                    &mut stream_header,
+                )
+                .is_some();
+            let is_redelivered = entry.redelivered || message.may_be_duplicate;
+            let is_large = message.body.len() >= LARGE_BODY_BYTES;
+            context.output.frames.deliver(
+                number,
+                &consumer.tag,
+                tag,
+                is_redelivered,
+                message.exchange,
+                message.routing_key,
+                if has_offset { &stream_header } else { header.as_deref().unwrap_or(message.header) },
+                if is_large { &[] } else { message.body },
+            );
+            if is_large {
+                context.output.frames.queue_large_body(number, delivery.data.slice_ref(message.body));
+            }
+            bytes += length as u64;
+            redelivered += u64::from(is_redelivered);
+        }
+        context.output.mark_deliveries(queued_before);
+        let credit_at_bytes = consumer.window_bytes / 4;
+        if consumer.uncredited_bytes < credit_at_bytes && consumer.uncredited_bytes + bytes >= credit_at_bytes
+        {
+            self.uncredited.push(consumer.id);
+        }
+        consumer.uncredited_bytes += bytes;
+        let (count, no_ack) = (delivery.entries.len() as u64, consumer.no_ack);
+        context.count_messages(number, |counts| {
+            *(if no_ack { &mut counts.deliver_no_ack } else { &mut counts.deliver }) += count;
+            counts.redeliver += redelivered;
+        });
+        if let Some(initial_timeout_ms) = initial_timeout_ms {
+            timeouts.schedule_check(initial_timeout_ms, context.now_ms);
+        }
+    }
+
+    /// Returns credit to consumers that have used much of their window, now that all output is written.
+    pub(super) fn credit(&mut self, context: &mut Context) {
+        let Context { channels, shared, .. } = context;
+        for id in self.uncredited.drain(..) {
+            let channel = self.numbers.get(&id).and_then(|number| channels.get_mut(*number));
+            if let Some(consumer) = channel.and_then(|channel| channel.consumers.get_mut(id)) {
+                let bytes = std::mem::take(&mut consumer.uncredited_bytes);
+                shared.send(consumer.target, QueueRequest::Credit(id, bytes));
+            }
+        }
+    }
+}

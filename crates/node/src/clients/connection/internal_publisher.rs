@@ -1,0 +1,152 @@
+//! Publishes messages for operators like a connection without a socket, so that all checks and routing apply.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use warren_core::broker::channel::Channel;
+use warren_core::broker::channel::confirm::ConfirmTracker;
+use warren_core::broker::named;
+use warren_core::protocol::error::AmqpError;
+use warren_core::protocol::inbound::Publish;
+use warren_core::protocol::reply_code::ReplyCode;
+
+use super::context::Context;
+use super::publisher::Publisher;
+use crate::base::inputs::ClientInput;
+use crate::base::shared::shutdown_error;
+use crate::clients::Clients;
+use crate::clients::auth::Identity;
+use crate::clients::client_endpoint::ClientEndpoint;
+
+/// Channel number of the only channel.
+const CHANNEL: u16 = 1;
+/// Maximum time until a publish is confirmed. Without a majority, a cluster never confirms.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Result of a publish.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PublishOutcome {
+    /// All target queues have stored the message.
+    Routed,
+    /// The message matched no queue.
+    Unroutable,
+    /// A queue rejected the message.
+    Rejected,
+}
+
+/// Publishes one mandatory message as this user and waits until it is confirmed.
+///
+/// # Errors
+/// The error that a client would receive, or 541 (internal error) if the message is not confirmed in time.
+pub(crate) async fn publish(
+    clients: &Arc<Clients>,
+    peer: SocketAddr,
+    vhost: &str,
+    identity: &Identity,
+    message: &Publish<'_>,
+) -> Result<PublishOutcome, AmqpError> {
+    let mut publish = PendingPublish::start(clients, peer, vhost, identity, message)?;
+    let outcome = async {
+        loop {
+            if let Some(outcome) = publish.outcome()? {
+                return Ok(outcome);
+            }
+            publish.wait().await;
+        }
+    };
+    tokio::select! {
+        biased;
+        outcome = outcome => outcome,
+        () = clients.shared.stopped() => Err(shutdown_error()),
+        () = tokio::time::sleep(CONFIRM_TIMEOUT) => {
+            let text =
+                "the message was not confirmed in time: it may have been published or may still be published";
+            Err(AmqpError::connection(ReplyCode::InternalError, text))
+        }
+    }
+}
+
+/// A message that was published and is not confirmed yet.
+pub(crate) struct PendingPublish {
+    context: Context,
+    publisher: Publisher,
+}
+
+impl PendingPublish {
+    /// Publishes a message as this user of a vhost.
+    pub(crate) fn start(
+        clients: &Arc<Clients>,
+        peer: SocketAddr,
+        vhost: &str,
+        identity: &Identity,
+        message: &Publish<'_>,
+    ) -> Result<Self, AmqpError> {
+        // Commits and rollbacks free space.
+        if let Some(reason) = clients.shared.resources.alarms.reason()
+            && !named::is_resolution(message.header)
+        {
+            return Err(AmqpError::channel(
+                ReplyCode::ResourceError,
+                format!("publishers are blocked: {reason}"),
+            ));
+        }
+        let context = Context::new(Arc::clone(clients), ClientEndpoint::new(peer, None));
+        let mut pending = Self { context, publisher: Publisher::default() };
+        let Self { context, publisher } = &mut pending;
+        context.access.log_in(identity.clone(), "");
+        context.access.enter(vhost.to_owned());
+        let channel = Channel { confirms: Some(ConfirmTracker::default()), ..Channel::new(1) };
+        context.channels.insert(CHANNEL, channel);
+        publisher.check_tracing(context);
+        publisher.begin_turn(context);
+        publisher
+            .publish(context, &Publish { channel: CHANNEL, mandatory: true, immediate: false, ..*message })?;
+        publisher.send_pending(context);
+        Ok(pending)
+    }
+
+    /// Returns the result if there is one.
+    pub(crate) fn outcome(&mut self) -> Result<Option<PublishOutcome>, AmqpError> {
+        let Self { context, publisher } = self;
+        context.read_clock();
+        let mut inputs = Vec::new();
+        context.link.mailbox.take(&mut inputs);
+        for input in inputs {
+            match input {
+                ClientInput::Confirmed(confirm, is_accepted) => {
+                    publisher.on_result(context, &confirm, is_accepted);
+                }
+                ClientInput::Close(error) => return Err(*error),
+                _ => {}
+            }
+        }
+        publisher.check_backpressure(context);
+        publisher.verify(context);
+        let is_returned = context.output.has_returned_message();
+        let channel = context.channel(CHANNEL)?;
+        let is_answered = channel.confirms.as_ref().is_some_and(|confirms| confirms.confirmed_up_to() > 0);
+        Ok(is_answered.then_some(match (channel.counts.confirm, is_returned) {
+            (0, _) => PublishOutcome::Rejected,
+            (_, true) => PublishOutcome::Unroutable,
+            (_, false) => PublishOutcome::Routed,
+        }))
+    }
+
+    /// Waits until there may be a result.
+    async fn wait(&self) {
+        let Context { link, shared, .. } = &self.context;
+        let filled = link.mailbox.wait_until_filled();
+        match self.publisher.check_at_ms(self.context.now_ms) {
+            // After the timeout, the declarations are checked again.
+            Some(at_ms) => drop(tokio::time::timeout_at(shared.clock.instant_of(at_ms), filled).await),
+            None => filled.await,
+        }
+    }
+}
+
+impl Drop for PendingPublish {
+    fn drop(&mut self) {
+        self.context.shared.connections.links.remove(&self.context.link.id);
+    }
+}

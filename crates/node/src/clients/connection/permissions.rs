@@ -1,0 +1,227 @@
+//! Permissions of a connection's user. They are checked when a route is looked up or a method runs, not for
+//! each message.
+
+use std::sync::Arc;
+
+use amq_protocol::protocol::{exchange, queue};
+use amq_protocol::types::{AMQPValue, FieldTable};
+use warren_core::broker::arguments::CHECK_QUEUE;
+use warren_core::broker::rights::Right;
+use warren_core::broker::topology::{Command, Destination, without_line_breaks};
+use warren_core::protocol::error::AmqpError;
+
+use crate::base::shared::Shared;
+use crate::clients::auth::{Identity, ObjectKind, VhostAccess, access_refused};
+
+/// Maximum number of cached permissions, as in RabbitMQ.
+const GRANTED_MAX: usize = 12;
+
+/// Prefix of names that only the broker may create.
+const RESERVED_PREFIX: &str = "amq.";
+
+/// The user and the vhost of a connection, and the cached permissions.
+#[derive(Debug)]
+pub(super) struct UserAccess {
+    shared: Arc<Shared>,
+    identity: Identity,
+    /// Mechanism of the login.
+    mechanism: &'static str,
+    /// Empty until a vhost is open.
+    vhost: String,
+    access: Option<VhostAccess>,
+    /// Topology version of `access`.
+    version: u64,
+    /// Permissions found to be granted, most recently used first.
+    granted: Vec<(Right, Box<str>)>,
+}
+
+impl UserAccess {
+    /// Creates the access of a client that has not logged in.
+    pub(super) fn new(shared: Arc<Shared>) -> Self {
+        let (identity, vhost, granted) = (Identity::named(""), String::new(), Vec::new());
+        Self { shared, identity, mechanism: "", vhost, access: None, version: 0, granted }
+    }
+
+    /// Sets the user. Permissions are looked up when needed.
+    pub(super) fn log_in(&mut self, identity: Identity, mechanism: &'static str) {
+        (self.identity, self.mechanism, self.access) = (identity, mechanism, None);
+    }
+
+    pub(super) fn enter(&mut self, vhost: String) {
+        (self.vhost, self.access) = (vhost, None);
+    }
+
+    pub(super) fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    pub(super) fn mechanism(&self) -> &'static str {
+        self.mechanism
+    }
+
+    pub(super) fn user(&self) -> &str {
+        &self.identity.name
+    }
+
+    pub(super) fn vhost(&self) -> &str {
+        &self.vhost
+    }
+
+    /// Checks the permission to publish with a routing key, using the access found when the exchange was
+    /// checked.
+    pub(super) fn check_write_key(&self, exchange: &str, key: &str) -> Result<(), AmqpError> {
+        self.check_topic_key(Right::Write, exchange, key)
+    }
+
+    /// Checks the permission for a routing key if the exchange is a topic exchange.
+    fn check_topic_key(&self, right: Right, exchange: &str, key: &str) -> Result<(), AmqpError> {
+        let Some(access) = self.access.as_ref().filter(|access| access.has_topic_restrictions()) else {
+            return Ok(());
+        };
+        access.check_key(&self.shared.topology(), right, &self.vhost, exchange, key, &self.identity.name)
+    }
+
+    fn is_granted(&mut self, right: Right, name: &str) -> bool {
+        let known = self.granted.iter().position(|(of, known)| *of == right && **known == *name);
+        if let Some(at) = known {
+            self.granted.get_mut(..=at).into_iter().for_each(|ahead| ahead.rotate_right(1));
+            return true;
+        }
+        let is_granted = self.access.as_ref().is_some_and(|access| access.allows(right, name));
+        if is_granted {
+            self.granted.truncate(GRANTED_MAX - 1);
+            self.granted.insert(0, (right, name.into()));
+        }
+        is_granted
+    }
+
+    /// Skips the check in cases that RabbitMQ rejects before it checks permissions. The topology rejects
+    /// them.
+    pub(super) fn check_declare_exchange(&mut self, declare: &exchange::Declare) -> Result<(), AmqpError> {
+        let name = without_line_breaks(declare.exchange.as_str());
+        if name.is_empty() {
+            return Ok(());
+        }
+        if declare.passive {
+            return self.check_any(ObjectKind::Exchange, &name);
+        }
+        self.check_configure(ObjectKind::Exchange, &name)?;
+        if declare.arguments.contains_key(CHECK_QUEUE)
+            && self.shared.topology().exchange(&self.vhost, &name).is_none()
+        {
+            // Checks are published through the default exchange.
+            self.check_write(ObjectKind::Exchange, "")?;
+        }
+        if let Some(alternate_exchange) = exchange_argument(&declare.arguments, "alternate-exchange")
+            && self.shared.topology().exchange(&self.vhost, &name).is_none()
+        {
+            self.check_read(ObjectKind::Exchange, &name)?;
+            self.check_write(ObjectKind::Exchange, &alternate_exchange)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_delete_exchange(&mut self, name: &str) -> Result<(), AmqpError> {
+        let name = without_line_breaks(name);
+        if name.is_empty() || name.starts_with(RESERVED_PREFIX) {
+            return Ok(());
+        }
+        self.check_configure(ObjectKind::Exchange, &name)
+    }
+
+    pub(super) fn check_declare_queue(
+        &mut self,
+        name: &str,
+        generated: bool,
+        declare: &queue::Declare,
+    ) -> Result<(), AmqpError> {
+        let name = without_line_breaks(name);
+        if declare.passive {
+            return self.check_any(ObjectKind::Queue, &name);
+        }
+        if !generated && name.starts_with(RESERVED_PREFIX) {
+            return Ok(());
+        }
+        self.check_configure(ObjectKind::Queue, &name)?;
+        if let Some(dead_letter_exchange) = exchange_argument(&declare.arguments, "x-dead-letter-exchange")
+            && self.shared.topology().queue(&self.vhost, &name).is_none()
+        {
+            self.check_read(ObjectKind::Queue, &name)?;
+            self.check_write(ObjectKind::Exchange, &dead_letter_exchange)?;
+        }
+        Ok(())
+    }
+
+    /// Requires write permission on the destination, read permission on the source and, for topic exchanges,
+    /// permission for the routing key. Commands other than those for bindings pass.
+    pub(super) fn check_binding(&mut self, command: &Command) -> Result<(), AmqpError> {
+        let (Command::Bind { source, destination, routing_key, .. }
+        | Command::Unbind { source, destination, routing_key, .. }) = command
+        else {
+            return Ok(());
+        };
+        let kind = match destination {
+            Destination::Queue(_) => ObjectKind::Queue,
+            Destination::Exchange(_) => ObjectKind::Exchange,
+        };
+        let source = without_line_breaks(source);
+        self.check_write(kind, &without_line_breaks(destination.name()))?;
+        self.check_read(ObjectKind::Exchange, &source)?;
+
+        self.check_topic_key(Right::Read, &source, routing_key)
+    }
+
+    pub(super) fn check_configure(&mut self, kind: ObjectKind, name: &str) -> Result<(), AmqpError> {
+        self.check_permission(Right::Configure, kind, name)
+    }
+
+    pub(super) fn check_write(&mut self, kind: ObjectKind, name: &str) -> Result<(), AmqpError> {
+        self.check_permission(Right::Write, kind, name)
+    }
+
+    pub(super) fn check_read(&mut self, kind: ObjectKind, name: &str) -> Result<(), AmqpError> {
+        self.check_permission(Right::Read, kind, name)
+    }
+
+    /// Checks that the user has any permission on the object, which is enough for a passive declare.
+    fn check_any(&mut self, kind: ObjectKind, name: &str) -> Result<(), AmqpError> {
+        let configure = self.check_configure(kind, name);
+        if configure.is_err() && (self.check_write(kind, name).is_ok() || self.check_read(kind, name).is_ok())
+        {
+            return Ok(());
+        }
+        configure
+    }
+
+    fn check_permission(&mut self, right: Right, kind: ObjectKind, name: &str) -> Result<(), AmqpError> {
+        self.refresh_permissions();
+        if self.is_granted(right, name) {
+            return Ok(());
+        }
+        Err(access_refused(right, kind, name, &self.vhost, &self.identity.name))
+    }
+
+    /// Looks the user's access up again if the topology has changed.
+    fn refresh_permissions(&mut self) {
+        let version = self.shared.topology_version();
+
+        if self.access.is_some() && self.version == version {
+            return;
+        }
+        let access = VhostAccess::of(&self.identity, &self.vhost, &self.shared.topology());
+        if !self.access.as_ref().is_some_and(|previous| previous.is_same(&access)) {
+            self.granted.clear();
+        }
+        self.access = Some(access);
+        self.version = version;
+    }
+}
+
+/// Returns the exchange named by an argument. Other value types are rejected elsewhere.
+fn exchange_argument(arguments: &FieldTable, name: &str) -> Option<String> {
+    match arguments.inner().get(name)? {
+        AMQPValue::LongString(name) => Some(name.to_string()),
+        AMQPValue::ShortString(name) => Some(name.to_string()),
+        _ => None,
+    }
+}

@@ -1,0 +1,126 @@
+//! Back-pressure: stops reading from a connection while receivers of its messages are over their limit.
+
+use std::sync::Arc;
+
+use warren_core::broker::ids::{QueueId, TargetQueue};
+
+use crate::base::connections::replies::Requester;
+use crate::base::shared::Shared;
+
+/// While a shard is full, a connection may still send it this fraction of its limit, so that light publishers
+/// do not wait behind heavy ones.
+const EXTRA_FRACTION: usize = 1024;
+
+/// Interval at which a connection checks whether a full queue has capacity again.
+const QUEUE_CHECK_INTERVAL_MS: u64 = 20;
+/// Longest time that a connection waits for a full queue before it may send more. Queues need no client to dead-letter
+/// their messages, but a change of limits may concern millions of them, and other nodes may fail.
+const QUEUE_WAIT_MAX_MS: u64 = 10_000;
+
+/// A receiver that is over its limit.
+pub(super) enum FullReceiver {
+    /// The shard of a queue.
+    Shard(TargetQueue),
+    /// A queue that cannot dead-letter its oldest messages fast enough. The connection waits for it until this time,
+    /// in Unix milliseconds.
+    Queue(QueueId, u64),
+    /// A direct-reply requester. The connection waits for it until this time, in Unix milliseconds.
+    Requester(Arc<Requester>, u64),
+}
+
+impl FullReceiver {
+    fn has_capacity(&self, shared: &Shared, now_ms: u64) -> bool {
+        match self {
+            Self::Shard(target) => shared.shard(*target).has_capacity(),
+            Self::Queue(id, until_ms) => !shared.resources.full_queues.contains(*id) || *until_ms <= now_ms,
+            Self::Requester(requester, until_ms) => requester.has_capacity() || *until_ms <= now_ms,
+        }
+    }
+}
+
+/// All receivers that the connection waits for.
+#[derive(Default)]
+pub(super) struct FullReceivers {
+    receivers: Vec<FullReceiver>,
+    /// Bytes sent to full shards since the connection last waited.
+    extra_bytes: usize,
+}
+
+impl FullReceivers {
+    /// Whether the connection waits for no receiver.
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.receivers.is_empty()
+    }
+
+    pub(super) fn add(&mut self, receiver: FullReceiver) {
+        let is_known = |known: &FullReceiver| match (known, &receiver) {
+            (FullReceiver::Shard(one), FullReceiver::Shard(other)) => one.shard == other.shard,
+            // There may be thousands, so the connection waits for one at a time.
+            (FullReceiver::Queue(..), FullReceiver::Queue(..)) => true,
+            (FullReceiver::Requester(one, _), FullReceiver::Requester(other, _)) => Arc::ptr_eq(one, other),
+            (FullReceiver::Shard(_) | FullReceiver::Queue(..) | FullReceiver::Requester(..), _) => false,
+        };
+        if !self.receivers.iter().any(is_known) {
+            self.receivers.push(receiver);
+        }
+    }
+
+    /// Notes the receivers of messages for this queue that are full.
+    pub(super) fn add_if_full(&mut self, shared: &Shared, target: TargetQueue) {
+        self.add_queue_if_full(shared, target);
+        if !shared.shard(target).has_capacity() {
+            self.add(FullReceiver::Shard(target));
+        }
+    }
+
+    #[inline]
+    fn add_queue_if_full(&mut self, shared: &Shared, target: TargetQueue) {
+        if shared.resources.full_queues.contains(target.id) {
+            self.add(FullReceiver::Queue(target.id, shared.clock.now_ms() + QUEUE_WAIT_MAX_MS));
+        }
+    }
+
+    /// Notes that `bytes` were sent to the shard of a queue.
+    pub(super) fn note_sent(&mut self, shared: &Shared, target: TargetQueue, bytes: usize) {
+        self.add_queue_if_full(shared, target);
+        if shared.shard(target).has_capacity() {
+            return;
+        }
+        self.extra_bytes = self.extra_bytes.saturating_add(bytes);
+        if self.extra_bytes > shared.config.limits.mailbox_bytes / EXTRA_FRACTION {
+            self.add(FullReceiver::Shard(target));
+        }
+    }
+
+    /// Removes receivers that have capacity again or whose wait has timed out. Reading continues when none is
+    /// left.
+    pub(super) fn check(&mut self, shared: &Shared, now_ms: u64) {
+        if self.is_empty() {
+            return;
+        }
+        self.receivers.retain(|receiver| !receiver.has_capacity(shared, now_ms));
+        if self.is_empty() {
+            self.extra_bytes = 0;
+        }
+    }
+
+    /// Waits until the first full receiver has capacity. Pending if there is none.
+    pub(super) async fn capacity_available(&self, shared: &Shared) {
+        match self.receivers.first() {
+            Some(FullReceiver::Shard(target)) => shared.shard(*target).capacity_available().await,
+            Some(FullReceiver::Requester(requester, _)) => requester.capacity_available().await,
+            Some(FullReceiver::Queue(..)) | None => std::future::pending().await,
+        }
+    }
+
+    /// When to check the full receivers again even if none signals capacity.
+    pub(super) fn check_at_ms(&self, now_ms: u64) -> Option<u64> {
+        let until_ms = |receiver: &FullReceiver| match receiver {
+            FullReceiver::Requester(_, until_ms) => Some(*until_ms),
+            FullReceiver::Queue(..) => Some(now_ms + QUEUE_CHECK_INTERVAL_MS),
+            FullReceiver::Shard(_) => None,
+        };
+        self.receivers.iter().filter_map(until_ms).min()
+    }
+}

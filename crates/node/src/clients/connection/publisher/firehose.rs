@@ -1,0 +1,199 @@
+//! Publishes copies of published and delivered messages while the vhost is traced (RabbitMQ: Firehose
+//! Tracer).
+//!
+//! The tracing state is checked once per read. While tracing is on, routes are not cached, so that every
+//! publish passes through this module. While it is off, publishing has no extra cost.
+
+use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
+use warren_core::broker::batch::{self, Message};
+use warren_core::broker::channel::ChannelId;
+use warren_core::broker::ids::{QueueId, TargetQueue};
+use warren_core::broker::queue::Delivery;
+use warren_core::protocol::properties::{Properties, encode_header};
+use warren_core::protocol::wire::truncate;
+use warren_core::protocol::{properties, table};
+
+use super::Publisher;
+use crate::base::events::tracing::TRACE_EXCHANGE;
+use crate::clients::connection::context::Context;
+
+/// A routing key is a short string.
+const KEY_BYTES_MAX: usize = 255;
+
+/// Whether the vhost is traced or has taps, as of `version`.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Watchers {
+    version: Option<u64>,
+    pub(super) is_traced: bool,
+    pub(super) is_tapped: bool,
+}
+
+impl Watchers {
+    #[inline]
+    pub(super) fn any(self) -> bool {
+        self.is_traced || self.is_tapped
+    }
+}
+
+impl Publisher {
+    /// Updates the tracing state of the vhost. Called once per read.
+    #[inline]
+    pub(in crate::clients::connection) fn check_tracing(&mut self, context: &mut Context) {
+        // The vhost is known only after the handshake.
+        let (events, vhost) = (&context.shared.events, context.access.vhost());
+        let version = Some(events.tracing.version() + events.taps.version()).filter(|_| !vhost.is_empty());
+        if version != self.watchers.version {
+            let watchers = Watchers {
+                version,
+                is_traced: events.tracing.is_on(vhost),
+                is_tapped: events.taps.watches(vhost),
+            };
+            if std::mem::replace(&mut self.watchers, watchers).any() != watchers.any() {
+                self.clear_routes(context);
+            }
+        }
+    }
+
+    /// Publishes a copy of a published message that was routed to these queues.
+    pub(super) fn trace_publish(
+        &mut self,
+        context: &Context,
+        number: u16,
+        message: &Message<'_>,
+        queues: &[TargetQueue],
+    ) {
+        let names: Vec<_> = {
+            let topology = context.shared.topology();
+            let names = queues.iter().filter_map(|target| topology.queue_by_id(target.id));
+            names.map(|queue| long_string(queue.name.as_bytes())).collect()
+        };
+        let mut fields = trace_fields(context, number, message);
+        fields.push(("routed_queues", AMQPValue::FieldArray(FieldArray::from(names))));
+        let suffix = String::from_utf8_lossy(message.exchange);
+        self.publish_trace(context, number, &format!("publish.{suffix}"), &fields, message.body);
+    }
+
+    /// Publishes copies of messages that were delivered to a consumer.
+    pub(in crate::clients::connection) fn trace_delivery(
+        &mut self,
+        context: &Context,
+        number: u16,
+        delivery: &Delivery,
+    ) {
+        let consumer =
+            context.channels.get(number).and_then(|channel| channel.consumers.get(delivery.consumer));
+        let Some(queue) = consumer.map(|consumer| consumer.target.id) else { return };
+        for entry in &delivery.entries {
+            let record = usize::try_from(entry.offset).ok().and_then(|offset| delivery.data.get(offset..));
+            if let Some((message, _)) = record.and_then(batch::read) {
+                self.trace_delivered(
+                    context,
+                    number,
+                    queue,
+                    &message,
+                    entry.redelivered || message.may_be_duplicate,
+                );
+            }
+        }
+        self.send_batches(context);
+    }
+
+    /// Publishes a copy of one delivered message. Trace messages themselves are not traced.
+    pub(in crate::clients::connection) fn trace_delivered(
+        &mut self,
+        context: &Context,
+        number: u16,
+        queue: QueueId,
+        message: &Message<'_>,
+        redelivered: bool,
+    ) {
+        if message.exchange == TRACE_EXCHANGE.as_bytes() {
+            return;
+        }
+        let name = context.shared.topology().queue_by_id(queue).map(|queue| queue.name.to_string());
+        let Some(name) = name else { return };
+        let mut fields = trace_fields(context, number, message);
+        fields.push(("redelivered", AMQPValue::LongInt(redelivered.into())));
+        self.publish_trace(context, number, &format!("deliver.{name}"), &fields, message.body);
+    }
+
+    fn publish_trace(
+        &mut self,
+        context: &Context,
+        number: u16,
+        key: &str,
+        fields: &[(&str, AMQPValue)],
+        body: &[u8],
+    ) {
+        let key = truncate(key, KEY_BYTES_MAX);
+        let targets = context.shared.route_internal(context.access.vhost(), TRACE_EXCHANGE, key);
+        let Some(epoch) = context.channels.get(number).map(|channel| channel.epoch) else { return };
+        if targets.is_empty() {
+            return;
+        }
+        let mut headers = Vec::new();
+        fields.iter().for_each(|(name, value)| table::put_field(&mut headers, name.as_bytes(), value));
+        let properties = Properties { headers: Some(&headers), ..Properties::default() };
+        let header = encode_header(body.len() as u64, &properties);
+        let message = Message {
+            exchange: TRACE_EXCHANGE.as_bytes(),
+            routing_key: key.as_bytes(),
+            header: &header,
+            body,
+            enqueued_ms: context.now_ms,
+            ..Message::default()
+        };
+        let channel = ChannelId { number, epoch };
+        for target in targets {
+            self.outgoing.append(channel, target, false, None, |records| message.encode(records));
+        }
+    }
+}
+
+fn long_string(bytes: &[u8]) -> AMQPValue {
+    AMQPValue::LongString(bytes.to_vec().into())
+}
+
+/// Encodes the properties like RabbitMQ's tracer: numbers with 32 bits, everything else as strings.
+fn properties_table(header: &[u8]) -> FieldTable {
+    let properties = Properties::parse(header).unwrap_or_default();
+    let mut out = FieldTable::default();
+    let mut put = |name: &str, value: Option<AMQPValue>| {
+        value.into_iter().for_each(|value| {
+            out.insert(name.into(), value);
+        });
+    };
+    let number = |number: Option<u64>| {
+        number.map(|number| match i32::try_from(number) {
+            Ok(number) => AMQPValue::LongInt(number),
+            Err(_) => AMQPValue::LongLongInt(i64::try_from(number).unwrap_or(i64::MAX)),
+        })
+    };
+    for (name, text) in properties.short_strings() {
+        put(name, text.map(|text| long_string(String::from_utf8_lossy(text).as_bytes())));
+    }
+    put(
+        "headers",
+        properties.headers.and_then(|raw| table::to_field_table(raw).ok()).map(AMQPValue::FieldTable),
+    );
+    put("delivery_mode", number(properties.delivery_mode.map(u64::from)));
+    put("priority", number(properties.priority.map(u64::from)));
+    put("timestamp", number(properties.timestamp));
+    out
+}
+
+fn trace_fields(context: &Context, number: u16, message: &Message<'_>) -> Vec<(&'static str, AMQPValue)> {
+    let cc =
+        table::find(properties::headers(message.header), b"CC").into_iter().flat_map(table::Field::strings);
+    let keys: Vec<_> = std::iter::once(message.routing_key).chain(cc).map(long_string).collect();
+    vec![
+        ("exchange_name", long_string(message.exchange)),
+        ("routing_keys", AMQPValue::FieldArray(FieldArray::from(keys))),
+        ("properties", AMQPValue::FieldTable(properties_table(message.header))),
+        ("node", long_string(context.shared.config.node.name.as_bytes())),
+        ("vhost", long_string(context.access.vhost().as_bytes())),
+        ("connection", long_string(context.endpoint.name().as_bytes())),
+        ("channel", AMQPValue::LongInt(number.into())),
+        ("user", long_string(context.access.user().as_bytes())),
+    ]
+}

@@ -1,0 +1,547 @@
+//! `basic.publish`: checks, routing and batching.
+//!
+//! - `headers`: headers that affect routing, and those that the broker changes
+//! - `routing`: finds the targets
+//! - `cache`: fast path for repeated publishes
+//! - `large`: publishes whose body is not copied
+//! - `named`: delayed messages with an ID, and transactional messages
+//! - `exchange_dedup`: publishes to exchanges with deduplication
+//! - `order`: keeps their order among other publishes
+//! - `transaction`: publishes and settlements that wait for `tx.commit`
+//! - `unverified`: publishes while the node may not know all declarations
+//! - `backpressure`: stops reading while a receiver is over its limit
+//! - `firehose`: message tracing
+
+mod backpressure;
+mod cache;
+mod exchange_dedup;
+mod firehose;
+mod headers;
+mod large;
+mod named;
+mod order;
+mod routing;
+mod transaction;
+mod unverified;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use warren_core::broker::arguments::QueueType;
+use warren_core::broker::batch::{Batch, Message, Role};
+use warren_core::broker::channel::ChannelId;
+use warren_core::broker::channel::outgoing::{ClosedBatch, OutgoingBatches, PendingConfirms};
+use warren_core::broker::channel::routes::RouteCache;
+use warren_core::broker::ids::TargetQueue;
+use warren_core::broker::trace::{Entry, Event};
+use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_core::protocol::frame_templates::FrameTemplate;
+use warren_core::protocol::inbound::{LargePublish, Publish};
+use warren_core::protocol::properties::Properties;
+use warren_core::protocol::reply_code::ReplyCode;
+use warren_storage::shared_buffers::{SHARED_BYTES_MIN, share};
+
+use self::backpressure::{FullReceiver, FullReceivers};
+use self::cache::PublishCache;
+use self::headers::{due_at_ms, rewrite_header, routing_headers};
+use self::large::PreparedPublish;
+use self::named::{MandatoryRequests, REQUEST_CHANNEL, Waiting};
+use self::order::PublishOrder;
+use self::routing::{PublishRoute, RouteParts, Router};
+use self::transaction::OpenTransactions;
+use self::unverified::UnverifiedPublishes;
+use super::context::{Context, channel_not_open};
+use super::pending_commit::PendingCommit;
+use crate::base::connections::replies::{RemoteReply, ReplyRoute};
+use crate::base::requests::{PublishSource, QueueRequest, ReplyTo};
+use crate::base::resources::disk_budget::copied_bytes;
+use crate::base::shared::Shared;
+use crate::cluster::handle::Cluster;
+use crate::cluster::peer::PeerMessage;
+
+/// Open batches are sent when they reach this size, even in the middle of a read.
+const OPEN_BATCH_BYTES_MAX: usize = 256 * 1024;
+
+/// After this number of steps for routing messages, other tasks have their turn. Cached routes take none.
+const ROUTING_STEPS_PER_TURN: usize = 10_000;
+
+/// Users with this tag may set another user's name in `user_id`.
+const IMPERSONATOR_TAG: &str = "impersonator";
+
+/// The publishes of a connection until their queues have them.
+#[derive(Default)]
+pub(super) struct Publisher {
+    router: Router,
+    outgoing: OutgoingBatches,
+    cache: PublishCache,
+    order: PublishOrder,
+    mandatory_requests: MandatoryRequests,
+    unverified: UnverifiedPublishes,
+    transactions: OpenTransactions,
+    pending_commit: Option<Box<PendingCommit>>,
+    /// Receivers over their limit. Reading waits for them.
+    full_receivers: FullReceivers,
+    /// Bytes of large messages sent since a shard last had capacity.
+    sent_large_bytes: usize,
+    watchers: firehose::Watchers,
+}
+
+/// A publish that was checked and routed.
+#[derive(Clone, Copy)]
+struct RoutedPublish<'a> {
+    publish: &'a Publish<'a>,
+    message: &'a Message<'a>,
+    /// The form in which it waits in the internal queues of exchanges.
+    delayed: &'a Message<'a>,
+    route: &'a PublishRoute,
+}
+
+impl Publisher {
+    /// Prepares the publishes of one read. Returns whether they may use the cache.
+    pub(super) fn begin_turn(&mut self, context: &Context) -> bool {
+        self.router.begin_turn();
+        self.unverified.check_declarations(context);
+        self.unverified.version().is_none()
+    }
+
+    /// Whether routing has taken so long that other tasks must have their turn.
+    #[inline]
+    pub(super) fn is_turn_over(&self) -> bool {
+        self.router.steps() >= ROUTING_STEPS_PER_TURN
+    }
+
+    /// Whether reading must wait for a full receiver, a commit, or messages that the next must not overtake.
+    #[inline]
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.full_receivers.is_empty() || self.order.is_holding() || self.pending_commit.is_some()
+    }
+
+    pub(super) fn pending_commit(&mut self) -> &mut Option<Box<PendingCommit>> {
+        &mut self.pending_commit
+    }
+
+    pub(super) fn check_backpressure(&mut self, context: &Context) {
+        if self.order.can_release() {
+            self.send_held(context);
+        }
+        self.full_receivers.check(&context.shared, context.now_ms);
+        if !self.is_waiting() {
+            self.sent_large_bytes = 0;
+        }
+    }
+
+    /// Waits until the first full receiver has capacity, or held messages can be sent. Pending if there are none.
+    pub(super) async fn capacity_available(&self, context: &Context) {
+        if !self.order.can_release() {
+            self.full_receivers.capacity_available(&context.shared).await;
+        }
+    }
+
+    /// Sends the messages that wait for earlier ones. A connection that ends calls this without waiting.
+    pub(super) fn send_held(&mut self, context: &Context) {
+        self.order.release(context, &mut self.full_receivers);
+    }
+
+    /// See [`UnverifiedPublishes::verify`].
+    pub(super) fn verify(&mut self, context: &mut Context) -> bool {
+        self.unverified.verify(context)
+    }
+
+    /// Returns when backpressure, unverified publishes or a pending commit must be checked without an input.
+    pub(super) fn check_at_ms(&self, now_ms: u64) -> Option<u64> {
+        let commit_ms = self.pending_commit.as_deref().map(PendingCommit::check_at_ms);
+        [self.full_receivers.check_at_ms(now_ms), self.unverified.check_at_ms(now_ms), commit_ms]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    pub(super) fn transaction_bytes(&self) -> usize {
+        self.transactions.bytes()
+    }
+
+    pub(super) fn sent_large_bytes(&self) -> usize {
+        self.sent_large_bytes
+    }
+
+    #[inline]
+    pub(super) fn is_traced(&self) -> bool {
+        self.watchers.is_traced
+    }
+
+    pub(super) fn clear_cache(&mut self) {
+        self.cache.clear();
+    }
+
+    /// Notes whether more input has arrived behind the next publish. Only such publishes are cached.
+    #[inline]
+    pub(super) fn expect_more(&mut self, has_more_input: bool) {
+        self.cache.expect_more(has_more_input);
+    }
+
+    /// Adds the last publish to the cache if it has a template.
+    #[inline]
+    pub(super) fn learn(&mut self, template: impl FnOnce() -> Option<FrameTemplate>) {
+        self.cache.learn(template);
+    }
+
+    /// Clears cached routes, so that the next publishes are routed again.
+    pub(super) fn clear_routes(&mut self, context: &mut Context) {
+        self.cache.clear();
+        context.channels.iter_mut().for_each(|channel| channel.routes = RouteCache::default());
+    }
+
+    /// Frees empty buffers and cached routes.
+    pub(super) fn release_buffers(&mut self, context: &mut Context) {
+        self.outgoing.release_memory();
+        self.clear_routes(context);
+    }
+
+    /// A queue has stored or rejected messages.
+    pub(super) fn on_result(&mut self, context: &mut Context, confirm: &PendingConfirms, is_accepted: bool) {
+        self.order.on_result(confirm);
+        if confirm.channel == REQUEST_CHANNEL {
+            self.mandatory_requests.on_result(context, confirm, is_accepted);
+        } else {
+            context.on_confirmed(confirm.channel, &confirm.ranges, is_accepted);
+        }
+    }
+
+    #[inline]
+    pub(super) fn publish(&mut self, context: &mut Context, publish: &Publish<'_>) -> Result<(), AmqpError> {
+        self.check_and_send(context, publish, false).map(drop)
+    }
+
+    pub(super) fn publish_large(
+        &mut self,
+        context: &mut Context,
+        publish: LargePublish,
+    ) -> Result<(), AmqpError> {
+        if let Some(prepared) = self.check_and_send(context, &publish.publish(), true)? {
+            let (bytes, batches) = prepared.into_batches(publish.into_bytes());
+            self.sent_large_bytes += bytes;
+            // Earlier publishes must keep their place.
+            self.send_batches(context);
+            batches.for_each(|batch| self.order.send_direct(context, &mut self.full_receivers, batch));
+        }
+        Ok(())
+    }
+
+    /// If `is_large`, the message may be returned instead of copied into a batch.
+    fn check_and_send(
+        &mut self,
+        context: &mut Context,
+        publish: &Publish<'_>,
+        is_large: bool,
+    ) -> Result<Option<Box<PreparedPublish>>, AmqpError> {
+        if publish.immediate {
+            return Err(AmqpError::connection(ReplyCode::NotImplemented, "immediate=true"));
+        }
+        let properties = Properties::parse(publish.header).map_err(|error| error.to_amqp_error())?;
+        let keys = properties.headers.map(routing_headers).transpose();
+        let (keys, header_error) = keys.map_or_else(|error| (None, Some(error)), |keys| (keys, None));
+        let keys = keys.unwrap_or_default();
+        let route = self.router.route(context, !self.watchers.any(), publish, &properties, &keys)?;
+        // Report permission and missing-exchange errors before header errors, as RabbitMQ does.
+        header_error.map_or(Ok(()), Err)?;
+        let due_at_ms = due_at_ms(&properties, context.now_ms)?;
+        check_user_id(context, &properties)?;
+        let reply_name = context.reply_name(publish.channel, properties.reply_to)?;
+        let new_header = rewrite_header(publish.header, &properties, keys.has_bcc, reply_name.as_deref())?;
+        let new_header =
+            route.undelayed_header(new_header.as_deref().unwrap_or(publish.header)).or(new_header);
+        let message = Message {
+            exchange: publish.exchange,
+            routing_key: publish.routing_key,
+            header: new_header.as_deref().unwrap_or(publish.header),
+            body: publish.body,
+            enqueued_ms: context.now_ms,
+            due_at_ms,
+            priority: properties.priority,
+            persistent: properties.delivery_mode == Some(2),
+            may_be_duplicate: false,
+            automatic_deaths: 0,
+            role: Role::Message,
+        };
+        check_disk_budget(context, publish, &route)?;
+        if let PublishRoute::Uncached(uncached) = &route
+            && uncached.info.is_traced
+        {
+            self.trace_published(context, &message);
+        }
+        let routed = RoutedPublish { publish, message: &message, delayed: &message, route: &route };
+        let prepared = if let Some(waiting) = route.waiting() {
+            // The delay queue needs the BCC keys for routing after the delay.
+            let delayed_header = rewrite_header(publish.header, &properties, false, reply_name.as_deref())?;
+            let header = delayed_header.as_deref().unwrap_or(publish.header);
+            let delayed = waiting.record(&Message { header, ..message });
+            self.send(context, RoutedPublish { delayed: &delayed, ..routed }, false)?
+        } else {
+            self.send(context, routed, is_large)?
+        };
+        let parts = route.parts(&context.channel(publish.channel)?.routes);
+        let (copies, is_unroutable) = (parts.targets.len() + parts.delay_queues.len(), parts.is_unroutable);
+        context.count_publish(publish, copies, is_unroutable);
+        if self.watchers.is_tapped {
+            context.shared.events.taps.offer(
+                &context.shared,
+                context.access.vhost(),
+                &message,
+                !is_unroutable,
+            );
+        }
+        match route {
+            // Publishes with a direct reply name are checked each time, because the reply consumer may be
+            // gone.
+            PublishRoute::Cached(index) if reply_name.is_none() => {
+                self.cache_publish(context, publish.channel, &message, index);
+            }
+            PublishRoute::Uncached(route) if self.watchers.is_traced => {
+                self.trace_publish(context, publish.channel, &message, &route.targets);
+            }
+            _ => {}
+        }
+        Ok(prepared)
+    }
+
+    /// Writes the first entry of a message's trace.
+    fn trace_published(&mut self, context: &Context, message: &Message<'_>) {
+        let Some(target) = context.shared.trace_stream(context.access.vhost()) else { return };
+        let entry = Entry::new(
+            Event::Published,
+            None,
+            Some(*message),
+            context.shared.clock.to_unix_ms(context.now_ms),
+        );
+        entry.send(context.now_ms, |entry| {
+            let batch = ClosedBatch { target, batch: Batch::of([*entry]), confirm: None };
+            send_batch(context, &mut self.full_receivers, batch);
+        });
+    }
+
+    fn send(
+        &mut self,
+        context: &mut Context,
+        routed: RoutedPublish<'_>,
+        is_large: bool,
+    ) -> Result<Option<Box<PreparedPublish>>, AmqpError> {
+        let RoutedPublish { publish, message, delayed, route } = routed;
+        if let PublishRoute::Uncached(uncached) = route
+            && let Some(check) = &uncached.info.dedup_check
+        {
+            return self.publish_deduplicated(context, routed, uncached, check).map(|()| None);
+        }
+        if self.order.has_detours() {
+            let RouteParts { targets, delay_queues, .. } =
+                route.parts(&context.channel(publish.channel)?.routes);
+            if targets.iter().chain(delay_queues).any(|target| self.order.has_detour_to(target)) {
+                // Settlements do not wait, so the messages before them must not either.
+                self.send_pending(context);
+                self.order.hold();
+            }
+        }
+        let channel = context.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
+        if channel.transaction.is_some() {
+            return self.add_to_transaction(context, routed).map(|()| None);
+        }
+        let drops_duplicates = |target: &TargetQueue| target.drops_duplicates;
+        if route.parts(&channel.routes).targets.iter().any(drops_duplicates) {
+            self.send_settled_in_order(context);
+        }
+        let channel = context.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
+        let RouteParts { targets, replies, delay_queues, is_unroutable } = route.parts(&channel.routes);
+        let is_unverified = self.unverified.version().is_some();
+        let results = targets.len() + delay_queues.len() + usize::from(is_unverified);
+        let number = channel.confirms.as_mut().map(|confirms| confirms.publish(results));
+        let channel_id = ChannelId { number: publish.channel, epoch: channel.epoch };
+        if let (Some(number), Some(confirms)) = (number.filter(|_| is_unverified), &mut channel.confirms) {
+            if is_unroutable {
+                // A matching queue may exist.
+                confirms.complete(&[(number, 1)], false);
+            } else {
+                self.unverified.add(channel_id, number);
+            }
+        }
+        let encode = |records: &mut Vec<u8>| message.encode(records);
+        // If the header was changed, the record cannot be built in the receive buffer.
+        let mut prepared = None;
+        if is_large && message.header.as_ptr() == publish.header.as_ptr() {
+            // The targets share one record. Each that stores all messages would copy it to mark it as persistent, so
+            // a fan-out to many quorum queues would need the memory for as many copies.
+            let persistent =
+                message.persistent || targets.len() > 1 && any_stores_all(&context.shared, targets);
+            let message = Message { persistent, ..*message };
+            prepared = Some(Box::new(PreparedPublish::of(&message, channel_id, targets, number)));
+        } else if let ([target], true) =
+            (delay_queues, publish.mandatory && route.waiting().is_some_and(Waiting::is_only_request))
+        {
+            let request = self.mandatory_requests.begin(*target, delayed, channel_id, number);
+            self.send_batches(context);
+            self.order.send_direct(context, &mut self.full_receivers, request);
+            return Ok(None);
+        } else {
+            for target in delay_queues {
+                self.outgoing.append(channel_id, *target, delayed.persistent, number, |records| {
+                    delayed.encode(records);
+                });
+            }
+            if let Some(route) = route.route(&channel.routes) {
+                self.outgoing.append_to_all(channel_id, route, message.persistent, number, encode);
+            }
+        }
+        self.send_replies(
+            context.clients.cluster.as_deref(),
+            context.access.vhost(),
+            replies,
+            message.enqueued_ms,
+            encode,
+        );
+        let is_stored = !targets.is_empty() || !delay_queues.is_empty();
+        if is_unroutable && publish.mandatory {
+            context.return_unroutable(publish.channel, message);
+        }
+        if !is_stored {
+            context.write_confirms(publish.channel);
+        }
+        if self.outgoing.bytes() > OPEN_BATCH_BYTES_MAX {
+            self.send_batches(context);
+        }
+        Ok(prepared)
+    }
+
+    /// Sends a reply, encoded by `encode`, to its receivers. Notes one that is full, if any.
+    fn send_replies(
+        &mut self,
+        cluster: Option<&Cluster>,
+        vhost: &str,
+        routes: &[ReplyRoute],
+        now_ms: u64,
+        encode: impl Fn(&mut Vec<u8>),
+    ) {
+        let mut full_receiver = None;
+        for route in routes {
+            match route {
+                ReplyRoute::Local(requester) => {
+                    requester.reply(now_ms, &encode);
+                    if !requester.has_capacity() && requester.may_accept(now_ms) {
+                        full_receiver = Some(FullReceiver::Requester(
+                            Arc::clone(requester),
+                            requester.wait_until_ms(now_ms),
+                        ));
+                    }
+                }
+                ReplyRoute::Remote(node, name) => {
+                    let mut record = Vec::new();
+                    encode(&mut record);
+                    let text = |text: &str| Bytes::copy_from_slice(text.as_bytes());
+                    let reply = RemoteReply { vhost: text(vhost), name: text(name), record: record.into() };
+                    if let Some(cluster) = cluster {
+                        cluster.peers.send(*node, PeerMessage::DirectReply(reply));
+                    }
+                }
+            }
+        }
+        if let Some(full) = full_receiver {
+            self.full_receivers.add(full);
+        }
+    }
+
+    /// Sends the open batches to their shards.
+    fn send_batches(&mut self, context: &Context) {
+        let Self { outgoing, order, full_receivers, .. } = self;
+        // The first batches have the same records, one for each queue of a fanout.
+        let sharing_queues = outgoing.sharing_queues();
+        let mut records = Bytes::new();
+        for (position, mut closed) in outgoing.close_all().enumerate() {
+            if position < sharing_queues && closed.batch.records.len() >= SHARED_BYTES_MIN {
+                if position == 0 {
+                    records = share(closed.batch.records, sharing_queues);
+                }
+                closed.batch.records = records.clone();
+            }
+            order.send_direct(context, full_receivers, closed);
+        }
+    }
+
+    /// Sends earlier settlements before the next publish. Otherwise a client could not acknowledge a message
+    /// and publish its ID again.
+    fn send_settled_in_order(&mut self, context: &mut Context) {
+        if context.channels.iter().any(|(_, channel)| channel.unacked.has_settled()) {
+            self.send_pending(context);
+        }
+    }
+
+    /// Sends everything collected from earlier inputs: first messages, then settlements.
+    pub(super) fn send_pending(&mut self, context: &mut Context) {
+        if !self.outgoing.is_empty() {
+            self.send_batches(context);
+        }
+        context.send_settled();
+    }
+}
+
+/// Whether one of the queues stores messages whatever their delivery mode.
+fn any_stores_all(shared: &Shared, targets: &[TargetQueue]) -> bool {
+    let topology = shared.topology();
+    let mut queues = targets.iter().filter_map(|target| topology.queue_by_id(target.id));
+    queues.any(|queue| queue.settings.queue_type != QueueType::Classic)
+}
+
+/// Returns the number by which queues distinguish this connection from others.
+fn publisher_id(context: &Context) -> u32 {
+    // The upper half of a connection's ID names its node.
+    u32::try_from((context.link.id ^ context.link.id >> 32) & 0xffff_ffff).unwrap_or(0)
+}
+
+/// Sends a batch to its shard, and notes the shard if it is full.
+fn send_batch(context: &Context, full: &mut FullReceivers, closed: ClosedBatch) {
+    let ClosedBatch { target, mut batch, confirm } = closed;
+    batch.publisher = publisher_id(context);
+    let bytes = batch.records.len();
+    let request = match confirm.as_ref().is_some_and(|confirm| confirm.channel == REQUEST_CHANNEL) {
+        true => QueueRequest::Resolve { batch },
+        false => QueueRequest::publish(batch, PublishSource::Publisher),
+    };
+    context.shared.send_messages(target, request, reply_to(context, confirm));
+    full.note_sent(&context.shared, target, bytes);
+}
+
+fn reply_to(context: &Context, confirm: Option<PendingConfirms>) -> ReplyTo {
+    confirm.map_or(ReplyTo::None, |confirm| ReplyTo::Publisher(Arc::clone(&context.link), confirm))
+}
+
+/// The protocol layer has validated that names are UTF-8.
+fn text(bytes: &[u8]) -> &str {
+    std::str::from_utf8(bytes).unwrap_or_default()
+}
+
+/// Refuses a message whose copies would not fit on the disks.
+#[inline]
+fn check_disk_budget(
+    context: &Context,
+    publish: &Publish<'_>,
+    route: &PublishRoute,
+) -> Result<(), AmqpError> {
+    let channel = context.channels.get(publish.channel).ok_or_else(channel_not_open)?;
+    let RouteParts { targets, delay_queues, .. } = route.parts(&channel.routes);
+    let (shared, bytes) = (&*context.shared, publish.header.len() + publish.body.len());
+    let copied = copied_bytes(shared, targets, bytes) + copied_bytes(shared, delay_queues, bytes);
+    let queues = targets.len() + delay_queues.len();
+    shared.resources.disk_budget.check(copied, || format!("a message of {bytes} bytes for {queues} queues"))
+}
+
+fn check_user_id(context: &Context, properties: &Properties<'_>) -> Result<(), AmqpError> {
+    match properties.user_id {
+        Some(user)
+            if user != context.access.user().as_bytes()
+                && !context.access.identity().has_tag(IMPERSONATOR_TAG) =>
+        {
+            Err(precondition_failed(format!(
+                "user_id property set to '{}' but authenticated user was '{}'",
+                String::from_utf8_lossy(user),
+                context.access.user()
+            )))
+        }
+        Some(_) | None => Ok(()),
+    }
+}

@@ -1,0 +1,230 @@
+//! Transactions: publishes and settlements that take effect at the commit, all or none (AMQP 0-9-1, class
+//! tx).
+
+use amq_protocol::protocol::{AMQPClass, tx};
+use warren_core::broker::batch;
+use warren_core::broker::channel::ChannelId;
+use warren_core::broker::channel::transaction::QueuePublishes;
+use warren_core::broker::maps::Map;
+use warren_core::protocol::error::{AmqpError, precondition_failed};
+
+use super::routing::RouteParts;
+use super::unverified::verify_transaction;
+use super::{Publisher, RoutedPublish, publisher_id};
+use crate::base::commit::CommitRefusal;
+use crate::base::connections::replies::ReplyRoute;
+use crate::base::shared::Shared;
+use crate::clients::connection::context::{Context, channel_not_open};
+use crate::clients::connection::declare::unimplemented;
+use crate::clients::connection::pending_commit::PendingCommit;
+use crate::clients::connection::settle::resume_consumers;
+use crate::queues::commit::commit;
+
+/// Encoded reply and its receiver.
+type PendingReply = (Vec<u8>, ReplyRoute);
+
+/// Direct replies that are sent at the commit, and the size of all open transactions.
+#[derive(Default)]
+pub(super) struct OpenTransactions {
+    /// Total size over all channels, in bytes.
+    bytes: usize,
+    /// Replies by channel.
+    replies: Map<u16, Vec<PendingReply>>,
+    /// By channel: the topology version with which messages were routed while this node was not up to date.
+    unverified_versions: Map<u16, u64>,
+}
+
+impl OpenTransactions {
+    /// Returns the total size over all channels.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+impl Publisher {
+    pub(in crate::clients::connection) async fn on_tx(
+        &mut self,
+        context: &mut Context,
+        number: u16,
+        method: tx::AMQPMethod,
+    ) -> Result<(), AmqpError> {
+        use tx::AMQPMethod as Tx;
+        let ok = match method {
+            Tx::Select(_) => {
+                begin_transactions(context, number)?;
+                Tx::SelectOk(tx::SelectOk {})
+            }
+            Tx::Commit(_) => {
+                self.commit(context, number).await?;
+                if self.pending_commit.is_some() {
+                    return Ok(());
+                }
+                Tx::CommitOk(tx::CommitOk {})
+            }
+            Tx::Rollback(_) => {
+                self.rollback(context, number)?;
+                Tx::RollbackOk(tx::RollbackOk {})
+            }
+            Tx::SelectOk(_) | Tx::CommitOk(_) | Tx::RollbackOk(_) => {
+                return Err(unimplemented(&AMQPClass::Tx(method)));
+            }
+        };
+        context.reply(number, false, AMQPClass::Tx(ok));
+        Ok(())
+    }
+
+    /// Adds a checked and routed publish to the transaction.
+    pub(super) fn add_to_transaction(
+        &mut self,
+        context: &mut Context,
+        RoutedPublish { publish, message, delayed, route }: RoutedPublish<'_>,
+    ) -> Result<(), AmqpError> {
+        let channel = context.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
+        let Some(transaction) = channel.transaction.as_deref_mut() else { return Ok(()) };
+        let RouteParts { targets, replies, delay_queues, is_unroutable } = route.parts(&channel.routes);
+        let is_returned = is_unroutable && publish.mandatory;
+        let copies = targets.len() + replies.len() + usize::from(is_returned);
+        let bytes = message.length().saturating_mul(copies);
+        let bytes = bytes.saturating_add(delayed.length().saturating_mul(delay_queues.len()));
+        let bytes_max = context.shared.config.limits.transaction_bytes_max;
+        if bytes > bytes_max.saturating_sub(self.transactions.bytes) {
+            return Err(transaction_too_large(bytes_max));
+        }
+        self.transactions.bytes += bytes;
+        if let Some(version) = self.unverified.version() {
+            // A later version cannot make an earlier route right.
+            self.transactions.unverified_versions.entry(publish.channel).or_insert(version);
+        }
+        let encode = |records: &mut Vec<u8>| message.encode(records);
+        for target in delay_queues {
+            transaction.append(*target, delayed.persistent, |records| delayed.encode(records));
+        }
+        for target in targets {
+            transaction.append(*target, message.persistent, encode);
+        }
+        if is_returned {
+            transaction.append_unroutable(encode);
+        }
+        for route in replies {
+            let mut record = Vec::new();
+            encode(&mut record);
+            let pending = self.transactions.replies.entry(publish.channel).or_default();
+            pending.push((record, route.clone()));
+        }
+        Ok(())
+    }
+
+    /// Commits the transaction. On success it is durable, and visible unless it is pending; [`commit`] describes the errors.
+    async fn commit(&mut self, context: &mut Context, number: u16) -> Result<(), AmqpError> {
+        if let Some(version) = self.transactions.unverified_versions.get(&number) {
+            verify_transaction(context, *version).await?;
+        }
+        if let Some(queue) = context.channel(number)?.unacked.returned_queue() {
+            return Err(CommitRefusal::Returned(queue).into_error(&context.shared));
+        }
+        let now_ms = context.shared.clock.now_ms();
+        let replies = self.end_transaction(context, number)?;
+        let channel = context.channel(number)?;
+        let content = channel.transaction.as_deref_mut().map(|transaction| transaction.finish(now_ms));
+        let (mut content, settled) = (content.unwrap_or_default(), channel.unacked.commit());
+        retarget_publishes(&context.shared, &mut content.publishes);
+        content.publishes.iter_mut().for_each(|publishes| publishes.batch.publisher = publisher_id(context));
+        let served: Vec<_> = settled.iter().map(|settled| settled.source.consumer).collect();
+        let targets: Vec<_> = content.publishes.iter().map(|publishes| publishes.target).collect();
+        let id = ChannelId { number, epoch: context.channel(number)?.epoch };
+        if (!targets.is_empty() || !settled.is_empty())
+            && let Some(arrival) = commit(&context.shared, content.publishes, settled).await?
+        {
+            self.pending_commit = Some(Box::new(PendingCommit::start(context, id, arrival)));
+        }
+        for (message, _) in content.unroutable.iter().filter_map(|record| batch::read(record)) {
+            context.return_unroutable(number, &message);
+        }
+        for (record, route) in replies {
+            let encode = |out: &mut Vec<u8>| out.extend_from_slice(&record);
+            self.send_replies(
+                context.clients.cluster.as_deref(),
+                context.access.vhost(),
+                &[route],
+                now_ms,
+                encode,
+            );
+        }
+        targets.iter().for_each(|target| self.full_receivers.add_if_full(&context.shared, *target));
+        if !served.is_empty()
+            && let Some(channel) = context.channels.get_mut(number)
+        {
+            served.into_iter().for_each(|consumer| channel.consumers.record_turn(consumer));
+            channel.shared_prefetch.release(channel.unacked.take_freed_places());
+            resume_consumers(channel, &context.shared);
+        }
+        Ok(())
+    }
+
+    fn rollback(&mut self, context: &mut Context, number: u16) -> Result<(), AmqpError> {
+        self.end_transaction(context, number)?;
+        let channel = context.channel(number)?;
+        channel.transaction = Some(Box::default());
+        channel.unacked.rollback();
+        Ok(())
+    }
+
+    /// Drops the transaction of a closing channel, if it has one.
+    pub(in crate::clients::connection) fn drop_transaction(&mut self, context: &mut Context, number: u16) {
+        // An error means that there is no transaction.
+        let _ = self.end_transaction(context, number);
+    }
+
+    /// Ends a transaction and releases its memory. Returns its direct replies.
+    fn end_transaction(
+        &mut self,
+        context: &mut Context,
+        number: u16,
+    ) -> Result<Vec<PendingReply>, AmqpError> {
+        let transaction = context.channel(number)?.transaction.as_deref();
+        let published = transaction
+            .ok_or_else(|| {
+                precondition_failed("channel is not transactional").with_hint("send tx.select first")
+            })?
+            .bytes();
+        self.transactions.unverified_versions.remove(&number);
+        let replies = self.transactions.replies.remove(&number).unwrap_or_default();
+        let replied: usize = replies.iter().map(|(record, _)| record.len()).sum();
+        self.transactions.bytes -= published + replied;
+        Ok(replies)
+    }
+}
+
+fn transaction_too_large(bytes_max: usize) -> AmqpError {
+    let text = format!(
+        "the open transactions of the connection exceed {bytes_max} bytes (limits.transaction_bytes_max)"
+    );
+    precondition_failed(text)
+}
+
+/// Transactional publishes are routed when they are published; their queue may have been migrated since. Later ones
+/// have then been routed to the successor, which must get all of them as one batch.
+fn retarget_publishes(shared: &Shared, publishes: &mut Vec<QueuePublishes>) {
+    let topology = shared.topology();
+    for at in 0..publishes.len() {
+        let Some(successor) = publishes.get(at).and_then(|it| topology.successor_of(it.target.id)) else {
+            continue;
+        };
+        publishes[at].target = successor.target();
+        if let Some(later) = (at + 1..publishes.len()).find(|at| publishes[*at].target.id == successor.id) {
+            let later = publishes.remove(later);
+            publishes[at].append(&later);
+        }
+    }
+}
+
+fn begin_transactions(context: &mut Context, number: u16) -> Result<(), AmqpError> {
+    let channel = context.channel(number)?;
+    if channel.confirms.is_some() {
+        return Err(
+            precondition_failed("cannot switch from confirm to tx mode").with_hint("use a second channel")
+        );
+    }
+    channel.transaction.get_or_insert_default();
+    Ok(())
+}

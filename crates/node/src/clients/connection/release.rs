@@ -1,0 +1,177 @@
+//! Cleanup when a channel or connection ends: consumers, unacknowledged messages and exclusive queues.
+
+use tokio::sync::oneshot;
+use warren_core::broker::channel::Channel;
+use warren_core::broker::ids::TargetQueue;
+use warren_core::broker::queue::ConsumerId;
+use warren_core::broker::topology::Command;
+
+use super::context::Context;
+use super::session::Session;
+use crate::base::inputs::MetadataInput;
+use crate::base::requests::QueueRequest;
+
+/// A client with this capability only passes messages on, so the end of its channel is no failure to process them.
+/// Shovels have it. Otherwise restarting a shovel whose destination is full would use up the source's delivery limit.
+const UNCOUNTED_REQUEUES: &str = "uncounted_requeues";
+
+impl Session {
+    /// Ends a channel and requeues its unacknowledged messages in their original order.
+    pub(super) async fn release_channel(&mut self, number: u16) {
+        if self.connection.has_capability(UNCOUNTED_REQUEUES) {
+            self.withdraw_deliveries(number).await;
+        }
+        // Earlier publishes are still valid. The protocol machine drops everything that follows.
+        self.publisher.send_pending(&mut self.context);
+        let consumers = self.context.channels.get(number).map(channel_consumers).unwrap_or_default();
+        self.suspend_consumers(&consumers).await;
+        self.end_channel(number).await;
+    }
+
+    /// Requeues all deliveries of a channel that is about to close, as after a timeout. The end of the channel would
+    /// count them as failed, also those of its other consumers, and repeated timeouts would use up their delivery limit.
+    pub(super) async fn withdraw_deliveries(&mut self, number: u16) {
+        self.publisher.send_pending(&mut self.context);
+        let consumers = self.context.channels.get(number).map(channel_consumers).unwrap_or_default();
+        self.suspend_consumers(&consumers).await;
+        if let Some(channel) = self.context.channels.get_mut(number) {
+            channel.unacked.rollback();
+        }
+        self.context.requeue_from(number, |_| true);
+    }
+
+    /// Suspends consumers. When this returns, all their deliveries have been handled.
+    pub(super) async fn suspend_consumers(&mut self, consumers: &[(ConsumerId, TargetQueue)]) {
+        self.context.shared.request_for_each(consumers, QueueRequest::Suspend).await;
+        self.drain_mailbox();
+    }
+
+    /// Suspends all consumers and cancels those of direct replies. No delivery is written after this returns.
+    pub(super) async fn stop_deliveries(&mut self) {
+        let consumers: Vec<_> =
+            self.context.channels.iter().flat_map(|(_, channel)| channel_consumers(channel)).collect();
+        self.suspend_consumers(&consumers).await;
+        for number in self.context.channels.numbers().collect::<Vec<_>>() {
+            self.cancel_reply_consumer(number);
+        }
+    }
+
+    /// Ends a channel whose consumers are suspended.
+    async fn end_channel(&mut self, number: u16) {
+        let Some(consumers) = self.context.channels.get(number).map(channel_consumers) else { return };
+        self.cancel_reply_consumer(number);
+        if let Some(channel) = self.context.channels.get_mut(number) {
+            channel.unacked.release_all();
+        }
+        self.publisher.drop_transaction(&mut self.context, number);
+        self.context.send_settled();
+        // Cancel only now: another consumer must not take over before the requeued messages, which are older,
+        // are back.
+        self.context.shared.request_for_each(&consumers, QueueRequest::Cancel).await;
+        self.drain_mailbox();
+        for (id, _) in consumers {
+            self.consumers.remove(&mut self.context, id);
+        }
+        self.context.channels.remove(number);
+        self.context.emit_channel_event("channel.closed", number);
+        self.context.shared.statistics.count_churn(|churn| churn.channel_closed += 1);
+        self.context.counters.report_soon();
+        self.context.shared.connections.registry.close_channel(self.context.link.id);
+    }
+
+    /// Ends the connection: first all channels, then the exclusive queues. Later calls do nothing.
+    pub(super) async fn release(&mut self) {
+        if std::mem::replace(&mut self.is_released, true) {
+            return;
+        }
+        self.publisher.send_held(&self.context);
+        self.publisher.send_pending(&mut self.context);
+        // Suspend all consumers first. Otherwise messages requeued by one channel would be delivered to the
+        // next, and each time count as a failed delivery.
+        self.stop_deliveries().await;
+        if self.connection.has_capability(UNCOUNTED_REQUEUES) {
+            for number in self.context.channels.numbers().collect::<Vec<_>>() {
+                self.withdraw_deliveries(number).await;
+            }
+        }
+        self.end_idle_channels();
+        let numbers: Vec<_> = self.context.channels.numbers().collect();
+        for number in numbers {
+            self.end_channel(number).await;
+        }
+        debug_assert_eq!(self.publisher.transaction_bytes(), 0, "transactions end with their channels");
+        self.report_counters();
+        self.context.unregister_connection();
+        let Context { shared, link, access, .. } = &self.context;
+        let exclusive_queues = shared.topology().exclusive_queues(link.id);
+        shared.wait_for_dead_letters(&exclusive_queues).await;
+        // Exclusive queues are deleted even if the reply cannot arrive any more.
+        let _ = shared.apply(access.user(), Command::DeleteExclusiveQueues { owner: link.id }).await;
+        shared.connections.remove(link.id);
+    }
+
+    /// Ends all channels without consumers at once. Ending them one by one would take quadratic time, because
+    /// each end searches the remaining channels. The consumers of the other channels are suspended.
+    fn end_idle_channels(&mut self) {
+        let is_idle = |channel: &Channel| channel.consumers.iter().next().is_none();
+        for number in self.context.channels.numbers().collect::<Vec<_>>() {
+            if self.context.channels.get(number).is_some_and(is_idle) {
+                self.publisher.drop_transaction(&mut self.context, number);
+            }
+        }
+        for channel in self.context.channels.iter_mut().filter(|channel| is_idle(channel)) {
+            channel.unacked.release_all();
+        }
+        self.context.send_settled();
+        let before = self.context.channels.len();
+        if self.context.shared.has_event_listeners() {
+            let idle = self.context.channels.iter().filter(|(_, channel)| is_idle(channel));
+            idle.for_each(|(number, _)| self.context.emit_channel_event("channel.closed", number));
+        }
+        let Context { shared, link, channels, .. } = &mut self.context;
+        channels.retain(|channel| !is_idle(channel));
+        shared.statistics.count_churn(|churn| churn.channel_closed += (before - channels.len()) as u64);
+        (channels.len()..before).for_each(|_| shared.connections.registry.close_channel(link.id));
+    }
+}
+
+pub(super) fn channel_consumers(channel: &Channel) -> Vec<(ConsumerId, TargetQueue)> {
+    channel.consumers.iter().map(|consumer| (consumer.id, consumer.target)).collect()
+}
+
+/// A panicking task must not keep messages, consumers or its share of the large-message budget.
+impl Drop for Session {
+    fn drop(&mut self) {
+        if self.is_released {
+            return;
+        }
+        if std::thread::panicking() {
+            tracing::error!(
+                connection = self.context.link.id,
+                peer = %self.context.endpoint.peer,
+                "client task panicked: closing its connection"
+            );
+        }
+        self.budget.leave(&self.context);
+        // Deliveries in the mailbox belong to this client, so take them before the consumers are cancelled.
+        self.drain_mailbox();
+        let Context { shared, channels, .. } = &mut self.context;
+        channels.iter_mut().for_each(|channel| channel.unacked.release_all());
+        shared.statistics.count_churn(|churn| churn.channel_closed += channels.len() as u64);
+        self.report_counters();
+        self.context.unregister_connection();
+        let Context { shared, channels, .. } = &self.context;
+        for consumer in channels.iter().flat_map(|(_, channel)| channel.consumers.iter()) {
+            shared.statistics.consumers.remove(&consumer.id);
+            shared.send(consumer.target, QueueRequest::Cancel(consumer.id));
+        }
+        for replies in channels.iter().filter_map(|(_, channel)| channel.reply_consumer.as_ref()) {
+            shared.connections.replies.remove(&replies.name);
+        }
+        self.context.send_settled();
+        let Context { shared, link, .. } = &self.context;
+        let command = Command::DeleteExclusiveQueues { owner: link.id };
+        shared.metadata.push(MetadataInput::Apply(Box::new(command), oneshot::channel().0));
+        shared.connections.remove(link.id);
+    }
+}

@@ -1,0 +1,496 @@
+//! The state of a connection without its socket, and the dispatch of inputs.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use amq_protocol::protocol::{AMQPClass, confirm, tx};
+use warren_core::broker::channel::Channel;
+use warren_core::broker::channel::unacked::Settlement;
+use warren_core::broker::ids::QueueId;
+use warren_core::protocol::connection::{Connection, Event, Limits};
+use warren_core::protocol::error::{AmqpError, MethodId, Scope, precondition_failed};
+use warren_core::protocol::inbound::{InboundError, Input};
+use warren_core::protocol::negotiation::server_properties;
+
+use super::block::BlockState;
+use super::budget::BudgetShare;
+use super::context::Context;
+use super::declare::unimplemented;
+use super::deliver::Consumers;
+use super::publisher::Publisher;
+use super::socket::Socket;
+use super::timeouts::AckTimeouts;
+use crate::base::connections::slots::ConnectionSlot;
+use crate::base::inputs::ClientInput;
+use crate::base::statistics::ConnectionState;
+use crate::clients::Clients;
+use crate::clients::client_endpoint::ClientEndpoint;
+
+/// `connection.close` is sent after this time even if a queue does not respond, as after a failure of its shard.
+const LAST_DELIVERIES_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A connection without its socket.
+pub(super) struct Session {
+    pub(super) context: Context,
+    pub(super) connection: Connection,
+    pub(super) publisher: Publisher,
+    pub(super) consumers: Consumers,
+    pub(super) ack_timeouts: AckTimeouts,
+    pub(super) budget: BudgetShare,
+    /// Whether reading is blocked by an alarm.
+    pub(super) block: BlockState,
+    /// The place of the connection, which the login protects.
+    pub(super) slot: Option<Arc<ConnectionSlot>>,
+    /// Migrated queues whose consumers must move to the successor.
+    pub(super) migrated_queues: Vec<QueueId>,
+    /// The connection has or had a direct-reply consumer.
+    pub(super) has_reply_consumer: bool,
+    pub(super) was_open: bool,
+    pub(super) is_released: bool,
+    pub(super) was_closed_by_client: bool,
+    /// Distinguishes channels with the same number.
+    epoch: u32,
+    inputs: Vec<ClientInput>,
+    pub(super) close_reason: Option<String>,
+    /// Set when the broker or an operator requests that the connection is closed.
+    forced_close: Option<Box<AmqpError>>,
+    /// Time in which the machine was suspended, as of the last timeout.
+    suspended_ms: u64,
+    limits: Limits,
+}
+
+impl Session {
+    pub(super) fn new(clients: Arc<Clients>, endpoint: ClientEndpoint) -> Self {
+        let config = clients.shared.live_config.load_full();
+        let limits = Limits {
+            frame_max: config.limits.frame_max_bytes,
+            channel_max: config.limits.channel_max,
+            heartbeat_s: config.limits.heartbeat_s,
+            handshake_timeout_ms: config.listener.handshake_timeout_ms,
+            body_max: config.limits.message_bytes_max,
+            ..Limits::default()
+        };
+        let context = Context::new(clients, endpoint);
+        Self {
+            connection: Connection::new(
+                limits,
+                server_properties(&context.shared.cluster_name()),
+                context.steady_ms,
+            ),
+            publisher: Publisher::default(),
+            consumers: Consumers::default(),
+            ack_timeouts: AckTimeouts::default(),
+            budget: BudgetShare::default(),
+            block: BlockState::default(),
+            slot: None,
+            migrated_queues: Vec::new(),
+            has_reply_consumer: false,
+            was_open: false,
+            is_released: false,
+            was_closed_by_client: false,
+            epoch: 0,
+            inputs: Vec::new(),
+            close_reason: None,
+            forced_close: None,
+            suspended_ms: context.shared.clock.suspended_ms(),
+            limits,
+            context,
+        }
+    }
+
+    pub(super) fn limits(&self) -> Limits {
+        self.limits
+    }
+
+    /// Whether to read from the socket.
+    pub(super) fn may_read(&self) -> bool {
+        !self.waits_for_others()
+            && !self.block.is_blocked(&self.connection)
+            && !self.context.output.is_full()
+            && self.wants_input()
+    }
+
+    /// Whether the protocol machine accepts input.
+    pub(super) fn wants_input(&self) -> bool {
+        self.close_reason.is_none() && self.connection.wants_input()
+    }
+
+    pub(super) fn note_received(&mut self) {
+        self.connection.on_bytes_received(self.context.steady_ms);
+    }
+
+    /// Returns the next time at which the session, or its task (`other_ms`), must act.
+    pub(super) fn next_timeout(&self, other_ms: Option<u64>) -> Option<tokio::time::Instant> {
+        let times_ms = [
+            other_ms,
+            self.ack_timeouts.check_at_ms(),
+            self.publisher.check_at_ms(self.context.now_ms),
+            self.block.check_at_ms(),
+        ];
+        let steady_times_ms = [
+            self.connection.next_timeout(),
+            self.context.output.next_timeout_ms(),
+            self.budget.retry_ms(),
+            self.token_expires_at_ms(),
+        ];
+        let clock = &self.context.shared.clock;
+        let first =
+            times_ms.into_iter().flatten().min().map(|at_ms| at_ms.saturating_sub(clock.advanced_ms()));
+        steady_times_ms.into_iter().flatten().chain(first).min().map(|at_ms| clock.instant_of_steady(at_ms))
+    }
+
+    pub(super) fn check_timeouts(&mut self) {
+        let is_due = self.connection.next_timeout().is_some_and(|at_ms| at_ms <= self.context.steady_ms);
+        if self.waits_for_others()
+            || self.block.is_blocked(&self.connection)
+            || is_due && self.was_suspended()
+        {
+            // Reading was paused, so silence does not mean that the client is dead.
+            self.connection.on_bytes_received(self.context.steady_ms);
+        }
+        let was_running = self.connection.is_running();
+        if self.connection.next_timeout().is_some_and(|at_ms| at_ms <= self.context.steady_ms)
+            && let Some(Event::Closed(reason)) =
+                self.connection.handle_timeout(self.context.steady_ms, &mut self.context.output.frames)
+        {
+            self.end_unresponsive(reason, was_running);
+        }
+    }
+
+    /// Whether the machine was suspended since the last call.
+    fn was_suspended(&mut self) -> bool {
+        let before_ms = std::mem::replace(&mut self.suspended_ms, self.context.shared.clock.suspended_ms());
+        self.suspended_ms > before_ms
+    }
+
+    /// Whether reading is paused because receivers or other publishers are busy.
+    pub(super) fn waits_for_others(&self) -> bool {
+        self.publisher.is_waiting() || self.budget.retry_ms().is_some()
+    }
+
+    /// Ends the connection of a client that will not read the remaining output either.
+    pub(super) fn end_unresponsive(&mut self, reason: String, was_running: bool) {
+        if was_running {
+            tracing::info!(
+                connection = self.context.link.id,
+                peer = %self.context.endpoint.peer,
+                reason,
+                "client does not respond: closing its connection"
+            );
+        }
+        self.context.output.abandon(self.context.steady_ms);
+        self.close_reason = Some(reason);
+    }
+
+    /// Returns the reason if the connection has ended and its output is written or cannot be.
+    pub(super) fn end_reason(&mut self, socket_ended: bool) -> Option<String> {
+        if socket_ended {
+            return Some("the peer closed the socket".to_owned());
+        }
+        let closed = self.connection.is_closed().then(|| "closed".to_owned());
+        let reason = self.close_reason.clone().or(closed)?;
+        self.context.output.is_finished(self.context.steady_ms).then_some(reason)
+    }
+
+    /// Handles one input completely. Returns the maximum frame size if it was negotiated now.
+    pub(super) async fn handle(&mut self, input: Input<'_>) -> Option<u32> {
+        let mut frame_max = None;
+        self.publisher.clear_cache();
+        let (was_running, length_before) =
+            (self.connection.is_running(), self.context.output.frames.buf.len());
+        if let Err(error) = self.check_channel_limit(&input) {
+            self.close_connection(&error, (0, 0)).await;
+        } else if let Some(event) =
+            self.connection.handle(input, &mut self.context.output.frames, self.context.steady_ms)
+        {
+            frame_max = matches!(event, Event::Tuned).then(|| self.connection.tuning().frame_max);
+            self.on_event(event).await;
+        } else if was_running && !self.connection.is_running() {
+            // The protocol machine has written `connection.close`. Move it behind the last deliveries.
+            let close = self.context.output.frames.buf.split_off(length_before);
+            self.stop_deliveries().await;
+            self.context.output.frames.buf.extend(close);
+        }
+        self.release_if_failed().await;
+        self.refresh_time();
+        frame_max
+    }
+
+    /// Updates the clock after an operation that may have waited. Nothing was read from the client during
+    /// that time, so it counts as alive.
+    pub(super) fn refresh_time(&mut self) {
+        self.context.read_clock();
+        self.note_received();
+    }
+
+    async fn on_event(&mut self, event: Event<'_>) {
+        match event {
+            Event::Tuned => self.context.output.frames.set_frame_max(self.connection.tuning().frame_max),
+            Event::Login { mechanism, user, password } => self.login(mechanism, user, password).await,
+            Event::Open { vhost } => self.open_vhost(vhost).await,
+            Event::UpdateSecret { secret } => self.update_secret(secret).await,
+            Event::ChannelOpened(number) => {
+                self.epoch = self.epoch.wrapping_add(1);
+                self.context.channels.insert(number, Channel::new(self.epoch));
+                self.context.shared.statistics.count_churn(|churn| churn.channel_created += 1);
+                self.context.counters.report_soon();
+                self.context.emit_channel_event("channel.created", number);
+            }
+            Event::Channel(number, input) => self.on_channel(number, input).await,
+            Event::ChannelClosing(number) => {
+                self.release_channel(number).await;
+                self.connection.channel_close_ok(number, &mut self.context.output.frames);
+            }
+            Event::Closing => {
+                self.release().await;
+                self.was_closed_by_client = true;
+                self.connection.close_ok(&mut self.context.output.frames);
+            }
+            Event::Closed(reason) => self.close_reason = Some(reason),
+        }
+    }
+
+    async fn on_channel(&mut self, number: u16, input: Input<'_>) {
+        let cause = input.method_id();
+        let result = match input {
+            Input::Method { method, .. } => self.on_method(number, *method).await,
+            Input::TooLarge { size, .. } => Err(message_too_large(size, self.limits.body_max)),
+            input => self.handle_fast_path(input),
+        };
+        if let Err(error) = result {
+            self.close_with_error(number, &error, cause).await;
+        }
+    }
+
+    async fn on_method(&mut self, number: u16, method: AMQPClass) -> Result<(), AmqpError> {
+        self.publisher.send_pending(&mut self.context);
+        match method {
+            AMQPClass::Exchange(method) => self.context.on_exchange(number, method).await,
+            AMQPClass::Queue(method) => self.context.on_queue(number, method).await,
+            AMQPClass::Basic(method) => self.on_basic(number, method).await,
+            AMQPClass::Confirm(confirm::AMQPMethod::Select(select)) => {
+                let channel = self.context.channel(number)?;
+                if channel.transaction.is_some() {
+                    return Err(precondition_failed("cannot switch from tx to confirm mode")
+                        .with_hint("use a second channel"));
+                }
+                channel.confirms.get_or_insert_default();
+                let ok = confirm::AMQPMethod::SelectOk(confirm::SelectOk {});
+                self.context.reply(number, select.nowait, AMQPClass::Confirm(ok));
+                Ok(())
+            }
+            AMQPClass::Tx(method) => {
+                if matches!(method, tx::AMQPMethod::Rollback(_)) {
+                    // Deliveries become unacknowledged again. Checks have skipped them while they were settled.
+                    self.ack_timeouts.schedule_check(0, self.context.now_ms);
+                }
+                self.publisher.on_tx(&mut self.context, number, method).await
+            }
+            other => Err(unimplemented(&other)),
+        }
+    }
+
+    /// Handles publishes and settlements, which bypass the protocol machine. Never waits.
+    #[inline]
+    pub(super) fn handle_fast_path(&mut self, input: Input<'_>) -> Result<(), AmqpError> {
+        match input {
+            Input::Publish(publish) => self.publisher.publish(&mut self.context, &publish),
+            Input::LargePublish(publish) => self.publisher.publish_large(&mut self.context, *publish),
+            Input::Ack { channel, tag, multiple } => {
+                self.context.settle(channel, tag, multiple, Settlement::Ack)
+            }
+            Input::Nack { channel, tag, multiple, requeue } => {
+                let settlement = if requeue { Settlement::Requeue } else { Settlement::Reject };
+                self.context.settle(channel, tag, multiple, settlement)
+            }
+            // Unlike `basic.nack`, this counts as a failed delivery (RabbitMQ: Quorum Queues, Delayed Retry).
+            Input::Reject { channel, tag, requeue } => {
+                let settlement = if requeue { Settlement::Fail } else { Settlement::Reject };
+                self.context.settle(channel, tag, false, settlement)
+            }
+            Input::PublishStarted { .. }
+            | Input::Method { .. }
+            | Input::TooLarge { .. }
+            | Input::Preamble(_)
+            | Input::Heartbeat => Ok(()),
+        }
+    }
+
+    /// Closes a channel or the connection because of a client error.
+    pub(super) async fn close_with_error(&mut self, number: u16, error: &AmqpError, cause: MethodId) {
+        tracing::info!(
+            connection = self.context.link.id,
+            peer = %self.context.endpoint.peer,
+            channel = number,
+            %error,
+            "client error: closing the channel or connection"
+        );
+        self.publisher.clear_cache();
+        match error.scope {
+            Scope::Channel => {
+                self.release_channel(number).await;
+                self.connection.fail_channel(number, error, cause, &mut self.context.output.frames);
+            }
+            Scope::Connection => {
+                self.close_connection(error, cause).await;
+                self.release().await;
+            }
+        }
+        self.refresh_time();
+    }
+
+    /// Sends `connection.close` after the last deliveries, because clients discard everything that follows it.
+    pub(super) async fn close_connection(&mut self, error: &AmqpError, cause: MethodId) {
+        let _ = tokio::time::timeout(LAST_DELIVERIES_TIMEOUT, self.stop_deliveries()).await;
+        self.publisher.clear_cache();
+        self.refresh_time();
+        self.connection.fail(error, cause, &mut self.context.output.frames, self.context.steady_ms);
+        self.context.output.frames.seal();
+    }
+
+    pub(super) async fn close_for_inbound_error(&mut self, error: &InboundError) {
+        tracing::info!(
+            connection = self.context.link.id,
+            peer = %self.context.endpoint.peer,
+            ?error,
+            "client error: closing the connection"
+        );
+        self.stop_deliveries().await;
+        self.publisher.clear_cache();
+        if let Some(Event::Closed(reason)) =
+            self.connection.fail_inbound(error, &mut self.context.output.frames, self.context.steady_ms)
+        {
+            self.close_reason = Some(reason);
+        }
+    }
+
+    /// Closes the connection if the broker or an operator requested it, for instance because its vhost was
+    /// deleted.
+    pub(super) async fn close_if_forced(&mut self) {
+        if let Some(error) = self.forced_close.take() {
+            self.force_close(&error).await;
+        }
+    }
+
+    pub(super) async fn force_close(&mut self, error: &AmqpError) {
+        let Context { link, endpoint, .. } = &self.context;
+        tracing::info!(connection = link.id, peer = %endpoint.peer, %error, "connection closed by the broker");
+        self.close_connection(error, (0, 0)).await;
+        self.release().await;
+    }
+
+    /// Cleans up after the protocol machine has closed the connection itself.
+    pub(super) async fn release_if_failed(&mut self) {
+        if self.was_open && !self.connection.is_running() {
+            self.context.output.frames.seal();
+            self.release().await;
+        }
+    }
+
+    /// Handles everything in the mailbox. Returns false if it was empty.
+    pub(super) fn drain_mailbox(&mut self) -> bool {
+        let mut inputs = std::mem::take(&mut self.inputs);
+        self.context.link.mailbox.take(&mut inputs);
+        let has_inputs = !inputs.is_empty();
+        for input in inputs.drain(..) {
+            match input {
+                ClientInput::Deliver(delivery) => {
+                    self.consumers.deliver(&mut self.context, &delivery, &mut self.ack_timeouts);
+                    if self.publisher.is_traced()
+                        && let Some(number) = self.consumers.channel_of(delivery.consumer)
+                    {
+                        self.publisher.trace_delivery(&self.context, number, &delivery);
+                    }
+                }
+
+                ClientInput::Confirmed(confirm, accepted) => {
+                    self.publisher.on_result(&mut self.context, &confirm, accepted);
+                }
+                ClientInput::CommitArrived(has_arrived) => {
+                    self.publisher.pending_commit().iter_mut().for_each(|commit| commit.finish(has_arrived));
+                }
+                ClientInput::ConsumerCancelled(consumer) => self.on_consumer_cancelled(consumer),
+                ClientInput::QueueMigrated(queue) if self.uses_queue(queue) => {
+                    self.migrated_queues.push(queue);
+                }
+                ClientInput::Reply { channel, consumer, record } => {
+                    self.context.deliver_reply(channel, consumer, &record);
+                }
+                ClientInput::MajorityMissing => {
+                    self.block.block_for_missing_majority(&mut self.context, &self.connection);
+                }
+                ClientInput::Close(error) => self.forced_close = Some(error),
+                ClientInput::NextDue(reply) => {
+                    // The time may have advanced since this turn began.
+                    self.context.read_clock();
+                    self.ack_timeouts.add_request(reply, self.context.now_ms);
+                }
+                ClientInput::StreamPosition(..) => {}
+                // These only wake the task, whose loop checks the state itself.
+                ClientInput::QueueMigrated(_)
+                | ClientInput::MetadataSynced
+                | ClientInput::AlarmsCleared
+                | ClientInput::ContinueLargeMessage
+                | ClientInput::Stopping => {}
+            }
+        }
+        self.inputs = inputs;
+        has_inputs
+    }
+
+    /// Writes as much as the socket accepts, without waiting.
+    pub(super) fn flush(&mut self, socket: &mut Socket) -> io::Result<()> {
+        let Context { shared, output, counters, steady_ms, .. } = &mut self.context;
+        let flushed = output.flush(socket, shared.metadata_sync.index(), counters, *steady_ms)?;
+        if flushed.was_full {
+            // The peer may be too busy reading to send heartbeats, so accepted output counts as a sign of life.
+            self.note_received();
+        }
+        if flushed.has_progress {
+            self.connection.on_bytes_sent(self.context.steady_ms);
+        }
+        if flushed.is_complete {
+            self.consumers.credit(&mut self.context);
+        }
+        let is_excused = flushed.has_progress || self.waits_for_others();
+        if let Some(reason) = self.context.output.check_send_timeout(is_excused, self.context.steady_ms)
+            && self.close_reason.is_none()
+        {
+            self.end_unresponsive(reason, self.connection.is_running());
+        }
+        if self.has_reply_consumer {
+            self.context.link.mailbox.set_paused(self.context.output.is_full_of_replies());
+        }
+        Ok(())
+    }
+
+    /// Frees what an idle connection does not need: empty buffers and cached routes.
+    pub(super) fn release_buffers(&mut self) {
+        self.report_counters();
+        self.context.output.release_buffer();
+        self.publisher.release_buffers(&mut self.context);
+        self.inputs = Vec::new();
+        self.context.link.mailbox.shrink_if_empty();
+    }
+
+    pub(super) fn report_counters(&mut self) {
+        let state = if !self.connection.is_running() {
+            ConnectionState::Closing
+        } else if self.block.is_blocked(&self.connection) {
+            ConnectionState::Blocked
+        } else if self.waits_for_others() {
+            ConnectionState::Flow
+        } else {
+            ConnectionState::Running
+        };
+        if self.context.report_counters(state) {
+            self.publisher.clear_cache();
+        }
+    }
+}
+
+fn message_too_large(size: u64, max: u64) -> AmqpError {
+    precondition_failed(format!("message size {size} is larger than configured max size {max}"))
+        .with_hint("send smaller messages, or raise limits.message_bytes_max")
+}

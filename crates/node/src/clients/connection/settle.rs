@@ -1,0 +1,89 @@
+//! `basic.ack`, `basic.nack`, `basic.reject`, `basic.recover`.
+
+use warren_core::broker::channel::Channel;
+use warren_core::broker::channel::unacked::{DeliverySource, Settlement};
+use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_core::protocol::reply_code::ReplyCode;
+
+use super::context::Context;
+use crate::base::inputs::ShardInput;
+use crate::base::requests::QueueRequest;
+use crate::base::shared::Shared;
+
+impl Context {
+    pub(super) fn settle(
+        &mut self,
+        number: u16,
+        tag: u64,
+        multiple: bool,
+        settlement: Settlement,
+    ) -> Result<(), AmqpError> {
+        let channel = self.channel(number)?;
+        let unknown = || {
+            precondition_failed(format!("unknown delivery tag {tag}")).with_hint(
+                "settle each delivery once, on its own channel, and not with automatic acknowledgement",
+            )
+        };
+        let count = if channel.transaction.is_some() {
+            // The delivery occupies the prefetch limit until the commit.
+            channel.unacked.settle_in_transaction(tag, multiple, settlement).ok_or_else(unknown)?
+        } else {
+            let count = channel.unacked.settle(tag, multiple, settlement).ok_or_else(unknown)?;
+            channel.shared_prefetch.release(channel.unacked.take_freed_places());
+            count
+        };
+        if settlement == Settlement::Ack {
+            self.count_messages(number, |counts| counts.ack += count);
+        }
+        Ok(())
+    }
+
+    /// `basic.recover`: requeues all unacknowledged messages.
+    pub(super) fn recover(&mut self, number: u16, requeue: bool) -> Result<(), AmqpError> {
+        if !requeue {
+            return Err(AmqpError::connection(ReplyCode::NotImplemented, "requeue=false"));
+        }
+        let channel = self.channel(number)?;
+        let keeps = |id| channel.consumers.get_mut(id).is_some_and(|consumer| consumer.ignores_recover);
+        channel.unacked.requeue_except(keeps);
+        channel.shared_prefetch.release(channel.unacked.take_freed_places());
+        Ok(())
+    }
+
+    /// Requeues the unacknowledged messages of a channel that come from the selected sources.
+    pub(super) fn requeue_from(&mut self, number: u16, is_selected: impl Fn(&DeliverySource) -> bool) {
+        if let Some(channel) = self.channels.get_mut(number) {
+            let sources: Vec<_> = channel.unacked.sources().iter().copied().filter(is_selected).collect();
+            for source in sources {
+                channel.unacked.requeue_from(source);
+            }
+            channel.shared_prefetch.release(channel.unacked.take_freed_places());
+        }
+        self.send_settled();
+    }
+
+    /// Sends the settlements of all channels to the queues.
+    pub(super) fn send_settled(&mut self) {
+        let Self { channels, shared, .. } = self;
+        for channel in channels.iter_mut().filter(|channel| channel.unacked.has_settled()) {
+            let is_limited = channel.shared_prefetch.is_limited();
+            for settled in channel.unacked.take_settled() {
+                if is_limited {
+                    channel.consumers.record_turn(settled.source.consumer);
+                }
+                let shard = shared.shard(settled.source.target);
+                shard.push(ShardInput::settle(settled));
+            }
+            resume_consumers(channel, shared);
+        }
+    }
+}
+
+/// Resumes the channel's consumers in turn after the shared prefetch limit has free places.
+pub(super) fn resume_consumers(channel: &Channel, shared: &Shared) {
+    if channel.shared_prefetch.is_limited() {
+        for (id, target) in channel.consumers.in_turn_order() {
+            shared.send(target, QueueRequest::Resume(id));
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! Connections of clients.
+//!
+//! - `listener`: accepts connections; `proxy`: the PROXY protocol
+//! - `connection`: one task for each connection
+//! - `auth`: authentication and permissions
+//! - `client_endpoint`: the address and transport of a client
+//! - `bound_socket`, `http_listeners`: sockets for AMQP and HTTP; `control_socket`: HTTP without a login
+
+pub(crate) mod auth;
+pub(crate) mod bound_socket;
+pub(crate) mod client_endpoint;
+pub(crate) mod connection;
+pub(crate) mod control_socket;
+pub(crate) mod http_listeners;
+pub(crate) mod listener;
+pub(crate) mod proxy;
+
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+
+use crate::base::connections::slots::ConnectionSlots;
+use crate::base::shared::Shared;
+use crate::cluster::handle::Cluster;
+use auth::Logins;
+
+/// The handle for the tasks that accept and serve clients.
+#[derive(Debug)]
+pub(crate) struct Clients {
+    pub(crate) shared: Arc<Shared>,
+    /// For direct replies to clients of other nodes.
+    cluster: Option<Arc<Cluster>>,
+    pub(crate) logins: Logins,
+    /// Every connection holds a slot. The configuration and the limit of open files determine their number.
+    pub(crate) slots: Arc<ConnectionSlots>,
+    /// Connections with expensive routing wait here, so that only about one of them for each thread is ready to run.
+    routing_turns: Semaphore,
+}
+
+impl Clients {
+    pub(crate) fn new(shared: Arc<Shared>, cluster: Option<Arc<Cluster>>) -> Self {
+        Self {
+            cluster,
+            logins: Logins::new(&shared.config),
+            slots: ConnectionSlots::new(shared.config.listener.connections_max),
+            routing_turns: Semaphore::new(usize::from(shared.layout.shards.max(1))),
+            shared,
+        }
+    }
+}

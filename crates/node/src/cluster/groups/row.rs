@@ -1,0 +1,49 @@
+//! The group's row in the cold store.
+
+use serde::{Deserialize, Serialize};
+use warren_core::broker::codec;
+
+use crate::cluster::queue_server::remote_sessions::SessionTable;
+
+/// Key of the group's row.
+pub(crate) const STATE_ROW: &str = "state";
+/// Key of the marker that exists while the replica is incomplete.
+pub(crate) const RESTORING_ROW: &str = "restoring";
+
+const VERSION: u8 = 1;
+
+/// Replicated state of a group, apart from its queues.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct GroupRow {
+    /// Index of the last entry whose effects are in the store.
+    pub(crate) applied: u64,
+    /// Metadata index that must be applied before the queues can be loaded.
+    pub(crate) metadata_index: u64,
+    pub(crate) table: SessionTable,
+}
+
+impl GroupRow {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        codec::encode(VERSION, self)
+    }
+
+    /// Returns `None` if the row is malformed.
+    pub(crate) fn decode(row: &[u8]) -> Option<Self> {
+        codec::decode(VERSION, row).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_round_trip() {
+        let row = GroupRow { applied: 7, metadata_index: 9, table: SessionTable::default() };
+        let written = row.encode();
+        assert_eq!(GroupRow::decode(&written), Some(row));
+        for cut in 0..written.len() {
+            assert_eq!(GroupRow::decode(&written[..cut]), None);
+        }
+    }
+}

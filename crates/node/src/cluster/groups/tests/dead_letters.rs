@@ -1,0 +1,84 @@
+//! Dead letters from replicated queues to queues elsewhere.
+
+use std::sync::Arc;
+
+use warren_core::broker::batch::read;
+use warren_core::broker::channel::unacked::Settlement;
+use warren_core::broker::topology::Command;
+
+use super::cluster::{Session, TestCluster, consume, declare, publish, settle};
+use super::message_count;
+use crate::base::inputs::ShardInput;
+use crate::base::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
+use crate::cluster::queue_requests::Response;
+
+#[test]
+fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
+    let mut cluster = TestCluster::new();
+    let arguments = [("x-dead-letter-exchange", ""), ("x-dead-letter-routing-key", "target")];
+    let queue = cluster.declare_with("q", &arguments);
+    let leader = cluster.leader();
+    let shared = Arc::clone(&cluster.nodes[&leader].task.shared);
+    let target = {
+        let mut topology = shared.topology_mut();
+        topology.apply(Command::CreateVhost { name: "/".to_owned() }).unwrap();
+        topology.apply(declare("target", &[])).unwrap().queue.unwrap().target()
+    };
+    let handle = Arc::clone(shared.cluster.as_ref().unwrap());
+    handle.set_dead_letter_backlog(target.shard, true);
+    let mut session = Session::new(leader);
+    session.request(&cluster, leader, queue, consume(5, false));
+    session.request(&cluster, leader, queue, publish(&["a", "b", "c", "d"]));
+    cluster.advance(500);
+    let deliveries = super::cluster::delivered(&cluster.answers[&leader]);
+    session.request(&cluster, leader, queue, settle(5, Settlement::Reject, &[(deliveries[0].0, 3)]));
+    cluster.advance(500);
+    assert!(shared.shard(target).is_empty(), "the target is full");
+    assert_eq!(message_count(&mut cluster, queue), 4);
+    handle.set_dead_letter_backlog(target.shard, false);
+    // Dead-lettered when there is capacity again, but before the earlier ones were sent.
+    session.request(&cluster, leader, queue, settle(5, Settlement::Reject, &[(deliveries[3].0, 1)]));
+    cluster.advance(100);
+    let mut sent = Vec::new();
+    shared.shard(target).take(&mut sent);
+    let mut bodies = Vec::new();
+    for input in sent {
+        let ShardInput::Request(_, QueueRequest::Publish { batch, source, .. }, ReplyTo::Tickets(tickets)) =
+            input
+        else {
+            panic!("{input:?}")
+        };
+        assert_eq!(source, PublishSource::DeadLetters);
+        let mut records = &batch.records[..];
+        while let Some((message, length)) = read(records) {
+            bodies.extend_from_slice(message.body);
+            records = &records[length..];
+        }
+        tickets.iter().flatten().for_each(|ticket| ticket.target_done());
+    }
+    assert_eq!(bodies, b"abcd", "each message is sent once and in order");
+    assert_eq!(message_count(&mut cluster, queue), 0);
+}
+
+#[test]
+fn dead_letters_of_a_former_leader_are_marked_as_duplicates() {
+    let mut cluster = TestCluster::new();
+    let queue = cluster.declare("q");
+    let leader = cluster.leader();
+    let mut session = Session::new(leader);
+    for (body, term) in [("a", 100), ("b", 101), ("c", 100), ("d", 101)] {
+        let QueueRequest::Publish { batch, .. } = publish(&[body]) else { panic!() };
+        let (source, leadership) = (PublishSource::DeadLetters, Some(Leadership { group: 1, term }));
+        session.request(&cluster, leader, queue, QueueRequest::Publish { batch, source, leadership });
+    }
+    session.request(&cluster, leader, queue, consume(5, false));
+    cluster.advance(500);
+    let mut marks = Vec::new();
+    for answer in &cluster.answers[&leader] {
+        let Response::Deliver(delivery) = answer else { continue };
+        let records =
+            delivery.entries.iter().filter_map(|entry| read(&delivery.data[entry.offset as usize..]));
+        marks.extend(records.map(|(message, _)| message.may_be_duplicate));
+    }
+    assert_eq!(marks, [false, false, true, false]);
+}

@@ -1,0 +1,149 @@
+//! The cluster as the tasks of one node see it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use tokio::sync::{Notify, oneshot};
+use warren_core::broker::ids::{GroupId, METADATA_GROUP, MailboxLayout, NodeId, QueueId};
+
+use super::inputs::{GroupControl, GroupInput, ManagerInput, MetadataGroupInput, QueueClientInput};
+use super::peer::PeerMessage;
+use super::queue_requests::{QueueHome, RequestBatch};
+use crate::base::cluster::{ClusterState, LocalGroups};
+use crate::base::inputs::ShardInput;
+use crate::base::mailbox::Mailbox;
+use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
+
+/// Links to other nodes.
+pub(crate) trait Peers: fmt::Debug + Send + Sync {
+    /// Sends a message. Messages to a node keep their order, except prioritized ones
+    /// ([`PeerMessage::is_prioritized`]). A message that cannot be sent is dropped, and all tasks are then
+    /// notified that the link is down.
+    fn send(&self, to: NodeId, message: PeerMessage);
+    /// Returns whether few enough requests are queued for a node to send more now.
+    fn has_capacity(&self, node: NodeId) -> bool;
+    /// Returns whether there is a link to the node.
+    fn is_up(&self, node: NodeId) -> bool;
+}
+
+/// The tasks of a node in a cluster, and its links to the other nodes.
+#[derive(Debug)]
+pub(crate) struct Cluster {
+    /// Assigns mailboxes to queues. Also contains the ID of this node and the number of groups.
+    pub(crate) layout: MailboxLayout,
+    /// The part that shards and clients need too.
+    pub(crate) state: Arc<ClusterState>,
+    pub(crate) peers: Arc<dyn Peers>,
+    /// Mailbox of the metadata task for everything that a single node does not have.
+    pub(crate) metadata: Mailbox<MetadataGroupInput>,
+    /// Mailboxes of the tasks of groups 1, 2, ... Every node runs a task for each group, even if it is not a
+    /// member.
+    pub(crate) groups: Vec<Arc<Mailbox<GroupInput>>>,
+    /// Mailboxes of the queue clients: one for each group and one for each other node.
+    pub(crate) queue_clients: BTreeMap<QueueHome, Arc<Mailbox<QueueClientInput>>>,
+    /// Mailbox of the task that serves this node's shards to other nodes.
+    pub(crate) queue_server: Arc<Mailbox<QueueServerInput>>,
+    pub(crate) manager: Arc<Mailbox<ManagerInput>>,
+    /// Notified when the policies of queues may have changed.
+    pub(crate) policies_changed: Notify,
+    /// This node has applied the metadata log up to this index.
+    metadata_index: AtomicU64,
+}
+
+/// Inputs of the task that serves this node's shards to other nodes.
+#[derive(Debug)]
+pub(crate) enum QueueServerInput {
+    Requests(RequestBatch),
+    Link(NodeId, super::peer::LinkState),
+    /// The metadata log was applied up to a higher index.
+    MetadataApplied,
+}
+
+impl Cluster {
+    pub(crate) fn new(
+        layout: MailboxLayout,
+        peers: Arc<dyn Peers>,
+        nodes: impl Iterator<Item = NodeId>,
+        mailbox_bytes: usize,
+    ) -> Self {
+        let homes = (1..=layout.groups).map(QueueHome::Group).chain(nodes.map(QueueHome::Node));
+        let groups: Vec<_> = (0..layout.groups).map(|_| Arc::new(Mailbox::new(mailbox_bytes))).collect();
+        Self {
+            layout,
+            state: Arc::new(ClusterState::new(layout, Box::new(GroupMailboxes(groups.clone())))),
+            peers,
+            metadata: Mailbox::new(mailbox_bytes),
+            groups,
+            queue_clients: homes.map(|home| (home, Arc::new(Mailbox::new(mailbox_bytes)))).collect(),
+            queue_server: Arc::new(Mailbox::new(mailbox_bytes)),
+            manager: Arc::new(Mailbox::new(mailbox_bytes)),
+            policies_changed: Notify::new(),
+            metadata_index: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the ID of this node.
+    pub(crate) fn own_node(&self) -> NodeId {
+        self.layout.node
+    }
+
+    /// Sends a request to all other nodes. Returns the response of each, if there is one.
+    pub(crate) async fn request_all(&self, request: AdminRequest) -> Vec<(NodeId, Option<AdminResponse>)> {
+        let (reply, responses) = oneshot::channel();
+        self.manager.push(ManagerInput::RequestAll(request, reply));
+        responses.await.unwrap_or_default()
+    }
+
+    /// Sends a request to all other nodes. Returns whether at least one confirms it.
+    pub(crate) async fn any_node_confirms(&self, request: AdminRequest) -> bool {
+        let responses = self.request_all(request).await;
+        responses.into_iter().any(|(_, response)| matches!(response, Some(AdminResponse::Done(_))))
+    }
+
+    /// Returns the mailbox of a group's task.
+    pub(crate) fn group(&self, group: GroupId) -> Option<&Arc<Mailbox<GroupInput>>> {
+        self.groups.get(usize::from(group.checked_sub(1)?))
+    }
+
+    /// Sends a control request to the task of a group, which may be the metadata group.
+    pub(crate) fn control(&self, group: GroupId, control: GroupControl) {
+        if group == METADATA_GROUP {
+            self.metadata.push(MetadataGroupInput::Control(control));
+        } else if let Some(mailbox) = self.group(group) {
+            mailbox.push(GroupInput::Control(control));
+        }
+    }
+
+    /// Returns the index up to which this node has applied the metadata log.
+    pub(crate) fn metadata_index(&self) -> u64 {
+        self.metadata_index.load(Ordering::Acquire)
+    }
+
+    /// Only the metadata task may call this; it also notifies the tasks that wait for the index.
+    pub(crate) fn set_metadata_index(&self, index: u64) {
+        self.metadata_index.store(index, Ordering::Release);
+    }
+}
+
+#[derive(Debug)]
+struct GroupMailboxes(Vec<Arc<Mailbox<GroupInput>>>);
+
+impl GroupMailboxes {
+    fn push(&self, group: GroupId, input: GroupInput) {
+        if let Some(mailbox) = group.checked_sub(1).and_then(|index| self.0.get(usize::from(index))) {
+            mailbox.push(input);
+        }
+    }
+}
+
+impl LocalGroups for GroupMailboxes {
+    fn inspect(&self, group: GroupId, input: ShardInput) {
+        self.push(group, GroupInput::Inspect(Box::new(input)));
+    }
+
+    fn report_unreadable(&self, group: GroupId, queue: QueueId) {
+        self.push(group, GroupInput::Unreadable(queue));
+    }
+}

@@ -1,0 +1,134 @@
+//! Inputs of the cluster tasks.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use warren_core::broker::ids::{GroupId, NodeId, QueueId};
+use warren_core::broker::topology::QueueEntry;
+use warren_core::protocol::error::AmqpError;
+use warren_replication::MembersChange;
+
+use super::metadata_command::{MetadataCommand, MetadataReply};
+use super::peer::{LinkState, PeerMessage, SnapshotPiece};
+use super::queue_requests::{RequestBatch, ResponseBatch};
+use crate::base::inputs::ShardInput;
+use crate::cluster::groups::LoadedReplica;
+use crate::cluster::groups::snapshot_transfer::SnapshotEvent;
+use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
+use crate::cluster::manager::cluster_status::GroupMember;
+
+/// Inputs of a group's task (`tasks/group`).
+#[derive(Debug)]
+pub(crate) enum GroupInput {
+    /// Requests of a session from this node or another.
+    Requests(RequestBatch),
+    Raft(NodeId, Vec<Bytes>),
+    /// The log is synced up to this index of the group's records.
+    LogSynced(u64),
+    Snapshot(NodeId, SnapshotPiece),
+    Link(NodeId, LinkState),
+    /// Metadata changed on this node: new or reconfigured queues of this group, and deleted ones.
+    Topology {
+        changed: Vec<Arc<QueueEntry>>,
+        deleted: Vec<QueueId>,
+    },
+    /// Writes the complete state to the cold store. Replies when the data was handed over; [`Self::Flushed`]
+    /// follows when it is durable.
+    Checkpoint(oneshot::Sender<u64>),
+    /// The data of the last [`Self::Checkpoint`] is durable. Replies with the index up to which the group's
+    /// log records can be deleted.
+    Flushed(oneshot::Sender<u64>),
+    /// Result of a read from the cold store.
+    ColdStoreRead(Box<LoadedReplica>),
+    /// Progress of the cold store with a snapshot.
+    SnapshotStored(SnapshotEvent),
+    /// Stored messages of this queue cannot be read, so the replica needs a snapshot.
+    Unreadable(QueueId),
+    Control(GroupControl),
+    /// An input for the group's shard. If this node is not the leader, the reply channel is dropped.
+    Inspect(Box<ShardInput>),
+    /// The node stops. The task hands over leadership and replies when all necessary records are with the
+    /// log.
+    Stop(oneshot::Sender<()>),
+}
+
+#[derive(Debug)]
+pub(crate) enum GroupControl {
+    TransferLeadership(NodeId),
+    /// Changes the members. Replies at once whether this node leads the group and has started the change.
+    SetMembers(MembersChange, oneshot::Sender<bool>),
+    Status(oneshot::Sender<GroupStatus>),
+    /// Makes this node the only member, because the others were lost for good. Replies whether it has the
+    /// group's data. Otherwise the group continues without data, except for the metadata group.
+    ContinueAlone(oneshot::Sender<bool>),
+    /// The disk stopped responding (`true`) or responds again.
+    DiskStalled(bool),
+}
+
+/// Status of a group as reported by one member.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct GroupStatus {
+    pub(crate) group: GroupId,
+    pub(crate) leader: Option<NodeId>,
+    pub(crate) term: u64,
+    pub(crate) commit_index: u64,
+    /// Index of the last entry, committed or not.
+    pub(crate) last_index: u64,
+    pub(crate) applied_index: u64,
+    pub(crate) queues: u64,
+    /// All members if reported by the leader; otherwise only the reporting member.
+    pub(crate) members: Vec<GroupMember>,
+    /// Identifies this set of members, so that a change can name the set that it is based on. 0 during a
+    /// change.
+    pub(crate) members_version: u64,
+}
+
+/// Inputs of the manager task (`tasks/manager`).
+#[derive(Debug)]
+pub(crate) enum ManagerInput {
+    /// A request from another node, with the sender's request number.
+    PeerRequest(NodeId, u64, Bytes),
+    /// The response to the request with this number.
+    PeerResponse(u64, Bytes),
+    /// A request from a node without a link, such as a joining node.
+    ExternalRequest(Bytes, oneshot::Sender<Bytes>),
+    /// A request of this node for an operator.
+    LocalRequest(Bytes, oneshot::Sender<Bytes>),
+    /// Sends a request to all other members. Replies with their responses after a short timeout.
+    RequestAll(AdminRequest, oneshot::Sender<Vec<(NodeId, Option<AdminResponse>)>>),
+    Link(NodeId, LinkState),
+    /// The node stops and must hand over leadership first. Replies with the number of groups that it still
+    /// leads.
+    Drain(oneshot::Sender<usize>),
+}
+
+/// Inputs of a queue client (`tasks/queue_client`), besides the requests in its mailbox of
+/// [`crate::base::inputs::ShardInput`].
+#[derive(Debug)]
+pub(crate) enum QueueClientInput {
+    Responses(ResponseBatch),
+    /// The group's leader, if it is known, and the term.
+    Leader(Option<NodeId>, u64),
+    Link(NodeId, LinkState),
+}
+
+/// Inputs of the metadata task in a cluster, besides those that it has on a single node too.
+#[derive(Debug)]
+pub(crate) enum MetadataGroupInput {
+    /// A message from another node.
+    Peer(NodeId, PeerMessage),
+    /// State of the link to another node.
+    Link(NodeId, LinkState),
+    /// A change of the cluster's metadata. Replies when this node has applied it.
+    Propose(Box<MetadataCommand>, oneshot::Sender<Result<MetadataReply, AmqpError>>),
+    /// Control requests for the metadata group.
+    Control(GroupControl),
+    /// The log is synced up to this index of the metadata group's records.
+    LogSynced(u64),
+    /// The data of the last checkpoint is durable. Replies with the index up to which the group's log records
+    /// can be deleted.
+    Flushed(oneshot::Sender<u64>),
+    /// The snapshot with this number is installed and durable.
+    SnapshotInstalled(u64),
+}

@@ -1,0 +1,245 @@
+//! Administrative requests between nodes and from operators, with their responses. Encoded as JSON because
+//! they are rare and nodes of different versions must understand each other.
+
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::value::{RawValue, to_raw_value};
+use warren_core::broker::ids::{GroupId, NodeId, RunNumber};
+use warren_core::broker::versions::ClusterVersion;
+use warren_replication::MembersChange;
+
+use crate::base::cluster::placement::Placement;
+use crate::cluster::formation::membership::KnownMember;
+use crate::cluster::manager::cluster_status::{ClusterStatus, NodeReport};
+
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) enum AdminRequest {
+    /// Asks for the cluster and the name of the node.
+    Identify,
+    /// Asks to join the cluster.
+    Join(JoiningNode),
+    /// Asks for the status of the node.
+    Report,
+    /// Asks for the status of the cluster.
+    Status { queues: bool },
+    /// Moves all replicas away from a node, then removes it.
+    Leave { node: String, force: bool },
+    /// Removes a node that is permanently lost.
+    Forget {
+        node: String,
+        /// Also if a group then never has a majority again.
+        #[serde(default)]
+        force: bool,
+    },
+    /// Lets the receiving node continue alone after the others were lost for good.
+    ContinueAlone,
+    /// Transfers the leadership of a group to a node.
+    TransferLeadership { group: GroupId, node: String },
+    /// Reports new addresses of the sending node.
+    AddressesChanged { node: NodeId, name: String, peer_address: String, client_address: String },
+    /// Balances the leaders at once.
+    Rebalance,
+    /// Raises the cluster version if all nodes support a newer one.
+    FinalizeUpgrade,
+    /// Starts (`true`) or ends draining a node.
+    Drain { node: Option<String>, on: bool },
+    /// Asks the leader of a group to change its members.
+    SetMembers { group: GroupId, change: MembersChange },
+    /// Asks the leader of a group to hand over to another member.
+    HandOverLeadership { group: GroupId, to: NodeId },
+    /// Notifies a node that it was removed.
+    Removed,
+    /// A request of an operator that does not concern the cluster itself, such as for statistics or messages. The manager
+    /// passes it to the node `to`, or answers it on its own node without one.
+    Operator { to: Option<NodeId>, request: Opaque },
+    /// Asks whether one of the node's channels waits for direct replies under this name.
+    HasReplyConsumer { vhost: String, name: String },
+    /// Asks whether a node is a member, and whether this was its latest run and its complete log.
+    CheckMembership {
+        cluster: String,
+        node: NodeId,
+        run: RunNumber,
+        /// Empty if the node has not read its log yet, or is running.
+        #[serde(default)]
+        log_ends: Vec<LogEnd>,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct JoiningNode {
+    pub(crate) name: String,
+    /// Address for other nodes.
+    pub(crate) peer_address: String,
+    /// Address for clients.
+    pub(crate) client_address: String,
+    pub(crate) placement: Placement,
+    /// Stays the same when the request is repeated, so that the node gets only one ID if a response is lost.
+    pub(crate) token: u64,
+    /// The newest cluster version that the node supports.
+    pub(crate) newest_version: ClusterVersion,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
+pub(crate) enum AdminResponse {
+    Identity(NodeIdentity),
+    /// The node belongs to no cluster, and expects the one at this address to create it.
+    NoCluster {
+        creator: String,
+    },
+    Joined(JoinedCluster),
+    Report(NodeReport),
+    Status(ClusterStatus),
+    Operator(Opaque),
+    Membership(MembershipStatus),
+
+    /// The request was completed or started; a message for the operator.
+    Done(String),
+    Rejected(Rejection),
+}
+
+/// JSON that the manager carries without knowing its type.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct Opaque(Box<RawValue>);
+
+impl Opaque {
+    pub(crate) fn of(value: &impl Serialize) -> Self {
+        Self(to_raw_value(value).unwrap_or_default())
+    }
+
+    /// Returns `None` for a value that this version does not know.
+    pub(crate) fn decode<T: DeserializeOwned>(&self) -> Option<T> {
+        decode(self.0.get().as_bytes())
+    }
+}
+
+impl PartialEq for Opaque {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.get() == other.0.get()
+    }
+}
+
+impl Eq for Opaque {}
+
+/// How far a node's log of a group reaches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct LogEnd {
+    pub(crate) group: GroupId,
+    /// The latest term that the node knows.
+    pub(crate) term: u64,
+    /// Index of the last entry.
+    pub(crate) last_index: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) enum MembershipStatus {
+    /// The node is a member, or joined just now.
+    Member,
+    /// The node was removed.
+    Removed,
+    /// The node has run or acknowledged entries since, so its data directory is an old copy.
+    Outdated,
+}
+
+/// Identity of the responding node.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct NodeIdentity {
+    pub(crate) cluster: String,
+    pub(crate) node: NodeId,
+    pub(crate) name: String,
+    /// The node's time, which a starting node takes over.
+    pub(crate) now_ms: u64,
+}
+
+/// Response to a successful join.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct JoinedCluster {
+    pub(crate) cluster: String,
+    pub(crate) node: NodeId,
+    pub(crate) groups: u16,
+    pub(crate) members: Vec<KnownMember>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Rejection {
+    pub(crate) reason: String,
+    /// The same request may succeed later.
+    pub(crate) is_temporary: bool,
+}
+
+impl AdminRequest {
+    /// Returns whether other nodes may send the request only over the link between two members.
+    pub(crate) fn needs_link(&self) -> bool {
+        !matches!(
+            self,
+            Self::Identify | Self::Join(_) | Self::AddressesChanged { .. } | Self::CheckMembership { .. }
+        )
+    }
+}
+
+impl Rejection {
+    pub(crate) fn permanent(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), is_temporary: false }
+    }
+
+    pub(crate) fn temporary(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), is_temporary: true }
+    }
+}
+
+impl AdminResponse {
+    /// Rejects a request permanently.
+    pub(crate) fn reject(reason: impl Into<String>) -> Self {
+        Self::Rejected(Rejection::permanent(reason))
+    }
+
+    pub(crate) fn retry_later(reason: impl Into<String>) -> Self {
+        Self::Rejected(Rejection::temporary(reason))
+    }
+
+    /// Converts a rejection to an error.
+    pub(crate) fn into_result(self) -> Result<Self, Rejection> {
+        match self {
+            Self::Rejected(rejection) => Err(rejection),
+            answer => Ok(answer),
+        }
+    }
+}
+
+pub(crate) fn encode<T: Serialize>(message: &T) -> Vec<u8> {
+    serde_json::to_vec(message).unwrap_or_default()
+}
+
+/// Returns `None` for messages that this version does not know.
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    serde_json::from_slice(bytes).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoded_messages_decode_to_the_same_value() {
+        let joining_node = JoiningNode {
+            name: "node2".to_owned(),
+            peer_address: "127.0.0.1:25683".to_owned(),
+            client_address: "127.0.0.1:5673".to_owned(),
+            placement: Placement { zone: Some("a".to_owned()), replicas: 3 },
+            token: u64::MAX,
+            newest_version: 2,
+        };
+        for request in
+            [AdminRequest::Identify, AdminRequest::Join(joining_node), AdminRequest::Status { queues: true }]
+        {
+            assert_eq!(decode(&encode(&request)), Some(request));
+        }
+        let answer = AdminResponse::retry_later("no leader is known");
+        assert_eq!(decode::<AdminResponse>(&encode(&answer)), Some(answer));
+    }
+
+    #[test]
+    fn unknown_requests_are_rejected() {
+        for bytes in [&b""[..], b"{", b"\"Explode\"", b"{\"Join\":{\"name\":1}}", b"[[[[", b"\xff\xfe"] {
+            assert_eq!(decode::<AdminRequest>(bytes), None);
+        }
+    }
+}

@@ -1,0 +1,375 @@
+//! Implementation of [`Environment`] for a running node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use warren_core::broker::ids::{GroupId, Home, METADATA_GROUP, NodeId};
+use warren_core::broker::queue::QueueCounts;
+use warren_core::broker::topology::QueueEntry;
+use warren_core::broker::versions::ClusterVersion;
+use warren_machine::task;
+use warren_replication::MembersChange;
+
+use super::admin_requests::Opaque;
+use super::{Environment, KnownNodes};
+use crate::base::cluster::members::MemberNode;
+use crate::base::shared::Shared;
+use crate::cluster::formation::membership::{KnownMember, Membership};
+use crate::cluster::formation::outdated_data_error;
+use crate::cluster::handle::{Cluster, Peers};
+use crate::cluster::inputs::MetadataGroupInput;
+use crate::cluster::inputs::{GroupControl, GroupStatus};
+use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
+use crate::cluster::manager::cluster_status::QueueOverview;
+use crate::cluster::metadata_command::{MetadataCommand, MetadataReply};
+use crate::cluster::peer::PeerMessage;
+use crate::cluster::transport::PeerLinks;
+use crate::cluster::upgrade::NodeVersions;
+use crate::cluster::{rescue, upgrade};
+use crate::lock;
+
+/// Timeouts for tasks of this node and for other nodes.
+const LOCAL_TIMEOUT: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Stops the node with an error.
+pub(crate) type FailNode = Box<dyn Fn(&str) + Send + Sync>;
+
+/// Answers [`AdminRequest::Operator`] on this node.
+pub(crate) type AnswerOperator =
+    Box<dyn Fn(Opaque) -> Pin<Box<dyn Future<Output = AdminResponse> + Send>> + Send + Sync>;
+
+pub(crate) struct NodeEnvironment {
+    pub(super) shared: Arc<Shared>,
+    pub(super) cluster: Arc<Cluster>,
+    links: Arc<PeerLinks>,
+    fail: FailNode,
+    pub(super) answer_operator: AnswerOperator,
+    /// Contents of `cluster.toml`.
+    membership: Arc<Mutex<Membership>>,
+    linked_nodes: Mutex<BTreeSet<NodeId>>,
+    /// Unanswered requests to other nodes.
+    pending_requests: Mutex<BTreeMap<u64, (NodeId, oneshot::Sender<Bytes>)>>,
+    next_request_id: AtomicU64,
+}
+
+impl NodeEnvironment {
+    pub(crate) fn new(
+        shared: Arc<Shared>,
+        cluster: Arc<Cluster>,
+        links: Arc<PeerLinks>,
+        membership: Membership,
+        fail: FailNode,
+        answer_operator: AnswerOperator,
+    ) -> Self {
+        Self {
+            shared,
+            cluster,
+            links,
+            fail,
+            answer_operator,
+            membership: Arc::new(Mutex::new(membership)),
+            linked_nodes: Mutex::default(),
+            pending_requests: Mutex::default(),
+            next_request_id: AtomicU64::new(1),
+        }
+    }
+
+    /// Handles the answer of another node.
+    pub(super) fn complete_request(&self, number: u64, answer: Bytes) {
+        if let Some((_, reply)) = lock(&self.pending_requests).remove(&number) {
+            // The caller may have disappeared.
+            let _ = reply.send(answer);
+        }
+    }
+
+    /// Fails all requests to a node whose link is down.
+    pub(super) fn fail_requests_to(&self, node: NodeId) {
+        lock(&self.pending_requests).retain(|_, (target, _)| *target != node);
+    }
+
+    /// Updates `cluster.toml` in the background. Updates are serialized.
+    fn update_membership_file(
+        &self,
+        change: impl FnOnce(&mut Membership) + Send + 'static,
+    ) -> tokio::task::JoinHandle<()> {
+        let (membership, data_dir) = (Arc::clone(&self.membership), self.shared.config.node.data_dir.clone());
+        task::spawn_blocking(move || {
+            let mut membership = lock(&membership);
+            let before = membership.clone();
+            change(&mut membership);
+            if *membership == before {
+                return;
+            }
+            if let Err(problem) = membership.write(&data_dir) {
+                tracing::warn!(error = problem, "cannot update cluster.toml");
+            }
+        })
+    }
+}
+
+impl Environment for NodeEnvironment {
+    fn members(&self) -> KnownNodes {
+        let members = self.cluster.state.members();
+        if members.nodes.is_empty() {
+            // No metadata has arrived yet. Use the members stored by the last run, or received when joining.
+            let known = lock(&self.membership).members.clone();
+            let member = |KnownMember { node, name, address }| {
+                (node, MemberNode { name, peer_address: address, ..MemberNode::default() })
+            };
+            return known.into_iter().map(member).collect();
+        }
+        members.nodes.clone()
+    }
+
+    fn next_node(&self) -> NodeId {
+        self.cluster.state.members().next_node
+    }
+
+    fn versions(&self) -> NodeVersions {
+        upgrade::own_versions(&self.shared)
+    }
+
+    async fn raise_version(&self, version: ClusterVersion) -> Result<(), String> {
+        upgrade::raise(&self.shared, version).await
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.shared.clock.now_ms()
+    }
+
+    fn disk_delay_ms(&self) -> u64 {
+        self.shared.statistics.disk_delay_ms()
+    }
+
+    fn is_linked(&self, node: NodeId) -> bool {
+        self.links.is_up(node)
+    }
+
+    fn is_responsive(&self, node: NodeId) -> bool {
+        self.links.is_responsive(node)
+    }
+
+    fn set_linked_nodes(&self, nodes: &KnownNodes) {
+        let mut linked = lock(&self.linked_nodes);
+        for (node, known) in nodes {
+            self.links.set_node(*node, &known.peer_address);
+            self.links.note_run(*node, known.run);
+        }
+        for removed in linked.iter().filter(|node| !nodes.contains_key(node)) {
+            self.links.remove_node(*removed);
+        }
+        *linked = nodes.keys().copied().collect();
+    }
+
+    fn save_members(&self, members: Vec<KnownMember>) {
+        drop(self.update_membership_file(|membership| membership.members = members));
+    }
+
+    fn unreplicated_queues(&self, node: NodeId) -> u64 {
+        let home = Home::Node(node);
+        let topology = self.shared.topology();
+        // Remaining messages of migrated queues are counted by `unmigrated_queues`.
+        let is_migrated = |queue: &QueueEntry| {
+            let successor = topology.successor_of(queue.id);
+            successor.and_then(|successor| successor.migration).is_some_and(|migration| migration.is_complete)
+        };
+        let is_needed = |queue: &&Arc<QueueEntry>| queue.durable && queue.home == home && !is_migrated(queue);
+        topology.all_queues().iter().filter(is_needed).count() as u64
+    }
+
+    async fn unmigrated_queues(&self) -> u64 {
+        let home = Home::Node(self.cluster.own_node());
+        let queues = self.shared.topology().all_queues();
+        let mut remaining = 0;
+        for queue in queues.iter().filter(|queue| queue.home == home && queue.successor.is_some()) {
+            let counts = self.shared.counts(queue).await.ok();
+            let is_empty = |counts: QueueCounts| {
+                counts.ready + counts.delayed + counts.unacked + counts.dead_lettering == 0
+                    && counts.pending_commits.is_none()
+            };
+            remaining += u64::from(!counts.flatten().is_some_and(is_empty));
+        }
+        remaining
+    }
+
+    async fn is_rescuing(&self) -> bool {
+        rescue::is_unfinished(&self.shared, &self.cluster).await
+    }
+
+    fn groups_of_partitions(&self) -> Vec<Vec<GroupId>> {
+        self.shared.topology().groups_of_partitions()
+    }
+
+    fn requested_replicas(&self, group: GroupId) -> usize {
+        self.shared.topology().requested_replicas(group)
+    }
+
+    fn replicated_queues(&self) -> Vec<QueueOverview> {
+        let queues = self.shared.topology().all_queues();
+        let overview = |queue: &Arc<QueueEntry>| {
+            let Home::Group(group) = queue.home else { return None };
+            Some(QueueOverview { vhost: queue.vhost.to_string(), name: queue.name.to_string(), group })
+        };
+        queues.iter().filter_map(overview).collect()
+    }
+
+    async fn groups(&self) -> Vec<GroupStatus> {
+        let pending: Vec<_> = (METADATA_GROUP..=self.cluster.layout.groups)
+            .map(|group| {
+                let (reply, answer) = oneshot::channel();
+                self.cluster.control(group, GroupControl::Status(reply));
+                (group, answer)
+            })
+            .collect();
+        let mut groups = Vec::with_capacity(pending.len());
+        let until = tokio::time::Instant::now() + LOCAL_TIMEOUT;
+        for (group, answer) in pending {
+            let status = tokio::time::timeout_at(until, answer).await;
+            let unknown = || GroupStatus { group, ..GroupStatus::default() };
+            groups.push(status.ok().and_then(Result::ok).unwrap_or_else(unknown));
+        }
+        groups
+    }
+
+    async fn set_members(&self, group: GroupId, change: MembersChange) -> bool {
+        let (reply, answer) = oneshot::channel();
+        self.cluster.control(group, GroupControl::SetMembers(change, reply));
+        matches!(timeout(LOCAL_TIMEOUT, answer).await, Ok(Ok(true)))
+    }
+
+    async fn continue_alone(&self, group: GroupId) -> Option<bool> {
+        let (reply, answer) = oneshot::channel();
+        self.cluster.control(group, GroupControl::ContinueAlone(reply));
+        timeout(LOCAL_TIMEOUT, answer).await.ok()?.ok()
+    }
+
+    fn transfer(&self, group: GroupId, to: NodeId) {
+        self.cluster.control(group, GroupControl::TransferLeadership(to));
+    }
+
+    async fn ask(&self, node: NodeId, request: &AdminRequest) -> Result<AdminResponse, String> {
+        let number = self.next_request_id.fetch_add(1, Ordering::Relaxed);
+        let (reply, answer) = oneshot::channel();
+        lock(&self.pending_requests).insert(number, (node, reply));
+        if !self.is_linked(node) {
+            // The link was already down, so no notification will fail this request.
+            self.fail_requests_to(node);
+        }
+        self.cluster.peers.send(node, PeerMessage::AdminRequest(number, encode(request).into()));
+        let answer = timeout(REQUEST_TIMEOUT, answer).await;
+        lock(&self.pending_requests).remove(&number);
+        match answer {
+            Ok(Ok(answer)) => decode_response(&answer),
+            Ok(Err(_)) => Err("there is no link to the node".to_owned()),
+            Err(_) => Err("no answer in time".to_owned()),
+        }
+    }
+
+    async fn ask_address(&self, address: &str, request: &AdminRequest) -> Result<AdminResponse, String> {
+        decode_response(&self.links.request(address, &encode(request)).await?)
+    }
+
+    async fn propose(&self, command: MetadataCommand) -> Result<MetadataReply, String> {
+        let (reply, answer) = oneshot::channel();
+        self.cluster.metadata.push(MetadataGroupInput::Propose(Box::new(command), reply));
+        match timeout(REQUEST_TIMEOUT, answer).await {
+            Ok(Ok(Ok(answer))) => Ok(answer),
+            Ok(Ok(Err(error))) => Err(error.text),
+            Ok(Err(_)) | Err(_) => Err("no majority of the nodes has agreed in time; try again".to_owned()),
+        }
+    }
+
+    async fn left_cluster(&self) {
+        // The other nodes reject this node even if the file cannot be written.
+        let _ = self.update_membership_file(|membership| membership.has_left = true).await;
+        self.shared.begin_stop();
+    }
+
+    async fn removed_from_cluster(&self, own: &Membership) {
+        let (node, data_dir) = (own.node, self.shared.config.node.data_dir.display());
+        let _ = self.update_membership_file(|membership| membership.has_left = true).await;
+        (self.fail)(&format!(
+            "node {node} ({}) was removed from its cluster, and its replicas were recreated on other nodes. \
+             To add it again, start it with an empty data directory instead of {data_dir}",
+            own.name
+        ));
+    }
+
+    async fn found_outdated_data(&self, own: &Membership) {
+        (self.fail)(&outdated_data_error(&self.shared.config.node.data_dir, own.node, &own.name));
+    }
+}
+
+fn decode_response(bytes: &[u8]) -> Result<AdminResponse, String> {
+    decode(bytes).ok_or_else(|| "unknown response; the node runs another version".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+    use warren_config::{Config, PeerSecurity, Secret};
+    use warren_core::broker::ids::MailboxLayout;
+    use warren_core::broker::topology::Topology;
+
+    use super::*;
+    use crate::base::clock::Clock;
+    use crate::cluster::dispatch::Dispatcher;
+    use crate::cluster::transport::LinkOptions;
+    use crate::cluster::transport::handshake::PeerIdentity;
+    use crate::cluster::transport::security::Security;
+
+    async fn node_environment() -> NodeEnvironment {
+        let security = PeerSecurity { secret: Some(Secret("a secret".into())), tls: None };
+        let options = LinkOptions::new(Security::load(&security).unwrap());
+        let identity = PeerIdentity { cluster: "aa".to_owned(), node: 1, name: "node1".to_owned(), run: 1 };
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let incoming = Arc::new(Dispatcher::default());
+        let links = PeerLinks::start(identity, options, incoming, listener).unwrap();
+        let links = Arc::new(links);
+        let layout = MailboxLayout { node: 1, shards: 1, groups: 1 };
+        let peers = Arc::clone(&links) as Arc<dyn Peers>;
+        let cluster = Arc::new(Cluster::new(layout, peers, std::iter::once(2), usize::MAX));
+        let config = Config::load(None).unwrap();
+        let topology = Topology::new(layout);
+        let shared = Shared::new(config, Clock::start(), topology, layout, Some(Arc::clone(&cluster.state)));
+        let membership = Membership {
+            cluster: "aa".to_owned(),
+            node: 1,
+            name: "node1".to_owned(),
+            run: 1,
+            groups: 1,
+            is_founder: true,
+            has_left: false,
+            has_log: true,
+            election_ms: 0,
+            used_directory: None,
+            members: Vec::new(),
+        };
+        NodeEnvironment::new(
+            Arc::new(shared),
+            cluster,
+            links,
+            membership,
+            Box::new(|reason| panic!("{reason}")),
+            Box::new(|request| panic!("{request:?}")),
+        )
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_to_a_node_without_a_link_fail_immediately() {
+        let environment = node_environment().await;
+        let before = tokio::time::Instant::now();
+        assert_eq!(
+            environment.ask(2, &AdminRequest::Report).await,
+            Err("there is no link to the node".to_owned())
+        );
+        assert_eq!(before.elapsed(), Duration::ZERO);
+    }
+}

@@ -1,0 +1,268 @@
+//! Behaviour without a reachable leader or home node.
+//!
+//! A group usually elects a new leader soon. If it does not because it has no majority, publishers are
+//! blocked after a timeout, or their messages are rejected. Requests with a reply fail later, since most
+//! interruptions are short.
+//!
+//! The queues of a home node are available only there, so requests to an unreachable one fail at once. Only
+//! dead letters wait for the node, unless it was removed from the cluster.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use warren_config::Minority;
+use warren_core::broker::ids::Home;
+
+use super::QueueClient;
+use super::consumers::{AttachedConsumer, ConsumerState};
+use super::in_flight::{InFlight, PendingRequest};
+use crate::base::inputs::ClientInput;
+use crate::base::requests::{QueueRequest, QueueResponse, ReplyTo};
+use crate::base::shared::Shared;
+use crate::cluster::queue_requests::QueueHome;
+
+/// Default for `cluster.leader_timeout_ms`.
+const DEFAULT_LEADER_TIMEOUT_MS: u64 = 3000;
+/// Requests with a reply fail after the leader timeout multiplied by this.
+const REPLY_TIMEOUT_FACTOR: u64 = 4;
+/// Interval for checking whether the queues of waiting dead letters still exist.
+const DEAD_LETTER_CHECK_INTERVAL_MS: u64 = 1000;
+
+/// Duration of the outage and the measures taken.
+#[derive(Debug)]
+pub(super) struct LeaderLoss {
+    home: QueueHome,
+    timeout_ms: u64,
+    minority: Minority,
+    since_ms: Option<u64>,
+    /// Publishers are blocked or their messages rejected.
+    is_publish_timed_out: bool,
+    /// New requests with a reply fail at once.
+    is_reply_timed_out: bool,
+    /// The majority alarm of this node counts this group.
+    has_alarm: bool,
+    check_dead_letters_at_ms: u64,
+}
+
+impl LeaderLoss {
+    pub(super) fn new(shared: &Shared, home: QueueHome, now_ms: u64) -> Self {
+        let config = shared.config.cluster.as_ref();
+        Self {
+            home,
+            timeout_ms: config.map_or(DEFAULT_LEADER_TIMEOUT_MS, |config| config.leader_timeout_ms),
+            minority: config.map_or(Minority::Block, |config| config.minority),
+            since_ms: Some(now_ms),
+            is_publish_timed_out: false,
+            is_reply_timed_out: false,
+            has_alarm: false,
+            check_dead_letters_at_ms: now_ms + DEAD_LETTER_CHECK_INTERVAL_MS,
+        }
+    }
+
+    /// Returns the time of the next measure.
+    pub(super) fn timeout_at_ms(&self) -> Option<u64> {
+        let waits_ms = match (self.is_publish_timed_out, self.is_reply_timed_out) {
+            (false, _) => self.timeout_ms,
+            (true, false) => self.timeout_ms.saturating_mul(REPLY_TIMEOUT_FACTOR),
+            (true, true) => return None,
+        };
+        self.since_ms.filter(|_| matches!(self.home, QueueHome::Group(_))).map(|at_ms| at_ms + waits_ms)
+    }
+
+    fn rejects_publishes(&self) -> bool {
+        self.is_publish_timed_out && self.minority == Minority::Nack
+    }
+
+    /// Blocks publishers after the timeout. Without publishers there is no reason for an alarm.
+    fn raise_alarm_if_due(&mut self, shared: &Shared, in_flight: &InFlight) {
+        let is_due = self.is_publish_timed_out && self.minority == Minority::Block && !self.has_alarm;
+        if !is_due || !in_flight.all().any(PendingRequest::has_publishes) {
+            return;
+        }
+        self.has_alarm = true;
+        tracing::warn!(home = ?self.home, "no majority: publishers are blocked");
+        shared.track_missing_majority(true);
+        // Publishers that wait for confirms may send nothing more and would otherwise not notice the alarm.
+        let publisher = |pending: &PendingRequest| match &pending.reply {
+            ReplyTo::Publisher(client, _) => Some((client.id, Arc::clone(client))),
+            _ => None,
+        };
+        let waiting: BTreeMap<_, _> = in_flight.all().filter_map(publisher).collect();
+        for client in waiting.values() {
+            client.mailbox.push(ClientInput::MajorityMissing);
+        }
+    }
+
+    /// Ends the outage.
+    pub(super) fn end(&mut self, shared: &Shared) {
+        if self.since_ms.take().is_none() {
+            return;
+        }
+        self.is_publish_timed_out = false;
+        self.is_reply_timed_out = false;
+        if std::mem::take(&mut self.has_alarm) {
+            tracing::info!(home = ?self.home, "majority restored: publishers are unblocked");
+            shared.track_missing_majority(false);
+        }
+    }
+}
+
+impl QueueClient {
+    /// Ends the current attempt.
+    pub(super) fn disconnect(&mut self) {
+        self.discovery.disconnect(self.now_ms);
+        self.leader_loss.since_ms.get_or_insert(self.now_ms);
+        if !self.is_replicated() {
+            return self.node_lost();
+        }
+        // Clients that disconnect do not wait for a new leader.
+        self.fail_all(|pending| {
+            matches!(pending.request, QueueRequest::Suspend(_) | QueueRequest::Cancel(_))
+        });
+    }
+
+    /// Handles the loss of a home node together with its session state. Dead letters are kept, because their
+    /// source queues wait for the result.
+    fn node_lost(&mut self) {
+        self.consumers.take().for_each(AttachedConsumer::report_cancelled);
+        self.fail_all(|pending| !pending.request.has_dead_letters());
+        self.renew_session();
+    }
+
+    pub(super) fn dead_letter_check_at_ms(&self) -> Option<u64> {
+        let are_waiting =
+            !self.is_replicated() && !self.discovery.is_connected() && self.in_flight.dead_letter_bytes() > 0;
+        are_waiting.then_some(self.leader_loss.check_dead_letters_at_ms)
+    }
+
+    /// Returns dead letters to their source queues if their target queue no longer belongs to the node, for
+    /// instance because the node was removed from the cluster.
+    pub(super) fn check_dead_letters(&mut self) {
+        let QueueHome::Node(node) = self.home else { return };
+        if self.dead_letter_check_at_ms().is_none_or(|at_ms| at_ms > self.now_ms) {
+            return;
+        }
+        self.leader_loss.check_dead_letters_at_ms = self.now_ms + DEAD_LETTER_CHECK_INTERVAL_MS;
+        let topology = self.shared.topology();
+        let is_lost = |pending: &PendingRequest| {
+            let queue = topology.queue_by_id(pending.queue);
+            pending.request.has_dead_letters() && queue.is_none_or(|queue| queue.home != Home::Node(node))
+        };
+        let lost = self.in_flight.take_if(is_lost);
+        drop(topology);
+        lost.into_iter().for_each(|pending| self.fail(pending));
+    }
+
+    /// Takes the measures that are due.
+    pub(super) fn check_leader_timeout(&mut self) {
+        while self.leader_loss.timeout_at_ms().is_some_and(|at_ms| at_ms <= self.now_ms) {
+            if std::mem::replace(&mut self.leader_loss.is_publish_timed_out, true) {
+                self.leader_loss.is_reply_timed_out = true;
+                self.fail_reply_requests();
+            } else if self.leader_loss.rejects_publishes() {
+                self.fail_all(can_be_rejected);
+            }
+        }
+        self.leader_loss.raise_alarm_if_due(&self.shared, &self.in_flight);
+    }
+
+    /// Fails all requests that wait for a reply. Gets, consumes and cancels that were already sent stay in
+    /// the list without their client: their late replies may contain a message or a consumer that must be
+    /// returned.
+    fn fail_reply_requests(&mut self) {
+        let is_connected = self.discovery.has_leader();
+        self.fail_all(|pending| {
+            expects_reply(pending) && !(is_connected && pending.request.affects_deliveries())
+        });
+        for pending in self.in_flight.all_mut().filter(|pending| pending.request.affects_deliveries()) {
+            let mut response = QueueResponse::Unavailable;
+            if let QueueRequest::Suspend(consumer) | QueueRequest::Cancel(consumer) = pending.request {
+                response = QueueResponse::Done;
+                if let Some(attached) = self.consumers.get_mut(consumer) {
+                    attached.state = ConsumerState::Cancelled;
+                }
+            }
+            std::mem::take(&mut pending.reply).respond(response);
+        }
+    }
+
+    /// Returns whether a request must fail at once.
+    pub(super) fn rejects(&self, pending: &PendingRequest) -> bool {
+        match self.home {
+            QueueHome::Node(_) => !self.discovery.is_connected() && !pending.request.has_dead_letters(),
+            QueueHome::Group(_) => {
+                self.leader_loss.is_reply_timed_out && expects_reply(pending)
+                    || self.leader_loss.rejects_publishes() && can_be_rejected(pending)
+            }
+        }
+    }
+
+    pub(super) fn rejects_messages(&self) -> bool {
+        match self.home {
+            QueueHome::Node(_) => !self.discovery.is_connected(),
+            QueueHome::Group(_) => self.leader_loss.rejects_publishes(),
+        }
+    }
+
+    /// Ends the incomplete requests that match, in order.
+    pub(super) fn fail_all(&mut self, fits: impl Fn(&PendingRequest) -> bool) {
+        self.in_flight.take_if(fits).into_iter().for_each(|pending| self.fail(pending));
+    }
+
+    /// Ends a request that cannot reach its queue.
+    pub(super) fn fail(&mut self, pending: PendingRequest) {
+        self.remove_cancelled_consumer(&pending);
+        self.record_cancel(&pending);
+        let PendingRequest { queue, request, reply, .. } = pending;
+        if let QueueRequest::Consume(spec) = &request
+            && !self.consumers.is_confirmed(spec.id)
+        {
+            self.consumers.remove(spec.id);
+        }
+        match (request, reply) {
+            (QueueRequest::Commit(commit), reply) => {
+                reply.respond(QueueResponse::Unavailable);
+                // The commit may not have reached the group, which would then keep its deliveries unacknowledged. A
+                // home node has requeued them when the link broke.
+                if self.is_replicated() && !commit.is_check {
+                    commit.requeues().for_each(|request| self.handle_request(request));
+                }
+            }
+            (QueueRequest::Publish { batch, .. }, mut tickets @ ReplyTo::Tickets(_)) => {
+                tickets.refuse_dead_letters(queue, &batch, &[(0, batch.count)]);
+            }
+            (_, ReplyTo::Publisher(client, confirm)) => {
+                client.mailbox.push(ClientInput::Confirmed(confirm, false));
+            }
+            // Without a server, the consumer receives nothing anyway.
+            (QueueRequest::Suspend(_) | QueueRequest::Cancel(_), reply) => {
+                reply.respond(QueueResponse::Done);
+            }
+            (_, reply) => drop(reply.respond(QueueResponse::Unavailable)),
+        }
+    }
+
+    /// Remembers the end of a consumer that could not be reported, because it may cause the auto-delete of
+    /// its queue.
+    fn record_cancel(&mut self, pending: &PendingRequest) {
+        if let QueueRequest::Cancel(consumer) = pending.request
+            && self.is_replicated()
+        {
+            let topology = self.shared.topology();
+            if topology.queue_by_id(pending.queue).is_some_and(|queue| queue.auto_delete) {
+                self.consumers.add_unreported_cancel(pending.queue, consumer);
+            }
+        }
+    }
+}
+
+/// Returns whether a publish can be rejected on its own. Publishes of a commit fail together with it.
+fn can_be_rejected(pending: &PendingRequest) -> bool {
+    pending.has_publishes() && !matches!(pending.request, QueueRequest::Commit(_))
+}
+
+/// Returns whether a client waits for the reply and can handle its absence. A new binding exists already, so its history
+/// must follow however late.
+fn expects_reply(pending: &PendingRequest) -> bool {
+    pending.request.has_response() && !matches!(pending.request, QueueRequest::ReplayHistory { .. })
+}

@@ -1,0 +1,130 @@
+//! Serves the queues of this node's shards to other nodes.
+//!
+//! To the shards, each session looks like a client; see [`RemoteSessions`]. A session ends with the link to
+//! its node. Its consumers are then cancelled and their unsettled messages requeued.
+
+pub(crate) mod remote_sessions;
+#[cfg(test)]
+mod tests;
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+
+use crate::base::inputs::{ShardInput, TransactionInput};
+use crate::base::mailbox::Mailbox;
+use crate::base::requests::QueueRequest;
+use crate::base::shared::Shared;
+use crate::base::timer::Timer;
+use crate::cluster::handle::{Cluster, QueueServerInput};
+use crate::cluster::peer::{LinkState, PeerMessage};
+use crate::cluster::queue_requests::QueueHome;
+use crate::cluster::queue_server::remote_sessions::{RemoteSessions, SessionTable};
+
+/// Interval for checking whether overloaded shards accept messages again.
+const BACKPRESSURE_CHECK_MS: u64 = 20;
+
+pub(crate) struct QueueServer {
+    shared: Arc<Shared>,
+    cluster: Arc<Cluster>,
+    mailbox: Arc<Mailbox<QueueServerInput>>,
+    sessions: RemoteSessions,
+    accepts_messages: bool,
+    now_ms: u64,
+    inputs: Vec<QueueServerInput>,
+}
+
+impl QueueServer {
+    pub(crate) fn new(shared: &Arc<Shared>, cluster: Arc<Cluster>) -> Self {
+        let home = QueueHome::Node(cluster.own_node());
+        Self {
+            shared: Arc::clone(shared),
+            mailbox: Arc::clone(&cluster.queue_server),
+            cluster,
+            sessions: RemoteSessions::new(home, SessionTable::default()),
+            accepts_messages: true,
+            now_ms: 0,
+            inputs: Vec::new(),
+        }
+    }
+
+    /// Runs until the runtime shuts down.
+    pub(crate) async fn run(mut self) {
+        let mut timer = Timer::default();
+        loop {
+            self.wait(&mut timer).await;
+            let now_ms = self.shared.clock.now_ms();
+            self.round(now_ms);
+            tokio::task::consume_budget().await;
+        }
+    }
+
+    async fn wait(&mut self, timer: &mut Timer) {
+        let due = self.next_due_ms().map(|due_ms| self.shared.clock.instant_of(due_ms));
+        let Self { mailbox, sessions, .. } = self;
+        poll_fn(|cx| {
+            let is_filled = mailbox.poll_filled(cx).is_ready() | sessions.poll(cx).is_ready();
+            if is_filled { Poll::Ready(()) } else { timer.poll(due, cx) }
+        })
+        .await;
+    }
+
+    /// Returns when [`Self::round`] must run even without inputs.
+    pub(crate) fn next_due_ms(&self) -> Option<u64> {
+        (!self.accepts_messages).then_some(self.now_ms + BACKPRESSURE_CHECK_MS)
+    }
+
+    /// Returns whether shards have sent something for [`Self::round`] to forward.
+    #[cfg(test)]
+    pub(crate) fn wants_round(&mut self) -> bool {
+        !self.mailbox.is_empty() || self.sessions.wants_round()
+    }
+
+    /// Handles all inputs.
+    pub(crate) fn round(&mut self, now_ms: u64) {
+        self.now_ms = now_ms;
+        let mut inputs = std::mem::take(&mut self.inputs);
+        self.mailbox.take(&mut inputs);
+        inputs.drain(..).for_each(|input| self.handle_input(input));
+        self.inputs = inputs;
+        let metadata_index = self.cluster.metadata_index();
+        let Self { shared, sessions, .. } = self;
+        sessions.take_requests(metadata_index, &mut |input| hand_over(shared, input));
+        // Passing a request to the shard is enough, as for local clients.
+        sessions.logged(0);
+        self.check_backpressure();
+        self.send_responses();
+    }
+
+    fn handle_input(&mut self, input: QueueServerInput) {
+        match input {
+            QueueServerInput::Requests(batch) => self.sessions.receive(batch),
+            QueueServerInput::Link(node, LinkState::Down | LinkState::Dead) => self.sessions.node_down(node),
+            // The other node starts the session. Waiting requests are checked in every round.
+            QueueServerInput::Link(_, LinkState::Up) | QueueServerInput::MetadataApplied => {}
+        }
+    }
+
+    fn check_backpressure(&mut self) {
+        self.accepts_messages = self.shared.local_shards().iter().all(|shard| shard.has_capacity());
+        self.sessions.set_accepts_messages(self.accepts_messages);
+    }
+
+    fn send_responses(&mut self) {
+        for (node, responses) in self.sessions.take_responses(0, true) {
+            self.cluster.peers.send(node, PeerMessage::Responses(responses));
+        }
+    }
+}
+
+fn hand_over(shared: &Shared, input: ShardInput) {
+    let ShardInput::Request(queue, request, reply_to) = input else { return };
+    if let QueueRequest::Commit(commit) = request {
+        return shared.transactions.push(TransactionInput::Commit(commit, reply_to));
+    }
+    let Some(shard) = shared.local_shards().get(usize::from(shared.layout.local_shard(queue))) else {
+        return;
+    };
+    let bytes = request.message_bytes();
+    shard.push_counted(ShardInput::Request(queue, request, reply_to), bytes);
+}

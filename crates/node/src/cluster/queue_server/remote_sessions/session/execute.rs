@@ -1,0 +1,87 @@
+//! Passes the new requests of a session to the shard.
+
+use std::sync::Arc;
+
+use warren_core::broker::channel::ChannelId;
+use warren_core::broker::channel::outgoing::PendingConfirms;
+use warren_core::broker::channel::unacked::Settlement;
+use warren_core::broker::ids::QueueId;
+use warren_core::broker::queue::BASIC_GET_CONSUMER;
+
+use super::consumers::settlement;
+use super::{RemoteSession, ServerStatus, ShardRequest, ToShard};
+use crate::base::inputs::ShardInput;
+use crate::base::requests::{QueueRequest, ReplyTo};
+use crate::cluster::queue_requests::ForwardedRequest;
+
+impl RemoteSession {
+    pub(super) fn apply(
+        &mut self,
+        number: u64,
+        request: ForwardedRequest,
+        server: ServerStatus,
+        send: ToShard<'_>,
+    ) {
+        let ForwardedRequest { queue, operation: mut request } = request;
+        if let QueueRequest::Commit(commit) = &mut request {
+            self.consumers.find_holders(commit);
+            if !commit.is_check {
+                self.progress.request_mark();
+            }
+        }
+        match request {
+            QueueRequest::Settle { consumer, kind, ranges } => {
+                let others = self.consumers.settle(queue, consumer, kind, ranges, send);
+                // Messages that the consumer does not hold were delivered before the last change of the
+                // leader or link, and were requeued then. The next leader of a group still accepts their ack
+                // or reject, without changing a consumer's prefetch count. A home node ignores it, like the
+                // ack of a cancelled consumer.
+                let is_final = matches!(kind, Settlement::Ack | Settlement::Reject);
+                if !others.is_empty() && is_final && !self.is_stateless() {
+                    send(settlement(queue, BASIC_GET_CONSUMER, kind, others));
+                }
+                self.progress.await_log(number);
+            }
+            // The messages have been delivered again, possibly to others.
+            QueueRequest::RecoverDeliveries { .. } if !server.recovers_deliveries => {
+                self.responses.completed.push(number);
+            }
+            QueueRequest::Noop => self.responses.completed.push(number),
+            request if request.batch().is_some() => self.publish(number, queue, request, send),
+            request if request.has_response() => {
+                let (reply_to, response) = if let QueueRequest::Consume(spec) = &request {
+                    self.consumers.add(spec.id, queue, spec.no_ack);
+                    ReplyTo::consumer(&self.link)
+                } else {
+                    ReplyTo::requester()
+                };
+                send(ShardInput::Request(queue, request.clone(), reply_to));
+                self.shard_requests.push(ShardRequest { number, queue, request, response });
+            }
+            request => {
+                if let QueueRequest::RecoverDeliveries { consumer, ranges } = &request {
+                    self.consumers.recover(queue, *consumer, ranges);
+                }
+                send(ShardInput::Request(queue, request, ReplyTo::None));
+                self.responses.completed.push(number);
+            }
+        }
+    }
+
+    fn publish(&mut self, number: u64, queue: QueueId, request: QueueRequest, send: ToShard<'_>) {
+        let count = request.result_count();
+        let first = self.publishes.begin(number, count);
+        if count == 0 {
+            return;
+        }
+        self.progress.request_mark();
+        let reply_to = if request.has_dead_letters() {
+            self.dead_letters.begin(number, first, 0..count)
+        } else {
+            let confirm =
+                PendingConfirms { channel: ChannelId::default(), ranges: vec![(first, count.into())] };
+            ReplyTo::Publisher(Arc::clone(&self.link), confirm)
+        };
+        send(ShardInput::Request(queue, request, reply_to));
+    }
+}

@@ -1,0 +1,323 @@
+//! Rescues the messages of a replica that has committed entries which the group's leader lacks.
+//!
+//! Raft excludes this as long as disks keep what they have synced. It happens if the volume of one node is reset to a
+//! snapshot while a second node is behind and the third is down: the first two cannot know what they lack, and continue.
+//! Both sides may then have confirmed messages that the other has not, so neither log may simply replace the other.
+//!
+//! 1. The returning member writes all messages of its replica to the folder `rescued`, one file for each queue.
+//! 2. It accepts the leader's snapshot.
+//! 3. A task publishes the files to their queues, and renames them. Messages that both sides had arrive twice, because
+//!    their numbers mean different things in the two logs.
+//!
+//! Messages with an ID may have been taken back on the other side. An exchange remembers the outcomes of transactions, and
+//! drops such half messages. But a cancelled or replaced delayed message leaves no trace, so it looks like one that the
+//! others never had. Delayed messages with an ID are therefore held in a file of their own, for an operator to decide.
+//!
+//! The alarm lasts until an operator deletes the files, because only an operator can find the cause. A note among them
+//! keeps the alarm on if only declarations or settlements were lost.
+
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use warren_core::broker::batch::Role;
+use warren_core::broker::ids::QueueId;
+use warren_core::broker::queue::{BrowseRequest, Queue, RecordLocation, records_in_chunk};
+use warren_core::broker::topology::QueueEntry;
+use warren_core::broker::{batch, codec};
+use warren_machine::fs::File;
+use warren_machine::{fs, task};
+use warren_storage::{ColdStore, StorageError};
+
+use super::handle::Cluster;
+use crate::base::requests::PublishSource;
+use crate::base::shared::Shared;
+use crate::queues::cold::read_chunk;
+use crate::queues::transfer::{BATCH_BYTES, TaskTransfers};
+
+const FOLDER: &str = "rescued";
+const NOTE: &str = "diverged.txt";
+const NOTE_TEXT: &str = "Other nodes had lost entries that this node knew to be committed. See \"Older copies of a disk\" in \
+                         the guide to clusters. The alarm ends when this folder is empty.\n";
+/// Extensions of a file: while it is written, while it waits for an operator or for the task, and after its messages were
+/// published or refused.
+const DRAFT: &str = "draft";
+const HELD: &str = "held";
+const WAITING: &str = "waiting";
+const PUBLISHED: &str = "published";
+const REFUSED: &str = "refused";
+const VERSION: u8 = 1;
+
+const PAGE_MESSAGES: usize = 1000;
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECKS_PER_ALARM: u64 = 60;
+
+/// The first part of a file: number, vhost and name of the queue. The records of its messages follow.
+type Header = (QueueId, String, String);
+
+/// Writes the messages of the queues durably. `prefix` identifies the replica's log, so that a repetition after a crash
+/// does not publish its messages again.
+///
+/// # Errors
+/// If the files cannot be written, or the store cannot be read.
+pub(crate) fn save(
+    store: &ColdStore,
+    data_dir: &Path,
+    prefix: &str,
+    queues: &[(Arc<QueueEntry>, Queue)],
+) -> Result<(), StorageError> {
+    let folder = data_dir.join(FOLDER);
+    let failed = |source| StorageError::Io { action: "rescue messages to", path: folder.clone(), source };
+    fs::create_dir_all(&folder).map_err(failed)?;
+    let delay_queues = queues.iter().filter(|(entry, _)| entry.delay_queue_of.is_some());
+    let files = queues.iter().map(|queue| (queue, false)).chain(delay_queues.map(|queue| (queue, true)));
+    for ((entry, queue), is_held) in files {
+        let (kind, state) = if is_held { ("delayed", HELD) } else { ("queue", WAITING) };
+        let draft = folder.join(format!("{prefix}-{kind}-{}.{DRAFT}", entry.id.0));
+        if [HELD, WAITING, PUBLISHED, REFUSED].iter().any(|state| fs::is_present(draft.with_extension(state)))
+        {
+            continue;
+        }
+        let mut file = BufWriter::new(File::create(&draft).map_err(failed)?);
+        let header: Header = (entry.id, entry.vhost.to_string(), entry.name.to_string());
+        write_part(&mut file, &codec::encode(VERSION, &header)).map_err(failed)?;
+        let mut messages = 0_u64;
+        let unreadable = read_messages(store, entry.id, queue, |record| {
+            if may_be_cancelled(record) != is_held {
+                return Ok(());
+            }
+            messages += 1;
+            write_part(&mut file, record).map_err(failed)
+        })?;
+        if messages == 0 && (is_held || unreadable == 0) {
+            fs::remove_file(&draft).map_err(failed)?;
+            continue;
+        }
+        finish_file(file, &draft, state).map_err(failed)?;
+        let (vhost, name) = (&*entry.vhost, &*entry.name);
+        if is_held {
+            tracing::error!(
+                vhost,
+                exchange = name,
+                messages,
+                path = %draft.with_extension(HELD).display(),
+                "rescued delayed messages with an ID, which clients may have cancelled or replaced since: to publish \
+                 them, change the file's extension to .waiting"
+            );
+        } else {
+            tracing::error!(
+                vhost,
+                queue = name,
+                messages,
+                unreadable,
+                "rescued messages that the other replicas may lack"
+            );
+        }
+    }
+    [&folder, data_dir].into_iter().try_for_each(|dir| File::open(dir)?.sync_all()).map_err(failed)
+}
+
+fn may_be_cancelled(record: &[u8]) -> bool {
+    batch::read(record).is_some_and(|(message, _)| matches!(message.role, Role::Named | Role::Replacement))
+}
+
+/// Syncs a draft, and gives it another extension.
+fn finish_file(mut file: BufWriter<File>, draft: &Path, state: &str) -> io::Result<()> {
+    file.flush()?;
+    file.get_ref().sync_all()?;
+    fs::rename(draft, draft.with_extension(state))
+}
+
+/// Passes the record of each message to `take`. Returns the number of the unreadable ones.
+fn read_messages(
+    store: &ColdStore,
+    id: QueueId,
+    queue: &Queue,
+    mut take: impl FnMut(&[u8]) -> Result<(), StorageError>,
+) -> Result<u64, StorageError> {
+    let (mut unreadable, mut next) = (0, Some(0));
+    let (mut loaded, mut records) = (None, Vec::new());
+    while let Some(from) = next {
+        let page = queue.browse(BrowseRequest {
+            from,
+            skip: 0,
+            messages_max: PAGE_MESSAGES,
+            bytes_max: BATCH_BYTES,
+        });
+        next = page.next;
+        for message in page.messages {
+            let record = match message.record {
+                RecordLocation::InMemory(record) => Some(record),
+                RecordLocation::InChunk(first, position) => {
+                    if loaded.replace(first) != Some(first) {
+                        let chunk = read_chunk(store, id, first)?;
+                        records = chunk.as_ref().and_then(records_in_chunk).unwrap_or_default();
+                    }
+                    let at = records.binary_search_by_key(&position, |(position, _)| *position).ok();
+                    at.and_then(|at| records.get(at)).map(|(_, record)| record.clone())
+                }
+            };
+            match record {
+                Some(record) => take(&record)?,
+                None => unreadable += 1,
+            }
+        }
+    }
+    Ok(unreadable)
+}
+
+fn write_part(file: &mut impl Write, part: &[u8]) -> io::Result<()> {
+    file.write_all(&(part.len() as u64).to_le_bytes())?;
+    file.write_all(part)
+}
+
+/// Reads parts up to about the size of a batch; none at the end of the file.
+fn read_parts(file: &mut impl Read) -> io::Result<Vec<Bytes>> {
+    let (mut parts, mut bytes) = (Vec::new(), 0);
+    while bytes < BATCH_BYTES {
+        let mut length = [0; 8];
+        match file.read_exact(&mut length) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
+            read => read?,
+        }
+        let mut part = Vec::new();
+        bytes += 8 + file.take(u64::from_le_bytes(length)).read_to_end(&mut part)?;
+        parts.push(part.into());
+    }
+    Ok(parts)
+}
+
+/// Returns whether rescued messages still wait to be published. Until then the cluster is not complete,
+/// although all replicas may be in sync.
+pub(crate) async fn is_unfinished(shared: &Shared, cluster: &Cluster) -> bool {
+    // The flag is read first, because `run` clears it only after it has counted the files. In the other order, both could
+    // be read as empty while a rescue begins.
+    if !cluster.state.has_diverged.load(Ordering::SeqCst)
+        && cluster.state.rescued_files.load(Ordering::SeqCst) == 0
+    {
+        return false;
+    }
+    list(shared.config.node.data_dir.join(FOLDER)).await.iter().any(|path| is_waiting(path))
+}
+
+fn is_waiting(path: &Path) -> bool {
+    path.extension().is_some_and(|state| state == WAITING)
+}
+
+/// Returns the sorted files of the folder; none if it does not exist.
+async fn list(folder: PathBuf) -> Vec<PathBuf> {
+    let files = in_background(move || fs::read_dir(folder)?.map(|file| Ok(file?.path())).collect()).await;
+    let mut files: Vec<PathBuf> = files.unwrap_or_default();
+    files.sort();
+    files
+}
+
+/// Publishes rescued messages and repeats the alarm, until the node ends.
+pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
+    let folder = shared.config.node.data_dir.join(FOLDER);
+    for check in 0_u64.. {
+        let (notes, has_diverged) = (folder.clone(), cluster.state.has_diverged.load(Ordering::SeqCst));
+        let write = move || fs::create_dir_all(&notes).and_then(|()| fs::write(notes.join(NOTE), NOTE_TEXT));
+        let is_noted = has_diverged && in_background(write).await.is_ok();
+        let files = list(folder.clone()).await;
+        cluster.state.rescued_files.store(files.len() as u64, Ordering::SeqCst);
+        if is_noted {
+            cluster.state.has_diverged.store(false, Ordering::SeqCst);
+        }
+        if !files.is_empty() && check.is_multiple_of(CHECKS_PER_ALARM) {
+            tracing::error!(
+                folder = %folder.display(),
+                files = files.len(),
+                "other nodes had lost committed entries, and this node has rescued its messages: find out which disk \
+                 was reset, and decide about files that end in .held or .refused; then empty the folder"
+            );
+        }
+        for path in files.iter().filter(|path| is_waiting(path)) {
+            // Until then the queue's number may mean another queue to the leader.
+            if cluster.state.is_up_to_date(shared.clock.now_ms())
+                && let Err(error) = publish(&shared, path).await
+            {
+                tracing::debug!(path = %path.display(), %error, "cannot publish rescued messages yet");
+            }
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Publishes the messages of a file, and renames it. After an error or a crash, all of them are published again.
+///
+/// If some are refused, a file with only these replaces it. Otherwise each attempt would fill a limited queue with the
+/// first messages again, and the last ones, which the other replicas really lack, would never get in.
+async fn publish(shared: &Shared, path: &Path) -> io::Result<()> {
+    let (waiting, draft) = (path.to_path_buf(), path.with_extension(DRAFT));
+    let open = move || Ok((BufReader::new(File::open(waiting)?), BufWriter::new(File::create(draft)?)));
+    let (mut file, mut remainder) = in_background(open).await?;
+    let (mut target, mut published, mut refused) = (None, 0_u64, 0_u64);
+    loop {
+        let parts;
+        (file, parts) = in_background(move || read_parts(&mut file).map(|parts| (file, parts))).await?;
+        if parts.is_empty() {
+            break;
+        }
+        let (mut parts, mut sent) = (parts.into_iter(), Vec::new());
+        let mut kept: Vec<_> = parts.by_ref().take(usize::from(target.is_none())).collect();
+        let target = target.get_or_insert_with(|| kept.first().and_then(|header| find_queue(shared, header)));
+        let mut transfers = TaskTransfers::new(PublishSource::Transfer);
+        for record in parts.map(|record| batch::mark_as_duplicates(&record)) {
+            if let Some(((message, _), queue)) = batch::read(&record).zip(target.as_ref()) {
+                transfers.add(&[queue.target()], &message, batch::copies(&record));
+                sent.push(record);
+            } else {
+                refused += 1;
+                kept.push(record);
+            }
+        }
+        let outcomes = transfers.store(shared, shared.stopped(), Duration::ZERO).await;
+        for (record, is_stored) in sent.into_iter().zip(outcomes) {
+            *(if is_stored { &mut published } else { &mut refused }) += 1;
+            kept.extend((!is_stored).then_some(record));
+        }
+        if shared.is_stopping() {
+            return Err(io::ErrorKind::Interrupted.into());
+        }
+        let write =
+            move || kept.iter().try_for_each(|part| write_part(&mut remainder, part)).map(|()| remainder);
+        remainder = in_background(write).await?;
+    }
+    let (waiting, draft) = (path.to_path_buf(), path.with_extension(DRAFT));
+    if refused == 0 {
+        let done = path.with_extension(PUBLISHED);
+        tracing::warn!(path = %done.display(), published, "published rescued messages to their queue");
+        return in_background(move || fs::remove_file(draft).and_then(|()| fs::rename(waiting, done))).await;
+    }
+    tracing::error!(
+        path = %path.with_extension(REFUSED).display(),
+        published,
+        refused,
+        "the queue of rescued messages is full or does not exist: declare it or make room, then change the file's \
+         extension to .waiting"
+    );
+    // The first rename replaces the file at once, so that no crash can leave neither.
+    let replace = move || {
+        finish_file(remainder, &draft, WAITING)?;
+        fs::rename(&waiting, waiting.with_extension(REFUSED))
+    };
+    in_background(replace).await
+}
+
+/// Returns the queue that a file's header names, or one that was declared with its name since.
+fn find_queue(shared: &Shared, header: &[u8]) -> Option<Arc<QueueEntry>> {
+    let (id, vhost, name): Header = codec::decode(VERSION, header).ok()?;
+    let topology = shared.topology();
+    let same = topology.queue_by_id(id).filter(|queue| (&*queue.vhost, &*queue.name) == (&*vhost, &*name));
+    same.or_else(|| topology.queue(&vhost, &name)).cloned()
+}
+
+async fn in_background<T: Send + 'static>(
+    job: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    task::spawn_blocking(job).await.map_err(io::Error::other)?
+}

@@ -1,0 +1,84 @@
+//! Splits large messages into fragments, so that urgent messages can be sent in between.
+//!
+//! A fragment is a frame whose length has the highest bit set. The concatenated fragments form a normal
+//! frame.
+
+use std::io::{Error, ErrorKind};
+
+use bytes::{Buf, Bytes, BytesMut};
+
+use crate::cluster::transport::wire::FRAME_HEADER_BYTES;
+
+/// Approximate size up to which messages are not split: 20 ms at 1 Gbit/s.
+pub(super) const UNFRAGMENTED_BYTES_MAX: usize = 2 << 20;
+pub(super) const FRAGMENT_BYTES_MAX: usize = 512 << 10;
+
+const FRAGMENT_FLAG: u32 = 1 << 31;
+
+/// Returns the header of a fragment.
+pub(super) fn fragment_header(bytes: usize) -> [u8; FRAME_HEADER_BYTES] {
+    (u32::try_from(bytes).unwrap_or(0) | FRAGMENT_FLAG).to_le_bytes()
+}
+
+/// Received bytes, and the fragments of an incomplete message.
+#[derive(Debug, Default)]
+pub(super) struct ReceiveBuffer {
+    pub(super) bytes: BytesMut,
+    fragments: BytesMut,
+}
+
+impl ReceiveBuffer {
+    /// Returns the next complete frame and the size of the buffer that it keeps in memory. `backing` is that
+    /// size for frames in `bytes`.
+    ///
+    /// # Errors
+    /// Fails if a frame is larger than `bytes_max`.
+    pub(super) fn next(&mut self, backing: usize, bytes_max: usize) -> Result<Option<(Bytes, usize)>, Error> {
+        while is_fragment(&self.bytes) {
+            let Some(part) = next_frame(&mut self.bytes, FRAGMENT_BYTES_MAX)? else { return Ok(None) };
+            self.fragments.extend_from_slice(&part);
+            if let Some(frame) = next_frame(&mut self.fragments, bytes_max)? {
+                self.fragments = BytesMut::new();
+                let backing = frame.len();
+                return Ok(Some((frame, backing)));
+            }
+            self.fragments.reserve(missing_bytes(&self.fragments));
+        }
+        Ok(next_frame(&mut self.bytes, bytes_max)?.map(|frame| (frame, backing)))
+    }
+
+    /// Returns the number of bytes missing from the next frame.
+    pub(super) fn missing_bytes(&self) -> usize {
+        missing_bytes(&self.bytes)
+    }
+}
+
+/// Removes the next complete frame from the buffer.
+fn next_frame(buffer: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>, Error> {
+    let Some(length) = length(buffer) else { return Ok(None) };
+    if length > bytes_max {
+        let text = format!("the node sent a message of {length} bytes; the limit is {bytes_max}");
+        return Err(Error::new(ErrorKind::InvalidData, text));
+    }
+    if buffer.len() - FRAME_HEADER_BYTES < length {
+        return Ok(None);
+    }
+    buffer.advance(FRAME_HEADER_BYTES);
+    Ok(Some(buffer.split_to(length).freeze()))
+}
+
+fn missing_bytes(buffer: &BytesMut) -> usize {
+    length(buffer).map_or(0, |length| (FRAME_HEADER_BYTES + length).saturating_sub(buffer.len()))
+}
+
+fn length(buffer: &BytesMut) -> Option<usize> {
+    usize::try_from(head(buffer)? & !FRAGMENT_FLAG).ok()
+}
+
+fn is_fragment(buffer: &BytesMut) -> bool {
+    head(buffer).is_some_and(|head| head & FRAGMENT_FLAG != 0)
+}
+
+fn head(buffer: &BytesMut) -> Option<u32> {
+    buffer.first_chunk::<FRAME_HEADER_BYTES>().copied().map(u32::from_le_bytes)
+}

@@ -1,0 +1,258 @@
+//! Links to the other nodes of a cluster. Each pair of nodes shares one TCP connection.
+//!
+//! The node with the lower ID connects. The other one *calls* it while there is no link, and so detects
+//! immediately if its process has ended.
+//!
+//! A link is bound to one connection. If either direction fails, both nodes report [`LinkState::Down`] and
+//! start again with a new connection. All messages of a connection are delivered before its end is reported,
+//! and none afterwards.
+//!
+//! - `acceptor`, `dialer`: accept and establish connections
+//! - `connection`: reads and writes a connection
+//! - `fragments`: splits large messages, so that others can overtake them
+//! - `link_handshake`: authentication, optionally with TLS
+//! - `node`: the link to one other node
+//! - `pending_handshakes`: limits connections that have not authenticated
+//! - `request`: single requests without a link
+
+mod acceptor;
+mod connection;
+mod dialer;
+mod fragments;
+pub(crate) mod handshake;
+mod link_handshake;
+mod node;
+mod pending_handshakes;
+mod request;
+pub(crate) mod security;
+#[cfg(test)]
+mod tests;
+pub(crate) mod wire;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use tokio::task::AbortHandle;
+use warren_core::broker::ids::NodeId;
+use warren_machine::net::TcpListener;
+use warren_machine::task;
+use warren_storage::log::PAYLOAD_BYTES_MAX;
+
+use crate::cluster::handle::Peers;
+use crate::cluster::peer::{LinkState, PeerMessage};
+use crate::cluster::transport::handshake::PeerIdentity;
+use crate::cluster::transport::security::Security;
+use crate::lock;
+use node::Peer;
+pub(crate) use request::{answer_all, send_request};
+
+/// Limit for a message of an authenticated node: the largest log record, and the entries that are sent with it.
+/// It does not depend on the limits for clients, because these can be reloaded and can differ between nodes.
+const LINK_MESSAGE_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + (32 << 20);
+
+/// Receives messages and link changes of other nodes. Methods must not block, nor change the set of linked
+/// nodes.
+pub(crate) trait PeerHandler: fmt::Debug + Send + Sync {
+    /// Handles a message over an established link.
+    fn message(&self, from: NodeId, message: PeerMessage);
+    /// Handles a link change. Links are initially down; this is not reported.
+    fn link(&self, node: NodeId, state: LinkState);
+    /// Handles a request without a link ([`send_request`]). The sender knows the secret but need not be a
+    /// member. Dropping `reply` closes the connection.
+    fn request(&self, request: Bytes, reply: oneshot::Sender<Bytes>);
+}
+
+/// Settings of links.
+#[derive(Clone, Debug)]
+pub(crate) struct LinkOptions {
+    pub(crate) security: Security,
+    /// Limit for forwarded requests in the outbox. Above it, the queue client pauses.
+    pub(crate) forwarded_bytes_max: usize,
+    /// Outbox size above which messages that may be lost are dropped.
+    pub(crate) drop_above_bytes: usize,
+    /// Maximum message size. A larger message closes the link.
+    pub(crate) message_bytes_max: usize,
+    /// Interval of heartbeats on an idle link.
+    pub(crate) ping_interval: Duration,
+    /// Time without received data after which a node counts as unresponsive.
+    pub(crate) unresponsive_after: Duration,
+    /// Time without received data after which the link is closed.
+    pub(crate) link_timeout: Duration,
+    /// Timeout for connecting, and for the handshake.
+    pub(crate) connect_timeout: Duration,
+    /// Initial and maximum delay between connection attempts.
+    pub(crate) retry_delay: (Duration, Duration),
+}
+
+impl LinkOptions {
+    /// Returns default settings.
+    pub(crate) fn new(security: Security) -> Self {
+        Self {
+            security,
+            forwarded_bytes_max: 8 << 20,
+            drop_above_bytes: 48 << 20,
+            message_bytes_max: LINK_MESSAGE_BYTES_MAX,
+            ping_interval: Duration::from_millis(250),
+            unresponsive_after: Duration::from_millis(750),
+            link_timeout: Duration::from_secs(3),
+            connect_timeout: Duration::from_secs(2),
+            retry_delay: (Duration::from_millis(50), Duration::from_secs(1)),
+        }
+    }
+}
+
+/// All links of a node.
+#[derive(Debug)]
+pub(crate) struct PeerLinks {
+    context: Arc<LinkContext>,
+    acceptor: AbortHandle,
+    /// Serializes changes of the linked nodes.
+    changes: Mutex<()>,
+}
+
+/// State shared by the tasks of all links.
+#[derive(Debug)]
+struct LinkContext {
+    own: PeerIdentity,
+    options: LinkOptions,
+    incoming: Arc<dyn PeerHandler>,
+    nodes: ArcSwap<BTreeMap<NodeId, Arc<Peer>>>,
+    /// Next connection number.
+    attempts: AtomicU64,
+}
+
+impl PeerLinks {
+    /// Returns whether there is a link over which data was recently received.
+    pub(crate) fn is_responsive(&self, node: NodeId) -> bool {
+        self.context.nodes.load().get(&node).is_some_and(|peer| peer.is_responsive())
+    }
+
+    /// Accepts connections from now on. Connects to other nodes after [`Self::set_node`].
+    ///
+    /// Other nodes interpret a closed listener as the end of this process, so the links must be stopped last.
+    ///
+    /// # Errors
+    /// Fails if the listener's address requires a secret and none is configured.
+    #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
+    pub(crate) fn start(
+        own: PeerIdentity,
+        options: LinkOptions,
+        incoming: Arc<dyn PeerHandler>,
+        listener: TcpListener,
+    ) -> Result<Self, String> {
+        if let Ok(address) = listener.local_addr() {
+            options.security.check_address(address.ip())?;
+        }
+        if options.security.is_unprotected() {
+            tracing::warn!(
+                "neither cluster.secret nor cluster.secret_file is set: any process on this machine can join the \
+                 cluster"
+            );
+        }
+        let context = Arc::new(LinkContext {
+            own,
+            options,
+            incoming,
+            nodes: ArcSwap::default(),
+            attempts: AtomicU64::new(1),
+        });
+        let acceptor = task::spawn(acceptor::run(Arc::clone(&context), listener)).abort_handle();
+        Ok(Self { context, acceptor, changes: Mutex::default() })
+    }
+
+    /// Adds a node to link to, or changes its address (host and port).
+    #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
+    pub(crate) fn set_node(&self, node: NodeId, address: &str) {
+        let _one_at_a_time = lock(&self.changes);
+        if node == self.context.own.node {
+            return;
+        }
+        if let Some(peer) = self.context.node(node) {
+            return peer.set_address(address);
+        }
+        let peer = Arc::new(Peer::new(node, address));
+        self.change(|nodes| nodes.insert(node, Arc::clone(&peer)));
+        let dialer = task::spawn(dialer::run(Arc::clone(&self.context), Arc::clone(&peer)));
+        peer.set_dialer(dialer.abort_handle());
+    }
+
+    /// Sends a request to an address, without a link.
+    ///
+    /// # Errors
+    /// Fails without a connection or a response.
+    pub(crate) async fn request(&self, address: &str, request: &[u8]) -> Result<Bytes, String> {
+        let LinkContext { options, own, .. } = &*self.context;
+        send_request(options, own, address, request).await.map_err(|error| error.to_string())
+    }
+
+    /// Records a node's run number. Connections of earlier runs are rejected.
+    pub(crate) fn note_run(&self, node: NodeId, run: u64) {
+        if let Some(peer) = self.context.node(node) {
+            peer.note_run(run);
+        }
+    }
+
+    /// Removes a node and its link.
+    pub(crate) fn remove_node(&self, node: NodeId) {
+        let _one_at_a_time = lock(&self.changes);
+        if let Some(peer) = self.context.node(node) {
+            self.change(|nodes| nodes.remove(&node));
+            peer.remove(&*self.context.incoming);
+        }
+    }
+
+    /// Returns the approximate size of the messages waiting for a node.
+    #[cfg(test)]
+    pub(crate) fn outbox_bytes(&self, node: NodeId) -> usize {
+        self.context.node(node).map_or(0, |peer| peer.outbox_bytes())
+    }
+
+    /// Closes all links.
+    pub(crate) fn stop(&self) {
+        self.acceptor.abort();
+        for node in self.context.nodes.load().keys() {
+            self.remove_node(*node);
+        }
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<NodeId, Arc<Peer>>) -> T) {
+        let mut nodes = BTreeMap::clone(&self.context.nodes.load());
+        change(&mut nodes);
+        self.context.nodes.store(Arc::new(nodes));
+    }
+}
+
+impl Drop for PeerLinks {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+impl Peers for PeerLinks {
+    fn send(&self, to: NodeId, message: PeerMessage) {
+        if let Some(peer) = self.context.nodes.load().get(&to) {
+            peer.send(message, self.context.options.drop_above_bytes);
+        }
+    }
+
+    fn has_capacity(&self, node: NodeId) -> bool {
+        let nodes = self.context.nodes.load();
+        nodes.get(&node).is_none_or(|peer| peer.forwarded_bytes() < self.context.options.forwarded_bytes_max)
+    }
+
+    fn is_up(&self, node: NodeId) -> bool {
+        self.context.nodes.load().get(&node).is_some_and(|peer| peer.is_up())
+    }
+}
+
+impl LinkContext {
+    fn node(&self, node: NodeId) -> Option<Arc<Peer>> {
+        self.nodes.load().get(&node).cloned()
+    }
+}

@@ -1,0 +1,189 @@
+//! The shop of `warren demo`: five ordinary AMQP clients that give the web UI something to show.
+//!
+//! ```text
+//! checkout --order.placed--> payments --order.paid--> shipping --after 30 s, by shop.later--> mails
+//!                             |    ^         |                                                 ^
+//!                             retries        +--> invoices.waiting --after 15 s, by its TTL----+
+//!                             |
+//!                             +--> payments.failed          all order events --> the stream order-events
+//! ```
+//!
+//! Orders come in waves that are faster than shipping for a while, so that a backlog grows and shrinks.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::time::Duration;
+
+use amq_protocol::protocol::{AMQPClass, basic};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, timeout_at};
+use warren_core::protocol::properties::{self, Properties};
+use warren_core::protocol::server_frames::{ReceivedMessage, ServerInput};
+use warren_core::protocol::uri::AmqpUri;
+use warren_machine::net::TcpStream;
+use warren_machine::task;
+
+use super::shovels::client::{AmqpClient, CHANNEL, describe_unexpected};
+
+/// The exchanges, queues and bindings of the shop, as a definitions file.
+pub const DEMO_DEFINITIONS: &str = include_str!("definitions.json");
+
+const FIRST_ORDER: u64 = 1001;
+const WAVE_S: f64 = 45.0;
+const ORDERS_PER_S: f64 = 24.0;
+const SHIPPING_TIME: Duration = Duration::from_millis(34);
+const REVIEW_DELAY_MS: u64 = 30_000;
+const PREFETCH: u16 = 20;
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy)]
+enum Service {
+    Checkout,
+    Payment,
+    Warehouse,
+    Mailer,
+    Analytics,
+}
+
+/// Starts the clients of the shop. They run until the runtime ends, and connect again if an operator closes them.
+///
+/// # Errors
+/// If `url` is not an AMQP URL.
+#[expect(clippy::disallowed_methods, reason = "tasks are started here")]
+pub fn start_demo_traffic(url: &str) -> Result<(), String> {
+    use Service::{Analytics, Checkout, Mailer, Payment, Warehouse};
+    for service in [Checkout, Payment, Warehouse, Mailer, Analytics] {
+        let uri: AmqpUri = url.parse()?;
+        task::spawn(async move {
+            loop {
+                let Err(reason) = service.run(&uri).await;
+                tracing::info!(service = service.name(), reason, "a client of the demo connects again");
+                sleep(RECONNECT_DELAY).await;
+            }
+        });
+    }
+    Ok(())
+}
+
+impl Service {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Checkout => "checkout",
+            Self::Payment => "payment-service",
+            Self::Warehouse => "warehouse",
+            Self::Mailer => "mailer",
+            Self::Analytics => "analytics",
+        }
+    }
+
+    async fn run(self, uri: &AmqpUri) -> Result<Infallible, String> {
+        let address = uri.address().ok_or("the URL has no address")?;
+        let socket = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
+        socket.set_nodelay(true).map_err(|error| error.to_string())?;
+        let mut client = AmqpClient::open(Box::pin(socket), uri, self.name()).await?;
+        client.open_channel().await?;
+        let queue = match self {
+            Self::Checkout => return take_orders(&mut client).await,
+            Self::Payment => "payments",
+            Self::Warehouse => "shipping",
+            Self::Mailer => "mails",
+            Self::Analytics => "order-events",
+        };
+        let qos = basic::Qos { prefetch_count: PREFETCH, global: false };
+        client.call(AMQPClass::Basic(basic::AMQPMethod::Qos(qos))).await?;
+        let consume =
+            basic::Consume { queue: queue.into(), consumer_tag: self.name().into(), ..Default::default() };
+        client.call(AMQPClass::Basic(basic::AMQPMethod::Consume(consume))).await?;
+        loop {
+            let message = next_delivery(&mut client).await?;
+            if self.handle(&mut client, &message).await? {
+                client.output().ack(CHANNEL, message.tag, false);
+            } else {
+                let reject = basic::Reject { delivery_tag: message.tag, requeue: true };
+                client.send(&AMQPClass::Basic(basic::AMQPMethod::Reject(reject)));
+            }
+        }
+    }
+
+    /// Does the work for a message. Returns whether that has succeeded.
+    async fn handle(self, client: &mut AmqpClient, message: &ReceivedMessage) -> Result<bool, String> {
+        // Visitors may publish anything in the web UI.
+        let order: Value = serde_json::from_slice(&message.body).unwrap_or_default();
+        let number = order["order"].as_u64().unwrap_or(FIRST_ORDER);
+        match self {
+            // Some cards are always declined, the first one early. Other payments succeed at their second attempt.
+            Self::Payment if number % 100 == 3 || number.is_multiple_of(7) && !message.redelivered => {
+                return Ok(false);
+            }
+            Self::Payment => publish(client, "order.paid", &order, None)?,
+            Self::Warehouse => {
+                publish(client, "order.shipped", &order, None)?;
+                publish(client, "mail.review", &order, Some(REVIEW_DELAY_MS))?;
+                pause(client, SHIPPING_TIME).await?;
+            }
+            Self::Checkout | Self::Mailer | Self::Analytics => {}
+        }
+        Ok(true)
+    }
+}
+
+async fn take_orders(client: &mut AmqpClient) -> Result<Infallible, String> {
+    const CUSTOMERS: [&str; 5] = ["Ada", "Grace", "Linus", "Margaret", "Ken"];
+    const ITEMS: [(&str, u32); 4] =
+        [("teapot", 2490), ("green tea", 690), ("two cups", 1580), ("honey", 850)];
+    let (started, mut number) = (Instant::now(), FIRST_ORDER);
+    loop {
+        for (customer, (item, cents)) in CUSTOMERS.iter().flat_map(|name| ITEMS.map(|item| (name, item))) {
+            if let Some(ServerInput::Method(method)) = client.next_input()? {
+                return Err(describe_unexpected(&method));
+            }
+            // During an alarm, further orders would only fill the memory.
+            if !client.is_blocked() {
+                let order = json!({"order": number, "customer": customer, "item": item, "cents": cents});
+                publish(client, "order.placed", &order, None)?;
+                number += 1;
+            }
+            let wave = (started.elapsed().as_secs_f64() / WAVE_S * std::f64::consts::TAU).sin();
+            pause(client, Duration::from_secs_f64(1.0 / (ORDERS_PER_S * (1.0 + 0.7 * wave)))).await?;
+        }
+    }
+}
+
+fn publish(client: &mut AmqpClient, key: &str, order: &Value, delay_ms: Option<u64>) -> Result<(), String> {
+    let (body, id) = (order.to_string(), format!("{key}-{}", order["order"]));
+    let properties = Properties {
+        content_type: Some(b"application/json"),
+        delivery_mode: Some(2),
+        message_id: Some(id.as_bytes()).filter(|id| id.len() <= usize::from(u8::MAX)),
+        ..Properties::default()
+    };
+    let mut header = properties::encode_header(body.len() as u64, &properties);
+    if let Some(delay_ms) = delay_ms {
+        let plain = std::mem::take(&mut header);
+        properties::with_integer_header(&plain, b"x-delay", delay_ms, &mut header)
+            .ok_or("invalid properties")?;
+    }
+    let exchange = if delay_ms.is_some() { "shop.later" } else { "shop" };
+    client.output().publish(CHANNEL, exchange.as_bytes(), key.as_bytes(), false, &header, body.as_bytes());
+    Ok(())
+}
+
+async fn next_delivery(client: &mut AmqpClient) -> Result<ReceivedMessage, String> {
+    loop {
+        match client.next_input()? {
+            Some(ServerInput::Delivery(message)) => return Ok(message),
+            Some(ServerInput::Method(method)) => return Err(describe_unexpected(&method)),
+            Some(ServerInput::Returned(_)) => {}
+            None => poll_fn(|cx| client.poll_io(cx, true)).await.map_err(|error| error.to_string())?,
+        }
+    }
+}
+
+/// Waits, and keeps reading and writing meanwhile.
+async fn pause(client: &mut AmqpClient, duration: Duration) -> Result<(), String> {
+    let until = Instant::now() + duration;
+    while let Ok(result) = timeout_at(until, poll_fn(|cx| client.poll_io(cx, true))).await {
+        result.map_err(|error| error.to_string())?;
+    }
+    Ok(())
+}

@@ -1,0 +1,37 @@
+//! Reloads changed TLS certificates.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use warren_machine::task;
+
+use crate::base::shared::Shared;
+use crate::base::tls::ReloadOutcome;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Reloads certificates for clients or for other nodes until the node stops.
+pub(crate) async fn run(shared: Arc<Shared>, reload: impl Fn() -> ReloadOutcome + Clone + Send + 'static) {
+    loop {
+        tokio::select! {
+            biased;
+            () = shared.stopped() => return,
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+        }
+        if let Ok(outcome) = task::spawn_blocking(reload.clone()).await {
+            outcome.log();
+        }
+    }
+}
+
+impl ReloadOutcome {
+    pub fn log(&self) {
+        match self {
+            Self::Unchanged => {}
+            Self::Changed => tracing::info!("certificates reloaded: they apply to new connections"),
+            Self::Failed(reason) => {
+                tracing::error!(reason, "cannot use the new certificates: the previous ones stay in use");
+            }
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! Metadata task: applies all changes of the topology in a single order, logs durable ones and notifies the
+//! shards.
+//!
+//! Each command takes the same steps on a single node and in a cluster:
+//!
+//! 1. `deletion`: asks a queue before it is deleted
+//! 2. the topology applies the command, and returns an outcome that names all effects; `rollback` undoes a panic
+//! 3. `row_log`: stores the changed rows
+//! 4. `effects`: notifies shards, groups and clients
+//! 5. `reply`: sends the result
+//!
+//! Only order and durability differ. A single node ([`MetadataTask`]) executes one command at a time, in the order of
+//! its mailbox, and the requester waits for the sync of the rows. A cluster orders commands in a Raft log between the
+//! first two steps, and replies when all nodes know the change:
+//!
+//! - `group`: the task as a member of the metadata group
+//! - `apply`, `replicated_state`: apply committed entries
+//! - `node_monitor`: detects nodes that are down
+//! - `propagation`: delays answers until all nodes have applied a change
+//! - `proposals`, `proposal_sender`: pending proposals, and sending them to the leader
+//! - `queue_checks`: answers of queues that requests wait for
+//! - `refusals`: the nodes agree to refuse a command that panics
+//! - `requests`: requests of clients and shards
+//! - `snapshot_transfer`: snapshots for members that are too far behind
+
+mod apply;
+mod deletion;
+mod effects;
+pub(crate) mod group;
+mod node_monitor;
+mod propagation;
+mod proposal_sender;
+pub(super) mod proposals;
+mod queue_checks;
+mod refusals;
+pub(crate) mod replicated_state;
+mod reply;
+mod requests;
+mod rollback;
+mod row_log;
+mod snapshot_transfer;
+#[cfg(test)]
+mod tests;
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::time::Duration;
+
+use warren_core::broker::ids::{FIRST_NODE, QueueId};
+use warren_core::broker::topology::{Command, Topology};
+use warren_core::protocol::error::AmqpError;
+use warren_storage::LogHandle;
+
+use self::deletion::DeleteCheck;
+use self::effects::{Effects, HISTORY_REPLAY_TIMEOUT_MS};
+use self::reply::CommandReplyTo;
+use self::rollback::{TopologyLock, refusal};
+use self::row_log::RowLog;
+use crate::base::containment::{QueueStop, contain};
+use crate::base::inputs::{AppliedCommand, MetadataInput};
+use crate::base::requests::QueueRequest;
+use crate::base::shared::Shared;
+use crate::cluster::metadata_command::MetadataReply;
+use crate::queues::cold::ColdLink;
+
+/// Rows are written to the cold store when they reach this size, because sorted batches are cheaper than single rows.
+const ROW_BATCH_BYTES: usize = 256 * 1024;
+/// Fewer rows are written after this time without an input. Until then they are only in the log.
+const ROW_BATCH_IDLE: Duration = Duration::from_millis(100);
+
+/// Metadata task of a node that is not clustered.
+pub(crate) struct MetadataTask {
+    shared: Arc<Shared>,
+    row_log: RowLog,
+    effects: Effects,
+}
+
+impl MetadataTask {
+    /// `index` is that of the last metadata record in the log.
+    pub(crate) fn new(shared: Arc<Shared>, log: LogHandle, cold: ColdLink, index: u64) -> Self {
+        let effects = Effects::new(Arc::clone(&shared), None);
+        Self { shared, row_log: RowLog::new(Arc::new(log), cold, index), effects }
+    }
+
+    /// Runs until the runtime shuts down.
+    pub(crate) async fn run(mut self) {
+        let mut inputs = Vec::new();
+        loop {
+            let input = self.shared.metadata.wait_until_filled();
+            let mut is_idle = false;
+            if self.row_log.batch_bytes() == 0 {
+                input.await;
+            } else {
+                is_idle = tokio::time::timeout(ROW_BATCH_IDLE, input).await.is_err();
+            }
+
+            self.shared.metadata.take(&mut inputs);
+            for input in inputs.drain(..) {
+                self.handle(input).await;
+            }
+            if is_idle || self.row_log.batch_bytes() >= ROW_BATCH_BYTES {
+                self.row_log.close_batch();
+            }
+            self.row_log.store_synced();
+            tokio::task::consume_budget().await;
+        }
+    }
+
+    async fn handle(&mut self, input: MetadataInput) {
+        match input {
+            MetadataInput::Apply(command, reply) => {
+                self.execute(*command, CommandReplyTo::Applied(reply)).await;
+            }
+            MetadataInput::DeleteQueue(request, reply) => {
+                self.delete(DeleteCheck::for_client(&self.shared, request, reply)).await;
+            }
+            MetadataInput::DropQueue(id, idle_since_ms) => {
+                self.delete(DeleteCheck::for_shard(&self.shared, id, idle_since_ms)).await;
+            }
+            MetadataInput::LogSynced(index) => {
+                self.row_log.log_synced(index);
+                self.shared.metadata_sync.advance(index);
+            }
+            MetadataInput::Checkpoint(reply) => self.row_log.start_checkpoint(reply),
+        }
+    }
+
+    /// Waits for the queue's answer. No other command may find the queue after its shard has deleted it.
+    async fn delete(&mut self, check: Option<DeleteCheck>) {
+        let Some(mut check) = check else { return };
+        poll_fn(|cx| check.answer.poll(cx)).await;
+        let command = check.command();
+        if let Some(reply) = check.finish(&self.shared) {
+            self.execute(command, reply).await;
+        }
+    }
+
+    async fn execute(&mut self, command: Command, reply: CommandReplyTo) {
+        match self.apply(command).await {
+            Ok(applied) => {
+                reply.publish_events(&self.shared, &applied.outcome);
+                reply.send(Ok(MetadataReply::default()), applied);
+            }
+            Err(error) => reply.fail(error),
+        }
+    }
+
+    async fn apply(&mut self, command: Command) -> Result<AppliedCommand, AmqpError> {
+        let (applied, replays) = {
+            let mut topology = TopologyLock::new(&self.shared);
+            let first_new = topology.get().next_queue_id();
+            let deleted = if let Command::DeleteQueueById { id } = command { Some(id) } else { None };
+            let applied = contain(|| {
+                let outcome = topology.get().apply_from(FIRST_NODE, command)?;
+                Ok((topology.apply_policies(&[&outcome]), outcome))
+            });
+            let (by_policies, mut outcome) = match applied {
+                Ok(applied) => applied?,
+                Err(reason) => return Err(self.undo(topology, first_new, deleted, &reason)),
+            };
+            let log_index = if outcome.changes.is_empty() {
+                // An existing object may have been declared just before and not be durable yet.
+                (!outcome.created).then_some(self.row_log.last_index())
+            } else {
+                Some(self.row_log.append(&outcome.changes))
+            };
+            let replays = self.effects.run(topology.into_guard(), &mut [&mut outcome], &by_policies, None);
+            (AppliedCommand { outcome, log_index }, replays)
+        };
+        for replayed in replays {
+            let _ =
+                tokio::time::timeout(Duration::from_millis(HISTORY_REPLAY_TIMEOUT_MS), replayed.wait()).await;
+        }
+        for queue in &applied.outcome.deleted_queues {
+            // The consumers of the queue are cancelled before the requester gets its answer.
+            self.shared.request(queue.target(), QueueRequest::Counts).wait().await;
+        }
+        Ok(applied)
+    }
+
+    /// Restores the topology after a panic. `first_new` was the next queue ID before the command, and `deleted` is the
+    /// queue that it was to delete.
+    fn undo(
+        &self,
+        mut topology: TopologyLock<'_>,
+        first_new: QueueId,
+        deleted: Option<QueueId>,
+        reason: &str,
+    ) -> AmqpError {
+        tracing::error!(reason, "a declaration has failed because of an internal error, and is undone");
+        let Some(mut rows) = self.row_log.read_rows() else {
+            // The store has failed, which stops the node anyway.
+            std::panic::resume_unwind(Box::new(reason.to_owned()));
+        };
+        rows.extend(topology.get().take_transient_rows(first_new));
+        // The errors are about bindings of the transient objects that the command has created or deleted.
+        let (restored, _) = Topology::restore_consistent(self.shared.layout, rows.into_iter());
+        if let Some(queue) = deleted.and_then(|id| restored.queue_by_id(id)) {
+            // The queue's shard has deleted it already, and would confirm messages for it without storing them.
+            self.shared.stopped_parts.add_queue(
+                queue,
+                QueueStop::Intact,
+                &format!("{reason}, in its deletion"),
+            );
+        }
+        topology.replace(restored);
+        refusal()
+    }
+}

@@ -1,0 +1,234 @@
+//! A shard's part of a `tx.commit`.
+//!
+//! Each queue first decides its part and reserves it, and applies it only when all have agreed. A group has one shard,
+//! and all records of a round become one Raft entry, so its leader does both at once. A node has several shards. Each of
+//! them returns the changes of its queues to the transactions task, which logs them in one record.
+//!
+//! If the transaction has targets in other places, its first queue keeps their messages, and the shard transfers them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use warren_core::broker::batch::{self, Batch};
+use warren_core::broker::ids::QueueId;
+use warren_core::broker::queue::{
+    CommitKey, CommitPart, Forwards, PartRefusal, Queue, QueueCommand, Reserved,
+};
+use warren_core::broker::topology::QueueEntry;
+use warren_machine::sometimes;
+
+use super::Shard;
+use crate::base::commit::{Commit, CommitRefusal};
+use crate::base::inputs::{ReservationRequest, ShardInput, TransactionInput};
+use crate::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::base::ticket::{Origin, Ticket};
+
+/// Work of a shard that waits for commits.
+#[derive(Default)]
+pub(super) struct Commits {
+    /// Inputs that need the outcome of a reserved commit, in their order, and their size.
+    held_back: Vec<ShardInput>,
+    held_back_bytes: usize,
+    /// The queues of these inputs. Their later requests wait too, so that none passes an earlier one.
+    blocked_queues: BTreeSet<QueueId>,
+    /// Once a reservation waits, all later ones do. Each shard gets them in the same order, so a transaction then only
+    /// waits for older ones. Otherwise two of them could each wait in one shard for the other's reservation.
+    is_reservation_blocked: bool,
+    /// Messages of decided transactions: their source, key and target.
+    unsent_forwards: Vec<(Arc<QueueEntry>, CommitKey, QueueId, Batch)>,
+    /// Requests of [`QueueRequest::AwaitCommit`]: the deciding queue and the token.
+    awaited: Vec<(QueueId, u64, ReplyTo)>,
+}
+
+impl Commits {
+    pub(super) fn hold_back(&mut self, input: ShardInput) {
+        sometimes!("a request waits for the outcome of a commit");
+        match &input {
+            ShardInput::Request(id, request, _) => {
+                self.blocked_queues.insert(*id);
+                self.held_back_bytes += request.message_bytes();
+            }
+            _ => self.is_reservation_blocked = true,
+        }
+        self.held_back.push(input);
+    }
+
+    pub(super) fn held_back_bytes(&self) -> usize {
+        self.held_back_bytes
+    }
+
+    pub(super) fn has_unsent_forwards(&self) -> bool {
+        !self.unsent_forwards.is_empty()
+    }
+
+    pub(super) fn await_forwards(&mut self, id: QueueId, token: u64, reply_to: ReplyTo) {
+        self.awaited.push((id, token, reply_to));
+    }
+}
+
+impl Shard {
+    /// Whether an input must wait until a reserved commit has ended, see [`Queue::must_wait`].
+    #[inline]
+    pub(super) fn must_wait(&self, input: &ShardInput) -> bool {
+        let repeats_claim =
+            |id, batch| self.slots.get(id).is_some_and(|it| !it.is_stopped && it.queue.must_wait(batch));
+        let is_blocked = |id| self.commits.blocked_queues.contains(id);
+        match input {
+            ShardInput::Request(id, QueueRequest::Publish { batch, .. }, _) => {
+                is_blocked(id) || repeats_claim(id, batch)
+            }
+            // The queue may be about to send the messages of a commit to other places. If it were deleted between its
+            // reservation and the sync, the rest of the transaction would take effect without them.
+            ShardInput::Request(id, QueueRequest::Delete(_), _) => {
+                is_blocked(id)
+                    || self.slots.get(id).is_some_and(|it| !it.is_stopped && it.queue.has_reservations())
+            }
+            ShardInput::Request(id, ..) => is_blocked(id),
+            ShardInput::Reserve(request) => {
+                self.commits.is_reservation_blocked
+                    || request
+                        .commit
+                        .parts
+                        .iter()
+                        .any(|(id, part)| is_blocked(id) || repeats_claim(id, &part.batch))
+            }
+            _ => false,
+        }
+    }
+
+    /// Executes a commit in a group, or refuses it and requeues its deliveries.
+    pub(super) fn commit_in_group(&mut self, mut commit: Commit, now_ms: u64) -> Result<(), CommitRefusal> {
+        debug_assert!(self.log.is_group(), "only an entry of a group makes several records atomic");
+        self.memory.batch_received(commit.message_bytes());
+        // Groups store every message.
+        commit
+            .parts
+            .iter_mut()
+            .for_each(|(_, part)| part.batch = std::mem::take(&mut part.batch).into_persistent());
+        let requeues: Vec<_> = commit.requeues().filter(|_| !commit.is_check).collect();
+        let reserved = self.reserve(commit, now_ms).inspect_err(|_| {
+            requeues.into_iter().for_each(|request| self.handle_input(request, now_ms));
+        })?;
+        // If a queue panics here, the leader proposes nothing of this round.
+        for (id, Reserved { number, .. }) in reserved {
+            self.apply(id, QueueCommand::Commit(number), now_ms);
+        }
+        Ok(())
+    }
+
+    pub(super) fn reserve_for_transactions_task(&mut self, request: ReservationRequest, now_ms: u64) {
+        let ReservationRequest { transaction, shard, commit } = request;
+        self.memory.batch_received(commit.message_bytes());
+        let reply = self.reserve(commit, now_ms);
+        // The record of the commit must follow those on which it builds. If its settlement preceded the message in the
+        // log, a replay would restore that message. A duplicate that it drops needs the first copy, and the messages of
+        // a tenant need the name of their lane.
+        self.log.flush_without_hurry();
+        self.shared.transactions.push(TransactionInput::Reserved(transaction, shard, reply));
+    }
+
+    /// Reserves the parts of all queues, or of none. A commit that is only checked reserves nothing.
+    fn reserve(&mut self, commit: Commit, now_ms: u64) -> Result<Vec<(QueueId, Reserved)>, CommitRefusal> {
+        let Commit { parts, forwards, token, is_check } = commit;
+        let batches = forwards.into_iter().map(|forward| (forward.target, forward.batch)).collect();
+        let (mut forwards, mut all) = (Forwards { token, batches }, Vec::<(QueueId, Reserved)>::new());
+        for (id, part) in parts {
+            match self.reserve_part(id, part, std::mem::take(&mut forwards), is_check, now_ms) {
+                Ok(reserved) => all.extend(reserved.map(|reserved| (id, reserved))),
+                Err(refusal) => {
+                    all.into_iter()
+                        .for_each(|(id, it)| _ = self.apply(id, QueueCommand::Abort(it.number), now_ms));
+                    return Err(refusal);
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    fn reserve_part(
+        &mut self,
+        id: QueueId,
+        part: CommitPart,
+        forwards: Forwards,
+        is_check: bool,
+        now_ms: u64,
+    ) -> Result<Option<Reserved>, CommitRefusal> {
+        let (count, is_deciding) = (part.batch.count, !forwards.batches.is_empty());
+        let decide = |queue: &mut Queue, effects: &mut _| match is_check {
+            true => queue.check_commit(&part, now_ms, effects).map(|()| None),
+            false => queue.reserve(part, forwards, now_ms, effects).map(Some),
+        };
+        match self.run_on_queue(id, now_ms, decide).map(|(result, _)| result) {
+            Some(Ok(reserved)) => Ok(reserved),
+            Some(Err(PartRefusal::Returned)) => Err(CommitRefusal::Returned(id)),
+            Some(Err(PartRefusal::Rule(reason))) => Err(CommitRefusal::Target(id, reason)),
+            // A queue that has stopped while it was created has no slot, so only the list knows it.
+            None if self.shared.stopped_parts.queue(id).is_some() => Err(CommitRefusal::Stopped(id)),
+            None if is_deciding => Err(CommitRefusal::Target(id, "was deleted during the commit".to_owned())),
+            // No other worker can get the messages of a deleted queue, so they may be settled. The publishes count as
+            // deleted with it, as if they had arrived a moment earlier.
+            None => {
+                self.shared.statistics.count_deleted_with_queue(if is_check { 0 } else { count.into() });
+                Ok(None)
+            }
+        }
+    }
+
+    /// Commits or aborts reserved parts, and continues with the inputs that have waited for that.
+    pub(super) fn finish_commit(&mut self, commands: Vec<(QueueId, QueueCommand)>, now_ms: u64) {
+        commands.into_iter().for_each(|(id, command)| _ = self.apply(id, command, now_ms));
+        let commits = &mut self.commits;
+        commits.blocked_queues.clear();
+        (commits.held_back_bytes, commits.is_reservation_blocked) = (0, false);
+        for input in std::mem::take(&mut commits.held_back) {
+            // After a panic the shard would continue with its next input, and the others of this list would be lost.
+            let outer = self.current_queue.take();
+            self.handle(input, now_ms);
+            self.current_queue = outer;
+        }
+    }
+
+    /// Notes messages of a decided transaction, which [`Self::continue_commits`] sends.
+    pub(super) fn forward(&mut self, key: CommitKey, target: QueueId, batch: Batch) {
+        let source = self.slots.get(&key.source).map(|slot| Arc::clone(&slot.entry));
+        self.commits.unsent_forwards.extend(source.map(|source| (source, key, target, batch)));
+    }
+
+    /// Sends the messages of decided transactions, and answers the requests that wait for their arrival.
+    pub(super) fn continue_commits(&mut self, now_ms: u64) {
+        for (source, key, id, batch) in std::mem::take(&mut self.commits.unsent_forwards) {
+            let target = self.shared.topology().queue_by_id(id).map(|queue| queue.target());
+            // After a restart the node may not know a new queue yet, and must not take it for a deleted one.
+            if target.is_none()
+                && id >= self.shared.topology().next_queue_id()
+                && !self.shared.is_up_to_date(now_ms)
+            {
+                self.commits.unsent_forwards.push((source, key, id, batch));
+                continue;
+            }
+            sometimes!("a decided transaction sends messages to another place");
+            let origin = Origin::Forward { source: key.source, number: key.number, target: id };
+            let ticket = Ticket::with_sender(&self.mailbox, origin, Some(source));
+            ticket.split_target(batch.count as usize);
+            match target {
+                Some(target) => {
+                    self.transfers.batches.add_batch(PublishSource::Transaction(key), target, batch, &ticket);
+                }
+                None => batch::split_records(batch.records)
+                    .for_each(|record| Arc::clone(&ticket).refuse(id, record)),
+            }
+        }
+        for (id, token, reply_to) in std::mem::take(&mut self.commits.awaited) {
+            let result = match self.slots.get(&id) {
+                Some(slot) if slot.is_stopped => Err(CommitRefusal::Stopped(id)),
+                Some(slot) if slot.queue.is_forwarding(token) => {
+                    self.commits.awaited.extend(reply_to.is_waiting().then_some((id, token, reply_to)));
+                    continue;
+                }
+                Some(_) => Ok(()),
+                None => Err(CommitRefusal::Target(id, "was deleted during the commit".to_owned())),
+            };
+            reply_to.respond(QueueResponse::Commit(result));
+        }
+    }
+}

@@ -1,0 +1,521 @@
+//! Transfers that begin in a shard, mostly dead letters: limits their work, and waits for full targets.
+//!
+//! A queue marks the messages that it may have sent before, and consumers get them as redelivered.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use warren_core::broker::arguments::Overflow;
+use warren_core::broker::batch::{self, Message};
+use warren_core::broker::ids::{QueueId, TargetQueue};
+use warren_core::broker::queue::{DeathReason, QueueCommand};
+use warren_core::broker::topology::QueueEntry;
+use warren_core::broker::undeliverable::Reason;
+use warren_machine::sometimes;
+
+use super::log::take_up_to;
+use super::pending_transfers::{PendingTransfer, PendingTransfers};
+use super::undeliverable::UndeliverableMessages;
+use super::{Shard, Slot, half_messages, undeliverable};
+use crate::base::requests::{Leadership, PublishSource, ReplyTo};
+use crate::base::resources::disk_budget;
+use crate::base::resources::disk_budget::copied_bytes;
+use crate::base::shared::Shared;
+use crate::base::ticket::{Origin, Ticket};
+use crate::queues::transfer::{BATCH_BYTES, TransferBatch, TransferBatches};
+
+/// Retry interval for dead letters whose target is full.
+const RETRY_DELAY_MS: u64 = 20;
+
+/// Maximum work for transfers per round, so that publishes and other tasks have their turn. A unit takes about a
+/// microsecond. It is a copy of a small message, or this number of copied bytes or steps for routing.
+const ROUND_WORK_MAX: usize = 2048;
+const BYTES_PER_UNIT: usize = 512;
+const STEPS_PER_UNIT: usize = 64;
+/// Work for each transfer in addition to its copies.
+const TRANSFER_WORK: usize = 4;
+
+/// Messages being transferred to other queues.
+#[derive(Default)]
+pub(super) struct Transfers {
+    pub(super) pending: PendingTransfers,
+    pub(super) undeliverable: UndeliverableMessages,
+    /// Queues that are about to be deleted. Their dead letters do not wait for targets.
+    closing: BTreeSet<QueueId>,
+    /// Work for transfers in this round.
+    round_work: usize,
+    pub(super) batches: TransferBatches,
+    /// For groups: the term of this leader, and until when no other node can lead, Unix milliseconds.
+    lease: Option<(Leadership, u64)>,
+    /// Batches that must wait until the records up to this index are safe.
+    uncommitted: VecDeque<(u64, TransferBatch)>,
+    /// By source queue: the target that its next dead letter waits for, and the disk space that it needs, in bytes.
+    blocked: BTreeMap<QueueId, (TargetQueue, u64)>,
+    /// By source queue: messages sent to a full shard of this node.
+    sent_while_full: BTreeMap<QueueId, SentWhileFull>,
+    /// Queues of half messages that wait before their next checks, with their check queues.
+    pub(super) paused_checks: BTreeMap<QueueId, Option<TargetQueue>>,
+    targets: Vec<TargetQueue>,
+}
+
+/// Messages sent to a shard of this node although it was full. Shards always accept dead letters, and a full
+/// shard waits only for its disk, log or consumers, never for dead letters. Two shards therefore cannot block
+/// each other. Each source may send one batch, so that those with few dead letters do not wait behind the others.
+struct SentWhileFull {
+    target: TargetQueue,
+    bytes: usize,
+}
+
+impl Transfers {
+    pub(super) fn count_routing_steps(&mut self, steps: usize) {
+        self.round_work += steps / STEPS_PER_UNIT;
+    }
+
+    /// Whether a target of the queue's next dead letter is not available.
+    pub(super) fn is_blocked(&self, id: QueueId) -> bool {
+        self.blocked.contains_key(&id) || self.undeliverable.is_stalled(id)
+    }
+
+    /// Whether messages wait for their turn, or for a target that will soon accept them.
+    pub(super) fn is_busy(&self) -> bool {
+        !self.pending.is_empty()
+            || !self.blocked.is_empty()
+            || !self.sent_while_full.is_empty()
+            || self.undeliverable.is_waiting()
+    }
+
+    /// Adds a message that its targets treat as a dead letter.
+    pub(super) fn add(
+        &mut self,
+        targets: &[TargetQueue],
+        message: &Message<'_>,
+        copies: u32,
+        ticket: Option<&Arc<Ticket>>,
+    ) {
+        self.batches.add(PublishSource::DeadLetters, targets, message, copies, ticket);
+    }
+}
+
+impl Shard {
+    /// Adds a dead letter of a queue to the pending transfers.
+    pub(super) fn dead_letter(&mut self, id: QueueId, seq: u64, reason: DeathReason, record: Bytes) {
+        let Some(slot) = self.slots.get(&id) else { return };
+        let source = Arc::clone(&slot.entry);
+        let is_repeated = slot.queue.may_have_sent(seq, reason, &record);
+        let record = if is_repeated { batch::mark_as_duplicates(&record) } else { record };
+        self.transfers.pending.push(PendingTransfer { source, reason, record, seq: Some(seq), ticket: None });
+    }
+
+    /// Returns dead letters to their queue until its next turn.
+    pub(super) fn keep_dead_letters(&mut self, id: QueueId, kept: &[(u64, DeathReason)]) {
+        if let Some(slot) = self.slots.get_mut(&id) {
+            slot.queue.postpone_dead_letters(kept);
+            self.transfers.pending.wait_for_turn(id);
+        }
+    }
+
+    /// Handles messages that a full queue has refused. It dead-letters them if its overflow mode asks for it.
+    /// Otherwise their publishers get a nack, and dead letters return to their sources.
+    pub(super) fn refuse(
+        &mut self,
+        id: QueueId,
+        runs: Vec<Bytes>,
+        source: PublishSource,
+        reply_to: ReplyTo,
+        now_ms: u64,
+    ) {
+        let tickets = match reply_to {
+            ReplyTo::Tickets(tickets) if source.is_final() => tickets,
+            reply_to => {
+                self.log.reject(reply_to);
+                Vec::new()
+            }
+        };
+        let passes_on = |slot: &&Slot| {
+            slot.entry.settings.overflow == Overflow::RejectPublishDlx
+                && slot.entry.settings.dead_letter_exchange.is_some()
+                && !source.is_operator()
+        };
+        let records = runs.into_iter().flat_map(batch::split_records);
+        let Some(queue) =
+            self.slots.get(&id).map(Box::as_ref).filter(passes_on).map(|slot| Arc::clone(&slot.entry))
+        else {
+            let returned =
+                tickets.into_iter().zip(records).filter_map(|(ticket, record)| Some((ticket?, record)));
+            return returned.for_each(|(ticket, record)| ticket.refuse(id, record));
+        };
+        let mut tickets = tickets.into_iter();
+        for record in records {
+            // A dead letter stays in its source until the next targets have stored it.
+            let ticket = tickets.next().flatten().inspect(|ticket| ticket.mark_passed_on());
+            // Routing each of many copies that will fail anyway would delay all other queues of the shard.
+            let is_excess = batch::copies(&record) > 1
+                && self.transfers.pending.refused_bytes() + size_of::<PendingTransfer>() + record.len()
+                    > self.shared.config.limits.mailbox_bytes;
+            if let Some(ticket) = ticket.clone().filter(|_| is_excess) {
+                self.fail_refused(&queue, record, Reason::TooManyCopies, ticket);
+                continue;
+            }
+            let (source, reason) = (Arc::clone(&queue), DeathReason::MaxLength);
+            self.transfers.pending.push(PendingTransfer { source, reason, record, ticket, seq: None });
+            // No queue has these messages, so their memory is limited. Above the limit they are transferred now.
+            while self.has_too_many_refused() {
+                self.transfer_next(now_ms);
+            }
+        }
+    }
+
+    /// Ends a dead letter that a full queue cannot pass on. It returns to its source if that keeps it, for example
+    /// because it has promised at-least-once. Others end here, because returning many copies would delay the shard.
+    fn fail_refused(&mut self, queue: &Arc<QueueEntry>, record: Bytes, reason: Reason, ticket: Arc<Ticket>) {
+        let is_persistent = batch::summarize(&record).is_some_and(|summary| summary.persistent);
+        if ticket.sender().is_some_and(|sender| undeliverable::is_kept(&self.shared, sender, is_persistent)) {
+            ticket.refuse(queue.id, record);
+        } else {
+            self.transfers.undeliverable.give_up(&self.shared, queue, reason, &ticket);
+        }
+    }
+
+    fn has_too_many_refused(&self) -> bool {
+        self.transfers.pending.refused_bytes() > self.shared.config.limits.mailbox_bytes
+    }
+
+    /// Transfers pending messages until the round has done enough work for them.
+    pub(super) fn transfer_pending(&mut self, now_ms: u64) {
+        self.transfers.round_work = 0;
+        while self.transfers.round_work < ROUND_WORK_MAX && !self.transfers.pending.is_empty() {
+            match self.transfers.pending.next_turn() {
+                Some(id) if self.is_waiting_for_target(id) => {}
+                Some(id) => drop(self.apply(id, QueueCommand::ResumeDeadLetters, now_ms)),
+                None => self.transfer_next(now_ms),
+            }
+            self.transfers.round_work += 1;
+        }
+    }
+
+    /// Whether the queue continues when a target has capacity again.
+    fn is_waiting_for_target(&self, id: QueueId) -> bool {
+        let is_paused = |sent: &SentWhileFull| sent.bytes > BATCH_BYTES;
+        self.transfers.is_blocked(id) || self.transfers.sent_while_full.get(&id).is_some_and(is_paused)
+    }
+
+    /// When blocked transfers are retried.
+    pub(super) fn transfer_retry_ms(&self, now_ms: u64) -> Option<u64> {
+        let is_waiting = !self.transfers.blocked.is_empty()
+            || !self.transfers.sent_while_full.is_empty()
+            || !self.transfers.paused_checks.is_empty()
+            || self.commits.has_unsent_forwards();
+        let is_waiting = is_waiting || self.transfers.undeliverable.is_waiting();
+        is_waiting
+            .then_some(now_ms + RETRY_DELAY_MS)
+            .or_else(|| self.transfers.undeliverable.next_report_ms())
+    }
+
+    /// Sends and logs the undeliverable messages of this round, and resumes the queues that have waited for that.
+    pub(super) fn send_undeliverable(&mut self, now_ms: u64) {
+        let Transfers { undeliverable, batches, .. } = &mut self.transfers;
+        for id in undeliverable.send(&self.shared, batches, now_ms) {
+            self.apply(id, QueueCommand::ResumeDeadLetters, now_ms);
+        }
+    }
+
+    /// Lets the present dead letters of a queue become undeliverable if their targets are not available.
+    pub(super) fn give_up_dead_letters(&mut self, id: QueueId, now_ms: u64) {
+        if self.transfers.blocked.remove(&id).is_some() {
+            self.transfers.closing.insert(id);
+            self.apply(id, QueueCommand::ResumeDeadLetters, now_ms);
+        }
+    }
+
+    /// Resumes the dead letters of queues whose targets have capacity again.
+    pub(super) fn retry_blocked_transfers(&mut self, now_ms: u64) {
+        self.resume_checks();
+        let Transfers { closing, sent_while_full, blocked, .. } = &self.transfers;
+        if closing.is_empty() && sent_while_full.is_empty() && blocked.is_empty() {
+            return;
+        }
+        // The deletion may have been refused.
+        self.transfers
+            .closing
+            .retain(|id| self.slots.get(id).is_some_and(|slot| slot.queue.dead_letter_count() > 0));
+        let mut sources = Vec::new();
+        let mut waits_on = |id: &QueueId, has_capacity: bool| {
+            sources.extend(has_capacity.then_some(*id));
+            !has_capacity
+        };
+        self.transfers
+            .sent_while_full
+            .retain(|id, sent| waits_on(id, self.shared.shard(sent.target).has_capacity()));
+        // All reasons must have ended. Otherwise the dead letter would be blocked again in each round, without a pause.
+        self.transfers.blocked.retain(|id, (target, disk_bytes)| {
+            let is_free = |slot: &Slot| {
+                is_node_ready(&self.shared, *disk_bytes, now_ms)
+                    && may_transfer(&self.shared, &slot.entry, *target)
+            };
+            waits_on(id, self.slots.get(id).is_none_or(|slot| is_free(slot)))
+        });
+        for id in sources {
+            self.apply(id, QueueCommand::ResumeDeadLetters, now_ms);
+        }
+    }
+
+    fn resume_checks(&mut self) {
+        if self.transfers.paused_checks.is_empty() || !self.mailbox.has_capacity() {
+            return;
+        }
+        for (id, target) in std::mem::take(&mut self.transfers.paused_checks) {
+            let Some(slot) = self.slots.get_mut(&id) else { continue };
+            if half_messages::is_full(&self.shared, target) {
+                self.transfers.paused_checks.insert(id, target);
+            } else {
+                slot.queue.set_checks_paused(false);
+                self.update_slot(id);
+            }
+        }
+    }
+
+    /// Removes the state of a deleted queue, and reports its dead letters as dropped. Those in flight still arrive, or
+    /// become undeliverable.
+    pub(super) fn forget_transfers(&mut self, slot: &Slot) {
+        let (source, count) = (&slot.entry, slot.queue.dead_letter_count());
+        self.transfers.blocked.remove(&source.id);
+        self.transfers.sent_while_full.remove(&source.id);
+        // The queue of an exchange is deleted on request, with all messages that wait in it.
+        if count > 0 && source.delay_queue_of.is_none() {
+            self.shared.statistics.count_undeliverable(0, count);
+            tracing::warn!(
+                vhost = &*source.vhost,
+                source_queue = &*source.name,
+                count,
+                "queue deleted before its dead letters had arrived: they may be lost"
+            );
+        }
+        if slot.queue.pending_commits() > 0 {
+            tracing::warn!(
+                vhost = &*source.vhost,
+                source_queue = &*source.name,
+                transactions = slot.queue.pending_commits(),
+                "queue deleted while it sent the messages of transactions: a crash before their arrival loses them"
+            );
+        }
+    }
+
+    /// Transfers the next pending message to its targets; its ticket completes when all have stored it. If a target is
+    /// full, the message stays in its queue.
+    ///
+    /// The source keeps the message until the ticket completes, and only then logs its removal. A crash in between
+    /// leaves it in both queues. The other order, removal first, would leave it in neither.
+    fn transfer_next(&mut self, now_ms: u64) {
+        let is_overloaded = self.has_too_many_refused();
+        let Some(pending) = self.transfers.pending.pop() else { return };
+        self.for_queue(pending.source.id, |shard| shard.transfer(pending, is_overloaded, now_ms));
+    }
+
+    fn transfer(&mut self, pending: PendingTransfer, is_overloaded: bool, now_ms: u64) {
+        let PendingTransfer { source, reason, record, seq, ticket } = &pending;
+        if seq.is_some() && self.is_waiting_for_target(source.id) {
+            return self.return_to_queue(pending);
+        }
+        let mut targets = std::mem::take(&mut self.transfers.targets);
+        targets.clear();
+        let Some(transfer) =
+            self.transfers.prepare_transfer(&self.shared, source, *reason, record, now_ms, &mut targets)
+        else {
+            // A policy has removed the dead-letter exchange since the message died.
+            match (seq, ticket) {
+                (Some(seq), _) => {
+                    drop(self.apply(
+                        source.id,
+                        QueueCommand::DeadLettered(vec![*seq], reason.exit()),
+                        now_ms,
+                    ));
+                }
+                (None, Some(ticket)) => Arc::clone(ticket).refuse(source.id, record.clone()),
+                (None, None) => {}
+            }
+            return;
+        };
+        let count = targets.len() + transfer.delay_queues().len();
+        self.transfers.round_work += TRANSFER_WORK + count * (1 + record.len() / BYTES_PER_UNIT);
+        let bytes_for = |queues| copied_bytes(&self.shared, queues, record.len());
+        let disk_bytes = (bytes_for(&targets) + bytes_for(transfer.delay_queues())).max(record.len() as u64);
+        let blocked_by = || {
+            if !is_node_ready(&self.shared, disk_bytes, now_ms) {
+                return Some(source.target());
+            }
+            let mut all = targets.iter().chain(transfer.delay_queues()).copied();
+            all.find(|target| !may_transfer(&self.shared, source, *target))
+        };
+        let copies = match seq.is_some().then(blocked_by).flatten() {
+            Some(_) if self.transfers.closing.contains(&source.id) => Err(Reason::SourceDeleted),
+            Some(target) => {
+                self.transfers.blocked.insert(source.id, (target, disk_bytes));
+                self.transfers.targets = targets;
+                return self.return_to_queue(pending);
+            }
+            None => self.copies_after(&pending, count, is_overloaded),
+        };
+        let ticket = ticket.clone().unwrap_or_else(|| {
+            let origin =
+                seq.map_or(Origin::RefusedPublish, |seq| Origin::Queue(source.id, seq, transfer.exit()));
+            Ticket::with_sender(&self.mailbox, origin, Some(Arc::clone(source)))
+        });
+        match transfer.failure().map_or(copies, Err) {
+            Ok(copies) => {
+                if self.log.is_group() {
+                    // Sending spends too, but a group sends only after its commit, which may be many rounds later.
+                    disk_budget::spend(&self.shared, disk_bytes);
+                }
+                ticket.split_target(count);
+                let key = seq.and_then(|seq| self.slots.get(&source.id)?.queue.commit_key(source.id, seq));
+                let way = key.map_or(PublishSource::DeadLetters, PublishSource::HalfMessage);
+                transfer.add_to(&mut self.transfers, way, &targets, copies, Some(&ticket), now_ms);
+            }
+            Err(failure) if pending.ticket.is_some() => {
+                self.fail_refused(source, record.clone(), failure, ticket);
+            }
+            Err(failure) => {
+                if let Some(slot) = self.slots.get_mut(&source.id).filter(|_| seq.is_none()) {
+                    slot.queue.count_undeliverable(failure);
+                }
+                let (description, message) = transfer.describe(&self.shared, source, failure, now_ms);
+                self.transfers.undeliverable.add(
+                    &self.shared,
+                    source,
+                    &description,
+                    &message,
+                    ticket,
+                    now_ms,
+                );
+                if failure == Reason::NoRoute {
+                    // The targets are histories of exchanges, which also record messages that match no queue.
+                    transfer.add_to(
+                        &mut self.transfers,
+                        PublishSource::DeadLetters,
+                        &targets,
+                        0,
+                        None,
+                        now_ms,
+                    );
+                }
+            }
+        }
+        self.shared.statistics.count_deaths(*reason, 1);
+        self.transfers.targets = targets;
+    }
+
+    /// Returns a message and all later ones to their queue until the target has capacity.
+    ///
+    /// The later ones may have targets with room, but must not pass this one: with the same routing key they go to the
+    /// same queue, where dead letters keep the order in which they died.
+    fn return_to_queue(&mut self, message: PendingTransfer) {
+        let id = message.source.id;
+        let later = self.transfers.pending.take_back(id);
+        let messages = std::iter::once(message).chain(later);
+        let kept: Vec<_> = messages.filter_map(|message| Some((message.seq?, message.reason))).collect();
+        if let Some(slot) = self.slots.get_mut(&id) {
+            slot.queue.postpone_dead_letters(&kept);
+            self.update_slot(id);
+        }
+    }
+
+    /// Returns the number of copies of a message after its transfer to this number of queues, or the reason why it
+    /// is undeliverable.
+    ///
+    /// RabbitMQ only prevents that a copy returns to a queue. If many queues dead-letter to each other, the number
+    /// of copies then grows like a factorial. The first distribution to several queues is always allowed, and so are
+    /// transfers to one queue. Consumers limit the pace of rejections, so the count starts again there.
+    fn copies_after(
+        &self,
+        message: &PendingTransfer,
+        targets: usize,
+        is_overloaded: bool,
+    ) -> Result<u32, Reason> {
+        let before = match message.reason {
+            DeathReason::Rejected => 1,
+            _ if message.source.settings.features().transactions.is_some() => 0,
+            _ if message.source.delay_queue_of.is_some() => batch::copies(&message.record),
+            _ => batch::copies(&message.record).max(1),
+        };
+        let after = before.saturating_mul(u32::try_from(targets).unwrap_or(u32::MAX));
+        if targets > 1 && before > 1 && after > self.shared.config.limits.dead_letter_copies_max {
+            return Err(Reason::TooManyCopies);
+        }
+        if targets > 1 && is_overloaded && message.seq.is_none() {
+            return Err(Reason::TooManyCopies);
+        }
+        Ok(after)
+    }
+
+    /// For groups: sets the term of this leader and the end of its lease.
+    pub(crate) fn set_lease(&mut self, leadership: Leadership, until_ms: u64) {
+        self.transfers.lease = Some((leadership, until_ms));
+    }
+
+    /// Sends the batches whose causes are safe.
+    ///
+    /// A group waits until its records are committed, and needs the leader lease. Otherwise a leader that was replaced
+    /// could dead-letter a message that the next one delivers. A single node sends dead letters at once, because a crash
+    /// then only causes a second copy, which is marked. But it waits for the outcome of a half message: a crash would
+    /// make it pending again after a consumer has got it, and its producer could still roll it back.
+    pub(super) fn send_transfers(&mut self, now_ms: u64) {
+        let Transfers { batches, uncommitted, lease, .. } = &mut self.transfers;
+        if batches.is_empty() && uncommitted.is_empty() {
+            return;
+        }
+        let (mut ready, is_group) = (batches.take(), self.log.is_group());
+        let waiting =
+            ready.extract_if(.., |batch| is_group || matches!(batch.source(), PublishSource::HalfMessage(_)));
+        uncommitted.extend(waiting.map(|batch| (self.log.last_index(), batch)));
+        let leadership = lease.filter(|(_, until_ms)| now_ms < *until_ms).map(|(leadership, _)| leadership);
+        if !is_group || leadership.is_some() {
+            ready.extend(take_up_to(uncommitted, self.log.synced_index()));
+            ready.iter_mut().for_each(|batch| batch.set_leadership(leadership));
+        }
+        if !uncommitted.is_empty() {
+            self.log.hurry();
+        }
+        ready.into_iter().for_each(|batch| self.send_transfer_batch(batch));
+    }
+
+    fn send_transfer_batch(&mut self, batch: TransferBatch) {
+        let local_shard = self.shared.local_shards().get(usize::from(batch.target().shard));
+        if local_shard.is_some_and(|shard| !shard.has_capacity()) {
+            batch
+                .source_queues()
+                .for_each(|(id, bytes)| self.note_sent_while_full(id, batch.target(), bytes));
+        }
+        sometimes!("dead letters or due messages leave their queue");
+        batch.send(&self.shared);
+    }
+
+    /// Notes bytes sent to a full shard. A source that exceeds its allowance keeps its next dead letters.
+    fn note_sent_while_full(&mut self, id: QueueId, target: TargetQueue, bytes: usize) {
+        // Messages rejected by a queue of this shard may come from another shard.
+        let Some(slot) = self.slots.get_mut(&id) else { return };
+        let sent = self.transfers.sent_while_full.entry(id).or_insert(SentWhileFull { target, bytes: 0 });
+        sent.target = target;
+        sent.bytes += bytes;
+        if sent.bytes > BATCH_BYTES {
+            slot.queue.pause_dead_letters();
+            self.update_slot(id);
+        }
+    }
+}
+
+/// A dead letter stays in its queue until this node knows all declarations, because a binding may be missing. It also
+/// waits for disk space, even with one target: that may be on other disks, and the source frees its space only later.
+fn is_node_ready(shared: &Shared, disk_bytes: u64, now_ms: u64) -> bool {
+    shared.is_up_to_date(now_ms) && shared.resources.disk_budget.has_room_for(disk_bytes)
+}
+
+/// Whether a message can be sent to this target now.
+///
+/// Committed half messages do not wait for room in the mailbox of a remote target, because that would be a deadlock. If
+/// the exchange is in the same place, the mailbox may be full of commits. Each of them stays there until its message has
+/// arrived, and that message would wait for them to leave.
+fn may_transfer(shared: &Shared, source: &QueueEntry, target: TargetQueue) -> bool {
+    shared.accepts_dead_letters(target)
+        || source.settings.features().transactions.is_some() && !shared.has_dead_letter_backlog(target)
+}

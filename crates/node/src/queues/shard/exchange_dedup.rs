@@ -1,0 +1,122 @@
+//! Exchange deduplication: the shard of the exchange's internal queue lets each message ID pass once.
+//!
+//! An ID is pending until all target queues have stored its message. A duplicate that arrives in that time
+//! shares the outcome. Then the ID is recorded, and the publishers receive their confirms when this record is
+//! synced. A crash in between may leave a stored message whose ID is unknown. Its publisher has received no
+//! confirm. In a cluster, the publisher's node repeats the message and marks it as a possible duplicate.
+
+use std::sync::Arc;
+
+use warren_core::broker::batch::{self, Batch, Message};
+use warren_core::broker::deduplication::{Id, transient_id};
+use warren_core::broker::ids::{QueueId, TargetQueue};
+use warren_core::broker::maps::Map;
+use warren_core::broker::named::Failure;
+use warren_core::broker::queue::QueueCommand;
+
+use super::log::ShardLog;
+use crate::base::inputs::ShardInput;
+use crate::base::mailbox::Mailbox;
+use crate::base::requests::{DedupRequest, PublishSource, ReplyTo};
+use crate::base::shared::Shared;
+use crate::base::ticket::{Origin, Ticket};
+use crate::queues::transfer::TransferBatches;
+
+/// Messages that have passed the check and are being transferred.
+#[derive(Default)]
+pub(super) struct ExchangeDedup {
+    last_number: u64,
+    messages: Map<u64, PassedMessage>,
+    /// For each of their IDs in an internal queue: the publishers of duplicates.
+    duplicates: Map<(QueueId, Id), Vec<ReplyTo>>,
+}
+
+pub(super) struct PassedMessage {
+    key: Option<(QueueId, Id)>,
+    id_expires_at_ms: u64,
+    is_id_durable: bool,
+    publisher: ReplyTo,
+}
+
+/// One form of a message, as published or as it waits in delay queues, and its targets.
+type Form<'a> = (Message<'a>, Vec<TargetQueue>);
+
+/// Returns the forms of a message with those of their targets that still exist.
+pub(super) fn forms<'a>(shared: &Shared, batch: &'a Batch, request: &DedupRequest) -> Vec<Form<'a>> {
+    let topology = shared.topology();
+    let existing = |id: &QueueId| Some(topology.queue_by_id(*id)?.target());
+    let targets = request.targets.iter().map(|ids| ids.iter().filter_map(existing).collect());
+    batch::messages(&batch.records).zip(targets).collect()
+}
+
+impl ExchangeDedup {
+    /// Returns the message unless it is a duplicate. `has_seen` asks the internal queue.
+    pub(super) fn check(
+        &mut self,
+        queue: QueueId,
+        request: &DedupRequest,
+        forms: &[Form<'_>],
+        has_seen: impl Fn(&Id) -> bool,
+        mut publisher: ReplyTo,
+        log: &mut ShardLog,
+    ) -> Option<PassedMessage> {
+        let is_durable = forms
+            .iter()
+            .any(|(message, targets)| message.persistent && targets.iter().any(|target| target.durable));
+        let durable_key = request.id.as_deref().map(|id| (queue, Id::from(id)));
+        let transient_key = request.id.as_deref().filter(|_| !is_durable).map(|id| (queue, transient_id(id)));
+        for key in durable_key.iter().chain(&transient_key) {
+            if has_seen(&key.1) {
+                log.confirm_at(Some(log.last_index()), publisher);
+                return None;
+            }
+            if let Some(publishers) = self.duplicates.get_mut(key) {
+                publishers.push(publisher);
+                return None;
+            }
+        }
+        if request.is_returned {
+            log.reject(publisher.split_off(Failure::RESULTS, &[(Failure::NotFound.position(), 1)]));
+        }
+        // A single node forgets an ID together with its message. The next leader of a group must know all of them.
+        let (key, is_id_durable) = (transient_key.or(durable_key), is_durable || log.is_group());
+        Some(PassedMessage { key, id_expires_at_ms: request.id_expires_at_ms, is_id_durable, publisher })
+    }
+
+    /// Transfers a message to its targets. They report to `shard`.
+    pub(super) fn transfer(
+        &mut self,
+        passed: PassedMessage,
+        forms: &[Form<'_>],
+        shard: &Arc<Mailbox<ShardInput>>,
+        log: &mut ShardLog,
+        batches: &mut TransferBatches,
+    ) {
+        let target_count = forms.iter().map(|(_, targets)| targets.len()).sum();
+        if target_count == 0 {
+            // The ID is not recorded, so that the message can be sent again when a queue is bound.
+            return log.confirm_at(None, passed.publisher);
+        }
+        self.last_number += 1;
+        let ticket = Ticket::new(shard, Origin::Deduplication(self.last_number));
+        ticket.split_target(target_count);
+        for (message, targets) in forms {
+            batches.add(PublishSource::Publisher, targets, message, 0, Some(&ticket));
+        }
+        self.duplicates.extend(passed.key.clone().map(|key| (key, Vec::new())));
+        self.messages.insert(self.last_number, passed);
+    }
+
+    /// Ends a transfer. Returns the command that records the ID, and the publishers that wait for the outcome.
+    pub(super) fn finish(
+        &mut self,
+        number: u64,
+    ) -> Option<(Option<(QueueId, QueueCommand)>, impl Iterator<Item = ReplyTo> + use<>)> {
+        let PassedMessage { key, id_expires_at_ms, is_id_durable, publisher } =
+            self.messages.remove(&number)?;
+        let duplicates = key.as_ref().and_then(|key| self.duplicates.remove(key)).unwrap_or_default();
+        let record_id =
+            key.map(|(queue, id)| (queue, QueueCommand::RecordId(id, id_expires_at_ms, is_id_durable)));
+        Some((record_id, std::iter::once(publisher).chain(duplicates)))
+    }
+}

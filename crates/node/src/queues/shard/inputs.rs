@@ -1,0 +1,492 @@
+//! Requests to a shard.
+
+use std::sync::Arc;
+use std::vec::Drain;
+
+use tokio::sync::oneshot;
+use warren_core::broker::batch::{self, Batch};
+use warren_core::broker::deduplication::Id;
+use warren_core::broker::exit::Exit;
+use warren_core::broker::ids::QueueId;
+use warren_core::broker::named::Failure;
+use warren_core::broker::queue::{
+    ConsumerSpec, Operation, OperationResult, Queue, QueueCommand, QueueCounts,
+};
+use warren_core::broker::topology::QueueEntry;
+
+use super::{Applied, Shard, Slot, exchange_dedup, queue_options, statistics, undeliverable};
+use crate::base::inputs::{ClientInput, ClientLink, ShardInput};
+use crate::base::requests::{
+    ConsumeError, DeleteCondition, DeleteError, OperatorRequest, PublishSource, QueueRequest, QueueResponse,
+    ReplyTo,
+};
+use crate::base::ticket::{Origin, TransferOutcome};
+use crate::queues::restore::declared_queue;
+use crate::queues::spill::TrackedQueue;
+
+/// Queues reconfigured per round.
+const QUEUES_PER_ROUND: usize = 512;
+/// Each input counts as this many messages in addition to its own, so that a publish to thousands of queues does not
+/// delay other connections.
+const INPUT_COST_MESSAGES: usize = 16;
+
+/// An entry of the work list for changed settings.
+pub(super) enum Reconfiguration {
+    Queue(Arc<QueueEntry>),
+    /// Answered when all earlier entries are done.
+    Notify(oneshot::Sender<()>),
+}
+
+/// Returns the queue, the exit and the number of a message if the input reports that it has left.
+fn finished_transfer(input: &ShardInput) -> Option<((QueueId, Exit), u64)> {
+    let ShardInput::Transferred(Origin::Queue(id, seq, exit), _) = input else { return None };
+    Some(((*id, *exit), *seq))
+}
+
+impl Shard {
+    /// Handles inputs in order, and stops after about `messages_left` messages. Consecutive finished transfers of a
+    /// queue are settled with one log record.
+    pub(super) fn handle_all(
+        &mut self,
+        inputs: &mut Drain<'_, ShardInput>,
+        mut messages_left: usize,
+        now_ms: u64,
+    ) {
+        while messages_left > 0 && inputs.len() > 0 {
+            let Some(input) = inputs.next() else { return };
+            messages_left = messages_left.saturating_sub(INPUT_COST_MESSAGES + input.message_count());
+            let Some(((id, exit), first)) = finished_transfer(&input) else {
+                self.handle_input(input, now_ms);
+                continue;
+            };
+            let others = inputs.as_slice().iter().take(messages_left / INPUT_COST_MESSAGES);
+            let others = others.map_while(finished_transfer).take_while(|(other, _)| *other == (id, exit));
+            let seqs: Vec<_> = std::iter::once(first).chain(others.map(|(_, seq)| seq)).collect();
+            let count = seqs.len() - 1;
+            inputs.by_ref().take(count).for_each(drop);
+            messages_left -= count * INPUT_COST_MESSAGES;
+            self.settle_transferred(id, seqs, exit, now_ms);
+        }
+    }
+
+    pub(super) fn handle_input(&mut self, input: ShardInput, now_ms: u64) {
+        match input {
+            input if self.must_wait(&input) => self.commits.hold_back(input),
+            ShardInput::Request(id, request, reply_to) => {
+                self.for_queue(id, |shard| shard.execute(id, request, reply_to, now_ms));
+            }
+            ShardInput::Transferred(origin, outcome) => self.transferred(origin, outcome, now_ms),
+            ShardInput::Refused(refusal) => {
+                self.transfers.undeliverable.add_refused(&self.shared, *refusal, now_ms);
+            }
+            ShardInput::Command(id, command) => drop(self.apply(id, command, now_ms)),
+            ShardInput::Reserve(request) => self.reserve_for_transactions_task(*request, now_ms),
+            ShardInput::FinishCommit(commands) => self.finish_commit(commands, now_ms),
+            ShardInput::Create(entry) => {
+                self.for_queue(entry.id, |shard| {
+                    let queue = declared_queue(&shard.shared, &entry, now_ms);
+                    shard.insert(entry, queue);
+                });
+                self.shared.statistics.count_churn(|churn| churn.queue_created += 1);
+            }
+            ShardInput::Reconfigure(entries) => {
+                self.reconfigurations.extend(entries.into_iter().map(Reconfiguration::Queue));
+            }
+            ShardInput::ReconfigureBarrier(reply) => {
+                self.reconfigurations.push_back(Reconfiguration::Notify(reply));
+            }
+            ShardInput::Statistics(request) => statistics::reply(&self.slots, &self.shared.clock, *request),
+            ShardInput::LogSynced(index) => self.log.synced(index),
+            ShardInput::ChunkStored(id, first, is_spilled) => {
+                self.chunk_stored(id, first, is_spilled, now_ms);
+            }
+            ShardInput::ChunkLoaded(id, first, chunk) => self.chunk_loaded(id, first, chunk, now_ms),
+            ShardInput::DueMessagesLoaded(id, messages) => self.due_messages_loaded(id, messages, now_ms),
+            ShardInput::Checkpoint(reply) => self.begin_checkpoint(reply),
+            ShardInput::NextDue(reply) => self.requesters.next_due = Some(reply),
+            ShardInput::Stop(reply) => self.requesters.stop = Some(reply),
+        }
+    }
+
+    fn execute(&mut self, id: QueueId, request: QueueRequest, reply_to: ReplyTo, now_ms: u64) {
+        let accepted = match self.slots.get(&id).filter(|slot| slot.is_stopped) {
+            Some(slot) => slot.refuse(request, reply_to, &mut self.log, now_ms),
+            None => Some((request, reply_to)),
+        };
+        let Some((request, reply_to)) = accepted else { return };
+        let mut apply = |command| {
+            self.apply(id, command, now_ms);
+            QueueResponse::Done
+        };
+        let response = match request {
+            QueueRequest::Publish { mut batch, source, leadership } => {
+                if let (Some(leadership), Some(cluster)) = (leadership, &self.shared.cluster)
+                    && leadership.term < cluster.observe_term(leadership)
+                    && !source.is_commit()
+                {
+                    // The next leader may have sent these messages already.
+                    batch.records = batch::mark_as_duplicates(&batch.records);
+                }
+                return self.publish(id, batch, source, reply_to, now_ms);
+            }
+            QueueRequest::Resolve { batch } => return self.resolve(id, batch, reply_to, now_ms),
+            QueueRequest::Settle { consumer, kind, ranges } => {
+                apply(QueueCommand::Settle(kind, consumer, ranges))
+            }
+            QueueRequest::RecoverDeliveries { consumer, ranges } => {
+                apply(QueueCommand::RecoverDeliveries(consumer, ranges))
+            }
+            QueueRequest::Suspend(consumer) => apply(QueueCommand::Suspend(consumer)),
+            QueueRequest::Resume(consumer) => apply(QueueCommand::Resume(consumer)),
+            QueueRequest::Credit(consumer, bytes) => apply(QueueCommand::Credit(consumer, bytes)),
+            QueueRequest::SetPrefetch(consumer, prefetch) => {
+                apply(QueueCommand::SetPrefetch(consumer, prefetch))
+            }
+            QueueRequest::Consume(spec) => {
+                let ReplyTo::Consumer(client, _) = &reply_to else { return };
+                QueueResponse::Consume(self.consume(id, *spec, Arc::clone(client), now_ms))
+            }
+            QueueRequest::Cancel(consumer) => {
+                let response = apply(QueueCommand::Cancel(consumer));
+                self.consumers.remove(&consumer);
+                response
+            }
+            QueueRequest::Get { no_ack } => match self.slots.get_mut(&id) {
+                Some(slot) => {
+                    slot.pending_gets.push_back(reply_to);
+                    self.apply(id, QueueCommand::Get { no_ack }, now_ms);
+                    return;
+                }
+                None => QueueResponse::Get(None),
+            },
+            QueueRequest::Purge => {
+                // `queue.purge-ok` promises that the messages are gone. Before the sync, a power failure would bring
+                // them back.
+                let response = QueueResponse::Purge(self.purge(id, now_ms));
+                return self.log.respond_when_synced(reply_to, response);
+            }
+            QueueRequest::Delete(condition) => QueueResponse::Delete(self.delete(id, condition)),
+            QueueRequest::Counts => QueueResponse::Counts(self.counts(id, now_ms)),
+            QueueRequest::Deduplicate { batch, check } => {
+                let Self { exchange_dedup, slots, shared, mailbox, log, transfers, .. } = self;
+                let has_seen = |message_id: &Id| {
+                    slots.get(&id).is_some_and(|slot| slot.queue.has_seen_id(message_id, now_ms))
+                };
+                let forms = exchange_dedup::forms(shared, &batch, &check);
+                if let Some(message) = exchange_dedup.check(id, &check, &forms, has_seen, reply_to, log) {
+                    exchange_dedup.transfer(message, &forms, mailbox, log, &mut transfers.batches);
+                }
+                return;
+            }
+            QueueRequest::ReplayHistory { target, is_repeated } => {
+                let Some(slot) = self.slots.get(&id) else { return };
+                let number =
+                    self.history_replays.begin(&slot.entry, target, is_repeated, reply_to, &self.mailbox);
+                self.apply(id, QueueCommand::ReplayHistory(number), now_ms);
+                return;
+            }
+            QueueRequest::Operator(request) => {
+                return self.execute_for_operator(id, *request, reply_to, now_ms);
+            }
+            QueueRequest::GiveUpDeadLetters => return self.give_up_dead_letters(id, now_ms),
+            QueueRequest::Commit(commit) => QueueResponse::Commit(self.commit_in_group(*commit, now_ms)),
+            QueueRequest::AwaitCommit(token) => return self.commits.await_forwards(id, token, reply_to),
+            QueueRequest::Noop => return,
+        };
+        reply_to.respond(response);
+    }
+
+    fn execute_for_operator(
+        &mut self,
+        id: QueueId,
+        request: OperatorRequest,
+        reply_to: ReplyTo,
+        now_ms: u64,
+    ) {
+        let queue = self.slots.get_mut(&id).map(|slot| &mut slot.queue);
+        let response = match request {
+            OperatorRequest::Browse(request) => {
+                QueueResponse::Browse(queue.map(|queue| Box::new(queue.browse(request))))
+            }
+            OperatorRequest::BrowseMessages(seqs) => {
+                QueueResponse::BrowseMessages(queue.map(|queue| queue.find_messages(&seqs)))
+            }
+            OperatorRequest::ReadChunk(first) => return self.cold.read_chunk(id, first, reply_to),
+            OperatorRequest::Claim(seqs) => {
+                let claimed = queue.map(|queue| queue.claim(&seqs));
+                self.update_slot(id);
+                QueueResponse::Claim(claimed)
+            }
+            OperatorRequest::SettleClaimed(seqs, exit) => {
+                self.apply(id, QueueCommand::SettleClaimed(seqs, exit), now_ms);
+                QueueResponse::Done
+            }
+            OperatorRequest::ReleaseClaims(seqs) => {
+                self.apply(id, QueueCommand::ReleaseClaims(seqs), now_ms);
+                QueueResponse::Done
+            }
+            OperatorRequest::Sync => return self.log.respond_when_synced(reply_to, QueueResponse::Done),
+            OperatorRequest::Operate { operation, records } => {
+                let response = QueueResponse::Operate(self.operate(id, operation, records, now_ms));
+                return self.log.respond_when_synced(reply_to, response);
+            }
+        };
+        reply_to.respond(response);
+    }
+
+    fn publish(
+        &mut self,
+        id: QueueId,
+        batch: Batch,
+        source: PublishSource,
+        mut reply_to: ReplyTo,
+        now_ms: u64,
+    ) {
+        let count = batch.count;
+        let dead_letters = source.is_final().then(|| batch.clone());
+        self.memory.batch_received(batch.records.len());
+        let command = match source {
+            PublishSource::DeadLetters => QueueCommand::EnqueueDeadLetters(batch),
+            PublishSource::HalfMessage(key) => QueueCommand::EnqueueHalfMessage(batch, key),
+            PublishSource::Transaction(key) => QueueCommand::EnqueueForwarded(batch, key),
+            PublishSource::Migration { requeues } => QueueCommand::EnqueueMigrated(batch, requeues),
+            // The history of an exchange has only copies, and always makes room for the latest.
+            PublishSource::Transfer if self.slots.get(&id).is_some_and(|slot| slot.entry.is_history()) => {
+                QueueCommand::Enqueue(batch)
+            }
+            PublishSource::Transfer => QueueCommand::EnqueueMoved(batch),
+            PublishSource::Restore { first_offset } => QueueCommand::EnqueueRestored(batch, first_offset),
+            PublishSource::Publisher => QueueCommand::Enqueue(batch),
+        };
+        let applied = self.apply(id, command, now_ms);
+        if let Some(batch) = dead_letters.filter(|_| applied.is_none()) {
+            return reply_to.refuse_dead_letters(id, &batch, &[(0, count)]);
+        }
+        let Applied { log_index, rejected, committed } = match applied {
+            Some(applied) => applied,
+            // A queue that has stopped while it was created or deleted has no slot, so only the list knows it.
+            None if self.shared.stopped_parts.queue(id).is_some() => return self.log.reject(reply_to),
+            // The queue was deleted. Moved messages must stay in their source.
+            None if source.is_operator() => return self.log.reject(reply_to),
+            // Publishes count as deleted with the queue, as if they had arrived a moment earlier.
+            None => {
+                self.shared.statistics.count_deleted_with_queue(count.into());
+                Applied::default()
+            }
+        };
+        if !rejected.is_empty() {
+            let (positions, records): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
+            self.refuse(id, records, source, reply_to.split_off(count, &positions), now_ms);
+        }
+        if !source.is_final()
+            && matches!(reply_to, ReplyTo::Tickets(_))
+            && let Some(index) = log_index
+        {
+            self.log.hurry_up_to(index);
+        }
+        self.confirm(id, log_index, committed, reply_to);
+    }
+
+    fn resolve(&mut self, id: QueueId, request: Batch, mut reply_to: ReplyTo, now_ms: u64) {
+        self.memory.batch_received(request.records.len());
+        // The exchange was deleted, so the request cannot be executed, and its publisher must not rely on it.
+        let Some(Applied { log_index, rejected, committed }) =
+            self.apply(id, QueueCommand::Resolve(request), now_ms)
+        else {
+            return self.log.reject(reply_to);
+        };
+        for (position, _) in rejected {
+            self.log.reject(reply_to.split_off(Failure::RESULTS, &[position]));
+        }
+        self.confirm(id, log_index, committed, reply_to);
+    }
+
+    /// Confirms when the log has the record `log_index`, and the `committed` half messages have reached their targets.
+    fn confirm(&mut self, id: QueueId, log_index: Option<u64>, committed: Vec<u64>, reply_to: ReplyTo) {
+        if committed.is_empty() {
+            self.log.confirm_at(log_index, reply_to);
+        } else {
+            if self.log.is_group() {
+                // The outcome is replicated while the half message may still be read from disk.
+                self.log.hurry();
+            }
+            self.commit_confirms.hold(id, committed, log_index, reply_to);
+        }
+    }
+
+    /// All targets of a transfer have responded.
+    fn transferred(&mut self, origin: Origin, outcome: TransferOutcome, now_ms: u64) {
+        match origin {
+            Origin::Queue(id, seq, exit) => self.settle_transferred(id, vec![seq], exit, now_ms),
+            Origin::Forward { source, number, target } => {
+                drop(self.apply(source, QueueCommand::Forwarded(number, target), now_ms));
+            }
+            Origin::Deduplication(number) => {
+                let Some((record_id, publishers)) = self.exchange_dedup.finish(number) else { return };
+                if outcome != TransferOutcome::Stored {
+                    return publishers.for_each(|publisher| self.log.reject(publisher));
+                }
+                let recorded = record_id.and_then(|(id, command)| self.apply(id, command, now_ms));
+                let index = recorded.and_then(|applied| applied.log_index);
+                publishers.for_each(|publisher| self.log.confirm_at(index, publisher));
+            }
+            Origin::HistoryReplay(number) => self.history_replays.respond(number),
+            Origin::Task(_) | Origin::RefusedPublish => {}
+        }
+    }
+
+    fn settle_transferred(&mut self, id: QueueId, seqs: Vec<u64>, exit: Exit, now_ms: u64) {
+        if matches!(exit, Exit::DeadLettered | Exit::Due | Exit::Committed) {
+            self.shared.statistics.count_confirmed_dead_letters(seqs.len() as u64);
+        }
+        self.apply(id, QueueCommand::DeadLettered(seqs, exit), now_ms);
+    }
+
+    fn operate(
+        &mut self,
+        id: QueueId,
+        operation: Operation,
+        records: Vec<(u64, bytes::Bytes)>,
+        now_ms: u64,
+    ) -> Option<OperationResult> {
+        let shared = Arc::clone(&self.shared);
+        let to_unix_ms = |at_ms| shared.clock.to_unix_ms(at_ms);
+        let operate = |queue: &mut Queue, effects: &mut _| {
+            queue.operate(operation, records, now_ms, &to_unix_ms, effects)
+        };
+        Some(self.run_on_queue(id, now_ms, operate)?.0)
+    }
+
+    fn counts(&mut self, id: QueueId, now_ms: u64) -> Option<QueueCounts> {
+        self.apply(id, QueueCommand::Touch, now_ms)?;
+        self.slots.get(&id).map(|slot| slot.queue.counts())
+    }
+
+    fn consume(
+        &mut self,
+        id: QueueId,
+        spec: ConsumerSpec,
+        client: Arc<ClientLink>,
+        now_ms: u64,
+    ) -> Result<(), ConsumeError> {
+        let slot = self.slots.get(&id).ok_or(ConsumeError::QueueGone)?;
+        if !slot.queue.may_consume(spec.exclusive) {
+            return Err(ConsumeError::Exclusive);
+        }
+        if !slot.queue.fits_partition(&spec) {
+            return Err(ConsumeError::OtherPartition);
+        }
+        let name = spec.stream.as_ref().and_then(|stream| stream.name.as_deref());
+        if name.is_some_and(|name| !slot.queue.accepts_consumer_name(name)) {
+            return Err(ConsumeError::TooManyNames);
+        }
+        self.consumers.insert(spec.id, client);
+        self.apply(id, QueueCommand::Consume(spec), now_ms);
+        Ok(())
+    }
+
+    fn purge(&mut self, id: QueueId, now_ms: u64) -> Option<u64> {
+        let slot = self.slots.get(&id)?;
+        let counts = slot.queue.counts();
+        self.cold.count_deleted(bytes_on_disk(slot));
+        self.apply(id, QueueCommand::Purge, now_ms);
+        Some(counts.ready + counts.delayed)
+    }
+
+    /// Applies changed settings to some queues. A policy may change all queues at once, so this takes several rounds.
+    pub(super) fn reconfigure(&mut self, now_ms: u64) {
+        for _ in 0..QUEUES_PER_ROUND {
+            match self.reconfigurations.pop_front() {
+                Some(Reconfiguration::Queue(entry)) => {
+                    self.for_queue(entry.id, |shard| shard.reconfigure_queue(entry, now_ms));
+                }
+                Some(Reconfiguration::Notify(reply)) => send_reply(reply, ()),
+                None => return,
+            }
+        }
+    }
+
+    fn reconfigure_queue(&mut self, entry: Arc<QueueEntry>, now_ms: u64) {
+        let id = entry.id;
+        // The queue may have been deleted.
+        let Some(slot) = self.slots.get_mut(&id) else { return };
+        let options = undeliverable::with_limits(queue_options(&entry), &entry, &self.shared);
+        slot.entry = entry;
+        self.apply(id, QueueCommand::SetOptions(Box::new(options)), now_ms);
+    }
+
+    fn delete(&mut self, id: QueueId, condition: DeleteCondition) -> Result<u64, DeleteError> {
+        let ready = self.check_delete(id, condition)?;
+        if condition.check_only {
+            return Ok(ready);
+        }
+        self.shared.stopped_parts.remove_queue(id);
+        if let Some(mut slot) = self.slots.remove(&id) {
+            if slot.queue.is_broken() {
+                slot.queue = TrackedQueue::new(Queue::default());
+            }
+            slot.retain_counts(&self.shared, true);
+            self.shared.statistics.count_churn(|churn| churn.queue_deleted += 1);
+            self.clean_up_deleted(id, *slot);
+        }
+        Ok(ready)
+    }
+
+    /// Checks whether a queue may be deleted. Returns the number of ready messages.
+    fn check_delete(&self, id: QueueId, condition: DeleteCondition) -> Result<u64, DeleteError> {
+        let Some(slot) = self.slots.get(&id).filter(|slot| !slot.queue.is_broken()) else { return Ok(0) };
+        let counts = slot.queue.counts();
+        // As in RabbitMQ, the conditions do not apply to streams.
+        if slot.entry.settings.is_stream() {
+            return Ok(counts.ready);
+        }
+        let was_used = condition.idle_since_ms.is_some_and(|since_ms| slot.queue.last_used_ms() > since_ms);
+        // The queue may have asked for this deletion before it got the dead letters that it waits for now.
+        let is_in_use = counts.consumers > 0 || slot.queue.has_pending_deletion();
+        if was_used || condition.if_unused && is_in_use {
+            return Err(DeleteError::InUse);
+        }
+        if condition.if_empty && counts.ready + counts.delayed + counts.dead_lettering > 0 {
+            return Err(DeleteError::NotEmpty);
+        }
+        Ok(counts.ready)
+    }
+
+    fn clean_up_deleted(&mut self, id: QueueId, slot: Slot) {
+        if let Some(tick_at_ms) = slot.tick_at_ms {
+            self.timers.remove(&(tick_at_ms, id));
+        }
+        self.memory.queues.remove(id, &slot.queue);
+        if slot.is_full {
+            self.shared.resources.full_queues.set_full(id, false);
+        }
+        self.cold.count_deleted(bytes_on_disk(&slot));
+        self.message_ids.queue_changed(slot.id_bytes, 0);
+        if slot.is_stored {
+            self.cold.delete_queue(id);
+        }
+        self.history_replays.forget(id);
+        self.forget_transfers(&slot);
+        for consumer in slot.queue.consumer_ids() {
+            if let Some(client) = self.consumers.remove(&consumer) {
+                client.mailbox.push(ClientInput::ConsumerCancelled(consumer));
+            }
+        }
+        for reply_to in slot.pending_gets {
+            reply_to.respond(QueueResponse::Get(None));
+        }
+    }
+}
+
+/// Returns the approximate size of a queue's messages in log and cold store.
+fn bytes_on_disk(slot: &Slot) -> u64 {
+    let sizes = slot.queue.sizes();
+    let spilled_bytes = sizes.bytes.saturating_sub(sizes.in_memory.1);
+    // Persistent messages may be spilled too, so a sum could count them twice.
+    if slot.entry.durable { sizes.persistent.1.max(spilled_bytes) } else { spilled_bytes }
+}
+
+/// Sends a reply. The requester may be gone, which is no error.
+pub(super) fn send_reply<T>(reply: oneshot::Sender<T>, value: T) {
+    let _ = reply.send(value);
+}

@@ -1,0 +1,559 @@
+//! A shard owns queues with their consumers and timers, and applies their commands in a single order.
+//!
+//! It works in rounds. A round takes the inputs from the mailbox, passes each to its queue, and carries out the
+//! effects. Deliveries leave at once. Log records, transfers, confirms and writes to the cold store are collected, and
+//! leave at the end of the round, so that one sync serves all of them. The leader of a Raft group runs the same code;
+//! only its log is replicated.
+//!
+//! - `inputs`: requests to the shard
+//! - `options`: the options of a queue that follow from its declaration
+//! - `effects`: effects that queues request
+//! - `dead_letters`: dead letters and other transfers between queues
+//! - `transfer_routing`: their new headers and targets
+//! - `pending_transfers`: messages that wait for their transfer
+//! - `undeliverable`: messages whose transfer has failed
+//! - `commits`: the shard's part of a `tx.commit`, and the messages that it forwards
+//! - `exchange_dedup`: exchanges with deduplication
+//! - `message_ids`: memory limit for the IDs of deduplicated messages
+//! - `history_replay`: recent messages for new bindings
+//! - `half_messages`: checks and commits of transactional messages
+//! - `reports`: traces and notices for operators
+//! - `statistics`: queue statistics
+//! - `stopped`: queues that have stopped after a panic
+//! - `memory`: spilling to the cold store, and checkpoints
+//! - `record`: format of queue records in the log
+//! - `log`: records, and what waits until they are durable
+
+mod commits;
+mod dead_letters;
+mod effects;
+mod exchange_dedup;
+mod half_messages;
+mod history_replay;
+mod inputs;
+mod log;
+mod memory;
+mod message_ids;
+mod options;
+mod pending_transfers;
+pub(crate) mod record;
+mod reports;
+mod statistics;
+mod stopped;
+#[cfg(test)]
+mod tests;
+mod transfer_routing;
+mod undeliverable;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+use std::vec::Drain;
+
+use tokio::sync::oneshot;
+use warren_core::broker::arguments::QueueType;
+use warren_core::broker::ids::QueueId;
+use warren_core::broker::maps::Map;
+use warren_core::broker::queue::{ConsumerId, Effect, Queue, QueueCommand};
+use warren_core::broker::report_timer::ReportTimer;
+use warren_core::broker::topology::{QueueEntry, VhostQueue};
+
+pub(crate) use self::transfer_routing::route;
+use super::cold::ColdLink;
+use super::spill::TrackedQueue;
+use crate::base::containment::{QueueStop, contain, planted_panic};
+use crate::base::inputs::{ClientInput, ClientLink, DueReply, ShardInput};
+use crate::base::mailbox::Mailbox;
+use crate::base::requests::{QueueResponse, ReplyTo};
+use crate::base::shared::Shared;
+use crate::base::timer::Timer;
+use dead_letters::Transfers;
+use effects::Applied;
+use exchange_dedup::ExchangeDedup;
+use history_replay::HistoryReplays;
+use inputs::Reconfiguration;
+use log::ShardLog;
+pub(crate) use log::{RecordSink, take_up_to};
+use memory::MemoryAccount;
+use message_ids::MessageIdAccount;
+pub(crate) use options::queue_options;
+
+/// Messages handled before other tasks get their turn.
+const ROUND_MESSAGES_MAX: usize = 32 * 1024;
+
+/// A queue and the shard's data about it.
+struct Slot {
+    entry: Arc<QueueEntry>,
+    queue: TrackedQueue,
+    /// Next time at which the queue needs a tick, as registered in the shard's timers.
+    tick_at_ms: Option<u64>,
+    id_bytes: usize,
+    /// Publishers wait for the queue.
+    is_full: bool,
+    pending_gets: VecDeque<ReplyTo>,
+    /// The cold store may contain a part of the queue. Deleting there is expensive, and most temporary queues never get there.
+    is_stored: bool,
+    /// For the warnings about lost checks or traces.
+    warnings: ReportTimer,
+    /// The queue gets no more commands; see [`stopped`].
+    is_stopped: bool,
+}
+
+impl AsMut<TrackedQueue> for Box<Slot> {
+    fn as_mut(&mut self) -> &mut TrackedQueue {
+        &mut self.queue
+    }
+}
+
+/// A shard.
+pub(crate) struct Shard {
+    shared: Arc<Shared>,
+    mailbox: Arc<Mailbox<ShardInput>>,
+    log: ShardLog,
+    cold: ColdLink,
+    /// Boxed, because a slot is large: the map has spare capacity, and copies its entries when it grows.
+    slots: Map<QueueId, Box<Slot>>,
+    consumers: Map<ConsumerId, Arc<ClientLink>>,
+    timers: BTreeSet<(u64, QueueId)>,
+    timer: Timer,
+    commit_confirms: half_messages::CommitConfirms,
+    commits: commits::Commits,
+    transfers: Transfers,
+    exchange_dedup: ExchangeDedup,
+    history_replays: HistoryReplays,
+    memory: MemoryAccount,
+    message_ids: MessageIdAccount,
+    effects: Vec<Effect>,
+    /// Queues that still need new settings.
+    reconfigurations: VecDeque<Reconfiguration>,
+
+    requesters: Requesters,
+    /// The queue for which the shard works at the moment. A panic stops this one.
+    current_queue: Option<QueueId>,
+    /// Whether a panic has interrupted the shard's work since its start.
+    has_panicked: bool,
+}
+
+/// Reply channels of the requests that are answered between rounds.
+#[derive(Default)]
+struct Requesters {
+    next_due: Option<DueReply>,
+    stop: Option<oneshot::Sender<()>>,
+}
+
+/// Initial state of a shard.
+pub(crate) struct ShardStart {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) mailbox: Arc<Mailbox<ShardInput>>,
+    pub(crate) log_shard: u16,
+    pub(crate) record_sink: RecordSink,
+    pub(crate) cold: ColdLink,
+    /// The last index in the log.
+    pub(crate) index: u64,
+    /// Number of chunks being spilled.
+    pub(crate) spilling: usize,
+    pub(crate) queues: Vec<(Arc<QueueEntry>, Queue)>,
+}
+
+impl Shard {
+    pub(crate) fn new(start: ShardStart) -> Self {
+        let limit_bytes = start.shared.memory_per_shard_bytes();
+        let message_ids = MessageIdAccount::new(Arc::clone(&start.shared.resources.message_id_bytes));
+        let mut shard = Self {
+            shared: start.shared,
+            mailbox: start.mailbox,
+            cold: start.cold,
+            log: ShardLog::new(start.log_shard, start.record_sink, start.index),
+            slots: Map::default(),
+            consumers: Map::default(),
+            timers: BTreeSet::new(),
+            timer: Timer::default(),
+            commit_confirms: half_messages::CommitConfirms::default(),
+            commits: commits::Commits::default(),
+            transfers: Transfers::default(),
+            exchange_dedup: ExchangeDedup::default(),
+            history_replays: HistoryReplays::default(),
+            memory: MemoryAccount::new(limit_bytes, start.spilling),
+            message_ids,
+            effects: Vec::new(),
+            reconfigurations: VecDeque::new(),
+
+            requesters: Requesters::default(),
+            current_queue: None,
+            has_panicked: false,
+        };
+        for (entry, queue) in start.queues {
+            shard.insert(entry, queue);
+        }
+        shard.slots.values_mut().for_each(|slot| slot.is_stored = true);
+        shard
+    }
+
+    fn insert(&mut self, entry: Arc<QueueEntry>, queue: Queue) {
+        let id = entry.id;
+        if entry.vhost_queue == Some(VhostQueue::Undeliverable) {
+            // The limits for undeliverable messages are in the configuration of this node, not in its declaration.
+            self.reconfigurations.push_back(Reconfiguration::Queue(Arc::clone(&entry)));
+        }
+        let mut slot = Slot {
+            entry,
+            queue: TrackedQueue::new(queue),
+            tick_at_ms: None,
+            id_bytes: 0,
+            is_full: false,
+            warnings: ReportTimer::default(),
+            pending_gets: VecDeque::new(),
+            is_stored: false,
+            is_stopped: false,
+        };
+        slot.restore_stop(&self.shared);
+        self.slots.insert(id, Box::new(slot));
+        self.update_slot(id);
+    }
+
+    /// Runs until the node stops.
+    pub(crate) async fn run(mut self) {
+        self.log.append(record::STARTED, Vec::new(), bytes::Bytes::new());
+        self.log.flush();
+        let mut inputs = Vec::new();
+        let mut now_ms = self.shared.clock.now_ms();
+        while self.requesters.stop.is_none() {
+            self.wait(now_ms).await;
+            self.mailbox.take(&mut inputs);
+            let mut inputs = inputs.drain(..);
+            now_ms = self.round(&mut inputs);
+            while inputs.len() > 0 {
+                tokio::task::yield_now().await;
+                now_ms = self.round(&mut inputs);
+            }
+            if self.requesters.next_due.is_some() {
+                self.answer_next_due(now_ms);
+            }
+            tokio::task::consume_budget().await;
+        }
+        self.log_clean_stop();
+    }
+
+    /// Answers [`ShardInput::NextDue`] if no work is left after the round of `now_ms`. Otherwise that work causes another
+    /// round.
+    ///
+    /// A temporary broker has one shard, so a message between two queues is in this shard's transfers or in its mailbox.
+    /// The log must be synced too: a queue sends only a limited number of dead letters before the first are stored.
+    fn answer_next_due(&mut self, now_ms: u64) {
+        self.log.flush();
+        let is_busy = !self.mailbox.is_empty()
+            || self.next_round_ms(now_ms).is_some_and(|round_ms| round_ms <= now_ms)
+            || self.transfers.is_busy()
+            || self.cold.is_loading()
+            || self.memory.queues.spilling_chunks() > 0
+            || self.log.synced_index() < self.log.last_index();
+        let Some(reply) = self.requesters.next_due.take_if(|_| !is_busy) else { return };
+        // Streams check their retention every few seconds, which would use up the steps of an advance within days. They
+        // pass nothing on to other queues, so one check at its end has the same result.
+        let is_stream =
+            |id| self.slots.get(id).is_some_and(|slot| slot.entry.settings.queue_type == QueueType::Stream);
+        let next = self.timers.iter().find(|(_, id)| !is_stream(id));
+        // The requester may have stopped waiting.
+        let _ = reply.send(next.map(|(at_ms, _)| *at_ms));
+    }
+
+    /// Handles as many inputs as one round may contain, and all due work. Returns the time of the round.
+    fn round(&mut self, inputs: &mut Drain<'_, ShardInput>) -> u64 {
+        let now_ms = self.shared.clock.now_ms();
+        self.process_inputs(inputs, ROUND_MESSAGES_MAX, now_ms);
+        self.finish_round(now_ms);
+        now_ms
+    }
+
+    /// First part of a round: handles inputs with about `messages_max` messages at most, and due timers.
+    pub(crate) fn process_inputs(
+        &mut self,
+        inputs: &mut Drain<'_, ShardInput>,
+        messages_max: usize,
+        now_ms: u64,
+    ) {
+        self.contained(|shard| {
+            shard.handle_all(inputs, messages_max, now_ms);
+            shard.reconfigure(now_ms);
+            shard.retry_blocked_transfers(now_ms);
+            shard.tick(now_ms);
+            for (id, bytes_max) in shard.message_ids.limits(&shard.shared, &shard.slots) {
+                shard.apply(id, QueueCommand::ForgetIds(bytes_max), now_ms);
+            }
+        });
+    }
+
+    /// Handles an input outside a round.
+    pub(crate) fn handle(&mut self, input: ShardInput, now_ms: u64) {
+        let mut input = Some(input);
+        self.contained(|shard| input.take().into_iter().for_each(|input| shard.handle_input(input, now_ms)));
+    }
+
+    /// Runs `work` again after each panic, without the queue that has caused it. A panic that belongs to no queue stops
+    /// all of them, unless the shard belongs to a group, or they have all stopped already: then the caller gets it.
+    fn contained(&mut self, mut work: impl FnMut(&mut Self)) {
+        while let Err(reason) = contain(|| work(self)) {
+            match self.current_queue.take() {
+                Some(id) => self.stop_queue(id, &reason),
+                None if self.log.is_group() || self.slots.values().all(|slot| slot.queue.is_broken()) => {
+                    std::panic::resume_unwind(Box::new(reason));
+                }
+                None => self.queue_ids().into_iter().for_each(|id| self.stop_queue(id, &reason)),
+            }
+        }
+        self.stop_panicked_queues();
+    }
+
+    /// Runs work whose panic stops this queue.
+    #[inline]
+    fn for_queue<T>(&mut self, id: QueueId, work: impl FnOnce(&mut Self) -> T) -> T {
+        let outer = self.current_queue.replace(id);
+        let result = work(self);
+        self.current_queue = outer;
+        result
+    }
+
+    /// Stops the queues that have panicked while they were spilled or written.
+    fn stop_panicked_queues(&mut self) {
+        self.memory.queues.take_panics().into_iter().for_each(|(id, reason)| self.stop_queue(id, &reason));
+    }
+
+    fn stop_queue(&mut self, id: QueueId, reason: &str) {
+        let stopped = &self.shared.stopped_parts;
+        let stop = match stopped.queue(id) {
+            // The leader steps down and loads the queue again. Once is enough, or reading it could cause one election after
+            // the other.
+            None if self.log.is_group() => QueueStop::Intact,
+            _ => QueueStop::Broken,
+        };
+        self.has_panicked |= stopped.queue(id) != Some(QueueStop::Broken);
+        let entry = self.slots.get(&id).map(|slot| Arc::clone(&slot.entry));
+        if let Some(entry) = entry.or_else(|| self.shared.topology().queue_by_id(id).cloned()) {
+            stopped.add_queue(&entry, stop, reason);
+        }
+        let Some(slot) = self.slots.get_mut(&id) else { return };
+        slot.is_stopped = true;
+        slot.queue.mark_broken();
+        slot.pending_gets.drain(..).for_each(|reply_to| _ = reply_to.respond(QueueResponse::Stopped));
+        for consumer in contain(|| slot.queue.consumer_ids()).unwrap_or_default() {
+            if let Some(client) = self.consumers.remove(&consumer) {
+                client.mailbox.push(ClientInput::ConsumerCancelled(consumer));
+            }
+        }
+        self.transfers.pending.take_back(id);
+        self.commit_confirms.reject(id, &mut self.log);
+        self.update_slot(id);
+    }
+
+    /// For groups: whether the state of the shard must be discarded, because a panic has interrupted its work.
+    pub(crate) fn has_panicked(&self) -> bool {
+        self.has_panicked
+    }
+
+    /// Returns the time of the next round if no input arrives, in Unix milliseconds. It may be in the past.
+    pub(crate) fn next_round_ms(&self, now_ms: u64) -> Option<u64> {
+        let has_more_work = !self.reconfigurations.is_empty()
+            || !self.transfers.pending.is_empty()
+            || self.memory.is_checkpointing();
+        if has_more_work {
+            return Some(now_ms);
+        }
+        let timer_ms = self.timers.first().map(|(tick_at_ms, _)| *tick_at_ms);
+        let memory_ms = self.memory.next_check_ms(now_ms);
+        let appends_ms = self.log.due_at_ms();
+        timer_ms.into_iter().chain(memory_ms).chain(appends_ms).chain(self.transfer_retry_ms(now_ms)).min()
+    }
+
+    /// Waits for inputs or due work after the round of `now_ms`.
+    async fn wait(&mut self, now_ms: u64) {
+        let round_ms = self.next_round_ms(now_ms);
+        if round_ms.is_some_and(|round_ms| round_ms <= now_ms) {
+            return tokio::task::yield_now().await;
+        }
+        let Self { shared, mailbox, timer, .. } = self;
+        poll_fn(|cx| match mailbox.poll_filled(cx) {
+            Poll::Ready(()) => Poll::Ready(()),
+            Poll::Pending => timer.poll(round_ms.map(|round_ms| shared.clock.instant_of(round_ms)), cx),
+        })
+        .await;
+    }
+
+    /// Sends one tick to each queue whose timer has fired. Queues with more work continue in the next round.
+    fn tick(&mut self, now_ms: u64) {
+        let due = self.timers.iter().take_while(|(tick_at_ms, _)| *tick_at_ms <= now_ms);
+        for id in due.map(|(_, id)| *id).collect::<Vec<_>>() {
+            self.apply(id, QueueCommand::Tick, now_ms);
+        }
+    }
+
+    /// Applies a command and executes its effects. Returns `None` if the queue does not exist or has stopped.
+    fn apply(&mut self, id: QueueId, command: QueueCommand, now_ms: u64) -> Option<Applied> {
+        Some(self.run_on_queue(id, now_ms, |queue, effects| queue.apply(command, now_ms, effects))?.1)
+    }
+
+    /// Lets a queue work, and executes its effects. Returns `None` if it does not exist or has stopped. A panic is caught
+    /// here already, so that the caller can still answer its requester.
+    #[inline]
+    fn run_on_queue<T>(
+        &mut self,
+        id: QueueId,
+        now_ms: u64,
+        work: impl FnOnce(&mut Queue, &mut Vec<Effect>) -> T,
+    ) -> Option<(T, Applied)> {
+        let result = contain(|| self.run_on_slot(id, now_ms, work));
+        result.map_err(|reason| self.stop_queue(id, &reason)).ok().flatten()
+    }
+
+    #[inline]
+    fn run_on_slot<T>(
+        &mut self,
+        id: QueueId,
+        now_ms: u64,
+        work: impl FnOnce(&mut Queue, &mut Vec<Effect>) -> T,
+    ) -> Option<(T, Applied)> {
+        let slot = self.slots.get_mut(&id).filter(|slot| !slot.is_stopped)?;
+        let mut effects = std::mem::take(&mut self.effects);
+        let evicted_before = undeliverable::evicted(slot);
+        let result = work(&mut slot.queue, &mut effects);
+        planted_panic("queue", &effects);
+        let evicted = undeliverable::evicted(slot) - evicted_before;
+        if evicted > 0 {
+            self.transfers.undeliverable.report_evicted(&self.shared, &slot.entry, evicted);
+        }
+        if slot.queue.has_features() && slot.entry.settings.features().is_traced && !effects.is_empty() {
+            slot.trace(&self.shared, &mut self.transfers, &effects, now_ms);
+        }
+        let applied = self.execute_effects(id, &mut effects, now_ms);
+        self.effects = effects;
+        self.update_slot(id);
+        Some((result, applied))
+    }
+
+    /// Updates the queue's timer and its memory usage.
+    fn update_slot(&mut self, id: QueueId) {
+        let Some(slot) = self.slots.get_mut(&id) else { return };
+        let tick_at_ms = if slot.is_stopped { None } else { slot.queue.next_due_at_ms() };
+        if tick_at_ms != slot.tick_at_ms {
+            if let Some(old_tick_ms) = slot.tick_at_ms {
+                self.timers.remove(&(old_tick_ms, id));
+            }
+            self.timers.extend(tick_at_ms.map(|at_ms| (at_ms, id)));
+            slot.tick_at_ms = tick_at_ms;
+        }
+        self.memory.queues.update(id, &mut slot.queue);
+        let id_bytes = if slot.is_stopped { 0 } else { slot.queue.id_bytes() };
+        if id_bytes != slot.id_bytes {
+            self.message_ids.queue_changed(slot.id_bytes, id_bytes);
+            slot.id_bytes = id_bytes;
+        }
+        // Publishers do not wait for a target that is not available. Replicated queues have most publishers on other
+        // nodes.
+        let is_full = !slot.is_stopped
+            && slot.queue.is_outpaced()
+            && !self.transfers.is_blocked(id)
+            && !self.log.is_group();
+        if is_full != slot.is_full {
+            self.shared.resources.full_queues.set_full(id, is_full);
+            slot.is_full = is_full;
+        }
+    }
+
+    /// Second part of a round: writes the log, and sends replies and confirms.
+    pub(crate) fn finish_round(&mut self, now_ms: u64) {
+        self.contained(|shard| shard.write_and_reply(now_ms));
+    }
+
+    fn write_and_reply(&mut self, now_ms: u64) {
+        self.transfer_pending(now_ms);
+        self.continue_commits(now_ms);
+        self.send_undeliverable(now_ms);
+        self.send_transfers(now_ms);
+        self.commit_confirms.release(&self.slots, &mut self.log);
+        self.log.flush_if_due(now_ms);
+
+        self.log.send_results();
+        self.work_on_checkpoint();
+        self.spill(now_ms);
+        self.delete_settled_chunks();
+        self.send_cold_writes();
+        if cfg!(debug_assertions) {
+            self.check_invariants();
+        }
+    }
+
+    /// A queue that has changed without [`Self::update_slot`] would miss its timer, or never be spilled.
+    fn check_invariants(&mut self) {
+        self.memory.queues.check_invariants(self.slots.values().map(|slot| &slot.queue));
+        let timers = self.slots.iter().filter_map(|(id, slot)| Some((slot.tick_at_ms?, *id)));
+        assert!(timers.clone().all(|timer| self.timers.contains(&timer)), "each queue must have its timer");
+        assert_eq!(timers.count(), self.timers.len(), "a timer must belong to a queue");
+        for slot in self.slots.values_mut().filter(|slot| !slot.is_stopped && !slot.queue.is_broken()) {
+            let Some(due_ms) = slot.queue.next_due_at_ms() else { continue };
+            assert!(slot.tick_at_ms.is_some_and(|tick_ms| tick_ms <= due_ms), "a timer would fire late");
+        }
+    }
+
+    pub(crate) fn log(&mut self) -> &mut ShardLog {
+        &mut self.log
+    }
+
+    /// Whether publishers should pause to let consumers, the disk or the log catch up.
+    pub(crate) fn is_paused(&self) -> bool {
+        !self.mailbox.has_capacity()
+    }
+
+    pub(crate) fn has_queue(&self, id: QueueId) -> bool {
+        self.slots.contains_key(&id)
+    }
+
+    pub(crate) fn queue_ids(&self) -> Vec<QueueId> {
+        self.slots.keys().copied().collect()
+    }
+
+    /// Returns the queues that are neither stopped nor broken.
+    pub(crate) fn intact_queues(&self) -> impl Iterator<Item = (QueueId, &Queue)> {
+        let slots = self.slots.iter().filter(|(_, slot)| !slot.is_stopped && !slot.queue.is_broken());
+        slots.map(|(id, slot)| (*id, &*slot.queue))
+    }
+
+    pub(crate) fn queue_count(&self) -> usize {
+        self.slots.len()
+    }
+
+    /// Adds the counters of all queues to the node's totals, before the shard is dropped.
+    pub(crate) fn retain_all_counts(&self) {
+        self.slots
+            .values()
+            .filter(|slot| !slot.is_stopped)
+            .for_each(|slot| slot.retain_counts(&self.shared, false));
+    }
+
+    /// Returns a digest of each queue's contents. `read` returns chunks that are only in the cold store.
+    #[cfg(test)]
+    pub(crate) fn digests(
+        &self,
+        read: &dyn Fn(QueueId, u64) -> Option<bytes::Bytes>,
+    ) -> std::collections::BTreeMap<QueueId, Option<warren_core::broker::queue::Digest>> {
+        self.slots.iter().map(|(id, slot)| (*id, slot.queue.digest(|first| read(*id, first)))).collect()
+    }
+
+    /// Records which messages were never delivered, so that a restart does not mark them as redelivered.
+    ///
+    /// `CLEAN_STOP` comes last and makes the records before it valid, and `STARTED` of the next run ends that.
+    /// Otherwise a crash in the next run would find the old records, and deliver messages a second time without the
+    /// flag `redelivered`.
+    pub(crate) fn log_clean_stop(&mut self) {
+        for (id, slot) in self.slots.iter().filter(|(_, slot)| slot.entry.durable && !slot.queue.is_broken())
+        {
+            let head = record::delivered(*id, &slot.queue.delivered_below());
+            self.log.append(record::DELIVERED, head, bytes::Bytes::new());
+        }
+        self.log.append(record::CLEAN_STOP, Vec::new(), bytes::Bytes::new());
+        self.log.flush();
+        if let Some(reply) = self.requesters.stop.take() {
+            // The requester may have stopped waiting.
+            let _ = reply.send(());
+        }
+    }
+}

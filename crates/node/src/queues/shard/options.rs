@@ -1,0 +1,48 @@
+//! The options of a queue that follow from its declaration.
+
+use std::sync::Arc;
+
+use warren_core::broker::arguments::QueueType;
+use warren_core::broker::ids::Home;
+use warren_core::broker::queue::{MigrationState, Options, Priorities};
+use warren_core::broker::topology::QueueEntry;
+
+pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
+    let mut features = entry.settings.features.clone();
+    if let Some(exchange) = &entry.delay_queue_of {
+        features.get_or_insert_default().exchange = Some(Arc::clone(exchange));
+    }
+    if entry.drops_duplicates() {
+        features.get_or_insert_default().queue_name = Some(Arc::clone(&entry.name));
+    }
+    Options {
+        durable: entry.durable,
+        replicated: matches!(entry.home, Home::Group(_)),
+        auto_delete: entry.auto_delete,
+        message_ttl_ms: entry.settings.message_ttl_ms,
+        expires_ms: entry.settings.expires_ms,
+        dead_letters: entry.settings.dead_letter_exchange.is_some() || entry.delay_queue_of.is_some(),
+        is_delay_queue: entry.delay_queue_of.is_some(),
+        single_active_consumer: entry.settings.single_active_consumer,
+        is_quorum: entry.settings.queue_type == QueueType::Quorum,
+        max_length: entry.settings.max_length,
+        max_length_bytes: entry.settings.max_length_bytes,
+        overflow: entry.settings.overflow,
+        delivery_limit: entry.settings.delivery_limit,
+        retry: entry.settings.retry.schedule(),
+        priorities: match entry.settings.queue_type {
+            QueueType::Quorum => Some(Priorities::QUORUM),
+            _ => entry.settings.max_priority.map(Priorities::up_to),
+        },
+        deduplication: entry.settings.deduplication.clone(),
+        id_cache_size: entry.settings.id_cache_size,
+        paused: entry.paused,
+        features,
+        migration: match entry.migration {
+            None if entry.successor.is_some() => MigrationState::Replaced,
+            None => MigrationState::None,
+            Some(migration) if migration.is_complete => MigrationState::Complete,
+            Some(_) => MigrationState::InProgress,
+        },
+    }
+}

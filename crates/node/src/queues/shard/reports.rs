@@ -1,0 +1,117 @@
+//! Reports for operators: trace entries, and the log lines and events for the notices of queues.
+
+use warren_core::broker::queue::{Effect, GetReply, Notice};
+use warren_core::broker::trace::{Entry, Event};
+use warren_core::broker::{batch, trace};
+
+use super::Slot;
+use super::dead_letters::Transfers;
+use crate::base::events::emit::{EventFields, number, text};
+use crate::base::shared::Shared;
+
+impl Slot {
+    /// Writes the trace entries for the effects of a command. A trace must not stop its queue, so entries are dropped
+    /// while the stream cannot take them.
+    pub(super) fn trace(
+        &mut self,
+        shared: &Shared,
+        transfers: &mut Transfers,
+        effects: &[Effect],
+        now_ms: u64,
+    ) {
+        let (vhost, queue) = (&*self.entry.vhost, &*self.entry.name);
+        let Some(target) = shared.trace_stream(vhost) else {
+            if self.warnings.is_due(now_ms) {
+                tracing::warn!(
+                    vhost,
+                    queue,
+                    stream = trace::STREAM,
+                    "trace entries are lost: their stream is missing or overloaded"
+                );
+            }
+            return;
+        };
+        let at_ms = shared.clock.to_unix_ms(now_ms);
+        let mut write = |event, seq, record: Option<&[u8]>| {
+            let message = record.and_then(batch::read).map(|(message, _)| message);
+            Entry::new(event, Some((queue, seq)), message, at_ms)
+                .send(now_ms, |entry| transfers.add(&[target], entry, 0, None));
+        };
+        for effect in effects {
+            match effect {
+                Effect::Trace(event, seq, record) => write(*event, *seq, record.as_deref()),
+                Effect::ReplyToGet(GetReply::Message { seq, record, .. }) => {
+                    write(Event::Delivered, *seq, Some(record));
+                }
+                Effect::Deliver(delivery) => {
+                    for entry in &delivery.entries {
+                        write(Event::Delivered, entry.seq, delivery.data.get(entry.offset as usize..));
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    pub(super) fn report(&self, shared: &Shared, notice: Notice) {
+        let (vhost, name) = (&*self.entry.vhost, &*self.entry.name);
+        let emit = |event, fields: EventFields| {
+            shared
+                .emit_event(event, || [vec![("vhost", text(vhost)), ("name", text(name))], fields].concat());
+        };
+        match notice {
+            Notice::MissedMessages { consumer, count } => {
+                tracing::warn!(
+                    vhost,
+                    queue = name,
+                    consumer,
+                    count,
+                    "a consumer has missed messages that retention deleted: keep them longer or consume faster"
+                );
+            }
+            Notice::SequenceGap { producer, from, to, count } => {
+                tracing::warn!(
+                    vhost,
+                    queue = name,
+                    producer,
+                    from,
+                    to,
+                    count,
+                    "messages of a producer are missing"
+                );
+                emit(
+                    "queue.sequence.gap",
+                    vec![
+                        ("producer", text(&producer)),
+                        ("from", number(from)),
+                        ("to", number(to)),
+                        ("count", number(count)),
+                    ],
+                );
+            }
+            Notice::SharedProducerName(producer) => {
+                emit("queue.sequence.shared_name", vec![("producer", text(&producer))]);
+            }
+            Notice::ProducerRefused(producer, reason) => {
+                tracing::warn!(vhost, queue = name, producer, "messages of a producer are refused: {reason}");
+            }
+            Notice::InDoubt(transaction) => {
+                tracing::warn!(
+                    vhost,
+                    exchange = name,
+                    transaction,
+                    "a transaction is in doubt: commit it or roll it back"
+                );
+                emit("transaction.in_doubt", vec![("transaction_id", text(&transaction))]);
+            }
+            Notice::FailedResolutions(total) => {
+                tracing::warn!(
+                    vhost,
+                    exchange = name,
+                    total,
+                    "commits or rollbacks have failed: their transactions are unknown or have the opposite outcome"
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Queue statistics of a shard.
+
+use warren_core::broker::exit::Exit;
+use warren_core::broker::ids::QueueId;
+use warren_core::broker::maps::Map;
+
+use super::Slot;
+use super::inputs::send_reply;
+use crate::base::clock::Clock;
+use crate::base::containment::contain;
+use crate::base::inputs::{QueueStatsReplyTo, QueueStatsRequest};
+use crate::base::shared::Shared;
+use crate::base::statistics::{QueueConsumers, QueueHead, QueueStats, TotalsByType, type_index};
+
+/// Sends statistics of the requested queues. Queues of other shards are omitted.
+pub(super) fn reply(slots: &Map<QueueId, Box<Slot>>, clock: &Clock, request: QueueStatsRequest) {
+    let now_ms = clock.now_ms();
+    let slots = request.queues.iter().filter_map(|id| slots.get(id));
+    match request.reply {
+        QueueStatsReplyTo::PerQueue(reply) => {
+            send_reply(reply, slots.map(|slot| slot.stats(clock, now_ms, request.with_consumers)).collect());
+        }
+        QueueStatsReplyTo::Totals(reply) => {
+            let (mut totals, mut used) = (TotalsByType::default(), Vec::new());
+            for slot in slots {
+                let stats = slot.stats(clock, now_ms, false);
+                totals[type_index(slot.entry.settings.queue_type)].add(&stats);
+                if stats.messages() > 0 || stats.features.is_some() || !stats.counts.is_zero() {
+                    used.push(stats);
+                }
+            }
+            send_reply(reply, (totals, used));
+        }
+    }
+}
+
+impl Slot {
+    /// Reading changes nothing, so a panic costs only the numbers.
+    fn stats(&self, clock: &Clock, now_ms: u64, with_consumers: bool) -> QueueStats {
+        let stats = contain(|| self.read_stats(clock, now_ms, with_consumers)).unwrap_or_default();
+        QueueStats { id: self.entry.id.0, is_stopped: self.is_stopped, ..stats }
+    }
+
+    fn read_stats(&self, clock: &Clock, now_ms: u64, with_consumers: bool) -> QueueStats {
+        let queue = &self.queue;
+        let (counts, sizes) = (queue.counts(), queue.sizes());
+        QueueStats {
+            ready: counts.ready,
+            ready_bytes: sizes.ready_bytes,
+            unacked: counts.unacked,
+            delayed: counts.delayed,
+            bytes: sizes.bytes,
+            in_memory: sizes.in_memory.0,
+            in_memory_bytes: sizes.in_memory.1,
+            persistent: sizes.persistent.0,
+            persistent_bytes: sizes.persistent.1,
+            memory_bytes: (queue.hot_bytes() + size_of::<Self>()) as u64,
+            consumers: QueueConsumers {
+                count: counts.consumers,
+                ids: if with_consumers { queue.consumer_ids() } else { Vec::new() },
+                active: queue.active_consumer(),
+                standby: queue.standby_consumers(),
+                capacity: queue.consumer_capacity(now_ms),
+            },
+            head: QueueHead { oldest_ms: sizes.oldest_ms, timestamp_s: sizes.head_timestamp_s },
+            active_ms: queue.last_active_ms().max(queue.last_used_ms()),
+            counts: queue.message_counts(),
+            flow: queue.flow(),
+            features: queue.feature_stats(now_ms, &|at_ms| clock.to_unix_ms(at_ms)),
+            obstacles: queue.obstacles(now_ms),
+            ..QueueStats::default()
+        }
+    }
+
+    /// Adds the counters of a queue that was deleted or has moved to another node to this node's totals.
+    pub(super) fn retain_counts(&self, shared: &Shared, is_deleted: bool) {
+        let mut flow = self.queue.flow();
+        if is_deleted {
+            flow.leave(Exit::QueueDeleted, flow.remaining());
+        }
+        shared.statistics.add_deleted_queue(
+            self.entry.settings.queue_type,
+            &self.queue.message_counts(),
+            &flow,
+        );
+    }
+}

@@ -1,0 +1,478 @@
+//! Tests of a shard with a cold store in memory.
+
+use amq_protocol::types::AMQPValue;
+use warren_config::Config;
+use warren_core::broker::arguments::{Features, TransactionSettings};
+use warren_core::broker::batch::{Batch, Message, Role};
+use warren_core::broker::deduplication::Deduplication;
+use warren_core::broker::ids::MailboxLayout;
+use warren_core::broker::queue::Options;
+use warren_core::broker::topology::{self, Topology};
+use warren_core::protocol::properties::{Properties, encode_header};
+use warren_core::protocol::table;
+use warren_storage::{ColdStore, Log, LogOptions};
+
+use super::*;
+use crate::base::clock::Clock;
+use crate::base::commit::{Commit, Forward};
+use crate::base::inputs::{ReservationRequest, TransactionInput};
+use crate::base::requests::{DeleteCondition, Leadership, PublishSource, QueueRequest};
+use crate::base::ticket::{Origin, Ticket, TransferOutcome};
+use crate::queues::cold::{ColdThreads, SteppedColdThreads};
+
+const NOW_MS: u64 = 1_000_000;
+const MIB: usize = 1 << 20;
+const LEADERSHIP: Leadership = Leadership { group: 1, term: 1 };
+
+struct TestShard {
+    shard: Shard,
+    cold: SteppedColdThreads,
+    store: Arc<ColdStore>,
+    threads: ColdThreads,
+    /// For large chunks.
+    _dir: tempfile::TempDir,
+}
+
+impl TestShard {
+    /// Creates a shard with one transient queue and 4 MiB for messages.
+    fn new() -> (Self, QueueId) {
+        let mut topology = Topology::new(MailboxLayout::single_node(1));
+        topology.apply(topology::Command::CreateVhost { name: "/".to_owned() }).unwrap();
+        let declare = topology::Command::declare_queue("/", "q", false);
+        let entry = topology.apply(declare).unwrap().queue.unwrap();
+        let id = entry.id;
+        let queue = Queue::new(queue_options(&entry), NOW_MS);
+        let mut config = Config::load(None).unwrap();
+        config.memory.messages_bytes = 4 * MIB as u64;
+        config.limits.mailbox_bytes = MIB;
+        let shared = Arc::new(Shared::single_node(config, Clock::start(), topology, 1));
+        let dir = tempfile::tempdir().unwrap();
+        let store = Arc::new(ColdStore::in_memory(Arc::default(), dir.path()).unwrap());
+        let (threads, cold) = SteppedColdThreads::new(Arc::clone(&store));
+        let mailbox = Arc::clone(&shared.shards[0]);
+        let shard = Shard::new(ShardStart {
+            cold: threads.link(Arc::clone(&mailbox)),
+            shared,
+            mailbox,
+            log_shard: 1,
+            record_sink: RecordSink::Group(Vec::new()),
+            index: 0,
+            spilling: 0,
+            queues: vec![(entry, queue)],
+        });
+        (Self { shard, cold, store, threads, _dir: dir }, id)
+    }
+
+    /// Adds a queue that dead-letters to the first queue.
+    fn add_source(&mut self, name: &str) -> QueueId {
+        let mut declare = topology::Command::declare_queue("/", name, false);
+        let topology::Command::DeclareQueue { arguments, .. } = &mut declare else { panic!() };
+        for (name, value) in [("x-dead-letter-exchange", ""), ("x-dead-letter-routing-key", "q")] {
+            arguments.insert(name.into(), AMQPValue::LongString(value.into()));
+        }
+        let entry = self.shard.shared.topology_mut().apply(declare).unwrap().queue.unwrap();
+        let id = entry.id;
+        let queue = Queue::new(queue_options(&entry), NOW_MS);
+        self.shard.insert(entry, queue);
+        id
+    }
+
+    fn add_durable(&mut self, deduplication: Option<Deduplication>) -> QueueId {
+        let declare = topology::Command::declare_queue("/", "durable", true);
+        let entry = self.shard.shared.topology_mut().apply(declare).unwrap().queue.unwrap();
+        let id = entry.id;
+        let queue = Queue::new(Options { deduplication, ..queue_options(&entry) }, NOW_MS);
+        self.shard.insert(entry, queue);
+        id
+    }
+
+    fn enqueue(&mut self, id: QueueId, length: usize, due_at_ms: u64) {
+        let mut records = Vec::new();
+        let body = vec![7; length];
+        let header = &[0; 14][..];
+        Message {
+            header,
+            body: &body,
+            enqueued_ms: NOW_MS,
+            due_at_ms: Some(due_at_ms),
+            ..Message::default()
+        }
+        .encode(&mut records);
+        self.shard.apply(id, QueueCommand::Enqueue(Batch::parse(records.into()).unwrap()), NOW_MS);
+    }
+
+    /// Runs a round after the cold store has answered all reads.
+    fn round(&mut self, now_ms: u64) {
+        while self.cold.read().unwrap() {}
+        let mut inputs = Vec::new();
+        self.shard.mailbox.take(&mut inputs);
+        self.shard.process_inputs(&mut inputs.drain(..), usize::MAX, now_ms);
+        self.shard.finish_round(now_ms);
+    }
+
+    fn write(&self) {
+        while self.cold.write().unwrap() {}
+    }
+
+    fn hot_bytes(&self) -> usize {
+        self.shard.slots.values().map(|slot| slot.queue.hot_bytes()).sum()
+    }
+
+    /// Returns the numbers of ready and dead-lettering messages.
+    fn counts(&self, id: QueueId) -> (u64, u64) {
+        let counts = self.shard.slots[&id].queue.counts();
+        (counts.ready, counts.dead_lettering)
+    }
+}
+
+#[test]
+fn many_small_queues_are_spilled_under_memory_pressure() {
+    let (mut test, _) = TestShard::new();
+    test.shard.set_lease(LEADERSHIP, u64::MAX);
+    for number in 0..1000 {
+        let id = test.add_source(&number.to_string());
+        // A queue's first due message stays in memory shortly before its time, because it would be loaded again at once.
+        test.enqueue(id, 8 * 1024, NOW_MS + 3_600_000);
+    }
+    assert!(test.hot_bytes() > 7 * MIB);
+    for _ in 0..50 {
+        test.round(NOW_MS);
+        test.write();
+    }
+    assert!(test.hot_bytes() <= 6 * MIB, "{} bytes are in memory", test.hot_bytes());
+}
+
+#[test]
+fn a_large_queue_with_nothing_to_spill_does_not_keep_smaller_ones_in_memory() {
+    let (mut test, _) = TestShard::new();
+    let (large, smaller) = (test.add_source("large"), test.add_source("smaller"));
+    // The next messages of a queue stay in memory.
+    (0..3).for_each(|_| test.enqueue(large, 900 * 1024, NOW_MS + 3_600_000));
+    (0..28).for_each(|_| test.enqueue(smaller, 64 * 1024, NOW_MS + 3_600_000));
+    assert!(test.hot_bytes() > 4 * MIB);
+    for _ in 0..10 {
+        test.round(NOW_MS);
+        test.write();
+    }
+    assert!(test.hot_bytes() <= 4 * MIB, "{} bytes are in memory", test.hot_bytes());
+}
+
+#[test]
+fn a_deleted_queue_is_removed_from_the_cold_store_only_if_it_is_there() {
+    let (mut test, _) = TestShard::new();
+    let (small, large) = (test.add_source("small"), test.add_source("large"));
+    let delete = |test: &mut TestShard, id| {
+        let request = QueueRequest::Delete(DeleteCondition::default());
+        test.shard.mailbox.push(ShardInput::Request(id, request, ReplyTo::None));
+        test.round(NOW_MS);
+        test.shard.cold.send_committed(u64::MAX);
+    };
+    test.enqueue(small, 1, u64::MAX);
+    delete(&mut test, small);
+    assert!(!test.cold.write().unwrap(), "there is nothing to write");
+    for _ in 0..100 {
+        test.enqueue(large, MIB / 10, u64::MAX);
+        test.round(NOW_MS);
+        test.write();
+    }
+    assert!(test.store.chunks(large.0).next().is_some());
+    delete(&mut test, large);
+    test.write();
+    assert!(test.store.chunks(large.0).next().is_none());
+}
+
+#[test]
+fn spilled_transient_messages_of_a_deleted_durable_queue_count_towards_a_checkpoint() {
+    let (mut test, _) = TestShard::new();
+    let id = test.add_durable(None);
+    for _ in 0..200 {
+        test.round(NOW_MS);
+        test.write();
+        test.enqueue(id, MIB / 10, u64::MAX);
+    }
+    let delete = QueueRequest::Delete(DeleteCondition::default());
+    test.shard.handle(ShardInput::Request(id, delete, ReplyTo::None), NOW_MS);
+    let bytes = test.threads.checkpoints().deleted_bytes();
+    assert!(bytes > 10 * MIB as u64, "{bytes} bytes count as deleted");
+}
+
+#[test]
+fn dead_letters_prevent_a_deletion_if_empty_and_otherwise_count_as_dropped() {
+    let (mut test, _) = TestShard::new();
+    let source = test.add_source("source");
+    test.enqueue(source, 1, NOW_MS + 1);
+    test.shard.apply(source, QueueCommand::Tick, NOW_MS + 1);
+    assert_eq!(test.counts(source), (0, 1));
+    for (if_empty, dropped) in [(true, 0), (false, 1)] {
+        let delete = QueueRequest::Delete(DeleteCondition { if_empty, ..DeleteCondition::default() });
+        test.shard.handle(ShardInput::Request(source, delete, ReplyTo::None), NOW_MS + 1);
+        assert_eq!(test.shard.has_queue(source), if_empty);
+        assert_eq!(test.shard.shared.statistics.deaths().dropped, dropped);
+    }
+}
+
+#[test]
+fn a_deleted_queue_refuses_all_messages_that_their_source_can_take_back() {
+    let (mut test, id) = TestShard::new();
+    let delete = QueueRequest::Delete(DeleteCondition::default());
+    test.shard.handle(ShardInput::Request(id, delete, ReplyTo::None), NOW_MS);
+    for (source, expected) in [
+        (PublishSource::Transfer, TransferOutcome::Refused),
+        (PublishSource::Publisher, TransferOutcome::Stored),
+        (PublishSource::DeadLetters, TransferOutcome::Refused),
+    ] {
+        let reports = Arc::new(Mailbox::new(usize::MAX));
+        let reply_to = ReplyTo::Tickets(vec![Some(Ticket::new(&reports, Origin::Task(0)))]);
+        let batch = Batch::of([Message { header: &[0; 14], ..Message::default() }]);
+        test.shard.handle(ShardInput::Request(id, QueueRequest::publish(batch, source), reply_to), NOW_MS);
+        test.round(NOW_MS);
+        let mut inputs = Vec::new();
+        reports.take(&mut inputs);
+        let [ShardInput::Transferred(_, outcome)] = &inputs[..] else { panic!("{inputs:?}") };
+        assert_eq!(*outcome, expected, "{source:?}");
+    }
+}
+
+/// The target is in the same shard as the source. A full shard must not wait for itself.
+#[test]
+fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
+    const COUNT: u64 = 128;
+    let (mut test, target) = TestShard::new();
+    let source = test.add_source("source");
+    test.shard.set_lease(LEADERSHIP, u64::MAX);
+    let due_at_ms = NOW_MS + 1000;
+    for _ in 0..COUNT {
+        test.enqueue(source, MIB / 4, due_at_ms);
+        test.round(NOW_MS);
+        test.write();
+    }
+    let mut most = 0;
+    for _ in 0..200 {
+        test.round(due_at_ms);
+        most = most.max(test.hot_bytes());
+    }
+    assert!(most < 16 * MIB, "{most} bytes are in memory");
+    assert!(test.shard.next_round_ms(due_at_ms) > Some(due_at_ms), "it waits");
+    for _ in 0..1000 {
+        test.write();
+        test.round(due_at_ms);
+    }
+    assert_eq!((test.counts(target), test.counts(source)), ((COUNT, 0), (0, 0)));
+}
+
+#[test]
+fn queue_with_few_dead_letters_does_not_wait_for_one_with_many() {
+    let (mut test, _) = TestShard::new();
+    let (few, many) = (test.add_source("few"), test.add_source("many"));
+    test.shard.set_lease(LEADERSHIP, u64::MAX);
+    let due_at_ms = NOW_MS + 1000;
+    for (id, length) in [(few, 1), (many, MIB / 4)] {
+        test.enqueue(id, length, due_at_ms);
+        test.enqueue(id, 1, due_at_ms + 1);
+    }
+    test.shard.mailbox.set_paused(true);
+    for now_ms in [due_at_ms, due_at_ms + 1] {
+        // The dead letters of both queues are in one batch.
+        test.shard.apply(few, QueueCommand::Tick, now_ms);
+        test.shard.apply(many, QueueCommand::Tick, now_ms);
+        test.shard.finish_round(now_ms);
+    }
+    assert_eq!((test.counts(few), test.counts(many)), ((0, 2), (1, 1)));
+}
+
+#[test]
+fn queues_with_many_dead_letters_take_turns() {
+    let (mut test, _) = TestShard::new();
+    let (many, few) = (test.add_source("many"), test.add_source("few"));
+    test.shard.set_lease(LEADERSHIP, u64::MAX);
+    let due_at_ms = NOW_MS + 1000;
+    (0..30).for_each(|_| test.enqueue(many, MIB / 10, due_at_ms));
+    test.enqueue(few, 1, due_at_ms);
+    test.round(due_at_ms);
+    let mut inputs = Vec::new();
+    test.shard.mailbox.take(&mut inputs);
+    let mut lengths = Vec::new();
+    for input in inputs {
+        let ShardInput::Request(_, QueueRequest::Publish { batch, .. }, _) = input else {
+            panic!("{input:?}")
+        };
+        let mut records = &batch.records[..];
+        while let Some((message, length)) = warren_core::broker::batch::read(records) {
+            lengths.push(message.body.len());
+            records = &records[length..];
+        }
+    }
+    assert!(lengths.contains(&1) && lengths.iter().sum::<usize>() < 2 * MIB, "{lengths:?} in one round");
+    assert_eq!(test.shard.next_round_ms(due_at_ms), Some(due_at_ms), "the next round follows at once");
+}
+
+impl TestShard {
+    /// Adds a replicated queue for half messages, whose checks are due every millisecond.
+    fn add_half_queue(&mut self) -> QueueId {
+        let id = self.add_source("halves");
+        let mut entry = QueueEntry::clone(&self.shard.slots[&id].entry);
+        let check_queue = Some("missing".to_owned());
+        let transactions =
+            Some(TransactionSettings { check_queue, timeout_ms: 1, check_interval_ms: 1, checks_max: 1000 });
+        entry.settings.features = Some(Box::new(Features { transactions, ..Features::default() }));
+        entry.delay_queue_of = Some("amq.fanout".into());
+        let options = Options { durable: true, replicated: true, ..queue_options(&entry) };
+        self.shard.insert(Arc::new(entry), Queue::new(options, NOW_MS));
+        id
+    }
+
+    /// Returns the log index for which the confirm waits.
+    fn request(&mut self, id: QueueId, role: Role, body: &[u8], now_ms: u64) -> Option<u64> {
+        self.shard
+            .apply(id, QueueCommand::Enqueue(request(role, "id", body, now_ms)), now_ms)
+            .unwrap()
+            .log_index
+    }
+}
+
+fn request(role: Role, id: &str, body: &[u8], now_ms: u64) -> Batch {
+    let mut headers = Vec::new();
+    for name in [&b"x-transaction-id"[..], b"x-delay-id"] {
+        table::put_field(&mut headers, name, &AMQPValue::LongString(id.into()));
+    }
+    let header =
+        &encode_header(body.len() as u64, &Properties { headers: Some(&headers), ..Properties::default() });
+    Batch::of([Message {
+        header,
+        body,
+        role,
+        persistent: true,
+        due_at_ms: Some(now_ms + 1),
+        ..Message::default()
+    }])
+}
+
+#[test]
+fn commits_are_confirmed_with_their_outcomes_and_settled_with_one_log_record() {
+    let (mut test, _) = TestShard::new();
+    // The messages match no queue. They leave at once, because they are not kept.
+    let mut config = test.shard.shared.config.clone();
+    config.undeliverable.is_kept = false;
+    test.shard.shared.live_config.store(Arc::new(config));
+    let (id, confirms) = (test.add_half_queue(), Arc::new(Mailbox::new(usize::MAX)));
+    for name in ["a", "b", "c"] {
+        test.shard.apply(id, QueueCommand::Enqueue(request(Role::Half, name, b"", NOW_MS)), NOW_MS);
+        let reply_to = ReplyTo::Tickets(vec![Some(Ticket::new(&confirms, Origin::Task(0)))]);
+        test.shard
+            .handle(ShardInput::publish(id, request(Role::Commit, name, b"", NOW_MS), reply_to), NOW_MS);
+    }
+    let outcomes_index = test.shard.log.last_index();
+    (0..3).for_each(|_| test.round(NOW_MS));
+    assert_eq!((test.counts(id), test.shard.log.last_index()), ((0, 0), outcomes_index + 1));
+    for (index, count) in [(outcomes_index - 1, 2), (outcomes_index, 1)] {
+        test.shard.log.synced(index);
+        test.round(NOW_MS);
+        let mut confirmed = Vec::new();
+        confirms.take(&mut confirmed);
+        assert_eq!(confirmed.len(), count);
+    }
+}
+
+#[test]
+fn transaction_checks_wait_for_the_log() {
+    let (mut test, _) = TestShard::new();
+    let id = test.add_half_queue();
+    test.request(id, Role::Half, &vec![7; MIB], NOW_MS);
+    for start_ms in [NOW_MS, NOW_MS + 100] {
+        (start_ms..start_ms + 100).for_each(|now_ms| test.round(now_ms));
+        let bytes: usize = test.shard.log.take_appends().iter().map(|append| append.body.len()).sum();
+        assert!((20 * MIB..40 * MIB).contains(&bytes), "{bytes} bytes are not synced");
+        assert!(test.shard.next_round_ms(start_ms + 99) > Some(start_ms + 99), "it waits");
+        test.shard.log.synced(test.shard.log.last_index());
+    }
+}
+
+#[test]
+fn a_leader_needs_a_majority_to_answer_that_an_id_is_unknown() {
+    let (mut test, _) = TestShard::new();
+    let id = test.add_half_queue();
+    assert!(test.request(id, Role::Cancel, b"", NOW_MS) > Some(test.shard.log.synced_index()));
+}
+
+#[test]
+fn an_idle_exchange_forgets_outcomes_after_a_day() {
+    let (mut test, _) = TestShard::new();
+    let id = test.add_half_queue();
+    test.request(id, Role::Half, b"", NOW_MS);
+    test.request(id, Role::Rollback, b"", NOW_MS);
+    for (hours, ready) in [(23, 0), (25, 1)] {
+        test.request(id, Role::Half, b"", NOW_MS + hours * 3_600_000);
+        assert_eq!(test.counts(id), (ready, 0));
+    }
+}
+
+/// Checks that a single node spills the messages from `fill` only after it has synced the log.
+fn assert_spilled_after_the_log(fill: impl FnOnce(&mut TestShard)) {
+    let (mut test, _) = TestShard::new();
+    let dir = tempfile::tempdir().unwrap();
+    let log = Log::recover(dir.path(), &LogOptions::default(), &mut |_| Ok(()), false).unwrap();
+    test.shard.log = ShardLog::new(1, RecordSink::Log(log.start(Box::new(|_| {}), Box::new(drop))), 0);
+    fill(&mut test);
+    test.round(NOW_MS);
+    assert!(!test.cold.write().unwrap());
+    test.shard.log.synced(test.shard.log.last_index());
+    test.round(NOW_MS);
+    assert!(test.cold.write().unwrap());
+}
+
+#[test]
+fn on_a_single_node_half_messages_reach_the_cold_store_after_the_log() {
+    assert_spilled_after_the_log(|test| {
+        let id = test.add_half_queue();
+        test.request(id, Role::Half, &vec![7; 8 * MIB], NOW_MS + 60_000);
+    });
+}
+
+#[test]
+fn on_a_single_node_deduplicated_messages_reach_the_cold_store_after_their_ids_are_in_the_log() {
+    assert_spilled_after_the_log(|test| {
+        let id =
+            test.add_durable(Some(Deduplication { header: "x-delay-id".into(), ..Deduplication::default() }));
+        for number in 0..80 {
+            let batch = request(Role::Message, &number.to_string(), &vec![7; MIB / 10], NOW_MS + 60_000);
+            test.shard.apply(id, QueueCommand::Enqueue(batch), NOW_MS);
+        }
+    });
+}
+
+#[test]
+fn a_purge_is_answered_only_after_its_record_is_synced() {
+    let (mut test, _) = TestShard::new();
+    let id = test.add_durable(None);
+    let batch = Batch::of([Message { header: &[0; 14], persistent: true, ..Message::default() }]);
+    test.shard.handle(ShardInput::publish(id, batch, ReplyTo::None), NOW_MS);
+    test.round(NOW_MS);
+    let published = test.shard.log.last_index();
+    let (reply_to, mut response) = ReplyTo::requester();
+    test.shard.handle(ShardInput::Request(id, QueueRequest::Purge, reply_to), NOW_MS);
+    test.round(NOW_MS);
+    let purged = test.shard.log.take_appends().last().unwrap().index;
+    test.shard.handle(ShardInput::LogSynced(published), NOW_MS);
+    assert!(purged > published && response.get().is_none());
+    test.shard.handle(ShardInput::LogSynced(purged), NOW_MS);
+    assert!(response.get().is_some());
+}
+
+#[test]
+fn a_queue_is_not_deleted_before_it_has_sent_the_messages_of_its_reserved_commit() {
+    let (mut test, target) = TestShard::new();
+    let id = test.add_durable(None);
+    let batch = Batch::of([Message { header: &[0; 14], persistent: true, ..Message::default() }]);
+    let (parts, forwards) = (vec![(id, Default::default())], vec![Forward { target, batch }]);
+    let commit = Commit { parts, forwards, ..Commit::default() };
+    let request = ReservationRequest { transaction: 1, shard: 0, commit };
+    test.shard.handle(ShardInput::Reserve(Box::new(request)), NOW_MS);
+    test.shard
+        .handle(ShardInput::Request(id, QueueRequest::Delete(Default::default()), ReplyTo::None), NOW_MS);
+    let mut inputs = Vec::new();
+    test.shard.shared.transactions.take(&mut inputs);
+    let [TransactionInput::Reserved(_, _, Ok(reserved))] = &inputs[..] else { panic!("{inputs:?}") };
+    test.shard
+        .handle(ShardInput::FinishCommit(vec![(id, QueueCommand::Commit(reserved[0].1.number))]), NOW_MS);
+    assert!(test.shard.commits.has_unsent_forwards() && !test.shard.has_queue(id));
+}

@@ -1,0 +1,276 @@
+//! Finds the new header and the targets of a message that leaves a queue for others.
+
+use std::sync::Arc;
+
+use warren_core::broker::batch::Message;
+use warren_core::broker::dead_letter::{Death, automatic_deaths_after, dead_letter_header, visited_queues};
+use warren_core::broker::exit::Exit;
+use warren_core::broker::ids::TargetQueue;
+use warren_core::broker::queue::DeathReason;
+use warren_core::broker::topology::{
+    QueueEntry, RouteError, RouteInfo, RouteQuery, VhostQueue, remove_repeated_keys,
+};
+use warren_core::broker::undeliverable::{Reason, Undeliverable};
+use warren_core::broker::{batch, delay, named};
+use warren_core::protocol::properties::Properties;
+use warren_core::protocol::{properties, table};
+
+use super::dead_letters::Transfers;
+use super::undeliverable;
+use crate::base::requests::PublishSource;
+use crate::base::shared::Shared;
+use crate::base::ticket::Ticket;
+
+pub(super) struct Transfer<'a> {
+    original: Message<'a>,
+    header: Vec<u8>,
+    /// Delay queues, if the message asks for a delay.
+    delay_queues: Vec<TargetQueue>,
+    cause: Cause<'a>,
+    /// Set if no queue can take the message.
+    failure: Option<Reason>,
+}
+
+#[derive(Clone, Copy)]
+enum Cause<'a> {
+    DeadLetter {
+        exchange: &'a [u8],
+        routing_key: &'a [u8],
+        automatic_deaths: u8,
+    },
+    /// In a queue without a dead-letter exchange.
+    DeliveryLimit,
+    DelayOver,
+    /// A half message.
+    Commit,
+}
+
+impl<'a> Transfer<'a> {
+    fn failed(original: Message<'a>, cause: Cause<'a>, reason: Reason) -> Self {
+        Self {
+            original,
+            header: original.header.to_vec(),
+            delay_queues: Vec::new(),
+            cause,
+            failure: Some(reason),
+        }
+    }
+
+    pub(super) fn delay_queues(&self) -> &[TargetQueue] {
+        &self.delay_queues
+    }
+
+    pub(super) fn failure(&self) -> Option<Reason> {
+        self.failure
+    }
+
+    /// Returns what the source counts when the targets have stored the message.
+    pub(super) fn exit(&self) -> Exit {
+        match self.cause {
+            Cause::DeadLetter { .. } => Exit::DeadLettered,
+            Cause::DeliveryLimit => Exit::Undeliverable(Reason::DeliveryLimit),
+            Cause::DelayOver => Exit::Due,
+            Cause::Commit => Exit::Committed,
+        }
+    }
+
+    /// Returns the message as its targets get it.
+    fn message(&self, now_ms: u64) -> Message<'_> {
+        let header = &self.header[..];
+        match self.cause {
+            Cause::DeadLetter { exchange, routing_key, automatic_deaths } => Message {
+                exchange,
+                routing_key,
+                header,
+                automatic_deaths,
+                enqueued_ms: now_ms,
+                due_at_ms: None,
+                ..self.original
+            },
+            Cause::DeliveryLimit => self.original,
+            Cause::DelayOver | Cause::Commit => delay::release_message(&self.original, header, now_ms),
+        }
+    }
+
+    /// Returns what the queue for undeliverable messages stores.
+    pub(super) fn describe(
+        &self,
+        shared: &Shared,
+        source: &QueueEntry,
+        reason: Reason,
+        now_ms: u64,
+    ) -> (Undeliverable, Message<'_>) {
+        let message = self.message(now_ms);
+        let is_orphan = source.vhost_queue == Some(VhostQueue::Orphan);
+        // `BCC` of a message that has waited in an exchange is only in its old header.
+        let routed = if source.delay_queue_of.is_some() { self.original } else { message };
+        let description = Undeliverable {
+            original_routing_key: String::from_utf8_lossy(self.original.routing_key).into_owned(),
+            queue: matches!(self.cause, Cause::DeliveryLimit).then(|| source.name.to_string()),
+            due_at_ms: self
+                .original
+                .due_at_ms
+                .filter(|_| is_orphan && matches!(self.cause, Cause::DelayOver)),
+            is_uncommitted: is_orphan && matches!(self.cause, Cause::Commit),
+            ..undeliverable::describe(shared, source, reason, &routed, now_ms)
+        };
+        // The message may have reached a delayed exchange through other exchanges.
+        let exchange = source.delay_queue_of.as_deref().map_or(description.exchange, str::to_owned);
+        (Undeliverable { exchange, ..description }, message)
+    }
+
+    /// Adds the message for its targets and for its delay queues.
+    pub(super) fn add_to(
+        self,
+        transfers: &mut Transfers,
+        source: PublishSource,
+        targets: &[TargetQueue],
+        copies: u32,
+        ticket: Option<&Arc<Ticket>>,
+        now_ms: u64,
+    ) {
+        let (header, message) = (&self.header[..], self.message(now_ms));
+        transfers.batches.add(source, targets, &message, copies, ticket);
+        if !self.delay_queues.is_empty() {
+            let with_bcc = matches!(self.cause, Cause::Commit)
+                .then(|| named::committed_header(self.original.header, true))
+                .flatten();
+            let message = Message { header: with_bcc.as_deref().unwrap_or(header), ..message };
+            let delayed =
+                delay::delay_message(&message, delay::delay_ms(properties::headers(header)).unwrap_or(0));
+            transfers.batches.add(source, &self.delay_queues, &delayed, copies, ticket);
+        }
+    }
+}
+
+impl Transfers {
+    /// Prepares a message that leaves its queue, and finds its targets. Returns `None` if its queue drops it.
+    pub(super) fn prepare_transfer<'a>(
+        &mut self,
+        shared: &Shared,
+        source: &'a QueueEntry,
+        reason: DeathReason,
+        record: &'a [u8],
+        now_ms: u64,
+        targets: &mut Vec<TargetQueue>,
+    ) -> Option<Transfer<'a>> {
+        let Some(exchange) = &source.delay_queue_of else {
+            return self.dead_letter_transfer(shared, source, reason, record, now_ms, targets);
+        };
+        let (original, _) = batch::read(record)?;
+        let is_delay_over = !original.role.is_transactional();
+        let (header, cause) = if is_delay_over {
+            (delay::released_header(original.header), Cause::DelayOver)
+        } else {
+            (named::committed_header(original.header, false), Cause::Commit)
+        };
+        let Some(header) = header else {
+            return Some(Transfer::failed(original, cause, Reason::InvalidHeaders));
+        };
+        if source.vhost_queue == Some(VhostQueue::Orphan) {
+            return Some(Transfer { header, ..Transfer::failed(original, cause, Reason::SourceDeleted) });
+        }
+        // Keys in `BCC` are used for routing, but are not in the new header.
+        let routed = self.route_transfer(shared, source, exchange, &original, is_delay_over, targets);
+        let failure = failure_of(&routed, targets);
+        let RouteInfo { delay_queues, own_delay_queue, .. } = routed.unwrap_or_default();
+        let is_undelayed = !is_delay_over && own_delay_queue.is_some() && delay_queues.is_empty();
+        let header = is_undelayed.then(|| named::undelayed_header(&header)).flatten().unwrap_or(header);
+        Some(Transfer { original, header, delay_queues, cause, failure })
+    }
+
+    fn dead_letter_transfer<'a>(
+        &mut self,
+        shared: &Shared,
+        entry: &'a QueueEntry,
+        reason: DeathReason,
+        record: &'a [u8],
+        now_ms: u64,
+        targets: &mut Vec<TargetQueue>,
+    ) -> Option<Transfer<'a>> {
+        let (original, _) = batch::read(record)?;
+        let Some(exchange) = entry.settings.dead_letter_exchange.as_deref() else {
+            let failed = || Transfer::failed(original, Cause::DeliveryLimit, Reason::DeliveryLimit);
+            return (reason == DeathReason::DeliveryLimit).then(failed);
+        };
+        let routing_key = entry.settings.dead_letter_routing_key.as_deref();
+        let death = Death { queue: &entry.name, reason, at_ms: shared.clock.to_unix_ms(now_ms), routing_key };
+        let routing_key = routing_key.map_or(original.routing_key, str::as_bytes);
+        let automatic_deaths = automatic_deaths_after(&original, &death);
+        let cause = Cause::DeadLetter { exchange: exchange.as_bytes(), routing_key, automatic_deaths };
+        let header = dead_letter_header(&original, &death).filter(|header| Properties::parse(header).is_ok());
+        let Some(header) = header else {
+            return Some(Transfer::failed(original, cause, Reason::InvalidHeaders));
+        };
+        let dead_letter = Message { routing_key, header: &header, automatic_deaths, ..original };
+        let routed = self.route_transfer(shared, entry, exchange, &dead_letter, false, targets);
+        let mut failure = failure_of(&routed, targets);
+        if shared.events.taps.watches(&entry.vhost) {
+            let message = Message { exchange: exchange.as_bytes(), ..dead_letter };
+            shared.events.taps.offer(shared, &entry.vhost, &message, failure.is_none());
+        }
+        let visited = visited_queues(&dead_letter);
+        if !visited.is_empty() {
+            let is_visited = |queue: &Arc<QueueEntry>| visited.binary_search(&queue.name.as_bytes()).is_ok();
+            let topology = shared.topology();
+            targets.retain(|target| !topology.queue_by_id(target.id).is_some_and(is_visited));
+            failure = failure.or_else(|| failure_of(&routed, targets).map(|_| Reason::Cycle));
+        }
+        let delay_queues = routed.unwrap_or_default().delay_queues;
+        Some(Transfer { original, header, delay_queues, cause, failure })
+    }
+
+    fn route_transfer(
+        &mut self,
+        shared: &Shared,
+        entry: &QueueEntry,
+        exchange: &str,
+        message: &Message<'_>,
+        is_delay_over: bool,
+        targets: &mut Vec<TargetQueue>,
+    ) -> Result<RouteInfo, RouteError> {
+        let routed = route(shared, &entry.vhost, exchange, message, is_delay_over, targets);
+        let steps = routed.as_ref().map_or(shared.config.limits.routing_steps_max, |routed| routed.steps);
+        self.count_routing_steps(steps);
+        routed
+    }
+}
+
+/// Returns why a routed message is undeliverable. The history of an exchange is no place for it, because it keeps
+/// only the latest messages.
+fn failure_of(routed: &Result<RouteInfo, RouteError>, targets: &[TargetQueue]) -> Option<Reason> {
+    match routed {
+        Ok(routed) if targets.len() > routed.history_targets || !routed.delay_queues.is_empty() => None,
+        Ok(_) => Some(Reason::NoRoute),
+        Err(RouteError::TooManySteps) => Some(Reason::TooManySteps),
+        Err(RouteError::NoExchange | RouteError::InternalExchange) => Some(Reason::NoExchange),
+    }
+}
+
+/// Headers with more routing keys.
+const KEY_LISTS: [&[u8]; 2] = [b"CC", b"BCC"];
+
+/// Finds the queues for a message by its routing key and its `CC` and `BCC` headers.
+pub(crate) fn route(
+    shared: &Shared,
+    vhost: &str,
+    exchange: &str,
+    message: &Message<'_>,
+    is_delay_over: bool,
+    targets: &mut Vec<TargetQueue>,
+) -> Result<RouteInfo, RouteError> {
+    let properties = Properties::parse(message.header).unwrap_or_default();
+    let keys = routing_keys(message, &properties);
+    let query = shared.route_query(vhost, exchange, &keys);
+    shared.topology().route(&RouteQuery { properties: Some(&properties), is_delay_over, ..query }, targets)
+}
+
+/// Returns the routing key, followed by the other keys in `CC` and `BCC`.
+pub(super) fn routing_keys<'a>(message: &Message<'a>, properties: &Properties<'a>) -> Vec<&'a str> {
+    let mut keys = vec![std::str::from_utf8(message.routing_key).unwrap_or_default()];
+    let lists = KEY_LISTS.map(|name| table::find(properties.headers?, name));
+    let more_keys = lists.into_iter().flatten().flat_map(table::Field::strings);
+    keys.extend(more_keys.filter_map(|key| std::str::from_utf8(key).ok()));
+    remove_repeated_keys(&mut keys);
+    keys
+}

@@ -1,0 +1,261 @@
+//! The one way of a message from a queue to others. Dead letters, delayed and refused messages, exchanges with
+//! deduplication or history, moves, copies, restores and migrations all use it.
+//!
+//! 1. The source finds the target queues.
+//! 2. [`TransferBatches`] collects the messages for each target.
+//! 3. A [`Ticket`] per message counts the targets that have responded, and then reports to the source.
+//!    A target that refuses a dead letter returns it to the source's shard, which sends it to the queue for
+//!    undeliverable messages. That queue takes the target's place on the ticket.
+//! 4. Only then the source settles the message. A crash leaves it in the source, in the targets or in both.
+//!
+//! A new leader of the source repeats unfinished transfers and marks them as duplicates. The originals may still
+//! arrive afterwards, when a partition or pause of the former leader ends. So they name their [`Leadership`], and the
+//! target marks them too if it knows a later one.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::timeout;
+use warren_core::broker::batch::{self, Batch, Message};
+use warren_core::broker::ids::{QueueId, TargetQueue};
+use warren_core::broker::maps::Map;
+use warren_storage::shared_buffers::{SHARED_BYTES_MIN, share};
+
+use crate::base::inputs::ShardInput;
+use crate::base::mailbox::Mailbox;
+use crate::base::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
+use crate::base::resources::disk_budget;
+use crate::base::shared::Shared;
+use crate::base::ticket::{Origin, Ticket, TransferOutcome};
+
+/// A batch is closed at this size.
+pub(crate) const BATCH_BYTES: usize = 256 * 1024;
+
+/// Messages that have not been sent yet, in their order for each target.
+#[derive(Default)]
+pub(crate) struct TransferBatches {
+    batches: Vec<TransferBatch>,
+    /// By target: position of the batch that takes the next message.
+    open: Map<QueueId, usize>,
+    /// Capacity for the first batch, so that it is not copied while it grows: a little more than the last one needed.
+    expected_bytes: usize,
+}
+
+pub(crate) struct TransferBatch {
+    target: TargetQueue,
+    source: PublishSource,
+    leadership: Option<Leadership>,
+    records: Vec<u8>,
+    /// Replaces `records` if the bytes exist already: for one large message that all its targets share, or a transaction.
+    shared_record: Option<Bytes>,
+    persistent: u32,
+    tickets: Vec<Option<Arc<Ticket>>>,
+}
+
+impl TransferBatches {
+    /// Adds a message for each target; the ticket must already count them. For `copies` see [`batch::copies`].
+    pub(crate) fn add(
+        &mut self,
+        source: PublishSource,
+        targets: &[TargetQueue],
+        message: &Message<'_>,
+        copies: u32,
+        ticket: Option<&Arc<Ticket>>,
+    ) {
+        let encode = |records: &mut Vec<u8>| {
+            let start = records.len();
+            message.encode(records);
+            batch::set_copies(&mut records[start..], copies);
+        };
+        let shared_record = (targets.len() > 1 && message.length() >= SHARED_BYTES_MIN).then(|| {
+            let mut record = Vec::new();
+            encode(&mut record);
+            share(record.into(), targets.len())
+        });
+        for target in targets {
+            let fits = |at: &usize| shared_record.is_none() && self.batches[*at].takes_more(source);
+            let at = self.open.get(&target.id).copied().filter(fits).unwrap_or(self.batches.len());
+            if at == self.batches.len() {
+                let expected_bytes =
+                    if source.is_commit() { 0 } else { std::mem::take(&mut self.expected_bytes) };
+                let capacity = expected_bytes.max(message.length());
+                let records = Vec::with_capacity(if shared_record.is_some() { 0 } else { capacity });
+                let (tickets, shared_record) = (Vec::new(), shared_record.clone());
+                self.batches.push(TransferBatch {
+                    target: *target,
+                    source,
+                    leadership: None,
+                    records,
+                    shared_record,
+                    persistent: 0,
+                    tickets,
+                });
+                self.open.insert(target.id, at);
+            }
+            let batch = &mut self.batches[at];
+            if shared_record.is_none() {
+                encode(&mut batch.records);
+            }
+            batch.persistent += u32::from(message.persistent);
+            batch.tickets.push(ticket.cloned());
+        }
+    }
+
+    /// Adds messages that must reach their target as one batch; the ticket must already count each of them.
+    pub(crate) fn add_batch(
+        &mut self,
+        source: PublishSource,
+        target: TargetQueue,
+        batch: Batch,
+        ticket: &Arc<Ticket>,
+    ) {
+        self.open.remove(&target.id);
+        self.batches.push(TransferBatch {
+            target,
+            source,
+            leadership: None,
+            records: Vec::new(),
+            shared_record: Some(batch.records),
+            persistent: batch.persistent,
+            tickets: (0..batch.count).map(|_| Some(Arc::clone(ticket))).collect(),
+        });
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.batches.is_empty()
+    }
+
+    pub(crate) fn take(&mut self) -> Vec<TransferBatch> {
+        self.open.clear();
+        if let Some(first) = self.batches.first() {
+            self.expected_bytes = first.records.len().min(BATCH_BYTES) / 8 * 9;
+        }
+        std::mem::take(&mut self.batches)
+    }
+}
+
+impl TransferBatch {
+    pub(crate) fn source(&self) -> PublishSource {
+        self.source
+    }
+
+    fn disk_bytes(&self, shared: &Shared) -> u64 {
+        let of_shared = |record| disk_budget::batch_bytes(shared, self.target, record);
+        self.shared_record.as_ref().map_or(self.records.len() as u64, of_shared)
+    }
+
+    fn takes_more(&self, source: PublishSource) -> bool {
+        self.source == source && self.shared_record.is_none() && self.records.len() < BATCH_BYTES
+    }
+
+    pub(crate) fn target(&self) -> TargetQueue {
+        self.target
+    }
+
+    /// Returns the source and the size of each message that is still in a queue.
+    pub(crate) fn source_queues(&self) -> impl Iterator<Item = (QueueId, usize)> {
+        let messages = batch::messages(self.shared_record.as_deref().unwrap_or(&self.records));
+        messages.zip(&self.tickets).filter_map(|(message, ticket)| match ticket.as_ref()?.origin() {
+            Origin::Queue(queue, ..) => Some((queue, message.length())),
+            _ => None,
+        })
+    }
+
+    /// Names the leader that sends the batch.
+    pub(crate) fn set_leadership(&mut self, leadership: Option<Leadership>) {
+        self.leadership = leadership;
+    }
+
+    pub(crate) fn send(self, shared: &Shared) {
+        let count = u32::try_from(self.tickets.len()).unwrap_or(u32::MAX);
+        let mut batch = Batch::new(self.records, count, self.persistent);
+        batch.records = self.shared_record.unwrap_or(batch.records);
+        let request = QueueRequest::Publish { batch, source: self.source, leadership: self.leadership };
+        shared.send_messages(self.target, request, ReplyTo::Tickets(self.tickets));
+    }
+}
+
+/// Transfers of a task that waits for them: add messages, then store them.
+pub(crate) struct TaskTransfers {
+    source: PublishSource,
+    batches: TransferBatches,
+    reports: Arc<Mailbox<ShardInput>>,
+    outcomes: Vec<Option<TransferOutcome>>,
+}
+
+impl TaskTransfers {
+    pub(crate) fn new(source: PublishSource) -> Self {
+        Self {
+            source,
+            batches: TransferBatches::default(),
+            reports: Arc::new(Mailbox::new(usize::MAX)),
+            outcomes: Vec::new(),
+        }
+    }
+
+    /// Sets the source of the following messages. Another source begins a new batch.
+    pub(crate) fn set_source(&mut self, source: PublishSource) {
+        self.source = source;
+    }
+
+    /// Adds a message with at least one target.
+    pub(crate) fn add(&mut self, targets: &[TargetQueue], message: &Message<'_>, copies: u32) {
+        let ticket = Ticket::new(&self.reports, Origin::Task(self.outcomes.len() as u64));
+        ticket.split_target(targets.len());
+        self.batches.add(self.source, targets, message, copies, Some(&ticket));
+        self.outcomes.push(None);
+    }
+
+    /// Sends the messages. Returns for each of them whether all its targets have stored it, so that its source may
+    /// settle it. `interrupted` ends the wait for capacity at once, and the wait for responses after `grace_period`.
+    pub(crate) async fn store(
+        mut self,
+        shared: &Shared,
+        interrupted: impl Future<Output = ()>,
+        grace_period: Duration,
+    ) -> Vec<bool> {
+        let mut interrupted = pin!(interrupted);
+        tokio::select! {
+            biased;
+            () = self.send(shared) => {}
+            () = &mut interrupted => return vec![false; self.outcomes.len()],
+        }
+        tokio::select! {
+            biased;
+            () = self.wait() => {}
+            () = interrupted => {}
+        }
+        // After the timeout, the remaining messages count as not stored.
+        let _ = timeout(grace_period, self.wait()).await;
+        self.outcomes.iter().map(|outcome| *outcome == Some(TransferOutcome::Stored)).collect()
+    }
+
+    /// Waits until the targets and the disks have room. Sends all messages then, so that a cancelled call has sent none.
+    async fn send(&mut self, shared: &Shared) {
+        let batches = self.batches.take();
+        for batch in &batches {
+            shared.shard(batch.target).capacity_available().await;
+        }
+        let copied_bytes = batches.iter().map(|batch| batch.disk_bytes(shared)).sum();
+        shared.resources.disk_budget.room_available(copied_bytes).await;
+        batches.into_iter().for_each(|batch| batch.send(shared));
+    }
+
+    /// Waits for all outcomes. A cancelled call keeps those that have arrived.
+    async fn wait(&mut self) {
+        let mut reports = Vec::new();
+        while self.outcomes.contains(&None) {
+            self.reports.wait_until_filled().await;
+            self.reports.take(&mut reports);
+            for report in reports.drain(..) {
+                if let ShardInput::Transferred(Origin::Task(number), outcome) = report
+                    && let Ok(number) = usize::try_from(number)
+                {
+                    self.outcomes[number] = Some(outcome);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! The connection of a shovel to its source or its destination, which is opened again after each failure.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use amq_protocol::types::ShortString;
+
+use super::client::AmqpClient;
+use super::worker::{Worker, in_time};
+use crate::base::shared::Shared;
+
+/// The delay doubles up to this limit, unless the definition has a longer one.
+const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(30);
+
+/// The values are positions in the status field `uri_indexes`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Side {
+    Source = 0,
+    Destination = 1,
+}
+
+type Opening<'a> = Pin<Box<dyn Future<Output = Result<(AmqpClient, ShortString), String>> + Send + 'a>>;
+
+pub(super) struct End<'a> {
+    worker: &'a Worker,
+    shared: &'a Arc<Shared>,
+    side: Side,
+    opening: Option<Opening<'a>>,
+    client: Option<AmqpClient>,
+    /// The queue to consume from; empty at the destination.
+    queue: ShortString,
+    /// An error of the socket, or of opening it. Input that was received before it is still available.
+    error: Option<String>,
+    is_new: bool,
+    opened_ms: u64,
+    delay: Duration,
+}
+
+impl<'a> End<'a> {
+    pub(super) fn new(worker: &'a Worker, shared: &'a Arc<Shared>, side: Side) -> Self {
+        Self {
+            worker,
+            shared,
+            side,
+            opening: Some(Box::pin(worker.connect(side, Duration::ZERO))),
+            client: None,
+            queue: ShortString::default(),
+            error: None,
+            is_new: false,
+            opened_ms: 0,
+            delay: worker.shovel().settings().reconnect_delay,
+        }
+    }
+
+    pub(super) fn client(&mut self) -> Option<&mut AmqpClient> {
+        self.client.as_mut()
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.client.is_some()
+    }
+
+    pub(super) fn queue(&self) -> &ShortString {
+        &self.queue
+    }
+
+    /// Returns whether the connection was opened since the last call.
+    pub(super) fn take_is_new(&mut self) -> bool {
+        std::mem::take(&mut self.is_new)
+    }
+
+    /// Is ready if the connection was opened, has failed, or has read or written something.
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>, may_read: bool) -> Poll<()> {
+        if let Some(client) = &mut self.client {
+            return client
+                .poll_io(cx, may_read)
+                .map(|result| self.error = result.err().map(|it| it.to_string()));
+        }
+        let Some(Poll::Ready(result)) = self.opening.as_mut().map(|it| it.as_mut().poll(cx)) else {
+            return Poll::Pending;
+        };
+        self.opening = None;
+        match result {
+            Ok((client, queue)) => {
+                (self.client, self.queue) = (Some(client), queue);
+                (self.is_new, self.opened_ms) = (true, self.shared.clock.now_ms());
+            }
+            Err(error) => self.error = Some(error),
+        }
+        Poll::Ready(())
+    }
+
+    /// Returns the error that [`Self::poll`] has found.
+    pub(super) fn check(&mut self) -> Result<(), String> {
+        self.error.take().map_or(Ok(()), Err)
+    }
+
+    /// Resets the delay before the next connection.
+    pub(super) fn note_progress(&mut self) {
+        self.delay = self.worker.shovel().settings().reconnect_delay;
+    }
+
+    /// Records a failure and reconnects after a delay. Returns its description, as an error if the shovel must end.
+    pub(super) fn fail(&mut self, error: &str) -> Result<String, String> {
+        let error = self.describe(error);
+        self.worker.record_failure(self.shared, error.clone());
+        let uptime = Duration::from_millis(self.shared.clock.now_ms().saturating_sub(self.opened_ms));
+        if self.is_open() && uptime > RECONNECT_DELAY_MAX {
+            self.note_progress();
+        }
+        let (delay, first_delay) = (self.delay, self.worker.shovel().settings().reconnect_delay);
+        // The jitter keeps the shovels to a failed broker from reconnecting all at once.
+        self.open_after(delay - delay / 1000 * (warren_machine::random::u32().unwrap_or(0) % 250));
+        self.delay = delay.saturating_mul(2).min(RECONNECT_DELAY_MAX).max(first_delay);
+        if delay.is_zero() { Err(error) } else { Ok(error) }
+    }
+
+    /// Reconnects at once, because the broker works and has only refused one message.
+    pub(super) fn reopen(&mut self) {
+        self.open_after(Duration::ZERO);
+    }
+
+    fn open_after(&mut self, delay: Duration) {
+        (self.client, self.error) = (None, None);
+        self.opening = Some(Box::pin(self.worker.connect(self.side, delay)));
+    }
+
+    pub(super) async fn close(&mut self) -> Result<(), String> {
+        let Some(client) = self.client.take() else { return Ok(()) };
+        in_time(client.close()).await.map_err(|error| self.describe(&error))
+    }
+
+    fn describe(&self, error: &str) -> String {
+        format!("{}: {error}", if self.side == Side::Source { "source" } else { "destination" })
+    }
+}

@@ -1,0 +1,426 @@
+//! Moves messages from the source to the destination. Each of the two connections fails and reconnects on its own,
+//! so that the shovel keeps its deliveries while the destination is away.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+
+use amq_protocol::protocol::basic::AMQPMethod as Basic;
+use amq_protocol::protocol::{AMQPClass, basic, channel, queue};
+use amq_protocol::types::{AMQPValue, ShortString};
+use warren_core::broker::arguments::QueueType;
+use warren_core::broker::shovel::{Demand, HeaderEditor, ShovelSettings, Window};
+use warren_core::protocol::reply_code::ReplyCode;
+use warren_core::protocol::server_frames::{ReceivedMessage, ServerInput};
+
+use super::client::{AmqpClient, CHANNEL, describe_unexpected};
+use super::end::{End, Side};
+use super::worker::Worker;
+use crate::base::shared::Shared;
+use crate::base::timer::Timer;
+
+/// A source that does not read this many bytes of acknowledgements is not read either.
+const SOURCE_OUTPUT_BYTES_MAX: usize = 64 * 1024;
+/// Interval in which the length of a full destination queue is requested.
+const LENGTH_INTERVAL_MS: u64 = 250;
+/// Interval in which a stalled shovel without a consumer declares its source, so that `x-expires` does not delete it.
+const KEEP_ALIVE_INTERVAL_MS: u64 = 500;
+/// The acknowledgement timeout that the shovel asks for, 24 days. RabbitMQ before 4.3 ignores it.
+const CONSUMER_TIMEOUT_MS: i32 = i32::MAX;
+
+const REJECTED: &str = "the destination rejects messages: make room in its queues, or start their node";
+const BLOCKED: &str = "the destination blocks publishers: end its memory or disk alarm";
+const UNROUTABLE: &str = "no queue is bound for them: add a binding, or set dest-drop-unroutable";
+const DELAYED: &str =
+    "they have x-delay, so another broker does not tell if they were routed: set dest-drop-unroutable";
+const LOOP: &str = "the destination routes them back to the source: remove that binding";
+
+/// The state of the consumer at the source.
+#[derive(PartialEq)]
+enum Subscription {
+    None,
+    Starting,
+    Active(ShortString),
+    Cancelling,
+}
+
+pub(super) struct Forwarder<'a> {
+    worker: &'a Worker,
+    settings: &'a ShovelSettings,
+    shared: &'a Arc<Shared>,
+    source: End<'a>,
+    destination: End<'a>,
+    editor: HeaderEditor<'a>,
+    subscription: Subscription,
+    window: Window,
+    demand: Option<Demand>,
+    /// Delivery tags that are accepted but not acknowledged, in the order of their confirms.
+    accepted_tags: VecDeque<u64>,
+    /// Messages that were accepted, including those in `accepted_tags`.
+    accepted_count: u64,
+    /// Set from a failure of the destination until it accepts a message.
+    failure: Option<String>,
+    /// The reason why a message was last set aside.
+    refusal: Option<String>,
+    /// The last known length of a full destination queue.
+    full_length: Option<u32>,
+    /// Time for the next request of that length; `None` while one is unanswered.
+    length_due_ms: Option<u64>,
+    /// Time for the next declaration of the source, while one is needed.
+    keep_alive_ms: Option<u64>,
+    is_stopping: bool,
+}
+
+impl<'a> Forwarder<'a> {
+    pub(super) fn new(worker: &'a Worker, shared: &'a Arc<Shared>) -> Self {
+        let settings = worker.shovel().settings();
+        let (from, to) = (&settings.source.uris[0], &settings.destination.uris[0]);
+        Self {
+            worker,
+            settings,
+            shared,
+            source: End::new(worker, shared, Side::Source),
+            destination: End::new(worker, shared, Side::Destination),
+            editor: HeaderEditor::new(worker.shovel(), &shared.cluster_name(), from, to),
+            subscription: Subscription::None,
+            window: Window::default(),
+            demand: settings.is_on_demand.then(Demand::default),
+            accepted_tags: VecDeque::new(),
+            accepted_count: 0,
+            failure: None,
+            refusal: None,
+            full_length: None,
+            length_due_ms: Some(0),
+            keep_alive_ms: None,
+            is_stopping: false,
+        }
+    }
+
+    /// Forwards messages until none remain or the worker must stop. Completes the messages in transfer first, so
+    /// that a stop causes no duplicates. Fails only if the shovel must not reconnect, or closing fails.
+    pub(super) async fn run(mut self) -> Result<(), String> {
+        let (mut timer, mut stop) = (Timer::default(), pin!(self.worker.stop_requested()));
+        loop {
+            self.advance(self.shared.clock.now_ms())?;
+            let is_quiet = self.window.is_quiet() || !self.destination.is_open();
+            let is_idle = self.subscription == Subscription::None && is_quiet;
+            if is_idle && (self.is_stopping || self.worker.status().remaining == Some(0)) {
+                let (source, destination) = tokio::join!(self.source.close(), self.destination.close());
+                return source.and(destination);
+            }
+            let wake_at = self.wake_at_ms().map(|ms| self.shared.clock.instant_of(ms));
+            let may_read = self.window.has_capacity()
+                && self.source.client().is_some_and(|it| it.output().length() < SOURCE_OUTPUT_BYTES_MAX);
+            poll_fn(|cx| {
+                let ends = [self.destination.poll(cx, true), self.source.poll(cx, may_read)];
+                let must_stop = !self.is_stopping && stop.as_mut().poll(cx).is_ready();
+                self.is_stopping |= must_stop;
+                let has_work =
+                    must_stop || ends.contains(&Poll::Ready(())) || timer.poll(wake_at, cx).is_ready();
+                if has_work { Poll::Ready(()) } else { Poll::Pending }
+            })
+            .await;
+        }
+    }
+
+    fn advance(&mut self, now_ms: u64) -> Result<(), String> {
+        if self.source.take_is_new() | self.destination.take_is_new() {
+            let [from, to] = self.worker.uris_in_use();
+            self.editor = HeaderEditor::new(self.worker.shovel(), &self.shared.cluster_name(), from, to);
+        }
+        if let Err(error) = self.read_confirms(now_ms).and_then(|()| self.destination.check()) {
+            self.lose_destination(false, now_ms);
+            self.failure = Some(self.destination.fail(&error)?);
+        }
+        self.collect_accepted();
+        if let Err(error) = self.read_deliveries().and_then(|()| self.source.check()) {
+            self.window.lose_source(self.failure.is_some() || self.window.is_paused());
+            self.accepted_tags.clear();
+            self.subscription = Subscription::None;
+            self.source.fail(&error)?;
+        }
+        self.publish(now_ms);
+        self.probe_destination(now_ms);
+        self.acknowledge();
+        self.update_subscription();
+        let problem = self.problem();
+        self.keep_source_alive(problem.is_some() || !self.destination.is_open(), now_ms);
+        let pending = self.window.count() + self.accepted_tags.len() as u64;
+        let is_connected = self.source.is_open() && self.destination.is_open();
+        self.worker.report(self.shared, is_connected, problem, [pending, self.window.set_aside_count()]);
+        Ok(())
+    }
+
+    fn wake_at_ms(&self) -> Option<u64> {
+        let demand = self.demand.as_ref().and_then(|demand| demand.probe_at_ms(self.accepted_count));
+        let length = self.length_due_ms.filter(|_| self.wants_length());
+        let times = [demand, length, self.window.retry_at_ms()];
+        let times = times.into_iter().filter(|_| self.destination.is_open());
+        times.chain([self.keep_alive_ms]).flatten().min()
+    }
+
+    fn keep_source_alive(&mut self, is_stalled: bool, now_ms: u64) {
+        let queue = self.source.queue().clone();
+        let is_needed = is_stalled && self.subscription == Subscription::None;
+        let Some(client) = self.source.client().filter(|_| is_needed) else {
+            self.keep_alive_ms = None;
+            return;
+        };
+        if self.keep_alive_ms.take_if(|at_ms| *at_ms <= now_ms).is_some() {
+            client.probe_queue(&queue);
+        }
+        self.keep_alive_ms.get_or_insert(now_ms + KEEP_ALIVE_INTERVAL_MS);
+    }
+
+    /// Returns why messages do not move although the connections may be open.
+    fn problem(&mut self) -> Option<String> {
+        let refused = self.window.set_aside_count();
+        let problem = if self.destination.client().is_some_and(|client| client.is_blocked()) {
+            BLOCKED.to_owned()
+        } else if let Some(failure) = self.failure.as_ref().filter(|_| self.window.count() > refused) {
+            failure.clone()
+        } else if self.window.is_paused() {
+            REJECTED.to_owned()
+        } else if refused > 0 {
+            format!("{refused} messages stay in the source: {}", self.refusal.as_deref().unwrap_or(REJECTED))
+        } else {
+            return None;
+        };
+        let effect = "; the source has taken its messages back, and the shovel has stopped consuming";
+        Some(if self.window.has_copies() { problem + effect } else { problem })
+    }
+
+    fn read_confirms(&mut self, now_ms: u64) -> Result<(), String> {
+        while let Some(input) = self.destination.client().map_or(Ok(None), AmqpClient::next_input)? {
+            match input {
+                ServerInput::Method(AMQPClass::Basic(Basic::Ack(ack))) => {
+                    self.window.confirm(ack.delivery_tag, ack.multiple, true, now_ms);
+                    self.failure = None;
+                    self.destination.note_progress();
+                }
+                ServerInput::Method(AMQPClass::Basic(Basic::Nack(nack))) => {
+                    self.window.confirm(nack.delivery_tag, nack.multiple, false, now_ms);
+                    self.failure = None;
+                }
+                ServerInput::Method(AMQPClass::Queue(queue::AMQPMethod::DeclareOk(queue))) => {
+                    self.on_probe_reply(&queue, now_ms);
+                }
+                ServerInput::Method(AMQPClass::Channel(channel::AMQPMethod::Close(close)))
+                    if self.is_refusal(&close) =>
+                {
+                    self.refusal = Some(close.reply_text.to_string());
+                    self.lose_destination(true, now_ms);
+                    self.destination.reopen();
+                }
+                ServerInput::Method(other) => return Err(describe_unexpected(&other)),
+                ServerInput::Returned(_) if self.settings.destination.queue.is_some() => {
+                    return Err("the queue was deleted".to_owned());
+                }
+                ServerInput::Returned(message) => {
+                    self.refusal = Some(UNROUTABLE.to_owned());
+                    self.window.mark_returned(&message.body);
+                }
+                ServerInput::Delivery(_) => return Err("unexpected delivery".to_owned()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a channel was closed because of one message, so that others may succeed.
+    fn is_refusal(&self, close: &channel::Close) -> bool {
+        let end = &self.settings.destination;
+        let uses_own_exchange = end.queue.is_none() && end.exchange.is_none();
+        let is_topic_refused = close.reply_text.as_str().contains("access to topic");
+        !self.window.is_quiet()
+            && (close.reply_code == ReplyCode::PreconditionFailed.id()
+                || uses_own_exchange
+                || is_topic_refused && end.exchange_key.is_none())
+    }
+
+    fn lose_destination(&mut self, is_refusal: bool, now_ms: u64) {
+        self.window.lose_destination(is_refusal, now_ms);
+        self.length_due_ms = Some(0);
+        if let Some(demand) = &mut self.demand {
+            demand.abandon_probe();
+        }
+    }
+
+    fn collect_accepted(&mut self) {
+        for tag in self.window.take_accepted() {
+            self.accepted_tags.push_back(tag);
+            self.accepted_count += 1;
+        }
+    }
+
+    /// Returns whether the shovel has all messages that it will move. The source requeues later ones at the end.
+    fn has_enough(&self) -> bool {
+        let taken = self.window.count() + self.accepted_tags.len() as u64;
+        self.worker.status().remaining.is_some_and(|remaining| taken >= remaining)
+    }
+
+    fn read_deliveries(&mut self) -> Result<(), String> {
+        while self.window.has_capacity()
+            && let Some(input) = self.source.client().map_or(Ok(None), AmqpClient::next_input)?
+        {
+            match input {
+                ServerInput::Delivery(_) if self.has_enough() => {}
+                // The exclusive queue has only a copy of a message that this shovel has forwarded before.
+                ServerInput::Delivery(message)
+                    if self.settings.source.queue.is_none() && self.editor.has_looped(&message) =>
+                {
+                    self.accepted_tags.push_back(message.tag);
+                    self.accepted_count += 1;
+                }
+                ServerInput::Delivery(message) => self.window.push(message),
+                ServerInput::Method(AMQPClass::Queue(queue::AMQPMethod::DeclareOk(_))) => {}
+                ServerInput::Method(method) => self.subscription = subscription_after(method)?,
+                ServerInput::Returned(_) => return Err("unexpected return".to_owned()),
+            }
+        }
+        Ok(())
+    }
+
+    fn publish(&mut self, now_ms: u64) {
+        let Some(client) = self.destination.client() else { return };
+        let unix_ms = self.shared.clock.to_unix_ms(now_ms);
+        self.window.publish(now_ms, |message| {
+            let result = publish(client, &self.editor, message, unix_ms);
+            result.map_err(|reason| self.refusal = Some(reason)).is_ok()
+        });
+    }
+
+    fn wants_length(&self) -> bool {
+        self.demand.is_none() && self.settings.destination.queue.is_some() && self.window.is_paused()
+    }
+
+    fn probe_destination(&mut self, now_ms: u64) {
+        let wants_length = self.wants_length();
+        let (Some(client), Some(queue)) = (self.destination.client(), &self.settings.destination.queue)
+        else {
+            return;
+        };
+        if self.demand.as_mut().is_some_and(|demand| demand.start_probe(self.accepted_count, now_ms))
+            || self.length_due_ms.take_if(|due_ms| wants_length && *due_ms <= now_ms).is_some()
+        {
+            client.probe_queue(queue);
+        }
+    }
+
+    fn on_probe_reply(&mut self, queue: &queue::DeclareOk, now_ms: u64) {
+        if let Some(demand) = &mut self.demand {
+            demand.finish_probe(queue.message_count, queue.consumer_count);
+        }
+        if self.full_length.is_some_and(|length| queue.message_count < length) {
+            self.window.retry_now();
+        }
+        self.full_length = self.window.is_paused().then_some(queue.message_count);
+        self.length_due_ms = Some(now_ms + LENGTH_INTERVAL_MS);
+    }
+
+    /// Returns whether the shovel makes no progress and may cancel its consumer, so that others get the new messages.
+    ///
+    /// A cancel deletes an auto-delete queue with all its messages, lets `x-expires` run, and makes a stream start
+    /// again at its first offset. AMQP does not tell these properties, so a consumer at another broker stays. It gets
+    /// no more than its prefetch count.
+    fn should_yield(&self) -> bool {
+        let is_stalled = self.window.is_paused()
+            || self.failure.is_some() && self.window.count() > self.window.set_aside_count();
+        let is_plain = |(vhost, name)| {
+            self.shared.topology().queue(vhost, name).is_some_and(|queue| {
+                !queue.auto_delete
+                    && queue.settings.expires_ms.is_none()
+                    && queue.settings.queue_type != QueueType::Stream
+            })
+        };
+        is_stalled && self.settings.source.local_queue().is_some_and(is_plain)
+    }
+
+    fn update_subscription(&mut self) {
+        let wants_messages = !self.is_stopping
+            && !self.should_yield()
+            && !self.has_enough()
+            && self.demand.as_ref().is_none_or(Demand::wants_messages);
+        // Each consumer has its own prefetch count, so the messages of the previous one must be settled.
+        let may_start = self.destination.is_open()
+            && self.window.count() == self.window.set_aside_count()
+            && !self.window.has_copies();
+        let (method, next) = match &self.subscription {
+            Subscription::None if wants_messages && may_start => {
+                let mut arguments = self.settings.consumer_arguments.clone();
+                if !arguments.contains_key("x-consumer-timeout") {
+                    arguments.insert("x-consumer-timeout".into(), AMQPValue::LongInt(CONSUMER_TIMEOUT_MS));
+                }
+                let (queue, consumer_tag) = (self.source.queue().clone(), self.settings.consumer_tag.clone());
+                let consume = basic::Consume { queue, consumer_tag, arguments, ..basic::Consume::default() };
+                (Basic::Consume(consume), Subscription::Starting)
+            }
+            Subscription::Active(tag) if !wants_messages => (
+                Basic::Cancel(basic::Cancel { consumer_tag: tag.clone(), nowait: false }),
+                Subscription::Cancelling,
+            ),
+            _ => return,
+        };
+        if let Some(client) = self.source.client() {
+            client.send(&AMQPClass::Basic(method));
+            self.subscription = next;
+        }
+    }
+
+    /// Acknowledges accepted messages at the source, and counts them.
+    fn acknowledge(&mut self) {
+        let demand = self.demand.as_ref().filter(|_| self.subscription != Subscription::None);
+        let withheld = demand.map_or(0, |demand| self.accepted_count - demand.consumed_count());
+        let count = self.accepted_tags.len().saturating_sub(usize::try_from(withheld).unwrap_or(usize::MAX));
+        let Some(client) = self.source.client().filter(|_| count > 0) else { return };
+        let kept = self.accepted_tags.iter().skip(count).copied().chain(self.window.oldest_tag()).min();
+        let mut last_of_run = None;
+        for tag in self.accepted_tags.drain(..count) {
+            if kept.is_some_and(|kept| kept < tag) {
+                client.output().ack(CHANNEL, tag, false);
+            } else {
+                last_of_run = last_of_run.max(Some(tag));
+            }
+        }
+        if let Some(tag) = last_of_run {
+            client.output().ack(CHANNEL, tag, true);
+        }
+        self.source.note_progress();
+        let mut status = self.worker.status();
+        status.forwarded += count as u64;
+        status.remaining = status.remaining.map(|remaining| remaining.saturating_sub(count as u64));
+    }
+}
+
+/// Publishes a message, or returns why that must not be done.
+fn publish(
+    client: &mut AmqpClient,
+    editor: &HeaderEditor<'_>,
+    message: &ReceivedMessage,
+    unix_ms: u64,
+) -> Result<(), String> {
+    if editor.has_looped(message) {
+        return Err(LOOP.to_owned());
+    }
+    if editor.has_unclear_return(message) {
+        return Err(DELAYED.to_owned());
+    }
+    let header = editor.edit(message, unix_ms).map_err(|error| error.to_string())?;
+    if !client.fits_one_frame(&header) {
+        return Err("their headers exceed the destination's frame_max: raise it".to_owned());
+    }
+    let (exchange, routing_key) = editor.route(message);
+    let mandatory = editor.is_mandatory();
+    client.output().publish(CHANNEL, exchange, routing_key, mandatory, &header, &message.body);
+    Ok(())
+}
+
+fn subscription_after(method: AMQPClass) -> Result<Subscription, String> {
+    match method {
+        AMQPClass::Basic(Basic::ConsumeOk(started)) => Ok(Subscription::Active(started.consumer_tag)),
+        AMQPClass::Basic(Basic::CancelOk(_)) => Ok(Subscription::None),
+        AMQPClass::Basic(Basic::Cancel(_)) => Err("the broker cancelled the consumer".to_owned()),
+        other => Err(describe_unexpected(&other)),
+    }
+}

@@ -1,0 +1,71 @@
+//! Opens the byte stream to a broker: a TCP socket, a TLS stream, or a pipe to this node.
+
+use std::error::Error;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::pin::Pin;
+use std::sync::Arc;
+
+use tokio::io::DuplexStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
+use warren_core::protocol::uri::AmqpUri;
+use warren_machine::net::TcpStream;
+use warren_machine::task;
+
+use super::tls;
+use crate::base::events::topology::INTERNAL_USER;
+use crate::base::shared::Shared;
+use crate::clients::auth::Identity;
+use crate::clients::client_endpoint::ClientEndpoint;
+use crate::clients::connection::{ByteStream, Socket};
+use crate::clients::{Clients, connection};
+
+const PIPE_BYTES: usize = 256 * 1024;
+
+pub(super) type OpenError = Box<dyn Error + Send + Sync>;
+
+/// Connects to a broker. On this broker, a URI without a password logs in as `owner`.
+pub(super) async fn open(
+    clients: &Arc<Clients>,
+    uri: &AmqpUri,
+    owner: Option<&str>,
+) -> Result<Pin<Box<dyn ByteStream>>, OpenError> {
+    let Some((host, port)) = uri.address() else {
+        let identity = if uri.has_password() { None } else { Some(identity_of(&clients.shared, owner)?) };
+        return Ok(Box::pin(open_pipe(clients, identity)?));
+    };
+    let socket = TcpStream::connect((host, port)).await?;
+    socket.set_nodelay(true)?;
+    if !uri.is_tls() {
+        return Ok(Box::pin(socket));
+    }
+    let name = ServerName::try_from(uri.option("server_name_indication").unwrap_or(host).to_owned())?;
+    let uri = uri.clone();
+    let config = task::spawn_blocking(move || tls::client_config(&uri)).await??;
+    Ok(Box::pin(TlsConnector::from(Arc::new(config)).connect(name, socket).await?))
+}
+
+fn identity_of(shared: &Shared, owner: Option<&str>) -> Result<Identity, String> {
+    let Some(owner) = owner else { return Ok(Identity::unrestricted(INTERNAL_USER)) };
+    let mut found = shared.topology().user(owner).map(Identity::of);
+    // Administrators could give themselves this tag, without which messages of other users cannot be moved.
+    if let Some(administrator) = found.as_mut().filter(|identity| identity.has_tag("administrator")) {
+        administrator.tags.push("impersonator".to_owned());
+    }
+    found.ok_or_else(|| format!("user '{owner}' created the shovel and was deleted: create the shovel again"))
+}
+
+#[expect(clippy::disallowed_methods, reason = "tasks are started here")]
+fn open_pipe(clients: &Arc<Clients>, identity: Option<Identity>) -> Result<DuplexStream, OpenError> {
+    let slot = clients.slots.take().ok_or("the node has reached listener.connections_max")?;
+    slot.protect();
+    // Connections are named by their addresses, so each pipe gets different ones. No socket has port 0.
+    let [node, .., high, middle, low] = clients.shared.next_id().to_be_bytes();
+    let address = |ip: Ipv4Addr| SocketAddr::from((ip, 0));
+    let (peer, local) = (address([127, high, middle, low].into()), address([127, 0, node, 1].into()));
+    let endpoint =
+        ClientEndpoint { identity: identity.map(Box::new), ..ClientEndpoint::new(peer, Some(local)) };
+    let (client, server) = tokio::io::duplex(PIPE_BYTES);
+    task::spawn(connection::run(Arc::clone(clients), Socket::buffered(server), endpoint, Arc::new(slot)));
+    Ok(client)
+}

@@ -1,0 +1,286 @@
+//! The task of one shovel: its status, the steps that open its connections, and its deletion at the end.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use amq_protocol::protocol::{AMQPClass, basic, confirm, exchange, queue};
+use amq_protocol::types::ShortString;
+use tokio::sync::SetOnce;
+use tokio::time::{sleep, timeout};
+use warren_core::broker::shovel::{DeleteAfter, Shovel, ShovelEnd};
+use warren_core::broker::topology::Command;
+use warren_core::protocol::uri::AmqpUri;
+
+use super::client::AmqpClient;
+use super::end::Side;
+use super::forwarder::Forwarder;
+use super::sharing::SharedConnections;
+use super::status::{ShovelState, ShovelStatus};
+use super::transport;
+use crate::base::events::topology::INTERNAL_USER;
+use crate::base::shared::Shared;
+use crate::clients::Clients;
+use crate::lock;
+
+/// Time for each of these: connecting to one URI, the declarations at one end, closing a connection.
+const STEP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time to complete the messages in transfer when a shovel stops.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const RATE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A shovel on this node.
+#[derive(Debug)]
+pub(super) struct Worker {
+    clients: Arc<Clients>,
+    connections: Arc<SharedConnections>,
+    shovel: Arc<Shovel>,
+    status: Mutex<ShovelStatus>,
+    must_stop: SetOnce<()>,
+}
+
+impl Worker {
+    pub(super) fn new(
+        clients: Arc<Clients>,
+        connections: Arc<SharedConnections>,
+        shovel: Arc<Shovel>,
+    ) -> Self {
+        let shared = &clients.shared;
+        let status = ShovelStatus {
+            vhost: shovel.vhost().to_owned(),
+            name: shovel.name().to_owned(),
+            node: shared.config.node.name.clone(),
+            since_ms: shared.clock.now_unix_ms(),
+            remaining: match shovel.settings().delete_after {
+                DeleteAfter::Count(count) => Some(count),
+                _ => None,
+            },
+            ..ShovelStatus::default()
+        };
+        Self { clients, connections, shovel, status: Mutex::new(status), must_stop: SetOnce::new() }
+    }
+
+    pub(super) fn shovel(&self) -> &Arc<Shovel> {
+        &self.shovel
+    }
+
+    pub(super) fn status(&self) -> MutexGuard<'_, ShovelStatus> {
+        lock(&self.status)
+    }
+
+    pub(super) fn request_stop(&self) {
+        // Fails if a stop was requested before.
+        let _ = self.must_stop.set(());
+    }
+
+    pub(super) async fn stop_requested(&self) {
+        self.must_stop.wait().await;
+    }
+
+    /// Runs the shovel until a stop is requested.
+    pub(super) async fn run(&self, shared: &Arc<Shared>) {
+        let deadline = async {
+            self.unless_stopped(self.measure_rate()).await;
+            sleep(STOP_TIMEOUT).await;
+        };
+        tokio::select! {
+            biased;
+            // A shovel that has ended keeps its status and must not be started again.
+            () = self.forward_with_retries(shared) => {
+                self.status().rate = 0.0;
+                self.stop_requested().await;
+            }
+            () = deadline => tracing::warn!("shovel did not stop in time: messages in transfer may be duplicated"),
+        }
+    }
+
+    async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = self.stop_requested() => None,
+            result = work => Some(result),
+        }
+    }
+
+    async fn measure_rate(&self) {
+        loop {
+            let before = self.status().forwarded;
+            sleep(RATE_INTERVAL).await;
+            let mut status = self.status();
+            status.rate = (status.forwarded - before) as f64 / RATE_INTERVAL.as_secs_f64();
+        }
+    }
+
+    async fn forward_with_retries(&self, shared: &Arc<Shared>) {
+        let delay = self.shovel.settings().reconnect_delay;
+        while let Err(error) = self.forward(shared).await {
+            self.record_failure(shared, error);
+            if delay.is_zero() || self.unless_stopped(sleep(delay)).await.is_none() {
+                break;
+            }
+        }
+        let mut status = self.status();
+        (status.pending, status.refused, status.problem) = (0, 0, None);
+    }
+
+    pub(super) fn record_failure(&self, shared: &Shared, error: String) {
+        let mut status = self.status();
+        if status.state != ShovelState::Terminated || status.last_error.as_ref() != Some(&error) {
+            tracing::warn!(vhost = status.vhost, name = status.name, error, "shovel failed");
+            (status.state, status.since_ms) = (ShovelState::Terminated, shared.clock.now_unix_ms());
+        }
+        status.last_error = Some(error);
+    }
+
+    /// Updates the status. The counts are the pending and the refused messages.
+    pub(super) fn report(
+        &self,
+        shared: &Shared,
+        is_connected: bool,
+        problem: Option<String>,
+        counts: [u64; 2],
+    ) {
+        let mut status = self.status();
+        if is_connected && status.state != ShovelState::Running {
+            tracing::info!(vhost = status.vhost, name = status.name, "shovel connected");
+            (status.state, status.since_ms) = (ShovelState::Running, shared.clock.now_unix_ms());
+        }
+        let [pending, refused] = counts;
+        if refused > 0 && status.refused == 0 {
+            tracing::warn!(
+                vhost = status.vhost,
+                name = status.name,
+                problem,
+                "shovel cannot forward some messages"
+            );
+        }
+        (status.pending, status.refused, status.problem) = (pending, refused, problem);
+    }
+
+    /// Returns the URIs of the source and the destination that worked last.
+    pub(super) fn uris_in_use(&self) -> [&AmqpUri; 2] {
+        let (settings, [from, to]) = (self.shovel.settings(), self.status().uri_indexes);
+        [&settings.source.uris[from], &settings.destination.uris[to]]
+    }
+
+    /// Forwards until the shovel is complete or must stop.
+    async fn forward(&self, shared: &Arc<Shared>) -> Result<(), String> {
+        let (vhost, name) = (self.shovel.vhost().to_owned(), self.shovel.name().to_owned());
+        if self.status().remaining != Some(0) {
+            let result = Box::pin(Forwarder::new(self, shared).run()).await;
+            if result.is_err() && self.shovel.settings().delete_after == DeleteAfter::QueueLength {
+                // The last acknowledgements may not have arrived, so the queue must be counted again.
+                self.status().remaining = None;
+            }
+            result?;
+        }
+        if self.status().remaining == Some(0) {
+            tracing::info!(vhost, name, "shovel has forwarded all messages: deleting it");
+            let delete =
+                Command::PutShovel { vhost, name, spec: None, expected: Some(self.shovel.spec().clone()) };
+            shared.apply(INTERNAL_USER, delete).await.map_err(|error| error.text)?;
+        }
+        Ok(())
+    }
+
+    /// Opens one end after a delay. For the source, also returns the queue to consume from.
+    pub(super) async fn connect(
+        &self,
+        side: Side,
+        delay: Duration,
+    ) -> Result<(AmqpClient, ShortString), String> {
+        sleep(delay).await;
+        let settings = self.shovel.settings();
+        if side == Side::Source {
+            let mut client = self.dial(&settings.source, side).await?;
+            let queue = in_time(self.prepare_source(&mut client)).await?;
+            return Ok((client, queue));
+        }
+        let mut client = self.dial(&settings.destination, side).await?;
+        in_time(self.prepare_destination(&mut client)).await?;
+        Ok((client, ShortString::default()))
+    }
+
+    /// Tries the URIs of an end in turn, beginning with the one that worked last.
+    async fn dial(&self, end: &ShovelEnd, side: Side) -> Result<AmqpClient, String> {
+        let first = self.status().uri_indexes[side as usize];
+        let mut errors = Vec::new();
+        for (index, uri) in end.uris.iter().enumerate().cycle().skip(first).take(end.uris.len()) {
+            match in_time(Box::pin(self.open_channel(uri, side))).await {
+                Ok(client) => {
+                    self.status().uri_indexes[side as usize] = index;
+                    return Ok(client);
+                }
+                Err(error) => errors.push(format!("cannot connect to {uri}: {error}")),
+            }
+        }
+        Err(errors.join("; "))
+    }
+
+    async fn open_channel(&self, uri: &AmqpUri, side: Side) -> Result<AmqpClient, String> {
+        let (shared_name, owner) =
+            (self.shovel.settings().connection_name.as_ref(), &self.shovel.spec().owner);
+        let name = format!("Shovel {}", shared_name.map_or_else(|| self.shovel.name(), ShortString::as_str));
+        let open = async {
+            let stream = transport::open(&self.clients, uri, owner.as_deref())
+                .await
+                .map_err(|error| error.to_string())?;
+            AmqpClient::open(stream, uri, &name).await
+        };
+        let mut client = if shared_name.is_some() {
+            self.connections.join((name.clone(), uri.clone(), owner.clone(), side), open).await?
+        } else {
+            open.await?
+        };
+        client.open_channel().await?;
+        Ok(client)
+    }
+
+    async fn prepare_destination(&self, client: &mut AmqpClient) -> Result<(), String> {
+        let settings = self.shovel.settings();
+        if let Some(name) = &settings.destination.queue {
+            client.ensure_queue(&settings.destination, name).await?;
+        }
+        // A missing exchange is found before any message is taken from the source.
+        if let Some(exchange) = settings.destination.exchange.clone().filter(|name| !name.as_str().is_empty())
+        {
+            let declare = exchange::Declare { exchange, passive: true, ..exchange::Declare::default() };
+            client.call(AMQPClass::Exchange(exchange::AMQPMethod::Declare(declare))).await?;
+        }
+        client.call(AMQPClass::Confirm(confirm::AMQPMethod::Select(confirm::Select::default()))).await
+    }
+
+    /// Returns the queue to consume from.
+    async fn prepare_source(&self, client: &mut AmqpClient) -> Result<ShortString, String> {
+        let settings = self.shovel.settings();
+        let end = &settings.source;
+        let declared = match &end.queue {
+            Some(name) => client.ensure_queue(end, name).await?,
+            None => client.declare_queue(queue::Declare { exclusive: true, ..Default::default() }).await?,
+        };
+        if let Some(exchange) = end.exchange.clone() {
+            let (queue, routing_key) = (declared.queue.clone(), end.exchange_key.clone().unwrap_or_default());
+            let bind = queue::Bind { queue, exchange, routing_key, ..queue::Bind::default() };
+            client.call(AMQPClass::Queue(queue::AMQPMethod::Bind(bind))).await?;
+        }
+        if settings.delete_after == DeleteAfter::QueueLength {
+            // After a reconnect, the source may not have requeued the deliveries of the previous connection yet.
+            let mut status = self.status();
+            status.remaining = status.remaining.max(Some(declared.message_count.into()));
+        }
+        // Messages that the shovel receives but does not forward would be marked as redelivered.
+        let remaining = self.status().remaining.and_then(|count| u16::try_from(count).ok());
+        let qos = basic::Qos {
+            prefetch_count: match settings.prefetch {
+                0 => remaining.unwrap_or(0),
+                prefetch => prefetch.min(remaining.unwrap_or(u16::MAX)),
+            },
+            global: false,
+        };
+        client.call(AMQPClass::Basic(basic::AMQPMethod::Qos(qos))).await?;
+        Ok(declared.queue)
+    }
+}
+
+pub(super) async fn in_time<T>(step: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    timeout(STEP_TIMEOUT, step).await.map_err(|_| format!("no response within {STEP_TIMEOUT:?}"))?
+}

@@ -1,0 +1,447 @@
+//! Starts and stops a node.
+//!
+//! - `load`, `recover`: open log and cold store, and recover the state from them
+//! - `check`: finds out what a salvage would lose, without starting
+//! - `repair`: recovers a node of a cluster in spite of damage
+//! - `peer_setup`, `cluster_creation`, `cluster`: joins, creates and starts a cluster
+//! - `tasks`: starts the node's tasks
+//! - `failure`: errors that prevent a start or stop the node
+
+mod check;
+mod cluster;
+mod cluster_creation;
+mod failure;
+mod load;
+mod peer_setup;
+pub(super) mod recover;
+mod repair;
+mod tasks;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use warren_config::Config;
+use warren_core::broker::ids::{METADATA_GROUP, MailboxLayout};
+use warren_core::broker::topology::Command;
+use warren_machine::task;
+use warren_storage::{ColdOptions, DirectoryLock, LogHandle, StorageError};
+
+use crate::admin::Admin;
+use crate::admin::control::Control;
+use crate::admin::logging::{Logging, log_exchange};
+use crate::admin::message_jobs::at_least_once;
+use crate::admin::upgrade::finalize_when_due;
+use crate::base::clock::Clock;
+use crate::base::containment::QueueStop;
+use crate::base::inputs::ShardInput;
+use crate::base::resources::machine::FileLimits;
+use crate::base::shared::{METADATA_SHARD, Shared};
+use crate::base::tls::Tls;
+use crate::clients::bound_socket::{BoundSocket, ListenError};
+use crate::clients::{Clients, listener};
+use crate::cluster::formation::membership::Membership;
+use crate::cluster::handle::Cluster;
+use crate::cluster::inputs::GroupControl;
+use crate::cluster::repair::RepairState;
+use crate::cluster::upgrade;
+use crate::maintenance::scrub::Scrubber;
+use crate::maintenance::{certificates, disk_reserve};
+use crate::queues::cold::ColdThreads;
+use crate::shovels::supervisor;
+use crate::shovels::supervisor::Shovels;
+use crate::start::recover::RecoveredState;
+pub use check::{CheckResult, check_directory};
+use cluster::{ClusterMember, RecoveredGroups};
+use failure::Failure;
+pub use failure::StartError;
+use load::{load, lock_directory, shard_count, start_cold, start_log, warn_of_unknown_queues};
+use peer_setup::PeerSetup;
+
+/// Time for clients to close their connections, and for message jobs to end, when the node stops.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time to wait for a majority of the cluster before clients are accepted without one.
+const MAJORITY_TIMEOUT_MS: u64 = 5_000;
+
+/// Socket for AMQP clients that does not accept connections yet.
+struct ClientSocket {
+    socket: BoundSocket,
+    /// Name of the setting that contains the address.
+    setting: &'static str,
+    is_tls: bool,
+}
+
+/// Binds the sockets of all AMQP listeners. Comes first, so that a start with wrong addresses fails early. Replaces
+/// the configured addresses by the bound ones, which differ if the system has chosen the port.
+fn bind(config: &mut Config) -> Result<Vec<ClientSocket>, StartError> {
+    let first = (&mut config.listener.bind, "listener.bind or --bind");
+    let additional =
+        config.listener.additional_binds.iter_mut().map(|bind| (bind, "listener.additional_binds"));
+    let tls = config.tls.as_mut().and_then(|tls| Some((tls.bind.as_mut()?, "tls.bind")));
+    let mut sockets = Vec::new();
+    for (bind, setting) in std::iter::once(first).chain(additional).chain(tls) {
+        let socket = BoundSocket::bind(*bind).map_err(|error| ListenError(*bind, setting, error))?;
+        *bind = socket.address();
+        sockets.push(ClientSocket { socket, setting, is_tls: setting == "tls.bind" });
+    }
+    Ok(sockets)
+}
+
+/// Lowers the connection limit if necessary, so that file descriptors remain for log and cold store.
+fn limit_connections(config: &mut Config, file_limits: usize) {
+    let configured = config.listener.connections_max;
+    if file_limits < configured {
+        tracing::info!(
+            connections_max = file_limits,
+            "the limit of open files (ulimit -n) allows fewer connections than listener.connections_max \
+             ({configured})"
+        );
+        config.listener.connections_max = file_limits;
+    }
+}
+
+/// A running node.
+pub struct Node {
+    shared: Arc<Shared>,
+    admin: Arc<Admin>,
+    /// AMQP listeners, and whether they use TLS. The first one is `listener.bind`.
+    addresses: Vec<(SocketAddr, bool)>,
+    /// Sockets of these listeners until [`Self::accept_clients`].
+    sockets: Vec<ClientSocket>,
+    tls: Option<Arc<Tls>>,
+    log: LogHandle,
+    cold: ColdThreads,
+    scrubber: Scrubber,
+    failure: Failure,
+    /// Cluster state, if the node is clustered.
+    cluster_member: Option<ClusterMember>,
+    /// Locked while the node runs.
+    _directory: DirectoryLock,
+}
+
+impl Node {
+    /// Recovers the state from disk and starts all tasks, but does not accept clients yet. With `salvage`, damaged
+    /// log records are skipped. Set `skip_default_user` if the caller will create the users of a new node.
+    ///
+    /// # Errors
+    /// Fails if an address is in use, or the data directory is locked, unreadable, damaged or in a newer
+    /// format.
+    pub async fn start(
+        mut config: Config,
+        salvage: bool,
+        tls: Option<Arc<Tls>>,
+        file_limits: FileLimits,
+        skip_default_user: bool,
+    ) -> Result<Self, StartError> {
+        let sockets = bind(&mut config)?;
+        let addresses = sockets.iter().map(|socket| (socket.socket.address(), socket.is_tls)).collect();
+        limit_connections(&mut config, file_limits.client_connections);
+        let directory = lock_directory(config.node.data_dir.clone()).await?;
+        disk_reserve::release_if_needed(&config);
+        let peers = PeerSetup::prepare(&config, salvage).await?;
+        let shards = shard_count(&config);
+        let layout = peers
+            .as_ref()
+            .map_or_else(|| MailboxLayout::single_node(shards), |peers| peers.mailbox_layout(shards));
+        let clock = Clock::resume(directory.path(), peers.as_ref().and_then(|peers| peers.cluster_now_ms))?;
+        let member = peers.as_ref().map(|peers| (peers.membership.clone(), peers.addresses.clone()));
+        let recovery_clock = clock.clone();
+        let load = move || {
+            let now_ms = recovery_clock.now_ms();
+            let cold = ColdOptions { open_files_max: file_limits.cold_store_files, ..ColdOptions::default() };
+            let (cold, mut recovered) = load(&config, &directory, &cold, layout, now_ms, salvage)?;
+            let groups = RecoveredGroups::prepare(&cold, &mut recovered, member.as_ref(), now_ms)?;
+            Ok::<_, StartError>((config, directory, cold, recovered, groups))
+        };
+        let (config, directory, cold, recovered, groups) = task::spawn_blocking(load)
+            .await
+            .map_err(|error| StartError::System(format!("recovery failed: {error}")))??;
+        if let Some(peers) = &peers {
+            peers.check_log(&config, groups.log_ends()).await?;
+        }
+        let RecoveredState { topology, queues, broken_queues, log, indexes, undeclared, .. } = recovered;
+        warn_of_unknown_queues(&config, &topology);
+        let cluster_member = peers.map(|peers| ClusterMember::start(peers, layout, &config)).transpose()?;
+        let cluster = cluster_member.as_ref().map(|member| Arc::clone(&member.cluster));
+        if let Some(cluster) = &cluster {
+            cluster.state.keep_undeclared_queues(undeclared);
+        }
+        let is_salvaged = salvage || RepairState::read(directory.path()).is_some();
+        let cluster_state = cluster.as_ref().map(|cluster| Arc::clone(&cluster.state));
+        let shared = Arc::new(Shared::new(config, clock, topology, layout, cluster_state));
+        let clients = Arc::new(Clients::new(Arc::clone(&shared), cluster.clone()));
+        let admin = Arc::new(Admin::new(Arc::new(Shovels::new(clients)), cluster.clone()));
+        shared.format_file.get_or_init(|| Arc::clone(directory.format()));
+        for (entry, reason) in broken_queues {
+            shared.stopped_parts.add_queue(&entry, QueueStop::Broken, &reason);
+        }
+        let failure = Failure::default();
+        let log = start_log(log, &shared, cluster.clone(), &failure);
+        shared.statistics.set_log_metrics(log.metrics());
+        watch_disk_stalls(&log, shared.config.storage.stall_timeout_ms, cluster)?;
+        let cold = Arc::new(cold);
+        let scrubber = Scrubber::start(Arc::clone(&shared), log.clone(), Arc::clone(&cold))
+            .map_err(|error| StartError::System(format!("cannot start the thread for scrubbing: {error}")))?;
+        let cold = start_cold(cold, &shared, &failure)?;
+        let node = Self {
+            shared,
+            admin,
+            addresses,
+            sockets,
+            tls,
+            log,
+            cold,
+            scrubber,
+            failure,
+            cluster_member,
+            _directory: directory,
+        };
+        node.start_tasks(queues, &indexes, is_salvaged);
+        let metadata_index = indexes.get(&METADATA_SHARD).copied().unwrap_or(0);
+        let is_initial = groups.is_new_cluster || node.cluster_member.is_none();
+        node.start_cluster(groups, metadata_index)?;
+        if !is_initial {
+            node.wait_for_metadata().await;
+        }
+        if (is_initial || node.is_up_to_date_creator()) && node.is_unconfigured() {
+            if is_initial {
+                upgrade::raise(&node.shared, warren_storage::newest_version())
+                    .await
+                    .map_err(StartError::System)?;
+            }
+            node.create_defaults(skip_default_user).await?;
+        }
+        node.supervise_optional(
+            "upgrade",
+            finalize_when_due(Arc::clone(&node.shared), node.control().cluster()),
+        );
+        if let Some(tls) = node.tls.clone() {
+            let reload = certificates::run(Arc::clone(&node.shared), move || tls.reload_if_changed());
+            node.supervise_optional("certificates", reload);
+        }
+        Ok(node)
+    }
+
+    fn cluster(&self) -> Option<Arc<Cluster>> {
+        self.cluster_member.as_ref().map(|member| Arc::clone(&member.cluster))
+    }
+
+    /// Creates the default vhost on a new node, and the default user unless the caller will create users.
+    async fn create_defaults(&self, skip_default_user: bool) -> Result<(), StartError> {
+        let control = self.control();
+        let result = if skip_default_user {
+            control
+                .apply(Command::CreateVhost { name: self.shared.config.security.default_vhost.clone() })
+                .await
+                .map(drop)
+        } else {
+            control.create_default_user().await
+        };
+        result.map_err(|error| StartError::System(error.to_string()))
+    }
+
+    /// Returns whether the node has no vhost and at most the default user. An empty user list alone is no
+    /// sign of a new node, because all users may have been deleted; the default user alone is left by an
+    /// interrupted first start.
+    fn is_unconfigured(&self) -> bool {
+        let (topology, default_user) = (self.shared.topology(), &self.shared.config.security.default_user);
+        topology.vhosts().is_empty() && topology.users().iter().all(|user| *user.name == **default_user)
+    }
+
+    /// Returns whether this node created the cluster and has applied all metadata. It must then create the
+    /// defaults, because an interrupted first start may have left none.
+    fn is_up_to_date_creator(&self) -> bool {
+        let now_ms = self.shared.clock.now_ms();
+        let creator = self.cluster_member.as_ref().filter(|member| member.membership.is_founder);
+        creator.is_some_and(|member| member.cluster.state.is_up_to_date(now_ms))
+    }
+
+    /// Waits until the node has received the cluster's metadata. Before that, no user could log in.
+    async fn wait_for_metadata(&self) {
+        let mut waited = 0_u32;
+        while !self.has_metadata() && !self.is_up_to_date_creator() && !self.shared.is_stopping() {
+            if waited.is_multiple_of(100) {
+                tracing::info!("waiting for the cluster's metadata before accepting clients");
+            }
+            waited += 1;
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        self.wait_until_up_to_date().await;
+    }
+
+    /// A vhost is sufficient: there may be no users, because they are imported later or were deleted.
+    fn has_metadata(&self) -> bool {
+        let topology = self.shared.topology();
+        !topology.users().is_empty() || !topology.vhosts().is_empty()
+    }
+
+    /// Waits until a restarted node has applied the latest metadata. Without a majority, continues after a
+    /// timeout, because clients may only need queues of this node.
+    async fn wait_until_up_to_date(&self) {
+        let Some(cluster) = &self.shared.cluster else { return };
+        let until_ms = self.shared.clock.now_ms() + MAJORITY_TIMEOUT_MS;
+        loop {
+            let now_ms = self.shared.clock.now_ms();
+            if cluster.is_up_to_date(now_ms) || self.shared.is_stopping() {
+                return;
+            }
+            if now_ms > until_ms {
+                return tracing::warn!(
+                    "no majority of the cluster found: accepting clients, but replicated queues are \
+                     unavailable"
+                );
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// Opens the ports for AMQP clients and starts the tasks that move messages. Until then, connections are
+    /// refused.
+    ///
+    /// # Errors
+    /// If another process listens on one of the addresses.
+    #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
+    pub fn accept_clients(&mut self) -> Result<(), StartError> {
+        for ClientSocket { socket, setting, is_tls } in std::mem::take(&mut self.sockets) {
+            let address = socket.address();
+            let listener = socket.listen().map_err(|error| ListenError(address, setting, error))?;
+            let tls = self.tls.clone().filter(|_| is_tls);
+            task::spawn(listener::run(Arc::clone(&self.admin.clients), listener, tls));
+        }
+        self.supervise_optional("at-least-once", at_least_once::run(Arc::clone(&self.admin)));
+        let control = self.control();
+        let running = move || {
+            let statistics = control.statistics();
+            async move { statistics.running_shovels().await }
+        };
+        self.supervise_optional("shovels", supervisor::run(Arc::clone(&self.admin.shovels), running));
+        Ok(())
+    }
+
+    /// Returns the AMQP listeners, and whether they use TLS. The first one is `listener.bind`.
+    #[must_use]
+    pub fn addresses(&self) -> &[(SocketAddr, bool)] {
+        &self.addresses
+    }
+
+    /// Returns a handle for administration.
+    #[must_use]
+    pub fn control(&self) -> Control {
+        Control::new(Arc::clone(&self.admin))
+    }
+
+    /// Applies the settings that can change without a restart.
+    pub fn reconfigure(&self, config: Config) {
+        self.reload_peer_certificates();
+        let config = Arc::new(config);
+        let previous = self.shared.live_config.swap(Arc::clone(&config));
+        self.admin.clients.logins.reconfigure(&previous, &config);
+    }
+
+    /// Gives the node access to the log configuration of the process.
+    pub fn set_logging(&self, logging: Arc<Logging>) {
+        let lines = logging.lines.clone();
+        if self.admin.logging.set(logging).is_ok() {
+            self.supervise_optional("log exchange", log_exchange::run(Arc::clone(&self.shared), lines));
+        }
+    }
+
+    /// Waits until the node must stop by itself, for instance because of a failure.
+    pub async fn stopped(&self) {
+        self.shared.stopped().await;
+    }
+
+    /// Stops the node: closes client connections, then writes and syncs all accepted data.
+    ///
+    /// # Errors
+    /// Returns the failure that stopped the node.
+    pub async fn stop(self) -> Result<(), String> {
+        self.admin.shovels.stop().await;
+        self.drain().await;
+        self.cancel_jobs().await;
+        self.shared.begin_stop();
+        self.wait_for_clients().await;
+        for shard in self.shared.local_shards() {
+            let (reply, done) = oneshot::channel();
+            shard.push(ShardInput::Stop(reply));
+            let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, done).await;
+        }
+        self.stop_groups().await;
+        let Self { log, cold, scrubber, failure, _directory: directory, .. } = self;
+        let stopped = task::spawn_blocking(move || {
+            scrubber.stop();
+            log.stop();
+            cold.stop();
+            let failure = failure.take();
+            if failure.is_none()
+                && let Err(error) = Membership::record_stop(directory.path())
+            {
+                tracing::warn!(error, "a copy of the data directory will not be accepted");
+            }
+            drop(directory);
+            failure
+        });
+        match stopped.await {
+            Ok(failure) => failure.map_or(Ok(()), Err),
+            Err(error) => Err(format!("the store did not stop: {error}")),
+        }
+    }
+
+    /// Cancels message jobs and waits until they have settled the messages they have moved. This needs the
+    /// queues, so it comes before they stop. In a cluster, jobs first get time to follow the leaders that have moved.
+    async fn cancel_jobs(&self) {
+        if self.shared.cluster.is_some() {
+            let handed_over = ends_in_time(|| self.admin.message_jobs.are_running());
+            // The remaining jobs are on queues that stay on this node.
+            let _ = tokio::time::timeout(JOB_HANDOVER_TIMEOUT, handed_over).await;
+        }
+        self.admin.message_jobs.list().iter().for_each(|job| job.cancel());
+        if !ends_in_time(|| self.admin.message_jobs.are_running()).await {
+            tracing::warn!(
+                "some message jobs did not stop in time: messages in transfer may be in two queues"
+            );
+        }
+    }
+
+    /// Waits until all clients have disconnected. Their tasks send `connection.close`.
+    async fn wait_for_clients(&self) {
+        let links = &self.shared.connections.links;
+        if !ends_in_time(|| !links.is_empty()).await {
+            tracing::warn!(connections = links.len(), "some clients did not close their connections in time");
+        }
+    }
+}
+
+/// A job with the lowest rate notices after a second that its leader has moved.
+const JOB_HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Watches the log until it is closed. Notifies group leaders when the disk does not respond, so that other
+/// members can take over.
+fn watch_disk_stalls(
+    log: &LogHandle,
+    limit_ms: u64,
+    cluster: Option<Arc<Cluster>>,
+) -> Result<(), StorageError> {
+    log.watch_stalls(Duration::from_millis(limit_ms), move |is_stalled| {
+        if is_stalled {
+            tracing::error!(limit_ms, "disk stalled: no confirms until it responds");
+        } else {
+            tracing::warn!("disk responds again");
+        }
+        let Some(cluster) = &cluster else { return };
+        for group in METADATA_GROUP..=cluster.layout.groups {
+            cluster.control(group, GroupControl::DiskStalled(is_stalled));
+        }
+    })
+}
+
+/// Waits while `is_busy`. Returns false after [`SHUTDOWN_TIMEOUT`].
+async fn ends_in_time(is_busy: impl Fn() -> bool) -> bool {
+    let ended = async {
+        while is_busy() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await.is_ok()
+}

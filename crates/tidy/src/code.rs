@@ -1,0 +1,359 @@
+//! Rules for code: the order of the layers, their side effects, and the size of files and structs.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use crate::files::{
+    all_rust_files, assert_none, entries, has_word, name, read, root, rust_files, source_files,
+};
+
+/// The layers in their order. Each may use only itself and those before it.
+const LAYERS: [&str; 7] = [
+    "crates/core/src/protocol",
+    "crates/core/src/broker",
+    "crates/storage",
+    "crates/replication",
+    "crates/config/src",
+    "crates/node/src",
+    "crates/management/src",
+];
+
+/// The folders of `crates/node/src` in their order. Each may use only itself and those before it.
+const FLOORS: [&str; 10] =
+    ["base", "queues", "cluster", "metadata", "maintenance", "clients", "shovels", "admin", "demo", "start"];
+
+/// Layers without side effects: the same inputs give the same results, so that simulations can be repeated.
+const PURE_LAYERS: [&str; 3] = [LAYERS[0], LAYERS[1], LAYERS[3]];
+
+/// Names that these layers must not use, because they stand for I/O, threads, clocks or random numbers.
+const SIDE_EFFECTS: [&str; 8] =
+    ["tokio::", "std::fs", "std::net", "std::thread", "std::env", "Instant", "SystemTime", "getrandom"];
+
+/// Maximum length of a Rust file in `src` and `crates`, without the tests at its end.
+const LINES_MAX: usize = 600;
+
+/// Limits for a struct outside `protocol`, whose structs follow the AMQP specification. A larger one has parts that
+/// deserve a name.
+const FIELDS_MAX: usize = 20;
+
+const STORE: &str = "crates/core/src/broker/queue/store";
+
+/// Structs that the store takes or returns by value. Their fields give no access to its state.
+const STORE_VALUES: [&str; 10] = [
+    "ChunkData",
+    "ChunkWrite",
+    "CommitKey",
+    "Digest",
+    "DuePosition",
+    "Forward",
+    "Layout",
+    "LogRecord",
+    "SegmentPosition",
+    "StoredOffset",
+];
+
+/// Cargo keeps the order of crates, as long as none names a later one. The first two layers share a crate.
+#[test]
+fn layers_use_only_themselves_and_those_before_them() {
+    let uses_broker = |file: &PathBuf| layers_named(&read(file), depth(file)).contains(&"broker");
+    let files = rust_files(LAYERS[0]).into_iter().filter(uses_broker);
+    let mut problems: Vec<_> = files.map(|file| format!("{} uses broker", file.display())).collect();
+    let crates = LAYERS.map(|layer| layer.split('/').nth(1).unwrap());
+    for (rank, own) in crates.iter().enumerate().skip(1) {
+        let manifest = read(&root().join(format!("crates/{own}/Cargo.toml")));
+        let later = crates[rank + 1..].iter().filter(|later| has_word(&manifest, &format!("warren-{later}")));
+        problems.extend(later.map(|later| format!("crates/{own} depends on crates/{later}")));
+    }
+    assert_none(&problems);
+}
+
+#[test]
+fn floors_of_the_node_use_only_themselves_and_those_before_them() {
+    let is_known = |path: &PathBuf| FLOORS.contains(&name(path)) || name(path) == "lib.rs";
+    let unknown = entries("crates/node/src").into_iter().filter(|path| !is_known(path));
+    let mut problems: Vec<_> = unknown.map(|path| format!("{} is no floor", path.display())).collect();
+    for (rank, floor) in FLOORS.iter().enumerate() {
+        for file in rust_files(&format!("crates/node/src/{floor}")) {
+            // The exports of the crate are for other layers only.
+            let text = without_comments(&read(&file));
+            let used = layers_named(&text, depth(&file));
+            let above = used.iter().filter(|used| !FLOORS[..=rank].contains(used) && **used != "lock");
+            problems.extend(above.map(|used| format!("{} uses {used}", file.display())));
+        }
+    }
+    assert_none(&problems);
+}
+
+#[test]
+fn src_has_only_the_program() {
+    let unknown =
+        entries("src").into_iter().filter(|path| !["main.rs", "cli", "server"].contains(&name(path)));
+    assert_none(&unknown.map(|path| path.display().to_string()).collect::<Vec<_>>());
+}
+
+#[test]
+fn pure_layers_have_no_side_effects() {
+    let mut problems = Vec::new();
+    for file in PURE_LAYERS.iter().flat_map(|layer| rust_files(layer)) {
+        let code = without_comments(&read(&file));
+        let named = SIDE_EFFECTS.iter().filter(|word| has_word(&code, word));
+        problems.extend(named.map(|word| format!("{} uses {word}", file.display())));
+    }
+    assert_none(&problems);
+}
+
+/// One direct call would make the simulation unrepeatable, or let it touch the real machine.
+#[test]
+fn the_node_reaches_its_machine_only_through_one_crate() {
+    const DIRECT: [&str; 8] = [
+        "std::fs",
+        "fs::{",
+        "std::thread::Builder",
+        "std::sync::mpsc",
+        "tokio::net",
+        "tokio::spawn",
+        "tokio::task::spawn_blocking",
+        "getrandom",
+    ];
+    /// Parts that the simulation does not run.
+    const REAL_ONLY: [&str; 12] = [
+        "cold/rocks",
+        "scratch_copy.rs",
+        "unreadable.rs",
+        "build.rs",
+        "benches",
+        "base/tls",
+        "control_socket.rs",
+        "admin/logging",
+        "src/demo",
+        "definitions/import.rs",
+        "health/expiry.rs",
+        "tests",
+    ];
+    let mut problems = Vec::new();
+    for file in [LAYERS[2], LAYERS[5], LAYERS[6]].iter().flat_map(|layer| rust_files(layer)) {
+        let path = file.strip_prefix(root()).unwrap().display().to_string();
+        let text = read(&file);
+        let code = without_comments(text.split("\nmod tests {").next().unwrap());
+        let code: Vec<_> = code.lines().map(str::trim).collect();
+        let is_direct = |line: &&&str| {
+            DIRECT.iter().any(|call| line.contains(call)) && !line.starts_with("use warren_machine::")
+        };
+        if !REAL_ONLY.iter().any(|part| path.contains(part)) {
+            problems.extend(code.iter().filter(is_direct).map(|line| format!("{path}: {line}")));
+            let is_random = |lines: &&[&str]| lines[0].ends_with("select! {") && lines[1] != "biased;";
+            problems.extend(
+                code.windows(2).filter(is_random).map(|_| format!("{path}: a select! is not biased")),
+            );
+        }
+    }
+    assert_none(&problems);
+}
+
+#[test]
+fn files_are_small() {
+    let sizes = source_files()
+        .into_iter()
+        .map(|file| (read(&file).lines().take_while(|line| *line != "mod tests {").count(), file));
+    let large: Vec<_> = sizes
+        .filter(|(lines, _)| *lines > LINES_MAX)
+        .map(|(lines, file)| format!("{} has {lines} lines", file.display()))
+        .collect();
+    assert_none(&large);
+}
+
+#[test]
+fn structs_are_small() {
+    let is_checked = |file: &PathBuf| {
+        !file.starts_with(root().join(LAYERS[0]))
+            && !file.iter().any(|part| part == "tests" || part == "tests.rs")
+    };
+    let files: Vec<_> =
+        source_files().into_iter().filter(is_checked).map(|file| (read(&file), file)).collect();
+    let mut problems = Vec::new();
+    for (text, file) in &files {
+        for (name, fields) in structs(text) {
+            if fields > FIELDS_MAX {
+                problems.push(format!("{name} in {} has {fields} fields", file.display()));
+            }
+        }
+    }
+    assert_none(&problems);
+}
+
+/// A leader that could write a field would change its queue without a log record, and differ from its followers.
+#[test]
+fn the_store_of_a_queue_hides_its_fields_and_knows_nothing_of_the_leader() {
+    let mut problems = Vec::new();
+    for file in rust_files(STORE) {
+        let text = without_comments(read(&file).split("\nmod tests {").next().unwrap());
+        let is_top = file.ends_with("mod.rs");
+        let outside = ["broker::queue", if is_top { "super::" } else { "super::super" }];
+        let used = outside.iter().filter(|path| text.contains(**path));
+        problems.extend(used.map(|path| format!("{} uses {path}", file.display())));
+        let mut owner = "";
+        for line in text.lines() {
+            owner = line.split_once("struct ").map_or(owner, |(_, rest)| identifier(rest));
+            let Some((visibility, rest)) = line.trim_start().split_once(' ') else { continue };
+            let is_field = rest[identifier(rest).len()..].starts_with(": ");
+            let is_visible = visibility.starts_with("pub") && (is_top || visibility != "pub(super)");
+            if is_field && is_visible && !STORE_VALUES.contains(&owner) {
+                problems.push(format!("{owner} in {} shows the field {}", file.display(), identifier(rest)));
+            }
+        }
+    }
+    assert_none(&problems);
+}
+
+#[test]
+fn fields_are_found_in_code() {
+    let text = "pub(crate) struct A<T> {\n    /// Unit: bytes.\n    pub(super) a: Map<\n        std::B,\n    >,\n    \
+                #[serde(skip)]\n    b: T,\n}\nstruct B(u8);\n";
+    assert_eq!(structs(text), [("A", 2), ("B", 0)]);
+}
+
+#[test]
+fn every_file_begins_with_documentation() {
+    let undocumented: Vec<_> = all_rust_files()
+        .into_iter()
+        .filter(|file| !read(file).starts_with("//! "))
+        .map(|file| file.display().to_string())
+        .collect();
+    assert_none(&undocumented);
+}
+
+#[test]
+fn the_code_map_contains_every_layer_and_crate() {
+    let map = read(&root().join("ARCHITECTURE.md"));
+    let folders = entries("crates").into_iter().map(|path| format!("crates/{}", name(&path)));
+    let missing: Vec<_> = folders
+        .chain(LAYERS[..2].iter().map(ToString::to_string))
+        .filter(|folder| !map.contains(&format!("`{folder}")))
+        .collect();
+    assert_none(&missing);
+}
+
+#[test]
+fn scripts_can_be_executed() {
+    for script in [
+        "scripts/run",
+        "scripts/test",
+        "scripts/install",
+        "scripts/check",
+        "scripts/cargo",
+        "scripts/bench",
+        "scripts/behaviours",
+        "scripts/conformance",
+        "scripts/cluster",
+        "scripts/certificates",
+        ".ci/run",
+    ] {
+        let path = root().join(script);
+        let mode = fs::metadata(&path).unwrap_or_else(|error| panic!("{script}: {error}")).permissions();
+        assert!(mode.mode() & 0o111 != 0, "{script} is not executable");
+        assert!(
+            read(&path).starts_with("#!/usr/bin/env bash\n"),
+            "{script} does not begin with `#!/usr/bin/env bash`"
+        );
+    }
+}
+
+#[test]
+fn layers_are_found_in_paths() {
+    let cases: [(&str, usize, &[&str]); 6] = [
+        ("use crate::node::clock::Clock;", 1, &["node"]),
+        ("use crate::{broker::{queue, node}, storage::Log, config};", 1, &["broker", "storage", "config"]),
+        ("fn f(_: crate::broker::Queue) { super::super::node::run() }", 2, &["broker", "node"]),
+        ("use super::node;", 2, &[]),
+        ("use super::node;", 1, &["node"]),
+        ("use super::super::node;", 3, &[]),
+    ];
+    for (text, depth, expected) in cases {
+        assert_eq!(layers_named(text, depth), expected, "{text}");
+    }
+}
+
+/// Returns the layers that a file uses: the first names after `crate::`, and after a chain of `super::` that
+/// leaves the file's own layer. `depth` is the result of [`depth`].
+fn layers_named(text: &str, depth: usize) -> Vec<&str> {
+    let mut named = Vec::new();
+    for (at, _) in text.match_indices("crate::") {
+        let rest = &text[at + "crate::".len()..];
+        match rest.strip_prefix('{') {
+            Some(group) => named.extend(group_heads(group)),
+            None => named.push(identifier(rest)),
+        }
+    }
+    for (at, _) in text.match_indices("super::") {
+        if text[..at].ends_with("super::") {
+            continue;
+        }
+        let mut rest = &text[at..];
+        let mut steps = 0;
+        while let Some(further) = rest.strip_prefix("super::") {
+            (rest, steps) = (further, steps + 1);
+        }
+        if steps >= depth {
+            named.push(identifier(rest));
+        }
+    }
+    named
+}
+
+/// Returns the first name of each member of a `use` group, up to its closing brace.
+fn group_heads(group: &str) -> Vec<&str> {
+    let (mut heads, mut nesting, mut start) = (Vec::new(), 0, 0);
+    for (at, sign) in group.char_indices() {
+        match sign {
+            '{' => nesting += 1,
+            '}' if nesting == 0 => {
+                heads.push(identifier(&group[start..at]));
+                break;
+            }
+            '}' => nesting -= 1,
+            ',' if nesting == 0 => {
+                heads.push(identifier(&group[start..at]));
+                start = at + 1;
+            }
+            _ => {}
+        }
+    }
+    heads.retain(|head| !head.is_empty());
+    heads
+}
+
+/// Returns the structs of a formatted file with the number of their named fields.
+fn structs(text: &str) -> Vec<(&str, usize)> {
+    let (mut found, mut lines) = (Vec::new(), text.lines());
+    while let Some(line) = lines.next() {
+        let Some((visibility, rest)) = line.split_once("struct ") else { continue };
+        if visibility.is_empty() || visibility.starts_with("pub") {
+            let is_field = |line: &&str| {
+                line.strip_prefix("    ").is_some_and(|rest| rest.starts_with(char::is_alphabetic))
+            };
+            let body = lines.by_ref().take_while(|line| *line != "}").filter(is_field);
+            found.push((identifier(rest), if line.ends_with('{') { body.count() } else { 0 }));
+        }
+    }
+    found
+}
+
+fn identifier(text: &str) -> &str {
+    let text = text.trim_start();
+    let end = text.find(|c: char| !(c.is_alphanumeric() || c == '_')).unwrap_or(text.len());
+    &text[..end]
+}
+
+/// Returns the number of `super` from the file's module to the crate; 1 for `crates/core/src/broker/mod.rs`.
+fn depth(file: &Path) -> usize {
+    let inside = file.iter().rev().take_while(|part| *part != "src").count();
+    if file.ends_with("mod.rs") { inside - 1 } else { inside }
+}
+
+fn without_comments(text: &str) -> String {
+    text.lines()
+        .map(|line| line.split_once("//").map_or(line, |(code, _)| code))
+        .collect::<Vec<_>>()
+        .join("\n")
+}

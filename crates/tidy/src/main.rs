@@ -1,0 +1,15 @@
+//! Checks the rules that no compiler knows, by reading the files of the repository as text. It has no dependencies, so
+//! `scripts/test` runs it first and a wrong word or link fails within seconds.
+//!
+//! - `code`: layers, side effects and sizes; `words`: plain English
+//! - `documents`: links, paths and examples; `behaviours`: each documented behaviour has a test
+//! - `settings`: errors name only settings that exist
+
+#![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+mod behaviours;
+mod code;
+mod documents;
+mod files;
+mod settings;
+mod words;

@@ -1,0 +1,184 @@
+//! The configuration of this process. Options override environment variables, which override the file.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use clap::{Args, Subcommand};
+use warren_config::{Config, EffectiveConfig, Overlay};
+use warren_node::Tls;
+
+use crate::cli::rabbitmq;
+use crate::server::temporary;
+
+/// Options of `warren server`. They override the configuration file.
+#[derive(Args, Default)]
+pub(crate) struct ServerArgs {
+    /// Directory for all persistent data [default: ./data]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Address and port for AMQP clients [default: 0.0.0.0:5672]
+    #[arg(long, value_name = "ADDR:PORT")]
+    bind: Option<String>,
+    /// Address and port of the HTTP API and the web UI, or off [default: 0.0.0.0:15672]
+    #[arg(long, value_name = "ADDR:PORT|off")]
+    management_bind: Option<String>,
+    /// Address and port of the Prometheus metrics, or off [default: 0.0.0.0:15692]
+    #[arg(long, value_name = "ADDR:PORT|off")]
+    metrics_bind: Option<String>,
+    /// Configuration file; without it, the defaults apply
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// Log filter: a level or a list such as warn,warren=debug [default: info]
+    #[arg(long, value_name = "FILTER")]
+    log: Option<String>,
+    /// Format of log lines: text or json [default: text]
+    #[arg(long, value_name = "FORMAT", value_parser = log_format)]
+    log_format: Option<String>,
+    /// Start although data is damaged: skip and report damaged log records, and accept a missing log/ or
+    /// cold/ directory. `warren check` says beforehand what is lost
+    #[arg(long)]
+    pub(crate) salvage: bool,
+    /// Set if the program was called as `rabbitmq-server`: RabbitMQ's files and variables then come before all others.
+    #[arg(skip)]
+    pub(crate) acts_as_rabbitmq: bool,
+    /// Start a broker for tests: with a temporary data directory, free ports of 127.0.0.1 and a clock that they can
+    /// advance. It prints its addresses as JSON, and ends when its standard input is closed
+    #[arg(long, conflicts_with_all = ["data_dir", "salvage"])]
+    temporary: bool,
+    /// Set by `warren demo`.
+    #[arg(skip)]
+    pub(crate) is_demo: bool,
+}
+
+/// Options of `warren demo`.
+#[derive(Args)]
+pub(crate) struct DemoArgs {
+    /// Address and port for AMQP clients [default: 127.0.0.1:5672, or a free port if that is in use]
+    #[arg(long, value_name = "HOST:PORT")]
+    bind: Option<String>,
+    /// Address and port of the web UI [default: 127.0.0.1:15672, or a free port if that is in use]
+    #[arg(long, value_name = "HOST:PORT")]
+    management_bind: Option<String>,
+}
+
+impl From<DemoArgs> for ServerArgs {
+    fn from(demo: DemoArgs) -> Self {
+        let if_free =
+            |address: &str| std::net::TcpListener::bind(address).is_ok().then(|| address.to_owned());
+        Self {
+            bind: demo.bind.or_else(|| if_free("127.0.0.1:5672")),
+            management_bind: demo.management_bind.or_else(|| if_free("127.0.0.1:15672")),
+            log: Some("warn".to_owned()),
+            temporary: true,
+            is_demo: true,
+            ..Self::default()
+        }
+    }
+}
+
+fn log_format(text: &str) -> Result<String, &'static str> {
+    matches!(text, "text" | "json").then(|| text.to_owned()).ok_or("\"text\" or \"json\"")
+}
+
+/// Subcommands of `warren config`.
+#[derive(Subcommand)]
+pub(crate) enum ConfigCommand {
+    /// Checks a configuration file, the environment variables that override it, and its certificates
+    Check {
+        /// Configuration file; without it, the defaults are checked
+        file: Option<PathBuf>,
+    },
+    /// Shows the effective settings without secrets
+    Show {
+        /// Configuration file; without it, the defaults are shown
+        file: Option<PathBuf>,
+    },
+    /// Prints the JSON schema of warren.toml, with which editors complete and check the file
+    #[command(after_help = "Examples:\n  warren config schema > warren.schema.json")]
+    Schema,
+    /// Translates RabbitMQ's configuration and prints it as warren.toml, with ignored keys as comments
+    #[command(
+        after_help = "Examples:\n  warren config from-rabbitmq /etc/rabbitmq/rabbitmq.conf > warren.toml\n  \
+        warren config from-rabbitmq rabbitmq.conf conf.d/*.conf"
+    )]
+    FromRabbitmq {
+        /// Files in the format of rabbitmq.conf; later ones win
+        #[arg(value_name = "FILE", required = true)]
+        files: Vec<PathBuf>,
+    },
+}
+
+/// Runs `warren config` and returns its output.
+pub(crate) fn run_config_command(command: &ConfigCommand) -> Result<String, String> {
+    match command {
+        ConfigCommand::Check { file } => {
+            load_certificates(&for_file(file.as_deref())?, file.as_deref())?;
+            let name =
+                file.as_ref().map_or_else(|| "the defaults".to_owned(), |file| file.display().to_string());
+            Ok(format!("configuration {name} is valid"))
+        }
+        ConfigCommand::Show { file } => {
+            Ok(read(file.as_deref(), Vec::new(), Vec::new())?.1.to_toml().trim_end().to_owned())
+        }
+        ConfigCommand::Schema => Ok(format!("{:#}", warren_config::json_schema())),
+        ConfigCommand::FromRabbitmq { files } => rabbitmq::translate_to_toml(files),
+    }
+}
+
+/// Returns the configuration of `warren server`.
+pub(crate) fn for_server(server: &ServerArgs) -> Result<(Config, EffectiveConfig), String> {
+    let overlay = |option: &str, key: &str, value: Option<String>| {
+        Some(Overlay { setting: option.to_owned(), key: key.to_owned(), value: value? })
+    };
+    let http = |table: &str, bind: &Option<String>| {
+        let (key, value) = match bind.as_deref()? {
+            "off" => ("enabled", "false"),
+            address => ("bind", address),
+        };
+        overlay(&format!("--{table}-bind"), &format!("{table}.{key}"), Some(value.to_owned()))
+    };
+    let options = [
+        overlay("--data-dir", "node.data_dir", server.data_dir.as_ref().map(|dir| dir.display().to_string())),
+        overlay("--bind", "listener.bind", server.bind.clone()),
+        http("management", &server.management_bind),
+        http("metrics", &server.metrics_bind),
+        overlay("--log", "logging.filter", server.log.clone()),
+        overlay("--log-format", "logging.format", server.log_format.clone()),
+    ];
+    let translated = if server.acts_as_rabbitmq { rabbitmq::overlays()? } else { Vec::new() };
+    let options: Vec<_> = options.into_iter().flatten().collect();
+    let (config, effective) = read(server.config.as_deref(), translated.clone(), options.clone())?;
+    if !server.temporary {
+        return Ok((config, effective));
+    }
+    let (mut config, effective) =
+        read(server.config.as_deref(), translated, temporary::overlays(&config, options)?)?;
+    config.node.is_temporary = true;
+    Ok((config, effective))
+}
+
+/// Loads the TLS certificates of a configuration, if any. Errors name the configuration file.
+pub(crate) fn load_certificates(config: &Config, file: Option<&Path>) -> Result<Option<Arc<Tls>>, String> {
+    let loaded = config.tls.as_ref().map(Tls::load).transpose();
+    loaded.map_err(|problem| match file {
+        Some(file) => format!("{}: {problem}", file.display()),
+        None => problem,
+    })
+}
+
+/// Returns the configuration in a file, overridden by the environment.
+pub(crate) fn for_file(file: Option<&Path>) -> Result<Config, String> {
+    Ok(read(file, Vec::new(), Vec::new())?.0)
+}
+
+/// Later sources win: the file, settings that were translated from RabbitMQ's, the environment, options.
+fn read(
+    file: Option<&Path>,
+    translated: Vec<Overlay>,
+    options: Vec<Overlay>,
+) -> Result<(Config, EffectiveConfig), String> {
+    let texts = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let overlays = [translated, Overlay::from_environment(texts), options].concat();
+    Config::load_with_overlays(file, &overlays).map_err(|error| error.to_string())
+}
