@@ -234,6 +234,20 @@ fn the_code_map_contains_every_layer_and_crate() {
     assert_none(&missing);
 }
 
+/// `dist` inherits from `release`, so a crate that only `release` lists would be published without optimisation.
+#[test]
+fn the_published_program_is_optimised_throughout() {
+    let manifest = read(&root().join("Cargo.toml"));
+    let section = |profile: &str| {
+        let (_, rest) = manifest.split_once(&format!("[profile.{profile}.package]\n")).unwrap();
+        rest.lines().take_while(|line| !line.is_empty()).filter(|line| !line.starts_with('#'))
+    };
+    let package = |line: &str| line.split(['.', ' ']).next().unwrap().to_owned();
+    let optimised: Vec<_> =
+        section("dist").filter(|line| line.contains("opt-level = 3")).map(package).collect();
+    assert_eq!(section("release").map(package).collect::<Vec<_>>(), optimised);
+}
+
 #[test]
 fn scripts_can_be_executed() {
     for script in [

@@ -18,6 +18,7 @@ mod repair;
 mod tasks;
 
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -127,7 +128,20 @@ impl Node {
     /// # Errors
     /// Fails if an address is in use, or the data directory is locked, unreadable, damaged or in a newer
     /// format.
-    pub async fn start(
+    #[must_use]
+    pub fn start(
+        config: Config,
+        salvage: bool,
+        tls: Option<Arc<Tls>>,
+        file_limits: FileLimits,
+        skip_default_user: bool,
+    ) -> Pin<Box<dyn Future<Output = Result<Self, StartError>> + Send>> {
+        // An `async fn` is compiled in the crate that polls it, and so are all tasks that it spawns. Without the box,
+        // most of the broker would become part of the program's crate, which `release` does not optimise.
+        Box::pin(Self::recover_and_start(config, salvage, tls, file_limits, skip_default_user))
+    }
+
+    async fn recover_and_start(
         mut config: Config,
         salvage: bool,
         tls: Option<Arc<Tls>>,

@@ -139,6 +139,11 @@ impl Member {
         if self.bug == Bug::ForgetsVote {
             group.vote_promise = VotePromise::default();
         }
+        if self.bug == Bug::VotesAfterLoss {
+            // A member that knows of its loss writes its term again. Without that, an assertion would end the run
+            // before the checker can find the vote.
+            group.log_writer.request_state();
+        }
         self.group = Some(group);
         Ok(())
     }

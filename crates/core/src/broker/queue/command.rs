@@ -209,7 +209,8 @@ impl Queue {
         if self.has_pending_deletion() {
             self.continue_deletion(now_ms, effects);
         }
-        #[cfg(all(debug_assertions, feature = "small-limits"))]
+        // The tests of this crate choose when to check, because some of their queues are too long for each command.
+        #[cfg(all(debug_assertions, feature = "small-limits", not(test)))]
         super::invariants::check(&self.states);
         debug_assert_eq!(self.flow().remaining(), self.states.store.alive(), "every exit must be counted");
         debug_assert_eq!(

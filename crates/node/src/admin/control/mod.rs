@@ -19,7 +19,7 @@ mod users;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Deref;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -249,15 +249,23 @@ impl Control {
         peer: SocketAddr,
         may_be_foreign_page: bool,
     ) -> bool {
-        let Some(slot) = self.admin.clients.slots.take().map(Arc::new) else { return false };
         let client =
             ClientEndpoint { is_websocket: true, may_be_foreign_page, ..ClientEndpoint::new(peer, None) };
-        let serving = connection::run(
-            Arc::clone(&self.admin.clients),
-            Socket::buffered(stream),
-            client,
-            Arc::clone(&slot),
-        );
-        slot.run(pin!(serving)).await.is_some()
+        self.serve_socket(Socket::buffered(stream), client).await
+    }
+
+    /// An `async fn` is compiled in the crate that polls it. The box keeps the caller from compiling the whole
+    /// connection a second time, and with less optimisation.
+    fn serve_socket(
+        &self,
+        socket: Socket,
+        client: ClientEndpoint,
+    ) -> Pin<Box<dyn Future<Output = bool> + Send>> {
+        let clients = Arc::clone(&self.admin.clients);
+        Box::pin(async move {
+            let Some(slot) = clients.slots.take().map(Arc::new) else { return false };
+            let serving = connection::run(clients, socket, client, Arc::clone(&slot));
+            slot.run(pin!(serving)).await.is_some()
+        })
     }
 }
