@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use super::alone;
 use super::http_api::{HttpApi, eventually};
 use super::message_jobs::leader_index;
 use super::nodes::Nodes;
@@ -24,7 +23,6 @@ fn leader_of(nodes: &Nodes, queue: &str) -> usize {
 
 #[test]
 fn a_backup_under_load_has_each_confirmed_message_once_although_the_leader_is_killed() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     connect(&nodes, 0).channel(1).queue_declare("q").durable().arg("x-queue-type", "quorum").ok();
@@ -87,7 +85,6 @@ fn a_backup_under_load_has_each_confirmed_message_once_although_the_leader_is_ki
 
 #[test]
 fn a_backup_of_a_single_node_is_restored_to_a_cluster_and_replicated() {
-    let _alone = alone();
     let Some(single) = Broker::own() else { return };
     let conn = single.connect();
     let (ch, tx) = (confirming(&conn, 1), conn.channel(2));

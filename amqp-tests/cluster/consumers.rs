@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::load::open;
 use super::nodes::Nodes;
-use super::{alone, declarations, rounds};
+use super::{declarations, rounds};
 
 /// One queue per group, so that a killed node leads some of them.
 const QUEUES: usize = 4;
@@ -99,7 +99,6 @@ async fn try_exclusive_consumer(address: &str, number: usize) -> String {
 
 #[test]
 fn an_exclusive_consumer_stays_exclusive_when_leaders_are_killed() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let addresses = nodes.addresses();
@@ -131,7 +130,6 @@ fn an_exclusive_consumer_stays_exclusive_when_leaders_are_killed() {
 
 #[test]
 fn the_single_active_consumer_stays_active_when_leaders_are_killed() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let addresses = nodes.addresses();
@@ -169,7 +167,6 @@ fn the_single_active_consumer_stays_active_when_leaders_are_killed() {
 
 #[test]
 fn a_rolling_restart_redelivers_nothing_to_connected_consumers() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let addresses = nodes.addresses();
@@ -231,7 +228,6 @@ async fn take_all(
 // behaviours 167, 169
 #[test]
 fn the_channel_prefetch_applies_to_queues_on_other_nodes() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     let addresses = nodes.addresses();

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::declarations::{self, TIMEOUT};
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
-use super::{alone, program};
+use super::program;
 use crate::support::bad_sector::BadSectors;
 
 const BACKLOG: &str = "backlog";
@@ -144,8 +144,8 @@ fn files(dir: &Path, part: &str) -> Vec<PathBuf> {
 fn places(paths: &[PathBuf], text: &str) -> Vec<(PathBuf, u64)> {
     let of_file = |path: &PathBuf| {
         let bytes = std::fs::read(path).unwrap_or_default();
-        let found = bytes.windows(text.len()).enumerate().filter(|(_, window)| *window == text.as_bytes());
-        found.map(|(at, _)| (path.clone(), at as u64)).collect::<Vec<_>>()
+        let found = memchr::memmem::find_iter(&bytes, text);
+        found.map(|at| (path.clone(), at as u64)).collect::<Vec<_>>()
     };
     paths.iter().flat_map(of_file).collect()
 }
@@ -189,7 +189,6 @@ fn replace_other_disks(nodes: &mut Nodes) {
 
 #[test]
 fn damage_in_each_kind_of_file_is_repaired_under_load() {
-    let _alone = alone();
     let (mut nodes, sectors, bodies) = (Nodes::on_loopback(3), BadSectors::compile(), backlog());
     nodes.await_healthy();
     publish(&nodes, 0, BACKLOG, &bodies);
@@ -259,7 +258,6 @@ fn damage_in_each_kind_of_file_is_repaired_under_load() {
 
 #[test]
 fn a_lost_declaration_and_a_lost_entry_come_from_the_others_and_cost_no_local_message() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     let bodies: Vec<_> = (0..20).map(|number| body(number, 100)).collect();
@@ -287,7 +285,6 @@ fn a_lost_declaration_and_a_lost_entry_come_from_the_others_and_cost_no_local_me
 
 #[test]
 fn a_damaged_message_without_a_replica_needs_an_operator() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     publish(&nodes, 0, LOCAL, &[body(0, 100)]);
@@ -304,7 +301,6 @@ fn a_damaged_message_without_a_replica_needs_an_operator() {
 
 #[test]
 fn a_start_that_is_refused_after_a_rebuild_of_the_store_is_refused_again() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     publish(&nodes, 0, LOCAL, &backlog());
@@ -321,7 +317,6 @@ fn a_start_that_is_refused_after_a_rebuild_of_the_store_is_refused_again() {
 
 #[test]
 fn each_replica_can_lead_if_all_are_damaged() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     publish(&nodes, 0, BACKLOG, &backlog());
@@ -341,7 +336,6 @@ fn each_replica_can_lead_if_all_are_damaged() {
 
 #[test]
 fn a_node_with_messages_that_the_others_have_lost_rescues_them() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     let bodies: Vec<_> = (0..25).map(|number| body(number, 100)).collect();

@@ -14,7 +14,6 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
-use super::alone;
 use super::http_api::{HttpApi, eventually};
 use super::load::open;
 use super::metrics::sum;
@@ -95,8 +94,8 @@ fn source() -> [(&'static str, AMQPValue); 3] {
 }
 
 #[test]
+#[ignore = "long"]
 fn dead_letters_for_a_stopped_node_arrive_after_its_restart() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let addresses = nodes.addresses();
@@ -116,8 +115,8 @@ fn dead_letters_for_a_stopped_node_arrive_after_its_restart() {
 }
 
 #[test]
+#[ignore = "long"]
 fn dead_letters_arrive_when_leaders_are_killed() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let addresses = nodes.addresses();
@@ -141,7 +140,6 @@ fn dead_letters_arrive_when_leaders_are_killed() {
 #[test]
 fn replicated_queues_that_dead_letter_to_each_other_make_a_limited_number_of_copies() {
     const EXPIRED: &str = "rabbitmq_global_messages_dead_lettered_expired_total";
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     Runtime::new().expect("a runtime").block_on(async {
@@ -171,7 +169,6 @@ fn replicated_queues_that_dead_letter_to_each_other_make_a_limited_number_of_cop
 
 #[test]
 fn dead_letters_that_a_full_queue_refuses_on_another_node_are_undeliverable() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     Runtime::new().expect("a runtime").block_on(async {

@@ -8,7 +8,6 @@ use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProper
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
-use super::alone;
 use super::nodes::Nodes;
 use super::partitions::nodes_on_network;
 
@@ -57,7 +56,6 @@ pub(super) async fn is_confirmed(channel: &Channel, queue: &str) -> bool {
 
 #[test]
 fn a_declared_queue_is_known_on_all_nodes() {
-    let _alone = alone();
     // Clients connect while the nodes are still forming the cluster.
     let nodes = Nodes::on_loopback(3);
     Runtime::new().expect("a runtime").block_on(async {
@@ -74,7 +72,6 @@ fn a_declared_queue_is_known_on_all_nodes() {
 
 #[test]
 fn an_isolated_node_does_not_confirm_messages_to_unknown_queues() {
-    let _alone = alone();
     let Some(mut nodes) = nodes_on_network(3) else { return };
     let runtime = Runtime::new().expect("a runtime");
     let addresses = nodes.addresses();
@@ -135,7 +132,6 @@ async fn publish_through_paused_node(
 
 #[test]
 fn a_node_confirms_no_message_that_a_new_binding_has_missed() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let addresses = nodes.addresses();
@@ -155,7 +151,6 @@ fn a_node_confirms_no_message_that_a_new_binding_has_missed() {
 
 #[test]
 fn a_node_commits_no_message_that_a_new_binding_has_missed() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let addresses = nodes.addresses();
@@ -184,7 +179,6 @@ fn a_node_commits_no_message_that_a_new_binding_has_missed() {
 
 #[test]
 fn declarations_wait_for_nodes_that_only_reach_a_third_one() {
-    let _alone = alone();
     let Some(mut nodes) = nodes_on_network(3) else { return };
     let runtime = Runtime::new().expect("a runtime");
     let addresses = nodes.addresses();

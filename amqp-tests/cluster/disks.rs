@@ -15,12 +15,11 @@ use super::declarations::{self, TIMEOUT};
 use super::http_api::{HttpApi, eventually};
 use super::load::Load;
 use super::nodes::Nodes;
+use super::program;
 use super::small_disk::SmallDisk;
-use super::{alone, program};
 
 /// Restarts a node with an empty disk; it receives its data from the other nodes.
 fn wipe_disk_of(wiped: usize) {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let mut load = Load::on(&mut nodes);
     load.fault("wiped disk");
@@ -48,7 +47,6 @@ fn the_first_seed_with_a_wiped_disk_receives_its_data_again() {
 
 #[test]
 fn a_first_seed_with_an_empty_disk_rejoins_its_cluster() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let mut load = Load::on(&mut nodes);
     load.fault("power loss and wiped disk");
@@ -65,7 +63,6 @@ fn a_first_seed_with_an_empty_disk_rejoins_its_cluster() {
 
 #[test]
 fn a_removed_node_cannot_rejoin_with_its_old_data() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let mut load = Load::on(&mut nodes);
     load.fault("removed node");
@@ -84,7 +81,6 @@ fn a_removed_node_cannot_rejoin_with_its_old_data() {
 /// The node with the latest messages is down when an older copy of another node's disk returns.
 #[test]
 fn an_older_copy_of_a_disk_cannot_outvote_the_node_with_the_messages() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let mut load = Load::on(&mut nodes);
     nodes.copy_data(2);
@@ -108,7 +104,6 @@ fn an_older_copy_of_a_disk_cannot_outvote_the_node_with_the_messages() {
 
 #[test]
 fn a_volume_that_was_reset_to_a_snapshot_is_rejected() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let mut load = Load::on(&mut nodes);
     nodes.copy_data(2);
@@ -131,7 +126,6 @@ fn a_volume_that_was_reset_to_a_snapshot_is_rejected() {
 
 #[test]
 fn confirmed_messages_survive_a_full_disk() {
-    let _alone = alone();
     let Some(disk) = SmallDisk::new() else { return };
     let mut nodes = Nodes::on_disk(3, 1, disk.path(), 0);
     let mut load = Load::on(&mut nodes);
@@ -152,7 +146,6 @@ fn confirmed_messages_survive_a_full_disk() {
 
 #[test]
 fn a_disk_alarm_blocks_the_publishers_of_all_nodes() {
-    let _alone = alone();
     let Some(disk) = SmallDisk::new() else { return };
     let mut nodes = Nodes::on_disk(3, 1, disk.path(), 256 << 20);
     nodes.await_healthy();
@@ -199,7 +192,6 @@ fn noise(length: usize) -> Vec<u8> {
 
 #[test]
 fn a_message_whose_copies_do_not_fit_is_refused() {
-    let _alone = alone();
     let Some(disk) = SmallDisk::new() else { return };
     let mut nodes = Nodes::on_disk(3, 1, disk.path(), 40 << 20);
     nodes.await_healthy();
@@ -227,7 +219,6 @@ fn a_message_whose_copies_do_not_fit_is_refused() {
 
 #[test]
 fn a_node_starts_on_a_disk_that_another_program_has_filled() {
-    let _alone = alone();
     let Some(disk) = SmallDisk::new() else { return };
     let mut nodes = Nodes::on_disk(1, 0, disk.path(), 40 << 20);
     // The messages stay in the log and do not fit into memory, so the replay writes them to the cold store.
@@ -307,7 +298,6 @@ fn overfill_second_disk(nodes: &mut Nodes, disk: &SmallDisk, definition: &serde_
 
 #[test]
 fn small_dead_letters_for_many_queues_wait_for_room() {
-    let _alone = alone();
     let Some(disk) = SmallDisk::new() else { return };
     let mut nodes = Nodes::on_disk(3, 1, disk.path(), 60 << 20);
     nodes.await_healthy();
@@ -325,7 +315,6 @@ fn small_dead_letters_for_many_queues_wait_for_room() {
 
 #[test]
 fn a_migration_waits_for_room() {
-    let _alone = alone();
     let Some(disk) = SmallDisk::new() else { return };
     let mut nodes = Nodes::on_disk(3, 1, disk.path(), 60 << 20);
     nodes.await_healthy();
@@ -337,7 +326,6 @@ fn a_migration_waits_for_room() {
 
 #[test]
 fn a_new_replica_that_does_not_fit_causes_no_alarm_and_is_sent_later() {
-    let _alone = alone();
     let Some(disk) = SmallDisk::new() else { return };
     let mut nodes = Nodes::on_disk(3, 2, disk.path(), 20 << 20);
     nodes.await_healthy();

@@ -7,7 +7,6 @@ use lapin::options::{BasicGetOptions, QueueBindOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use tokio::runtime::Runtime;
 
-use super::alone;
 use super::declarations::{declare, open};
 use super::nodes::Nodes;
 
@@ -33,7 +32,6 @@ async fn await_event(channel: &Channel, event: &str, (header, value): (&str, &st
 
 #[test]
 fn events_report_stopped_nodes_and_expired_queues() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let (_connection, channel) = runtime.block_on(open(&nodes.addresses()[0]));

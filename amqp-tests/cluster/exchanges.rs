@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::alone;
 use super::http_api::eventually;
 use super::nodes::Nodes;
 use crate::support::wire::{Channel, Conn, Dial};
@@ -58,7 +57,6 @@ fn await_service(nodes: &Nodes, index: usize) {
 
 #[test]
 fn deduplication_works_through_every_node() {
-    let _alone = alone();
     let nodes = cluster_with("x-message-deduplication");
     let conns = [0, 1, 2].map(|index| connect(&nodes, index));
     for (index, conn) in conns.iter().enumerate() {
@@ -90,8 +88,8 @@ fn deduplication_works_through_every_node() {
 }
 
 #[test]
+#[ignore = "long"]
 fn ids_survive_killing_each_node_and_repeated_messages_are_marked() {
-    let _alone = alone();
     let mut nodes = cluster_with("x-message-deduplication");
     for killed in 0..3 {
         let (first, in_flight, end) = (killed * 300, killed * 300 + 100, killed * 300 + 300);
@@ -118,7 +116,6 @@ fn ids_survive_killing_each_node_and_repeated_messages_are_marked() {
 
 #[test]
 fn the_history_reaches_queues_bound_through_any_node_while_one_is_down() {
-    let _alone = alone();
     let mut nodes = cluster_with("x-recent-history");
     let mut end = 0;
     for killed in 0..3 {
@@ -142,7 +139,6 @@ fn the_history_reaches_queues_bound_through_any_node_while_one_is_down() {
 
 #[test]
 fn a_channel_keeps_its_order_past_deduplication_on_other_nodes() {
-    let _alone = alone();
     let nodes = cluster_with("x-message-deduplication");
     for index in 0..3 {
         await_service(&nodes, index);

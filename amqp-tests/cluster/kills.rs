@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::load::Load;
 use super::nodes::Nodes;
-use super::{alone, is_thorough, rounds};
+use super::{is_thorough, rounds};
 
 /// Maximum time without a confirm after a kill. One second on an idle machine; other tests may be running
 /// here.
@@ -12,7 +12,6 @@ const GAP_MAX: Duration = Duration::from_secs(5);
 
 #[test]
 fn confirmed_messages_survive_killed_nodes() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let mut load = Load::on(&mut nodes);
     for round in 0..rounds() * 6 {
@@ -31,7 +30,6 @@ fn pause_durations() -> Vec<u64> {
 
 #[test]
 fn confirmed_messages_survive_paused_nodes() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let mut load = Load::on(&mut nodes);
     for (round, seconds) in pause_durations().into_iter().enumerate() {
@@ -53,7 +51,6 @@ fn confirmed_messages_survive_paused_nodes() {
 
 #[test]
 fn confirmed_messages_survive_killing_all_nodes() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let mut load = Load::on(&mut nodes);
     for _ in 0..rounds() {
@@ -68,7 +65,6 @@ fn confirmed_messages_survive_killing_all_nodes() {
 
 #[test]
 fn confirmed_messages_survive_a_rolling_restart() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let mut load = Load::on(&mut nodes);
     for index in 0..nodes.count() {
@@ -83,7 +79,6 @@ fn confirmed_messages_survive_a_rolling_restart() {
 
 #[test]
 fn a_normal_start_logs_no_warnings() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     for index in 0..nodes.count() {

@@ -5,7 +5,6 @@ use lapin::{BasicProperties, Confirmation};
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-use super::alone;
 use super::declarations::{TIMEOUT, declare, open};
 use super::nodes::Nodes;
 
@@ -13,7 +12,6 @@ const BYTES: usize = 70_000_000;
 
 #[test]
 fn large_messages_are_confirmed_and_delivered_on_every_node() {
-    let _alone = alone();
     let nodes = Nodes::on_loopback(3);
     let addresses = nodes.addresses();
     Runtime::new().expect("a runtime").block_on(async {
@@ -38,7 +36,7 @@ fn large_messages_are_confirmed_and_delivered_on_every_node() {
                 let options = BasicGetOptions { no_ack: true };
                 let got = timeout(TIMEOUT, getting.basic_get(queue.as_str().into(), options)).await;
                 let message = got.expect("an answer in time").expect("a queue").expect("a message");
-                assert!(message.data.len() == BYTES && message.data.iter().all(|byte| *byte == round));
+                assert!(message.data == vec![round; BYTES]);
             }
         }
     });

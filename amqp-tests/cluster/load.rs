@@ -26,6 +26,10 @@ const QUEUES: usize = 4;
 /// Unconfirmed messages per publisher.
 const IN_FLIGHT_MAX: u64 = 32;
 
+/// Each publisher sends [`IN_FLIGHT_MAX`] messages in this time, or fewer. Without a limit, one load would keep all cores
+/// busy, and the nodes of other tests would miss their heartbeats.
+const ROUND_DURATION: Duration = Duration::from_millis(80);
+
 /// A client switches to another node if it gets no response for this time.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -336,7 +340,7 @@ async fn publish_through(
 ) -> Option<()> {
     timeout(CLIENT_TIMEOUT, channel.confirm_select(ConfirmSelectOptions::default())).await.ok()?.ok()?;
     while !shared.stop.load(Ordering::Relaxed) {
-        let mut open = Vec::new();
+        let (round_end, mut open) = (sleep(ROUND_DURATION), Vec::new());
         for _ in 0..IN_FLIGHT_MAX {
             let number = *next;
             *next += 1;
@@ -349,13 +353,13 @@ async fn publish_through(
                 shared.confirmed.fetch_add(1, Ordering::Relaxed);
                 let mut observations = shared.observations.lock().expect("no client has failed");
                 observations.confirmed.insert((id, number));
-                if last_confirm.elapsed() > Duration::from_millis(50) {
+                if last_confirm.elapsed() > 2 * ROUND_DURATION {
                     observations.gaps.push((*last_confirm, last_confirm.elapsed()));
                 }
                 *last_confirm = Instant::now();
             }
         }
-        sleep(Duration::from_millis(5)).await;
+        round_end.await;
     }
     Some(())
 }

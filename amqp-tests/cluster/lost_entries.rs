@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use super::alone;
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
 use crate::support::waiting::*;
@@ -25,7 +24,6 @@ fn store(conn: &Conn, queue: &str, body: &str) {
 
 #[test]
 fn a_stream_uses_no_offset_twice_after_a_node_continues_alone() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     let conn = connect(&nodes, 0);
@@ -73,7 +71,6 @@ fn reset_volume(nodes: &mut Nodes, lost: impl FnOnce(&Conn), after: impl FnOnce(
 
 #[test]
 fn rescued_messages_pass_a_length_limit_in_turns() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     let conn = connect(&nodes, 0);
@@ -102,7 +99,6 @@ fn rescued_messages_pass_a_length_limit_in_turns() {
 
 #[test]
 fn rescued_delayed_messages_with_an_id_wait_for_an_operator() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     let conn = connect(&nodes, 0);

@@ -4,7 +4,6 @@ use lapin::options::QueueDeclareOptions;
 use lapin::types::FieldTable;
 use tokio::runtime::Runtime;
 
-use super::alone;
 use super::declarations::{declare, is_confirmed, open};
 use super::http_api::eventually;
 use super::load::Load;
@@ -12,7 +11,6 @@ use super::nodes::Nodes;
 
 #[test]
 fn one_cluster_is_created_whatever_the_order_of_the_seeds() {
-    let _alone = alone();
     // Each node lists the seeds in another order.
     let mut nodes = Nodes::not_started(3);
     nodes.start_node(0);
@@ -27,7 +25,6 @@ fn one_cluster_is_created_whatever_the_order_of_the_seeds() {
 
 #[test]
 fn a_node_without_its_disk_does_not_give_up_the_queues_on_it() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     let address = nodes.addresses()[2].clone();
@@ -67,7 +64,6 @@ async fn publish(address: &str) -> u32 {
 
 #[test]
 fn nodes_find_each_other_after_all_have_moved() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     let runtime = Runtime::new().expect("a runtime");
@@ -81,7 +77,6 @@ fn nodes_find_each_other_after_all_have_moved() {
 
 #[test]
 fn the_last_node_continues_alone_by_command() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     let runtime = Runtime::new().expect("a runtime");

@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 use super::declarations::{declare, open};
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
-use super::{alone, rounds};
+use super::rounds;
 
 const MESSAGES: usize = 6000;
 
@@ -57,7 +57,6 @@ pub(super) fn await_job(api: &HttpApi, job: &Value) -> Value {
 
 #[test]
 fn messages_are_browsed_and_redriven_through_a_follower() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let (_connection, channel) = runtime.block_on(open(&nodes.addresses()[0]));
@@ -93,7 +92,6 @@ fn messages_are_browsed_and_redriven_through_a_follower() {
 
 #[test]
 fn undeliverable_messages_are_listed_and_retried_through_every_node() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let (_connection, channel) = runtime.block_on(open(&nodes.addresses()[0]));
@@ -143,8 +141,8 @@ fn undeliverable_messages_are_listed_and_retried_through_every_node() {
 }
 
 #[test]
+#[ignore = "long"]
 fn moving_messages_loses_none_when_the_leader_is_killed() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let (connection, channel) = runtime.block_on(open(&nodes.addresses()[0]));
@@ -188,7 +186,6 @@ fn moving_messages_loses_none_when_the_leader_is_killed() {
 
 #[test]
 fn a_message_is_found_in_every_state_through_every_node() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let (_connection, channel) = runtime.block_on(open(&nodes.addresses()[0]));
@@ -263,8 +260,8 @@ fn a_message_is_found_in_every_state_through_every_node() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_job_follows_the_leader_when_its_node_stops() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let (connection, channel) = runtime.block_on(open(&nodes.addresses()[0]));

@@ -8,7 +8,6 @@ use lapin::options::BasicPublishOptions;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-use super::alone;
 use super::declarations::{declare, open};
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
@@ -32,7 +31,6 @@ pub(super) fn sum(nodes: &Nodes, name: &str) -> f64 {
 /// Tools rely on the same node names in all responses.
 #[test]
 fn node_names_are_the_same_in_all_responses() {
-    let _alone = alone();
     let nodes = Nodes::on_loopback(3);
     let names = |list: &Value| -> BTreeSet<String> {
         let rows = list.as_array().into_iter().flatten();
@@ -53,7 +51,6 @@ fn node_names_are_the_same_in_all_responses() {
 // behaviour 260
 #[test]
 fn metrics_of_all_nodes_add_up() {
-    let _alone = alone();
     let nodes = Nodes::on_loopback(3);
     Runtime::new().expect("a runtime").block_on(async {
         let mut open_connections = Vec::new();

@@ -11,14 +11,13 @@ use tokio::time::{sleep, timeout};
 use super::declarations::{declare, open};
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
-use super::{alone, program};
+use super::program;
 
 /// Time limit for each step.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn a_minority_blocks_publishers_until_it_has_a_majority() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let (connection, channel) = runtime.block_on(open(&nodes.addresses()[2]));
@@ -75,7 +74,6 @@ fn a_minority_blocks_publishers_until_it_has_a_majority() {
 
 #[test]
 fn definitions_are_imported_when_the_majority_starts_late() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     (0..3).for_each(|index| nodes.kill(index));

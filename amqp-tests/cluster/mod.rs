@@ -59,8 +59,6 @@ mod transactions;
 mod upgrades;
 mod waiting_messages;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use crate::support::broker::program;
 use crate::support::fixtures;
 
@@ -72,10 +70,4 @@ fn rounds() -> usize {
 /// Returns whether long tests were requested.
 fn is_thorough() -> bool {
     std::env::var_os("WARREN_CLUSTER_ROUNDS").is_some()
-}
-
-/// Runs one cluster at a time, because each needs the whole machine.
-fn alone() -> MutexGuard<'static, ()> {
-    static ALONE: Mutex<()> = Mutex::new(());
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
 }

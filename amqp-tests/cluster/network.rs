@@ -5,6 +5,7 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 /// Rate of a slow connection, a fraction of what the load needs, and the longest delay before packets are
 /// dropped.
@@ -24,8 +25,10 @@ impl Network {
     /// # Errors
     /// If the system does not allow it.
     pub(super) fn new(nodes: usize) -> Result<Self, String> {
+        static NETWORKS: AtomicU32 = AtomicU32::new(0);
+        let number = (std::process::id() + NETWORKS.fetch_add(1, Ordering::Relaxed)) % 200 + 30;
         // Dropping it after an error removes what was created.
-        let network = Self { number: std::process::id() % 200 + 30, nodes };
+        let network = Self { number, nodes };
         network.build().map(|()| network)
     }
 

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
-use super::{alone, program};
+use super::program;
 use crate::support::wire::{Conn, Dial};
 
 /// A planted bug panics for every name or message that contains this text.
@@ -63,7 +63,6 @@ fn bodies(nodes: &Nodes, queue: &str) -> Vec<String> {
 
 #[test]
 fn a_declaration_that_panics_is_refused_by_all_nodes_also_by_one_that_was_down() {
-    let _alone = alone();
     let mut nodes = start_with_bug_in(["declaration"; 3]);
     assert_eq!(publish(&nodes, 0, "before", &["1"]), [true]);
     nodes.stop(2);
@@ -85,7 +84,6 @@ fn a_declaration_that_panics_is_refused_by_all_nodes_also_by_one_that_was_down()
 
 #[test]
 fn a_node_that_panics_alone_waits_instead_of_differing_from_the_others() {
-    let _alone = alone();
     let mut nodes = start_with_bug_in(["nothing", "nothing", "declaration"]);
     let api = HttpApi::at(&nodes.management()[0]);
     assert_eq!(api.request("PUT", &format!("/queues/%2F/{POISON}"), &json!({"durable": true})).0, 201);
@@ -100,7 +98,6 @@ fn a_node_that_panics_alone_waits_instead_of_differing_from_the_others() {
 
 #[test]
 fn a_replicated_queue_that_panics_stops_alone_and_keeps_its_messages() {
-    let _alone = alone();
     let mut nodes = start_with_bug_in(["queue"; 3]);
     assert_eq!(publish(&nodes, 0, "q", &["1", "2", POISON]), [true, true, false]);
     assert!(await_stopped(&nodes, 1, "queue 'q' in vhost '/'").contains("planted in the queue"));
@@ -117,7 +114,6 @@ fn a_replicated_queue_that_panics_stops_alone_and_keeps_its_messages() {
 
 #[test]
 fn an_entry_whose_replay_panics_can_be_skipped() {
-    let _alone = alone();
     let mut nodes = start_with_bug_in(["replay"; 3]);
     assert_eq!(publish(&nodes, 0, "q", &["1", POISON]), [true; 2]);
     let reason = await_stopped(&nodes, 0, "planted in the replay, at entry ");
@@ -132,7 +128,6 @@ fn an_entry_whose_replay_panics_can_be_skipped() {
 
 #[test]
 fn a_group_that_panics_stops_alone_and_a_node_can_start_without_it() {
-    let _alone = alone();
     let mut nodes = start_with_bug_in(["group"; 3]);
     assert_eq!(publish(&nodes, 0, "q", &["1"]), [true]);
     let conn = connect(&nodes, 0);

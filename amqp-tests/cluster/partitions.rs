@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::load::Load;
 use super::network::Network;
 use super::nodes::Nodes;
-use super::{alone, rounds};
+use super::rounds;
 
 /// Longer than all timeouts between nodes.
 const FAULT_DURATION: Duration = Duration::from_secs(4);
@@ -39,7 +39,6 @@ fn run_with_faults(nodes: &mut Nodes, faults: &[Fault<'_>]) {
 
 #[test]
 fn confirmed_messages_survive_isolated_nodes() {
-    let _alone = alone();
     let Some(mut nodes) = nodes_on_network(3) else { return };
     run_with_faults(
         &mut nodes,
@@ -55,7 +54,6 @@ fn confirmed_messages_survive_isolated_nodes() {
 
 #[test]
 fn confirmed_messages_survive_cuts_between_two_nodes() {
-    let _alone = alone();
     let Some(mut nodes) = nodes_on_network(3) else { return };
     let one_way = |network: &Network, from, to: &[usize]| {
         to.iter().for_each(|to| network.cut_one_way(from, *to).expect("a cut"));
@@ -76,8 +74,8 @@ fn confirmed_messages_survive_cuts_between_two_nodes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn confirmed_messages_survive_a_flapping_connection() {
-    let _alone = alone();
     let Some(mut nodes) = nodes_on_network(3) else { return };
     let flap = |network: &Network, index: usize| {
         let others: Vec<_> = (0..3).filter(|other| *other != index).collect();
@@ -98,8 +96,8 @@ fn confirmed_messages_survive_a_flapping_connection() {
 }
 
 #[test]
+#[ignore = "long"]
 fn confirmed_messages_survive_slow_connections() {
-    let _alone = alone();
     let Some(mut nodes) = nodes_on_network(3) else { return };
     run_with_faults(
         &mut nodes,
@@ -112,8 +110,8 @@ fn confirmed_messages_survive_slow_connections() {
 }
 
 #[test]
+#[ignore = "long"]
 fn confirmed_messages_survive_a_partition_of_five_nodes() {
-    let _alone = alone();
     let Some(mut nodes) = nodes_on_network(5) else { return };
     run_with_faults(
         &mut nodes,

@@ -8,7 +8,6 @@ use lapin::{Connection, ConnectionProperties};
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use super::alone;
 use super::declarations::open;
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
@@ -28,7 +27,6 @@ async fn declare_error(connection: &Connection, queue: &str) -> Option<String> {
 
 #[test]
 fn permission_changes_take_effect_on_all_nodes() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let address = nodes.addresses().swap_remove(2);
@@ -73,7 +71,6 @@ fn permission_changes_take_effect_on_all_nodes() {
 
 #[test]
 fn a_node_restarts_in_a_cluster_without_users() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(2);
     nodes.await_healthy();
     let management = nodes.management();

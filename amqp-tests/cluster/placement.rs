@@ -8,7 +8,7 @@ use tokio::runtime::Runtime;
 use super::declarations::{declare, is_confirmed, open};
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
-use super::{alone, program};
+use super::program;
 
 /// Returns the names of the voters of each group, if all groups have a leader and all members are in sync.
 fn voters(nodes: &Nodes, through: usize) -> Option<Vec<BTreeSet<String>>> {
@@ -26,7 +26,6 @@ fn voters(nodes: &Nodes, through: usize) -> Option<Vec<BTreeSet<String>>> {
 
 #[test]
 fn a_queue_or_policy_gets_the_replicas_that_it_asks_for_or_is_refused() {
-    let _alone = alone();
     let mut nodes = Nodes::not_started(3);
     (0..3).for_each(|index| nodes.start_program(index, &program(), &[("WARREN_CLUSTER__REPLICAS", "1")]));
     nodes.await_healthy();
@@ -69,7 +68,6 @@ fn a_queue_or_policy_gets_the_replicas_that_it_asks_for_or_is_refused() {
 
 #[test]
 fn replicas_are_spread_over_zones_and_rebuilt_when_their_node_stays_away() {
-    let _alone = alone();
     let mut nodes = Nodes::not_started(4);
     let start = |nodes: &mut Nodes, index: usize| {
         let zone = ("WARREN_CLUSTER__ZONE", ["a", "a", "b", "c"][index]);

@@ -15,7 +15,6 @@ use lapin::{BasicProperties, Channel, Confirmation};
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
-use super::alone;
 use super::declarations::open;
 use super::nodes::Nodes;
 use crate::support::wire::HttpApi;
@@ -207,7 +206,6 @@ async fn await_replicas(nodes: &Nodes) {
 
 #[test]
 fn a_policy_replicates_an_existing_queue_with_its_messages() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let (observations, addresses) = (Arc::new(Observations::default()), nodes.addresses());
@@ -237,8 +235,8 @@ fn a_policy_replicates_an_existing_queue_with_its_messages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_migration_keeps_messages_and_priorities_while_each_node_is_killed() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let arguments = table([("x-max-priority", AMQPValue::LongInt(127))]);
@@ -269,7 +267,6 @@ fn a_migration_keeps_messages_and_priorities_while_each_node_is_killed() {
 
 #[test]
 fn a_queue_that_drops_duplicates_is_not_migrated() {
-    let _alone = alone();
     let nodes = Nodes::on_loopback(3);
     Runtime::new().expect("a runtime").block_on(async {
         let (_connection, channel) = open(&nodes.addresses()[2]).await;
@@ -287,7 +284,6 @@ fn a_queue_that_drops_duplicates_is_not_migrated() {
 
 #[test]
 fn delivery_counts_continue_after_a_migration() {
-    let _alone = alone();
     let nodes = Nodes::on_loopback(3);
     Runtime::new().expect("a runtime").block_on(async {
         let (_connection, channel) = open(&nodes.addresses()[2]).await;
@@ -315,7 +311,6 @@ fn set_queue_state(nodes: &Nodes, action: &str) {
 
 #[test]
 fn a_resumed_queue_keeps_its_messages() {
-    let _alone = alone();
     let nodes = Nodes::on_loopback(3);
     Runtime::new().expect("a runtime").block_on(async {
         let (_connection, channel) = open(&nodes.addresses()[2]).await;

@@ -10,7 +10,6 @@ use lapin::{BasicProperties, Channel, Confirmation, Consumer};
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-use super::alone;
 use super::declarations::{declare, open};
 use super::nodes::Nodes;
 
@@ -44,7 +43,6 @@ async fn is_declared(channel: &Channel, name: &ShortString) -> bool {
 
 #[test]
 fn direct_replies_reach_clients_of_other_nodes() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     Runtime::new().expect("a runtime").block_on(async {

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::alone;
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
 
@@ -29,8 +28,8 @@ fn await_placement(api: &HttpApi, name: &str) -> usize {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_shovel_follows_its_queue_and_survives_the_loss_of_its_node() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     let apis: Vec<_> = nodes.management().iter().map(|address| HttpApi::at(address)).collect();

@@ -10,7 +10,7 @@ use tokio::runtime::Runtime;
 use super::declarations::{declare, is_confirmed, open};
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
-use super::{alone, program};
+use super::program;
 
 /// Below `storage.stall_timeout_ms`, and long enough to tell a wait for the disk from a busy machine.
 const SYNC: Duration = Duration::from_secs(2);
@@ -86,7 +86,6 @@ async fn median_time(mut action: impl AsyncFnMut(usize)) -> Duration {
 
 #[test]
 fn one_slow_disk_is_reported_and_delays_neither_confirms_nor_declarations() {
-    let _alone = alone();
     let runtime = Runtime::new().expect("a runtime");
     let mut nodes = start(&runtime);
     // The leader of the metadata group is the hardest case, because it also runs the planner.
@@ -131,7 +130,6 @@ fn one_slow_disk_is_reported_and_delays_neither_confirms_nor_declarations() {
 
 #[test]
 fn a_cluster_of_equally_slow_disks_keeps_working() {
-    let _alone = alone();
     let runtime = Runtime::new().expect("a runtime");
     let nodes = start(&runtime);
     (0..3).for_each(|index| std::fs::write(flag(&nodes, index), "").expect("a file"));

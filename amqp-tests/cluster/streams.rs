@@ -1,13 +1,11 @@
 //! Streams while leaders change.
 
-use super::alone;
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
 use crate::support::wire::{Dial, table};
 
 #[test]
 fn stream_consumers_continue_after_their_leader_is_killed() {
-    let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     let connect = |address: &String| eventually("a connection", || Dial::to(address).try_open());

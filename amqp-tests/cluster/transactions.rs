@@ -9,7 +9,7 @@ use lapin::{BasicProperties, Connection, ConnectionProperties};
 
 use super::http_api::eventually;
 use super::nodes::Nodes;
-use super::{alone, metrics, rounds};
+use super::{metrics, rounds};
 use crate::support::wire::{Channel, Conn, Dial, HttpApi};
 
 const COMMIT: (u16, u16) = (90, 20);
@@ -153,7 +153,6 @@ fn a_commit_to_an_unavailable_queue_has_no_effect() {
 /// The node of the jobs is paused until the node of the results has passed its check and is paused too.
 #[test]
 fn a_pending_commit_is_counted_and_holds_no_other_jobs() {
-    let _alone = alone();
     let nodes = start();
     connect(&nodes, 2).channel(1).queue_declare("results").durable().ok();
     connect(&nodes, 1).channel(1).queue_declare("jobs").durable().ok();
@@ -220,7 +219,6 @@ async fn transfer(address: &str, turns: &AtomicUsize, commits: &AtomicUsize) -> 
 /// Each coin has a number, so that a loss cannot hide behind a duplicate.
 #[test]
 fn transfers_between_accounts_keep_their_sum_while_nodes_are_killed() {
-    let _alone = alone();
     let mut nodes = start();
     let conn = connect(&nodes, 0);
     let ch = conn.channel(1);

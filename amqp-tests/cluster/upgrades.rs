@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::http_api::{HttpApi, eventually};
 use super::load::Load;
 use super::nodes::Nodes;
-use super::{alone, fixtures, program};
+use super::{fixtures, program};
 use crate::support::wire;
 
 /// In the order of publishing.
@@ -82,7 +82,6 @@ fn has_version(nodes: &Nodes, version: u16) -> bool {
 
 #[test]
 fn a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load() {
-    let _alone = alone();
     let mut nodes = golden_cluster();
     let mut load = Load::on(&mut nodes);
     let mut releases = [OLD; 3];
@@ -132,7 +131,6 @@ fn a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load() {
 
 #[test]
 fn an_upgrade_is_finalized_when_the_last_node_has_waited() {
-    let _alone = alone();
     let mut nodes = golden_cluster();
     for index in 0..3 {
         assert!(has_version(&nodes, fixtures::newest_version()));
@@ -151,7 +149,6 @@ fn an_upgrade_is_finalized_when_the_last_node_has_waited() {
 
 #[test]
 fn priorities_in_data_of_this_version_survive_the_loss_of_each_node() {
-    let _alone = alone();
     let mut nodes = golden_cluster();
     for index in 0..3 {
         nodes.kill(index);
@@ -165,7 +162,6 @@ fn priorities_in_data_of_this_version_survive_the_loss_of_each_node() {
 
 #[test]
 fn features_in_data_of_this_version_are_read() {
-    let _alone = alone();
     let nodes = golden_cluster();
     ["cold", "log"].iter().for_each(|place| with_features(&nodes, place, fixtures::check_features));
 }

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::http_api::{self, eventually};
 use super::message_jobs::await_job;
 use super::nodes::Nodes;
-use super::{alone, program};
+use super::program;
 use crate::support::waiting::*;
 use crate::support::wire::{Conn, Dial};
 
@@ -96,8 +96,8 @@ fn await_due(api: &http_api::HttpApi, sent: Instant) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replacement_through_a_follower_holds_when_the_leader_is_killed() {
-    let _alone = alone();
     let (mut nodes, conn, _) = start_with_follower();
     let ch = confirming(&conn, 1);
     ["first", "second"].iter().for_each(|body| acked(ch, delay(ch, "a", HOUR_MS, body)));
@@ -107,8 +107,8 @@ fn a_replacement_through_a_follower_holds_when_the_leader_is_killed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn rescheduling_through_a_follower_holds_when_the_leader_is_killed() {
-    let _alone = alone();
     let (mut nodes, conn, api) = start_with_follower();
     let ch = confirming(&conn, 1);
     acked(ch, delay(ch, "a", HOUR_MS, "due"));
@@ -119,8 +119,8 @@ fn rescheduling_through_a_follower_holds_when_the_leader_is_killed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn jobs_on_delayed_messages_through_a_follower_hold_when_the_leader_is_killed() {
-    let _alone = alone();
     let (mut nodes, conn, api) = start_with_follower();
     let ch = confirming(&conn, 1);
     ch.queue_declare("there").durable().arg("x-queue-type", "quorum").ok();
@@ -144,7 +144,6 @@ fn jobs_on_delayed_messages_through_a_follower_hold_when_the_leader_is_killed() 
 /// The commits fill the connection to a group, which their messages need too.
 #[test]
 fn many_commits_do_not_block_their_own_messages() {
-    let _alone = alone();
     let nodes = start();
     let conn = Dial::to(&nodes.addresses()[0]).open();
     let ch = conn.channel(1);
@@ -158,8 +157,8 @@ fn many_commits_do_not_block_their_own_messages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_next_leader_knows_outcomes_and_check_counts() {
-    let _alone = alone();
     let mut nodes = start();
     let conn = Dial::to(&nodes.addresses()[0]).open();
     let ch = confirming(&conn, 1);

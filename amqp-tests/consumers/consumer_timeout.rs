@@ -55,7 +55,6 @@ fn a_timeout_cancels_the_consumer_and_requeues_its_messages_in_order() {
 
 #[test]
 fn a_timeout_is_noticed_in_time_and_never_early() {
-    let _alone = alone();
     let conn = Conn::open();
     let ch = conn.channel(1);
     let queue = queue_with_timeout(ch, 400);

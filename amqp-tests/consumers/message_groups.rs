@@ -119,48 +119,6 @@ fn a_slow_group_on_disk_does_not_delay_10000_others() {
 }
 
 #[test]
-fn a_backlog_of_5_million_with_parked_messages_takes_constant_memory() {
-    const BLOCK: i32 = 10_000;
-    /// In memory, the backlog would take more than 300 MiB.
-    const GROWTH_MIB_MAX: u64 = 60;
-    let _alone = alone();
-    let Some(broker) = Broker::own_with(crate::resources::memory::CONFIG) else { return };
-    let conn = broker.connect();
-    let ch = conn.channel(1);
-    declare(ch).ok();
-    // Passes blocks through the queue in which every `period`th message belongs to a blocked group.
-    let peak_mib_after = |blocks: u32, period: i32| {
-        ch.offer_words("q", "a1");
-        let slow = ch.get_soon("q");
-        let is_parked = |number: i32| number % period == 0;
-        let encode = |number: i32| {
-            let key = if is_parked(number) { "a".to_owned() } else { number.to_string() };
-            ch.publish("", "q", format!("{number:16}")).header("key", key.as_str()).persistent().bytes()
-        };
-        let block: Vec<_> = (0..BLOCK).flat_map(encode).collect();
-        let receive = |parked: bool| {
-            let ch = conn.channel(2);
-            ch.consume("q", "").no_ack().ok();
-            for number in (0..blocks).flat_map(|_| 0..BLOCK).filter(|number| is_parked(*number) == parked) {
-                assert_eq!(ch.delivery().number(), number);
-            }
-            ch.close().ok();
-        };
-        (0..blocks).for_each(|_| conn.raw(&block));
-        ch.await_ready("q", blocks * BLOCK.unsigned_abs());
-        receive(false);
-        HttpApi::of(&broker).await_queue("q/message-groups", json!([{"group": "a", "parked": 500_000}]));
-        ch.ack(slow.tag).send();
-        receive(true);
-        broker.peak_bytes() >> 20
-    };
-    // Parked messages do take memory, up to a limit. Both runs have the same number, so only the backlog differs.
-    let start_mib = peak_mib_after(100, 2);
-    let end_mib = peak_mib_after(500, 10);
-    assert!(end_mib < start_mib + GROWTH_MIB_MAX, "memory grows from {start_mib} to {end_mib} MiB");
-}
-
-#[test]
 fn random_consumers_never_share_a_group_or_break_its_order() {
     const COUNT: u32 = 2000;
     let Some(broker) = Broker::own() else { return };
@@ -320,4 +278,51 @@ fn a_policy_applies_from_the_next_delivery() {
     assert_eq!(ch.texts(1), ["a3"]);
     api.delete("/policies/%2F/p");
     assert_eq!(ch.texts(2), ["a4", "a5"]);
+}
+
+mod measurements {
+    use super::*;
+
+    #[test]
+    fn a_backlog_of_5_million_with_parked_messages_takes_constant_memory() {
+        const BLOCK: i32 = 10_000;
+        /// In memory, the backlog would take more than 300 MiB.
+        const GROWTH_MIB_MAX: u64 = 60;
+        let Some(broker) = Broker::own_with(crate::resources::memory::CONFIG) else { return };
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        declare(ch).ok();
+        // Passes blocks through the queue in which every `period`th message belongs to a blocked group.
+        let peak_mib_after = |blocks: u32, period: i32| {
+            ch.offer_words("q", "a1");
+            let slow = ch.get_soon("q");
+            let is_parked = |number: i32| number % period == 0;
+            let encode = |number: i32| {
+                let key = if is_parked(number) { "a".to_owned() } else { number.to_string() };
+                ch.publish("", "q", format!("{number:16}")).header("key", key.as_str()).persistent().bytes()
+            };
+            let block: Vec<_> = (0..BLOCK).flat_map(encode).collect();
+            let receive = |parked: bool| {
+                let ch = conn.channel(2);
+                ch.consume("q", "").no_ack().ok();
+                for number in (0..blocks).flat_map(|_| 0..BLOCK).filter(|number| is_parked(*number) == parked)
+                {
+                    assert_eq!(ch.delivery().number(), number);
+                }
+                ch.close().ok();
+            };
+            (0..blocks).for_each(|_| conn.raw(&block));
+            ch.await_ready("q", blocks * BLOCK.unsigned_abs());
+            receive(false);
+            HttpApi::of(&broker)
+                .await_queue("q/message-groups", json!([{"group": "a", "parked": scaled(500_000)}]));
+            ch.ack(slow.tag).send();
+            receive(true);
+            broker.peak_bytes() >> 20
+        };
+        // Parked messages do take memory, up to a limit. Both runs have the same number, so only the backlog differs.
+        let start_mib = peak_mib_after(scaled(100), 2);
+        let end_mib = peak_mib_after(scaled(500), 10);
+        assert!(end_mib < start_mib + GROWTH_MIB_MAX, "memory grows from {start_mib} to {end_mib} MiB");
+    }
 }

@@ -268,7 +268,6 @@ fn consume(conn: &Conn, expected: &[u32], redelivered: bool) {
 // behaviour 267
 #[test]
 fn a_large_backlog_is_delivered_by_priority_after_crashes_and_restarts() {
-    let _alone = alone();
     let Some(mut broker) = Broker::own_with(CONFIG) else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);

@@ -238,14 +238,13 @@ fn the_stored_offset_is_the_lowest_unacknowledged_one() {
 #[test]
 fn a_named_consumer_skips_nothing_in_1000_kills() {
     const COUNT: i32 = 30_000;
-    let _alone = alone();
     let Some(broker) = Broker::own_with(SMALL_NODE) else { return };
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));
     let ch = conn.channel(1);
     declare(ch).ok();
     fill(ch, 0..COUNT, 50);
     let (mut open, mut dice) = ((0..COUNT).collect::<std::collections::BTreeSet<_>>(), Dice(1));
-    for _ in 0..1000 {
+    for _ in 0..scaled(1000) {
         let conn = broker.connect();
         let ch = consume(conn.channel(1), 500, named());
         for index in 0..dice.below(30) {

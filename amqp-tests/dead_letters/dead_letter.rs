@@ -298,7 +298,6 @@ fn purged_and_deleted_messages_are_not_dead_lettered() {
 #[test]
 fn dead_letters_keep_their_order_when_the_queue_is_partly_on_disk() {
     const COUNT: u32 = 6000;
-    let _alone = alone();
     let Some(broker) = Broker::own_with("[memory]\nmessages_bytes = 8388608\n") else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);

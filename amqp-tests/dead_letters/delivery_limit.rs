@@ -225,7 +225,6 @@ fn the_limit_is_validated_and_compared() {
 
 #[test]
 fn delivery_counts_survive_a_restart() {
-    let _alone = alone();
     let Some(mut broker) = Broker::with_small_log() else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);

@@ -27,7 +27,6 @@ fn declare_direct(ch: Channel<'_>) -> (String, String) {
 
 #[test]
 fn each_message_arrives_when_its_delay_ends() {
-    let _alone = alone();
     let conn = Conn::open();
     let ch = conn.channel(1);
     let (exchange, queue) = declare_direct(ch);
@@ -350,54 +349,7 @@ fn publish_delays(ch: Channel<'_>, exchange: &str, delays_ms: &[i32]) {
 }
 
 #[test]
-fn delays_survive_a_kill_and_end_in_time() {
-    let _alone = alone();
-    let Some(mut broker) = Broker::own() else { return };
-    let (exchange, queue) = (unique("delayed"), unique("q"));
-    let start = {
-        let conn = broker.connect();
-        let ch = conn.channel(1);
-        ch.exchange_declare(&exchange, "x-delayed-message").durable().arg("x-delayed-type", "direct").ok();
-        ch.queue_declare(&queue).durable().ok();
-        ch.queue_bind(&queue, &exchange, "k").ok();
-        let start = Instant::now();
-        publish_delays(ch, &exchange, &[4000, 1, 3000]);
-        assert_eq!(ch.pull_soon(&queue).text(), "1");
-        // The delivery is written to disk within 5 ms. After an earlier kill the message would be delivered
-        // again.
-        std::thread::sleep(Duration::from_millis(200));
-        start
-    };
-    broker.kill();
-    broker.restart();
-    let conn = broker.connect();
-    let ch = conn.channel(1);
-    ch.consume(&queue, "t").no_ack().ok();
-    for delay_ms in [3000, 4000] {
-        assert_eq!(ch.delivery().text(), delay_ms.to_string());
-        let (elapsed, due) = (start.elapsed(), Duration::from_millis(delay_ms));
-        assert!(elapsed + CLOCK_TOLERANCE >= due, "{delay_ms} is early, after {elapsed:?}");
-        assert!(elapsed <= due + Duration::from_millis(300), "{delay_ms} arrived after {elapsed:?}");
-    }
-    ch.expect_silence();
-    // A clean stop, with a delay that ends while the broker is down.
-    ch.cancel("t").ok();
-    ch.publish(&exchange, "k", "due during the stop").persistent().header("x-delay", 500).send();
-    ch.sync();
-    drop(conn);
-    broker.terminate();
-    assert!(broker.await_end());
-    std::thread::sleep(Duration::from_millis(500));
-    broker.restart();
-    let conn = broker.connect();
-    let ch = conn.channel(1);
-    assert_eq!(ch.pull_soon(&queue).text(), "due during the stop");
-    ch.exchange_delete(&exchange).ok();
-}
-
-#[test]
 fn a_hundred_thousand_delayed_messages_survive_a_kill() {
-    let _alone = alone();
     let Some(mut broker) = Broker::own_with(
         "[memory]\nmessages_bytes = 16_777_216\n[storage]\nsegment_bytes = 4_194_304\nlog_bytes_max = 33_554_432\n",
     ) else {
@@ -445,44 +397,6 @@ fn a_hundred_thousand_delayed_messages_survive_a_kill() {
     }
 }
 
-/// The memory for messages holds a tenth of them. If each due message needed a read of its neighbours, the
-/// broker would read several gigabytes, and the last messages would be many seconds late.
-#[test]
-fn waiting_messages_are_read_from_disk_in_the_order_of_their_due_times() {
-    const COUNT: u32 = 60_000;
-    let _alone = alone();
-    let Some(broker) = Broker::own_with("[memory]\nmessages_bytes = 1048576\n[node]\nshards = 1\n") else {
-        return;
-    };
-    let conn = broker.connect();
-    let ch = conn.channel(1);
-    ch.exchange_declare("delayed", "x-delayed-message").arg("x-delayed-type", "direct").ok();
-    ch.queue_declare("due").ok();
-    ch.queue_bind("due", "delayed", "due").ok();
-    let wait = ch.queue_declare("wait").arg("x-dead-letter-exchange", "");
-    wait.arg("x-dead-letter-routing-key", "due").ok();
-    let start = Instant::now();
-    for first in (0..COUNT).step_by(1000) {
-        let publishes = (first..first + 1000).map(|n| {
-            let elapsed_ms = u32::try_from(start.elapsed().as_millis()).expect("a few seconds");
-            let delay_ms = (6000 + n * 7919 % 3000).saturating_sub(elapsed_ms);
-            match n % 2 {
-                0 => ch.publish("delayed", "due", n.to_string()).header("x-delay", Value::U32(delay_ms)),
-                _ => ch.publish("", "wait", n.to_string()).expiration(&delay_ms.to_string()),
-            }
-        });
-        conn.raw(&publishes.flat_map(|publish| publish.bytes()).collect::<Vec<_>>());
-    }
-    ch.sync();
-    let before = broker.read_bytes();
-    ch.consume("due", "t").no_ack().ok();
-    let mut seen = vec![false; COUNT as usize];
-    ch.texts(COUNT as usize).iter().for_each(|text| seen[text.parse::<usize>().expect("a number")] = true);
-    assert!(seen.iter().all(|seen| *seen), "every message must arrive");
-    let megabytes = (broker.read_bytes() - before) >> 20;
-    assert!(megabytes < 300, "read {megabytes} MB for 10 MB of messages");
-}
-
 #[test]
 fn messages_that_may_have_left_before_a_crash_are_marked_as_redelivered() {
     for is_crash in [true, false] {
@@ -528,4 +442,96 @@ fn delayed_messages_that_a_full_queue_refuses_are_counted() {
     broker.await_metric("warren_undeliverable_total", 3);
     assert_eq!(broker.metric("warren_undeliverable_dropped_total"), 0);
     ch.await_ready("full", 1);
+}
+
+mod measurements {
+    use super::*;
+
+    #[test]
+    fn delays_survive_a_kill_and_end_in_time() {
+        let Some(mut broker) = Broker::own() else { return };
+        let (exchange, queue) = (unique("delayed"), unique("q"));
+        let start = {
+            let conn = broker.connect();
+            let ch = conn.channel(1);
+            ch.exchange_declare(&exchange, "x-delayed-message")
+                .durable()
+                .arg("x-delayed-type", "direct")
+                .ok();
+            ch.queue_declare(&queue).durable().ok();
+            ch.queue_bind(&queue, &exchange, "k").ok();
+            let start = Instant::now();
+            publish_delays(ch, &exchange, &[4000, 1, 3000]);
+            assert_eq!(ch.pull_soon(&queue).text(), "1");
+            // The delivery is written to disk within 5 ms. After an earlier kill the message would be delivered
+            // again.
+            std::thread::sleep(Duration::from_millis(200));
+            start
+        };
+        broker.kill();
+        broker.restart();
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        ch.consume(&queue, "t").no_ack().ok();
+        for delay_ms in [3000, 4000] {
+            assert_eq!(ch.delivery().text(), delay_ms.to_string());
+            let (elapsed, due) = (start.elapsed(), Duration::from_millis(delay_ms));
+            assert!(elapsed + CLOCK_TOLERANCE >= due, "{delay_ms} is early, after {elapsed:?}");
+            assert!(elapsed <= due + Duration::from_millis(300), "{delay_ms} arrived after {elapsed:?}");
+        }
+        ch.expect_silence();
+        // A clean stop, with a delay that ends while the broker is down.
+        ch.cancel("t").ok();
+        ch.publish(&exchange, "k", "due during the stop").persistent().header("x-delay", 500).send();
+        ch.sync();
+        drop(conn);
+        broker.terminate();
+        assert!(broker.await_end());
+        std::thread::sleep(Duration::from_millis(500));
+        broker.restart();
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        assert_eq!(ch.pull_soon(&queue).text(), "due during the stop");
+        ch.exchange_delete(&exchange).ok();
+    }
+
+    /// The memory for messages holds a tenth of them. If each due message needed a read of its neighbours, the
+    /// broker would read several gigabytes, and the last messages would be many seconds late.
+    #[test]
+    fn waiting_messages_are_read_from_disk_in_the_order_of_their_due_times() {
+        const COUNT: u32 = 60_000;
+        let Some(broker) = Broker::own_with("[memory]\nmessages_bytes = 1048576\n[node]\nshards = 1\n")
+        else {
+            return;
+        };
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        ch.exchange_declare("delayed", "x-delayed-message").arg("x-delayed-type", "direct").ok();
+        ch.queue_declare("due").ok();
+        ch.queue_bind("due", "delayed", "due").ok();
+        let wait = ch.queue_declare("wait").arg("x-dead-letter-exchange", "");
+        wait.arg("x-dead-letter-routing-key", "due").ok();
+        let start = Instant::now();
+        for first in (0..COUNT).step_by(1000) {
+            let publishes = (first..first + 1000).map(|n| {
+                let elapsed_ms = u32::try_from(start.elapsed().as_millis()).expect("a few seconds");
+                let delay_ms = (6000 + n * 7919 % 3000).saturating_sub(elapsed_ms);
+                match n % 2 {
+                    0 => ch.publish("delayed", "due", n.to_string()).header("x-delay", Value::U32(delay_ms)),
+                    _ => ch.publish("", "wait", n.to_string()).expiration(&delay_ms.to_string()),
+                }
+            });
+            conn.raw(&publishes.flat_map(|publish| publish.bytes()).collect::<Vec<_>>());
+        }
+        ch.sync();
+        let before = broker.read_bytes();
+        ch.consume("due", "t").no_ack().ok();
+        let mut seen = vec![false; COUNT as usize];
+        ch.texts(COUNT as usize)
+            .iter()
+            .for_each(|text| seen[text.parse::<usize>().expect("a number")] = true);
+        assert!(seen.iter().all(|seen| *seen), "every message must arrive");
+        let megabytes = (broker.read_bytes() - before) >> 20;
+        assert!(megabytes < 300, "read {megabytes} MB for 10 MB of messages");
+    }
 }

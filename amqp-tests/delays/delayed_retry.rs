@@ -55,7 +55,6 @@ fn assert_delays(broker: &Broker, ch: Channel<'_>, queue: &str, delays_h: &[u64]
 
 #[test]
 fn a_retry_is_neither_early_nor_late() {
-    let _alone = alone();
     let conn = Conn::open();
     let ch = conn.channel(1);
     let queue = declare_linear(ch, "all", 100, 100);
@@ -257,40 +256,46 @@ fn quorum_queues_support_it_and_arguments_are_validated() {
     }
 }
 
-#[test]
-fn delays_survive_a_kill() {
-    let _alone = alone();
-    let Some(mut broker) = Broker::own() else { return };
-    let (queue, start) = {
+mod measurements {
+    use super::*;
+
+    #[test]
+    fn delays_survive_a_kill() {
+        let Some(mut broker) = Broker::own() else { return };
+        let (queue, start) = {
+            let conn = broker.connect();
+            let ch = conn.channel(1);
+            let queue = declare_linear(ch, "all", 3000, 3000);
+            ch.confirm_select().ok();
+            ch.publish("", &queue, "waits").persistent().send();
+            ch.confirms(1, 1);
+            let tag = ch.get_soon(&queue).tag;
+            let start = Instant::now();
+            ch.reject(tag).requeue().send();
+            ch.sync();
+            // The log is written in order, so this confirm proves that the requeue is on disk.
+            ch.publish("", &queue, "behind").persistent().send();
+            ch.confirms(2, 2);
+            (queue, start)
+        };
+        broker.kill();
+        broker.restart();
         let conn = broker.connect();
         let ch = conn.channel(1);
-        let queue = declare_linear(ch, "all", 3000, 3000);
-        ch.confirm_select().ok();
-        ch.publish("", &queue, "waits").persistent().send();
-        ch.confirms(1, 1);
-        let tag = ch.get_soon(&queue).tag;
-        let start = Instant::now();
-        ch.reject(tag).requeue().send();
-        ch.sync();
-        // The log is written in order, so this confirm proves that the requeue is on disk.
-        ch.publish("", &queue, "behind").persistent().send();
-        ch.confirms(2, 2);
-        (queue, start)
-    };
-    broker.kill();
-    broker.restart();
-    let conn = broker.connect();
-    let ch = conn.channel(1);
-    assert_eq!(ch.counts(&queue).0, 1, "one message is delayed");
-    ch.consume(&queue, "t").no_ack().ok();
-    assert_eq!(ch.delivery().text(), "behind");
-    let arrived = ch.delivery();
-    assert_eq!((arrived.text().as_str(), delivery_count(&arrived), arrived.redelivered), ("waits", 1, true));
-    let due = Duration::from_millis(3000);
-    assert!(
-        start.elapsed() + CLOCK_TOLERANCE >= due && start.elapsed() < due + Duration::from_millis(300),
-        "{:?}",
-        start.elapsed()
-    );
-    ch.queue_delete(&queue).ok();
+        assert_eq!(ch.counts(&queue).0, 1, "one message is delayed");
+        ch.consume(&queue, "t").no_ack().ok();
+        assert_eq!(ch.delivery().text(), "behind");
+        let arrived = ch.delivery();
+        assert_eq!(
+            (arrived.text().as_str(), delivery_count(&arrived), arrived.redelivered),
+            ("waits", 1, true)
+        );
+        let due = Duration::from_millis(3000);
+        assert!(
+            start.elapsed() + CLOCK_TOLERANCE >= due && start.elapsed() < due + Duration::from_millis(300),
+            "{:?}",
+            start.elapsed()
+        );
+        ch.queue_delete(&queue).ok();
+    }
 }

@@ -24,11 +24,6 @@ fn delay_queue(ch: Channel<'_>, target: &str) -> String {
     queue
 }
 
-fn assert_in_time(measure_lateness: impl FnOnce() -> Duration) {
-    let _alone = alone();
-    assert_punctual(measure_lateness());
-}
-
 // behaviour 184
 #[test]
 fn the_shorter_ttl_of_queue_and_message_applies() {
@@ -143,83 +138,77 @@ fn unacknowledged_messages_only_expire_after_a_requeue() {
 // behaviours 188, 189
 #[test]
 fn expired_messages_are_dead_lettered_in_time_and_in_order() {
-    assert_in_time(|| {
-        let conn = Conn::open();
-        let (ch, consumer) = (conn.channel(1), conn.channel(2));
-        let target = ch.temp_queue();
-        let queue = delay_queue(ch, &target);
-        consumer.consume(&target, "t").no_ack().ok();
-        let first_sent = Instant::now();
-        for n in 0..1000 {
-            ch.publish("", &queue, n.to_string()).expiration("500").send();
-        }
-        ch.sync();
-        let due = Instant::now() + Duration::from_millis(500);
-        for n in 0..1000 {
-            assert_eq!(consumer.delivery().text(), n.to_string());
-            assert!(
-                first_sent.elapsed() + CLOCK_TOLERANCE >= Duration::from_millis(500),
-                "early: {:?}",
-                first_sent.elapsed()
-            );
-        }
-        Instant::now().saturating_duration_since(due)
-    });
+    let conn = Conn::open();
+    let (ch, consumer) = (conn.channel(1), conn.channel(2));
+    let target = ch.temp_queue();
+    let queue = delay_queue(ch, &target);
+    consumer.consume(&target, "t").no_ack().ok();
+    let first_sent = Instant::now();
+    for n in 0..1000 {
+        ch.publish("", &queue, n.to_string()).expiration("500").send();
+    }
+    ch.sync();
+    let due = Instant::now() + Duration::from_millis(500);
+    for n in 0..1000 {
+        assert_eq!(consumer.delivery().text(), n.to_string());
+        assert!(
+            first_sent.elapsed() + CLOCK_TOLERANCE >= Duration::from_millis(500),
+            "early: {:?}",
+            first_sent.elapsed()
+        );
+    }
+    assert_punctual(Instant::now().saturating_duration_since(due));
 }
 
 // behaviours 186, 188: differs from RabbitMQ on purpose
 #[test]
 fn messages_with_different_ttls_expire_in_time() {
-    assert_in_time(|| {
-        let conn = Conn::open();
-        let (ch, consumer) = (conn.channel(1), conn.channel(2));
-        let target = ch.temp_queue();
-        let queue = delay_queue(ch, &target);
-        consumer.consume(&target, "t").no_ack().ok();
-        let delays_ms = (0..200_u64).map(|n| 200 + n * 37 % 800);
-        let mut sent = Vec::new();
-        for delay_ms in delays_ms {
-            sent.push(Instant::now());
-            let body = format!("{} {delay_ms}", sent.len() - 1);
-            ch.publish("", &queue, body).expiration(&delay_ms.to_string()).send();
-        }
-        ch.sync();
-        let all_sent = Instant::now();
-        let mut worst = Duration::ZERO;
-        for _ in 0..sent.len() {
-            let text = consumer.delivery().text();
-            let (n, delay_ms) = text.split_once(' ').expect("number and delay");
-            let sent = sent[n.parse::<usize>().expect("a number")];
-            let delay = Duration::from_millis(delay_ms.parse().expect("a number"));
-            assert!(sent.elapsed() + CLOCK_TOLERANCE >= delay, "{text} is early: {:?}", sent.elapsed());
-            worst = worst.max((all_sent + delay).elapsed());
-        }
-        worst
-    });
+    let conn = Conn::open();
+    let (ch, consumer) = (conn.channel(1), conn.channel(2));
+    let target = ch.temp_queue();
+    let queue = delay_queue(ch, &target);
+    consumer.consume(&target, "t").no_ack().ok();
+    let delays_ms = (0..200_u64).map(|n| 200 + n * 37 % 800);
+    let mut sent = Vec::new();
+    for delay_ms in delays_ms {
+        sent.push(Instant::now());
+        let body = format!("{} {delay_ms}", sent.len() - 1);
+        ch.publish("", &queue, body).expiration(&delay_ms.to_string()).send();
+    }
+    ch.sync();
+    let all_sent = Instant::now();
+    let mut worst = Duration::ZERO;
+    for _ in 0..sent.len() {
+        let text = consumer.delivery().text();
+        let (n, delay_ms) = text.split_once(' ').expect("number and delay");
+        let sent = sent[n.parse::<usize>().expect("a number")];
+        let delay = Duration::from_millis(delay_ms.parse().expect("a number"));
+        assert!(sent.elapsed() + CLOCK_TOLERANCE >= delay, "{text} is early: {:?}", sent.elapsed());
+        worst = worst.max((all_sent + delay).elapsed());
+    }
+    assert_punctual(worst);
 }
 
 // behaviour 189
 #[test]
 fn the_ttl_starts_again_in_each_queue() {
-    assert_in_time(|| {
-        let conn = Conn::open();
-        let ch = conn.channel(1);
-        let target = ch.temp_queue();
-        let [second, first] = [(); 2].map(|()| unique("q"));
-        for (queue, next) in [(&second, &target), (&first, &second)] {
-            ch.queue_declare(queue)
-                .exclusive()
-                .arg("x-message-ttl", 200)
-                .arg("x-dead-letter-exchange", "")
-                .arg("x-dead-letter-routing-key", next)
-                .ok();
-        }
-        ch.consume(&target, "t").no_ack().ok();
-        let sent = Instant::now();
-        ch.put(&first, "m");
-        assert_eq!(ch.delivery().props.deaths().len(), 2);
-        let took = sent.elapsed();
-        assert!(took + CLOCK_TOLERANCE * 2 >= Duration::from_millis(400), "early: {took:?}");
-        took.saturating_sub(Duration::from_millis(400))
-    });
+    let conn = Conn::open();
+    let ch = conn.channel(1);
+    let target = ch.temp_queue();
+    let [second, first] = [(); 2].map(|()| unique("q"));
+    for (queue, next) in [(&second, &target), (&first, &second)] {
+        ch.queue_declare(queue)
+            .exclusive()
+            .arg("x-message-ttl", 200)
+            .arg("x-dead-letter-exchange", "")
+            .arg("x-dead-letter-routing-key", next)
+            .ok();
+    }
+    ch.consume(&target, "t").no_ack().ok();
+    let sent = Instant::now();
+    ch.put(&first, "m");
+    assert_eq!(ch.delivery().props.deaths().len(), 2);
+    let took = sent.elapsed();
+    assert!(took + CLOCK_TOLERANCE * 2 >= Duration::from_millis(400), "early: {took:?}");
+    assert_punctual(took.saturating_sub(Duration::from_millis(400)));
 }

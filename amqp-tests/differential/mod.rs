@@ -26,7 +26,7 @@ use player::play;
 use rabbitmq::RabbitMq;
 use script::{Group, Script};
 
-use crate::support::wire::{Broker, alone};
+use crate::support::wire::Broker;
 
 /// Brokers used in parallel.
 const BROKERS: usize = 3;
@@ -98,7 +98,6 @@ fn rabbitmq_gives_the_recorded_answers() {
         return crate::support::skip::skip("it needs RabbitMQ and the variable WARREN_TEST_RABBITMQ");
     }
     assert!(RabbitMq::is_installed(), "Debian's rabbitmq-server is not installed");
-    let _alone = alone();
     let rabbitmq = RabbitMq::start();
     if let Some(groups) = mode.strip_prefix("record") {
         record(&rabbitmq.address, groups.trim_start_matches(':'));

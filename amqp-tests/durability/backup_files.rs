@@ -133,7 +133,6 @@ fn a_backup_of_a_restored_broker_has_the_same_bytes() {
 
 #[test]
 fn a_message_of_128_mib_returns_byte_for_byte() {
-    let _alone = alone();
     let Some((old, new)) = Broker::own().zip(Broker::own()) else { return };
     let conn = old.connect();
     let ch = confirming(&conn, 1);
@@ -161,8 +160,9 @@ fn small_backup(broker: &Broker) -> BackupFile {
     BackupFile::of(broker.management())
 }
 
+// Each case starts the program, so only the unit test in `src/cli/backup/file.rs` tries every byte.
 #[test]
-fn every_truncation_and_a_thousand_flipped_bits_are_refused() {
+fn truncated_and_damaged_files_are_refused() {
     let Some((old, new)) = Broker::own().zip(Broker::own()) else { return };
     let file = small_backup(&old);
     let (bytes, mut dice) = (file.bytes(), Dice(38));
@@ -176,7 +176,8 @@ fn every_truncation_and_a_thousand_flipped_bits_are_refused() {
         (damaged, "at byte ".to_owned())
     });
     let extended = ([&bytes[..], b"x"].concat(), format!("at byte {}", bytes.len()));
-    for (damaged, text) in truncated.chain(flipped).chain([extended]) {
+    for (damaged, text) in truncated.chain(flipped).step_by(if is_long() { 1 } else { 23 }).chain([extended])
+    {
         std::fs::write(&file.path, damaged).expect("a file");
         let output = file.run("restore", new.management(), &[]);
         assert!(
@@ -254,7 +255,6 @@ fn measure(node: &Broker, arguments: &[&str]) -> (u64, Duration) {
 #[test]
 fn a_large_queue_needs_little_memory() {
     const CONFIG: &str = "[memory]\nmessages_bytes = 33554432\n";
-    let _alone = alone();
     let megabytes: u32 =
         std::env::var("WARREN_BACKUP_MB").map_or(400, |text| text.parse().expect("a number"));
     let Some(mut old) = Broker::own_with(CONFIG) else { return };

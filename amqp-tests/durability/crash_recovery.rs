@@ -23,7 +23,6 @@ type Received = (u64, u64, bool);
 // behaviours 118, 129, 135, 179
 #[test]
 fn confirmed_messages_survive_20_kills() {
-    let _alone = alone();
     let Some(mut broker) = Broker::own() else { return };
     let queue = unique("survive");
     broker.connect().channel(1).queue_declare(&queue).durable().ok();
@@ -178,75 +177,9 @@ fn check_duplicates_are_marked(received: &[Received]) {
     }
 }
 
-// behaviours 118, 189
-#[test]
-fn delayed_messages_survive_kills_and_are_delivered_on_time() {
-    let _alone = alone();
-    let Some(mut broker) = Broker::own() else { return };
-    let (wait, target) = (unique("wait"), unique("target"));
-    let conn = broker.connect();
-    let ch = conn.channel(1);
-    ch.queue_declare(&target).durable().ok();
-    ch.queue_declare(&wait)
-        .durable()
-        .arg("x-dead-letter-exchange", "")
-        .arg("x-dead-letter-routing-key", &target)
-        .ok();
-    ch.confirm_select().ok();
-    let mut sent = HashMap::new();
-    for n in 0..300_u64 {
-        let delay_ms = 500 + n * 691 % 4000;
-        sent.insert(n, (Instant::now(), Duration::from_millis(delay_ms)));
-        ch.publish("", &wait, n.to_string()).persistent().expiration(&delay_ms.to_string()).send();
-    }
-    assert!(ch.confirms(1, 300).iter().all(|acked| *acked));
-    let all_sent = Instant::now();
-    for _ in 0..3 {
-        broker.kill();
-        broker.restart();
-        std::thread::sleep(Duration::from_millis(300)); // some messages expire between the kills
-    }
-    let up = Instant::now();
-    let conn = broker.connect();
-    let ch = conn.channel(1);
-    ch.consume(&target, "t").ok();
-    while !sent.is_empty() {
-        let d = ch.delivery();
-        ch.ack(d.tag).send();
-        let Some((at, delay)) = sent.remove(&d.text().parse().expect("a number")) else {
-            assert!(
-                d.redelivered || up.elapsed() < Duration::from_secs(1),
-                "{} was delivered twice",
-                d.text()
-            );
-            continue;
-        };
-        assert!(
-            at.elapsed() + Duration::from_millis(3) >= delay,
-            "{} with delay {delay:?} is early",
-            d.text()
-        );
-        let due = (all_sent + delay).max(up);
-        assert!(
-            due.elapsed() < Duration::from_millis(600),
-            "{} with delay {delay:?} is late by {:?}",
-            d.text(),
-            due.elapsed()
-        );
-        assert_eq!(
-            d.props.deaths()[0].len(),
-            7,
-            "count, reason, queue, time, exchange, keys, original expiration"
-        );
-    }
-    ch.expect_silence();
-    assert_eq!((ch.counts(&wait).0, ch.counts(&target).0), (0, 0));
-}
-
 // behaviours 84, 118
 #[test]
 fn durable_objects_and_persistent_messages_survive_a_kill() {
-    let _alone = alone();
     let Some(mut broker) = Broker::own() else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
@@ -316,7 +249,6 @@ fn durable_objects_and_persistent_messages_survive_a_kill() {
 // behaviour 33
 #[test]
 fn a_graceful_shutdown_notifies_clients_and_loses_nothing() {
-    let _alone = alone();
     let Some(mut broker) = Broker::own() else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
@@ -350,7 +282,6 @@ fn a_graceful_shutdown_notifies_clients_and_loses_nothing() {
 // behaviour 118
 #[test]
 fn acked_purged_and_deleted_messages_stay_deleted_after_restarts() {
-    let _alone = alone();
     let Some(mut broker) = Broker::own() else { return };
     for stop in ["kill", "terminate", "kill"] {
         let conn = broker.connect();
@@ -442,4 +373,72 @@ fn jobs_find_messages_from_before_a_restart() {
         HttpApi::of(&broker).job("/queues/%2F/q/messages/delete", &serde_json::json!({"filter": {}}))["done"],
         1
     );
+}
+
+mod measurements {
+    use super::*;
+
+    // behaviours 118, 189
+    #[test]
+    fn delayed_messages_survive_kills_and_are_delivered_on_time() {
+        let Some(mut broker) = Broker::own() else { return };
+        let (wait, target) = (unique("wait"), unique("target"));
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        ch.queue_declare(&target).durable().ok();
+        ch.queue_declare(&wait)
+            .durable()
+            .arg("x-dead-letter-exchange", "")
+            .arg("x-dead-letter-routing-key", &target)
+            .ok();
+        ch.confirm_select().ok();
+        let mut sent = HashMap::new();
+        for n in 0..300_u64 {
+            let delay_ms = 500 + n * 691 % 4000;
+            sent.insert(n, (Instant::now(), Duration::from_millis(delay_ms)));
+            ch.publish("", &wait, n.to_string()).persistent().expiration(&delay_ms.to_string()).send();
+        }
+        assert!(ch.confirms(1, 300).iter().all(|acked| *acked));
+        let all_sent = Instant::now();
+        for _ in 0..3 {
+            broker.kill();
+            broker.restart();
+            std::thread::sleep(Duration::from_millis(300)); // some messages expire between the kills
+        }
+        let up = Instant::now();
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        ch.consume(&target, "t").ok();
+        while !sent.is_empty() {
+            let d = ch.delivery();
+            ch.ack(d.tag).send();
+            let Some((at, delay)) = sent.remove(&d.text().parse().expect("a number")) else {
+                assert!(
+                    d.redelivered || up.elapsed() < Duration::from_secs(1),
+                    "{} was delivered twice",
+                    d.text()
+                );
+                continue;
+            };
+            assert!(
+                at.elapsed() + Duration::from_millis(3) >= delay,
+                "{} with delay {delay:?} is early",
+                d.text()
+            );
+            let due = (all_sent + delay).max(up);
+            assert!(
+                due.elapsed() < Duration::from_millis(600),
+                "{} with delay {delay:?} is late by {:?}",
+                d.text(),
+                due.elapsed()
+            );
+            assert_eq!(
+                d.props.deaths()[0].len(),
+                7,
+                "count, reason, queue, time, exchange, keys, original expiration"
+            );
+        }
+        ch.expect_silence();
+        assert_eq!((ch.counts(&wait).0, ch.counts(&target).0), (0, 0));
+    }
 }

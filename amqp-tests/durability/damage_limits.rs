@@ -57,7 +57,7 @@ fn count(broker: &Broker, queue: &str) -> usize {
 fn locate(dir: &Path, part: &str, text: &[u8]) -> (PathBuf, u64) {
     let found = files(dir, part).into_iter().find_map(|path| {
         let bytes = std::fs::read(&path).expect("a file");
-        Some((path, bytes.windows(text.len()).position(|window| window == text)? as u64))
+        Some((path, memchr::memmem::find(&bytes, text)? as u64))
     });
     found.unwrap_or_else(|| panic!("no file contains '{}'", text.escape_ascii()))
 }

@@ -134,7 +134,7 @@ fn damage_newest_message(data: &Path) {
     let newest = format!("message {:06} ", MESSAGES - 1);
     for segment in files(&data.join("log"), ".log") {
         let mut bytes = std::fs::read(&segment).expect("a segment");
-        if let Some(at) = bytes.windows(newest.len()).rposition(|window| window == newest.as_bytes()) {
+        if let Some(at) = memchr::memmem::rfind(&bytes, newest.as_bytes()) {
             bytes[at + 5000] ^= 1;
             return std::fs::write(segment, bytes).expect("a writable segment");
         }

@@ -25,8 +25,10 @@ fn publish(conn: &Conn, channel: u16, queue: &str, bodies: &[&str]) -> Vec<bool>
 }
 
 fn assert_reported(broker: &Broker, reason: &str) {
-    let health = warren(broker, &["health"]);
-    assert_ne!(health.code, 0, "{}", health.out);
+    // The publisher may get its nack before the node has noted the stop.
+    let health = eventually("the health check", || {
+        Some(warren(broker, &["health"])).filter(|health| health.code != 0)
+    });
     for report in [health.out, warren(broker, &["status"]).out, broker.log_with(&["has stopped"])] {
         assert!(report.contains("queue 'q' in vhost '/'") && report.contains(reason), "{report}");
     }

@@ -7,7 +7,6 @@ use crate::support::wire::*;
 // No client waits for this message, so it may be written to the log late, but not after its acknowledgement.
 #[test]
 fn messages_acked_in_a_transaction_stay_deleted_after_a_kill() {
-    let _alone = alone();
     let Some(mut broker) = Broker::own_with("[node]\nshards = 1\n") else { return };
     let (queue, confirmed_queue) = (unique("q"), unique("q"));
     for round in 0..20 {
@@ -34,7 +33,6 @@ fn messages_acked_in_a_transaction_stay_deleted_after_a_kill() {
 // Deduplication IDs and dropped duplicates are stored after the commit, but before `commit-ok` is sent.
 #[test]
 fn deduplication_in_transactions_survives_a_kill() {
-    let _alone = alone();
     let Some(mut broker) = Broker::own_with("[node]\nshards = 2\n") else { return };
     for round in 0..8 {
         let queue = unique("q");

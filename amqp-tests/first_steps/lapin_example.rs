@@ -11,7 +11,7 @@ use lapin::options::{
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Channel, Connection, ConnectionProperties, ExchangeKind};
 
-use crate::support::wire::{Broker, alone, assert_punctual, unique};
+use crate::support::wire::{Broker, assert_punctual, unique};
 
 /// Tolerance for early deliveries, because both sides round their clocks to milliseconds.
 const ROUNDING_TOLERANCE: Duration = Duration::from_millis(2);
@@ -26,14 +26,12 @@ struct Names {
 // behaviours 186, 188, 191-196: in RabbitMQ, a message with a longer delay would block those behind it
 #[test]
 fn messages_with_different_delays_arrive_on_time() {
-    let _alone = alone();
     run_on_time(&[1500, 300, 900, 100, 600, 1200, 300, 2000, 50, 700]);
 }
 
 // behaviours 188, 191-196
 #[test]
 fn messages_with_equal_delays_arrive_on_time_and_in_order() {
-    let _alone = alone();
     run_on_time(&[400; 20]);
 }
 

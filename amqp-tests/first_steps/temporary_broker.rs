@@ -27,33 +27,6 @@ fn entries(dir: &Path) -> usize {
 }
 
 #[test]
-fn twenty_brokers_start_at_once_and_leave_nothing_behind() {
-    let _alone = alone();
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut children: Vec<_> = (0..20).map(|_| spawn(dir.path(), &["server", "--temporary"])).collect();
-    let connect = |child: &mut Child| {
-        let (mut output, mut line) = (BufReader::new(child.stdout.take().expect("a pipe")), String::new());
-        output.read_line(&mut line).expect("a line");
-        let line: Json = serde_json::from_str(&line).expect("JSON");
-        assert_eq!(line["pid"], child.id());
-        let address = line["amqp_url"].as_str().and_then(|url| url.strip_prefix("amqp://guest:guest@"));
-        let conn = Dial::to(address.and_then(|rest| rest.strip_suffix("/%2F")).expect("a URL")).open();
-        conn.channel(1).queue_declare("own").exclusive().ok();
-        (conn, output)
-    };
-    let clients: Vec<_> = children.iter_mut().map(connect).collect();
-    assert_eq!(entries(dir.path()), 20);
-    // `wait` would close the standard input, so that SIGTERM would not be tested.
-    children[..10].iter().for_each(terminate);
-    children[10..].iter_mut().for_each(|child| drop(child.stdin.take()));
-    for (child, (_conn, mut output)) in children.iter_mut().zip(clients) {
-        assert!(eventually("the end", || child.try_wait().expect("a child")).success());
-        assert_eq!(output.read_to_end(&mut Vec::new()).expect("an end"), 0, "there is only one line");
-    }
-    assert_eq!(entries(dir.path()), 0);
-}
-
-#[test]
 fn a_start_that_fails_leaves_no_directory() {
     let (dir, port) = (tempfile::tempdir().expect("a directory"), std::net::TcpListener::bind("127.0.0.1:0"));
     let in_use = port.as_ref().expect("a port").local_addr().expect("an address").to_string();
@@ -194,4 +167,35 @@ fn the_demo_has_retries_delays_a_stream_and_a_dead_letter() {
     assert_eq!(number("/overview", "/object_totals/connections"), 5);
     drop(demo);
     assert_eq!(entries(dir.path()), 0);
+}
+
+mod measurements {
+    use super::*;
+
+    #[test]
+    fn twenty_brokers_start_at_once_and_leave_nothing_behind() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut children: Vec<_> = (0..20).map(|_| spawn(dir.path(), &["server", "--temporary"])).collect();
+        let connect = |child: &mut Child| {
+            let (mut output, mut line) =
+                (BufReader::new(child.stdout.take().expect("a pipe")), String::new());
+            output.read_line(&mut line).expect("a line");
+            let line: Json = serde_json::from_str(&line).expect("JSON");
+            assert_eq!(line["pid"], child.id());
+            let address = line["amqp_url"].as_str().and_then(|url| url.strip_prefix("amqp://guest:guest@"));
+            let conn = Dial::to(address.and_then(|rest| rest.strip_suffix("/%2F")).expect("a URL")).open();
+            conn.channel(1).queue_declare("own").exclusive().ok();
+            (conn, output)
+        };
+        let clients: Vec<_> = children.iter_mut().map(connect).collect();
+        assert_eq!(entries(dir.path()), 20);
+        // `wait` would close the standard input, so that SIGTERM would not be tested.
+        children[..10].iter().for_each(terminate);
+        children[10..].iter_mut().for_each(|child| drop(child.stdin.take()));
+        for (child, (_conn, mut output)) in children.iter_mut().zip(clients) {
+            assert!(eventually("the end", || child.try_wait().expect("a child")).success());
+            assert_eq!(output.read_to_end(&mut Vec::new()).expect("an end"), 0, "there is only one line");
+        }
+        assert_eq!(entries(dir.path()), 0);
+    }
 }

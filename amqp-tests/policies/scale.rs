@@ -38,44 +38,46 @@ fn check_round_trips_until(ch: Channel<'_>, queue: &str, ready: u32) {
     }
 }
 
-#[test]
-fn dropping_a_million_messages_does_not_block_other_queues() {
-    let Some(broker) = Broker::own() else { return };
-    let conn = broker.connect();
-    let ch = confirming(&conn, 1);
-    let _alone = alone();
-    for n in 0..8 {
-        ch.queue_declare(format!("other{n}")).durable().ok();
-    }
-    declare_and_fill(&broker, "big", 1000);
-    put(&broker, "/policies/%2F/length", json!({"pattern": "^big$", "definition": {"max-length": 1000}}));
-    check_round_trips_until(ch, "big", 1000);
+mod measurements {
+    use super::*;
 
-    declare_and_fill(&broker, "bytes", 200);
-    set_policy(&broker, "^bytes$", json!({"max-length-bytes": 1_990_000}));
-    check_round_trips_until(ch, "bytes", 199_000);
-    set_policy(&broker, "^bytes$", json!({"message-ttl": 1}));
-    check_round_trips_until(ch, "bytes", 0);
-}
-
-#[test]
-fn a_policy_for_100_000_queues_applies_within_seconds() {
-    let Some(broker) = Broker::own() else { return };
-    let conn = broker.connect();
-    let ch = confirming(&conn, 1);
-    let _alone = alone();
-    for n in 0..100_000 {
-        ch.queue_declare(format!("service.{}.events.{n}", n % 100)).nowait().send();
-        if n % 1000 == 999 {
-            ch.sync();
+    #[test]
+    fn dropping_a_million_messages_does_not_block_other_queues() {
+        let Some(broker) = Broker::own() else { return };
+        let conn = broker.connect();
+        let ch = confirming(&conn, 1);
+        for n in 0..8 {
+            ch.queue_declare(format!("other{n}")).durable().ok();
         }
+        declare_and_fill(&broker, "big", 1000);
+        put(&broker, "/policies/%2F/length", json!({"pattern": "^big$", "definition": {"max-length": 1000}}));
+        check_round_trips_until(ch, "big", 1000);
+
+        declare_and_fill(&broker, "bytes", 200);
+        set_policy(&broker, "^bytes$", json!({"max-length-bytes": 1_990_000}));
+        check_round_trips_until(ch, "bytes", 199_000);
+        set_policy(&broker, "^bytes$", json!({"message-ttl": 1}));
+        check_round_trips_until(ch, "bytes", 0);
     }
-    for n in 0..9 {
-        let policy = json!({"pattern": format!(r"^team\.{n}\."), "definition": {"max-length": n}});
-        put(&broker, &format!("/policies/%2F/p{n}"), policy);
+
+    #[test]
+    fn a_policy_for_100_000_queues_applies_within_seconds() {
+        let Some(broker) = Broker::own() else { return };
+        let conn = broker.connect();
+        let ch = confirming(&conn, 1);
+        for n in 0..100_000 {
+            ch.queue_declare(format!("service.{}.events.{n}", n % 100)).nowait().send();
+            if n % 1000 == 999 {
+                ch.sync();
+            }
+        }
+        for n in 0..9 {
+            let policy = json!({"pattern": format!(r"^team\.{n}\."), "definition": {"max-length": n}});
+            put(&broker, &format!("/policies/%2F/p{n}"), policy);
+        }
+        let start = Instant::now();
+        set_policy(&broker, r"^service\.\d+\.events", json!({"max-length": 10}));
+        assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
+        assert_eq!(get(&broker, "/queues/%2F/service.7.events.7")["policy"], "p");
     }
-    let start = Instant::now();
-    set_policy(&broker, r"^service\.\d+\.events", json!({"max-length": 10}));
-    assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
-    assert_eq!(get(&broker, "/queues/%2F/service.7.events.7")["policy"], "p");
 }

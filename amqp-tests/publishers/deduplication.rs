@@ -448,7 +448,6 @@ fn declare_durable_targets(ch: Channel<'_>) -> [(&'static str, &'static str, &'s
 
 #[test]
 fn ids_of_confirmed_messages_survive_kills_stops_and_checkpoints() {
-    let _alone = alone();
     let Some(mut broker) = Broker::with_small_log() else { return };
     let mut sent = 0;
     for (round, (is_pressed, is_killed)) in
@@ -489,7 +488,6 @@ fn ids_of_confirmed_messages_survive_kills_stops_and_checkpoints() {
 
 #[test]
 fn ids_of_queued_messages_survive_kills_and_checkpoints() {
-    let _alone = alone();
     let Some(mut broker) = Broker::with_small_log() else { return };
     for is_pressed in [false, true, false] {
         {
@@ -522,7 +520,6 @@ fn ids_of_queued_messages_survive_kills_and_checkpoints() {
 
 #[test]
 fn transient_messages_can_be_published_again_after_a_restart() {
-    let _alone = alone();
     let Some(mut broker) = Broker::own() else { return };
     for _ in 0..2 {
         let conn = broker.connect();
@@ -545,7 +542,6 @@ fn transient_messages_can_be_published_again_after_a_restart() {
 // A publisher repeats each message until it is confirmed, while the broker is killed several times.
 #[test]
 fn confirmed_messages_are_neither_lost_nor_duplicated_by_kills() {
-    let _alone = alone();
     let Some(mut broker) = Broker::with_small_log() else { return };
     let setup = broker.connect();
     let targets = declare_durable_targets(setup.channel(1));

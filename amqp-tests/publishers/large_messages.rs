@@ -41,7 +41,7 @@ fn send_body(ch: Channel<'_>, number: u32, length: usize) {
 fn number_of(d: &Delivery, length: usize) -> u32 {
     let number: [u8; 4] = d.body[..4].try_into().expect("four octets");
     assert_eq!(d.body.len(), length);
-    assert!(d.body.chunks_exact(4).all(|four| four == number), "a message is damaged");
+    assert!(d.body == number.repeat(length / 4), "a message is damaged");
     u32::from_be_bytes(number)
 }
 
@@ -49,7 +49,6 @@ fn number_of(d: &Delivery, length: usize) -> u32 {
 #[test]
 fn a_large_message_is_held_in_memory_once() {
     const LENGTH: usize = 128 * MIB;
-    let _alone = alone();
     let Some(broker) = Broker::own() else { return };
     let (conn, other) = (broker.connect(), broker.connect());
     let (ch, theirs) = (conn.channel(1), other.channel(1));
@@ -92,7 +91,6 @@ fn a_large_dead_letter_for_many_queues_is_stored_once() {
 fn check_stored_once(exchange: &str, routing_key: &str) {
     const QUEUES: u8 = 40;
     const MESSAGES: u8 = 3;
-    let _alone = alone();
     let Some(mut broker) = Broker::with_small_log() else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
@@ -151,7 +149,6 @@ fn check_stored_once(exchange: &str, routing_key: &str) {
 fn publishers_of_large_messages_take_turns() {
     const LENGTH: usize = 24 * MIB;
     const PUBLISHERS: u32 = 8;
-    let _alone = alone();
     let config = "[memory]\nmessages_bytes = 50331648\nlarge_messages_bytes = 8388608\n";
     let Some(broker) = Broker::own_with(config) else { return };
     for durable in [false, true] {
@@ -193,7 +190,6 @@ fn publishers_of_large_messages_take_turns() {
 // A publisher that sends nothing loses its turn, but the part of the message that it has sent is kept.
 #[test]
 fn a_stalled_large_message_does_not_block_other_publishers() {
-    let _alone = alone();
     let Some(broker) = Broker::own_with("[memory]\nlarge_messages_bytes = 1048576\n") else { return };
     let (stopped, gone, other) = (broker.connect(), broker.connect(), broker.connect());
     let (slow, lost, ch) = (stopped.channel(1), gone.channel(1), other.channel(1));
@@ -221,7 +217,6 @@ fn a_stalled_large_message_does_not_block_other_publishers() {
 #[test]
 fn a_client_may_publish_a_large_message_before_reading_one() {
     const LENGTH: usize = 32 * MIB;
-    let _alone = alone();
     let Some(broker) = Broker::own() else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
@@ -239,7 +234,6 @@ fn a_client_may_publish_a_large_message_before_reading_one() {
 #[test]
 fn a_connection_waiting_to_send_a_large_message_can_be_closed() {
     const PIECE: usize = 131_072 - 8;
-    let _alone = alone();
     let Some(broker) = Broker::own_with("[memory]\nlarge_messages_bytes = 1048576\n") else { return };
     let api = HttpApi::of(&broker);
     let conn = broker.connect();

@@ -112,13 +112,12 @@ fn a_commit_that_is_repeated_after_a_crash_is_dropped() {
 
 #[test]
 fn a_publisher_that_is_disconnected_1000_times_stores_each_number_once() {
-    let _alone = alone();
     let Some(broker) = Broker::own() else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     declare(ch).ok();
     let (mut confirmed, mut dice) = (0, Dice(1));
-    for _ in 0..1000 {
+    for _ in 0..scaled(1000) {
         let conn = broker.connect();
         let ch = conn.channel(1);
         ch.confirm_select().ok();
@@ -153,7 +152,6 @@ fn refused_messages_do_not_use_their_numbers() {
 
 #[test]
 fn producers_and_missing_ranges_are_limited() {
-    let _alone = alone();
     let Some(broker) = Broker::own() else { return };
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));
     let ch = conn.channel(1);

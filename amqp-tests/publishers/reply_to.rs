@@ -242,48 +242,9 @@ fn dead_lettered_requests_keep_their_reply_address() {
     other.queue_delete(&queue).ok();
 }
 
-// Replies to a client that does not read must need bounded memory and must not delay other clients.
-#[test]
-fn replies_to_a_stalled_requester_are_dropped() {
-    let _alone = alone();
-    let Some(broker) = Broker::own() else { return };
-    let (requester, slow, conn) = (broker.connect(), broker.connect(), broker.connect());
-    let (ch, theirs, responding_ch) = (requester.channel(1), slow.channel(1), conn.channel(1));
-    let [queue, their_queue] = [ch.temp_queue(), theirs.temp_queue()];
-    ch.consume(REPLY_TO, "").no_ack().ok();
-    theirs.consume(REPLY_TO, "").no_ack().ok();
-    let (good, bad) = (request_address(ch, &queue), request_address(theirs, &their_queue));
-    let before = broker.resident_bytes();
-    let start = Instant::now();
-    let body = vec![1; 64 << 10];
-    let round =
-        [responding_ch.publish("", &bad, &body).bytes(), responding_ch.publish("", &good, "good").bytes()]
-            .concat();
-    for n in 0..4000 {
-        conn.raw(&round);
-        if n % 100 == 99 {
-            assert_eq!(ch.texts(100).len(), 100);
-        }
-    }
-    assert!(start.elapsed() < Duration::from_secs(15), "{:?}", start.elapsed());
-    let grown = broker.resident_bytes().saturating_sub(before) >> 20;
-    assert!(grown < 50, "{grown} MiB for unread replies");
-    // The requester reads the replies that were kept, and then receives new ones.
-    responding_ch.sync();
-    let kept = std::iter::from_fn(|| match slow.next_within(1, Duration::from_millis(300)) {
-        Event::Method(reply) => Some(reply.delivery()),
-        _ => None,
-    });
-    let tags: Vec<_> = kept.map(|reply| reply.tag).collect();
-    assert!((10..4000).contains(&tags.len()), "{} kept", tags.len());
-    responding_ch.put(&bad, "again");
-    assert_eq!(theirs.delivery().text(), "again");
-}
-
 // A requester that keeps reading must not lose replies, even if the responder is faster.
 #[test]
 fn a_slow_requester_gets_all_replies() {
-    let _alone = alone();
     let conn = Conn::open();
     let ch = conn.channel(1);
     let queue = ch.temp_queue();
@@ -311,7 +272,6 @@ fn a_slow_requester_gets_all_replies() {
 #[test]
 fn a_client_may_publish_a_large_message_before_reading_its_reply() {
     const LENGTH: usize = 32 << 20;
-    let _alone = alone();
     let Some(broker) = Broker::own() else { return };
     let (requester, responder) = (broker.connect(), broker.connect());
     let (ch, responding_ch) = (requester.channel(1), responder.channel(1));
@@ -323,4 +283,47 @@ fn a_client_may_publish_a_large_message_before_reading_its_reply() {
     ch.put(&queue, vec![2; LENGTH]);
     assert_eq!(ch.delivery().body, vec![1; LENGTH]);
     assert_eq!(ch.pull_soon(&queue).body, vec![2; LENGTH]);
+}
+
+mod measurements {
+    use super::*;
+
+    // Replies to a client that does not read must need bounded memory and must not delay other clients.
+    #[test]
+    fn replies_to_a_stalled_requester_are_dropped() {
+        let Some(broker) = Broker::own() else { return };
+        let (requester, slow, conn) = (broker.connect(), broker.connect(), broker.connect());
+        let (ch, theirs, responding_ch) = (requester.channel(1), slow.channel(1), conn.channel(1));
+        let [queue, their_queue] = [ch.temp_queue(), theirs.temp_queue()];
+        ch.consume(REPLY_TO, "").no_ack().ok();
+        theirs.consume(REPLY_TO, "").no_ack().ok();
+        let (good, bad) = (request_address(ch, &queue), request_address(theirs, &their_queue));
+        let before = broker.resident_bytes();
+        let start = Instant::now();
+        let body = vec![1; 64 << 10];
+        let round = [
+            responding_ch.publish("", &bad, &body).bytes(),
+            responding_ch.publish("", &good, "good").bytes(),
+        ]
+        .concat();
+        for n in 0..4000 {
+            conn.raw(&round);
+            if n % 100 == 99 {
+                assert_eq!(ch.texts(100).len(), 100);
+            }
+        }
+        assert!(start.elapsed() < Duration::from_secs(15), "{:?}", start.elapsed());
+        let grown = broker.resident_bytes().saturating_sub(before) >> 20;
+        assert!(grown < 50, "{grown} MiB for unread replies");
+        // The requester reads the replies that were kept, and then receives new ones.
+        responding_ch.sync();
+        let kept = std::iter::from_fn(|| match slow.next_within(1, Duration::from_millis(300)) {
+            Event::Method(reply) => Some(reply.delivery()),
+            _ => None,
+        });
+        let tags: Vec<_> = kept.map(|reply| reply.tag).collect();
+        assert!((10..4000).contains(&tags.len()), "{} kept", tags.len());
+        responding_ch.put(&bad, "again");
+        assert_eq!(theirs.delivery().text(), "again");
+    }
 }

@@ -438,7 +438,6 @@ fn a_memory_alarm_blocks_half_messages_but_no_resolutions() {
 #[test]
 fn half_messages_on_disk_survive_kills_and_arrive_once() {
     const COUNT: usize = 20_000;
-    let _alone = alone();
     let Some((mut broker, conn, _)) = start(HOUR_MS, HOUR_MS) else { return };
     all_acked(&conn, 0..COUNT, |ch, id| prepare(ch, id, &format!("{id:200}")));
     let ch = conn.channel(1);
@@ -450,35 +449,41 @@ fn half_messages_on_disk_survive_kills_and_arrive_once() {
     assert!(numbers_in(&conn, "q").into_iter().eq(0..COUNT));
 }
 
-#[test]
-fn a_million_half_messages_need_little_memory_and_hardly_delay_the_start() {
-    const COUNT: usize = 1_000_000;
-    const BLOCK: usize = 10_000;
-    /// The first messages fill the buffers of the storage, whose size is fixed.
-    const FIRST: usize = 200_000;
-    const MESSAGE_BYTES_MAX: u64 = 64;
-    /// Two seconds. Processor time depends less on other tests than the duration does.
-    const START_TICKS_MAX: u64 = 200;
-    let _alone = alone();
-    let Some(mut broker) = Broker::own_with(crate::resources::memory::CONFIG) else { return };
-    let conn = broker.connect();
-    shop(conn.channel(1), "topic", HOUR_MS, HOUR_MS).ok();
-    bind_new(conn.channel(2), "q", "classic", "shop");
-    let add = |numbers: Range<usize>| {
-        for first in numbers.step_by(BLOCK) {
-            all_acked(&conn, first..first + BLOCK, |ch, id| prepare(ch, id, id));
-        }
-        broker.resident_bytes()
-    };
-    let before = add(0..FIRST);
-    let message_bytes = add(FIRST..COUNT).saturating_sub(before) / (COUNT - FIRST) as u64;
-    assert!(message_bytes <= MESSAGE_BYTES_MAX, "a half message takes {message_bytes} bytes");
-    broker.kill();
-    broker.restart();
-    let ticks = broker.cpu_ticks();
-    assert!(ticks < START_TICKS_MAX, "the start took {ticks}0 ms");
-    assert_eq!(statistics(&HttpApi::of(&broker))["pending"], COUNT);
-    let (conn, committed) = (broker.connect(), (0..COUNT).step_by(997));
-    all_acked(&conn, committed.clone(), |ch, id| resolve(ch, "commit", id));
-    assert!(numbers_in(&conn, "q").into_iter().eq(committed));
+mod measurements {
+    use super::*;
+
+    #[test]
+    fn a_million_half_messages_need_little_memory_and_hardly_delay_the_start() {
+        const BLOCK: usize = 10_000;
+        const MESSAGE_BYTES_MAX: u64 = 64;
+        /// Two seconds. Processor time depends less on other tests than the duration does.
+        const START_TICKS_MAX: u64 = 200;
+        // The first messages fill the buffers of the storage, whose size is fixed.
+        let (first, count) = (scaled(200_000), scaled(1_000_000));
+        let Some(mut broker) = Broker::own_with(crate::resources::memory::CONFIG) else { return };
+        let conn = broker.connect();
+        shop(conn.channel(1), "topic", HOUR_MS, HOUR_MS).ok();
+        bind_new(conn.channel(2), "q", "classic", "shop");
+        let add = |numbers: Range<usize>| {
+            for first in numbers.step_by(BLOCK) {
+                all_acked(&conn, first..first + BLOCK, |ch, id| prepare(ch, id, id));
+            }
+            broker.resident_bytes()
+        };
+        let before = add(0..first);
+        let message_bytes = add(first..count).saturating_sub(before) / (count - first) as u64;
+        // At a tenth of the size, the buffers are still growing.
+        assert!(
+            !is_long() || message_bytes <= MESSAGE_BYTES_MAX,
+            "a half message takes {message_bytes} bytes"
+        );
+        broker.kill();
+        broker.restart();
+        let ticks = broker.cpu_ticks();
+        assert!(ticks < START_TICKS_MAX, "the start took {ticks}0 ms");
+        assert_eq!(statistics(&HttpApi::of(&broker))["pending"], count);
+        let (conn, committed) = (broker.connect(), (0..count).step_by(997));
+        all_acked(&conn, committed.clone(), |ch, id| resolve(ch, "commit", id));
+        assert!(numbers_in(&conn, "q").into_iter().eq(committed));
+    }
 }

@@ -14,11 +14,12 @@ import time
 import urllib.request
 
 import pytest
+from brokers import PROGRAM
 from conftest import HOST, PORT
 from test_http_api import ADDRESS, send
 
 ROOT = pathlib.Path(__file__).parents[2]
-BUILT = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "release"
+RUST_EXAMPLES = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "debug/examples"
 URL = f"amqp://{HOST}:{PORT}"
 # Maven runs too briefly to gain from the optimising compiler of the JVM, which would double its CPU time.
 ENVIRONMENT = {"MAVEN_OPTS": "-XX:TieredStopAtLevel=1", **os.environ, "AMQP_URL": URL, "PYTHONUNBUFFERED": "1"}
@@ -65,7 +66,7 @@ def python(name, *arguments):
 
 
 def rust(name):
-    program = BUILT / "examples" / name
+    program = RUST_EXAMPLES / name
     if not program.exists():
         pytest.skip(f"{program} is not built")
     return [str(program)]
@@ -204,7 +205,7 @@ def blocks(page, heading):
 
 def shell(commands, folder=None, timeout_s=TIMEOUT_S):
     """Runs the commands of a page, with `warren` pointed at the broker under test, and returns the lines of output."""
-    environment = {**ENVIRONMENT, "PATH": f"{BUILT}{os.pathsep}{os.environ['PATH']}", "WARREN_NODE": f"http://{ADDRESS}"}
+    environment = {**ENVIRONMENT, "PATH": f"{PROGRAM.parent}{os.pathsep}{os.environ['PATH']}", "WARREN_NODE": f"http://{ADDRESS}"}
     done = subprocess.run(["bash", "-ec", commands], cwd=folder, env=environment, capture_output=True, text=True, timeout=timeout_s)
     assert done.returncode == 0, done.stdout + done.stderr
     # Some versions of Maven print codes that reset the colour.

@@ -23,11 +23,11 @@ if sys.version_info < (3, 11):
 import hypothesis
 import requests
 import schemathesis
+from brokers import PROGRAM
 from hypothesis import strategies
 from schemathesis.specs.openapi import checks
 
 ROOT = pathlib.Path(__file__).parents[2]
-PROGRAM = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "release/warren"
 DESCRIPTION = json.loads((ROOT / "crates/management/src/api/openapi.json").read_text())
 OPERATIONS = {
     operation["operationId"]: (path, method)

@@ -42,6 +42,7 @@ def counts_in_windows(times, seconds):
     return sorted(sum(start <= at < start + seconds for at in times) for start in times if start < times[0] + 1)
 
 
+@pytest.mark.measurement
 @pytest.mark.parametrize("consumers", [1, 5, 50])
 def test_the_rate_does_not_depend_on_the_number_of_consumers(brokers, consumers):
     queue, times, end = f"rate-{consumers}", [], threading.Event()
@@ -71,6 +72,7 @@ def test_the_rate_does_not_depend_on_the_number_of_consumers(brokers, consumers)
     assert 1980 <= counts[len(counts) // 2] <= 2002, counts
 
 
+@pytest.mark.measurement
 def test_celery_keeps_the_rate_when_workers_are_added(brokers, tmp_path):
     brokers.run("""warren set policy celery '^celery$' '{"delivery-rate": 20}' --apply-to queues""")
     stamps, workers = tmp_path / "stamps", []

@@ -48,7 +48,6 @@ fn await_deleted(ch: Channel<'_>, queue: &str) {
 // behaviours 237, 238, 239, 267
 #[test]
 fn a_memory_alarm_blocks_publishers_without_losing_messages() {
-    let _alone = alone();
     // Messages stay in memory, so only consumers can end the alarm.
     let config = "[memory]\nmessages_bytes = 1073741824\nlimit_bytes = 167772160\n";
     let Some(broker) = Broker::own_with(config) else { return };
@@ -105,7 +104,6 @@ fn a_memory_alarm_blocks_publishers_without_losing_messages() {
 #[test]
 fn incomplete_messages_cause_no_alarm_but_the_largest_are_dropped() {
     const HALVES: u16 = 4;
-    let _alone = alone();
     let config = "[memory]\nlarge_messages_bytes = 8388608\n";
     let Some(broker) = Broker::own_with(config) else { return };
     let (stopped, little, conn) = (broker.connect(), broker.connect(), broker.connect());
@@ -132,7 +130,6 @@ fn incomplete_messages_cause_no_alarm_but_the_largest_are_dropped() {
 
 #[test]
 fn open_transactions_cause_no_alarm_but_the_largest_are_dropped() {
-    let _alone = alone();
     let config = "[limits]\ntransaction_bytes_max = 268435456\n[memory]\nlarge_messages_bytes = 8388608\n";
     let Some(broker) = Broker::own_with(config) else { return };
     let (idle, conn) = (broker.connect(), broker.connect());
@@ -173,31 +170,6 @@ pub(crate) fn begin_body(conn: &Conn, channel: u16, key: &str, size: u64, sent: 
 /// Sends `length` octets of a body in frames of 64 KiB.
 pub(crate) fn send_body(conn: &Conn, channel: u16, length: u64) {
     (0..length >> 16).for_each(|_| conn.frame(3, channel, &[7; 1 << 16]));
-}
-
-// behaviours 237, 239
-#[test]
-fn a_disk_alarm_blocks_publishers_until_space_is_free() {
-    const MARGIN: u64 = 768 * MIB;
-    let _alone = alone();
-    let (file, second_file) = (allocate_file(MARGIN), tempfile::tempfile().expect("a file"));
-    let space = rustix::fs::statvfs(std::env::temp_dir()).expect("a file system");
-    let free_bytes_min = (space.f_bavail * space.f_frsize).saturating_sub(MARGIN);
-    let Some(broker) = Broker::own_with(&format!("[disk]\nfree_bytes_min = {free_bytes_min}\n")) else {
-        return;
-    };
-    let conn = broker.connect();
-    let ch = conn.channel(1);
-    let queue = ch.temp_queue();
-    ch.put(&queue, "before the alarm");
-    assert_eq!(ch.pull_soon(&queue).text(), "before the alarm");
-    allocate(&second_file, 2 * MARGIN);
-    std::thread::sleep(ALARM_DETECTION);
-    ch.put(&queue, "waits");
-    assert_eq!(expect_blocked(&conn), "low on disk");
-    drop((file, second_file));
-    conn.next(0).method().is(UNBLOCKED);
-    assert_eq!(ch.pull_soon(&queue).text(), "waits");
 }
 
 /// Creates an unnamed file that occupies this number of bytes.
@@ -324,4 +296,32 @@ fn a_broker_with_blocked_connections_can_stop() {
     broker.terminate();
     conn.expect_close(320, (0, 0), "CONNECTION_FORCED - ...");
     assert!(broker.await_end());
+}
+
+mod measurements {
+    use super::*;
+
+    // behaviours 237, 239
+    #[test]
+    fn a_disk_alarm_blocks_publishers_until_space_is_free() {
+        const MARGIN: u64 = 768 * MIB;
+        let (file, second_file) = (allocate_file(MARGIN), tempfile::tempfile().expect("a file"));
+        let space = rustix::fs::statvfs(std::env::temp_dir()).expect("a file system");
+        let free_bytes_min = (space.f_bavail * space.f_frsize).saturating_sub(MARGIN);
+        let Some(broker) = Broker::own_with(&format!("[disk]\nfree_bytes_min = {free_bytes_min}\n")) else {
+            return;
+        };
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        let queue = ch.temp_queue();
+        ch.put(&queue, "before the alarm");
+        assert_eq!(ch.pull_soon(&queue).text(), "before the alarm");
+        allocate(&second_file, 2 * MARGIN);
+        std::thread::sleep(ALARM_DETECTION);
+        ch.put(&queue, "waits");
+        assert_eq!(expect_blocked(&conn), "low on disk");
+        drop((file, second_file));
+        conn.next(0).method().is(UNBLOCKED);
+        assert_eq!(ch.pull_soon(&queue).text(), "waits");
+    }
 }

@@ -80,7 +80,6 @@ fn a_client_with_waiting_requests_is_closed_without_heartbeats() {
 
 /// `request_messages` requests 24 MB of messages. The client neither reads nor writes afterwards.
 fn check_silent_client_is_closed(request_messages: impl Fn(Channel<'_>, &str)) {
-    let _alone = alone();
     let conn = Conn::open();
     let ch = conn.channel(1);
     let queue = unique("hung");
@@ -114,7 +113,6 @@ fn check_silent_client_is_closed(request_messages: impl Fn(Channel<'_>, &str)) {
 // Heartbeats can come from another thread of the client than the one that reads.
 #[test]
 fn a_consumer_that_does_not_read_is_closed_despite_heartbeats() {
-    let _alone = alone();
     let Some(broker) = Broker::own_with("[limits]\nsend_timeout_ms = 1500\n") else { return };
     broker.log_info();
     let conn = broker.connect();
@@ -139,108 +137,9 @@ fn a_consumer_that_does_not_read_is_closed_despite_heartbeats() {
     broker.log_with(&["read nothing for 1500 ms"]);
 }
 
-// Unacknowledged messages and exclusive queues must be released when the broker rejects a frame. The client
-// here never answers connection.close, and one connection has no open channel.
-#[test]
-fn a_rejected_frame_releases_messages_and_queues_immediately() {
-    let _alone = alone();
-    let conn = Conn::open();
-    let ch = conn.channel(1);
-    let queue = unique("held");
-    ch.queue_declare(&queue).arg("x-expires", 60_000).ok();
-    let unknown_kind = frame(7, 1, &[]);
-    let no_end = [1, 0, 1, 0, 0, 0, 4, 0, 20, 0, 20, 0].to_vec();
-    let too_large = [3, 0, 1, 0x7F, 0xFF, 0xFF, 0xFF].to_vec();
-    let unknown_method = frame(1, 1, &[0, 60, 0, 200]);
-    for (bad, what) in
-        [(unknown_kind, "kind"), (no_end, "end"), (too_large, "size"), (unknown_method, "method")]
-    {
-        let (victim, closed) = (Conn::open(), Conn::open());
-        let client_ch = victim.channel(1);
-        client_ch.consume(&queue, "victim").ok();
-        (0..10).for_each(|n| ch.put(&queue, n.to_string()));
-        client_ch.deliveries(10);
-        let owner = closed.channel(1);
-        let owned = owner.temp_queue();
-        owner.close().ok();
-        ch.consume(&queue, "other").ok();
-        let end = Instant::now() + Duration::from_secs(2);
-        victim.raw(&bad);
-        closed.raw(&bad);
-        for n in 0..10 {
-            let d = ch.delivery();
-            assert!(Instant::now() < end, "{what}: {n} arrived late");
-            assert_eq!((d.text(), d.redelivered), (n.to_string(), true), "{what}");
-            ch.ack(d.tag).send();
-        }
-        await_deleted(conn.channel(2), &owned, end);
-        conn.unopened(2).close().ok();
-        ch.cancel("other").ok();
-    }
-    ch.queue_delete(&queue).ok();
-}
-
-// Data that cannot be moved to disk, such as the ends of many small queues or one large message, must not
-// block publishers indefinitely.
-#[test]
-fn messages_that_must_stay_in_memory_do_not_block_publishers() {
-    let _alone = alone();
-    let config = "[memory]\nmessages_bytes = 1048576\n[node]\nshards = 1\n";
-    let Some(broker) = Broker::own_with(config) else { return };
-    let conn = broker.connect();
-    let ch = conn.channel(1);
-    let queues: Vec<_> = (0..60).map(|n| format!("q{n}")).collect();
-    for queue in &queues {
-        ch.queue_declare(queue).durable().send();
-    }
-    queues.iter().for_each(|_| assert!(ch.method().ids == (50, 11)));
-    ch.confirm_select().ok();
-    let start = Instant::now();
-    let mut published = 0;
-    let mut publish = |rounds: u64| {
-        for _ in 0..rounds {
-            for queue in &queues {
-                ch.publish("", queue, [0; 1024]).persistent().send();
-            }
-        }
-        let first = published + 1;
-        published += rounds * 60;
-        assert!(ch.confirms(first, published).iter().all(|acked| *acked));
-    };
-    (0..10).for_each(|_| publish(20));
-    assert!(start.elapsed() < Duration::from_secs(15), "small queues: {:?}", start.elapsed());
-
-    let other = broker.connect();
-    let large = other.channel(1);
-    for durable in [false, true] {
-        let queue = format!("large {durable}");
-        let declare = large.queue_declare(&queue);
-        if durable {
-            declare.durable().ok()
-        } else {
-            declare.ok()
-        };
-        let message = large.publish("", &queue, vec![0; 8 << 20]);
-        if durable {
-            message.persistent().send();
-        } else {
-            message.send();
-        }
-        large.await_ready(&queue, 1);
-        let start = Instant::now();
-        (0..5).for_each(|_| publish(2));
-        assert!(start.elapsed() < Duration::from_secs(10), "a large message: {:?}", start.elapsed());
-        assert_eq!(large.pull(&queue).expect("the large message").body.len(), 8 << 20);
-    }
-    for queue in &queues {
-        assert_eq!(ch.counts(queue).0, 220);
-    }
-}
-
 // Without a consumer, a chunk loaded for `basic.get` must stay in memory until the message was sent.
 #[test]
 fn get_returns_messages_from_disk_without_a_consumer() {
-    let _alone = alone();
     let config = "[memory]\nmessages_bytes = 1048576\n[node]\nshards = 1\n";
     let Some(broker) = Broker::own_with(config) else { return };
     let conn = broker.connect();
@@ -256,7 +155,6 @@ fn get_returns_messages_from_disk_without_a_consumer() {
 #[test]
 fn unread_responses_to_pipelined_gets_use_little_memory() {
     const COUNT: u32 = 4000;
-    let _alone = alone();
     let Some(broker) = Broker::own_with(LOW_MEMORY) else { return };
     let (conn, client) = (broker.connect(), broker.connect());
     let ch = conn.channel(1);
@@ -280,7 +178,6 @@ fn unread_responses_to_pipelined_gets_use_little_memory() {
 #[test]
 fn unread_deliveries_to_pipelined_consumers_use_little_memory() {
     const COUNT: usize = 300;
-    let _alone = alone();
     let Some(broker) = Broker::own_with("[memory]\nmessages_bytes = 268435456\n") else { return };
     let (conn, client) = (broker.connect(), broker.connect());
     let (ch, client_ch) = (conn.channel(1), client.channel(1));
@@ -306,7 +203,6 @@ fn unread_deliveries_to_pipelined_consumers_use_little_memory() {
 #[test]
 fn unread_returned_messages_use_little_memory() {
     const COUNT: u64 = 4800;
-    let _alone = alone();
     let Some(broker) = Broker::own_with(LOW_MEMORY) else { return };
     let before = broker.resident_bytes();
     let client = broker.connect();
@@ -333,7 +229,6 @@ fn unread_returned_messages_use_little_memory() {
 // A response that waits for the log must not be lost when an earlier sync wakes the connection.
 #[test]
 fn concurrent_declares_and_deletes_all_get_responses() {
-    let _alone = alone();
     let Some(broker) = Broker::own() else { return };
     std::thread::scope(|scope| {
         for client in ["a", "b"] {
@@ -366,7 +261,6 @@ fn expect_responses(ch: Channel<'_>, ids: (u16, u16)) {
 #[test]
 fn unread_deliveries_with_automatic_acknowledgement_use_little_memory() {
     const COUNT: u64 = 6000;
-    let _alone = alone();
     let Some(broker) = Broker::own_with(LOW_MEMORY) else { return };
     let client = broker.connect();
     let client_ch = client.channel(1);
@@ -420,4 +314,104 @@ fn dead_letter_names_have_at_most_255_octets() {
     assert_eq!((dead.text(), dead.exchange, dead.routing_key), ("m".to_owned(), exchange.clone(), key));
     assert_eq!(dead.props.header("x-first-death-queue").text(), source);
     ch.exchange_delete(&exchange).ok();
+}
+
+mod measurements {
+    use super::*;
+
+    // Unacknowledged messages and exclusive queues must be released when the broker rejects a frame. The client
+    // here never answers connection.close, and one connection has no open channel.
+    #[test]
+    fn a_rejected_frame_releases_messages_and_queues_immediately() {
+        let conn = Conn::open();
+        let ch = conn.channel(1);
+        let queue = unique("held");
+        ch.queue_declare(&queue).arg("x-expires", 60_000).ok();
+        let unknown_kind = frame(7, 1, &[]);
+        let no_end = [1, 0, 1, 0, 0, 0, 4, 0, 20, 0, 20, 0].to_vec();
+        let too_large = [3, 0, 1, 0x7F, 0xFF, 0xFF, 0xFF].to_vec();
+        let unknown_method = frame(1, 1, &[0, 60, 0, 200]);
+        for (bad, what) in
+            [(unknown_kind, "kind"), (no_end, "end"), (too_large, "size"), (unknown_method, "method")]
+        {
+            let (victim, closed) = (Conn::open(), Conn::open());
+            let client_ch = victim.channel(1);
+            client_ch.consume(&queue, "victim").ok();
+            (0..10).for_each(|n| ch.put(&queue, n.to_string()));
+            client_ch.deliveries(10);
+            let owner = closed.channel(1);
+            let owned = owner.temp_queue();
+            owner.close().ok();
+            ch.consume(&queue, "other").ok();
+            let end = Instant::now() + Duration::from_secs(2);
+            victim.raw(&bad);
+            closed.raw(&bad);
+            for n in 0..10 {
+                let d = ch.delivery();
+                assert!(Instant::now() < end, "{what}: {n} arrived late");
+                assert_eq!((d.text(), d.redelivered), (n.to_string(), true), "{what}");
+                ch.ack(d.tag).send();
+            }
+            await_deleted(conn.channel(2), &owned, end);
+            conn.unopened(2).close().ok();
+            ch.cancel("other").ok();
+        }
+        ch.queue_delete(&queue).ok();
+    }
+
+    // Data that cannot be moved to disk, such as the ends of many small queues or one large message, must not
+    // block publishers indefinitely.
+    #[test]
+    fn messages_that_must_stay_in_memory_do_not_block_publishers() {
+        let config = "[memory]\nmessages_bytes = 1048576\n[node]\nshards = 1\n";
+        let Some(broker) = Broker::own_with(config) else { return };
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        let queues: Vec<_> = (0..60).map(|n| format!("q{n}")).collect();
+        for queue in &queues {
+            ch.queue_declare(queue).durable().send();
+        }
+        queues.iter().for_each(|_| assert!(ch.method().ids == (50, 11)));
+        ch.confirm_select().ok();
+        let start = Instant::now();
+        let mut published = 0;
+        let mut publish = |rounds: u64| {
+            for _ in 0..rounds {
+                for queue in &queues {
+                    ch.publish("", queue, [0; 1024]).persistent().send();
+                }
+            }
+            let first = published + 1;
+            published += rounds * 60;
+            assert!(ch.confirms(first, published).iter().all(|acked| *acked));
+        };
+        (0..10).for_each(|_| publish(20));
+        assert!(start.elapsed() < Duration::from_secs(15), "small queues: {:?}", start.elapsed());
+
+        let other = broker.connect();
+        let large = other.channel(1);
+        for durable in [false, true] {
+            let queue = format!("large {durable}");
+            let declare = large.queue_declare(&queue);
+            if durable {
+                declare.durable().ok()
+            } else {
+                declare.ok()
+            };
+            let message = large.publish("", &queue, vec![0; 8 << 20]);
+            if durable {
+                message.persistent().send();
+            } else {
+                message.send();
+            }
+            large.await_ready(&queue, 1);
+            let start = Instant::now();
+            (0..5).for_each(|_| publish(2));
+            assert!(start.elapsed() < Duration::from_secs(10), "a large message: {:?}", start.elapsed());
+            assert_eq!(large.pull(&queue).expect("the large message").body.len(), 8 << 20);
+        }
+        for queue in &queues {
+            assert_eq!(ch.counts(queue).0, 220);
+        }
+    }
 }

@@ -11,87 +11,6 @@ fn await_replies(ch: Channel<'_>, ids: (u16, u16), count: usize) {
     (0..count).for_each(|_| drop(ch.conn.answer(ch.number).method().is(ids)));
 }
 
-// behaviours 14, 15, 262
-#[test]
-fn a_connection_can_have_65535_channels() {
-    let _alone = alone();
-    let Some(broker) = Broker::own_with("[limits]\nchannel_max = 65535\n") else { return };
-    let before = broker.resident_bytes();
-    let start = Instant::now();
-    let conn = Dial { channel_max: 65_535, ..Dial::to(broker.address()) }.open();
-    let all = 1..=65_535_u16;
-    for group in all.collect::<Vec<_>>().chunks(4096) {
-        let opens = group.iter().flat_map(|n| frame(1, *n, &conn.unopened(*n).open().encode().0));
-        conn.raw(&opens.collect::<Vec<_>>());
-        group.iter().for_each(|n| drop(conn.next(*n).method().is((20, 11))));
-    }
-    let grown = broker.resident_bytes().saturating_sub(before);
-    assert!(grown < 65_535 * 3072, "{} bytes for each channel", grown / 65_535);
-    let queue = conn.unopened(65_535).temp_queue();
-    for n in [1, 32_768, 65_535] {
-        conn.unopened(n).put(&queue, n.to_string());
-        assert_eq!(conn.unopened(n).pull_soon(&queue).text(), n.to_string());
-    }
-    conn.unopened(1).open().send();
-    conn.expect_close(504, (20, 10), "CHANNEL_ERROR - second 'channel.open' seen");
-    assert!(start.elapsed() < Duration::from_secs(15), "{:?}", start.elapsed());
-    broker.connect().channel(1).sync();
-}
-
-// behaviours 166, 264
-#[test]
-fn closing_a_connection_with_thousands_of_queues_does_not_block_others() {
-    let _alone = alone();
-    let (other, conn) = (Conn::open(), Conn::open());
-    let ch = conn.channel(1);
-    for _ in 0..16_000 {
-        ch.queue_declare(unique("many")).exclusive().nowait().send();
-    }
-    ch.sync();
-    let other_ch = other.channel(1);
-    drop(conn);
-    let (start, mut longest) = (Instant::now(), Duration::ZERO);
-    while start.elapsed() < Duration::from_secs(2) {
-        let declare_start = Instant::now();
-        other_ch.queue_declare("").exclusive().ok();
-        longest = longest.max(declare_start.elapsed());
-    }
-    assert!(longest < Duration::from_secs(1), "a declare took {longest:?}");
-}
-
-#[test]
-fn a_queue_can_have_10000_consumers() {
-    const COUNT: usize = 10_000;
-    let _alone = alone();
-    let conn = Conn::open();
-    let ch = conn.channel(1);
-    let queue = ch.temp_queue();
-    let other = Conn::open();
-    let start = Instant::now();
-    let tags: Vec<_> = (0..COUNT).map(|n| format!("consumer {n}")).collect();
-    for group in tags.chunks(500) {
-        group.iter().for_each(|tag| ch.consume(&queue, tag).no_ack().send());
-        await_replies(ch, (60, 21), group.len());
-    }
-    assert_eq!(ch.counts(&queue).1 as usize, COUNT);
-    let consume_time = start.elapsed();
-    // Each consumer gets one message per round.
-    for round in 0..2 {
-        (0..COUNT).for_each(|n| ch.put(&queue, n.to_string()));
-        let tags_served: HashSet<_> = ch.deliveries(COUNT).into_iter().map(|d| d.consumer_tag).collect();
-        assert_eq!(tags_served.len(), COUNT, "a consumer got no message in round {round}");
-    }
-    let delivery_time = start.elapsed() - consume_time;
-    for group in tags.chunks(500) {
-        group.iter().for_each(|tag| ch.cancel(tag).send());
-        await_replies(ch, (60, 31), group.len());
-    }
-    assert_eq!(ch.counts(&queue).1, 0);
-    let times = [consume_time, delivery_time, start.elapsed() - consume_time - delivery_time];
-    assert!(times.iter().sum::<Duration>() < Duration::from_secs(15), "consume, deliver, cancel: {times:?}");
-    other.channel(1).sync();
-}
-
 // behaviours 78, 264
 #[test]
 fn multiple_bindings_between_two_exchanges_create_one_copy() {
@@ -250,4 +169,89 @@ fn a_heartbeat_timeout_releases_messages_and_queues() {
     assert_eq!(ch.texts(3), ["0", "1", "2"]);
     ch.queue_delete(&shared).ok();
     drop(silent);
+}
+
+mod measurements {
+    use super::*;
+
+    // behaviours 14, 15, 262
+    #[test]
+    fn a_connection_can_have_65535_channels() {
+        let Some(broker) = Broker::own_with("[limits]\nchannel_max = 65535\n") else { return };
+        let before = broker.resident_bytes();
+        let start = Instant::now();
+        let conn = Dial { channel_max: 65_535, ..Dial::to(broker.address()) }.open();
+        let all = 1..=65_535_u16;
+        for group in all.collect::<Vec<_>>().chunks(4096) {
+            let opens = group.iter().flat_map(|n| frame(1, *n, &conn.unopened(*n).open().encode().0));
+            conn.raw(&opens.collect::<Vec<_>>());
+            group.iter().for_each(|n| drop(conn.next(*n).method().is((20, 11))));
+        }
+        let grown = broker.resident_bytes().saturating_sub(before);
+        assert!(grown < 65_535 * 3072, "{} bytes for each channel", grown / 65_535);
+        let queue = conn.unopened(65_535).temp_queue();
+        for n in [1, 32_768, 65_535] {
+            conn.unopened(n).put(&queue, n.to_string());
+            assert_eq!(conn.unopened(n).pull_soon(&queue).text(), n.to_string());
+        }
+        conn.unopened(1).open().send();
+        conn.expect_close(504, (20, 10), "CHANNEL_ERROR - second 'channel.open' seen");
+        assert!(start.elapsed() < Duration::from_secs(15), "{:?}", start.elapsed());
+        broker.connect().channel(1).sync();
+    }
+
+    // behaviours 166, 264
+    #[test]
+    fn closing_a_connection_with_thousands_of_queues_does_not_block_others() {
+        let (other, conn) = (Conn::open(), Conn::open());
+        let ch = conn.channel(1);
+        for _ in 0..16_000 {
+            ch.queue_declare(unique("many")).exclusive().nowait().send();
+        }
+        ch.sync();
+        let other_ch = other.channel(1);
+        drop(conn);
+        let (start, mut longest) = (Instant::now(), Duration::ZERO);
+        while start.elapsed() < Duration::from_secs(2) {
+            let declare_start = Instant::now();
+            other_ch.queue_declare("").exclusive().ok();
+            longest = longest.max(declare_start.elapsed());
+        }
+        assert!(longest < Duration::from_secs(1), "a declare took {longest:?}");
+    }
+
+    #[test]
+    fn a_queue_can_have_10000_consumers() {
+        const COUNT: usize = 10_000;
+        let conn = Conn::open();
+        let ch = conn.channel(1);
+        let queue = ch.temp_queue();
+        let other = Conn::open();
+        let start = Instant::now();
+        let tags: Vec<_> = (0..COUNT).map(|n| format!("consumer {n}")).collect();
+        for group in tags.chunks(500) {
+            group.iter().for_each(|tag| ch.consume(&queue, tag).no_ack().send());
+            await_replies(ch, (60, 21), group.len());
+        }
+        assert_eq!(ch.counts(&queue).1 as usize, COUNT);
+        let consume_time = start.elapsed();
+        // Each consumer gets one message per round.
+        for round in 0..2 {
+            (0..COUNT).for_each(|n| ch.put(&queue, n.to_string()));
+            let tags_served: HashSet<_> = ch.deliveries(COUNT).into_iter().map(|d| d.consumer_tag).collect();
+            assert_eq!(tags_served.len(), COUNT, "a consumer got no message in round {round}");
+        }
+        let delivery_time = start.elapsed() - consume_time;
+        for group in tags.chunks(500) {
+            group.iter().for_each(|tag| ch.cancel(tag).send());
+            await_replies(ch, (60, 31), group.len());
+        }
+        assert_eq!(ch.counts(&queue).1, 0);
+        let times = [consume_time, delivery_time, start.elapsed() - consume_time - delivery_time];
+        assert!(
+            times.iter().sum::<Duration>() < Duration::from_secs(15),
+            "consume, deliver, cancel: {times:?}"
+        );
+        other.channel(1).sync();
+    }
 }

@@ -160,49 +160,6 @@ fn share_percents(size: LoadSize) -> (u32, u32) {
     (low.expect("a consumer"), high.expect("a consumer"))
 }
 
-// While all consumers have free prefetch they take turns, however the system schedules them.
-#[test]
-fn consumers_with_free_prefetch_get_equal_shares() {
-    let _alone = alone();
-    let size = LoadSize { producers: 8, consumers: 8, count: 200_000, in_flight_max: 800 };
-    let (low, high) = share_percents(size);
-    assert!(low >= 80 && high <= 120, "shares from {low} % to {high} % of the mean");
-}
-
-// With a backlog, a consumer's share depends on its speed, but no consumer may get almost nothing.
-#[test]
-fn no_consumer_starves_with_a_backlog() {
-    let _alone = alone();
-    let size = LoadSize { producers: 8, consumers: 8, count: 400_000, in_flight_max: u32::MAX };
-    let (low, high) = share_percents(size);
-    assert!(low >= 33 && high <= 300, "shares from {low} % to {high} % of the mean");
-}
-
-// One consumer reads but never acknowledges, another does not even read.
-#[test]
-fn stalled_consumers_do_not_block_others() {
-    const COUNT: u32 = 100_000;
-    const PREFETCHES: [u16; 2] = [500, 300];
-    let _alone = alone();
-    let conn = Conn::open();
-    let queue = shared_queue(&conn);
-    let [silent, not_reading] = PREFETCHES.map(|prefetch| connect_consumer(&queue, prefetch));
-    let unacked = PREFETCHES.iter().copied().map(u32::from).sum::<u32>();
-    let size = LoadSize { producers: 4, consumers: 3, count: COUNT, in_flight_max: u32::MAX };
-    let mut got = run_load(&queue, size, COUNT - unacked).concat();
-    let unacked_deliveries = silent.unopened(1).deliveries(PREFETCHES[0].into());
-    assert!(unacked_deliveries.iter().all(|d| !d.redelivered));
-    drop((silent, not_reading));
-    let ch = conn.channel(2);
-    ch.consume(&queue, "next").no_ack().ok();
-    let rest = ch.deliveries(unacked as usize);
-    assert!(rest.iter().all(|d| d.redelivered), "their unacknowledged messages are redelivered");
-    got.extend(rest.iter().map(message_id));
-    assert_complete(got, 4, COUNT);
-    ch.expect_silence();
-    ch.queue_delete(&queue).ok();
-}
-
 /// Checks the order of the messages that one consumer receives from several producers.
 struct OrderCheck {
     /// Expected sequence number of each producer.
@@ -234,41 +191,6 @@ impl OrderCheck {
     }
 }
 
-// A requeued message is delivered next. Only two kinds of messages may precede it: those already in flight,
-// and replacements for deliveries that the broker settles together with the requeue.
-#[test]
-fn requeued_messages_are_redelivered_at_their_original_position() {
-    const COUNT: u32 = 120_000;
-    const PREFETCH: u16 = 1000;
-    let _alone = alone();
-    let conn = Conn::open();
-    let queue = shared_queue(&conn);
-    let ch = conn.channel(2);
-    ch.qos(0, PREFETCH, false).ok();
-    ch.consume(&queue, "t").ok();
-    std::thread::scope(|scope| {
-        let queue = &*queue;
-        for producer in 0..4 {
-            scope.spawn(move || produce(&Conn::open(), queue, producer, COUNT / 4));
-        }
-        let mut order = OrderCheck::new(4);
-        let (mut settled, mut batch) = (0, Vec::new());
-        while settled < COUNT {
-            let d = ch.delivery();
-            order.check(&d, 2 * usize::from(PREFETCH));
-            batch.push(d);
-            if batch.len() < 50 && settled + 50 < COUNT {
-                continue;
-            }
-            settled += settle(ch, &mut order, std::mem::take(&mut batch));
-        }
-        assert!(order.requeued.is_empty() && order.next == [COUNT / 4; 4]);
-    });
-    ch.expect_silence();
-    assert_eq!(ch.counts(&queue), (0, 1));
-    ch.queue_delete(&queue).ok();
-}
-
 /// Acknowledges a batch of deliveries, or requeues some of its new messages. Returns the number of acks.
 fn settle(ch: Channel<'_>, order: &mut OrderCheck, batch: Vec<Delivery>) -> u32 {
     let is_new = batch.iter().all(|d| !d.redelivered);
@@ -291,51 +213,6 @@ fn settle(ch: Channel<'_>, order: &mut OrderCheck, batch: Vec<Delivery>) -> u32 
     u32::try_from(acks).expect("a few")
 }
 
-// Unacknowledged messages of a lost connection are redelivered first and in order, while producers continue.
-#[test]
-fn unacked_messages_of_a_lost_consumer_are_redelivered_first_and_in_order() {
-    const COUNT: u32 = 40_000;
-    const PREFETCH: u16 = 3000;
-    let _alone = alone();
-    let conn = Conn::open();
-    let queue = shared_queue(&conn);
-    std::thread::scope(|scope| {
-        let queue = &*queue;
-        for producer in 0..4 {
-            scope.spawn(move || produce(&Conn::open(), queue, producer, COUNT / 4));
-        }
-        let mut unacked: Vec<MessageId> = Vec::new();
-        for round in 0..3 {
-            let lost = connect_consumer(queue, PREFETCH);
-            let got = lost.unopened(1).deliveries(PREFETCH.into());
-            assert!(got.iter().all(|d| d.redelivered == (round > 0)), "round {round}");
-            let got: Vec<_> = got.iter().map(message_id).collect();
-            assert!(unacked.is_empty() || got == unacked, "round {round} started with other messages");
-            unacked = got;
-            lost.abort();
-            eventually("the lost consumer to be gone", || {
-                (conn.unopened(1).counts(queue).1 == 0).then_some(())
-            });
-        }
-        let ch = conn.channel(2);
-        ch.qos(0, PREFETCH, false).ok();
-        ch.consume(queue, "next").ok();
-        let mut order = OrderCheck::new(4);
-        for n in 0..COUNT {
-            let d = ch.delivery();
-            let previous = unacked.get(n as usize);
-            assert_eq!(d.redelivered, previous.is_some(), "message {n}");
-            assert!(previous.is_none_or(|id| *id == message_id(&d)), "message {n}");
-            order.check(&Delivery { redelivered: false, ..d.clone() }, 0);
-            if n % 100 == 99 {
-                ch.ack(d.tag).multiple().send();
-            }
-        }
-        ch.expect_silence();
-    });
-    conn.unopened(1).queue_delete(&queue).ok();
-}
-
 // Each ack frees prefetch for a new message before the next nack or reject requeues one.
 #[test]
 fn settlements_in_one_write_take_effect_in_order() {
@@ -350,4 +227,126 @@ fn settlements_in_one_write_take_effect_in_order() {
     let settled = [ch.ack(1), ch.nack(2).requeue(), ch.ack(3), ch.reject(4).requeue()];
     conn.raw(&settled.iter().flat_map(Call::bytes).collect::<Vec<u8>>());
     assert_eq!(ch.texts(4), ["5", "2", "6", "4"]);
+}
+
+mod measurements {
+    use super::*;
+
+    // While all consumers have free prefetch they take turns, however the system schedules them.
+    #[test]
+    fn consumers_with_free_prefetch_get_equal_shares() {
+        let size = LoadSize { producers: 8, consumers: 8, count: 200_000, in_flight_max: 800 };
+        let (low, high) = share_percents(size);
+        assert!(low >= 80 && high <= 120, "shares from {low} % to {high} % of the mean");
+    }
+
+    // With a backlog, a consumer's share depends on its speed, but no consumer may get almost nothing.
+    #[test]
+    fn no_consumer_starves_with_a_backlog() {
+        let size = LoadSize { producers: 8, consumers: 8, count: 400_000, in_flight_max: u32::MAX };
+        let (low, high) = share_percents(size);
+        assert!(low >= 33 && high <= 300, "shares from {low} % to {high} % of the mean");
+    }
+
+    // One consumer reads but never acknowledges, another does not even read.
+    #[test]
+    fn stalled_consumers_do_not_block_others() {
+        const COUNT: u32 = 100_000;
+        const PREFETCHES: [u16; 2] = [500, 300];
+        let conn = Conn::open();
+        let queue = shared_queue(&conn);
+        let [silent, not_reading] = PREFETCHES.map(|prefetch| connect_consumer(&queue, prefetch));
+        let unacked = PREFETCHES.iter().copied().map(u32::from).sum::<u32>();
+        let size = LoadSize { producers: 4, consumers: 3, count: COUNT, in_flight_max: u32::MAX };
+        let mut got = run_load(&queue, size, COUNT - unacked).concat();
+        let unacked_deliveries = silent.unopened(1).deliveries(PREFETCHES[0].into());
+        assert!(unacked_deliveries.iter().all(|d| !d.redelivered));
+        drop((silent, not_reading));
+        let ch = conn.channel(2);
+        ch.consume(&queue, "next").no_ack().ok();
+        let rest = ch.deliveries(unacked as usize);
+        assert!(rest.iter().all(|d| d.redelivered), "their unacknowledged messages are redelivered");
+        got.extend(rest.iter().map(message_id));
+        assert_complete(got, 4, COUNT);
+        ch.expect_silence();
+        ch.queue_delete(&queue).ok();
+    }
+
+    // A requeued message is delivered next. Only two kinds of messages may precede it: those already in flight,
+    // and replacements for deliveries that the broker settles together with the requeue.
+    #[test]
+    fn requeued_messages_are_redelivered_at_their_original_position() {
+        const COUNT: u32 = 120_000;
+        const PREFETCH: u16 = 1000;
+        let conn = Conn::open();
+        let queue = shared_queue(&conn);
+        let ch = conn.channel(2);
+        ch.qos(0, PREFETCH, false).ok();
+        ch.consume(&queue, "t").ok();
+        std::thread::scope(|scope| {
+            let queue = &*queue;
+            for producer in 0..4 {
+                scope.spawn(move || produce(&Conn::open(), queue, producer, COUNT / 4));
+            }
+            let mut order = OrderCheck::new(4);
+            let (mut settled, mut batch) = (0, Vec::new());
+            while settled < COUNT {
+                let d = ch.delivery();
+                order.check(&d, 2 * usize::from(PREFETCH));
+                batch.push(d);
+                if batch.len() < 50 && settled + 50 < COUNT {
+                    continue;
+                }
+                settled += settle(ch, &mut order, std::mem::take(&mut batch));
+            }
+            assert!(order.requeued.is_empty() && order.next == [COUNT / 4; 4]);
+        });
+        ch.expect_silence();
+        assert_eq!(ch.counts(&queue), (0, 1));
+        ch.queue_delete(&queue).ok();
+    }
+
+    // Unacknowledged messages of a lost connection are redelivered first and in order, while producers continue.
+    #[test]
+    fn unacked_messages_of_a_lost_consumer_are_redelivered_first_and_in_order() {
+        const COUNT: u32 = 40_000;
+        const PREFETCH: u16 = 3000;
+        let conn = Conn::open();
+        let queue = shared_queue(&conn);
+        std::thread::scope(|scope| {
+            let queue = &*queue;
+            for producer in 0..4 {
+                scope.spawn(move || produce(&Conn::open(), queue, producer, COUNT / 4));
+            }
+            let mut unacked: Vec<MessageId> = Vec::new();
+            for round in 0..3 {
+                let lost = connect_consumer(queue, PREFETCH);
+                let got = lost.unopened(1).deliveries(PREFETCH.into());
+                assert!(got.iter().all(|d| d.redelivered == (round > 0)), "round {round}");
+                let got: Vec<_> = got.iter().map(message_id).collect();
+                assert!(unacked.is_empty() || got == unacked, "round {round} started with other messages");
+                unacked = got;
+                lost.abort();
+                eventually("the lost consumer to be gone", || {
+                    (conn.unopened(1).counts(queue).1 == 0).then_some(())
+                });
+            }
+            let ch = conn.channel(2);
+            ch.qos(0, PREFETCH, false).ok();
+            ch.consume(queue, "next").ok();
+            let mut order = OrderCheck::new(4);
+            for n in 0..COUNT {
+                let d = ch.delivery();
+                let previous = unacked.get(n as usize);
+                assert_eq!(d.redelivered, previous.is_some(), "message {n}");
+                assert!(previous.is_none_or(|id| *id == message_id(&d)), "message {n}");
+                order.check(&Delivery { redelivered: false, ..d.clone() }, 0);
+                if n % 100 == 99 {
+                    ch.ack(d.tag).multiple().send();
+                }
+            }
+            ch.expect_silence();
+        });
+        conn.unopened(1).queue_delete(&queue).ok();
+    }
 }

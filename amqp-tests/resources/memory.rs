@@ -16,48 +16,6 @@ const MESSAGES: u64 = 300 * 1024;
 pub(crate) const CONFIG: &str = "[memory]\nmessages_bytes = 8388608\n\
                       [storage]\nsegment_bytes = 8388608\nlog_bytes_max = 33554432\n";
 
-// behaviour 267
-#[test]
-fn a_backlog_larger_than_memory_is_delivered_in_order() {
-    let _alone = alone();
-    let Some(broker) = Broker::own_with(CONFIG) else { return };
-    let conn = broker.connect();
-    let ch = conn.channel(1);
-    ch.queue_declare("backlog").durable().ok();
-    ch.confirm_select().ok();
-    fill(ch, 0, MESSAGES / 3);
-    let third = broker.peak_bytes();
-    fill(ch, MESSAGES / 3, MESSAGES);
-    let full = broker.peak_bytes();
-    assert_eq!(ch.counts("backlog").0, u32::try_from(MESSAGES).expect("a count"));
-    drain(&broker);
-    let drained = broker.peak_bytes();
-    let peaks = [third, full, drained].map(|bytes| bytes / MIB);
-    assert!(full.saturating_sub(third) < GROWTH_BYTES_MAX, "memory grows with the backlog: {peaks:?} MiB");
-    assert!(drained < RESIDENT_BYTES_MAX, "too much resident: {peaks:?} MiB at a third, full, drained");
-}
-
-// During a disk alarm no client can publish, so the space must be freed without further messages.
-#[test]
-fn purging_a_queue_during_a_disk_alarm_frees_disk_space() {
-    let _alone = alone();
-    let Some(broker) = Broker::own_with(CONFIG) else { return };
-    let conn = broker.connect();
-    let ch = conn.channel(1);
-    ch.queue_declare("backlog").durable().ok();
-    for n in 1..=1000 {
-        ch.publish("", "backlog", random_body(n)).persistent().send();
-    }
-    eventually("all messages to be stored", || (ch.counts("backlog").0 == 1000).then_some(()));
-    let cold = broker.data_dir().join("cold");
-    let full = size_of(&cold);
-    assert!(full > 60 * MIB, "only {full} bytes are in the cold store");
-    broker.rewrite_config(&format!("{CONFIG}{NO_DISK}"));
-    broker.signal("HUP");
-    ch.queue_purge("backlog").ok();
-    eventually("the disk space to be freed", || (size_of(&cold) < full / 4).then_some(()));
-}
-
 /// Returns 100 KiB of random data, which cannot be compressed.
 fn random_body(seed: u64) -> Vec<u8> {
     let mut state = seed;
@@ -117,4 +75,51 @@ fn drain(broker: &Broker) {
     }
     ch.expect_silence();
     assert_eq!(ch.counts("backlog").0, 0);
+}
+
+mod measurements {
+    use super::*;
+
+    // behaviour 267
+    #[test]
+    fn a_backlog_larger_than_memory_is_delivered_in_order() {
+        let Some(broker) = Broker::own_with(CONFIG) else { return };
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        ch.queue_declare("backlog").durable().ok();
+        ch.confirm_select().ok();
+        fill(ch, 0, MESSAGES / 3);
+        let third = broker.peak_bytes();
+        fill(ch, MESSAGES / 3, MESSAGES);
+        let full = broker.peak_bytes();
+        assert_eq!(ch.counts("backlog").0, u32::try_from(MESSAGES).expect("a count"));
+        drain(&broker);
+        let drained = broker.peak_bytes();
+        let peaks = [third, full, drained].map(|bytes| bytes / MIB);
+        assert!(
+            full.saturating_sub(third) < GROWTH_BYTES_MAX,
+            "memory grows with the backlog: {peaks:?} MiB"
+        );
+        assert!(drained < RESIDENT_BYTES_MAX, "too much resident: {peaks:?} MiB at a third, full, drained");
+    }
+
+    // During a disk alarm no client can publish, so the space must be freed without further messages.
+    #[test]
+    fn purging_a_queue_during_a_disk_alarm_frees_disk_space() {
+        let Some(broker) = Broker::own_with(CONFIG) else { return };
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        ch.queue_declare("backlog").durable().ok();
+        for n in 1..=1000 {
+            ch.publish("", "backlog", random_body(n)).persistent().send();
+        }
+        eventually("all messages to be stored", || (ch.counts("backlog").0 == 1000).then_some(()));
+        let cold = broker.data_dir().join("cold");
+        let full = size_of(&cold);
+        assert!(full > 60 * MIB, "only {full} bytes are in the cold store");
+        broker.rewrite_config(&format!("{CONFIG}{NO_DISK}"));
+        broker.signal("HUP");
+        ch.queue_purge("backlog").ok();
+        eventually("the disk space to be freed", || (size_of(&cold) < full / 4).then_some(()));
+    }
 }

@@ -55,7 +55,6 @@ fn assert_bounded_growth<T>(broker: &Broker, before: u64, work: impl FnOnce() ->
 
 /// Checks that a consumer that reads nothing until everything is published gets all messages in order.
 fn check_late_reader(no_ack: bool) {
-    let _alone = alone();
     let Some(broker) = Broker::own_with(SMALL_MEMORY) else { return };
     let (late_reader, publisher) = (broker.connect(), broker.connect());
     let ch = late_reader.channel(1);
@@ -97,7 +96,6 @@ fn a_late_reader_without_prefetch_limit_gets_all_messages() {
 // Unacknowledged messages must not stay in memory either.
 #[test]
 fn unacknowledged_messages_need_little_memory() {
-    let _alone = alone();
     let Some(broker) = Broker::own_with(SMALL_MEMORY) else { return };
     let (consumer_conn, publisher) = (broker.connect(), broker.connect());
     let ch = consumer_conn.channel(1);
@@ -119,31 +117,6 @@ fn unacknowledged_messages_need_little_memory() {
         let d = ch.pull("q").expect("a message");
         assert!(d.body == body(n, 1024) && d.redelivered, "redelivered message {n}");
     }
-}
-
-#[test]
-fn a_publisher_faster_than_the_disk_is_throttled() {
-    const SIZE: usize = 64 << 10;
-    const LARGE: u32 = COUNT / 64;
-    let _alone = alone();
-    let Some(broker) = Broker::own_with(SMALL_MEMORY) else { return };
-    let publisher = broker.connect();
-    let ch = publisher.channel(1);
-    ch.queue_declare("q").durable().ok();
-    let before = broker.resident_bytes();
-    assert_bounded_growth(&broker, before, move || flood(publisher.unopened(1), "q", LARGE, SIZE));
-    assert_bounded_growth(&broker, before, || {
-        let conn = broker.connect();
-        let ch = conn.channel(1);
-        ch.qos(0, 50, false).ok();
-        ch.consume("q", "t").ok();
-        for n in 0..LARGE {
-            let d = ch.delivery();
-            assert!(d.body == body(n, SIZE), "message {n}");
-            ch.ack(d.tag).send();
-        }
-        ch.expect_silence();
-    });
 }
 
 /// Publishes numbered messages. Returns the bodies of acked messages and the number of nacked ones.
@@ -172,7 +145,6 @@ fn publish_and_confirm(ch: Channel<'_>, queue: &str, source: u32) -> (BTreeSet<V
 #[test]
 fn a_full_queue_delivers_exactly_the_acked_messages() {
     const LENGTH_MAX: usize = 100;
-    let _alone = alone();
     let conn = Conn::open();
     let ch = conn.channel(1);
     let queue = &unique("full");
@@ -238,7 +210,6 @@ fn idle_connections_release_their_buffers() {
     const CONNECTIONS: usize = 24;
     const SIZE: usize = 8 << 20;
     const KEPT_BYTES_MAX: u64 = 48 * MIB;
-    let _alone = alone();
     let Some(broker) = Broker::own_with("[memory]\nmessages_bytes = 1073741824\n") else { return };
     let conns: Vec<_> = (0..CONNECTIONS).map(|_| broker.connect()).collect();
     let channels: Vec<_> = conns.iter().map(|conn| conn.channel(1)).collect();
@@ -285,30 +256,57 @@ fn publish_repeatedly(broker: &Broker, frames: Vec<u8>) {
     });
 }
 
-// Small messages that are routed to thousands of queues need much work, which must not delay other clients.
-#[test]
-fn publishing_to_many_queues_does_not_block_other_clients() {
-    const QUEUES: usize = 1500;
-    const PUBLISHERS: usize = 20;
-    let _alone = alone();
-    let Some(broker) = Broker::own() else { return };
-    let conn = broker.connect();
-    let ch = conn.channel(1);
-    for _ in 0..QUEUES {
-        let queue = ch.temp_queue();
-        ch.queue_bind(&queue, "amq.fanout", "").ok();
+mod measurements {
+    use super::*;
+
+    #[test]
+    fn a_publisher_faster_than_the_disk_is_throttled() {
+        const SIZE: usize = 64 << 10;
+        const LARGE: u32 = COUNT / 64;
+        let Some(broker) = Broker::own_with(SMALL_MEMORY) else { return };
+        let publisher = broker.connect();
+        let ch = publisher.channel(1);
+        ch.queue_declare("q").durable().ok();
+        let before = broker.resident_bytes();
+        assert_bounded_growth(&broker, before, move || flood(publisher.unopened(1), "q", LARGE, SIZE));
+        assert_bounded_growth(&broker, before, || {
+            let conn = broker.connect();
+            let ch = conn.channel(1);
+            ch.qos(0, 50, false).ok();
+            ch.consume("q", "t").ok();
+            for n in 0..LARGE {
+                let d = ch.delivery();
+                assert!(d.body == body(n, SIZE), "message {n}");
+                ch.ack(d.tag).send();
+            }
+            ch.expect_silence();
+        });
     }
-    for n in 0..PUBLISHERS {
-        let body = vec![0; n % 2 * 10];
-        publish_repeatedly(&broker, ch.publish("amq.fanout", "", body).persistent().bytes().repeat(300));
-    }
-    std::thread::sleep(Duration::from_secs(1));
-    let end = Instant::now() + Duration::from_secs(3);
-    while Instant::now() < end {
-        let start = Instant::now();
-        let other = broker.connect();
-        round_trip(&other, 10);
-        other.close();
-        assert!(start.elapsed() < Duration::from_secs(5), "another client waited {:?}", start.elapsed());
+
+    // Small messages that are routed to thousands of queues need much work, which must not delay other clients.
+    #[test]
+    fn publishing_to_many_queues_does_not_block_other_clients() {
+        const QUEUES: usize = 1500;
+        const PUBLISHERS: usize = 20;
+        let Some(broker) = Broker::own() else { return };
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        for _ in 0..QUEUES {
+            let queue = ch.temp_queue();
+            ch.queue_bind(&queue, "amq.fanout", "").ok();
+        }
+        for n in 0..PUBLISHERS {
+            let body = vec![0; n % 2 * 10];
+            publish_repeatedly(&broker, ch.publish("amq.fanout", "", body).persistent().bytes().repeat(300));
+        }
+        std::thread::sleep(Duration::from_secs(1));
+        let end = Instant::now() + Duration::from_secs(3);
+        while Instant::now() < end {
+            let start = Instant::now();
+            let other = broker.connect();
+            round_trip(&other, 10);
+            other.close();
+            assert!(start.elapsed() < Duration::from_secs(5), "another client waited {:?}", start.elapsed());
+        }
     }
 }

@@ -60,42 +60,6 @@ const WORKLOADS: [(&str, Workload); 17] = [
     ("consumers with large arguments", large_consumers),
 ];
 
-// behaviour 301
-#[test]
-fn one_user_does_not_stop_the_others() {
-    let _alone = alone();
-    for (name, workload) in WORKLOADS {
-        let Some(broker) = Broker::own_with(CONFIG) else { return };
-        let api = HttpApi::of(&broker);
-        let dial = create_tenant(&broker, &api);
-        let idle = measure(&broker, || std::thread::sleep(IDLE_DURATION), || {});
-        let conn = dial.open();
-        let run = || {
-            let tenant = Tenant { ch: conn.channel(1), dial: &dial, api: &api };
-            let step = workload(tenant);
-            let end = Instant::now() + DURATION;
-            while Instant::now() < end {
-                step(tenant);
-            }
-        };
-        let waits = measure(&broker, run, || assert_eq!(api.delete("/vhosts/busy").0, 204));
-        let resident_bytes = broker.peak_bytes();
-        let report = format!("{name}: {waits:?}, idle {idle:?}, {} MiB resident", resident_bytes >> 20);
-        assert!(resident_bytes < RESIDENT_BYTES_MAX, "{report}");
-        assert!(
-            waits.iter().all(|times| times.longest < WAIT_MAX),
-            "another user has waited too long. {report}"
-        );
-        if std::env::var_os("WARREN_BENCH_WAITS").is_some() {
-            eprintln!("{report}");
-            assert!(
-                waits.iter().zip(&idle).all(|(busy, idle)| busy.p99 < P99_MAX + 2 * idle.p99),
-                "too slow"
-            );
-        }
-    }
-}
-
 /// The waiting times for one kind of request.
 #[derive(Debug)]
 struct Times {
@@ -219,28 +183,6 @@ fn open_transactions(tenant: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
         ch.tx_select().send();
         (0..60).for_each(|_| ch.put("q", vec![7; 1 << 20]));
     })
-}
-
-// A slow client must not lose its connection because of another user.
-#[test]
-fn a_slow_large_message_arrives_while_another_user_fills_the_memory() {
-    let _alone = alone();
-    let Some(broker) = Broker::own_with(CONFIG) else { return };
-    let api = HttpApi::of(&broker);
-    let dial = create_tenant(&broker, &api);
-    let tenant_conn = dial.open();
-    drop(incomplete_messages(Tenant { ch: tenant_conn.channel(1), dial: &dial, api: &api }));
-    let conn = broker.connect();
-    let ch = conn.channel(1);
-    let queue = ch.temp_queue();
-    begin_body(&conn, 1, &queue, 20 << 20, 0);
-    for _ in 0..20 {
-        send_body(&conn, 1, 1 << 20);
-        std::thread::sleep(DURATION / 10);
-    }
-    assert_eq!(ch.pull_soon(&queue).body.len(), 20 << 20);
-    let log = broker.log_with(&["closing a connection", "user=busy"]);
-    assert!(!log.contains("memory alarm:"), "{log}");
 }
 
 /// Each message becomes a message in all other queues, and each of these again.
@@ -470,4 +412,64 @@ fn the_objects_and_the_consumers_of_a_vhost_are_limited() {
     let ch = conn.channel(1);
     ch.queue_declare("c").durable().ok();
     ch.consume("c", "tag").ok();
+}
+
+mod measurements {
+    use super::*;
+
+    // behaviour 301
+    #[test]
+    fn one_user_does_not_stop_the_others() {
+        for (name, workload) in WORKLOADS {
+            let Some(broker) = Broker::own_with(CONFIG) else { return };
+            let api = HttpApi::of(&broker);
+            let dial = create_tenant(&broker, &api);
+            let idle = measure(&broker, || std::thread::sleep(IDLE_DURATION), || {});
+            let conn = dial.open();
+            let run = || {
+                let tenant = Tenant { ch: conn.channel(1), dial: &dial, api: &api };
+                let step = workload(tenant);
+                let end = Instant::now() + DURATION;
+                while Instant::now() < end {
+                    step(tenant);
+                }
+            };
+            let waits = measure(&broker, run, || assert_eq!(api.delete("/vhosts/busy").0, 204));
+            let resident_bytes = broker.peak_bytes();
+            let report = format!("{name}: {waits:?}, idle {idle:?}, {} MiB resident", resident_bytes >> 20);
+            assert!(resident_bytes < RESIDENT_BYTES_MAX, "{report}");
+            assert!(
+                waits.iter().all(|times| times.longest < WAIT_MAX),
+                "another user has waited too long. {report}"
+            );
+            if std::env::var_os("WARREN_BENCH_WAITS").is_some() {
+                eprintln!("{report}");
+                assert!(
+                    waits.iter().zip(&idle).all(|(busy, idle)| busy.p99 < P99_MAX + 2 * idle.p99),
+                    "too slow"
+                );
+            }
+        }
+    }
+
+    // A slow client must not lose its connection because of another user.
+    #[test]
+    fn a_slow_large_message_arrives_while_another_user_fills_the_memory() {
+        let Some(broker) = Broker::own_with(CONFIG) else { return };
+        let api = HttpApi::of(&broker);
+        let dial = create_tenant(&broker, &api);
+        let tenant_conn = dial.open();
+        drop(incomplete_messages(Tenant { ch: tenant_conn.channel(1), dial: &dial, api: &api }));
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        let queue = ch.temp_queue();
+        begin_body(&conn, 1, &queue, 20 << 20, 0);
+        for _ in 0..20 {
+            send_body(&conn, 1, 1 << 20);
+            std::thread::sleep(DURATION / 10);
+        }
+        assert_eq!(ch.pull_soon(&queue).body.len(), 20 << 20);
+        let log = broker.log_with(&["closing a connection", "user=busy"]);
+        assert!(!log.contains("memory alarm:"), "{log}");
+    }
 }

@@ -37,5 +37,5 @@ pub(crate) mod wire {
     pub(crate) use super::event::{Confirm, Delivery, Event};
     pub(crate) use super::http_api::HttpApi;
     pub(crate) use super::props::Props;
-    pub(crate) use super::wait::{alone, assert_punctual, eventually, unique};
+    pub(crate) use super::wait::{assert_punctual, eventually, is_long, scaled, unique};
 }

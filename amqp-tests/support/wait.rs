@@ -1,7 +1,6 @@
-//! Waiting with a timeout, unique names, and a lock for tests that need the whole machine.
+//! Waiting with a timeout, unique names, and the size of large tests.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
 /// Maximum time for a response.
@@ -29,10 +28,14 @@ pub(crate) fn unique(stem: &str) -> String {
     format!("{stem}-{micros:x}-{}", NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// Prevents heavy tests and time measurements from running at the same time.
-pub(crate) fn alone() -> MutexGuard<'static, ()> {
-    static ALONE: Mutex<()> = Mutex::new(());
-    ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+/// Returns whether this is `scripts/test --long`.
+pub(crate) fn is_long() -> bool {
+    std::env::var_os("WARREN_TEST_LONG").is_some()
+}
+
+/// Returns `size` in `scripts/test --long`, and otherwise a tenth of it.
+pub(crate) fn scaled<T: From<u8> + std::ops::Div<Output = T>>(size: T) -> T {
+    if is_long() { size } else { size / T::from(10) }
 }
 
 /// Checks by how much a timer was late. On a busy machine that says little, so the tests allow a second, and only

@@ -144,7 +144,6 @@ fn deleting_the_exchange_deletes_its_history() {
 
 #[test]
 fn the_history_of_a_durable_exchange_survives_restarts() {
-    let _alone = alone();
     let Some(mut broker) = Broker::with_small_log() else { return };
     let mut expected = Vec::new();
     for round in 0..4 {

@@ -465,7 +465,6 @@ const CONFIG: &str = "[memory]\nmessages_bytes = 8388608\n\
 
 #[test]
 fn searching_a_long_queue_on_disk_needs_little_memory() {
-    let _alone = alone();
     let Some(broker) = Broker::own_with(CONFIG) else { return };
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));
     let ch = conn.channel(1);
@@ -501,52 +500,10 @@ fn searching_a_long_queue_on_disk_needs_little_memory() {
     assert!(ch.pull("rest").is_some_and(|d| d.text().starts_with("message 77;")));
 }
 
-#[test]
-fn a_search_ends_when_its_client_has_left() {
-    const PATH: &str = "/queues/%2F/slow/messages/search";
-    let _alone = alone();
-    let Some(broker) = Broker::own() else { return };
-    let conn = broker.connect();
-    let ch = conn.channel(1);
-    ch.queue_declare("slow").ok();
-    // Each header of the filter is found behind 20,000 others.
-    let wanted = || (0..32).map(|index| format!("z{index}"));
-    let others = (0..20_000).map(|index| (format!("{index:x}"), Value::Void));
-    let headers = others.chain(wanted().map(|name| (name, Value::from("v")))).collect();
-    let props = Props { headers: Some(headers), ..Props::default() };
-    (0..300).for_each(|_| ch.publish("", "slow", "m").props(props.clone()).send());
-    ch.await_ready("slow", 300);
-    let headers: serde_json::Map<String, Json> = wanted().map(|name| (name, json!("v"))).collect();
-    let search = json!({"filter": {"headers": headers, "text": "never"}, "timeout_ms": 60_000});
-    let before = broker.cpu_ticks();
-    let (_, found) = HttpApi::of(&broker).post(PATH, &search);
-    assert_eq!(found["scanned"].as_u64(), Some(300), "{found}");
-    let whole = broker.cpu_ticks() - before;
-
-    let (before, address, body) = (broker.cpu_ticks(), broker.management(), search.to_string());
-    let mut socket = TcpStream::connect(address).expect("a connection");
-    let request = format!(
-        "POST /api{PATH} HTTP/1.1\r\nHost: {address}\r\nAuthorization: {GUEST}\r\n\
-         Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    socket.write_all(request.as_bytes()).expect("the request is sent");
-    eventually("the search to begin", || (broker.cpu_ticks() > before + whole / 10).then_some(()));
-    drop(socket);
-    let left = broker.cpu_ticks();
-    let ended = eventually("the broker to be idle", || {
-        let ticks = broker.cpu_ticks();
-        std::thread::sleep(Duration::from_millis(500));
-        (broker.cpu_ticks() <= ticks + 2).then_some(ticks)
-    });
-    assert!(ended - left < whole / 2, "{} of {whole} ticks after the client had left", ended - left);
-}
-
 // In JSON these messages are six times as long. Each client waits until there is memory for its response.
 #[test]
 fn parallel_requests_for_large_messages_need_little_memory() {
     const GROWTH_BYTES_MAX: u64 = 256 << 20;
-    let _alone = alone();
     let Some(broker) = Broker::own() else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
@@ -569,4 +526,48 @@ fn parallel_requests_for_large_messages_need_little_memory() {
     });
     let grown = broker.peak_bytes().saturating_sub(before);
     assert!(grown < GROWTH_BYTES_MAX, "{} MiB for 16 requests", grown >> 20);
+}
+
+mod measurements {
+    use super::*;
+
+    #[test]
+    fn a_search_ends_when_its_client_has_left() {
+        const PATH: &str = "/queues/%2F/slow/messages/search";
+        let Some(broker) = Broker::own() else { return };
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        ch.queue_declare("slow").ok();
+        // Each header of the filter is found behind 20,000 others.
+        let wanted = || (0..32).map(|index| format!("z{index}"));
+        let others = (0..20_000).map(|index| (format!("{index:x}"), Value::Void));
+        let headers = others.chain(wanted().map(|name| (name, Value::from("v")))).collect();
+        let props = Props { headers: Some(headers), ..Props::default() };
+        (0..300).for_each(|_| ch.publish("", "slow", "m").props(props.clone()).send());
+        ch.await_ready("slow", 300);
+        let headers: serde_json::Map<String, Json> = wanted().map(|name| (name, json!("v"))).collect();
+        let search = json!({"filter": {"headers": headers, "text": "never"}, "timeout_ms": 60_000});
+        let before = broker.cpu_ticks();
+        let (_, found) = HttpApi::of(&broker).post(PATH, &search);
+        assert_eq!(found["scanned"].as_u64(), Some(300), "{found}");
+        let whole = broker.cpu_ticks() - before;
+
+        let (before, address, body) = (broker.cpu_ticks(), broker.management(), search.to_string());
+        let mut socket = TcpStream::connect(address).expect("a connection");
+        let request = format!(
+            "POST /api{PATH} HTTP/1.1\r\nHost: {address}\r\nAuthorization: {GUEST}\r\n\
+             Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        socket.write_all(request.as_bytes()).expect("the request is sent");
+        eventually("the search to begin", || (broker.cpu_ticks() > before + whole / 10).then_some(()));
+        drop(socket);
+        let left = broker.cpu_ticks();
+        let ended = eventually("the broker to be idle", || {
+            let ticks = broker.cpu_ticks();
+            std::thread::sleep(Duration::from_millis(500));
+            (broker.cpu_ticks() <= ticks + 2).then_some(ticks)
+        });
+        assert!(ended - left < whole / 2, "{} of {whole} ticks after the client had left", ended - left);
+    }
 }

@@ -74,8 +74,13 @@ fn filters_in_documented_commands_match_tests() {
     let documents = files(&root().join("docs")).into_iter().chain([root().join("CONTRIBUTING.md")]);
     for file in documents.filter(|file| file.extension().is_some_and(|extension| extension == "md")) {
         let text = read(&file);
-        let commands =
-            text.lines().filter_map(|line| line.split_once("cargo test ")?.1.split(['`', '#']).next());
+        let commands = text.lines().filter_map(|line| {
+            line.split_once("cargo test ")
+                .or_else(|| line.split_once("scripts/test "))?
+                .1
+                .split(['`', '#'])
+                .next()
+        });
         let wrong: Vec<_> = commands.flat_map(str::split_whitespace).filter(is_unknown).collect();
         assert!(wrong.is_empty(), "{} names tests that do not exist: {wrong:?}", file.display());
     }
@@ -223,8 +228,12 @@ fn module(file: &Path) -> String {
 
 fn rust_tests(text: &str) -> Vec<(String, Vec<usize>)> {
     let (mut found, mut is_test, mut numbers) = (Vec::new(), false, Vec::new());
+    // This module is the last item of its file.
+    let mut module = "";
     for line in text.lines().map(str::trim) {
-        if let Some(comment) = line.strip_prefix("// behaviour") {
+        if line == "mod measurements {" {
+            module = "measurements::";
+        } else if let Some(comment) = line.strip_prefix("// behaviour") {
             numbers.extend(numbers_in(comment.trim_start_matches('s')));
         } else if is_test_attribute(line) {
             is_test = true;
@@ -232,7 +241,7 @@ fn rust_tests(text: &str) -> Vec<(String, Vec<usize>)> {
             let name: String = signature.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
             let lines = std::mem::take(&mut numbers);
             if std::mem::take(&mut is_test) {
-                found.push((name, lines));
+                found.push((format!("{module}{name}"), lines));
             }
         } else if !line.starts_with("//") && !line.starts_with("#[") {
             (is_test, numbers) = (false, Vec::new());

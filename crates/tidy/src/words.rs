@@ -68,6 +68,10 @@ fn no_unfinished_work_is_committed() {
         }
         let text = read(&file);
         for (number, line) in text.lines().enumerate() {
+            // `scripts/test --long` runs these, but only in this folder.
+            if line.trim() == r#"#[ignore = "long"]"# && file.starts_with(root().join("amqp-tests")) {
+                continue;
+            }
             let found = UNFINISHED.iter().filter(|word| has_word(line, word));
             problems.extend(found.map(|word| format!("{}:{} has {word}", file.display(), number + 1)));
         }

@@ -216,3 +216,29 @@ impl<R: Read> FileReader<R> {
         format!("it cannot be read at byte {}: {error}", self.position)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: &[u8] = include_bytes!("../../../amqp-tests/fixtures/backup/version-1");
+
+    fn read_all(file: &[u8]) -> Result<(), String> {
+        let (mut reader, _) = FileReader::begin(file)?;
+        while reader.next_block()?.is_some() {}
+        Ok(())
+    }
+
+    #[test]
+    fn every_truncation_and_a_flipped_bit_in_every_byte_are_refused() {
+        assert_eq!(read_all(FILE), Ok(()));
+        for at in 0..FILE.len() {
+            let reason = read_all(&FILE[..at]).unwrap_err();
+            assert!(reason.contains(&format!("cut off at byte {at},")), "{reason}");
+            let mut damaged = FILE.to_vec();
+            damaged[at] ^= 1 << (at % 8);
+            let reason = read_all(&damaged).unwrap_err();
+            assert!(reason.contains("at byte "), "{reason}");
+        }
+    }
+}
