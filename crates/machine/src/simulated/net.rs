@@ -190,7 +190,9 @@ impl TcpStream {
         if state.is_reset || is_ready(&state) {
             return Poll::Ready(());
         }
-        if !state.wakers.iter().any(|known| known.will_wake(context.waker())) {
+        // Not `will_wake`, which also compares the addresses of vtables. A clone may have another copy of its vtable,
+        // so each poll of an idle socket would make the list longer.
+        if !state.wakers.iter().any(|known| known.data() == context.waker().data()) {
             state.wakers.push(context.waker().clone());
         }
         Poll::Pending

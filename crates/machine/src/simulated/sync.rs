@@ -58,7 +58,8 @@ impl Signal {
                 return Poll::Ready(Some(value));
             }
             let mut wakers = locked(&self.0);
-            if !wakers.iter().any(|known| known.will_wake(context.waker())) {
+            // Not `will_wake`, which may not recognise a clone, so that each poll would make the list longer.
+            if !wakers.iter().any(|known| known.data() == context.waker().data()) {
                 wakers.push(context.waker().clone());
             }
             timer.as_mut().map_or(Poll::Pending, |timer| timer.as_mut().poll(context).map(|()| None))
