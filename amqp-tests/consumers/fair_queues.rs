@@ -188,7 +188,7 @@ fn a_policy_waits_until_the_queue_is_empty() {
     };
     let waits = "The policy changes tenants or message groups. It takes effect when the queue is empty.";
     for kind in ["classic", "quorum"] {
-        for (has_tenants, old_order, new_order) in [(true, "12312", "1122"), (false, "11223", "1212")] {
+        for (has_tenants, new_order) in [(true, "1122"), (false, "1212")] {
             let (conn, api) = (broker.connect(), HttpApi::of(&broker));
             let ch = conn.channel(1);
             ch.queue_declare(kind).durable().arg("x-queue-type", kind).ok();
@@ -206,7 +206,14 @@ fn a_policy_waits_until_the_queue_is_empty() {
             let ch = conn.channel(1);
             ch.offer_words(kind, "b2");
             api.await_queue(kind, json!({"policy_problem": waits}));
-            assert_eq!(numbers(ch.pull_all(kind)), old_order, "{kind}");
+            if has_tenants {
+                assert_eq!(numbers(ch.pull_all(kind)), "12312", "{kind}");
+            } else {
+                // The turns cannot show that the tenants remain, because one passes while its message is read from disk.
+                let tenants = json!([{"tenant": "a", "ready": 3}, {"tenant": "b", "ready": 2}]);
+                api.await_queue(&format!("{kind}/tenants?sort=ready&sort_reverse=true"), tenants);
+                assert_eq!(numbers(ch.pull_all(kind)).len(), 5, "{kind}");
+            }
             api.await_queue(kind, json!({"policy_problem": null}));
             ch.offer_words(kind, "a1 a2 b1 b2");
             assert_eq!(numbers(ch.pull_all(kind)), new_order, "{kind}");

@@ -113,7 +113,11 @@ fn a_queue_that_panics_stops_alone_and_keeps_its_messages() {
     }
     ch.fill_log();
     assert_eq!(publish(&conn, 8, "bulk", &["last"]), [true]);
-    eventually("a checkpoint", || (broker.metric("warren_log_bytes") < 12 << 20).then_some(()));
+    // If most of this was written during a checkpoint, the next one begins only when the log has grown further.
+    eventually("a checkpoint", || {
+        ch.publish("", "bulk", [7; 64 * 1024]).persistent().send();
+        (broker.metric("warren_log_bytes") < 12 << 20).then_some(())
+    });
 
     restart_with_bug_in("queue", &mut broker);
     assert_eq!(broker.connect().channel(1).pull_all("q"), ["1", "2"]);
