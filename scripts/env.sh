@@ -11,6 +11,8 @@ if [ -z "${CXX:-}" ] && [ "$CARGO_TARGET_DIR" = "$WARREN_CACHE/target" ]; then
     cmp -s .cargo/unity-c++ "$CXX" || install .cargo/unity-c++ "$CXX"
 fi
 export PYTHONDONTWRITEBYTECODE=1
+# The profile of the program: `release`, or `dist` for one that is optimised throughout.
+WARREN_PROFILE=${WARREN_PROFILE:-release}
 
 say() { printf '== %s\n' "$*"; }
 fail() {
@@ -82,11 +84,14 @@ ensure_build_tools() {
     choose_rocksdb
 }
 
-# Builds $CARGO_TARGET_DIR/release/warren.
+# Builds $CARGO_TARGET_DIR/$WARREN_PROFILE/warren. Arguments are for cargo.
 build_warren() {
-    say "building in $CARGO_TARGET_DIR"
-    cargo build --release --locked --package warren
+    [ "${1:-}" = --quiet ] || say "building in $CARGO_TARGET_DIR"
+    cargo build --profile "$WARREN_PROFILE" --locked --package warren "$@"
 }
+
+# Prints the number of cores that this process may use.
+count_cores() { nproc 2>/dev/null || getconf _NPROCESSORS_ONLN; }
 
 # Installs cargo from the packages of the distribution, never with a script from the network.
 install_cargo() {
@@ -128,8 +133,9 @@ ensure_python() {
     if ! cat "${lists[@]}" | cmp -s - "$environment/requirements.txt" || ! "$WARREN_PYTHON" -c '' 2>/dev/null; then
         say "creating the Python environment $environment"
         mkdir -p "$WARREN_CACHE"
-        python3 -m venv --clear "$environment"
-        "$WARREN_PYTHON" -m pip install --quiet --disable-pip-version-check "${lists[@]/#/--requirement=}"
+        python3 -m venv --clear "$environment" &&
+            "$WARREN_PYTHON" -m pip install --quiet --disable-pip-version-check "${lists[@]/#/--requirement=}" ||
+            fail "pip could not install the packages of the tests"
         cat "${lists[@]}" >"$environment/requirements.txt"
     fi
 }
@@ -151,7 +157,7 @@ run_biome() {
 # (the process ID), address and management. Further arguments are a command that executes the broker, such as taskset.
 start_broker() {
     : >"$1/broker.log"
-    "${@:2}" "$CARGO_TARGET_DIR/release/warren" server --bind 127.0.0.1:0 --management-bind 127.0.0.1:0 \
+    "${@:2}" "$CARGO_TARGET_DIR/$WARREN_PROFILE/warren" server --bind 127.0.0.1:0 --management-bind 127.0.0.1:0 \
         --metrics-bind 127.0.0.1:0 --data-dir "$1/data" --log warn \
         >"$1/broker.log" 2>&1 &
     broker=$!
@@ -177,9 +183,13 @@ stop_broker() {
     kill -9 "$broker" 2>/dev/null || true
 }
 
-# Builds the test $1 for simulated machines, with the feature $2 (simulation), and prints the path of its program.
+# Arguments with which cargo builds for simulated machines. The program is left out, because it turns on RocksDB. All
+# other packages are selected, so that the dependencies keep their features and need no second build.
+SIMULATED=(--workspace --exclude warren --features warren-simulation/simulation)
+
+# Builds the test $1 for simulated machines, and prints the path of its program. Further arguments are for cargo.
 build_simulated() {
-    cargo test --locked --profile simulation --package warren-simulation --features "${2:-simulation}" --test "$1" \
+    cargo test --locked "${SIMULATED[@]}" --config=profile.dev.package.warren-{node,simulation}.opt-level=2 --test "$@" \
         --no-run --message-format json-render-diagnostics | sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | tail -n 1
 }
 

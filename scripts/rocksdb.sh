@@ -75,7 +75,7 @@ choose_rocksdb() {
 # a folder of its own, because cargo would compile RocksDB again after each change between the two.
 choose_bundled_rocksdb() {
     export ROCKSDB_COMPILE=1
-    ! needs_shared_rocksdb "$CARGO_TARGET_DIR/release/warren" || export CARGO_TARGET_DIR=$CARGO_TARGET_DIR/bundled
+    ! needs_shared_rocksdb "$CARGO_TARGET_DIR/dist/warren" || export CARGO_TARGET_DIR=$CARGO_TARGET_DIR/bundled
     say "using the bundled RocksDB, whose first build takes about 10 minutes on two cores"
 }
 

@@ -63,8 +63,8 @@ jobs:
         with:
           persist-credentials: false
       - run: scripts/package dist
-      - run: scripts/test-packages contents wrappers
-      - run: amqp-tests/packages/restart.sh ~/.cache/warren/target/release/warren
+      - run: WARREN_PROFILE=dist scripts/test-packages contents wrappers
+      - run: amqp-tests/packages/restart.sh ~/.cache/warren/target/dist/warren
       # The job "chart" builds it once, with the name of the published image.
       - run: rm "dist/warren-$VERSION.tgz"
         env:
@@ -74,6 +74,27 @@ jobs:
           name: files-${{ matrix.runner }}
           path: dist
           if-no-files-found: error
+
+  # All tests, with the long ones, against the program that will be published. As root, so that none is skipped.
+  long:
+    needs: linux
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          name: files-${{ matrix.runner }}
+          path: ${{ runner.temp }}/files
+      - run: tar -xf "$RUNNER_TEMP"/files/warren-[0-9]*-linux-*.tar.gz -C "$RUNNER_TEMP" --strip-components=1
+      - run: |
+          sudo --preserve-env env PATH="$PATH:${CONDA:-}/condabin" HOME="$HOME" \
+            WARREN_TEST_BIN="$RUNNER_TEMP/bin/warren" scripts/test --long
 
   macos:
     needs: version
@@ -90,13 +111,13 @@ jobs:
         with:
           persist-credentials: false
       - run: brew install protobuf
-      - run: cargo build --release --locked --bin warren
+      - run: cargo build --profile dist --locked --package warren
       - name: Check that a message survives a restart
-        run: amqp-tests/packages/restart.sh target/release/warren
+        run: amqp-tests/packages/restart.sh target/dist/warren
       - name: Pack the program
         run: |
           mkdir -p dist "warren-$VERSION/bin"
-          cp target/release/warren "warren-$VERSION/bin"
+          cp target/dist/warren "warren-$VERSION/bin"
           cp LICENSE README.md config/warren.toml "warren-$VERSION"
           tar -czf "dist/warren-$VERSION-macos-$(uname -m).tar.gz" "warren-$VERSION"
       - uses: actions/upload-artifact@v4
@@ -158,7 +179,7 @@ jobs:
   # Nothing leaves the workflow before this job, so a failed build or test leaves no partial release.
   publish:
     if: github.event_name == 'push'
-    needs: [version, check, linux, macos, images, chart]
+    needs: [version, check, linux, long, macos, images, chart]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
