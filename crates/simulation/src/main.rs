@@ -79,8 +79,8 @@ fn random_scenarios_pass() {
         failed += 1;
         let on_failure = variable("ON_FAILURE").unwrap_or_else(|| "shrink".to_owned());
         assert_ne!(on_failure, "stop");
+        println!("to repeat it: scripts/simulate --seed {seed}");
         if on_failure == "shrink" {
-            println!("to repeat it: scripts/simulate --seed {seed}");
             let short = shrink::shrink(&scenario, &problem);
             let problem = phases::run(&short).result.problem.unwrap();
             panic!(
