@@ -248,6 +248,24 @@ fn the_published_program_is_optimised_throughout() {
     assert_eq!(section("release").map(package).collect::<Vec<_>>(), optimised);
 }
 
+/// The scripts run test programs by name, so they would only build a new one.
+#[test]
+fn the_scripts_run_every_test_program() {
+    let scripts = ["scripts/test", "scripts/check"].map(|script| read(&root().join(script))).concat();
+    let mut programs = Vec::new();
+    for package in
+        entries("crates").into_iter().chain(["", "amqp-tests", "examples/rust"].map(|path| root().join(path)))
+    {
+        let manifest = read(&package.join("Cargo.toml"));
+        programs
+            .extend(manifest.split("[[test]]\nname = \"").skip(1).map(|rest| identifier(rest).to_owned()));
+        let found = fs::read_dir(package.join("tests")).into_iter().flatten();
+        programs.extend(found.map(|entry| identifier(name(&entry.unwrap().path())).to_owned()));
+    }
+    programs.retain(|program| !has_word(&scripts, &format!("--test {program}")));
+    assert_none(&programs);
+}
+
 #[test]
 fn scripts_can_be_executed() {
     for script in [

@@ -1,0 +1,42 @@
+# The phases of scripts/test and scripts/check: announces and times them, and ends the script with a summary.
+# Requires scripts/env.sh.
+
+python3 -c 'import ensurepip, venv' 2>/dev/null || install_packages python3 python3-venv
+
+# pytest handles Ctrl-C itself, after which bash would continue with the next phase.
+trap 'exit 130' INT
+trap 'exit 143' TERM
+
+# A test that takes longer than this number of seconds fails by name, so that the scripts always end.
+export WARREN_TEST_LIMIT_S=${WARREN_TEST_LIMIT_S:-600}
+export PYTEST_TIMEOUT=$WARREN_TEST_LIMIT_S
+
+# scripts/check runs scripts/test, and prints one summary for both.
+if [ -z "${WARREN_TEST_RESULTS:-}" ]; then
+    WARREN_TEST_RESULTS=$(mktemp -d)
+    export WARREN_TEST_RESULTS
+    trap 'code=$?; scripts/test-report summary "$code" || code=1; rm -rf "$WARREN_TEST_RESULTS"; exit "$code"' EXIT
+fi
+
+# Runs a command as the phase $2, which takes about $1 minutes on two cores with empty caches, and returns its exit
+# code. The summary fails if any phase has. Bash ignores `set -e` in the command, which must return its failure itself.
+phase() {
+    local TIMEFORMAT='%R %U %S' times=$WARREN_TEST_RESULTS/times code=0
+    say "$2 (up to about $1 min)"
+    { time "${@:3}" 2>&3 || code=$?; } 3>&2 2>"$times"
+    echo "$(tr , . <"$times") $code $2" >>"$WARREN_TEST_RESULTS/phases"
+    return "$code"
+}
+
+# Notes that the tests $1 cannot run here, for the reason $2.
+skip() { echo "$1: $2" >>"$WARREN_TEST_RESULTS/skipped"; }
+
+# Runs `cargo test` without the lines of passed tests. The arguments must select the whole workspace, or at least
+# ALL_FEATURES; otherwise dependencies get other features, and are built again.
+cargo_test() {
+    cargo test --quiet --locked --no-fail-fast \
+        --config "target.'cfg(unix)'.runner = ['$PWD/scripts/test-report', 'run']" "$@"
+}
+
+# These packages use all others. They have no library, so they add no tests to `--lib`.
+ALL_FEATURES=(--package warren --package amqp-tests --package warren-simulation)
