@@ -125,10 +125,13 @@ find_browser() {
     (install_packages chromium chromium-driver) || return 1
 }
 
+# Installs Python with its module for virtual environments.
+ensure_venv() { python3 -c 'import ensurepip, venv' 2>/dev/null || install_packages python3 python3-venv; }
+
 # Creates a virtual environment with the packages of the tests, and sets WARREN_PYTHON.
 ensure_python() {
     local lists=(amqp-tests/python/requirements.txt amqp-tests/ui/requirements.txt) environment=$WARREN_CACHE/python
-    python3 -c 'import ensurepip, venv' 2>/dev/null || install_packages python3 python3-venv
+    ensure_venv
     WARREN_PYTHON=$environment/bin/python
     if ! cat "${lists[@]}" | cmp -s - "$environment/requirements.txt" || ! "$WARREN_PYTHON" -c '' 2>/dev/null; then
         say "creating the Python environment $environment"

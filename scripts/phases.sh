@@ -1,7 +1,8 @@
 # The phases of scripts/test and scripts/check: announces and times them, and ends the script with a summary.
 # Requires scripts/env.sh.
 
-python3 -c 'import ensurepip, venv' 2>/dev/null || install_packages python3 python3-venv
+# Now, because it may ask for a password, and the tests in Python come late.
+ensure_venv
 
 # pytest handles Ctrl-C itself, after which bash would continue with the next phase.
 trap 'exit 130' INT
