@@ -5,6 +5,7 @@
 //! - `segment`: header, names, creation and recycling of segment files
 //! - `scan`: reads segments that may be torn or damaged
 //! - `recover`: replays a log and returns a writer that continues it
+//! - `skipped`: overwrites the records that a salvage has skipped
 //! - `read`: reads all records of a running log
 //! - `scrub`: verifies the records of a running log
 //! - `frame`: arranges a group of records for one vectored write
@@ -47,6 +48,7 @@ mod scrub;
 mod segment;
 mod segment_table;
 pub mod simulated;
+mod skipped;
 mod stall;
 mod state;
 #[cfg(test)]

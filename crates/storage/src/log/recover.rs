@@ -1,6 +1,6 @@
 //! Recovery: replays the files of a log and returns a writer that continues it.
 
-use std::{io, os::unix::fs::FileExt, path::Path};
+use std::{io, ops::Range, os::unix::fs::FileExt, path::Path};
 
 use bytes::Bytes;
 use warren_machine::fs::{self, File};
@@ -13,6 +13,7 @@ use super::{
     scan::Scan,
     segment::{self, SEGMENT_HEADER_LEN, SegmentFiles, SegmentHeader, segment_path, spare_path},
     segment_table::{ClosedSegment, SegmentTable},
+    skipped::SkippedParts,
     state::{KnownState, LogState},
 };
 use crate::{
@@ -117,14 +118,16 @@ impl Log {
         }
         let table = SegmentTable::new(dir.to_path_buf(), options, state_file);
         table.marks.raise_flushed_batch(known.required_batch);
+        let mut skipped = SkippedParts::default();
         let next = if files.segments.is_empty() {
             first_header(dir, &files)?
         } else {
             table.adopt_spares(&files)?;
             let last_indexes = LastIndexes::default();
-            Recovery { dir, table: &table, reader, salvage, known, last_indexes }.run(&files, store)?
+            Recovery { dir, table: &table, reader, salvage, known, last_indexes, skipped: &mut skipped }
+                .run(&files, store)?
         };
-        let writer = LogWriter::begin(options, table, next)?;
+        let writer = LogWriter::begin(options, table, next, skipped)?;
         // Remove segments without records, so that restarts do not accumulate them.
         writer.release(&[]);
         Ok(writer)
@@ -151,6 +154,7 @@ struct Recovery<'r> {
     known: KnownState,
     /// The last index of each readable shard.
     last_indexes: LastIndexes,
+    skipped: &'r mut SkippedParts,
 }
 
 /// Result of reading a segment.
@@ -375,7 +379,9 @@ impl Recovery<'_> {
                 break;
             }
             self.table.record_index.note_damage(segment);
-            scanned.end = self.skip_damage(path, &mut scan, scanned.end, end)?;
+            let lost = self.skip_damage(path, &mut scan, scanned.end, end)?;
+            scanned.end = lost.end;
+            self.skipped.add(segment, lost);
         }
         Ok(scanned)
     }
@@ -391,14 +397,15 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Skips the damage at `at`, but not beyond `end`. Returns the offset of the next record.
+    /// Skips the damage at `at`, but not beyond `end`. Returns the offsets of the lost bytes, which end where the next
+    /// record begins. An intact header is not among them, because it says which record is lost.
     fn skip_damage(
         &mut self,
         path: &Path,
         scan: &mut Scan<'_>,
         at: u64,
         end: u64,
-    ) -> Result<u64, StorageError> {
+    ) -> Result<Range<u64>, StorageError> {
         let damaged = StorageError::corrupt(path, at, DAMAGED_RECORD);
         if !self.salvage {
             return Err(damaged);
@@ -406,7 +413,7 @@ impl Recovery<'_> {
         let unreadable = |error| StorageError::io("read", path)(error);
         if let Some((header, payload)) = scan.unverified_record(at).map_err(unreadable)? {
             self.salvage_or_fail(damaged, LostRecords::One(header.entry(payload, None)))?;
-            return Ok(end.min(at + header.size()));
+            return Ok(at + RECORD_HEADER_LEN as u64..end.min(at + header.size()));
         }
         let next = scan.next_record(at).map_err(unreadable)?.min(end);
         // Only sync marks and other records without a payload fit into the length of a header.
@@ -414,7 +421,7 @@ impl Recovery<'_> {
             if next - at > RECORD_HEADER_LEN as u64 { LostRecords::Unknown } else { LostRecords::None };
         let reason = format!("{DAMAGED_RECORD}, and the next intact one begins {} bytes later", next - at);
         self.salvage_or_fail(StorageError::corrupt(path, at, reason), lost)?;
-        Ok(next)
+        Ok(at..next)
     }
 
     fn salvage_or_fail(&mut self, error: StorageError, lost: LostRecords<'_>) -> Result<(), StorageError> {

@@ -22,6 +22,7 @@ use super::{
     record_index::RecordPosition,
     segment::{self, SEGMENT_HEADER_LEN, SegmentHeader, segment_path},
     segment_table::{ClosedSegment, SegmentTable},
+    skipped::SkippedParts,
     stall::DiskActivity,
 };
 use crate::{
@@ -59,6 +60,8 @@ pub struct LogWriter {
     scratch: Vec<u8>,
     /// Time of the oldest write that is not synced.
     unsynced_since: Option<Instant>,
+    /// Empty once the writer runs.
+    skipped: SkippedParts,
 }
 
 /// The segment being written.
@@ -92,6 +95,7 @@ impl LogWriter {
         options: &LogOptions,
         table: SegmentTable,
         header: SegmentHeader,
+        skipped: SkippedParts,
     ) -> Result<Self, StorageError> {
         let file_wrapper = file::file_wrapper(options.sync);
         let last_indexes = table.record_index.last_indexes();
@@ -113,6 +117,7 @@ impl LogWriter {
             positions: Vec::new(),
             scratch: Vec::new(),
             unsynced_since: None,
+            skipped,
         })
     }
 
@@ -176,6 +181,7 @@ impl LogWriter {
     }
 
     fn run(&mut self, queue: &AppendQueue, on_synced: &OnSynced) -> Result<(), StorageError> {
+        self.disk_activity.run(|| std::mem::take(&mut self.skipped).erase(&self.table.dir));
         let mut group = Vec::new();
         loop {
             let sync_due = self.sync_due();

@@ -53,6 +53,42 @@ fn flipped_byte_is_reported_and_can_be_salvaged() {
 }
 
 #[test]
+fn a_skipped_record_does_not_return_once_the_log_has_continued() {
+    let shard = READABLE_SHARDS.start;
+    let entry = owned(&record(shard, 2));
+    let flip = |path: &Path, offset: usize| {
+        let mut content = fs::read(path).unwrap();
+        content[offset] ^= 0x10;
+        fs::write(path, content).unwrap();
+    };
+    for distance in [0, RECORD_HEADER_LEN] {
+        let dir = tempfile::tempdir().unwrap();
+        let (dir, options) = (dir.path(), options(1024));
+        let running = TestLog::start(recover(dir, &options, false).unwrap().1);
+        running.append(vec![record(shard, 1), record(shard, 2)]);
+        running.handle.stop();
+        let image = DirectoryImage::take(dir);
+        let (file, at) = find(&image, &entry);
+        let (path, offset) = (dir.join(&image.0[file].0), at - distance);
+
+        // After a start that was refused, the record is back as soon as the disk returns it.
+        flip(&path, offset);
+        assert_eq!(recover(dir, &options, true).unwrap().0.len(), 1);
+        flip(&path, offset);
+        assert_eq!(entries_of(dir, &options).last(), Some(&entry));
+
+        // In this run, the disk recovers between the read and the first append.
+        flip(&path, offset);
+        let writer = recover(dir, &options, true).unwrap().1;
+        flip(&path, offset);
+        let (running, successor) = (TestLog::start(writer), Append { index: 2, ..record(shard, 3) });
+        running.append(vec![successor.clone()]);
+        running.handle.stop();
+        assert_eq!(recover(dir, &options, true).unwrap().0, [owned(&record(shard, 1)), owned(&successor)]);
+    }
+}
+
+#[test]
 fn flipped_bytes_never_change_entries() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("log");
