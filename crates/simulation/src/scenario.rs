@@ -413,6 +413,9 @@ pub(crate) enum Fault {
         file: u64,
         place: u64,
         is_unreadable: bool,
+        /// Whether an unreadable sector is readable again from the second later start of the node on.
+        #[serde(default)]
+        is_temporary: bool,
     },
     /// The last node loses its disk, is forgotten, and joins again.
     ReplaceDisk,

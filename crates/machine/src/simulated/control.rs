@@ -182,6 +182,7 @@ impl Host {
         host.world.scheduler.remove_dead();
         locked(&host.world.network.state).silent.remove(&host.address);
         host.world.network.changed.notify_waiters();
+        host.disk.count_start();
         self.process = Process::new(host);
         self.process.enter(|| {
             task::spawn(async move {
@@ -279,12 +280,13 @@ impl Host {
             .collect()
     }
 
-    /// Inverts a bit of a file, or makes the sector unreadable. The place must be one of [`Self::files`].
-    pub fn damage(&self, path: &Path, offset: u64, is_unreadable: bool) {
+    /// Inverts a bit of a file, or makes the sector unreadable for this process and `unreadable_starts` later ones.
+    /// The place must be one of [`Self::files`].
+    pub fn damage(&self, path: &Path, offset: u64, unreadable_starts: Option<u32>) {
         let file = self.disk().find(path).and_then(|node| node.file()).expect("the file exists");
         let mut file = locked(&file);
-        if is_unreadable {
-            file.unreadable_sectors.insert(offset / SECTOR_BYTES);
+        if let Some(starts) = unreadable_starts {
+            file.unreadable_sectors.insert(offset / SECTOR_BYTES, starts);
         } else {
             file.written_mut()[offset as usize] ^= 0x10;
         }

@@ -4,7 +4,7 @@
 //! old or its new content, whatever happens to its neighbours, and the file has its old or its new length. Each
 //! directory keeps only the first few of the changes since its own last sync: syncing a file does not save its name.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Component, Path, PathBuf};
@@ -48,7 +48,8 @@ pub(super) struct FileState {
     synced_len: u64,
     /// The synced content of the sectors that were changed since.
     old_sectors: BTreeMap<u64, Vec<u8>>,
-    pub(super) unreadable_sectors: BTreeSet<u64>,
+    /// Each with the number of later processes that cannot read it either.
+    pub(super) unreadable_sectors: BTreeMap<u64, u32>,
     /// Unix time.
     pub(super) created: Duration,
     pub(super) locked_by: Weak<Process>,
@@ -85,6 +86,14 @@ impl Disk {
     pub(super) fn find_parent(&self, path: &Path) -> io::Result<(Arc<Mutex<Directory>>, OsString)> {
         let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
         Ok((self.find(parent)?.directory()?, name.to_owned()))
+    }
+
+    /// Notes the start of a process, for which some unreadable sectors are readable again.
+    pub(super) fn count_start(&self) {
+        for (_, file) in self.files() {
+            let count_down = |starts: &mut u32| starts.checked_sub(1).map(|left| *starts = left).is_some();
+            locked(&file).unreadable_sectors.retain(|_, starts| count_down(starts));
+        }
     }
 
     /// Returns all files. One with several names appears under each.

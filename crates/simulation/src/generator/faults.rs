@@ -149,15 +149,26 @@ impl Generator {
                 group: self.random.below(u64::from(self.setup.limits.groups) + 1) as u16,
                 to,
             },
-            "weak disk" => Fault::Damage {
-                file: self.random.number() >> 32,
-                place: self.random.number() >> 32,
-                is_unreadable: self.random.one_in(3),
-            },
+            "weak disk" => return self.damage(),
             "replace disk" => Fault::ReplaceDisk,
             _ => unreachable!("no fault is called {name}"),
         };
         vec![Op::Fault(fault)]
+    }
+
+    /// A temporary fault of a sector matters if the node starts once without the sector, and then again with it.
+    fn damage(&mut self) -> Vec<Op> {
+        let (file, place) = (self.random.number() >> 32, self.random.number() >> 32);
+        let (is_unreadable, is_temporary) =
+            self.random.pick(&[(false, false), (false, false), (true, false), (true, true)]);
+        let mut ops = vec![Op::Fault(Fault::Damage { file, place, is_unreadable, is_temporary })];
+        if is_temporary {
+            let node = self.setup.nodes - 1;
+            let crash = Op::Fault(Fault::Crash { node, loses_power: false });
+            let wait = Op::Wait { ms: self.random.pick(&[20, 100, 500, 1500]) };
+            ops.extend([crash.clone(), Op::Start { node }, wait, crash]);
+        }
+        ops
     }
 
     pub(super) fn move_leaders(&self, to: NodeId) -> Vec<Op> {

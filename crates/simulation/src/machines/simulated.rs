@@ -189,7 +189,7 @@ impl Machines {
             Fault::Firewall { node } => separate(count, |other| other == node, control::refuse),
             Fault::ResetLink { from, to } => control::reset_connections(host_address(from), host_address(to)),
             Fault::MoveLeader { .. } => {}
-            Fault::Damage { file, place, is_unreadable } => {
+            Fault::Damage { file, place, is_unreadable, is_temporary } => {
                 let is_data = |path: &Path| {
                     path.starts_with("/data/cold/large") || path.extension().is_some_and(|end| end == "log")
                 };
@@ -197,7 +197,8 @@ impl Machines {
                 files.retain(|(path, used)| is_data(path) && *used > 0);
                 if let Some((path, used)) = files.get(file as usize % files.len().max(1)) {
                     tracing::info!(target: "client", "damage in {} at {}", path.display(), place % used);
-                    host(count - 1).damage(path, place % used, is_unreadable);
+                    let starts = if is_temporary { 1 } else { u32::MAX };
+                    host(count - 1).damage(path, place % used, is_unreadable.then_some(starts));
                 }
             }
             Fault::ReplaceDisk => {
