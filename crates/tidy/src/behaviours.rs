@@ -2,10 +2,9 @@
 //! missing. Also checks the commands for single tests in the other documents.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use crate::files::{read, root};
+use crate::files::{files_below, read, root};
 
 const LIST: &str = "docs/reference/behaviours.md";
 
@@ -67,11 +66,11 @@ fn named_tests_exist() {
 fn filters_in_documented_commands_match_tests() {
     let modules = ["src", "crates"]
         .iter()
-        .flat_map(|folder| files(&root().join(folder)))
+        .flat_map(|folder| files_below(&root().join(folder)))
         .map(|file| module(file.strip_prefix(root()).unwrap()));
     let known: Vec<_> = tests().into_keys().chain(modules).collect();
     let is_unknown = |filter: &&str| filter.contains("::") && !known.iter().any(|name| name.contains(filter));
-    let documents = files(&root().join("docs")).into_iter().chain([root().join("CONTRIBUTING.md")]);
+    let documents = files_below(&root().join("docs")).into_iter().chain([root().join("CONTRIBUTING.md")]);
     for file in documents.filter(|file| file.extension().is_some_and(|extension| extension == "md")) {
         let text = read(&file);
         let commands = text.lines().filter_map(|line| {
@@ -206,7 +205,7 @@ fn behaviour(number: usize, text: &str) -> Behaviour {
 fn tests() -> BTreeMap<String, Vec<usize>> {
     let mut all = BTreeMap::new();
     for (folder, prefix) in TEST_DIRS {
-        for file in files(&root().join(folder)) {
+        for file in files_below(&root().join(folder)) {
             let found = match file.extension().and_then(|extension| extension.to_str()) {
                 Some("rs") => rust_tests(&read(&file)),
                 Some("py") => python_tests(&read(&file)).into_iter().map(|name| (name, Vec::new())).collect(),
@@ -269,15 +268,4 @@ fn numbers_in(comment: &str) -> Vec<usize> {
 fn python_tests(text: &str) -> Vec<String> {
     let signatures = text.lines().filter_map(|line| line.strip_prefix("def test_"));
     signatures.filter_map(|rest| Some(format!("test_{}", rest.split_once('(')?.0))).collect()
-}
-
-/// Returns all files in a directory and its subdirectories.
-fn files(folder: &Path) -> Vec<PathBuf> {
-    let (mut found, mut folders) = (Vec::new(), vec![folder.to_owned()]);
-    while let Some(folder) = folders.pop() {
-        for path in fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
-            if path.is_dir() { folders.push(path) } else { found.push(path) }
-        }
-    }
-    found
 }

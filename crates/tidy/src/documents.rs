@@ -1,9 +1,8 @@
 //! Rules for documents: their links, paths and programs exist.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::files::{assert_none, entries, name, read, root, text_files};
+use crate::files::{assert_none, entries, files_below, name, read, root, text_files};
 
 const README_WORDS_MAX: usize = 900;
 
@@ -116,12 +115,7 @@ fn links_anchors_and_programs_are_found_in_documents() {
 fn documents() -> Vec<PathBuf> {
     let mut files: Vec<_> = entries("").into_iter().filter(|path| path.is_file()).collect();
     files.push(root().join("examples/README.md"));
-    let mut folders = vec![root().join("docs")];
-    while let Some(folder) = folders.pop() {
-        for path in fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
-            if path.is_dir() { folders.push(path) } else { files.push(path) }
-        }
-    }
+    files.extend(files_below(&root().join("docs")));
     files.retain(|file| file.extension().is_some_and(|extension| extension == "md"));
     files.sort();
     files

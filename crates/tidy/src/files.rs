@@ -13,25 +13,30 @@ pub(crate) fn has_word(text: &str, word: &str) -> bool {
     })
 }
 
-/// Returns all text files that people write: code, documents, configuration, scripts and the web UI.
-pub(crate) fn text_files() -> Vec<PathBuf> {
-    let mut files = Vec::new();
-    let mut folders = vec![root()];
+/// Returns the files below a folder, sorted and without generated ones; none if the folder does not exist.
+pub(crate) fn files_below(folder: &Path) -> Vec<PathBuf> {
+    let generated =
+        [".git", "target", "node_modules", "site", "data", "cluster-data", "proptest-regressions"];
+    let (mut files, mut folders) = (Vec::new(), vec![folder.to_owned()]);
     while let Some(folder) = folders.pop() {
-        for path in fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
-            let is_generated =
-                [".git", "target", "node_modules", "site", "data", "cluster-data", "proptest-regressions"]
-                    .contains(&name(&path));
-            if path.is_dir() && !is_generated {
-                folders.push(path);
-            } else if path.is_file() && !["LICENSE", "Cargo.lock"].contains(&name(&path)) {
+        for path in fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path()) {
+            if path.is_file() {
                 files.push(path);
+            } else if !generated.contains(&name(&path)) {
+                folders.push(path);
             }
         }
     }
+    files.sort();
+    files
+}
+
+/// Returns all text files that people write: code, documents, configuration, scripts and the web UI.
+pub(crate) fn text_files() -> Vec<PathBuf> {
+    let mut files = files_below(&root());
+    files.retain(|file| !["LICENSE", "Cargo.lock"].contains(&name(file)));
     // Skip images and keys.
     files.retain(|file| fs::read_to_string(file).is_ok_and(|text| !text.contains("-----BEGIN")));
-    files.sort();
     files
 }
 
@@ -49,18 +54,8 @@ pub(crate) fn all_rust_files() -> Vec<PathBuf> {
 
 /// Returns the Rust files below a folder of the repository; none if the folder does not exist.
 pub(crate) fn rust_files(folder: &str) -> Vec<PathBuf> {
-    let mut files = Vec::new();
-    let mut folders = vec![root().join(folder)];
-    while let Some(folder) = folders.pop() {
-        for path in fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path()) {
-            if path.is_dir() && name(&path) != "target" {
-                folders.push(path);
-            } else if path.extension().is_some_and(|extension| extension == "rs") {
-                files.push(path);
-            }
-        }
-    }
-    files.sort();
+    let mut files = files_below(&root().join(folder));
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "rs"));
     files
 }
 
