@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use super::load::Load;
 use super::nodes::Nodes;
-use super::{is_thorough, rounds};
+use super::rounds;
+use crate::support::wait::is_long;
 
 /// Maximum time without a confirm after a kill. One second on an idle machine; other tests may be running
 /// here.
@@ -22,9 +23,9 @@ fn confirmed_messages_survive_killed_nodes() {
     assert!(gaps.iter().all(|(_, gap)| *gap < GAP_MAX), "{gaps:?}");
 }
 
-/// Durations of the pauses in seconds; the longest only with `WARREN_CLUSTER_ROUNDS`.
+/// Durations of the pauses in seconds; the longest only with `scripts/test --long`.
 fn pause_durations() -> Vec<u64> {
-    let longest = is_thorough().then_some(30);
+    let longest = is_long().then_some(30);
     std::iter::repeat_n([1, 2, 4, 8], rounds()).flatten().chain(longest).collect()
 }
 

@@ -23,8 +23,7 @@
 //! - `http_api`: client of the nodes' HTTP API
 //! - `backup`, `events`, `message_jobs`, `metrics`, `permissions`: administration of several nodes
 //!
-//! `WARREN_CLUSTER_ROUNDS` sets how often each list of faults is run; the default is once. If it is set, a
-//! node is also paused for 30 seconds.
+//! `WARREN_CLUSTER_ROUNDS` sets how often each list of faults is run; the default is once.
 
 mod backup;
 mod consumers;
@@ -65,9 +64,4 @@ use crate::support::fixtures;
 /// Returns how often each list of faults is run.
 fn rounds() -> usize {
     std::env::var("WARREN_CLUSTER_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(1)
-}
-
-/// Returns whether long tests were requested.
-fn is_thorough() -> bool {
-    std::env::var_os("WARREN_CLUSTER_ROUNDS").is_some()
 }
