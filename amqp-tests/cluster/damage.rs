@@ -18,6 +18,7 @@ use super::declarations::{self, TIMEOUT};
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
 use super::program;
+use crate::durability::damaged_files::newest_table;
 use crate::support::bad_sector::BadSectors;
 
 const BACKLOG: &str = "backlog";
@@ -229,7 +230,12 @@ fn damage_in_each_kind_of_file_is_repaired_under_load() {
         nodes.kill(0);
         let mut paths = files(&nodes.data_dir(0).join(folder), part);
         paths.retain(|path| path.extension().is_none_or(|extension| extension != "copy"));
-        let path = paths.pop().expect("a file");
+        // Each start reads the declarations. Damage in a table of messages could stay unnoticed until a later round
+        // damages the list of files, and a node rightly refuses to start with both.
+        let path = match part {
+            ".sst" => newest_table(&nodes.data_dir(0), "meta"),
+            _ => paths.pop().expect("a file"),
+        };
         let offset = if part == ".log" { 600 } else { 8 };
         let variables = if is_unreadable { sectors.at(&path, offset) } else { Vec::new() };
         if !is_unreadable {
