@@ -413,7 +413,7 @@ pub(crate) enum Fault {
         file: u64,
         place: u64,
         is_unreadable: bool,
-        /// Whether an unreadable sector is readable again from the second later start of the node on.
+        /// Whether an unreadable sector recovers: it fails at the next start of the node, and works at the one after.
         #[serde(default)]
         is_temporary: bool,
     },

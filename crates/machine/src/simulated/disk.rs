@@ -48,7 +48,7 @@ pub(super) struct FileState {
     synced_len: u64,
     /// The synced content of the sectors that were changed since.
     old_sectors: BTreeMap<u64, Vec<u8>>,
-    /// Each with the number of later processes that cannot read it either.
+    /// The sectors that cannot be read, each with the number of further starts of the node that its fault outlasts.
     pub(super) unreadable_sectors: BTreeMap<u64, u32>,
     /// Unix time.
     pub(super) created: Duration,

@@ -13,7 +13,8 @@ use warren_machine::fs::File;
 
 use super::segment::segment_path;
 
-/// Size of one write. Writes end at its multiples, because a system must read a page of which only a part is written.
+/// Size of one write. Writes are aligned to it where possible: to write a part of a page, the kernel first reads the
+/// page, and that fails on an unreadable sector.
 const BLOCK_BYTES: u64 = 1 << 16;
 
 /// The parts of a log that a salvage has skipped: numbers of segments, and offsets in them.
@@ -25,8 +26,8 @@ impl SkippedParts {
         self.0.push((segment, offsets));
     }
 
-    /// Overwrites them in the log in `dir`. A failure is only a warning: otherwise one sector that can neither be read
-    /// nor written would prevent every start.
+    /// Overwrites the skipped parts of the log in `dir` with zeros. A failure is only a warning: otherwise one sector
+    /// that can neither be read nor written would prevent every start.
     pub(super) fn erase(self, dir: &Path) {
         for parts in self.0.chunk_by(|(first, _), (second, _)| first == second) {
             let path = segment_path(dir, parts[0].0);

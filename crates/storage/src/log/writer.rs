@@ -60,7 +60,7 @@ pub struct LogWriter {
     scratch: Vec<u8>,
     /// Time of the oldest write that is not synced.
     unsynced_since: Option<Instant>,
-    /// Empty once the writer runs.
+    /// The damaged parts that recovery has skipped. The writer takes and overwrites them before its first append.
     skipped: SkippedParts,
 }
 
