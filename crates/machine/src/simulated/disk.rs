@@ -91,8 +91,9 @@ impl Disk {
     /// Notes the start of a process, for which some unreadable sectors are readable again.
     pub(super) fn count_start(&self) {
         for (_, file) in self.files() {
-            let count_down = |starts: &mut u32| starts.checked_sub(1).map(|left| *starts = left).is_some();
-            locked(&file).unreadable_sectors.retain(|_, starts| count_down(starts));
+            let mut file = locked(&file);
+            file.unreadable_sectors.retain(|_, starts| *starts > 0);
+            file.unreadable_sectors.values_mut().for_each(|starts| *starts -= 1);
         }
     }
 
