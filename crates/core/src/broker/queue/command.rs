@@ -260,7 +260,10 @@ impl Queue {
             Command::Suspend(consumer) => self.consumers.suspend(consumer),
             Command::Cancel(consumer) => self.cancel_consumer(consumer, now_ms),
             Command::RecoverDeliveries(consumer, ranges) => self.recover_deliveries(consumer, &ranges),
-            Command::DeliveriesRecovered => self.are_deliveries_recovering = false,
+            Command::DeliveriesRecovered => {
+                self.skip_tokens_of_recovery(now_ms);
+                self.are_deliveries_recovering = false;
+            }
             Command::ConsumersRecovered => self.finish_consumer_recovery(now_ms),
             Command::Credit(consumer, bytes) => {
                 self.change_consumer(consumer, |all| all.credit(consumer, bytes));

@@ -200,6 +200,7 @@ impl Queue {
             self.pending_deletion.take_if(|deletion| deletion.effect == Effect::QueueExpired);
         }
         self.states.change_limits(&options);
+        self.skip_tokens_of_recovery(now_ms);
         self.consumers.throttle.configure(options.settings().limits, false, now_ms);
         self.store_options(options);
         self.configure_kind(now_ms);

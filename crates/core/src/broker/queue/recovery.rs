@@ -183,6 +183,14 @@ impl Queue {
         self.are_deliveries_recovering = true;
     }
 
+    /// Keeps the time of the recovery of deliveries from earning tokens, because the former leader may still spend it.
+    pub(super) fn skip_tokens_of_recovery(&mut self, now_ms: u64) {
+        if self.are_deliveries_recovering {
+            self.consumers.throttle.skip_to(now_ms);
+            self.kind.tenants_mut().into_iter().for_each(|tenants| tenants.limits.skip_to(now_ms));
+        }
+    }
+
     /// Starts the recovery of consumers, which ends with [`super::QueueCommand::ConsumersRecovered`].
     pub fn begin_consumer_recovery(&mut self) {
         self.consumers.set_recovering(true);

@@ -37,6 +37,11 @@ impl Bucket {
             Self { parts: self.parts.saturating_add(added).min(parts_max), at_ms: now_ms.max(self.at_ms) };
     }
 
+    /// Lets the time since the last call pass without adding tokens.
+    pub(super) fn skip_to(&mut self, now_ms: u64) {
+        self.at_ms = now_ms.max(self.at_ms);
+    }
+
     pub(super) fn tokens(self, rate: Rate) -> u64 {
         self.parts / rate.period_ms
     }
@@ -88,6 +93,14 @@ impl Throttle {
         if rate.is_some() || unacked_max.is_some() {
             self.0 = Some(Box::new(Limited { rate: rate.map(with_bucket), unacked_max, unacked: 0 }));
         }
+    }
+
+    /// See [`Bucket::skip_to`].
+    pub(super) fn skip_to(&mut self, now_ms: u64) {
+        self.0
+            .iter_mut()
+            .flat_map(|limited| &mut limited.rate)
+            .for_each(|(_, bucket)| bucket.skip_to(now_ms));
     }
 
     #[inline]

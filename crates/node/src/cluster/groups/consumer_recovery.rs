@@ -4,6 +4,10 @@
 //! still have. New consumers wait until all connected nodes have done so or a timeout has passed, so that an
 //! exclusive consumer keeps its queue. Deliveries wait in the same way, so that clients do not receive a message
 //! that another one is processing. Their timeout is shorter, because no client receives anything before.
+//!
+//! The recovery also lasts until the leader has a lease. A firewall can make the others elect a new leader while the former
+//! one still delivers. If the queues began to work then, both leaders would spend the same time of a rate limit, and the
+//! deliveries that waited for the lease would reach the clients on top of those of the former leader.
 
 use std::collections::BTreeSet;
 

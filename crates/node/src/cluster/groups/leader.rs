@@ -40,6 +40,8 @@ pub(super) struct Leader {
     pub(super) sessions: RemoteSessions,
     /// Recovery of consumers from before this leadership.
     consumer_recovery: Option<ConsumerRecovery>,
+    /// From the first lease on, no former leader delivers any more.
+    has_had_lease: bool,
     disconnected_nodes: DisconnectedNodes,
     /// State that the store will have after everything proposed so far.
     row: GroupRow,
@@ -100,6 +102,7 @@ impl Leader {
             sessions: RemoteSessions::new(QueueHome::Group(group), row.table.clone()),
             delivers_from,
             consumer_recovery: Some(recovery),
+            has_had_lease: false,
             disconnected_nodes: DisconnectedNodes::default(),
             row,
             backlog: VecDeque::new(),
@@ -161,7 +164,9 @@ impl Leader {
     ) {
         let lease_until_ms = group.lease_until_ms(now_ms);
         self.serve_until(lease_until_ms);
-        if now_ms >= lease_until_ms {
+        if now_ms < lease_until_ms {
+            self.has_had_lease = true;
+        } else {
             self.pending_responses.set_lease(false);
         }
         if self.delivers_from.is_none() && !group.is_transferring() {
@@ -268,6 +273,9 @@ impl Leader {
         };
         released.into_iter().for_each(&mut hand_over);
         sessions.take_requests(metadata_index, &mut hand_over);
+        if !self.has_had_lease {
+            return;
+        }
         if let Some(recovery) = consumer_recovery.take_if(|recovery| recovery.is_complete(sessions, now_ms)) {
             inputs.extend(recovery.finish(shard.queue_ids()).map(adapt_input));
         } else if let Some(purges) =
@@ -440,7 +448,8 @@ impl Leader {
         if may_propose || self.sessions.wants_round() {
             return Some(now_ms);
         }
-        let recovery = self.consumer_recovery.as_ref().map(ConsumerRecovery::deadline_ms);
+        let recovery =
+            self.consumer_recovery.as_ref().filter(|_| self.has_had_lease).map(ConsumerRecovery::deadline_ms);
         self.shard
             .next_round_ms(now_ms)
             .into_iter()

@@ -143,6 +143,25 @@ fn a_limited_queue_needs_a_timer_only_while_a_message_and_a_consumer_wait() {
 }
 
 #[test]
+fn a_new_leader_earns_no_tokens_while_the_former_one_may_deliver() {
+    let rate = per_second(10, 5);
+    let of_queue = DeliveryLimits { rate, ..DeliveryLimits::NONE };
+    for limits in [of_queue, DeliveryLimits { tenant_rate: rate, ..DeliveryLimits::NONE }] {
+        let mut stored = StoredQueue::new(limited(limits));
+        stored.publish([1; 20].map(of_tenant));
+        stored.undergo(Incident::Crash);
+        stored.queue.begin_delivery_recovery();
+        stored.consume(1, 0, None);
+        stored.wait(1000);
+        stored.apply(QueueCommand::SetOptions(Box::new(limited(limits))));
+        stored.wait(1000);
+        stored.apply(QueueCommand::DeliveriesRecovered);
+        assert_eq!(run(&mut stored, 1, 0), [[0; 0]]);
+        assert_eq!(run(&mut stored, 2, 100), [[1], [1]]);
+    }
+}
+
+#[test]
 fn a_tenant_without_tokens_delays_no_other_lane() {
     let mut stored =
         StoredQueue::new(limited(DeliveryLimits { tenant_rate: per_second(1, 1), ..DeliveryLimits::NONE }));

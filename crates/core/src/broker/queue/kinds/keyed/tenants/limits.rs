@@ -100,6 +100,11 @@ impl TenantLimits {
         self.buckets.extend(self.rate.map(|_| (tenant, Bucket::empty(self.now_ms))));
     }
 
+    /// See [`Bucket::skip_to`].
+    pub(in crate::broker::queue) fn skip_to(&mut self, now_ms: u64) {
+        self.buckets.values_mut().for_each(|bucket| bucket.skip_to(now_ms));
+    }
+
     pub(in crate::broker::queue) fn begin_round(&mut self, states: &mut MessageStates, now_ms: u64) {
         while let Some((_, tenant)) =
             self.parked.awaiting_token.first().copied().filter(|(at_ms, _)| *at_ms <= now_ms)
