@@ -100,7 +100,9 @@ def stage_incidents(stage):
     channel.queue_bind("notices.dead", "failures", "dead")
     stage.repeat("expires", 1, lambda it: it.basic_publish("", "notices", b"", pika.BasicProperties(expiration="0")))
 
-    stage.queue("quotes", {"x-message-ttl": 2000})
+    # This backlog is at its steady length from the start, so only the expiries give a finding. That ends when the queue is
+    # nearly empty, so the time to live must outlast a pause of the feeding thread on a busy machine.
+    stage.queue("quotes", {"x-message-ttl": 10_000}, messages=50)
     stage.consume("trader", "quotes", pause=1)
     stage.feed("quotes", 0.2)
 
