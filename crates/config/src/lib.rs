@@ -25,7 +25,7 @@ pub use checked::{
 pub use cluster::{ClusterConfig, Minority, PeerSecurity, Secret, TlsFiles};
 pub use effective::{ConfigChange, EffectiveConfig};
 pub use network::{CertificateFiles, HttpConfig, IpNetwork, NamedCertificate, TlsConfig, TlsVersion, Verify};
-pub use oauth2::{Oauth2, TokenKey};
+pub use oauth2::{Oauth2, TokenKey, usable_key};
 pub use overlay::Overlay;
 pub use recovery::Recovery;
 pub use schema::json_schema;

@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use jsonwebtoken::DecodingKey;
+use jsonwebtoken::{AlgorithmFamily, DecodingKey, DecodingKeyKind};
+use x509_parser::prelude::FromDer;
+use x509_parser::public_key::RSAPublicKey;
 
 use super::ConfigError;
 use super::section::{SHORT_STRING, Section, TextForm};
@@ -26,6 +28,8 @@ const SAFE_URL: TextForm<String> = TextForm {
 const HMAC_PREFIX: &str = "HS";
 /// Shorter secrets can be guessed.
 const SECRET_BYTES_MIN: usize = 16;
+/// RFC 7518, section 3.3.
+const RSA_BITS_MIN: usize = 2048;
 const PEM: &[u8] = b"-----BEGIN";
 /// First byte of a DER-encoded key, followed by its length.
 const DER_SEQUENCE: u8 = 0x30;
@@ -88,6 +92,25 @@ impl TokenKey {
     }
 }
 
+/// Returns a key in the form that the signature check accepts, or `None` if it is an RSA key below 2048 bits.
+///
+/// The check reports both a short key and a number with a leading zero as an invalid signature. Some authorization servers
+/// publish such zeros, because Java adds one as the sign (RFC 7518, section 6.3.1.1).
+#[must_use]
+pub fn usable_key(key: DecodingKey) -> Option<DecodingKey> {
+    let (modulus, exponent) = match key.kind() {
+        _ if key.family() != AlgorithmFamily::Rsa => return Some(key),
+        DecodingKeyKind::RsaModulusExponent { n, e } => (&n[..], &e[..]),
+        DecodingKeyKind::SecretOrDer(der) => {
+            RSAPublicKey::from_der(der).ok().map(|(_, key)| (key.modulus, key.exponent))?
+        }
+    };
+    let [modulus, exponent] =
+        [modulus, exponent].map(|number| &number[number.iter().take_while(|byte| **byte == 0).count()..]);
+    let bits = modulus.len() * 8 - modulus.first()?.leading_zeros() as usize;
+    (bits >= RSA_BITS_MIN).then(|| DecodingKey::from_rsa_raw_components(modulus, exponent))
+}
+
 /// Returns whether this is a public key in an unsupported format (DER or JSON key set). It must not be used
 /// as a shared secret, because anyone with the public key could then sign tokens.
 fn is_unsupported_key(bytes: &[u8]) -> bool {
@@ -143,6 +166,8 @@ fn read_key(section: &Section<'_>, given: &str, algorithms: &[String]) -> Result
     let key = TokenKey { id: id.map(str::to_owned), bytes: section.read_file("keys", file)? };
     let allowed = if key.decoding_key().is_none() {
         "files with a public key in PEM format (not DER or a key set), or a secret of at least 16 bytes"
+    } else if key.decoding_key().and_then(usable_key).is_none() {
+        "RSA keys of at least 2048 bits"
     } else if key.pem().is_none() && !algorithms.iter().any(|name| name.starts_with(HMAC_PREFIX)) {
         "files with a public key in PEM format; this file seems to contain a secret, which needs HS256, \
          HS384 or HS512 in security.oauth2.algorithms"

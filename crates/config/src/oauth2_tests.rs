@@ -50,6 +50,8 @@ fn keys_are_read_from_files() {
     assert!(parse(&text("")).unwrap_err().contains("at least 16 bytes"));
     fs::write(&file, "-----BEGIN PUBLIC KEY-----\nnonsense\n-----END PUBLIC KEY-----\n").unwrap();
     assert!(parse(&text("")).unwrap_err().contains("a public key in PEM format"));
+    fs::write(&file, include_str!("../../node/src/clients/auth/oauth/test_keys/short-rsa.pub.pem")).unwrap();
+    assert!(parse(&text("")).unwrap_err().contains("RSA keys of at least 2048 bits"));
     fs::remove_file(&file).unwrap();
     assert!(parse(&text("")).unwrap_err().contains("a readable file"));
 }

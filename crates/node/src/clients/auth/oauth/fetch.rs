@@ -7,7 +7,7 @@ use jsonwebtoken::DecodingKey;
 use jsonwebtoken::jwk::{AlgorithmParameters, Jwk, PublicKeyUse};
 use ureq::Agent;
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
-use warren_config::Oauth2;
+use warren_config::{Oauth2, usable_key};
 use warren_machine::task;
 
 use super::keys::Key;
@@ -72,5 +72,10 @@ fn key_of(jwk: &Jwk) -> Option<Key> {
     let is_for_signatures =
         matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature)) && !is_secret;
     let key = is_for_signatures.then(|| DecodingKey::from_jwk(jwk).ok()).flatten()?;
-    Some(Key { id: jwk.common.key_id.clone(), key })
+    let id = jwk.common.key_id.clone();
+    let Some(key) = usable_key(key) else {
+        tracing::warn!(id, "an RSA key of the authorization server is ignored: it needs at least 2048 bits");
+        return None;
+    };
+    Some(Key { id, key })
 }

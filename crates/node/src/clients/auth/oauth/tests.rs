@@ -218,6 +218,22 @@ async fn a_configured_key_without_an_id_does_not_hide_fetched_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_published_rsa_key_may_have_leading_zeros_and_must_be_long_enough() {
+    let rsa = EncodingKey::from_rsa_pem(RSA).unwrap();
+    let [mut padded, mut short] = ["padded", "short"].map(|id| public_key(id, &rsa, Algorithm::RS256));
+    // Four characters are three bytes, and `A` is zero.
+    for number in ["n", "e"] {
+        padded[number] = format!("AAAA{}", padded[number].as_str().unwrap()).into();
+    }
+    short["n"] = short["n"].as_str().unwrap()[..172].into();
+    let (url, _) = serve(json!({"keys": [padded, short]}));
+    let oauth = Oauth::new(Oauth2 { jwks_url: Some(url), ..config(&[]) });
+    let signed = |id| token(Algorithm::RS256, Some(id), &rsa, &claims());
+    assert!(oauth.identity(&signed("padded"), NOW_MS).await.is_ok());
+    assert!(login_error(&oauth, &signed("short")).await.contains("an unknown key"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_published_symmetric_key_is_ignored() {
     let secret = json!({"kty": "oct", "kid": "s", "k": "YSBzZWNyZXQgZm9yIHRoZXNlIHRlc3Rz"});
     let (url, _) = serve(json!({"keys": [secret]}));
