@@ -248,14 +248,27 @@ fn the_published_program_is_optimised_throughout() {
     assert_eq!(section("release").map(package).collect::<Vec<_>>(), optimised);
 }
 
+/// `cargo build --workspace` combines the features of all packages, so the program would get the limits for tests.
+#[test]
+fn only_tests_have_small_limits() {
+    let has_them = |package: &PathBuf| {
+        let manifest = read(&package.join("Cargo.toml"));
+        let mut sections = manifest.split("\n[").filter(|section| !section.starts_with("dev-dependencies]"));
+        sections.any(|section| section.contains("small-limits\""))
+    };
+    assert_none(&packages().filter(has_them).map(|package| name(&package).to_owned()).collect::<Vec<_>>());
+}
+
+fn packages() -> impl Iterator<Item = PathBuf> {
+    entries("crates").into_iter().chain(["", "amqp-tests", "examples/rust"].map(|path| root().join(path)))
+}
+
 /// The scripts run test programs by name, so they would only build a new one.
 #[test]
 fn the_scripts_run_every_test_program() {
     let scripts = ["scripts/test", "scripts/check"].map(|script| read(&root().join(script))).concat();
     let mut programs = Vec::new();
-    for package in
-        entries("crates").into_iter().chain(["", "amqp-tests", "examples/rust"].map(|path| root().join(path)))
-    {
+    for package in packages() {
         let manifest = read(&package.join("Cargo.toml"));
         programs
             .extend(manifest.split("[[test]]\nname = \"").skip(1).map(|rest| identifier(rest).to_owned()));
