@@ -477,7 +477,7 @@ mod measurements {
             assert_eq!(ch.delivery().text(), delay_ms.to_string());
             let (elapsed, due) = (start.elapsed(), Duration::from_millis(delay_ms));
             assert!(elapsed + CLOCK_TOLERANCE >= due, "{delay_ms} is early, after {elapsed:?}");
-            assert!(elapsed <= due + Duration::from_millis(300), "{delay_ms} arrived after {elapsed:?}");
+            assert_punctual(elapsed.saturating_sub(due));
         }
         ch.expect_silence();
         // A clean stop, with a delay that ends while the broker is down.

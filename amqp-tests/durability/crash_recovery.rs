@@ -425,13 +425,7 @@ mod measurements {
                 "{} with delay {delay:?} is early",
                 d.text()
             );
-            let due = (all_sent + delay).max(up);
-            assert!(
-                due.elapsed() < Duration::from_millis(600),
-                "{} with delay {delay:?} is late by {:?}",
-                d.text(),
-                due.elapsed()
-            );
+            assert_punctual((all_sent + delay).max(up).elapsed());
             assert_eq!(
                 d.props.deaths()[0].len(),
                 7,
