@@ -65,17 +65,25 @@ impl Observations {
     }
 
     /// Waits until all confirmed messages were delivered, and checks their order.
+    ///
+    /// Only a pause of the deliveries is limited, because the size of the backlog depends on how long the migration took.
     async fn check(&self) {
-        let start_time = Instant::now();
-        while !self.missing().is_empty() {
-            let missing = self.missing();
-            assert!(
-                start_time.elapsed() < TIMEOUT,
-                "{} confirmed messages are missing, such as {:?}",
-                missing.len(),
-                missing.first()
-            );
+        let (mut count, mut progress_time) = (0, Instant::now());
+        loop {
             sleep(Duration::from_millis(100)).await;
+            let before =
+                std::mem::replace(&mut count, self.delivered.lock().expect("no client has failed").len());
+            if count > before {
+                progress_time = Instant::now();
+                continue;
+            }
+            let missing = self.missing();
+            let Some(first) = missing.first() else { break };
+            let left = missing.len();
+            assert!(
+                progress_time.elapsed() < TIMEOUT,
+                "{left} confirmed messages are missing, such as {first}"
+            );
         }
         let confirmed = self.confirmed.lock().expect("no client has failed");
         let delivered = self.delivered.lock().expect("no client has failed");
