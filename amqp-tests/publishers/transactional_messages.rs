@@ -464,14 +464,18 @@ mod measurements {
         let conn = broker.connect();
         shop(conn.channel(1), "topic", HOUR_MS, HOUR_MS).ok();
         bind_new(conn.channel(2), "q", "classic", "shop");
+        // Returns the average memory meanwhile. A single reading varies by 10 MiB, as the buffers fill and are written.
         let add = |numbers: Range<usize>| {
-            for first in numbers.step_by(BLOCK) {
+            let add_block = |first| {
                 all_acked(&conn, first..first + BLOCK, |ch, id| prepare(ch, id, id));
-            }
-            broker.resident_bytes()
+                broker.resident_bytes()
+            };
+            numbers.clone().step_by(BLOCK).map(add_block).sum::<u64>() / (numbers.len() / BLOCK) as u64
         };
-        let before = add(0..first);
-        let message_bytes = add(first..count).saturating_sub(before) / (count - first) as u64;
+        add(0..first);
+        let half = (count - first) / 2;
+        let before = add(first..first + half);
+        let message_bytes = add(first + half..count).saturating_sub(before) / half as u64;
         // At a tenth of the size, the buffers are still growing.
         assert!(
             !is_long() || message_bytes <= MESSAGE_BYTES_MAX,
