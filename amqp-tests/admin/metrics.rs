@@ -284,32 +284,6 @@ fn messages_in_streams_do_not_count_as_old() {
     assert_eq!(scrape.get("warren_oldest_message_age_seconds"), 0.0);
 }
 
-// behaviour 260
-#[test]
-fn metrics_of_10000_queues_are_returned_quickly() {
-    const QUEUES: usize = 10_000;
-    let Some(broker) = own() else { return };
-    let conn = broker.connect();
-    let ch = conn.channel(1);
-    for number in 0..QUEUES {
-        ch.queue_declare(format!("many-{number}")).nowait().send();
-    }
-    ch.sync();
-    let timed_scrape = |path: &str| {
-        let began = Instant::now();
-        let scrape = Scrape::of(&broker, path);
-        (began.elapsed(), scrape)
-    };
-    let (aggregated, scrape) = timed_scrape("/metrics");
-    assert_eq!(scrape.get("rabbitmq_queues"), 10_000.0);
-    let (each, scrape) = timed_scrape("/metrics/per-object");
-    let queues = scrape.0.keys().filter(|sample| sample.starts_with("rabbitmq_queue_messages_ready{"));
-    assert_eq!(queues.count(), QUEUES);
-    eprintln!("10,000 queues: aggregated in {aggregated:?}, per object in {each:?}");
-    assert!(aggregated < Duration::from_secs(1), "{aggregated:?}");
-    assert!(each < Duration::from_secs(10), "{each:?}");
-}
-
 #[test]
 fn the_age_of_the_oldest_unacknowledged_delivery_is_reported() {
     let Some(broker) = Broker::own() else { return };
@@ -332,4 +306,34 @@ fn the_age_of_the_oldest_unacknowledged_delivery_is_reported() {
     });
     ch.ack(second).send();
     eventually("no age", || (age_s() == 0.0).then_some(()));
+}
+
+mod measurements {
+    use super::*;
+
+    // behaviour 260
+    #[test]
+    fn metrics_of_10000_queues_are_returned_quickly() {
+        const QUEUES: usize = 10_000;
+        let Some(broker) = own() else { return };
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        for number in 0..QUEUES {
+            ch.queue_declare(format!("many-{number}")).nowait().send();
+        }
+        ch.sync();
+        let timed_scrape = |path: &str| {
+            let began = Instant::now();
+            let scrape = Scrape::of(&broker, path);
+            (began.elapsed(), scrape)
+        };
+        let (aggregated, scrape) = timed_scrape("/metrics");
+        assert_eq!(scrape.get("rabbitmq_queues"), 10_000.0);
+        let (each, scrape) = timed_scrape("/metrics/per-object");
+        let queues = scrape.0.keys().filter(|sample| sample.starts_with("rabbitmq_queue_messages_ready{"));
+        assert_eq!(queues.count(), QUEUES);
+        eprintln!("10,000 queues: aggregated in {aggregated:?}, per object in {each:?}");
+        assert!(aggregated < Duration::from_secs(1), "{aggregated:?}");
+        assert!(each < Duration::from_secs(10), "{each:?}");
+    }
 }

@@ -1,7 +1,5 @@
 //! Pagination, sorting, filters and columns of lists.
 
-use std::time::Instant;
-
 use serde_json::{Value, json};
 
 use super::http::Http;
@@ -63,14 +61,14 @@ fn a_list_of_10000_queues_is_returned_quickly() {
         channel.queue_declare(format!("many.{number:05}")).nowait().send();
     }
     channel.queue_declare("many.09999").passive().ok();
-    let mut best_ms = u128::MAX;
+    let mut best_ms = u64::MAX;
     for _ in 0..5 {
-        let start = Instant::now();
+        let before = broker.cpu_ticks();
         let list = http.get("/queues?page=1&page_size=500&sort=messages");
-        best_ms = best_ms.min(start.elapsed().as_millis());
+        best_ms = best_ms.min((broker.cpu_ticks() - before) * 10);
         assert_eq!(list.body["total_count"], 10_000);
     }
-    // An idle machine needs a tenth of this time.
-    assert!(best_ms < 500, "{best_ms} ms");
+    // Unlike the duration, the broker's processor time hardly depends on what else the machine runs.
+    assert!(best_ms < 500, "{best_ms} ms of processor time");
     assert_eq!(http.get("/queues?columns=name").body.as_array().expect("a list").len(), 10_000);
 }

@@ -11,39 +11,6 @@ fn await_replies(ch: Channel<'_>, ids: (u16, u16), count: usize) {
     (0..count).for_each(|_| drop(ch.conn.answer(ch.number).method().is(ids)));
 }
 
-// behaviours 78, 264
-#[test]
-fn multiple_bindings_between_two_exchanges_create_one_copy() {
-    let conn = Conn::open();
-    let ch = conn.channel(1);
-    let (source, target) = (ch.temp_exchange("topic"), ch.temp_exchange("fanout"));
-    let queues = [ch.temp_queue(), ch.temp_queue()];
-    queues.iter().for_each(|queue| drop(ch.queue_bind(queue, &target, "").ok()));
-    let start = Instant::now();
-    for n in 0..1000 {
-        // The routing key below matches 120 of these bindings.
-        let key = format!("#.{}.#", if n % 2 == 0 { n } else { n - 1 });
-        ch.exchange_bind(&target, &source, &key).arg("n", n).send();
-    }
-    await_replies(ch, (40, 31), 1000);
-    let key = (0..60).map(|n| (n * 2).to_string()).collect::<Vec<_>>().join(".");
-    (0..100).for_each(|n| ch.publish(&source, &key, n.to_string()).send());
-    for queue in &queues {
-        ch.await_ready(queue, 100);
-        assert_eq!(ch.pull_all(queue), (0..100).map(|n| n.to_string()).collect::<Vec<_>>());
-    }
-    let delete_start = Instant::now();
-    ch.exchange_delete(&source).ok();
-    assert!(delete_start.elapsed() < Duration::from_secs(1), "the delete took {:?}", delete_start.elapsed());
-    assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
-    // All bindings are deleted: the target is unused, and a new exchange named like the source has none.
-    ch.exchange_declare(&source, "topic").ok();
-    ch.publish(&source, &key, "unroutable").mandatory().send();
-    assert_eq!(ch.method().is((60, 50)).delivery().reply.0, 312);
-    ch.exchange_delete(&target).ok();
-    ch.exchange_delete(&source).if_unused().ok();
-}
-
 // behaviour 49: reply texts are truncated to 255 octets at a character boundary
 #[test]
 fn non_ascii_names_of_255_octets_are_accepted_and_shown_in_errors() {
@@ -173,6 +140,43 @@ fn a_heartbeat_timeout_releases_messages_and_queues() {
 
 mod measurements {
     use super::*;
+
+    // behaviours 78, 264
+    #[test]
+    fn multiple_bindings_between_two_exchanges_create_one_copy() {
+        let conn = Conn::open();
+        let ch = conn.channel(1);
+        let (source, target) = (ch.temp_exchange("topic"), ch.temp_exchange("fanout"));
+        let queues = [ch.temp_queue(), ch.temp_queue()];
+        queues.iter().for_each(|queue| drop(ch.queue_bind(queue, &target, "").ok()));
+        let start = Instant::now();
+        for n in 0..1000 {
+            // The routing key below matches 120 of these bindings.
+            let key = format!("#.{}.#", if n % 2 == 0 { n } else { n - 1 });
+            ch.exchange_bind(&target, &source, &key).arg("n", n).send();
+        }
+        await_replies(ch, (40, 31), 1000);
+        let key = (0..60).map(|n| (n * 2).to_string()).collect::<Vec<_>>().join(".");
+        (0..100).for_each(|n| ch.publish(&source, &key, n.to_string()).send());
+        for queue in &queues {
+            ch.await_ready(queue, 100);
+            assert_eq!(ch.pull_all(queue), (0..100).map(|n| n.to_string()).collect::<Vec<_>>());
+        }
+        let delete_start = Instant::now();
+        ch.exchange_delete(&source).ok();
+        assert!(
+            delete_start.elapsed() < Duration::from_secs(1),
+            "the delete took {:?}",
+            delete_start.elapsed()
+        );
+        assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
+        // All bindings are deleted: the target is unused, and a new exchange named like the source has none.
+        ch.exchange_declare(&source, "topic").ok();
+        ch.publish(&source, &key, "unroutable").mandatory().send();
+        assert_eq!(ch.method().is((60, 50)).delivery().reply.0, 312);
+        ch.exchange_delete(&target).ok();
+        ch.exchange_delete(&source).if_unused().ok();
+    }
 
     // behaviours 14, 15, 262
     #[test]
