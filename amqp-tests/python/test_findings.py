@@ -302,7 +302,8 @@ def check_all_views(brokers, expected):
     hidden = {"undeliverable", "connection_per_message", "declaration_per_message"}
     assert set(findings(brokers, expected, "ann")) == {key for key in expected if key[0] not in hidden}
     brokers.run("""warren set global-parameter ignored-findings '{"no_consumers": "^orph"}'""")
-    await_findings(brokers, set(expected) - {("no_consumers", "orphans")}, expected, 10)
+    # A busy node rests for up to ten seconds between two examinations, and answers with the last one meanwhile.
+    await_findings(brokers, set(expected) - {("no_consumers", "orphans")}, expected, 40)
     brokers.run("warren delete global-parameter ignored-findings")
 
 
@@ -333,6 +334,7 @@ def lose_a_node(folder):
         await_findings(brokers, [], down, 60)
 
 
+@pytest.mark.measurement
 @pytest.mark.timeout(300)
 def test_incidents_are_found_and_ordinary_loads_are_not(tmp_path):
     with concurrent.futures.ThreadPoolExecutor(3) as pool:
