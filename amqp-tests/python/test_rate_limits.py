@@ -53,8 +53,7 @@ def counts_in_windows(times, seconds):
 def test_the_rate_does_not_depend_on_the_number_of_consumers(brokers, consumers):
     queue, times, end = f"rate-{consumers}", [], threading.Event()
     channels = [brokers.channel(node) for node in range(consumers)]
-    # The default burst covers 10 ms. A busy machine pauses the broker for longer, and the tokens of that time would be lost.
-    fill(channels[0], queue, {**QUORUM, "x-delivery-rate": 200, "x-delivery-burst": 100}, count=4000)
+    fill(channels[0], queue, {**QUORUM, "x-delivery-rate": 200}, count=4000)
 
     def receive(channel, method, *_):
         times.append(time.monotonic())
@@ -81,7 +80,7 @@ def test_the_rate_does_not_depend_on_the_number_of_consumers(brokers, consumers)
 
 @pytest.mark.measurement
 def test_celery_keeps_the_rate_when_workers_are_added(brokers, tmp_path):
-    brokers.run("""warren set policy celery '^celery$' '{"delivery-rate": 20, "delivery-burst": 4}' --apply-to queues""")
+    brokers.run("""warren set policy celery '^celery$' '{"delivery-rate": 20}' --apply-to queues""")
     stamps, workers = tmp_path / "stamps", []
     with Celery(broker=brokers.url()) as app:
         for _ in range(1500):
