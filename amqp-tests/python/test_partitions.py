@@ -29,16 +29,15 @@ def subscribe(channel, topic, kind, count, receive=lambda *_: None):
         channel.basic_consume(f"{topic}-{index}", receive, arguments={**KINDS[kind], "x-partition-index": index})
 
 
-def check_leaders(brokers, topic, shares):
-    leaders = collections.Counter(queue["leader"] for queue in brokers.api("queues") if queue["name"].startswith(topic))
-    assert sorted(leaders.values()) == shares
-
-
 @pytest.mark.parametrize("kind", KINDS)
 def test_workers_and_nodes_get_equal_shares(tmp_path, kind):
     with Brokers(tmp_path, 3) as brokers:
         brokers.run(f"warren declare partitions topic --count 4 --type {kind}")
         assert "has 4 partitions" in brokers.run(f"warren declare partitions topic --count 3 --type {kind}", code=1)
+
+        def check_leaders():
+            leaders = collections.Counter(queue["leader"] for queue in brokers.api("queues"))
+            assert sorted(leaders.values()) == [1, 1, 2]
 
         def owners(shares):
             listed = json.loads(brokers.run("warren list consumers -o json"))
@@ -47,7 +46,7 @@ def test_workers_and_nodes_get_equal_shares(tmp_path, kind):
             assert sorted(collections.Counter(active.values()).values()) == shares
             return active
 
-        eventually(lambda: check_leaders(brokers, "topic", [1, 1, 2]), 60)
+        eventually(check_leaders, 60)
         workers = []
         for shares in [[4], [2, 2], [1, 1, 2], [1, 1, 1, 1], [1, 1, 1, 1]]:
             workers.append(brokers.channel(len(workers) % 2))
@@ -136,8 +135,8 @@ class Worker(threading.Thread):
 def test_keys_stay_in_order_while_workers_come_and_go(brokers, kind, ending):
     topic, processed, workers, choose = f"{kind}.{ending}", [], [], random.Random(1)
     brokers.run(f"warren declare partitions {topic} --count {PARTITIONS} --type {kind}")
-    # A new cluster still moves its leaders, and the workers of a stream would then get messages twice.
-    eventually(lambda: check_leaders(brokers, topic, [3, 3, 6]), 60)
+    # If a leader moved during the test, the workers of a stream would get messages twice.
+    eventually(brokers.check_leaders, 60)
     publisher, numbers = brokers.channel(), itertools.count()
     publisher.tx_select()
 

@@ -20,12 +20,8 @@ HOURLY = {"x-delivery-rate-period": 3_600_000}
 @pytest.fixture(scope="module")
 def brokers(tmp_path_factory):
     with Brokers(tmp_path_factory.mktemp("brokers"), 3) as started:
-
-        def check_leaders():
-            assert len({group["leader"] for group in started.api("cluster")["groups"] if group["group"]} - {0}) == 3
-
-        # A new cluster still moves its leaders, and a new leader begins without tokens.
-        eventually(check_leaders, 60)
+        # A new leader begins without tokens, so none may move during a measurement.
+        eventually(started.check_leaders, 60)
         yield started
 
 
