@@ -40,7 +40,7 @@ pub(super) struct Leader {
     pub(super) sessions: RemoteSessions,
     /// Recovery of consumers from before this leadership.
     consumer_recovery: Option<ConsumerRecovery>,
-    /// From the first lease on, no former leader delivers any more.
+    /// Until the first lease a former leader may still deliver, so the recovery of consumers must not end before it.
     has_had_lease: bool,
     disconnected_nodes: DisconnectedNodes,
     /// State that the store will have after everything proposed so far.
