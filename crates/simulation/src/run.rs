@@ -340,7 +340,7 @@ impl Run {
                 let (method, body) =
                     if is_on { ("PUT", json!({"value": value})) } else { ("DELETE", Value::Null) };
                 if is_on {
-                    self.model.asks(Fact::Shovel(from, to), true);
+                    self.model.starts_shovel(from, to);
                 }
                 self.shovels.insert((from, to));
                 let change = Some(self.model.asks(Fact::ShovelIsOn(from, to), is_on));

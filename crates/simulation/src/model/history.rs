@@ -46,6 +46,8 @@ pub(crate) enum Origin {
     Connection(usize),
     /// An auto-delete queue has lost its last consumer.
     LastConsumer,
+    /// The same, if that consumer belonged to the shovel between two queues.
+    Shovel(QueueId, QueueId),
 }
 
 /// The moment at which a client has sent a rejection.
@@ -213,7 +215,11 @@ impl History {
 
     /// Returns the last moment at which a change may have taken effect.
     fn latest(&self, change: &Change) -> Time {
-        match change.ended {
+        let ended = match change.origin {
+            Origin::Shovel(from, to) => self.shovel_removed(from, to),
+            _ => change.ended,
+        };
+        match ended {
             None => Time::MAX,
             Some(ended) if change.is_answered => ended,
             Some(ended) => {
@@ -225,6 +231,14 @@ impl History {
                     .fold(ended + WORK_MS, Time::max)
             }
         }
+    }
+
+    /// Returns since when a shovel is certainly gone for good. Until then, it may end its consumer at any time.
+    fn shovel_removed(&self, from: QueueId, to: QueueId) -> Option<Time> {
+        let is_on = Fact::ShovelIsOn(from, to);
+        let last_start = self.changes_of(&is_on, true).map(|start| self.latest(start)).max()?;
+        let removals = self.changes_of(&is_on, false).filter(|removal| removal.is_answered);
+        removals.filter(|removal| removal.sent > last_start).filter_map(|removal| removal.ended).min()
     }
 
     /// Returns the changes that make a fact true or false.
@@ -265,7 +279,7 @@ impl History {
         self.changes.iter().any(|change| {
             let is_deletion = matches!(change.fact, Fact::Exists(_)) && !change.is_true;
             is_deletion
-                && change.origin != Origin::LastConsumer
+                && !matches!(change.origin, Origin::LastConsumer | Origin::Shovel(..))
                 && self.latest(change).saturating_add(self.recovery_ms()) >= now()
         })
     }
@@ -284,7 +298,7 @@ impl History {
     pub(super) fn is_deleted_only_after(&self, queue: QueueId, from: Time, rejection: Rejection) -> bool {
         self.changes.iter().enumerate().all(|(id, change)| {
             let is_after = match change.origin {
-                Origin::LastConsumer => rejection.was_consuming,
+                Origin::LastConsumer | Origin::Shovel(..) => rejection.was_consuming,
                 origin => origin == Origin::Connection(rejection.connection) && id >= rejection.next_change,
             };
             let is_deletion = change.fact == Fact::Exists(queue) && !change.is_true;

@@ -236,6 +236,16 @@ impl Model {
         self.history.begin(Fact::Exists(queue), false, origin)
     }
 
+    /// A shovel is a consumer of its source, and may be the last one.
+    ///
+    /// docs/reference/behaviours.md: "Auto-delete queue => deleted when its last consumer ends, for any reason."
+    pub(crate) fn starts_shovel(&mut self, from: QueueId, to: QueueId) {
+        self.asks(Fact::Shovel(from, to), true);
+        if self.setup.queues[from].has(Feature::AutoDelete) {
+            self.deletes(from, Origin::Shovel(from, to));
+        }
+    }
+
     pub(crate) fn reads(&mut self, place: Place, connection: usize) {
         self.readers.entry((place, connection)).or_insert_with(now);
     }
