@@ -68,7 +68,7 @@ choose_rocksdb() {
         [ -n "$(conda_client)" ] || hint="; with micromamba, mamba or conda installed, this script downloads it instead"
     fi
     unset ROCKSDB_LIB_DIR
-    say "using the bundled RocksDB, whose first build takes about 10 minutes on two cores$hint"
+    say "using the bundled RocksDB, whose first build takes about 5 minutes on two cores$hint"
 }
 
 # Chooses the bundled RocksDB for a program that must run on other machines. Beside a build with a prebuilt one it gets
@@ -76,7 +76,7 @@ choose_rocksdb() {
 choose_bundled_rocksdb() {
     export ROCKSDB_COMPILE=1
     ! needs_shared_rocksdb "$CARGO_TARGET_DIR/dist/warren" || export CARGO_TARGET_DIR=$CARGO_TARGET_DIR/bundled
-    say "using the bundled RocksDB, whose first build takes about 10 minutes on two cores"
+    say "using the bundled RocksDB, whose first build takes about 5 minutes on two cores"
 }
 
 # Returns whether the program $1 needs a shared RocksDB.
