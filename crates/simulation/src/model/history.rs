@@ -46,7 +46,7 @@ pub(crate) enum Origin {
     Connection(usize),
     /// An auto-delete queue has lost its last consumer.
     LastConsumer,
-    /// The same, if that consumer belonged to the shovel between two queues.
+    /// An auto-delete queue has lost its last consumer, which was the shovel from the first queue to the second.
     Shovel(QueueId, QueueId),
 }
 

@@ -236,7 +236,7 @@ impl Model {
         self.history.begin(Fact::Exists(queue), false, origin)
     }
 
-    /// A shovel is a consumer of its source, and may be the last one.
+    /// A shovel may be the last consumer of its source. If the queue goes with it, a later publish is unroutable, not lost.
     ///
     /// docs/reference/behaviours.md: "Auto-delete queue => deleted when its last consumer ends, for any reason."
     pub(crate) fn starts_shovel(&mut self, from: QueueId, to: QueueId) {
