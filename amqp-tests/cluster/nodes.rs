@@ -12,6 +12,7 @@ use tempfile::TempDir;
 
 use super::network::Network;
 use super::program;
+use crate::support::broker::send_signal;
 
 const CLIENT_PORT: u16 = 5672;
 const PEER_PORT: u16 = 25682;
@@ -254,8 +255,7 @@ impl Nodes {
     /// Sends a signal by its name, such as `STOP`.
     pub(super) fn signal(&self, index: usize, name: &str) {
         let (child, _) = self.nodes[index].process.as_ref().expect("a running node");
-        let done = Command::new("sh").args(["-c", &format!("kill -{name} {}", child.id())]).status();
-        assert!(done.expect("sh runs").success(), "node {} did not run, signal not sent", index + 1);
+        send_signal(child, name);
     }
 
     /// Deletes the data of a stopped node.

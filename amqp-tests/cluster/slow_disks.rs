@@ -1,4 +1,4 @@
-//! Disks that need long for a sync. A preloaded library delays the syncs of a node while a file exists.
+//! Disks that need long for a sync. A preloaded library delays or holds the syncs of a node while a file exists.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -25,6 +25,7 @@ const LIBRARY: &str = r#"
 
 static int call_late(const char *name, int file) {
     if (!access(getenv("SLOW_DISK_FLAG"), F_OK)) sleep(SECONDS);
+    while (!access(getenv("STALLED_DISK_FLAG"), F_OK)) usleep(10000);
     return ((int (*)(int))dlsym(RTLD_NEXT, name))(file);
 }
 int fsync(int file) { return call_late("fsync", file); }
@@ -36,19 +37,33 @@ fn flag(nodes: &Nodes, index: usize) -> PathBuf {
     nodes.dir().join(format!("slow{index}"))
 }
 
-/// Starts three nodes with the library, and waits until each leads a group with a queue.
-fn start(runtime: &Runtime) -> Nodes {
+/// Returns the file during whose existence no sync of a node ends.
+pub(super) fn stall_flag(nodes: &Nodes, index: usize) -> PathBuf {
+    nodes.dir().join(format!("stalled{index}"))
+}
+
+/// Starts three nodes with the library and these environment variables, and waits until the cluster is healthy.
+pub(super) fn start_with_library(settings: &[(&str, &str)]) -> Nodes {
     let mut nodes = Nodes::not_started(3);
     let (source, library) = (nodes.dir().join("slow.c"), nodes.dir().join("slow.so"));
     std::fs::write(&source, LIBRARY).expect("a file");
     let mut compiler = Command::new("cc");
     compiler.args(["-shared", "-fPIC", &format!("-DSECONDS={}", SYNC.as_secs()), "-o"]);
     assert!(compiler.args([&library, &source]).arg("-ldl").status().expect("cc runs").success());
-    for index in 0..3 {
-        let (library, flag) = (library.display().to_string(), flag(&nodes, index).display().to_string());
-        nodes.start_program(index, &program(), &[("LD_PRELOAD", &library), ("SLOW_DISK_FLAG", &flag)]);
+    for index in 0..nodes.count() {
+        let [library, slow, stalled] = [&library, &flag(&nodes, index), &stall_flag(&nodes, index)]
+            .map(|path| path.display().to_string());
+        let variables =
+            [("LD_PRELOAD", &*library), ("SLOW_DISK_FLAG", &slow), ("STALLED_DISK_FLAG", &stalled)];
+        nodes.start_program(index, &program(), &[&variables, settings].concat());
     }
     nodes.await_healthy();
+    nodes
+}
+
+/// Starts three nodes with the library, and waits until each leads a group with a queue.
+fn start(runtime: &Runtime) -> Nodes {
+    let nodes = start_with_library(&[]);
     runtime.block_on(async {
         let (_connection, channel) = open(&nodes.addresses()[0]).await;
         for queue in QUEUES {

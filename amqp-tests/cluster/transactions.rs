@@ -9,7 +9,7 @@ use lapin::{BasicProperties, Connection, ConnectionProperties};
 
 use super::http_api::eventually;
 use super::nodes::Nodes;
-use super::{metrics, rounds};
+use super::{metrics, rounds, slow_disks};
 use crate::support::wire::{Channel, Conn, Dial, HttpApi};
 
 const COMMIT: (u16, u16) = (90, 20);
@@ -150,10 +150,10 @@ fn a_commit_to_an_unavailable_queue_has_no_effect() {
     assert_eq!((ch.counts("results").0, ch.counts("away").0), (0, 0));
 }
 
-/// The node of the jobs is paused until the node of the results has passed its check and is paused too.
+/// The disk of the node with the results stalls. That node passes the check, which writes nothing, but cannot store them.
 #[test]
 fn a_pending_commit_is_counted_and_holds_no_other_jobs() {
-    let nodes = start();
+    let nodes = slow_disks::start_with_library(&[("WARREN_STORAGE__STALL_TIMEOUT_MS", "3600000")]);
     connect(&nodes, 2).channel(1).queue_declare("results").durable().ok();
     connect(&nodes, 1).channel(1).queue_declare("jobs").durable().ok();
     let conn = connect(&nodes, 0);
@@ -165,18 +165,16 @@ fn a_pending_commit_is_counted_and_holds_no_other_jobs() {
     assert_eq!(worker.get_soon("jobs").text(), "second");
     worker.publish("", "results", "result").persistent().send();
     worker.sync();
-    nodes.signal(1, "STOP");
+    let stall = slow_disks::stall_flag(&nodes, 2);
+    std::fs::write(&stall, "").expect("a file");
     worker.tx_commit().send();
-    std::thread::sleep(Duration::from_millis(300));
-    nodes.signal(2, "STOP");
-    nodes.signal(1, "CONT");
     let overview = || HttpApi::at(&nodes.management()[1]).get("/overview").1;
     eventually("a pending commit", || (overview()["queue_totals"]["commits_pending"] == 1).then_some(()));
     client.abort();
     ch.await_ready("jobs", 1);
     let text = "PRECONDITION_FAILED - queue 'jobs' in vhost '/' in use: it keeps committed messages...";
     conn.channel(2).queue_delete("jobs").expect_close(406, (50, 40), text);
-    nodes.signal(2, "CONT");
+    std::fs::remove_file(stall).expect("the file was there");
     eventually("no pending commit", || (overview()["queue_totals"]["commits_pending"] == 0).then_some(()));
     let conn = connect(&nodes, 2);
     assert_eq!(conn.channel(1).pull_all("results"), ["result"]);

@@ -23,6 +23,24 @@ use super::wait::eventually;
 const STARTUP: Duration = Duration::from_secs(60);
 const ANY_PORT: &str = "127.0.0.1:0";
 
+/// Sends a signal by its name, such as `HUP`. After `STOP` it waits until the process has stopped, where `/proc` shows that.
+///
+/// The kernel wakes one thread for `STOP`, and the others run until that one gets a core. On a busy machine they would
+/// still answer the request that the test sends next, or write to the files that it copies.
+pub(crate) fn send_signal(process: &Child, name: &str) {
+    let done = Command::new("sh").args(["-c", &format!("kill -{name} {}", process.id())]).status();
+    assert!(done.expect("sh runs").success(), "the broker did not run, SIG{name} not sent");
+    if name == "STOP" {
+        eventually("all threads to stop", || {
+            let threads =
+                std::fs::read_dir(format!("/proc/{}/task", process.id())).into_iter().flatten().flatten();
+            let mut states =
+                threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok());
+            states.all(|status| status.contains("\nState:\tT")).then_some(())
+        });
+    }
+}
+
 const SMALL_LOG: &str = "[storage]\nsegment_bytes = 1048576\nlog_bytes_max = 2097152\n";
 
 /// A broker process and its data directory.
@@ -255,8 +273,7 @@ impl Broker {
 
     /// Sends a signal by its name, such as `HUP`.
     pub(crate) fn signal(&self, name: &str) {
-        let done = Command::new("sh").args(["-c", &format!("kill -{name} {}", self.child.id())]).status();
-        assert!(done.expect("sh runs").success(), "the broker did not run, SIG{name} not sent");
+        send_signal(&self.child, name);
     }
 
     /// Waits until the process has ended; returns whether it was successful.
