@@ -162,9 +162,10 @@ fn replicated_queues_that_dead_letter_to_each_other_make_a_limited_number_of_cop
     assert_eq!(api.request("PUT", "/policies/%2F/links", &policy).0, 201);
     // 7 messages become 7 * 6 copies, and the limit does not allow 7 * 6 * 5.
     eventually("the copies to expire", || (sum(&nodes, EXPIRED) >= 49.0).then_some(()));
+    eventually("the copies to be kept", || (sum(&nodes, "warren_undeliverable_total") >= 42.0).then_some(()));
     std::thread::sleep(Duration::from_millis(200));
-    let (expired, kept) = (sum(&nodes, EXPIRED), sum(&nodes, "warren_undeliverable_total"));
-    assert!(expired < 60.0 && kept >= 42.0, "{expired} messages expired, {kept} were undeliverable");
+    let expired = sum(&nodes, EXPIRED);
+    assert!(expired < 60.0, "{expired} messages expired");
 }
 
 #[test]

@@ -57,7 +57,7 @@ fn a_timeout_cancels_the_consumer_and_requeues_its_messages_in_order() {
 fn a_timeout_is_noticed_in_time_and_never_early() {
     let conn = Conn::open();
     let ch = conn.channel(1);
-    let queue = queue_with_timeout(ch, 400);
+    let queue = queue_with_timeout(ch, 2000);
     ch.consume(&queue, "t").ok();
     ch.put(&queue, "first");
     let first = ch.delivery();
@@ -67,7 +67,7 @@ fn a_timeout_is_noticed_in_time_and_never_early() {
     let sent = Instant::now();
     ch.delivery();
     assert_eq!(expect_cancel(ch), "t");
-    let (elapsed, due) = (sent.elapsed(), Duration::from_millis(400));
+    let (elapsed, due) = (sent.elapsed(), Duration::from_millis(2000));
     assert!(elapsed + CLOCK_TOLERANCE >= due, "early: after {elapsed:?}");
     assert_punctual(elapsed.saturating_sub(due));
 }

@@ -450,14 +450,15 @@ fn dead_letter_to_each_other(broker: &Broker, mut definition: serde_json::Value)
     assert_eq!(HttpApi::of(broker).put("/policies/%2F/links", &policy).0, 201);
 }
 
-/// Waits for this number of dead letters, and returns how many were undeliverable.
-fn undeliverable_after(broker: &Broker, count: u64, reason: &str) -> u64 {
+/// Waits for these numbers of dead letters and of undeliverable messages, and checks that no more follow.
+fn expect_dead_letters(broker: &Broker, reason: &str, count: u64, undeliverable: u64) {
     let metric = format!("rabbitmq_global_messages_dead_lettered_{reason}_total");
-    let count_now = || broker.metric(&metric);
-    eventually(&format!("{count} dead letters"), || (count_now() >= count).then_some(()));
+    let counts = || (broker.metric(&metric), broker.metric("warren_undeliverable_total"));
+    eventually(&format!("{count} dead letters, of which {undeliverable} are undeliverable"), || {
+        Some(counts()).filter(|now| now.0 >= count && now.1 >= undeliverable)
+    });
     std::thread::sleep(Duration::from_millis(50));
-    assert_eq!(count_now(), count, "no more copies than allowed");
-    broker.metric("warren_undeliverable_total")
+    assert_eq!(counts(), (count, undeliverable), "no more copies than allowed");
 }
 
 // behaviour 300
@@ -470,7 +471,7 @@ fn queues_that_dead_letter_to_each_other_make_a_limited_number_of_copies() {
     dead_letter_to_each_other(&broker, json!({"message-ttl": 1}));
     ch.put("q0", "m");
     // The message becomes 6 copies. The next step would create 6 * 5.
-    assert_eq!(undeliverable_after(&broker, 1 + 6, "expired"), 6);
+    expect_dead_letters(&broker, "expired", 1 + 6, 6);
     broker.log_with(&["source_queue", "limits.dead_letter_copies_max"]);
 }
 
@@ -482,7 +483,7 @@ fn full_queues_that_dead_letter_to_each_other_make_a_limited_number_of_copies() 
     bind_queues(ch);
     dead_letter_to_each_other(&broker, json!({"max-length": 0, "overflow": "reject-publish-dlx"}));
     ch.put("q0", "m");
-    assert_eq!(undeliverable_after(&broker, 1 + 6, "maxlen"), 6);
+    expect_dead_letters(&broker, "maxlen", 1 + 6, 6);
 }
 
 #[test]
@@ -495,13 +496,13 @@ fn copies_of_dead_letters_are_counted_across_restarts() {
     delay.arg("x-dead-letter-exchange", "amq.fanout").ok();
     ch.publish("", "delay", "m").persistent().send();
     (0..LINKED_QUEUES).for_each(|index| ch.await_ready(&format!("q{index}"), 1));
-    // The source deletes the message after the targets have stored it.
+    // The source deletes the message after the targets have stored it. An earlier kill would repeat the dead letter.
     ch.await_ready("delay", 0);
-    std::thread::sleep(Duration::from_millis(100));
+    std::thread::sleep(Duration::from_secs(1));
     broker.kill();
     broker.restart();
     dead_letter_to_each_other(&broker, json!({"message-ttl": 1}));
-    assert_eq!(undeliverable_after(&broker, 7, "expired"), 7);
+    expect_dead_letters(&broker, "expired", 7, 7);
 }
 
 #[test]

@@ -317,7 +317,9 @@ mod measurements {
         ch.put(&queue, "before the alarm");
         assert_eq!(ch.pull_soon(&queue).text(), "before the alarm");
         allocate(&second_file, 2 * MARGIN);
-        std::thread::sleep(ALARM_DETECTION);
+        eventually("the alarm", || {
+            (broker.metric("rabbitmq_alarms_free_disk_space_watermark") == 1).then_some(())
+        });
         ch.put(&queue, "waits");
         assert_eq!(expect_blocked(&conn), "low on disk");
         drop((file, second_file));

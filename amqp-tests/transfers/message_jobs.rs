@@ -386,13 +386,14 @@ fn a_job_respects_its_rate_and_can_be_cancelled() {
         ch.put("slow", n.to_string());
     }
     ch.await_ready("slow", 100);
+    let started = Instant::now();
     let (status, job) = api.post("/queues/%2F/slow/messages/delete", &json!({"filter": {}, "rate": 20}));
     assert_eq!(status, 201, "{job}");
-    std::thread::sleep(Duration::from_millis(1000));
     let path = format!("/jobs/{}", job["id"].as_str().expect("an id"));
+    eventually("some progress", || (api.get(&path).1["done"].as_u64() >= Some(20)).then_some(()));
     let (_, job) = api.delete(&path);
-    let done = job["done"].as_u64().expect("a count");
-    assert!((5..=40).contains(&done), "{job}");
+    let done = job["done"].as_f64().expect("a count");
+    assert!(done <= 20.0 * (started.elapsed().as_secs_f64() + 1.0), "{job} after {:?}", started.elapsed());
     let job = eventually("the end of the job", || {
         let (_, job) = api.get(&path);
         (job["state"] != "running").then_some(job)
