@@ -82,6 +82,17 @@ ensure_compilers() {
 ensure_build_tools() {
     ensure_compilers
     choose_rocksdb
+    discard_other_checkout
+}
+
+# Cargo compares only the times of files. After a build of another checkout in the same folder, it would take those crates
+# for ours unless our files are newer, and the tests would run on the wrong code.
+discard_other_checkout() {
+    local last=$CARGO_TARGET_DIR/checkout
+    [ "$(cat "$last" 2>/dev/null)" != "$(pwd -P)" ] || return 0
+    rm -rf "$CARGO_TARGET_DIR"/*/.fingerprint/{warren,amqp-tests}-*
+    mkdir -p "$CARGO_TARGET_DIR"
+    pwd -P >"$last"
 }
 
 # Builds $CARGO_TARGET_DIR/$WARREN_PROFILE/warren. Arguments are for cargo.
