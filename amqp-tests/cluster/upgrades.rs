@@ -54,7 +54,7 @@ fn with_features(nodes: &Nodes, place: &str, step: fn(&wire::Conn, &wire::HttpAp
 /// Starts three nodes with the golden data, which has the queues `cold` and `log`.
 fn golden_cluster() -> Nodes {
     let archive = fixtures::archive("cluster");
-    fixtures::write_if_requested(|| {
+    fixtures::write_if_requested(&archive, || {
         let mut nodes = Nodes::on_loopback(3);
         nodes.await_healthy();
         fill_queue(&nodes, "cold");

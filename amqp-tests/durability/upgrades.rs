@@ -85,7 +85,7 @@ fn names(place: &str) -> [String; 5] {
 fn broker_with_golden_data() -> Option<Broker> {
     let mut broker = Broker::with_small_log()?;
     let (archive, dir) = (fixtures::archive("node"), broker.data_dir().with_file_name(""));
-    fixtures::write_if_requested(|| {
+    fixtures::write_if_requested(&archive, || {
         fill(&broker, PLACES[0]);
         broker.connect().channel(1).fill_log();
         std::thread::sleep(std::time::Duration::from_secs(3));

@@ -1,8 +1,9 @@
 //! Data directories that earlier releases have written; see `docs/internals/formats.md`.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Once;
+use std::sync::Mutex;
 
 use super::waiting::{acked, bind_new, confirming, delayed_exchange, transactional};
 use super::wire::*;
@@ -36,11 +37,14 @@ pub(crate) fn archive(kind: &str) -> PathBuf {
 pub(crate) const NEXT_RELEASE: (&str, &str) = ("WARREN_TEST_NEXT_VERSION", "1");
 
 /// Calls `write` if the archive of the newest version must be written again with the program under test. This happens
-/// once, and other tests wait for it.
-pub(crate) fn write_if_requested(write: impl FnOnce()) {
-    static WRITTEN: Once = Once::new();
+/// once for each archive, and other tests wait for it.
+pub(crate) fn write_if_requested(archive: &Path, write: impl FnOnce()) {
+    static WRITTEN: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
     if std::env::var_os("WARREN_WRITE_FIXTURES").is_some() {
-        WRITTEN.call_once(write);
+        let mut written = WRITTEN.lock().expect("no other test has failed to write its archive");
+        if written.insert(archive.to_owned()) {
+            write();
+        }
     }
 }
 
