@@ -340,3 +340,22 @@ fn a_new_replica_that_does_not_fit_causes_no_alarm_and_is_sent_later() {
     nodes.start_node(2);
     nodes.await_healthy();
 }
+
+// behaviour 427
+#[test]
+fn declarations_cannot_fill_a_disk() {
+    let Some(disk) = SmallDisk::new() else { return };
+    let mut nodes = Nodes::on_disk(1, 0, disk.path(), 40 << 20);
+    nodes.await_healthy();
+    let space = rustix::fs::statvfs(disk.path()).expect("a file system");
+    let filler = vec![0; usize::try_from(space.f_bavail * space.f_frsize).expect("a size") - (30 << 20)];
+    std::fs::write(disk.path().join("filler"), filler).expect("a file");
+    nodes.await_log(0, "disk alarm");
+    let api = HttpApi::at(&nodes.management()[0]);
+    let body = json!({"durable": true, "arguments": {"note": "n".repeat(60_000)}});
+    let declare = |number: usize| api.request("PUT", &format!("/queues/%2F/q{number}"), &body).0;
+    let refusal = (0..1000).map(declare).find(|status| *status != 201);
+    assert_eq!(refusal, Some(503));
+    assert_eq!(declare(0), 204, "a queue that exists needs no room");
+    nodes.check_running();
+}

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lapin::options::{BasicGetOptions, BasicPublishOptions, QueueDeclareOptions};
+use lapin::options::{BasicGetOptions, BasicPublishOptions, BasicRejectOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Channel};
 use serde_json::{Value, json};
@@ -224,12 +224,10 @@ fn a_message_is_found_in_every_state_through_every_node() {
             }
         }
         channel.basic_get("working".into(), BasicGetOptions::default()).await.expect("a message");
+        let got = channel.basic_get("retrying".into(), BasicGetOptions::default()).await.expect("a reply");
+        let options = BasicRejectOptions { requeue: true };
+        got.expect("a message").delivery.reject(options).await.expect("a channel");
     });
-    send(
-        "POST",
-        "/queues/%2F/retrying/get",
-        json!({"count": 1, "ackmode": "reject_requeue_true", "encoding": "auto"}),
-    );
 
     let search = |api: &HttpApi, property: &str, id: &str| {
         let (_, result) = api.request("POST", "/messages/search", &json!({"vhost": "/", property: id}));

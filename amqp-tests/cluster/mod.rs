@@ -14,9 +14,10 @@
 //! - `panics`: planted bugs in declarations, queues and groups
 //! - `upgrades`: nodes of different releases
 //! - `minority`: nodes without a majority
+//! - `passing_states`: requests just after a crash, and to a node that is behind
 //! - `declarations`: queues declared on one node and used on another
-//! - `queue_migration`: existing queues that a policy replicates
-//! - `consumers`, `dead_letters`, `large_messages`, `reply_to`, `shovels`: these features across nodes
+//! - `queue_migration`: existing queues that a policy replicates; `mirroring`: transient and auto-delete ones
+//! - `consumers`, `dead_letters`, `large_messages`, `reply_to`, `returns`, `shovels`: these features across nodes
 //! - `exchanges`: exchanges with deduplication or recent history
 //! - `streams`: consumers of streams when the leader fails
 //! - `waiting_messages`: named delayed messages and transactional messages
@@ -42,14 +43,17 @@ mod members;
 mod message_jobs;
 mod metrics;
 mod minority;
+mod mirroring;
 mod network;
 mod nodes;
 mod panics;
 mod partitions;
+mod passing_states;
 mod permissions;
 mod placement;
 mod queue_migration;
 mod reply_to;
+mod returns;
 mod shovels;
 mod slow_disks;
 mod small_disk;

@@ -51,25 +51,54 @@ fn a_refused_commit_keeps_its_job_and_stores_no_result() {
     for kind in ["classic", "quorum"] {
         let [jobs, roomy] = ["jobs", "roomy"].map(|name| format!("{kind}.{name}"));
         let declare = |name: &str| ch.queue_declare(name).durable().arg("x-queue-type", kind);
-        declare(&jobs).ok();
+        // A single failed delivery would remove a job.
+        declare(&jobs).arg("x-delivery-limit", 0).ok();
         declare(&roomy).ok();
         put_confirmed(ch, &jobs, "job");
+        put_confirmed(ch, &jobs, "prefetched");
         for full in QUEUES.map(|name| format!("{kind}.{name}")) {
             declare(&full).arg("x-max-length", 1).arg("x-overflow", "reject-publish").ok();
             put_confirmed(ch, &full, "earlier");
             for index in 0..3 {
                 let conn = connect(&nodes, index);
                 let worker = acknowledging(&conn, &[&jobs]);
+                worker.get_soon(&jobs);
                 worker.publish("", &roomy, "result").persistent().send();
                 worker.publish("", &full, "result").persistent().send();
                 let reason = format!("queue '{full}' in vhost '/' is full and rejects publishes");
                 let text = format!("PRECONDITION_FAILED - cannot commit: {reason}");
                 worker.tx_commit().expect_close(406, COMMIT, &text);
-                ch.await_ready(&jobs, 1);
+                ch.await_ready(&jobs, 2);
                 assert_eq!((ch.counts(&roomy).0, ch.counts(&full).0), (0, 1), "{full} through {index}");
             }
         }
     }
+}
+
+// behaviour 414
+#[test]
+fn a_queue_whose_node_is_down_fails_no_delivery_of_another_queue() {
+    let mut nodes = start();
+    connect(&nodes, 2).channel(1).queue_declare("away").durable().ok();
+    let conn = connect(&nodes, 0);
+    let ch = conn.channel(1);
+    ch.confirm_select().ok();
+    ch.queue_declare("jobs").durable().arg("x-delivery-limit", 0).ok();
+    put_confirmed(ch, "jobs", "job");
+    put_confirmed(ch, "jobs", "prefetched");
+    nodes.kill(2);
+    let conn = connect(&nodes, 0);
+    let reader = conn.channel(2);
+    reader.get_soon("jobs");
+    reader.basic_get("away").expect_close(404, (60, 70), "...is down or inaccessible");
+    ch.await_ready("jobs", 2);
+    let worker = acknowledging(&conn, &["jobs"]);
+    worker.get_soon("jobs");
+    worker.publish("", "away", "result").persistent().send();
+    // The code is 406 if the node has been without a leader for its declarations.
+    let close = worker.tx_commit().reply().method().is((20, 40)).close();
+    assert!([404, 406].contains(&close.code), "{close:?}");
+    ch.await_ready("jobs", 2);
 }
 
 #[test]

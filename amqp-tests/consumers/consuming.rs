@@ -300,7 +300,7 @@ fn quorum_queues_with_a_single_active_consumer_reject_get() {
     declare.arg("x-single-active-consumer", true).ok();
     let text = format!(
         "RESOURCE_LOCKED - cannot obtain access to locked queue '{queue}' in vhost '/'. basic.get operations are \
-         not supported by quorum queues with single active consumer"
+         not supported by <<\"quorum\">> queues with single active consumer"
     );
     ch.basic_get(&queue).expect_close(405, (60, 70), &text);
     ch.open().ok();

@@ -165,6 +165,79 @@ fn messages_requeued_by_a_closed_channel_or_connection_count() {
     ch.queue_delete(&queue).ok();
 }
 
+/// Declares the queue `jobs` with two messages. A failed delivery would hide them for an hour.
+fn declare_jobs(ch: Channel<'_>) {
+    let declare = ch.queue_declare("jobs").durable().arg("x-queue-type", "quorum");
+    declare.arg("x-delayed-retry-type", "all").arg("x-delayed-retry-min", 3_600_000).ok();
+    ch.put("jobs", "a");
+    ch.put("jobs", "b");
+    ch.await_ready("jobs", 2);
+}
+
+/// Consumes the messages of [`declare_jobs`], and checks that none of their deliveries has failed.
+fn take_jobs(ch: Channel<'_>) -> Vec<Delivery> {
+    ch.consume("jobs", "t").ok();
+    let jobs = ch.deliveries(2);
+    assert_eq!(bodies_and_counts(&jobs), [("a".to_owned(), 0), ("b".to_owned(), 0)]);
+    jobs
+}
+
+// behaviour 413
+#[test]
+fn looks_through_the_http_api_are_no_failed_deliveries() {
+    let Some(broker) = Broker::own() else { return };
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+    let ch = conn.channel(1);
+    declare_jobs(ch);
+    for mode in ["ack_requeue_true", "reject_requeue_true"] {
+        let request = serde_json::json!({"ackmode": mode, "count": 2, "encoding": "auto"});
+        assert_eq!(api.post("/queues/%2F/jobs/get", &request).1.as_array().map(Vec::len), Some(2), "{mode}");
+        ch.await_ready("jobs", 2);
+    }
+    assert!(take_jobs(ch).iter().all(|job| job.redelivered));
+}
+
+// behaviour 414
+#[test]
+fn a_commit_to_a_full_queue_fails_no_delivery_but_a_mistake_does() {
+    let Some(broker) = Broker::own() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    declare_jobs(ch);
+    ch.queue_declare("full").exclusive().arg("x-max-length", 0).arg("x-overflow", "reject-publish").ok();
+    let worker = conn.channel(2);
+    worker.tx_select().ok();
+    worker.ack(take_jobs(worker)[0].tag).send();
+    worker.put("full", "result");
+    worker.tx_commit().expect_close(406, (90, 20), "...is full and rejects publishes");
+    let worker = conn.channel(3);
+    take_jobs(worker);
+    worker.tx_commit().expect_close(406, (90, 20), "PRECONDITION_FAILED - channel is not transactional");
+    assert_eq!(ch.counts("jobs").0, 0, "both wait for their retry");
+}
+
+// behaviour 415
+#[test]
+fn a_connection_that_an_operator_closes_fails_no_delivery() {
+    let Some(broker) = Broker::own() else { return };
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+    let ch = conn.channel(1);
+    declare_jobs(ch);
+    assert_eq!(api.put("/users/ann", &serde_json::json!({"password": "secret", "tags": ""})).0, 201);
+    let rights = serde_json::json!({"configure": ".*", "write": ".*", "read": ".*"});
+    assert_eq!(api.put("/permissions/%2F/ann", &rights).0, 201);
+    let ann = Dial { user: "ann".to_owned(), password: "secret".to_owned(), ..Dial::to(broker.address()) };
+    let listed = "/connections/username/ann";
+    for path in [listed, "/users/ann"] {
+        let worker = ann.open();
+        take_jobs(worker.channel(1));
+        eventually("the connection to be listed", || api.get(listed).1.get(0).cloned());
+        assert_eq!(api.delete(path).0, 204, "{path}");
+        worker.expect_close_code(&[320]);
+    }
+    take_jobs(ch);
+}
+
 #[test]
 fn only_queues_with_a_limit_count_deliveries() {
     let conn = Conn::open();
@@ -241,10 +314,10 @@ fn delivery_counts_survive_a_restart() {
         assert_eq!(get_and_requeue(ch, "q"), expected);
         let poison = ch.get_soon("q");
         let held = ch.get_soon("q");
-        // After a kill, the broker does not know which messages were delivered. After a clean stop it does.
+        // Neither a kill nor a clean stop counts for the message that was held.
         assert_eq!(
             bodies_and_counts(&[poison.clone(), held]),
-            [("poison".to_owned(), expected + 1), ("held".to_owned(), i64::from(expected > 2))]
+            [("poison".to_owned(), expected + 1), ("held".to_owned(), 0)]
         );
         ch.nack(poison.tag).requeue().send();
         // A publish may overtake a nack that arrives in the same packet. The last nack exceeds the limit.
@@ -264,7 +337,6 @@ fn delivery_counts_survive_a_restart() {
         if stop == "kill" {
             broker.kill();
         } else {
-            // Stopping the broker requeues all unacknowledged messages, which counts.
             broker.terminate();
             conn.expect_close(
                 320,
@@ -282,7 +354,7 @@ fn delivery_counts_survive_a_restart() {
     let ch = conn.channel(1);
     assert_eq!(
         bodies_and_counts(&[ch.get_soon("q")]),
-        [("held".to_owned(), 1)],
+        [("held".to_owned(), 0)],
         "the first message reached the limit"
     );
 }

@@ -131,6 +131,24 @@ fn a_retry_uses_the_corrected_policy_and_leaves_messages_that_still_fail() {
 }
 
 #[test]
+fn a_retry_gives_the_copy_for_a_deleted_queue_to_no_other() {
+    let Some(broker) = Broker::own() else { return };
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+    let ch = conn.channel(1);
+    declare_source(ch, "orders", "amq.fanout");
+    bind_new(ch, "roomy", "classic", "amq.fanout");
+    ch.queue_declare("full").durable().arg("x-max-length", 0).arg("x-overflow", "reject-publish").ok();
+    ch.queue_bind("full", "amq.fanout", "").ok();
+    reject(ch, "orders", &["a"]);
+    api.await_queue("orders", json!({"flow": {"undeliverable": 1}}));
+    ch.queue_delete("full").ok();
+    assert_eq!(retry(&api), (0, 1, "no queue 'full' in vhost '/'".to_owned()));
+    ch.queue_declare("full").durable().ok();
+    assert_eq!(retry(&api), (1, 0, String::new()));
+    assert_eq!([ch.pull_all("roomy"), ch.pull_all("full")], [["a"], ["a"]]);
+}
+
+#[test]
 fn a_retry_delivers_a_delayed_message_only_when_it_is_due() {
     let Some(broker) = Broker::own() else { return };
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));
@@ -216,6 +234,39 @@ fn at_least_once_dead_letters_arrive_by_themselves_and_once_in_each_target() {
     await_groups(&api, &[]);
     assert_eq!(ch.pull_all("roomy"), ["a", "b"]);
     assert_eq!(api.get("/jobs").1, json!([]));
+}
+
+#[test]
+fn an_at_least_once_dead_letter_keeps_its_guarantee_through_a_delayed_exchange() {
+    let Some(broker) = Broker::own_with("[undeliverable]\nkeep = false\n") else { return };
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+    let ch = conn.channel(1);
+    delayed_exchange(ch, "later").ok();
+    declare_at_least_once(ch, "payments", "later");
+    ch.publish("later", "", "published").persistent().header("x-delay", 1).send();
+    ch.publish("", "payments", "dead").header("x-delay", 1).send();
+    ch.reject(ch.get_soon("payments").tag).send();
+    broker.await_metric("warren_undeliverable_total", 2);
+    assert_eq!(await_groups(&api, &[("later", "no_route", 1)])[0]["at_least_once"], true);
+    bind_new(ch, "again", "classic", "later");
+    assert_eq!(ch.pull_soon("again").text(), "dead");
+}
+
+#[test]
+fn an_at_least_once_dead_letter_outlives_an_auto_delete_exchange_that_keeps_nothing() {
+    let Some(broker) = Broker::own() else { return };
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+    let ch = conn.channel(1);
+    api.apply_policy(json!({"keep-undeliverable": false}));
+    delayed_exchange(ch, "later").auto_delete().ok();
+    bind_new(ch, "again", "classic", "later");
+    declare_at_least_once(ch, "payments", "later");
+    ch.publish("later", "", "published").persistent().header("x-delay", 3_600_000).send();
+    ch.publish("", "payments", "dead").header("x-delay", 3_600_000).send();
+    ch.reject(ch.get_soon("payments").tag).send();
+    api.await_queue("payments", json!({"flow": {"left": {"dead_lettered": 1}}}));
+    ch.queue_unbind("again", "later", "key").ok();
+    assert_eq!(await_groups(&api, &[("later", "source_deleted", 1)])[0]["at_least_once"], true);
 }
 
 #[test]

@@ -246,8 +246,16 @@ fn quorum_queues_support_it_and_arguments_are_validated() {
     assert_eq!(ch.counts(&queue).0, 0);
     ch.queue_delete(&queue).ok();
     for (name, value, reason) in [
-        ("x-delayed-retry-multiplier", Value::I32(1), "\"expected a number above 1, up to 1000000\""),
-        ("x-delayed-retry-jitter", Value::I32(101), "\"expected an integer from 0 to 100\""),
+        (
+            "x-delayed-retry-multiplier",
+            Value::I32(1),
+            "expected a number above 1, up to 1000000, got the integer '1'",
+        ),
+        (
+            "x-delayed-retry-jitter",
+            Value::I32(101),
+            "expected an integer from 0 to 100, got the integer '101'",
+        ),
     ] {
         let text =
             format!("PRECONDITION_FAILED - invalid arg '{name}' for queue 'new' in vhost '/': {reason}");

@@ -1,12 +1,8 @@
 //! Masks the parts of answers that differ in each run: generated names, times and ports.
 
-/// Returns the line with generated names, times and ports replaced by `*`, and without a hint.
+/// Returns the line with generated names, times and ports replaced by `*`.
 pub(crate) fn mask_line(line: &str) -> String {
     let mut line = line.to_owned();
-    // Warren adds a hint to many of RabbitMQ's error texts.
-    if let Some((start, end)) = line.find(". Hint: ").zip(line.rfind("\" class=")) {
-        line.replace_range(start..end, "");
-    }
     for prefix in ["amq.gen-", "amq.ctag-", "amq.rabbitmq.reply-to."] {
         line = mask_after(&line, prefix, "*", |c| c.is_ascii_alphanumeric() || "-_=+/.".contains(c));
     }

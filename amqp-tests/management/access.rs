@@ -13,7 +13,7 @@ fn a_wrong_password_is_refused_with_401() {
         let refused = unknown.get("/overview");
         assert_eq!(refused.status, 401);
         assert_eq!(refused.body["error"], "not_authorized");
-        assert_eq!(refused.reason(), "Login failed");
+        assert_eq!(refused.reason(), "Not_Authorized");
         let challenge =
             refused.headers.get("www-authenticate").expect("a header that makes browsers ask for a login");
         assert_eq!(challenge, "Basic realm=\"RabbitMQ Management\"");

@@ -21,7 +21,7 @@ fn a_form_login_returns_credentials_for_further_requests() {
     assert_eq!((response.status, response.body), (200, expected));
     for wrong in ["username=guest&password=wrong", "username=guest", ""] {
         let refused = http.send("POST", "/login", wrong, &FORM);
-        assert_eq!((refused.status, refused.reason()), (401, "Login failed"), "{wrong}");
+        assert_eq!((refused.status, refused.reason()), (401, "Not_Authorized"), "{wrong}");
     }
     assert_eq!(http.delete("/login").status, 204);
 }

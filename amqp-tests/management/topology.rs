@@ -7,6 +7,32 @@ use crate::support::broker::Broker;
 use crate::support::wait::eventually;
 
 #[test]
+fn errors_have_the_reasons_of_rabbitmq() {
+    let Some(broker) = Broker::own() else { return };
+    let http = Http::of(&broker);
+    assert_eq!(http.put("/queues/%2F/q", "{}").status, 201);
+    let get = r#"{"ackmode": "a", "count": 1, "encoding": "auto"}"#;
+    let ackmode = "Invalid ackmode value: a. Valid values are: ack_requeue_true, ack_requeue_false, \
+                   reject_requeue_true, reject_requeue_false";
+    for (path, status, reason) in [
+        ("/queues/%2F/q/get", 400, ackmode),
+        ("/queues/%2F/none/get", 404, "queue_not_found"),
+        ("/queues/none/q/get", 404, "vhost_not_found"),
+        ("/exchanges/%2F/none/publish", 404, "exchange_not_found"),
+    ] {
+        let response = http.send("POST", path, get, &[]);
+        assert_eq!((response.status, response.reason()), (status, reason), "{path}");
+    }
+    for (limit, value, reason) in [
+        ("max-queues", r#""1""#, r#"max-queues should be a number, actually was <<"1">>"#),
+        ("nope", "1", r#"Unrecognised terms [{<<"nope">>,1}] in limits"#),
+    ] {
+        let response = http.put(&format!("/vhost-limits/%2F/{limit}"), format!(r#"{{"value": {value}}}"#));
+        assert_eq!(response.reason(), format!("Validation failed\n\n{reason}\n"));
+    }
+}
+
+#[test]
 fn put_and_delete_are_idempotent_for_equal_declarations() {
     let Some(broker) = Broker::own() else { return };
     let http = Http::of(&broker);
@@ -16,7 +42,8 @@ fn put_and_delete_are_idempotent_for_equal_declarations() {
     assert_eq!((unequal.status, &unequal.body["error"]), (400, &json!("bad_request")));
     let reason =
         "inequivalent arg 'durable' for queue 'q' in vhost '/': received 'true' but current is 'false'";
-    assert_eq!(unequal.reason(), format!("{reason}. Hint: declare it as before, or delete it first"));
+    assert_eq!(unequal.reason(), reason);
+    assert_eq!(unequal.body["hint"], "declare it as before, or delete it first");
     let bad = http.put("/queues/%2F/q2", r#"{"arguments": {"x-max-length": "a"}}"#);
     assert_eq!(bad.status, 400);
     assert!(bad.reason().starts_with("invalid arg 'x-max-length' for queue 'q2' in vhost '/'"), "{bad:?}");

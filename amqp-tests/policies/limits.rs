@@ -97,7 +97,7 @@ fn a_user_has_limits_for_connections_and_channels() {
     expect_close(
         &conn,
         0,
-        "number of channels opened for user 'ann' has reached the maximum allowed user limit of 2",
+        "number of channels opened for user 'ann' has reached the maximum allowed user limit of (2)",
     );
 }
 

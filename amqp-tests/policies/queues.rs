@@ -198,11 +198,7 @@ fn invalid_policies_are_rejected_with_rabbitmqs_texts() {
         let (status, answer) =
             api.put("/policies/%2F/p", &json!({"pattern": pattern, "definition": definition}));
         assert_eq!(status, 400, "{answer}");
-        let reason = answer["reason"].as_str().and_then(|reason| reason.split(". Hint: ").next());
-        assert_eq!(
-            reason.map(|reason| reason.trim_start_matches("Validation failed").trim()),
-            Some(expected)
-        );
+        assert_eq!(answer["reason"], format!("Validation failed\n\n{expected}\n"));
     }
     assert_eq!(api.delete("/policies/%2F/p").0, 404);
     let valid = json!({"pattern": "", "definition": {"message-ttl": 1}});

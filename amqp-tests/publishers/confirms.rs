@@ -141,6 +141,9 @@ fn returned_messages_are_confirmed_after_the_return_on_many_channels() {
             let m = ch.method();
             if m.ids == (60, 50) {
                 assert_eq!(m.delivery().text(), (returned * 10).to_string());
+                let c = ch.confirm();
+                assert_eq!((c.number, c.multiple, c.acked), (returned * 10 + 1, false, true));
+                assert_eq!(open.pop_first(), Some(c.number), "an earlier publish has no confirm yet");
                 returned += 1;
                 continue;
             }

@@ -218,12 +218,24 @@ fn invalid_arguments_are_rejected_by_name() {
     let ch = conn.channel(1);
     let (queue, exchange) = (unique("dedup"), unique("dedup"));
     let cases: [(&str, Value, &str); 6] = [
-        ("x-message-deduplication", "true".into(), "{unacceptable_type,longstr}"),
-        ("x-cache-size", 0.into(), "{value_zero,0}"),
-        ("x-cache-size", "many".into(), "\"expected integer, got longstr\""),
-        ("x-cache-ttl", (-5).into(), "{value_negative,-5}"),
-        ("x-cache-ttl", true.into(), "\"expected integer, got bool\""),
-        (HEADER, 1.into(), "{unacceptable_type,signedint}"),
+        (
+            "x-message-deduplication",
+            "true".into(),
+            "expected the boolean true or false, got the string 'true'",
+        ),
+        ("x-cache-size", 0.into(), "expected an integer from 1 to 1000000, got the integer '0'"),
+        ("x-cache-size", "many".into(), "expected an integer from 1 to 1000000, got the string 'many'"),
+        (
+            "x-cache-ttl",
+            (-5).into(),
+            "expected an integer of milliseconds, from 1 to ten years, got the integer '-5'",
+        ),
+        (
+            "x-cache-ttl",
+            true.into(),
+            "expected an integer of milliseconds, from 1 to ten years, got the bool 'true'",
+        ),
+        (HEADER, 1.into(), "expected a string of at most 255 bytes, got the integer '1'"),
     ];
     for (name, value, reason) in cases {
         let text = |object: &str| {

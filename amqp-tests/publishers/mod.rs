@@ -1,5 +1,6 @@
 //! Publishing: confirms, transactions and duplicates.
 
+mod accounts;
 mod confirms;
 mod deduplication;
 mod large_messages;
@@ -7,6 +8,7 @@ mod producer_sequences;
 mod publishing;
 mod repeated_publishes;
 mod reply_to;
+pub(crate) mod returns;
 mod transactional_messages;
 mod transactions;
 mod ways;

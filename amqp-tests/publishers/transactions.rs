@@ -120,7 +120,7 @@ fn messages_are_routed_at_the_publish_not_at_the_commit() {
     other.queue_delete(&deleted).ok();
     other.exchange_delete(&exchange).ok();
     ch.tx_commit().ok();
-    assert_eq!(ch.pull_all(&queue), ["before"], "copies for a deleted queue are dropped");
+    assert_eq!(ch.pull_all(&queue), ["before"], "a deleted queue does not fail the commit");
 }
 
 // behaviour 142
@@ -510,4 +510,37 @@ fn a_result_for_a_deleted_queue_is_undeliverable() {
     other.queue_declare("results").durable().ok();
     assert_eq!(api.job("/undeliverable/%2F/messages/retry", &serde_json::json!({"filter": {}}))["done"], 1);
     assert_eq!(["jobs", "results"].map(|queue| other.pull_all(queue).join(" ")), ["", "result"]);
+}
+
+#[test]
+fn a_message_for_a_deleted_queue_belongs_to_that_queue_whatever_else_the_commit_has() {
+    let Some(broker) = Broker::own() else { return };
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+    let (worker, other) = (conn.channel(1), conn.channel(2));
+    other.queue_declare("failed").durable().ok();
+    let work = other.queue_declare("work").durable().arg("x-dead-letter-exchange", "");
+    work.arg("x-dead-letter-routing-key", "failed").ok();
+    worker.tx_select().ok();
+    for (body, has_other_queue) in [("with a job", true), ("alone", false)] {
+        other.queue_declare("invoices").ok();
+        if has_other_queue {
+            worker.put("work", "job");
+        }
+        worker.put("invoices", body);
+        other.queue_delete("invoices").ok();
+        worker.tx_commit().ok();
+    }
+    let group = &api.get("/undeliverable").1[0];
+    assert_eq!(
+        serde_json::json!([group["source"], group["queue"], group["reason"], group["count"]]),
+        serde_json::json!(["invoices", "invoices", "target_deleted", 2])
+    );
+    let retry = || api.job("/undeliverable/%2F/messages/retry", &serde_json::json!({"filter": {}}));
+    assert_eq!(retry()["reason"], "no queue 'invoices' in vhost '/'");
+    other.queue_declare("invoices").ok();
+    assert_eq!(retry()["done"], 2);
+    assert_eq!(
+        ["invoices", "failed"].map(|queue| other.pull_all(queue).join(", ")),
+        ["with a job, alone", ""]
+    );
 }

@@ -100,6 +100,11 @@ fn enter(way: &str, ch: Channel<'_>, api: &HttpApi, is_refusal_expected: bool) -
                 api.job("/queues/%2F/source/messages/move", &json!({"filter": {}, "destination_queue": "q"}));
             return job["failed"] == 1 && ch.pull_soon("source").text() == "new";
         }
+        "job, several targets" => {
+            ch.await_ready("source", 1);
+            let body = json!({"filter": {}, "destination_exchange": "amq.fanout"});
+            assert_eq!(api.job("/queues/%2F/source/messages/move", &body)["done"], 1);
+        }
         "shovel" => start_shovel(api, "source", json!({"dest-exchange": "amq.fanout"})),
         _ => {}
     }
@@ -170,7 +175,7 @@ macro_rules! cells {
     )*};
 }
 
-cells!(publish: "publish", transaction: "transaction", shovel: "shovel", job: "job", restore: "restore", delay: "delay", dead_lettering: "dead-lettering", commit: "commit");
+cells!(publish: "publish", transaction: "transaction", shovel: "shovel", job: "job", job_with_several_targets: "job, several targets", restore: "restore", delay: "delay", dead_lettering: "dead-lettering", commit: "commit");
 
 #[test]
 fn a_dead_letter_or_moved_message_that_returns_is_no_duplicate() {

@@ -20,8 +20,7 @@ def refused(connection):
             action(channel)
             channel.queue_declare("", exclusive=True)  # waits for the error of an asynchronous method
         assert connection.is_open
-        # A hint follows RabbitMQ's text. test_mistakes.py checks the hints.
-        return error.value.reply_code, error.value.reply_text.split(". Hint: ")[0]
+        return error.value.reply_code, error.value.reply_text
 
     return attempt
 

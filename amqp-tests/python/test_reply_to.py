@@ -30,4 +30,4 @@ def test_a_request_without_a_reply_consumer_is_refused(channel, queue):
     with pytest.raises(ChannelClosedByBroker) as error:
         channel.queue_declare(queue, passive=True)
     expected = (406, "PRECONDITION_FAILED - fast reply consumer does not exist")
-    assert (error.value.reply_code, error.value.reply_text.split(". Hint: ")[0]) == expected
+    assert (error.value.reply_code, error.value.reply_text) == expected

@@ -1,8 +1,10 @@
-//! Memory and disk alarms: publishers are blocked, all other clients continue (behaviours 237-240).
+//! Memory and disk alarms: publishers are blocked, all other clients continue (behaviours 237-240, 416, 417).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+
+use serde_json::json;
 
 use crate::support::wire::*;
 
@@ -12,6 +14,7 @@ const ALARM_DETECTION: Duration = Duration::from_millis(500);
 /// Requires more free space than any disk has, so the alarm is on from the start.
 pub(crate) const NO_DISK: &str = "[disk]\nfree_bytes_min = 1125899906842624\n";
 
+const CLOSE_OK: (u16, u16) = (10, 51);
 const BLOCKED: (u16, u16) = (10, 60);
 const UNBLOCKED: (u16, u16) = (10, 61);
 
@@ -284,6 +287,145 @@ fn a_client_can_close_its_blocked_connection() {
         other_ch.await_ready(&shared, 2);
         other_ch.queue_purge(&shared).ok();
     }
+}
+
+const SMALL_BUDGET: &str = "[limits]\nalarm_budget_bytes = 100000\n";
+
+/// Starts or ends the disk alarm of a broker with [`SMALL_BUDGET`].
+fn set_disk_alarm(broker: &Broker, is_on: bool) {
+    let (disk, status) = if is_on { (NO_DISK, 503) } else { ("", 200) };
+    broker.rewrite_config(&format!("{SMALL_BUDGET}{disk}"));
+    broker.signal("HUP");
+    let api = HttpApi::of(broker);
+    eventually("the alarm to change", || (api.get("/health/checks/alarms").0 == status).then_some(()));
+}
+
+// behaviour 416
+#[test]
+fn leaving_clients_share_one_budget() {
+    let Some(broker) = Broker::own_with(SMALL_BUDGET) else { return };
+    let other = broker.connect();
+    let ch = other.channel(1);
+    for queue in ["one", "two"] {
+        ch.queue_declare(queue).ok();
+        ch.queue_bind(queue, "amq.fanout", "").ok();
+    }
+    // A single failed delivery would remove a job.
+    ch.queue_declare("jobs").arg("x-delivery-limit", 0).ok();
+    (0..5).for_each(|_| ch.put("jobs", "job"));
+    ch.await_ready("jobs", 5);
+    set_disk_alarm(&broker, true);
+    let workers = [(); 5].map(|()| broker.connect());
+    for worker in &workers {
+        let own = worker.channel(1);
+        let job = own.get("jobs").expect("a job");
+        // The two copies of two such results fit.
+        own.publish("amq.fanout", "", [7; 20_000]).send();
+        own.ack(job.tag).send();
+        assert_eq!(expect_blocked(worker), "low on disk");
+    }
+    let [first, second, rest @ ..] = workers;
+    first.send(0, close());
+    second.send(0, close());
+    for worker in [&first, &second] {
+        worker.next(0).method().is(CLOSE_OK);
+    }
+    let [closing, gone, also_gone] = rest;
+    closing.send(0, close());
+    gone.unopened(1).put("one", "unread");
+    drop((gone, also_gone));
+    // A job is not acknowledged without its result, and its worker has not failed.
+    ch.await_ready("jobs", 2);
+    broker.await_metric("warren_publishes_refused_total{reason=\"alarm\"}", 3);
+    expect_silence_on(&closing, &[0]);
+    assert_eq!((ch.counts("one").0, ch.counts("two").0), (2, 2));
+    set_disk_alarm(&broker, false);
+    closing.next(0).method().is(UNBLOCKED);
+    closing.next(0).method().is(CLOSE_OK);
+    ch.await_ready("one", 3);
+    assert_eq!((ch.pull_all("two").pop(), ch.counts("jobs").0), (Some("\u{7}".repeat(20_000)), 2));
+    let refused = broker.metric("warren_publishes_refused_total{reason=\"channel_closed\"}");
+    assert_eq!(refused, 0, "the message that has waited is stored");
+}
+
+fn close() -> Encoder {
+    Encoder::method(10, 50).u16(200).short("bye").u16(0).u16(0)
+}
+
+// behaviour 416
+#[test]
+fn commits_share_the_budget() {
+    let Some(broker) = Broker::own_with(SMALL_BUDGET) else { return };
+    let [first, second, consumer] = [(); 3].map(|()| broker.connect());
+    let [one, two, ch] = [&first, &second, &consumer].map(|conn| conn.channel(1));
+    ch.queue_declare("q").ok();
+    for open in [one, two] {
+        open.tx_select().ok();
+        open.put("q", [7; 60_000]);
+        open.sync();
+    }
+    set_disk_alarm(&broker, true);
+    one.tx_commit().ok();
+    two.tx_commit().send();
+    assert_eq!(expect_blocked(&second), "low on disk");
+    // A commit that only settles needs no budget.
+    ch.tx_select().ok();
+    ch.ack(ch.get_soon("q").tag).send();
+    ch.tx_commit().ok();
+    assert_eq!(ch.counts("q").0, 0);
+    set_disk_alarm(&broker, false);
+    two.method().is((90, 21));
+    ch.await_ready("q", 1);
+}
+
+// behaviour 416
+#[test]
+fn new_bindings_to_a_history_share_the_budget() {
+    let Some(broker) = Broker::own_with(SMALL_BUDGET) else { return };
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+    let ch = conn.channel(1);
+    ch.exchange_declare("recent", "x-recent-history").ok();
+    ch.confirm_select().ok();
+    ch.publish("recent", "", [7; 60_000]).send();
+    assert!(ch.confirm().acked);
+    set_disk_alarm(&broker, true);
+    for queue in ["first", "second"] {
+        ch.queue_declare(queue).ok();
+    }
+    ch.queue_bind("first", "recent", "").ok();
+    assert_eq!(api.post("/bindings/%2F/e/recent/q/second", &json!({})).0, 503);
+    // A binding that exists copies nothing.
+    ch.queue_bind("first", "recent", "").ok();
+    ch.queue_bind("second", "recent", "").send();
+    set_disk_alarm(&broker, false);
+    ch.method().is((50, 21));
+    ["first", "second"].into_iter().for_each(|queue| ch.await_ready(queue, 1));
+}
+
+// behaviour 417
+#[test]
+fn events_and_traces_get_half_of_the_budget() {
+    let Some(broker) = Broker::own_with(SMALL_BUDGET) else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    let [queue, traces, events] = [(); 3].map(|()| ch.temp_queue());
+    ch.queue_bind(&traces, "amq.rabbitmq.trace", "deliver.#").ok();
+    ch.queue_bind(&queue, "amq.rabbitmq.event", "alarm.cleared").ok();
+    ch.queue_bind(&events, "amq.rabbitmq.event", "channel.created").ok();
+    assert_eq!(HttpApi::of(&broker).put("/vhosts/%2F", &json!({"tracing": true})).0, 204);
+    (0..10).for_each(|_| ch.put(&queue, [7; 20_000]));
+    ch.await_ready(&queue, 10);
+    set_disk_alarm(&broker, true);
+    assert_eq!(ch.pull_all(&queue).len(), 10);
+    assert_eq!(ch.counts(&traces).0, 2);
+    for number in 2..202 {
+        conn.channel(number);
+    }
+    set_disk_alarm(&broker, false);
+    let kept = ch.pull_all(&events).len();
+    assert!((1..100).contains(&kept), "{kept} of 200 events");
+    // The end of the alarm is reported although the budget was used up.
+    ch.pull_soon(&queue);
 }
 
 // behaviour 240: blocked connections do not delay the shutdown

@@ -290,7 +290,8 @@ fn dead_letter_names_have_at_most_255_octets() {
         let queue = unique("q");
         let argument = format!("x-dead-letter-{name}");
         let refused = format!(
-            "PRECONDITION_FAILED - invalid arg '{argument}' for queue '{queue}' in vhost '/': {{max_length_exceeded,256}}..."
+            "PRECONDITION_FAILED - invalid arg '{argument}' for queue '{queue}' in vhost '/': it has 256 bytes, \
+             but at most 255 are allowed"
         );
         ch.queue_declare(&queue)
             .exclusive()

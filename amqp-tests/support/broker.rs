@@ -169,13 +169,14 @@ impl Broker {
         &self.addresses.additional
     }
 
-    /// Returns the value of a metric without labels, or the first one with labels.
+    /// Returns the value of a metric. If it has labels and `name` has none, that is its first sample.
     pub(crate) fn metric(&self, name: &str) -> u64 {
         let mut answer = ureq::get(format!("http://{}/metrics", self.metrics())).call().expect("metrics");
         let text = answer.body_mut().read_to_string().expect("a text");
         let sample = |line: &str| {
             let (sample, value) = line.rsplit_once(' ')?;
-            (sample.split('{').next() == Some(name)).then(|| value.parse().expect("a whole number"))
+            (sample == name || sample.split('{').next() == Some(name))
+                .then(|| value.parse().expect("a whole number"))
         };
         text.lines().find_map(sample).unwrap_or_else(|| panic!("no metric {name}"))
     }

@@ -159,7 +159,6 @@ pub(crate) fn text_matches(text: &str, wanted: &str) -> bool {
     match (wanted.strip_prefix("..."), wanted.strip_suffix("...")) {
         (Some(part), _) => text.contains(part.trim_end_matches("...")),
         (None, Some(head)) => text.starts_with(head),
-        // A hint follows RabbitMQ's text. `python/test_mistakes.py` checks the hints.
-        (None, None) => text == wanted || text.split_once(". Hint: ").is_some_and(|(text, _)| text == wanted),
+        (None, None) => text == wanted,
     }
 }

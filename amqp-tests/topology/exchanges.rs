@@ -88,7 +88,7 @@ fn an_unknown_type_is_rejected() {
     assert_eq!(close.ids, (40, 10));
     match m.ids {
         (20, 40) => assert_eq!(
-            (close.code, close.text.split(". Hint: ").next().unwrap()),
+            (close.code, &*close.text),
             (406, "PRECONDITION_FAILED - unknown exchange type 'nosuchtype'")
         ),
         _ => assert_eq!(

@@ -151,7 +151,7 @@ fn redeclaring_with_a_different_queue_type_is_refused() {
     let ch = conn.channel(1);
     let name = unique("q");
     ch.queue_declare(&name).durable().ok();
-    let tail = "received the value 'quorum' of type 'longstr' but current is none";
+    let tail = "received 'quorum' but current is 'classic'";
     let text = inequivalent("x-queue-type", &name, tail);
     ch.queue_declare(&name).durable().arg("x-queue-type", "quorum").expect_close(406, (50, 10), &text);
     ch.open().ok();

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value as Json, json};
 
+use super::shovels::fill;
 use crate::support::http_api::GUEST;
+use crate::support::waiting::{HOUR_MS, acked, bind_new, confirming, delay, delayed_exchange};
 use crate::support::wire::*;
 
 // behaviour 253
@@ -235,6 +237,57 @@ fn moved_messages_rejected_by_a_full_target_are_not_dead_lettered() {
 }
 
 #[test]
+fn a_job_gives_each_of_several_targets_one_copy_although_some_are_full() {
+    let Some(mut broker) = Broker::own() else { return };
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+    let ch = confirming(&conn, 1);
+    delayed_exchange(ch, "later").ok();
+    ch.queue_declare("parked").durable().ok();
+    ch.queue_declare("work").durable().ok();
+    ch.queue_declare("ring").durable().arg("x-max-length", 1).ok();
+    ch.queue_declare("full").durable().arg("x-max-length", 1).arg("x-overflow", "reject-publish").ok();
+    ["work", "ring", "full"].iter().for_each(|queue| drop(ch.queue_bind(queue, "later", "").ok()));
+    ["ring", "full"].iter().for_each(|queue| acked(ch, ch.publish("", queue, "old").persistent()));
+    acked(ch, ch.publish("", "parked", "moved").persistent());
+    acked(ch, delay(ch, "1", HOUR_MS, "released"));
+    for done in [1, 0] {
+        for path in ["/queues/%2F/parked/messages/move", "/exchanges/%2F/later/delayed/release"] {
+            let job = api.job(path, &json!({"filter": {}, "destination_exchange": "later"}));
+            assert_eq!([&job["done"], &job["failed"]], [done, 0], "{job}");
+            assert_eq!(job["reason"].to_string().contains("undeliverable"), done == 1, "{job}");
+        }
+    }
+    conn.close();
+    broker.kill();
+    broker.restart();
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    let mut late = [(); 3].map(|()| ch.pull_soon("full").text());
+    late.sort();
+    assert_eq!(late, ["moved", "old", "released"]);
+    assert_eq!(ch.pull_all("work"), ["moved", "released"]);
+    assert_eq!(ch.pull_all("ring"), ["released"]);
+}
+
+#[test]
+fn a_message_that_no_target_takes_stays_in_its_queue_and_out_of_the_history() {
+    let Some(broker) = Broker::own() else { return };
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+    let ch = confirming(&conn, 1);
+    ch.exchange_declare("latest", "x-recent-history").ok();
+    ch.queue_declare("parked").ok();
+    acked(ch, ch.publish("", "parked", "m"));
+    for queue in ["one", "two"] {
+        ch.queue_declare(queue).arg("x-max-length", 0).arg("x-overflow", "reject-publish").ok();
+        ch.queue_bind(queue, "latest", "").ok();
+        let body = json!({"filter": {}, "destination_exchange": "latest"});
+        assert_eq!(api.job("/queues/%2F/parked/messages/move", &body)["failed"], 1);
+    }
+    bind_new(ch, "new", "classic", "latest");
+    assert_eq!((ch.pull_soon("parked").text(), ch.counts("new").0), ("m".to_owned(), 0));
+}
+
+#[test]
 fn messages_without_a_target_queue_are_not_moved() {
     let Some(broker) = Broker::own() else { return };
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));
@@ -433,6 +486,20 @@ fn a_shutdown_during_a_move_neither_loses_nor_duplicates_messages() {
     found.sort();
     all.sort();
     assert!(found == all, "{} messages of {}", found.len(), all.len());
+}
+
+#[test]
+fn a_message_that_a_job_may_have_moved_before_a_crash_is_marked() {
+    let Some(mut broker) = Broker::own() else { return };
+    fill(&broker, "source", 0..1);
+    broker.kill();
+    broker.restart();
+    fill(&broker, "source", 1..2);
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+    let ch = conn.channel(1);
+    ch.queue_declare("target").durable().ok();
+    api.job("/queues/%2F/source/messages/move", &json!({"filter": {}, "destination_queue": "target"}));
+    assert_eq!([(); 2].map(|()| ch.pull_soon("target").redelivered), [true, false]);
 }
 
 #[test]

@@ -205,6 +205,22 @@ fn a_full_or_deleted_destination_queue_loses_nothing() {
     });
 }
 
+#[test]
+fn a_full_queue_behind_an_exchange_gets_its_messages_later_and_the_others_get_them_once() {
+    let Some(broker) = Broker::own() else { return };
+    fill(&broker, "from", 0..40);
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.queue_declare("work").durable().ok();
+    ch.queue_declare("full").durable().arg("x-max-length", 20).arg("x-overflow", "reject-publish").ok();
+    ["work", "full"].iter().for_each(|queue| drop(ch.queue_bind(queue, "amq.fanout", "").ok()));
+    shovel(&broker, &json!({"dest-queue": null, "dest-exchange": "amq.fanout"}));
+    await_status(&broker, "forwarded", 40);
+    let mut late: Vec<_> = (0..40).map(|_| ch.pull_soon("full").text()).collect();
+    late.sort_by_key(|body| body.parse::<u32>().expect("a number"));
+    assert_eq!([late, ch.pull_all("work")], [numbers(0..40), numbers(0..40)]);
+}
+
 /// Fills a quorum queue that gives a message up when it is returned for the second time.
 fn fill_fragile_source(broker: &Broker, bodies: &[String]) {
     let conn = broker.connect();
@@ -406,4 +422,21 @@ fn tls_verifies_the_server_and_logs_in_with_a_certificate() {
         format!("{address}&cacertfile={ca}&certfile={certificate}&keyfile={key}&auth_mechanism=external");
     shovel(&broker, &json!({"src-uri": format!("{address}&verify=verify_none"), "dest-uri": verified}));
     await_status(&broker, "forwarded", 3);
+}
+
+// behaviour 113
+#[test]
+fn an_auto_delete_source_keeps_its_messages_while_its_shovel_restarts() {
+    let Some(broker) = Broker::own() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.queue_declare("from").auto_delete().ok();
+    ch.queue_declare("to").durable().arg("x-max-length", 1).arg("x-overflow", "reject-publish").ok();
+    numbers(0..5).iter().for_each(|body| ch.put("from", body));
+    ch.await_ready("from", 5);
+    shovel(&broker, &json!({"src-prefetch-count": 1}));
+    ch.await_ready("to", 1);
+    shovel(&broker, &json!({"src-prefetch-count": 1, "dest-queue": "roomy"}));
+    await_status(&broker, "dest_queue", "roomy");
+    await_status(&broker, "forwarded", 4);
 }

@@ -201,13 +201,13 @@ impl ApiClient {
             StatusCode::NOT_FOUND => {
                 // Most responses contain only the text of the status.
                 let text = match &*reason {
-                    "Not Found" => not_found_text(method, path),
+                    "Not Found" | "queue_not_found" | "exchange_not_found" => not_found_text(method, path),
                     whole if whole.starts_with("no ") || whole.contains(" in vhost '") => whole.to_owned(),
                     _ => format!("{} ({reason})", not_found_text(method, path)),
                 };
                 CliError::new(CliError::NOT_FOUND, text)
             }
-            StatusCode::UNAUTHORIZED if reason.contains("Login failed") || response.body.is_null() => {
+            StatusCode::UNAUTHORIZED if reason == "Not_Authorized" || response.body.is_null() => {
                 let text = format!(
                     "login of user '{1}' at {0} failed. Set --user and --password, or WARREN_USER and \
                      WARREN_PASSWORD. The user guest can only log in from the node's own machine.",
@@ -233,14 +233,18 @@ fn as_rows(response: Value) -> Vec<Value> {
     }
 }
 
-/// Extracts the reason from the body of an error response.
+/// Extracts the reason and the hint from the body of an error response.
 pub(crate) fn reason(body: &Value) -> String {
-    match body.get("reason").or_else(|| body.get("error")).unwrap_or(body) {
+    let reason = match body.get("reason").or_else(|| body.get("error")).unwrap_or(body) {
         Value::String(text) => {
             text.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(": ")
         }
         Value::Null => "no reason was given".to_owned(),
         other => other.to_string(),
+    };
+    match body.get("hint").and_then(Value::as_str) {
+        Some(hint) => format!("{reason}; {hint}"),
+        None => reason,
     }
 }
 
@@ -328,6 +332,7 @@ mod tests {
     fn the_reason_is_extracted_from_all_error_formats() {
         use serde_json::json;
         assert_eq!(reason(&json!({"error": "bad_request", "reason": "x"})), "x");
+        assert_eq!(reason(&json!({"reason": "x", "hint": "use y"})), "x; use y");
         assert_eq!(reason(&json!({"error": "y"})), "y");
         assert_eq!(reason(&json!({"reason": "Validation failed\n\nx\n"})), "Validation failed: x");
         assert_eq!(reason(&json!({"reason": ["no_such_vhost", "v"]})), r#"["no_such_vhost","v"]"#);

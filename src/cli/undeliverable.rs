@@ -55,7 +55,7 @@ pub(crate) struct Selection {
     /// Only messages with this reason, such as no_route
     #[arg(long)]
     reason: Option<String>,
-    /// Select the dead letters that the broker retries by itself, instead of the other messages
+    /// Select the messages that the broker retries by itself, instead of the others
     #[arg(long)]
     at_least_once: bool,
 }

@@ -144,6 +144,8 @@ pub struct Limits {
     pub policy_match_ms: u64,
     /// Maximum number of copies of one message that automatic dead-lettering may create.
     pub dead_letter_copies_max: u32,
+    /// Maximum size of everything that is stored although alarms block publishers.
+    pub alarm_budget_bytes: u64,
 }
 
 impl Limits {
@@ -163,6 +165,7 @@ impl Limits {
             policy_match_ms: section.number("policy_match_ms", 1..=60_000)?,
             // A record can hold higher numbers, so that exceeding the limit is noticed.
             dead_letter_copies_max: section.number("dead_letter_copies_max", 1..=65_000)?,
+            alarm_budget_bytes: section.number("alarm_budget_bytes", 0..=1 << 30)?,
         })
     }
 }

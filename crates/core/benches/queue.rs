@@ -150,6 +150,7 @@ impl QueueBench {
             shared: Arc::new(SharedPrefetch::default()),
             is_recovered: false,
             was_active: false,
+            may_return: false,
             stream: None,
             partition: None,
         };

@@ -61,6 +61,7 @@ pub use admin::message_jobs::undeliverable::UndeliverableGroup;
 pub use admin::testing::{AdvanceError, TestAlarm, TestControl};
 pub use base::connections::slots::ConnectionSlot;
 pub use base::events::taps::{TapSpec, Tapped, TappedMessage};
+pub use base::patience::OUTDATED;
 pub use base::resources::machine::{FileLimits, memory_bytes};
 pub use base::statistics;
 pub use base::tls::{

@@ -80,6 +80,8 @@ pub(crate) struct Connection {
     content: Option<Content>,
     published: u64,
     unconfirmed: BTreeMap<u64, Sent>,
+    /// The message that was returned since the last confirm.
+    returned: Option<MessageId>,
     /// Tags of consumers are indexes.
     consumers: Vec<Consumer>,
     last_tag: u64,
@@ -92,6 +94,8 @@ pub(crate) struct Connection {
     ending: Ending,
     acknowledges_everything: bool,
     has_violated: bool,
+    /// While a memory alarm blocks the connection: the size of the messages that it has published since.
+    blocked_bytes: Option<usize>,
 }
 
 impl Connection {
@@ -112,6 +116,7 @@ impl Connection {
             content: None,
             published: 0,
             unconfirmed: BTreeMap::new(),
+            returned: None,
             consumers: Vec::new(),
             last_tag: 0,
             unsettled: BTreeMap::new(),
@@ -120,6 +125,7 @@ impl Connection {
             ending: Ending::None,
             acknowledges_everything: false,
             has_violated: false,
+            blocked_bytes: None,
         };
         let capabilities =
             table([("consumer_cancel_notify", true.into()), ("connection.blocked", true.into())]);
@@ -147,6 +153,11 @@ impl Connection {
 
     pub(crate) fn is_closed(&self) -> bool {
         matches!(self.socket, Socket::Closed)
+    }
+
+    /// Returns the size of the messages that have passed a memory alarm, as the answer to `connection.close` proves.
+    pub(crate) fn bytes_past_alarm(&self) -> usize {
+        self.blocked_bytes.filter(|_| self.is_closed()).unwrap_or(0)
     }
 
     /// Describes what the broker still has to answer.
@@ -189,6 +200,9 @@ impl Connection {
     }
 
     pub(crate) fn publish(&mut self, frames: Vec<u8>, sent: Sent) {
+        if let (Some(bytes), Sent::Message(_)) = (&mut self.blocked_bytes, sent) {
+            *bytes += frames.len();
+        }
         self.send(frames);
         if let (true, Sent::Message(id)) = (self.spec.is_transactional, sent) {
             return self.transaction.0.push(id);
@@ -200,6 +214,7 @@ impl Connection {
     pub(crate) fn end_transaction(&mut self, commits: bool, model: &mut Model) {
         let (messages, settlements) = std::mem::take(&mut self.transaction);
         if !commits {
+            model.rolled_back(&messages);
             // The deliveries stay with the channel, which does not settle them again.
             return self.call(&Encoder::method(90, 30));
         }
@@ -303,6 +318,7 @@ impl Connection {
         }
         let is_orderly = self.ending == Ending::ByClient && self.awaited.is_none() && self.script.is_empty();
         model.disconnected(self.number, is_orderly);
+        self.blocked_bytes = self.blocked_bytes.filter(|_| is_orderly);
         let requests =
             self.awaited.take().into_iter().chain(self.script.drain(..).filter_map(|step| step.request));
         let changes =
@@ -408,7 +424,8 @@ impl Connection {
         };
         let id = props.message_id.as_ref().and_then(|id| id.parse().ok()).unwrap_or(MessageId::MAX);
         let Some((tag, place, consumer, is_redelivered)) = delivery else {
-            return model.cancelled_too_late(id);
+            self.returned = Some(id);
+            return;
         };
         model.check(tag == self.last_tag + 1, || format!("the delivery tag {tag} follows {}", self.last_tag));
         self.last_tag = tag;
@@ -445,6 +462,7 @@ impl Connection {
 
     fn on_refusal(&self, mut fields: Decoder<'_>, model: &mut Model) {
         let (code, text) = (fields.u16(), fields.short());
+        model.closed_by_broker(self.number, code, &text);
         if !matches!(self.awaited, Some(Purpose::Violation)) {
             model.refused(code, &text, matches!(self.awaited, Some(Purpose::Commit(..))));
         }
@@ -456,7 +474,8 @@ impl Connection {
     fn on_method(&mut self, mut fields: Decoder<'_>, model: &mut Model) {
         let content = |delivery| Some(Content { delivery, header: None, body: Vec::new() });
         match (fields.u16(), fields.u16()) {
-            (10, 60 | 61) => {}
+            (10, 60) => self.blocked_bytes = fields.short().contains("memory").then_some(0),
+            (10, 61) => self.blocked_bytes = None,
             (10, 50) if self.ending == Ending::None => {
                 self.on_refusal(fields, model);
                 model.releases(self.number);
@@ -483,8 +502,11 @@ impl Connection {
                 model.check(numbers.last() == Some(&last), || {
                     format!("publish {last} is confirmed twice, or unknown")
                 });
-                for number in numbers {
-                    model.confirmed(self.unconfirmed.remove(&number).unwrap(), id == 80);
+                let answered: Vec<_> =
+                    numbers.iter().filter_map(|number| self.unconfirmed.remove(number)).collect();
+                match self.returned.take() {
+                    Some(returned) => model.returned(returned, &answered, id == 80),
+                    None => answered.into_iter().for_each(|sent| model.confirmed(sent, id == 80)),
                 }
             }
             method => match self.awaited.take() {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::client::Connection;
 use crate::http::Request;
-use crate::machines::name;
+use crate::machines::{ALARM_BUDGET_BYTES, name};
 use crate::model::Severity;
 use crate::run::Run;
 use crate::scenario::{Fault, NodeId, TrapEffect};
@@ -28,6 +28,8 @@ pub(crate) struct Faults {
     is_node_given_up: bool,
     /// Number of nodes, from the first on, that have the next release.
     upgraded: usize,
+    /// Number of memory alarms that have begun, once for each node whose publishers they block.
+    memory_alarms: usize,
 }
 
 impl Run {
@@ -54,7 +56,22 @@ impl Run {
         let has_reason = self.faults.has_damage || !self.faults.bad_disks.is_empty();
         for line in self.machines.take_logged() {
             self.model.logged(&line, has_reason);
+            let is_alarm = line.contains("memory alarm") && line.contains("publishers are blocked");
+            self.faults.memory_alarms += usize::from(is_alarm);
         }
+        self.check_alarm_budget();
+    }
+
+    /// All clients that close their connections during an alarm share its budget.
+    fn check_alarm_budget(&mut self) {
+        let alarms = self.faults.memory_alarms;
+        if alarms == 0 {
+            return;
+        }
+        let bytes: usize = self.connections.iter().map(Connection::bytes_past_alarm).sum();
+        self.model.check(bytes <= alarms * ALARM_BUDGET_BYTES, || {
+            format!("{bytes} bytes have passed {alarms} memory alarms")
+        });
     }
 
     pub(crate) async fn inject(&mut self, fault: Fault) {

@@ -21,6 +21,8 @@ const WAIT_MS_MAX: u64 = 10_000;
 const QUIET_MS: u64 = 1_000;
 /// Time that a large message may need on slow links. Meanwhile the statistics of other nodes may not count it yet.
 const TRANSFER_MS: u64 = 20_000;
+/// The grace period of replicated auto-delete queues, and time for the changes of leaders that restart it.
+const GRACE_MS: u64 = 45_000;
 const OBSERVER: ClientSpec = ClientSpec { node: 0, is_transactional: false, prefetch: 100 };
 
 #[derive(Debug)]
@@ -68,6 +70,7 @@ impl Run {
         }
         self.recover(self.setup.lasting_fault).await?;
         self.finish_clients().await?;
+        self.check_refused_count().await?;
         let wait_ms = self.model.longest_wait_ms();
         if wait_ms > WAIT_MS_MAX || self.setup.restarts_at_end {
             self.restart(if wait_ms > WAIT_MS_MAX { wait_ms } else { 1 }, self.setup.lasting_fault).await?;
@@ -116,6 +119,11 @@ impl Run {
             .map(|name| wire::declare_queue(name, &QueueSpec { kind, ..QueueSpec::default() }, false));
         let exchanges = self.setup.exchanges.iter().map(|exchange| wire::declare_exchange(*exchange));
         self.administer(0, own.into_iter().chain(exchanges).map(|method| (method, None)).collect());
+        for queue in 0..self.setup.queues.len() {
+            if self.setup.queues[queue].has(Feature::Replicated) {
+                self.execute(&Op::Policy { node: 0, queue, features: Vec::new() }).await;
+            }
+        }
         self.await_answers().await?;
         self.declare_all().await?;
         if self.setup.limits.is_sync_relaxed {
@@ -211,10 +219,37 @@ impl Run {
             self.execute(&Op::Shovel { node: 0, from, to, is_on: false }).await;
         }
         self.await_answers().await?;
+        if self.model.may_have_grace_periods() {
+            self.wait(GRACE_MS).await;
+            self.await_none(Self::abandoned_queue).await?;
+        }
+        self.model.end_grace_periods();
         if self.setup.queues.iter().any(|spec| spec.has(Feature::AutoDelete)) {
             self.wait(WORK_MS + 1).await;
         }
         self.declare_all().await
+    }
+
+    async fn check_refused_count(&mut self) -> Option<()> {
+        if self.model.has_complete_counters() {
+            // The broker may still be counting the messages of the last connections, and nodes report with a delay.
+            self.wait(WORK_MS).await;
+            let nodes = self.get("nodes").await?;
+            let counts = nodes.as_array()?.iter().filter_map(|node| node["publishes_refused"].as_object());
+            self.model.check_refused_count(
+                counts.flat_map(|counts| counts.values()).filter_map(Value::as_u64).sum(),
+            );
+        }
+        self.is_ok()
+    }
+
+    /// Describes an auto-delete queue that has outlived its consumers.
+    async fn abandoned_queue(&mut self) -> Option<String> {
+        let queues = self.get("queues").await?;
+        let mut abandoned = (0..self.setup.queues.len()).filter(|queue| self.model.is_abandoned(*queue));
+        let queues = queues.as_array()?;
+        let queue = abandoned.find(|queue| queues.iter().any(|it| it["name"] == wire::queue_name(*queue)))?;
+        Some(format!("an auto-delete queue is not deleted: q{queue}"))
     }
 
     /// Describes a job that has not ended, or a shovel that has not emptied its source.

@@ -42,8 +42,8 @@ pub(crate) struct Call {
     request: Request,
     response: Pin<Box<dyn Future<Output = Response>>>,
     change: Option<ChangeId>,
-    /// For a job: that it is running.
-    job: Option<ChangeId>,
+    /// For a job: that it is running, once for each target.
+    job: Vec<ChangeId>,
     sent_ms: u64,
     may_be_invalid: bool,
 }
@@ -160,7 +160,7 @@ impl Run {
             response: Box::pin(async { response.await.ok().flatten() }),
             request,
             change,
-            job: None,
+            job: Vec::new(),
             sent_ms: crate::model::now(),
             may_be_invalid: false,
         });
@@ -179,8 +179,19 @@ impl Run {
             Op::ForgetLostNode => _ = self.forget_lost_node().await,
             Op::Start { node } => self.start(node),
             Op::Heal => self.heal().await,
+            Op::MoveToBoth { node, from, to } => self.move_to_both(node, from, to).await,
             _ => self.execute_request(op),
         }
+    }
+
+    async fn move_to_both(&mut self, node: NodeId, from: QueueId, to: [QueueId; 2]) {
+        let key = to.map(queue_name).join("+");
+        self.administer(node, to.map(|queue| (wire::bind_direct(queue, &key), None)).into());
+        self.wait_while(|run| run.pending().is_some()).await;
+        let job = to.map(|to| self.model.asks(Fact::Job(JobAction::Move, from, to), true));
+        let body = json!({"filter": {}, "destination_exchange": "amq.direct", "routing_key": key});
+        let path = format!("queues/%2F/q{from}/messages/move");
+        self.call(node, "POST", path, body, Some(Fact::Emptied(from))).job = job.into();
     }
 
     fn execute_request(&mut self, op: &Op) {
@@ -294,6 +305,7 @@ impl Run {
     fn execute_over_http(&mut self, op: &Op) {
         match *op {
             Op::Policy { node, queue, ref features } => {
+                let features = &self.setup.queues[queue].policy_with(features);
                 let (method, body) = if features.is_empty() {
                     ("DELETE", Value::Null)
                 } else {
@@ -318,7 +330,7 @@ impl Run {
                     }
                     false => json!({"filter": {}, "destination_queue": queue_name(to)}),
                 };
-                let job = Some(self.model.asks(Fact::Job(action, from, to), true));
+                let job = vec![self.model.asks(Fact::Job(action, from, to), true)];
                 let result = if is_move { Fact::Emptied(from) } else { Fact::Copied(from, to) };
                 let call = self.call(node, "POST", path, body, Some(result));
                 (call.job, call.may_be_invalid) = (job, key_bytes > 255);
@@ -402,20 +414,31 @@ impl Call {
             Some(change) => model.unanswered(change),
             None => {}
         }
-        let has_ended =
-            response.as_ref().is_some_and(|(status, body)| *status < 500 && body["state"] != "running");
-        let done = response.as_ref().and_then(|(_, job)| job["done"].as_u64()).unwrap_or(0);
-        self.job.filter(|_| has_ended).into_iter().for_each(|job| model.removed(job, done as u32));
-        if (400..500).contains(&status) {
-            self.change.into_iter().chain(self.job).for_each(|change| model.withdraw(change));
-        }
+        let says = |text: &str| response.as_ref().is_some_and(|(_, body)| body.to_string().contains(text));
         // The cluster balances its leaders at any time.
-        let asks_to_repeat =
-            |body: &Value| ["are running", "is led by"].iter().any(|text| body.to_string().contains(text));
-        let may_be_repeated = response.as_ref().is_some_and(|(_, body)| asks_to_repeat(body));
+        let has_moved = status == 503 && says("is led by");
+        let is_refused =
+            (400..500).contains(&status) || has_moved || status == 503 && says("has no leader at");
+        let has_ended = is_refused
+            || response.as_ref().is_some_and(|(status, body)| *status < 500 && body["state"] != "running");
+        let done = response.as_ref().and_then(|(_, job)| job["done"].as_u64()).unwrap_or(0);
+        match self.job[..] {
+            _ if !has_ended => {}
+            [job] => model.removed(job, done as u32),
+            // The number does not say which target has the messages.
+            _ => self.job.iter().for_each(|job| model.answered(*job)),
+        }
+        if is_refused {
+            self.change.iter().chain(&self.job).for_each(|change| model.withdraw(*change));
+        }
+        let is_passing = ["is led by", "no leader", "majority of", "does not respond"].into_iter().any(says);
+        model.check(!(is_passing && matches!(status, 400 | 404)), || {
+            format!("a passing state was answered with {response:?} for {:?}", self.request)
+        });
         // 404 is for objects that an earlier operation has removed, 409 and 429 for too many jobs.
         if !(matches!(status, 200..300 | 404 | 409 | 429)
-            || status == 400 && (self.may_be_invalid || may_be_repeated))
+            || has_moved
+            || status == 400 && (self.may_be_invalid || says("are running")))
         {
             model.expect_fault_since(self.sent_ms, || {
                 format!("a request has failed: {response:?} for {:?}", self.request)

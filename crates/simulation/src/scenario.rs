@@ -129,7 +129,8 @@ pub(crate) enum Feature {
     MaxUnacked(i32),
     /// Not an argument of the queue: its consumers have this `x-partition-index`.
     Partition(i32),
-    /// Only in a policy: migrates a classic queue to a replicated one.
+    /// In a policy, migrates a classic queue to a replicated one. A queue with this feature is declared as not durable,
+    /// and has such a policy from the start.
     Replicated,
 }
 
@@ -287,6 +288,12 @@ pub(crate) enum Op {
         #[serde(default)]
         key_bytes: usize,
     },
+    /// Binds two queues to an exchange, and moves the messages of a third one there.
+    MoveToBoth {
+        node: NodeId,
+        from: QueueId,
+        to: [QueueId; 2],
+    },
     RetryUndeliverable {
         node: NodeId,
     },
@@ -430,6 +437,17 @@ impl QueueSpec {
         [Feature::Deduplication, Feature::DeduplicationWhileQueued, Feature::Sequences]
             .into_iter()
             .any(|feature| self.has(feature))
+    }
+
+    /// Returns a policy with these features that leaves the queue's replication as it is.
+    pub(crate) fn policy_with(&self, features: &[Feature]) -> Vec<Feature> {
+        let mut features = features.to_vec();
+        if self.has(Feature::Replicated) {
+            // A policy with a delivery limit does not apply to classic queues.
+            features.retain(|feature| !matches!(feature, Feature::DeliveryLimit(_) | Feature::Replicated));
+            features.push(Feature::Replicated);
+        }
+        features
     }
 
     pub(crate) fn supports_get(&self) -> bool {

@@ -54,6 +54,11 @@ pub(crate) fn declare_inlet(queue: QueueId) -> [Encoder; 2] {
     [exchange, binding].map(|method| method.table(&Table::new()))
 }
 
+pub(crate) fn bind_direct(queue: QueueId, key: &str) -> Encoder {
+    let method = Encoder::method(50, 20).u16(0).short(queue_name(queue)).short("amq.direct").short(key);
+    method.u8(0).table(&Table::new())
+}
+
 pub(crate) fn delete_queue(queue: QueueId) -> Encoder {
     Encoder::method(50, 40).u16(0).short(queue_name(queue)).u8(0)
 }
@@ -73,10 +78,12 @@ pub(crate) fn declare_queue(name: &str, spec: &QueueSpec, has_inlets: bool) -> E
         Feature::DeadLetterTo(queue) if has_inlets => {
             vec![("dead-letter-exchange", (&inlet_name(queue)).into())]
         }
+        Feature::Replicated => Vec::new(),
         feature => settings(feature),
     });
     arguments.extend(features.map(|(key, value)| (format!("x-{key}"), value)));
-    let flags = if spec.has(Feature::AutoDelete) { 0b1010 } else { 0b10 };
+    let flags =
+        (u8::from(spec.has(Feature::AutoDelete)) << 3) | (u8::from(!spec.has(Feature::Replicated)) << 1);
     Encoder::method(50, 10).u16(0).short(name).u8(flags).table(&arguments)
 }
 
@@ -206,7 +213,7 @@ pub(crate) fn publish(id: MessageId, message: &Message) -> Vec<u8> {
             ("x-transaction-action", "prepare".into()),
         ]));
     }
-    content(spec.to, false, &props, &body(id, spec.body_bytes))
+    content(spec.to, message.is_mandatory, &props, &body(id, spec.body_bytes))
 }
 
 pub(crate) fn resolution(id: MessageId, commits: bool) -> Vec<u8> {

@@ -61,11 +61,7 @@ impl Selection {
         loop {
             let error = match node.request_bytes(method, path, body.as_bytes()) {
                 Ok(Ok(bytes)) => return Ok(bytes),
-                // The paths for offsets report a missing leader with 400.
-                Ok(Err(response))
-                    if [StatusCode::SERVICE_UNAVAILABLE, StatusCode::BAD_REQUEST]
-                        .contains(&response.status) =>
-                {
+                Ok(Err(response)) if response.status == StatusCode::SERVICE_UNAVAILABLE => {
                     node.rejection(method, path, &response)
                 }
                 Ok(Err(response)) => return Err(node.rejection(method, path, &response)),

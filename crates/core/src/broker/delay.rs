@@ -24,6 +24,13 @@ pub fn delay_message<'a>(message: &Message<'a>, delay_ms: u64) -> Message<'a> {
     Message { due_at_ms: Some(time_after(message.enqueued_ms, delay_ms)), persistent: true, ..*message }
 }
 
+/// Returns a dead letter or a committed half message for the delay queue, with the delay that its header asks for.
+#[must_use]
+pub fn delay_transferred<'a>(message: &Message<'a>, is_at_least_once: bool) -> Message<'a> {
+    let role = if is_at_least_once { Role::AtLeastOnce } else { message.role };
+    Message { role, ..delay_message(message, delay_ms(properties::headers(message.header)).unwrap_or(0)) }
+}
+
 /// Returns the end of a delay. Adds one millisecond because times are truncated, and the delay must not end early.
 #[inline]
 #[must_use]
@@ -40,7 +47,7 @@ pub fn release_message<'a>(delayed: &Message<'a>, header: &'a [u8], now_ms: u64)
         .and_then(parse_integer)
         .and_then(|ms| u64::try_from(ms).ok())
         .map(|ms| time_after(now_ms, ms));
-    let persistent = properties.delivery_mode == Some(2);
+    let persistent = properties.delivery_mode == Some(2) || delayed.role == Role::AtLeastOnce;
     Message { header, enqueued_ms: now_ms, due_at_ms, persistent, role: Role::Message, ..*delayed }
 }
 

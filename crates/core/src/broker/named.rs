@@ -139,7 +139,7 @@ fn check_id(headers: &[u8], name: &'static [u8]) -> Result<(), InvalidHeader> {
 #[must_use]
 pub fn id_of<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
     let name = match message.role {
-        Role::Message | Role::Undeliverable => return None,
+        Role::Message | Role::AtLeastOnce | Role::Undeliverable => return None,
         role if role.is_transactional() => TRANSACTION_ID,
         _ => DELAY_ID,
     };

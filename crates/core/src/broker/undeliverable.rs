@@ -5,11 +5,13 @@
 //! record of the message as it would have arrived. So the message needs no header that clients could see or forge,
 //! and the queue's limit of bytes covers its headers too.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::batch::{self, Message, Role};
-use super::codec;
+use super::{codec, delay, named};
 
 const VERSION: u8 = 1;
 
@@ -111,6 +113,23 @@ pub enum SourceKind {
     Exchange,
 }
 
+/// The name under which users know a queue: its own, or that of the exchange whose delayed or half messages it has.
+///
+/// The topology forgets it with the queue. So a transfer notes the names of its targets when it is routed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObjectName {
+    pub kind: SourceKind,
+    #[serde(with = "codec::shared_text")]
+    pub name: Arc<str>,
+}
+
+impl ObjectName {
+    #[must_use]
+    pub fn queue(name: &str) -> Self {
+        Self { kind: SourceKind::Queue, name: name.into() }
+    }
+}
+
 /// Where an undeliverable message came from, and the way that it was to take.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Undeliverable {
@@ -118,7 +137,8 @@ pub struct Undeliverable {
     /// When the message became undeliverable, Unix milliseconds by the system clock.
     pub at_ms: u64,
     pub source_kind: SourceKind,
-    /// The name of the queue or exchange.
+    /// The name of the queue or exchange, whose readers may see the message. One that comes straight from its
+    /// publisher has been in no queue, so this is its target.
     pub source: String,
     /// The exchange that was to route the message.
     pub exchange: String,
@@ -127,16 +147,44 @@ pub struct Undeliverable {
     /// The routing key that the message had in its source, which applies if the source's dead-letter routing key is
     /// removed.
     pub original_routing_key: String,
-    /// The one queue that lacks the message: a full target, or the source after its delivery limit. A retry goes
-    /// directly there, because other queues behind the exchange may have the message already.
+    /// The one queue that lacks the message: a full or deleted target, or the source after its delivery limit. A retry
+    /// goes directly there.
     pub queue: Option<String>,
     /// A delay that had not ended, by the node's clock. A retry must not deliver the message earlier.
     pub due_at_ms: Option<u64>,
     /// A half message whose commit is not known. A retry must not deliver it.
     pub is_uncommitted: bool,
+    /// This is the copy for one target, and other targets may have theirs. A retry goes only to `queue`, or without one
+    /// to the delayed `exchange`. If it routed the message again, the others would get a second copy.
+    #[serde(default)]
+    pub is_routed: bool,
 }
 
 impl Undeliverable {
+    #[must_use]
+    pub fn source_name(&self) -> ObjectName {
+        ObjectName { kind: self.source_kind, name: self.source.as_str().into() }
+    }
+
+    /// Like [`Self::wrap`], for a message that `target` lacks. One that was to wait in an exchange is kept as it would
+    /// have left it, with the condition for that.
+    #[must_use]
+    pub fn wrap_for(self, target: &ObjectName, message: &Message<'_>, now_ms: u64) -> Vec<u8> {
+        let name = target.name.to_string();
+        if target.kind == SourceKind::Queue {
+            return Self { queue: Some(name), ..self }.wrap(message, now_ms);
+        }
+        let is_uncommitted = message.role.is_transactional();
+        let header = if is_uncommitted {
+            named::committed_header(message.header, false)
+        } else {
+            delay::released_header(message.header)
+        };
+        let released = delay::release_message(message, header.as_deref().unwrap_or(message.header), now_ms);
+        let due_at_ms = message.due_at_ms.filter(|_| !is_uncommitted);
+        Self { exchange: name, due_at_ms, is_uncommitted, ..self }.wrap(&released, now_ms)
+    }
+
     /// Returns the record for the queue of undeliverable messages. `now_ms` is the node's time.
     #[must_use]
     pub fn wrap(&self, message: &Message<'_>, now_ms: u64) -> Vec<u8> {

@@ -156,6 +156,17 @@ impl Contents {
         }
     }
 
+    /// Frees the contents that have their header, and skips the rest of their bodies. Returns how many were not skipped
+    /// before.
+    pub(super) fn skip_bodies(&mut self) -> u64 {
+        let mut count = 0;
+        for content in self.incomplete.values_mut().filter(|content| content.body_bytes_left.is_some()) {
+            self.incomplete_bytes -= std::mem::take(&mut content.bytes).len();
+            count += u64::from(!std::mem::replace(&mut content.is_too_large, true));
+        }
+        count
+    }
+
     /// Returns the memory used by incomplete contents, in bytes.
     pub(super) fn incomplete_bytes(&self) -> usize {
         self.incomplete_bytes
@@ -269,6 +280,18 @@ pub struct LargePublish {
 }
 
 impl LargePublish {
+    /// Copies a publish of any size, so that it can outlive the buffer from which it was borrowed.
+    #[must_use]
+    pub fn copy_of(publish: &Publish<'_>) -> Self {
+        let Publish { channel, exchange, routing_key, mandatory, immediate, header, body } = *publish;
+        let method = PublishMethod { exchange, routing_key, mandatory, immediate };
+        let mut content = Content::start(Vec::new(), &method);
+        content.bytes.extend_from_slice(header);
+        content.bytes.extend_from_slice(body);
+        content.header_length = header.len();
+        Self { channel, content }
+    }
+
     /// Returns the channel, which is never 0.
     #[must_use]
     pub fn channel(&self) -> u16 {

@@ -8,10 +8,6 @@ use super::wire::truncate;
 /// Longest reply text in bytes: a short string (AMQP 0-9-1, section 4.2.5.3).
 const TEXT_BYTES_MAX: usize = 255;
 
-/// Separates a hint from the text of an error.
-pub const HINT: &str = ". Hint: ";
-/// Longer texts get no hint.
-const HINTED_BYTES_MAX: usize = 210;
 /// Replaces the end of a text that is too long.
 const ELLIPSIS: &str = "...";
 
@@ -35,27 +31,72 @@ pub struct AmqpError {
     pub code: ReplyCode,
     /// The text after `NAME - `, with the object and the reason.
     pub text: String,
+    /// See [`Self::excused`]. Such errors arise on the client's node, so this is neither stored nor sent.
+    #[serde(skip)]
+    is_excused: bool,
+    /// The remedy for an error that RabbitMQ has too. Operators see it, clients do not.
+    pub hint: Option<Box<str>>,
+    /// See [`Self::temporary`].
+    pub is_temporary: bool,
 }
 
 impl AmqpError {
     /// Creates a soft error.
     pub fn channel(code: ReplyCode, text: impl Into<String>) -> Self {
-        Self { scope: Scope::Channel, code, text: text.into() }
+        Self {
+            scope: Scope::Channel,
+            code,
+            text: text.into(),
+            hint: None,
+            is_temporary: false,
+            is_excused: false,
+        }
     }
 
     /// Creates a hard error.
     pub fn connection(code: ReplyCode, text: impl Into<String>) -> Self {
-        Self { scope: Scope::Connection, code, text: text.into() }
+        Self {
+            scope: Scope::Connection,
+            code,
+            text: text.into(),
+            hint: None,
+            is_temporary: false,
+            is_excused: false,
+        }
     }
 
-    /// Adds what is allowed, or what to do. RabbitMQ's text stays in front, because clients match on it. A text that
-    /// leaves no room in a short string stays as it is.
+    /// Creates 541 for a state that usually passes within seconds, so that the request is worth another attempt.
+    pub fn temporary(text: impl Into<String>) -> Self {
+        Self { is_temporary: true, ..Self::connection(ReplyCode::InternalError, text) }
+    }
+
+    /// Adds what is allowed, or what to do, to an error that RabbitMQ has too.
+    ///
+    /// The hint never becomes part of the reply text. Programs compare RabbitMQ's texts as a whole, and some parse
+    /// `inequivalent arg` up to its end to learn the arguments of a queue. An error that only Warren has needs no
+    /// hint, because its text names the remedy.
     #[must_use]
     pub fn with_hint(mut self, hint: impl std::fmt::Display) -> Self {
-        if self.text.len() <= HINTED_BYTES_MAX {
-            self.text = format!("{}{HINT}{hint}", self.text);
-        }
+        self.hint = Some(hint.to_string().into());
         self
+    }
+
+    /// Marks an error for which the client is not to blame although its code says so, such as 404 for a queue whose
+    /// node is down, or 406 for a commit to a full queue.
+    #[must_use]
+    pub fn excused(mut self) -> Self {
+        self.is_excused = true;
+        self
+    }
+
+    /// Whether the client has made a mistake. Only then have the deliveries failed that end with its channel.
+    #[must_use]
+    pub fn blames_client(&self) -> bool {
+        let is_of_broker = matches!(
+            self.code,
+            ReplyCode::ConnectionForced | ReplyCode::ResourceError | ReplyCode::InternalError
+        );
+        !is_of_broker && !self.is_excused
     }
 
     /// Returns the reply text in RabbitMQ's format, `NAME - text`. Texts longer than a short string are cut
@@ -69,12 +110,6 @@ impl AmqpError {
         }
         text
     }
-}
-
-/// Returns the part of an error's text that RabbitMQ sends too.
-#[cfg(test)]
-pub(crate) fn without_hint(text: &str) -> String {
-    text.split_once(HINT).map_or(text, |(text, _)| text).to_owned()
 }
 
 /// 406 on the channel.

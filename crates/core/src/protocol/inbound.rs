@@ -72,6 +72,22 @@ impl Input<'_> {
         }
     }
 
+    /// Returns the publish if this input is a complete one, of any size.
+    #[must_use]
+    pub fn publish(&self) -> Option<Publish<'_>> {
+        match self {
+            Self::Publish(publish) => Some(*publish),
+            Self::LargePublish(publish) => Some(publish.publish()),
+            _ => None,
+        }
+    }
+
+    /// Returns whether this is the last input of a publish, which may be too large.
+    #[must_use]
+    pub fn ends_publish(&self) -> bool {
+        matches!(self, Self::Publish(_) | Self::LargePublish(_) | Self::TooLarge { .. })
+    }
+
     /// Returns class ID and method ID for a close that this input causes; `(0, 0)` if it is not a method.
     #[must_use]
     pub fn method_id(&self) -> MethodId {
@@ -207,9 +223,15 @@ impl Inbound {
         self.last_content = Content::default();
     }
 
-    /// Discards incomplete messages and skips everything up to `connection.close-ok`. For an owner that has
-    /// closed the connection.
-    pub fn skip_to_close_ok(&mut self) {
+    /// Frees the bodies of incomplete messages, and treats all further ones as too large. For an owner that has closed
+    /// the connection. Returns the number of publishes that will yield no input because of this.
+    pub fn skip_bodies(&mut self) -> u64 {
+        self.body_max = 0;
+        self.contents.skip_bodies()
+    }
+
+    /// Discards incomplete messages and skips everything up to `connection.close-ok`.
+    fn skip_to_close_ok(&mut self) {
         self.mode = Mode::AwaitingCloseOk;
         self.contents = Contents::default();
     }

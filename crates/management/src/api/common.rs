@@ -121,6 +121,21 @@ pub(super) fn read_tags(body: &Body) -> Result<Option<String>, ApiError> {
     }
 }
 
+/// Formats a value as RabbitMQ's error texts do, such as `<<"text">>`.
+pub(super) fn erlang_term(value: &Value) -> String {
+    match value {
+        Value::String(text) if text.is_empty() => "<<>>".to_owned(),
+        Value::String(text) => format!("<<\"{text}\">>"),
+        Value::Array(items) => format!("[{}]", items.iter().map(erlang_term).collect::<Vec<_>>().join(",")),
+        Value::Object(fields) => {
+            let fields =
+                fields.iter().map(|(name, value)| format!("<<\"{name}\">> => {}", erlang_term(value)));
+            format!("#{{{}}}", fields.collect::<Vec<_>>().join(","))
+        }
+        other => other.to_string(),
+    }
+}
+
 /// Splits comma-separated tags.
 #[must_use]
 pub(crate) fn split_tags(text: &str) -> Vec<&str> {

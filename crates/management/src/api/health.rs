@@ -243,7 +243,7 @@ async fn leaderless(control: &Control, vhost: Option<&str>, pattern: Option<&str
         |queue: &&QueueOverview| !has_leader(queue.group) && vhost.is_none_or(|vhost| *queue.vhost == *vhost);
     let mut queues: Vec<_> = status.queues.iter().filter(is_leaderless).collect();
     pattern.retain(&mut queues, |queue| Some((&*queue.name).into()))?;
-    let reason = "There are quorum queues without an elected leader";
+    let reason = "Detected quorum queues without an elected leader";
     Ok(ok_without("queues", queues.into_iter().map(queue_fields), reason))
 }
 
@@ -253,20 +253,20 @@ async fn metadata_store(caller: Caller) -> ApiResult {
     if status.groups.iter().all(|overview| overview.group != 0 || overview.has_leader()) {
         return Ok(ok());
     }
-    Ok(failed("Metadata store has not been initialized", json!({})))
+    Ok(failed("Metadata store has not yet reported as initialized", json!({})))
 }
 
 /// A drained or leaving node is not in service.
 async fn is_in_service(caller: Caller) -> ApiResult {
     if is_drained(&caller.control).await? {
-        return Ok(failed("this node is in maintenance mode", json!({})));
+        return Ok(failed("this rabbit node is not currently available to serve", json!({})));
     }
     Ok(ok())
 }
 
 async fn ready_to_serve_clients(caller: Caller) -> ApiResult {
     if is_drained(&caller.control).await? {
-        return Ok(failed("this node is in maintenance mode", json!({})));
+        return Ok(failed("the rabbit node is not currently available to serve", json!({})));
     }
     let node = caller.control.statistics().own_node().await;
     Ok(connections(&node))

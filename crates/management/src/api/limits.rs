@@ -7,6 +7,7 @@ use serde_json::{Map, Value, json};
 use warren_core::broker::topology::{Command, User, UserLimits, VhostLimits};
 use warren_node::Control;
 
+use super::common::erlang_term;
 use super::policies::invalid;
 use super::vhosts;
 use crate::http::{Administrator, Api, ApiError, ApiResult, Body, ListQuery, ListScope, ObjectPath, reply};
@@ -43,7 +44,7 @@ async fn list_vhost_limits(ListScope { caller, vhost }: ListScope, query: ListQu
 
 async fn set_vhost_limit(caller: Administrator, Path((vhost, name)): ObjectPath, body: Body) -> ApiResult {
     let mut limits = vhosts::settings(&caller.control, &vhost).ok_or_else(ApiError::vhost_not_found)?.limits;
-    *vhost_limit(&mut limits, &name).ok_or_else(|| unknown(&name))? = value(&name, &body)?;
+    *vhost_limit(&mut limits, &name).ok_or_else(|| unknown(&name, body.get("value")))? = value(&name, &body)?;
     caller.control.apply(Command::SetVhostLimits { name: vhost, limits }).await?;
     Ok(reply::no_content())
 }
@@ -79,7 +80,7 @@ async fn set_user_limit(
 ) -> ApiResult {
     let mut limits =
         limits_of(&caller.control, &user).ok_or_else(|| ApiError::not_found("user_not_found"))?;
-    *user_limit(&mut limits, &name).ok_or_else(|| unknown(&name))? = value(&name, &body)?;
+    *user_limit(&mut limits, &name).ok_or_else(|| unknown(&name, body.get("value")))? = value(&name, &body)?;
     caller.control.apply(Command::SetUserLimits { name: user, limits }).await?;
     Ok(reply::no_content())
 }
@@ -109,16 +110,19 @@ fn user_limit<'a>(limits: &'a mut UserLimits, name: &str) -> Option<&'a mut Opti
     }
 }
 
-fn unknown(name: &str) -> ApiError {
-    invalid(&format!("Unrecognised terms [{{<<\"{name}\">>}}] in limits"))
+fn unknown(name: &str, value: Option<&Value>) -> ApiError {
+    let value = erlang_term(value.unwrap_or(&Value::Null));
+    invalid(&format!("Unrecognised terms [{{<<\"{name}\">>,{value}}}] in limits"))
 }
 
 /// Parses all limits of a virtual host. Missing limits are removed.
 pub(super) fn parse_vhost_limits(value: &Value) -> Result<VhostLimits, ApiError> {
-    let fields = value.as_object().ok_or_else(|| invalid(&format!("limits not a list {value}")))?;
+    let fields =
+        value.as_object().ok_or_else(|| invalid(&format!("limits not a list {}", erlang_term(value))))?;
     let mut limits = VhostLimits::default();
     for (name, value) in fields {
-        *vhost_limit(&mut limits, name).ok_or_else(|| unknown(name))? = parse_limit(name, value)?;
+        *vhost_limit(&mut limits, name).ok_or_else(|| unknown(name, Some(value)))? =
+            parse_limit(name, value)?;
     }
     Ok(limits)
 }
@@ -134,6 +138,6 @@ fn parse_limit(name: &str, value: &Value) -> Result<Option<u64>, ApiError> {
     if value.as_i64().is_some_and(|value| value < 0) {
         return Ok(None);
     }
-    let type_error = || invalid(&format!("{name} should be a number, actually was {value}"));
+    let type_error = || invalid(&format!("{name} should be a number, actually was {}", erlang_term(value)));
     value.as_u64().map(Some).ok_or_else(type_error)
 }

@@ -91,6 +91,7 @@ fn row(api: &Api, node: &NodeStats, is_drained: bool, histories: &Histories) -> 
         "type": "disc",
         "being_drained": is_drained,
         "cluster_links": [],
+        "publishes_refused": node.refused_publishes,
         "metrics_gc_queue_length": {},
         "io_read_avg_time": 0.0,
         "io_read_avg_time_details": {"rate": 0.0},

@@ -12,7 +12,7 @@ use warren_core::broker::policy::{ObjectKind, Policy, PolicyPreview, PolicyScope
 use warren_core::broker::topology::Command;
 use warren_node::{Control, ControlError};
 
-use super::common::{Object, Table};
+use super::common::{Object, Table, erlang_term};
 use crate::http::{
     Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, ObjectPath, Parameters, Policymaker,
     reply,
@@ -140,13 +140,13 @@ fn spec(body: &Body) -> Result<PolicySpec, ApiError> {
     body.require(&["pattern", "definition"])?;
     let pattern = match &body.0["pattern"] {
         Value::String(pattern) => pattern.clone(),
-        other => return Err(invalid(&format!("pattern should be a binary but was {other}"))),
+        other => return Err(invalid(&format!("pattern should be a binary but was {}", erlang_term(other)))),
     };
     let priority = match body.get("priority") {
         None => 0,
-        Some(value) => value
-            .as_i64()
-            .ok_or_else(|| invalid(&format!("priority should be a number, actually was {value}")))?,
+        Some(value) => value.as_i64().ok_or_else(|| {
+            invalid(&format!("priority should be a number, actually was {}", erlang_term(value)))
+        })?,
     };
     let definition = body.object("definition")?;
     if definition.is_empty() {
@@ -165,6 +165,7 @@ pub(super) fn invalid(reason: &str) -> ApiError {
 pub(super) fn validation_error(error: ControlError) -> ApiError {
     match error {
         ControlError::Invalid(reason) => invalid(&reason),
+        ControlError::InvalidWithHint(reason, hint) => ApiError { hint: Some(hint), ..invalid(&reason) },
         other => other.into(),
     }
 }

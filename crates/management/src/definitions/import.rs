@@ -227,7 +227,7 @@ fn report_step(kind: &'static str, result: Result<bool, ControlError>, step: Imp
     let notes = (!step.notes.is_empty()).then(|| step.notes.join("; "));
     let (outcome, reason) = match result {
         _ if step.error.is_some() => (ImportOutcome::Failed, step.error),
-        Err(ControlError::Invalid(reason))
+        Err(ControlError::InvalidWithHint(reason, _))
             if step.is_declaration && reason.starts_with("inequivalent arg") =>
         {
             (ImportOutcome::Skipped, Some(reason))

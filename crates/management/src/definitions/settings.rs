@@ -79,9 +79,7 @@ fn notes(spec: &PolicySpec) -> Vec<String> {
             [] => String::new(),
             settings => format!("; {} have no effect", settings.join(", ")),
         };
-        notes.push(format!(
-            "{MIRRORING}: in a cluster, durable queues are replicated like quorum queues{details}"
-        ));
+        notes.push(format!("{MIRRORING}: in a cluster, queues are replicated like quorum queues{details}"));
     }
     let federation: Vec<_> = keys().filter(|key| key.starts_with("federation-")).collect();
     if !federation.is_empty() {

@@ -151,7 +151,7 @@ impl Caller {
         Err(ApiError::not_authorised("User not authorised to access virtual host"))
     }
 
-    /// Like [`Self::require_access`], with RabbitMQ's 404 for requests that create an object.
+    /// Like [`Self::require_access`], with RabbitMQ's 404 for requests that create an object, publish or get.
     ///
     /// # Errors
     /// 404 if the virtual host does not exist, 401 without access.

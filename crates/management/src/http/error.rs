@@ -25,12 +25,15 @@ pub struct ApiError {
     pub error: &'static str,
     /// The reason, usually a string.
     pub reason: Value,
+    /// The remedy, if the reason is RabbitMQ's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hint: Option<Box<str>>,
 }
 
 impl ApiError {
     /// Creates an error.
     pub fn new(status: StatusCode, error: &'static str, reason: impl Into<Value>) -> Self {
-        Self { status, error, reason: reason.into() }
+        Self { status, error, reason: reason.into(), hint: None }
     }
 
     /// 400: the request is invalid.
@@ -69,7 +72,7 @@ impl ApiError {
     /// 401: wrong user name or password.
     #[must_use]
     pub fn login_failed() -> Self {
-        Self::new(StatusCode::UNAUTHORIZED, "not_authorized", "Login failed")
+        Self::new(StatusCode::UNAUTHORIZED, "not_authorized", "Not_Authorized")
     }
 
     /// 401 without a body: the request contains no credentials.
@@ -105,7 +108,11 @@ impl From<ControlError> for ApiError {
         match error {
             ControlError::NotFound(reason) => Self::not_found(reason),
             ControlError::Invalid(reason) => Self::bad_request(reason),
+            ControlError::InvalidWithHint(reason, hint) => {
+                Self { hint: Some(hint), ..Self::bad_request(reason) }
+            }
             ControlError::Refused(_) => Self::not_authorised("Access refused."),
+            ControlError::Unavailable(reason) => Self::unavailable(reason),
             ControlError::Stopping => Self::unavailable(error.to_string()),
         }
     }

@@ -5,15 +5,18 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
+use axum::extract::State;
+use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use hyper::header::{self, CACHE_CONTROL, HeaderValue, ORIGIN, VARY};
+use hyper::header::{self, AUTHORIZATION, CACHE_CONTROL, HeaderValue, ORIGIN, VARY};
 use hyper::service::Service;
 use hyper::{Method, Request, StatusCode, Uri};
 use hyper_util::service::TowerToHyperService;
+use warren_node::OUTDATED;
 
 use super::error::ApiError;
 use super::web_pages::is_cross_site;
-use super::{CallerCell, Peer};
+use super::{Api, CallerCell, Peer};
 
 /// Maximum time for a response. The largest import of definitions needs a fraction of it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -51,6 +54,19 @@ pub(crate) async fn handle_request(router: TowerToHyperService<Router>, request:
     }
     add_headers(&mut response, is_api);
     caller_cell.hold_until_sent(response)
+}
+
+/// Turns 404 and 401 into 503 while this node is not up to date. The object, the user or the permission may have been
+/// created through another node, and tools take both statuses for final: one would create the object a second time.
+pub(crate) async fn doubt_refusals(State(api): State<Api>, request: Request<Body>, next: Next) -> Response {
+    let is_in_doubt = request.uri().path().starts_with("/api/") && !api.control.cluster().is_up_to_date();
+    let has_login = request.headers().contains_key(AUTHORIZATION);
+    let response = next.run(request).await;
+    let status = response.status();
+    if is_in_doubt && (status == StatusCode::NOT_FOUND || status == StatusCode::UNAUTHORIZED && has_login) {
+        return ApiError::unavailable(OUTDATED).into_response();
+    }
+    response
 }
 
 fn is_supported(method: &Method) -> bool {

@@ -40,7 +40,7 @@ pub use body::{BODY_BYTES_MAX, Body, read_body, read_body_up_to};
 pub use caller::{Administrator, Caller, ListScope, Monitoring, Policymaker};
 pub use error::{ApiError, ApiResult};
 pub use list::{List, ListQuery, Parameters};
-pub(crate) use middleware::handle_request;
+pub(crate) use middleware::{doubt_refusals, handle_request};
 pub use pattern::NamePattern;
 pub use server::HttpServer;
 use user_slots::MESSAGE_MEMORY_SLOTS;

@@ -221,6 +221,15 @@ pub(super) fn write_warren_families(text: &mut Text, node: &NodeStats) {
     for (exit, count) in node.queues().flow.exits() {
         text.sample(&[("reason", exit.name())], to_f64(count));
     }
+    text.family(
+        WARREN_PREFIX,
+        "publishes_refused_total",
+        Kind::Counter,
+        "Publishes that were not stored, once for each queue",
+    );
+    for (reason, count) in &node.refused_publishes {
+        text.sample(&[("reason", reason)], to_f64(*count));
+    }
     text.family(WARREN_PREFIX, "log_sync_duration_seconds", Kind::Histogram, "Duration of log syncs");
     let bounds = SYNC_BUCKETS_US.iter().zip(&storage.log_syncs_within);
     let buckets: Vec<_> = bounds.map(|(bound_us, count)| (to_f64(*bound_us) / 1e6, *count)).collect();

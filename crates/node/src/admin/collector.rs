@@ -235,6 +235,7 @@ pub(crate) async fn node_stats_with(admin: &Admin, [classic, quorum, stream]: To
             size_sum: client_counts.size_sum,
         },
         deaths: statistics.deaths(),
+        refused_publishes: statistics.refused_publishes.counts(),
         churn: statistics.churn(),
         classic,
         quorum,

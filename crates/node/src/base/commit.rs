@@ -6,6 +6,7 @@ use warren_core::broker::batch::Batch;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{CommitPart, CommitSettlement};
+use warren_core::broker::undeliverable::ObjectName;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
 
 use crate::base::errors::stopped_error;
@@ -13,14 +14,19 @@ use crate::base::inputs::ShardInput;
 use crate::base::requests::{QueueRequest, ReplyTo};
 use crate::base::shared::Shared;
 
+/// The reason in [`CommitRefusal::Target`] if the queue that was to forward the messages is gone.
+pub(crate) const DELETED: &str = "was deleted during the commit";
+
 /// The part of a transaction for one place.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Commit {
     /// One for each queue, because each is compared with the queue's limits separately.
     pub(crate) parts: Vec<(QueueId, CommitPart)>,
+    /// The names of the queues in `parts` that get messages, for [`Self::forward_deleted`].
+    pub(crate) names: Vec<(QueueId, ObjectName)>,
     /// The messages for other places, if this one decides. The first queue of `parts` keeps them.
     pub(crate) forwards: Vec<Forward>,
-    /// Identifies the forwarded messages in [`QueueRequest::AwaitCommit`].
+    /// Identifies the forwarded messages in [`QueueRequest::AwaitCommit`]; 0 if the client does not ask for them.
     pub(crate) token: u64,
     /// The place only says whether it would refuse the commit. It stores, settles and requeues nothing.
     pub(crate) is_check: bool,
@@ -29,6 +35,7 @@ pub(crate) struct Commit {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Forward {
     pub(crate) target: QueueId,
+    pub(crate) name: ObjectName,
     /// `cluster::transport::wire` encodes it without a copy.
     #[serde(skip)]
     pub(crate) batch: Batch,
@@ -46,6 +53,10 @@ pub(crate) enum CommitRefusal {
     TooLarge(usize),
     /// A previous leader has refused the commit. The group keeps only this fact, not the reason.
     Forgotten,
+    /// This queue no longer exists. As the answer of a place, it means that the commit can be repeated without it.
+    Deleted(QueueId),
+    /// A named consumer of this stream has settled a message before an earlier one.
+    OutOfOrder(QueueId),
 }
 
 impl Commit {
@@ -76,6 +87,39 @@ impl Commit {
             .flat_map(|(queue, part)| part.settlements.iter().map(|settlement| (*queue, settlement)))
     }
 
+    /// Takes the part of a deleted queue out, so that the place can try the commit again. Its messages become a forward
+    /// of another queue, which finds no target and makes them undeliverable.
+    ///
+    /// So they are in the record of the commit. If the client's node kept them afterwards, a crash in between would
+    /// leave a job acknowledged and its result nowhere.
+    ///
+    /// That is needed only if other queues of the place have settlements, because a refusal requeues their deliveries.
+    /// Otherwise the client's node begins again, which can choose among all places and wait for the messages.
+    ///
+    /// # Errors
+    /// If no other queue has settlements, or the client would wait for this one to forward its messages.
+    pub(crate) fn forward_deleted(&mut self, shared: &Shared, id: QueueId) -> Result<(), CommitRefusal> {
+        let at = match self.parts.iter().position(|(queue, _)| *queue == id) {
+            Some(_) if self.settlements().all(|(queue, _)| queue == id) => {
+                return Err(CommitRefusal::Deleted(id));
+            }
+            Some(at) if at > 0 || self.token == 0 => at,
+            _ => return Err(CommitRefusal::Target(id, DELETED.to_owned())),
+        };
+        let (_, CommitPart { batch, .. }) = self.parts.remove(at);
+        if let Some((_, name)) = self.names.iter().find(|(queue, _)| *queue == id).filter(|_| batch.count > 0)
+        {
+            self.forwards.push(Forward { target: id, name: name.clone(), batch });
+        }
+        if self.token == 0 {
+            let topology = shared.topology();
+            self.parts.sort_by_key(|(queue, _)| {
+                !topology.queue_by_id(*queue).is_some_and(|it| it.survives_restart())
+            });
+        }
+        Ok(())
+    }
+
     /// Returns the requests that return the deliveries of a commit that has failed. Messages that no consumer holds are
     /// in their queue already.
     ///
@@ -100,17 +144,24 @@ impl CommitRefusal {
             let deleted = || "a deleted queue".to_owned();
             entry(id).map_or_else(deleted, |queue| describe_object("queue", &queue.name, &queue.vhost))
         };
-        precondition_failed(match self {
+        let blames_client = matches!(self, Self::TooLarge(_) | Self::OutOfOrder(_));
+        let error = precondition_failed(match self {
             Self::Target(id, reason) => format!("cannot commit: {} {reason}", name(id)),
             Self::Returned(id) => format!("cannot commit: a message was returned to {}", name(id)),
             Self::Stopped(id) => match entry(id) {
                 Some(queue) => return stopped_error(&queue),
                 None => "cannot commit: a queue has stopped".to_owned(),
             },
+            Self::Deleted(id) => format!("cannot commit: {} {DELETED}", name(id)),
             Self::TooLarge(bytes) => format!("a transaction of {bytes} bytes is too large"),
             Self::Forgotten => {
                 "cannot commit: a queue has refused the transaction just before its leader changed".to_owned()
             }
-        })
+            Self::OutOfOrder(id) => format!(
+                "cannot commit: {} stores one offset for a named consumer: acknowledge its messages in order",
+                name(id)
+            ),
+        });
+        if blames_client { error } else { error.excused() }
     }
 }

@@ -4,37 +4,66 @@ use warren_core::broker::arguments::describe_object;
 use warren_core::broker::ids::{Home, QueueId};
 use warren_core::broker::topology::QueueEntry;
 use warren_core::protocol::error::{AmqpError, not_found};
+use warren_core::protocol::reply_code::ReplyCode;
 
+use super::patience::Patience;
 use super::shared::{Shared, shutdown_error};
 
 /// Returns the error for a queue that has stopped. RabbitMQ has the same code for a queue that has crashed.
 pub(crate) fn stopped_error(queue: &QueueEntry) -> AmqpError {
     let name = describe_object("queue", &queue.name, &queue.vhost);
-    not_found(format!("{name} has stopped and keeps its messages; `warren status` says why"))
+    not_found(format!("{name} has stopped and keeps its messages; `warren status` says why")).excused()
 }
 
 impl Shared {
     /// Returns the error for a queue that does not respond: this node is stopping, or the leader or home node
     /// is unreachable.
+    ///
+    /// Clients take 404 for final, so they get it only when the cluster has declared the home node down. Until then the
+    /// link may return, or the queue may be deleted with its node.
     pub(crate) fn unavailable_error(&self, queue: &QueueEntry) -> AmqpError {
         if self.is_stopping() {
             return shutdown_error();
         }
         let name = describe_object("queue", &queue.name, &queue.vhost);
-        let text = match queue.home {
-            Home::Node(node) => {
-                let node = self.node_name(node);
-                format!("home node '{node}' of durable {name} is down or inaccessible")
-            }
-            Home::Group(_) => format!("failed to perform operation on {name} due to timeout"),
+        let Home::Node(home) = queue.home else {
+            // Not temporary, because the queue client has already waited for an election.
+            let text = format!(
+                "{name} has no leader that this node can reach; try another node, or try again later"
+            );
+            return AmqpError::connection(ReplyCode::InternalError, text);
         };
-        not_found(text)
+        let may_return =
+            home != self.own_node() && self.cluster.as_ref().is_some_and(|it| it.members().is_up(home));
+        let node = self.node_name(home);
+        // In this order: when a node counts as down, its transient queues have left the topology.
+        if may_return || self.topology().queue_by_id(queue.id).is_none() {
+            let text =
+                format!("node '{node}' of {name} does not respond; try another node, or try again later");
+            return AmqpError::temporary(text);
+        }
+        not_found(format!("home node '{node}' of durable {name} is down or inaccessible")).excused()
     }
 
-    /// Like [`Self::unavailable_error`], for a queue that may no longer exist.
-    pub(crate) fn unavailable_error_for(&self, queue: QueueId) -> AmqpError {
-        let entry = self.topology().queue_by_id(queue).cloned();
-        entry.map_or_else(|| not_found("the queue no longer exists"), |entry| self.unavailable_error(&entry))
+    /// Like [`Self::unavailable_error`], for a queue that may no longer exist, and a request that cannot be repeated.
+    /// Waits until the home node has returned or is declared down.
+    pub(crate) async fn unavailable_error_for(&self, queue: QueueId) -> AmqpError {
+        let mut patience = Patience::default();
+        loop {
+            let entry = self.topology().queue_by_id(queue).cloned();
+            let Some(entry) = entry else {
+                // Not 404, because the same transaction succeeds now.
+                let text = "a queue was deleted before it had answered, usually because its node has failed; try again";
+                return AmqpError::connection(ReplyCode::InternalError, text);
+            };
+            let error = self.unavailable_error(&entry);
+            if error.is_temporary && self.counts(&entry).await.is_ok() {
+                return error;
+            }
+            if let Err(error) = patience.pause(self, error).await {
+                return error;
+            }
+        }
     }
 
     /// Describes [`RouteError::TooManySteps`](warren_core::broker::topology::RouteError::TooManySteps).

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
+use warren_core::broker::batch::Batch;
 use warren_core::broker::channel::outgoing::PendingConfirms;
 use warren_core::broker::channel::unacked::SettledDeliveries;
 use warren_core::broker::ids::{ConnectionId, QueueId};
@@ -16,7 +17,7 @@ use super::mailbox::Mailbox;
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::requests::{DeleteCondition, QueueRequest, ReplyTo};
 use crate::base::statistics::{QueueStats, TotalsByType};
-use crate::base::ticket::{Origin, Refusal, TransferOutcome};
+use crate::base::ticket::{MissingCopy, Origin, Refusal, Ticket, TransferOutcome};
 
 /// Used by other tasks to send to a client task.
 #[derive(Debug)]
@@ -37,6 +38,8 @@ pub(crate) enum ClientInput {
     StreamPosition(ConsumerId, u64),
     /// A queue has stored these publishes (`true`) or rejected them.
     Confirmed(PendingConfirms, bool),
+    /// The queue of these publishes was deleted before they arrived.
+    QueueGone(Box<UnplacedBatch>),
     /// The messages of a decided transaction have reached their queues (`true`), or the wait for them has ended.
     CommitArrived(bool),
     /// The consumer's queue was deleted.
@@ -64,6 +67,14 @@ pub(crate) enum ClientInput {
     Stopping,
 }
 
+/// Publishes that return to their connection, which decides whether they are unroutable now.
+#[derive(Debug)]
+pub(crate) struct UnplacedBatch {
+    pub(crate) queue: QueueId,
+    pub(crate) batch: Batch,
+    pub(crate) confirm: PendingConfirms,
+}
+
 /// Request for queue statistics.
 #[derive(Debug)]
 pub(crate) struct QueueStatsRequest {
@@ -89,6 +100,8 @@ pub(crate) enum ShardInput {
     Transferred(Origin, TransferOutcome),
     /// A target has refused a dead letter of a queue in this shard.
     Refused(Box<Refusal>),
+    /// Keeps a message as undeliverable, and then reports to the ticket. Any shard of this node can do that.
+    Keep(Box<MissingCopy>, Arc<Ticket>),
     /// A command of the node itself for a local queue.
     Command(QueueId, queue::QueueCommand),
     /// Lets queues decide their parts of a transaction. The reply goes to the transactions task.
@@ -113,6 +126,9 @@ pub(crate) enum ShardInput {
     Checkpoint(oneshot::Sender<u64>),
     /// Replies with the next timer of a queue, when all due work is done and its messages have reached their queues.
     NextDue(DueReply),
+    /// For the queues of other nodes and groups: keeps the sender until all messages of this
+    /// [publisher](warren_core::broker::batch::Batch::publisher) have their results.
+    AwaitPublishes(u32, Arc<oneshot::Sender<()>>),
     /// The node stops. Logs what the next start needs, then replies.
     Stop(oneshot::Sender<()>),
 }
@@ -120,11 +136,7 @@ pub(crate) enum ShardInput {
 impl ShardInput {
     /// Returns the input for messages of a publisher.
     #[cfg(test)]
-    pub(crate) fn publish(
-        queue: QueueId,
-        batch: warren_core::broker::batch::Batch,
-        reply_to: ReplyTo,
-    ) -> Self {
+    pub(crate) fn publish(queue: QueueId, batch: Batch, reply_to: ReplyTo) -> Self {
         let source = super::requests::PublishSource::Publisher;
         Self::Request(queue, QueueRequest::publish(batch, source), reply_to)
     }
@@ -157,6 +169,8 @@ pub(crate) enum MetadataInput {
     /// A shard found that a queue must be deleted, because of auto-delete or because it was unused up to this
     /// time.
     DropQueue(QueueId, Option<u64>),
+    /// A queue has agreed to its deletion. If the requester does not carry it out, this node must.
+    QueueClosed(QueueId),
     /// The log is synced up to this index of the topology's records.
     LogSynced(u64),
     /// Replies with the log index up to which all rows were passed to the cold store.

@@ -8,7 +8,9 @@
 //! - `connections`: the open connections of clients; `tls`: TLS for clients and nodes
 //! - `resources`: limits for memory, disk space and file descriptors
 //! - `statistics`, `events`: the counters that tasks raise, and the events that they publish
+//! - `refused_publishes`: counts and logs the publishes that no queue has stored
 //! - `errors`: errors for queues that do not respond; `containment`: limits the damage of a panic
+//! - `patience`: waits for states of a cluster that pass by themselves
 
 pub(crate) mod clock;
 pub(crate) mod cluster;
@@ -21,6 +23,8 @@ pub(crate) mod events;
 pub(crate) mod inputs;
 pub(crate) mod mailbox;
 pub(crate) mod metadata_sync;
+pub(crate) mod patience;
+pub(crate) mod refused_publishes;
 pub(crate) mod requests;
 pub(crate) mod resources;
 pub(crate) mod shared;

@@ -23,7 +23,7 @@ use warren_core::broker::queue::{
 use warren_core::broker::topology::ReplayTarget;
 
 use crate::base::commit::{Commit, CommitRefusal};
-use crate::base::inputs::{ClientInput, ClientLink};
+use crate::base::inputs::{ClientInput, ClientLink, UnplacedBatch};
 use crate::base::ticket::Ticket;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -89,9 +89,14 @@ pub(crate) enum QueueRequest {
         #[serde(skip)]
         batch: Batch,
     },
+    /// Asks for the size of all messages. Unlike [`Self::Counts`], this is no use of the queue.
+    MessageBytes,
     /// The prefetch that the consumers of a channel share has capacity again, or has changed.
     #[serde(skip)]
     Resume(ConsumerId),
+    /// Removes a consumer of a session that has ended. The queue server makes this request itself.
+    #[serde(skip)]
+    ConsumerLost(ConsumerId),
     #[serde(skip)]
     Operator(Box<OperatorRequest>),
 }
@@ -119,6 +124,15 @@ impl QueueRequest {
         }
     }
 
+    /// Returns the number of messages that come directly from a publisher, outside a transaction.
+    pub(crate) fn publish_count(&self) -> u64 {
+        match self {
+            Self::Publish { batch, source: PublishSource::Publisher, .. } => batch.count.into(),
+            Self::Deduplicate { .. } | Self::Resolve { .. } => 1,
+            _ => 0,
+        }
+    }
+
     /// Returns the commit in the request, unless it is only checked.
     pub(crate) fn effective_commit(&self) -> Option<&Commit> {
         if let Self::Commit(commit) = self { Some(&**commit).filter(|commit| !commit.is_check) } else { None }
@@ -140,6 +154,11 @@ impl QueueRequest {
         matches!(self, Self::Publish { source, .. } if source.is_final())
     }
 
+    /// Whether the request has messages from [`PublishSource::AtLeastOnce`].
+    pub(crate) fn is_at_least_once(&self) -> bool {
+        matches!(self, Self::Publish { source: PublishSource::AtLeastOnce, .. })
+    }
+
     /// Whether the requester gets a [`QueueResponse`].
     pub(crate) fn has_response(&self) -> bool {
         self.affects_deliveries()
@@ -148,6 +167,7 @@ impl QueueRequest {
                 Self::Purge
                     | Self::Delete(_)
                     | Self::Counts
+                    | Self::MessageBytes
                     | Self::ReplayHistory { .. }
                     | Self::Commit(_)
                     | Self::AwaitCommit(_)
@@ -182,6 +202,8 @@ pub(crate) enum OperatorRequest {
     Claim(Vec<u64>),
     SettleClaimed(Vec<u64>, Exit),
     ReleaseClaims(Vec<u64>),
+    /// A target may have these claimed messages, so a later job must mark them as redelivered.
+    MarkAsSent(Vec<u64>),
     /// Gets its response when all earlier changes are durable.
     Sync,
     /// Executes an operation with the records that it needs. The response waits until its effects are durable.
@@ -231,12 +253,21 @@ pub(crate) enum PublishSource {
     Restore {
         first_offset: Option<u64>,
     },
+    /// Like [`Self::Transfer`], for one of several targets. A full `drop-head` queue makes room, as for a publish.
+    FanOut,
+    /// Like [`Self::DeadLetters`], with the guarantee of `dead-letter-strategy: at-least-once`. A full queue of another
+    /// node must know that if it passes them on to a delayed exchange, because their source then forgets them.
+    AtLeastOnce,
 }
 
 impl PublishSource {
+    pub(crate) fn of_dead_letters(is_at_least_once: bool) -> Self {
+        if is_at_least_once { Self::AtLeastOnce } else { Self::DeadLetters }
+    }
+
     /// Whether an operator sends the messages, and still has them if the queue is full or deleted.
     pub(crate) fn is_operator(self) -> bool {
-        matches!(self, Self::Transfer | Self::Restore { .. })
+        matches!(self, Self::Transfer | Self::FanOut | Self::Restore { .. })
     }
 
     /// Whether a refusal could reach no client. Such messages wait for an unavailable queue as long as necessary, and
@@ -244,7 +275,11 @@ impl PublishSource {
     pub(crate) fn is_final(self) -> bool {
         matches!(
             self,
-            Self::DeadLetters | Self::HalfMessage(_) | Self::Transaction(_) | Self::Migration { .. }
+            Self::DeadLetters
+                | Self::AtLeastOnce
+                | Self::HalfMessage(_)
+                | Self::Transaction(_)
+                | Self::Migration { .. }
         )
     }
 
@@ -276,6 +311,7 @@ pub(crate) enum QueueResponse {
     /// The queue has stopped, and has not executed the request.
     Stopped,
     Commit(Result<(), CommitRefusal>),
+    MessageBytes(u64),
     /// The node stops, or cannot reach the queue. The request may have been executed.
     #[serde(skip)]
     Unavailable,
@@ -302,8 +338,10 @@ pub(crate) struct DeleteCondition {
     pub(crate) if_empty: bool,
     /// Only if the queue was not used after this time, Unix milliseconds.
     pub(crate) idle_since_ms: Option<u64>,
-    /// Only check the conditions. The queue is deleted later, together with its declaration.
-    pub(crate) check_only: bool,
+    /// The broker deletes the queue by itself, because of auto-delete or `x-expires`.
+    pub(crate) is_automatic: bool,
+    /// The queue only closes, see `queues/shard/deletion.rs`. It is deleted later, together with its declaration.
+    pub(crate) only_closes: bool,
 }
 
 /// Reason why a queue was not deleted.
@@ -311,6 +349,8 @@ pub(crate) struct DeleteCondition {
 pub(crate) enum DeleteError {
     InUse,
     NotEmpty,
+    /// The answer is known only when the migration has advanced.
+    Migrating,
 }
 
 /// Reason why a consumer was rejected.
@@ -383,6 +423,28 @@ impl ReplyTo {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// Reports that the queue of a publish no longer exists.
+    pub(crate) fn report_gone(self, queue: QueueId, batch: Batch) {
+        match self {
+            Self::Publisher(client, confirm) => {
+                client.mailbox.push(ClientInput::QueueGone(Box::new(UnplacedBatch {
+                    queue,
+                    batch,
+                    confirm,
+                })));
+            }
+            // An exchange with deduplication cannot return the message any more, so its publisher gets a nack.
+            other => other.complete(false),
+        }
+    }
+
+    /// Notes that the request may have reached its queue, although it is about to fail.
+    pub(crate) fn mark_in_doubt(&self) {
+        if let Self::Tickets(tickets) = self {
+            tickets.iter().flatten().for_each(|ticket| ticket.mark_in_doubt());
         }
     }
 

@@ -30,6 +30,7 @@ use super::inputs::{
     AppliedCommand, ClientInput, ClientLink, DeleteQueue, MetadataInput, ShardInput, TransactionInput,
 };
 use super::mailbox::Mailbox;
+use super::patience::OUTDATED;
 use crate::base::events::topology::PendingEvents;
 use crate::base::metadata_sync::MetadataSync;
 use crate::base::requests::{PendingResponse, PublishSource, QueueRequest, QueueResponse, ReplyTo};
@@ -44,6 +45,8 @@ pub(crate) const TRANSACTIONS_SHARD: u16 = u16::MAX;
 /// Maximum time for which `queue.delete` and the end of a connection wait for dead letters that make no progress.
 const DEAD_LETTERS_TIMEOUT: Duration = Duration::from_secs(5);
 const DEAD_LETTERS_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Time in which the cluster usually deletes a queue that has agreed to it.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(crate) struct Shared {
@@ -260,6 +263,7 @@ impl Shared {
     ) -> Result<AppliedCommand, AmqpError> {
         self.topology().check_request(&command, self.vhost_bytes_max())?;
         self.check_no_half_messages(&command).await?;
+        self.admit_declaration(&command).await?;
         let events = PendingEvents::prepare(self, user, &command);
         let (reply, answer) = oneshot::channel();
         self.metadata.push(MetadataInput::Apply(Box::new(command), reply));
@@ -293,18 +297,53 @@ impl Shared {
         &self,
         request: DeleteQueue,
     ) -> Result<(u64, AppliedCommand), AmqpError> {
+        let was_up_to_date = self.is_up_to_date(self.clock.now_ms());
         let found = self.topology().check_queue(&request.vhost, request.name.clone(), request.connection);
         // The metadata task reports errors.
         let queue = found.ok().and_then(|found| found.queue);
+        if queue.is_none() && !was_up_to_date {
+            // Otherwise the client would get `delete-ok` for a new queue, which stays.
+            return Err(AmqpError::temporary(OUTDATED));
+        }
         self.wait_for_dead_letters(queue.as_slice()).await;
         let predecessor = queue.as_ref().and_then(|queue| queue.migration?.predecessor);
         let predecessor = predecessor.and_then(|(id, _)| self.topology().queue_by_id(id).cloned());
         for queue in queue.iter().chain(&predecessor) {
             self.wait_for_commits(queue).await?;
         }
+        // `if-empty` fails until a migration is complete, because messages may be between the two queues.
+        if let Some((queue, predecessor)) = queue.as_deref().zip(predecessor.as_deref())
+            && request.condition.if_empty
+            && queue.migration.is_some_and(|migration| !migration.is_complete)
+            && self.has_none_ready(predecessor).await
+            && self.has_none_ready(queue).await
+        {
+            return Err(migration_error(queue));
+        }
         let (reply, answer) = oneshot::channel();
         self.metadata.push(MetadataInput::DeleteQueue(request, reply));
-        answer.await.unwrap_or_else(|_| Err(shutdown_error()))
+        let result = answer.await.unwrap_or_else(|_| Err(shutdown_error()));
+        // If a migration has begun in the meantime, the request has met only the predecessor, and the name still exists.
+        let successor = queue
+            .filter(|queue| queue.migration.is_none())
+            .and_then(|queue| self.topology().queue(&queue.vhost, &queue.name).cloned())
+            .filter(|queue| queue.migration.is_some());
+        successor.map_or(result, |successor| Err(migration_error(&successor)))
+    }
+
+    async fn has_none_ready(&self, queue: &QueueEntry) -> bool {
+        matches!(self.counts(queue).await, Ok(Some(counts)) if counts.ready == 0)
+    }
+
+    /// Waits a moment for the declaration of a queue to go, after the queue has answered that it is deleted.
+    pub(crate) async fn wait_for_deletion(&self, queue: &QueueEntry) {
+        let deletion = async {
+            while self.topology().queue_by_id(queue.id).is_some_and(|known| known.home == queue.home) {
+                tokio::time::sleep(DEAD_LETTERS_POLL_INTERVAL).await;
+            }
+        };
+        // The caller asks again.
+        let _ = tokio::time::timeout(DELETION_TIMEOUT, deletion).await;
     }
 
     /// Waits until the transactions that a queue has decided so far have reached their targets.
@@ -479,6 +518,11 @@ impl Shared {
     pub(crate) async fn stopped(&self) {
         self.stopping.wait().await;
     }
+}
+
+fn migration_error(queue: &QueueEntry) -> AmqpError {
+    let queue = describe_object("queue", &queue.name, &queue.vhost);
+    AmqpError::temporary(format!("{queue} is being replicated, as its policy requires; try again later"))
 }
 
 /// Returns the error for requests during a shutdown.

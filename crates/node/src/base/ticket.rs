@@ -2,17 +2,18 @@
 //! `queues/transfer.rs` has the transfers themselves.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use warren_core::broker::batch::{self, Role};
 use warren_core::broker::exit::Exit;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::topology::QueueEntry;
-use warren_core::broker::undeliverable::Reason;
+use warren_core::broker::undeliverable::{ObjectName, Reason};
 
 use crate::base::inputs::ShardInput;
 use crate::base::mailbox::Mailbox;
+use crate::lock;
 
 /// Identifies a transfer at its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +40,8 @@ pub(crate) enum TransferOutcome {
     Stored,
     /// A target was full, was deleted, or could not be reached.
     Refused,
+    /// A target has not answered, so it may have the message or not.
+    InDoubt,
 }
 
 /// Tracks the transfer of a message. After the last target, its source gets [`ShardInput::Transferred`].
@@ -52,8 +55,13 @@ pub(crate) struct Ticket {
     origin: Origin,
     /// The queue whose shard takes back the message if a target refuses it, even after the queue's deletion.
     sender: Option<Arc<QueueEntry>>,
+    /// If the message is undeliverable, it is kept without a limit and retried automatically.
+    is_at_least_once: bool,
+    /// The names of the targets, if a refused copy must reach its own target and no other.
+    names: Mutex<Vec<(QueueId, ObjectName)>>,
     pending_targets: AtomicU32,
     is_refused: AtomicBool,
+    is_in_doubt: AtomicBool,
     is_passed_on: AtomicBool,
     undeliverable: OnceLock<Reason>,
 }
@@ -67,10 +75,39 @@ pub(crate) struct Refusal {
     pub(crate) record: Bytes,
 }
 
+/// The copy of a routed message that one target lacks, and for which no source waits. A shard keeps it as undeliverable.
+#[derive(Debug)]
+pub(crate) struct MissingCopy {
+    pub(crate) vhost: Arc<str>,
+    /// See [`Undeliverable::source`](warren_core::broker::undeliverable::Undeliverable::source).
+    pub(crate) source: ObjectName,
+    pub(crate) target: QueueId,
+    pub(crate) target_name: ObjectName,
+    pub(crate) reason: Reason,
+    /// The copy is kept without a limit, and the broker retries it by itself.
+    pub(crate) is_at_least_once: bool,
+    pub(crate) record: Bytes,
+}
+
+impl MissingCopy {
+    /// Describes a message of a transaction whose queue was deleted.
+    pub(crate) fn of_commit(vhost: &Arc<str>, target: QueueId, name: &ObjectName, record: Bytes) -> Self {
+        Self {
+            vhost: Arc::clone(vhost),
+            source: name.clone(),
+            target,
+            target_name: name.clone(),
+            reason: Reason::TargetDeleted,
+            is_at_least_once: false,
+            record,
+        }
+    }
+}
+
 impl Ticket {
     /// Creates a ticket for one target.
     pub(crate) fn new(source: &Arc<Mailbox<ShardInput>>, origin: Origin) -> Arc<Self> {
-        Self::with_sender(source, origin, None)
+        Self::with_sender(source, origin, None, false)
     }
 
     /// Creates a ticket for one target. With a `sender`, a refusal arrives as [`ShardInput::Refused`].
@@ -78,13 +115,17 @@ impl Ticket {
         source: &Arc<Mailbox<ShardInput>>,
         origin: Origin,
         sender: Option<Arc<QueueEntry>>,
+        is_at_least_once: bool,
     ) -> Arc<Self> {
         Arc::new(Self {
             source: Arc::clone(source),
             origin,
             sender,
+            is_at_least_once,
+            names: Mutex::default(),
             pending_targets: 1.into(),
             is_refused: false.into(),
+            is_in_doubt: false.into(),
             is_passed_on: false.into(),
             undeliverable: OnceLock::new(),
         })
@@ -101,15 +142,38 @@ impl Ticket {
         self.sender.as_deref()
     }
 
+    pub(crate) fn is_at_least_once(&self) -> bool {
+        self.is_at_least_once
+    }
+
     /// Replaces one pending target by this number of targets, at least one.
     pub(crate) fn split_target(&self, targets: usize) {
         let more = u32::try_from(targets.saturating_sub(1)).unwrap_or(u32::MAX);
         self.pending_targets.fetch_add(more, Ordering::AcqRel);
     }
 
+    /// Notes names for [`Self::name_of`], before the message is sent to these targets.
+    pub(crate) fn name_targets(&self, names: impl IntoIterator<Item = (QueueId, ObjectName)>) {
+        let mut known = lock(&self.names);
+        known.extend(names);
+        known.sort_by_key(|(id, _)| *id);
+    }
+
+    /// Returns the name that a target had when the message was routed, if it was noted.
+    pub(crate) fn name_of(&self, target: QueueId) -> Option<ObjectName> {
+        let known = lock(&self.names);
+        let at = known.binary_search_by_key(&target, |(id, _)| *id).ok()?;
+        known.get(at).map(|(_, name)| name.clone())
+    }
+
     /// Makes the outcome [`TransferOutcome::Refused`].
     pub(crate) fn mark_refused(&self) {
         self.is_refused.store(true, Ordering::Release);
+    }
+
+    /// Makes the outcome of a refusal [`TransferOutcome::InDoubt`].
+    pub(crate) fn mark_in_doubt(&self) {
+        self.is_in_doubt.store(true, Ordering::Release);
     }
 
     pub(crate) fn is_refused(&self) -> bool {
@@ -151,7 +215,11 @@ impl Ticket {
     /// One target has stored the message, or has refused it for good.
     pub(crate) fn target_done(&self) {
         if self.pending_targets.fetch_sub(1, Ordering::AcqRel) == 1 {
-            let outcome = if self.is_refused() { TransferOutcome::Refused } else { TransferOutcome::Stored };
+            let outcome = match self.is_refused() {
+                false => TransferOutcome::Stored,
+                true if self.is_in_doubt.load(Ordering::Acquire) => TransferOutcome::InDoubt,
+                true => TransferOutcome::Refused,
+            };
             self.source.push(ShardInput::Transferred(self.origin(), outcome));
         }
     }

@@ -19,6 +19,8 @@ pub(crate) struct ClientEndpoint {
     pub(crate) is_websocket: bool,
     /// A browser may have connected for a web page of another host.
     pub(crate) may_be_foreign_page: bool,
+    /// A shovel of this node, which connects through a pipe.
+    pub(crate) is_shovel: bool,
     /// The user of a shovel that connects from inside this node and needs no password.
     pub(crate) identity: Option<Box<Identity>>,
 }
@@ -26,7 +28,15 @@ pub(crate) struct ClientEndpoint {
 impl ClientEndpoint {
     /// Creates the endpoint of a direct TCP connection.
     pub(crate) fn new(peer: SocketAddr, local: Option<SocketAddr>) -> Self {
-        Self { peer, local, tls: None, is_websocket: false, may_be_foreign_page: false, identity: None }
+        Self {
+            peer,
+            local,
+            tls: None,
+            is_websocket: false,
+            may_be_foreign_page: false,
+            is_shovel: false,
+            identity: None,
+        }
     }
 
     /// Returns the origin of a login over this connection.

@@ -10,6 +10,7 @@ use super::handle::{Cluster, QueueServerInput};
 use super::inputs::{GroupInput, ManagerInput, QueueClientInput};
 use super::peer::{LinkState, PeerMessage, SnapshotPiece};
 use super::queue_requests::{QueueHome, RequestBatch, ResponseBatch};
+use crate::base::refused_publishes::RefusalReason;
 use crate::base::shared::Shared;
 use crate::cluster::inputs::MetadataGroupInput;
 use crate::cluster::transport::PeerHandler;
@@ -57,9 +58,11 @@ impl PeerHandler for Dispatcher {
             PeerMessage::AdminRequest(number, request) => {
                 cluster.manager.push(ManagerInput::PeerRequest(from, number, request));
             }
-            PeerMessage::DiskSpace(space) => shared.disk_space_reported(from, Some(space)),
+            PeerMessage::NodeSpace(space) => shared.space_reported(from, Some(space)),
             PeerMessage::DirectReply(reply) => {
-                shared.connections.replies.deliver_remote(shared.clock.now_ms(), &reply);
+                if !shared.connections.replies.deliver_remote(shared.clock.now_ms(), &reply) {
+                    shared.count_refused(RefusalReason::ReplyDropped, "", None, 1);
+                }
             }
             PeerMessage::AdminResponse(number, answer) => {
                 cluster.manager.push(ManagerInput::PeerResponse(number, answer));
@@ -70,7 +73,7 @@ impl PeerHandler for Dispatcher {
     fn link(&self, node: NodeId, state: LinkState) {
         let Some((shared, cluster)) = self.tasks() else { return };
         if state != LinkState::Up {
-            shared.disk_space_reported(node, None);
+            shared.space_reported(node, None);
         }
         cluster.groups.iter().for_each(|group| group.push(GroupInput::Link(node, state)));
         for (home, queue_client) in &cluster.queue_clients {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{Notify, oneshot};
-use warren_core::broker::ids::{GroupId, METADATA_GROUP, MailboxLayout, NodeId, QueueId};
+use warren_core::broker::ids::{GroupId, METADATA_GROUP, MailboxLayout, NodeId, QueueId, RunNumber};
 
 use super::inputs::{GroupControl, GroupInput, ManagerInput, MetadataGroupInput, QueueClientInput};
 use super::peer::PeerMessage;
@@ -26,6 +26,10 @@ pub(crate) trait Peers: fmt::Debug + Send + Sync {
     fn has_capacity(&self, node: NodeId) -> bool;
     /// Returns whether there is a link to the node.
     fn is_up(&self, node: NodeId) -> bool;
+    /// Returns the highest known run of a node; 0 if none is known. Links learn of a restart before the metadata.
+    fn known_run(&self, _node: NodeId) -> RunNumber {
+        0
+    }
 }
 
 /// The tasks of a node in a cluster, and its links to the other nodes.

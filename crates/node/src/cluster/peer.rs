@@ -8,7 +8,7 @@ use warren_replication::has_entries;
 
 use super::queue_requests::{RequestBatch, ResponseBatch};
 use crate::base::connections::replies::RemoteReply;
-use crate::base::resources::resource_alarm::DiskSpace;
+use crate::base::resources::resource_alarm::NodeSpace;
 
 /// A message between nodes. Raft messages and direct replies may be lost. All others arrive in order and
 /// once, or the link is reported as down.
@@ -31,7 +31,7 @@ pub(crate) enum PeerMessage {
     AdminRequest(u64, #[serde(skip)] Bytes),
     AdminResponse(u64, #[serde(skip)] Bytes),
     MetadataProgress(MetadataProgress),
-    DiskSpace(DiskSpace),
+    NodeSpace(NodeSpace),
     /// A direct reply to a channel on the receiving node.
     DirectReply(#[serde(skip)] RemoteReply),
 }

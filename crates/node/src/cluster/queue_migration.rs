@@ -91,7 +91,9 @@ async fn migrate(shared: Arc<Shared>, id: QueueId, permits: Arc<Semaphore>) -> Q
         && let Some((predecessor, successor)) = ensure_successor(&shared, id).await
     {
         // Ends with the queue or the node.
-        let _ = Migration::new(shared, predecessor, successor.id).run(permit).await;
+        let _ = Migration::new(Arc::clone(&shared), predecessor, successor.id).run(permit).await;
+        // A closed predecessor stays in the topology until its deletion is committed, and gets a new task at once.
+        sleep_unless_stopped(&shared, RETRY_DELAY).await;
     }
     id
 }
@@ -245,7 +247,7 @@ impl Migration {
             }
         }
         let (queue, consumer) = (self.predecessor.target(), self.consumer);
-        let kind = if self.store(transfers).await? { Settlement::Migrate } else { Settlement::Requeue };
+        let kind = if self.store(transfers).await? { Settlement::Migrate } else { Settlement::Withdraw };
         sometimes!("migrated messages are in both queues");
         self.shared.send(queue, QueueRequest::Settle { consumer, kind, ranges });
         self.shared.send(queue, QueueRequest::Credit(consumer, bytes as u64));

@@ -101,4 +101,6 @@ pub(crate) enum Response {
     AcceptsMessages(bool),
     /// A consumer of a stream begins at this offset.
     StreamPosition(ConsumerId, u64),
+    /// The messages of this publish are rejected because their queue is deleted. Sent before [`Self::Rejected`].
+    QueueGone(u64),
 }

@@ -205,7 +205,7 @@ async fn write_broken_queues(
     applied: &[(u16, u64)],
 ) -> bool {
     let durable_entry =
-        |id: &QueueId| shared.topology().queue_by_id(*id).filter(|entry| entry.durable).cloned();
+        |id: &QueueId| shared.topology().queue_by_id(*id).filter(|entry| entry.survives_restart()).cloned();
     let entries: Vec<_> = broken.iter().filter_map(durable_entry).collect();
     if entries.is_empty() {
         return true;

@@ -13,7 +13,7 @@ use crate::base::inputs::ClientInput;
 use crate::base::resources::disk_budget::{Returns, margin_bytes};
 use crate::base::resources::large_message_budget::ExcessUsage;
 use crate::base::resources::machine;
-use crate::base::resources::resource_alarm::{DiskSpace, Resource, is_over, is_under};
+use crate::base::resources::resource_alarm::{NodeSpace, Resource, is_over, is_under};
 use crate::base::shared::Shared;
 use crate::cluster::handle::Cluster;
 use crate::cluster::peer::PeerMessage;
@@ -33,7 +33,7 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Option<Arc<Cluster>>) {
         has_warned: false,
         has_reserve_failed: false,
         returns: Returns::default(),
-        reported: DiskSpace::default(),
+        reported: NodeSpace::default(),
         checks_until_report: 0,
         checks_until_trim: CHECKS_PER_TRIM,
     };
@@ -57,7 +57,7 @@ struct ResourceMonitor {
     has_reserve_failed: bool,
     returns: Returns,
     /// The last report to the other nodes, and the number of checks until it is repeated.
-    reported: DiskSpace,
+    reported: NodeSpace,
     checks_until_report: u32,
     checks_until_trim: u32,
 }
@@ -180,7 +180,8 @@ impl ResourceMonitor {
         if shared.resources.alarms.set(Resource::DiskBudget, budget.is_low()) {
             shared.unblock_publishers();
         }
-        self.report_disk(DiskSpace { has_alarm, room_bytes });
+        let has_memory_alarm = shared.resources.alarms.is_active(Resource::Memory);
+        self.report_space(NodeSpace { has_disk_alarm: has_alarm, has_memory_alarm, room_bytes });
         unclaimed_bytes.checked_sub(free_bytes_min).filter(|_| free_bytes_min > 0)
     }
 
@@ -208,13 +209,14 @@ impl ResourceMonitor {
         measured.map_err(warn).ok()
     }
 
-    /// Reports to the other nodes, because their publishers fill this disk, too: at once if much has changed, and each
+    /// Reports to the other nodes, because their publishers fill this node, too: at once if much has changed, and each
     /// second for nodes that have just started.
-    fn report_disk(&mut self, space: DiskSpace) {
+    fn report_space(&mut self, space: NodeSpace) {
         self.checks_until_report = self.checks_until_report.saturating_sub(1);
         // During an alarm, a node that has just started must learn at once that its dead letters have to wait.
-        let is_similar = !space.has_alarm
-            && !self.reported.has_alarm
+        let is_similar = !space.has_disk_alarm
+            && !self.reported.has_disk_alarm
+            && space.has_memory_alarm == self.reported.has_memory_alarm
             && space.room_bytes.abs_diff(self.reported.room_bytes) <= space.room_bytes / 16;
         if is_similar && self.checks_until_report > 0 {
             return;
@@ -224,7 +226,7 @@ impl ResourceMonitor {
             for node in
                 (1..NODES_MAX).filter(|node| *node != self.shared.own_node() && cluster.peers.is_up(*node))
             {
-                cluster.peers.send(node, PeerMessage::DiskSpace(space));
+                cluster.peers.send(node, PeerMessage::NodeSpace(space));
             }
         }
     }

@@ -108,6 +108,26 @@ impl MetadataGroup {
         );
     }
 
+    /// Logs a transient queue that was deleted with its node. The number of its messages is unknown.
+    fn log_lost(&self, queue: &QueueEntry) {
+        let (vhost, name) = (&*queue.vhost, &*queue.name);
+        if self.shared.topology().queue(vhost, name).is_some() {
+            tracing::info!(
+                vhost,
+                queue = name,
+                "the node that had a transient queue before its migration is gone; the queue continues with all \
+                 messages that were migrated"
+            );
+        } else {
+            tracing::info!(
+                vhost,
+                queue = name,
+                "an exclusive or transient queue was deleted with its node, and so were its messages: to keep them, \
+                 declare a durable queue or replicate it"
+            );
+        }
+    }
+
     /// Logs the rows of an applied entry and runs its effects. `version` is that of the topology before it.
     fn finish_entry(
         &mut self,
@@ -166,6 +186,10 @@ impl MetadataGroup {
         if self.raft.group.is_leader() {
             // No user requested these deletions. They are consequences of a node's removal.
             step.outcomes.iter().for_each(|outcome| publish_deletions(&self.shared, INTERNAL_USER, outcome));
+            let deleted = step.outcomes.iter().flat_map(|outcome| &outcome.deleted_queues);
+            deleted
+                .filter(|it| !it.durable && it.delay_queue_of.is_none() && !it.is_history())
+                .for_each(|queue| self.log_lost(queue));
         }
         let Some(answer) = step.result.filter(|_| entry.node_run == self.own_run) else { return };
         let outcome = outcome.unwrap_or_default();

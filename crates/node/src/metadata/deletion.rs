@@ -40,10 +40,6 @@ impl DeleteCheck {
         let DeleteQueue { vhost, name, connection, condition } = request;
         let found = shared.topology().check_queue(&vhost, name, connection).map(|found| found.queue);
         let result = match found {
-            // Messages of the predecessor are still being transferred.
-            Ok(Some(queue)) if condition.if_empty && queue.migration.is_some_and(|it| !it.is_complete) => {
-                Err(delete_error(DeleteError::NotEmpty, &queue))
-            }
             Ok(Some(queue)) => {
                 return Some(Self::start(shared, queue, condition, DeleteRequester::Client(reply)));
             }
@@ -61,8 +57,13 @@ impl DeleteCheck {
         // The queue may be in use again since the shard sent the request.
         // An orphan may also have received messages that were routed to its former exchange.
         let if_empty = queue.vhost_queue.is_some();
-        let unused =
-            DeleteCondition { if_unused: true, if_empty, idle_since_ms, ..DeleteCondition::default() };
+        let unused = DeleteCondition {
+            if_unused: true,
+            if_empty,
+            idle_since_ms,
+            is_automatic: true,
+            only_closes: false,
+        };
         Some(Self::start(shared, queue, unused, DeleteRequester::Shard(idle_since_ms)))
     }
 
@@ -73,8 +74,8 @@ impl DeleteCheck {
         requester: DeleteRequester,
     ) -> Self {
         // On a single node the command cannot fail, so the shard deletes the queue together with the check. In a
-        // cluster the command may never be committed.
-        let condition = DeleteCondition { check_only: shared.cluster.is_some(), ..condition };
+        // cluster the queue must keep its place until the command is committed.
+        let condition = DeleteCondition { only_closes: shared.cluster.is_some(), ..condition };
         let answer = shared.request(queue.target(), QueueRequest::Delete(condition));
         sometimes!("a queue is asked before its deletion");
         Self { queue, requester, answer }
@@ -109,9 +110,12 @@ impl DeleteCheck {
 }
 
 fn delete_error(reason: DeleteError, queue: &QueueEntry) -> AmqpError {
-    let reason = match reason {
-        DeleteError::InUse => "in use",
-        DeleteError::NotEmpty => "not empty",
-    };
-    precondition_failed(format!("queue '{}' in vhost '{}' {reason}", queue.name, queue.vhost))
+    let queue = format!("queue '{}' in vhost '{}'", queue.name, queue.vhost);
+    match reason {
+        DeleteError::InUse => precondition_failed(format!("{queue} in use")),
+        DeleteError::NotEmpty => precondition_failed(format!("{queue} not empty")),
+        DeleteError::Migrating => {
+            AmqpError::temporary(format!("{queue} is being migrated to a replicated type; try again later"))
+        }
+    }
 }

@@ -214,7 +214,7 @@ impl MetadataGroup {
         self.raft.group.tick(self.now_ms);
         self.process_queue_checks();
         self.check_nodes();
-        self.proposals.check_timeouts(self.now_ms);
+        self.proposals.check_timeouts(&self.shared.config.node.name, self.now_ms);
         self.sender.send(&mut self.proposals, &mut self.raft.group, self.now_ms);
         self.process_work();
         self.continue_install();
@@ -233,6 +233,7 @@ impl MetadataGroup {
             MetadataInput::DeleteQueue(request, reply) => {
                 self.queue_checks.add_delete(DeleteCheck::for_client(&self.shared, request, reply));
             }
+            MetadataInput::QueueClosed(id) => self.queue_checks.retry_drop(id, None, self.now_ms),
             MetadataInput::DropQueue(id, idle_since_ms) => {
                 self.queue_checks.add_delete(DeleteCheck::for_shard(&self.shared, id, idle_since_ms));
             }
@@ -295,7 +296,7 @@ impl MetadataGroup {
             | PeerMessage::Responses(_)
             | PeerMessage::AdminRequest(..)
             | PeerMessage::AdminResponse(..)
-            | PeerMessage::DiskSpace(_)
+            | PeerMessage::NodeSpace(_)
             | PeerMessage::DirectReply(_) => {}
         }
     }

@@ -117,6 +117,9 @@ impl MetadataTask {
             MetadataInput::DropQueue(id, idle_since_ms) => {
                 self.delete(DeleteCheck::for_shard(&self.shared, id, idle_since_ms)).await;
             }
+            MetadataInput::QueueClosed(id) => {
+                self.delete(DeleteCheck::for_shard(&self.shared, id, None)).await;
+            }
             MetadataInput::LogSynced(index) => {
                 self.row_log.log_synced(index);
                 self.shared.metadata_sync.advance(index);

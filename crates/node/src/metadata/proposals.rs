@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use warren_core::broker::arguments::describe_object;
+use warren_core::broker::topology::Command;
 use warren_core::protocol::error::AmqpError;
 use warren_core::protocol::reply_code::ReplyCode;
 
@@ -110,17 +112,18 @@ impl Proposals {
     }
 
     /// Fails requests that have timed out, and schedules lost proposals to be sent again.
-    pub(super) fn check_timeouts(&mut self, now_ms: u64) {
+    pub(super) fn check_timeouts(&mut self, node_name: &str, now_ms: u64) {
         while self.deadlines.front().is_some_and(|(at_ms, _)| *at_ms <= now_ms)
             && let Some((_, number)) = self.deadlines.pop_front()
         {
             let Some(proposal) = self.pending.get_mut(&number) else { continue };
             let reply = std::mem::replace(&mut proposal.reply, CommandReplyTo::None);
+            let error = no_majority_error(&proposal.command, node_name);
             if !proposal.retries_until_applied {
                 self.pending.remove(&number);
                 self.unsent.remove(&number);
             }
-            reply.fail(no_majority_error());
+            reply.fail(error);
         }
         if !self.pending.is_empty() && now_ms >= self.retry_at_ms {
             self.retry_at_ms = now_ms + RETRY_DELAY_MS;
@@ -134,19 +137,51 @@ impl Proposals {
     }
 }
 
-/// The text of the error for a change of the topology that the cluster could not decide. It may still take effect.
+/// The text or hint of the error for a change of the topology that the cluster could not decide. It may still take effect.
 pub const NO_MAJORITY: &str =
     "no majority of the cluster's nodes has agreed within 10 seconds; try another node, or try again later";
 
 /// Closes the connection, as RabbitMQ does when its metadata store times out. Clients then try another node.
-pub(super) fn no_majority_error() -> AmqpError {
-    AmqpError::connection(ReplyCode::InternalError, NO_MAJORITY)
+fn no_majority_error(command: &MetadataCommand, node_name: &str) -> AmqpError {
+    let text = match command {
+        MetadataCommand::Topology(command) => rabbitmq_timeout_text(command, node_name),
+        _ => None,
+    };
+    match text {
+        Some(text) => AmqpError::connection(ReplyCode::InternalError, text).with_hint(NO_MAJORITY),
+        None => AmqpError::connection(ReplyCode::InternalError, NO_MAJORITY),
+    }
+}
+
+fn rabbitmq_timeout_text(command: &Command, node_name: &str) -> Option<String> {
+    Some(match command {
+        Command::DeclareQueue { vhost, name, arguments, .. } => {
+            let kind = arguments.inner().get("x-queue-type").and_then(|kind| kind.as_long_string());
+            let is_quorum = kind.is_some_and(|kind| kind.as_bytes() == b"quorum");
+            let queue = describe_object(if is_quorum { "quorum queue" } else { "queue" }, name, vhost);
+            format!(
+                "Could not declare {queue} on node '{node_name}' because the metadata store operation timed out"
+            )
+        }
+        Command::DeleteQueueById { .. } => {
+            "The operation to delete the queue from the metadata store timed out".to_owned()
+        }
+        Command::DeclareExchange { vhost, name, .. } => {
+            let exchange = describe_object("exchange", name, vhost);
+            format!("failed to declare {exchange} because the operation timed out")
+        }
+        Command::DeleteExchange { vhost, name, .. } => {
+            format!("failed to delete {} due to a timeout", describe_object("exchange", name, vhost))
+        }
+        Command::Bind { .. } => "Could not add binding due to timeout".to_owned(),
+        Command::Unbind { .. } => "Could not remove binding due to timeout".to_owned(),
+        _ => return None,
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use tokio::sync::oneshot;
-    use warren_core::broker::topology::Command;
 
     use super::*;
 
@@ -169,9 +204,9 @@ mod tests {
         assert_eq!(sent(&mut proposals, 0), [(1, 1), (2, 1), (3, 1)]);
         assert!(sent(&mut proposals, 500).is_empty());
         assert!(proposals.complete(1, 500).is_some() && proposals.complete(1, 500).is_none());
-        proposals.check_timeouts(1400);
+        proposals.check_timeouts("node", 1400);
         assert!(!proposals.has_unsent(), "there was an answer in the meantime");
-        proposals.check_timeouts(1500);
+        proposals.check_timeouts("node", 1500);
         assert_eq!(sent(&mut proposals, 1500), [(2, 2), (3, 2)]);
         proposals.resend_all();
         assert_eq!(sent(&mut proposals, 1501), [(2, 2), (3, 2)]);
@@ -197,10 +232,10 @@ mod tests {
         let (persistent, mut persistent_answer) = oneshot::channel();
         proposals.add(command(1), CommandReplyTo::Applied(reply), false, 0);
         proposals.add(command(2), CommandReplyTo::Applied(persistent), true, 0);
-        proposals.check_timeouts(9_999);
+        proposals.check_timeouts("node", 9_999);
         assert!(answer.try_recv().is_err());
-        proposals.check_timeouts(10_000);
-        assert_eq!(answer.try_recv().unwrap().unwrap_err(), no_majority_error());
+        proposals.check_timeouts("node", 10_000);
+        assert_eq!(answer.try_recv().unwrap().unwrap_err().text, NO_MAJORITY);
         assert!(persistent_answer.try_recv().unwrap().is_err());
         assert_eq!(sent(&mut proposals, 10_000), [(2, 2)], "the first proposal is withdrawn");
     }

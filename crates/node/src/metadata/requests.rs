@@ -60,7 +60,10 @@ impl MetadataGroup {
         let queue = self.shared.topology().queue(vhost, name).cloned()?;
         let Home::Node(node) = queue.home else { return None };
         let is_reachable = node == self.own_run.node || self.cluster.peers.is_up(node);
-        (!is_reachable).then(|| self.shared.unavailable_error(&queue))
+        // The node has restarted, and its first entry in the log will delete the queue.
+        let run = self.state.members.nodes.get(&node).map_or(0, |member| member.run);
+        let is_of_earlier_run = !queue.durable && self.cluster.peers.known_run(node) > run;
+        (!is_reachable || is_of_earlier_run).then(|| self.shared.unavailable_error(&queue))
     }
 
     /// Handles answers of queues.
@@ -80,9 +83,9 @@ impl MetadataGroup {
         let command = MetadataCommand::Topology(check.command());
         if let DeleteRequester::Shard(idle_since_ms) = check.requester {
             if matches!(check.result(), Some(Err(_))) {
-                return self.proposals.withdraw(&command);
+                return;
             }
-            // While the metadata group has no leader, the queue may be used again.
+            // The queue may not have answered, and a proposal is given up if no majority agrees in time.
             self.queue_checks.retry_drop(check.queue.id, idle_since_ms, self.now_ms);
             if self.proposals.contains(&command) {
                 return;

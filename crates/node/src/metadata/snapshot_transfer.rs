@@ -98,7 +98,7 @@ impl MetadataGroup {
             let same = after
                 .queue_by_id(queue.id)
                 .filter(|other| (&other.vhost, &other.name) == (&queue.vhost, &queue.name));
-            queue.durable && same.is_none()
+            queue.survives_restart() && same.is_none()
         });
         if let Some(first) = queues.first().filter(|_| self.now_ms >= self.snapshots.next_alarm_ms) {
             self.snapshots.next_alarm_ms = self.now_ms + ALARM_INTERVAL_MS;

@@ -13,26 +13,36 @@
 //! A worker acknowledges a job in one group, and publishes its result to another. The job's group decides, so the
 //! acknowledgement and the result are in one Raft entry. If the worker's node sent each to its own place and failed in
 //! between, the job would be gone without a result, or be delivered again and get a second one.
+//!
+//! Messages for a deleted queue become undeliverable. Another queue of the transaction forwards them, so that they are
+//! in the record of the decision. If there is none, the commit has no other effect, and the client's node keeps them.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use warren_core::broker::batch;
 use warren_core::broker::channel::transaction::QueuePublishes;
 use warren_core::broker::channel::unacked::SettledDeliveries;
 use warren_core::broker::ids::{QueueId, TargetQueue};
 use warren_core::broker::queue::{CommitPart, CommitSettlement};
+use warren_core::broker::undeliverable::ObjectName;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
 
+use super::transfer::TaskTransfers;
 use crate::base::commit::{Commit, CommitRefusal, Forward};
 use crate::base::inputs::{ShardInput, TransactionInput};
-use crate::base::requests::{QueueRequest, QueueResponse, ReplyTo};
+use crate::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
 use crate::base::resources::disk_budget;
 use crate::base::shared::{Shared, shutdown_error};
+use crate::base::ticket::MissingCopy;
 
 /// Maximum duration of a commit while the node stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for which a client waits for the targets of a decided commit.
 const TARGETS_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum time for which a client of a cluster waits for the queue of undeliverable messages, which needs a majority.
+const UNDELIVERABLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay before a deciding place that was not reached is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -40,7 +50,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 struct Place {
     /// The index of the mailbox of a queue client; `None` for this node.
     remote: Option<u16>,
-    /// Durable queues that were deleted since the publish count as another place. Their messages are then forwarded, and
+    /// Queues that were deleted since the publish count as another place. Their messages are then forwarded, and
     /// become undeliverable. Otherwise the commit would acknowledge a job, and drop its result in silence.
     is_deleted: bool,
 }
@@ -48,29 +58,34 @@ struct Place {
 /// Commits a transaction. It is durable when this returns, and visible unless there is an [`Arrival`] to wait for.
 ///
 /// # Errors
-/// 406 if a queue refuses it, 404 if one has stopped or is unreachable. The deliveries that it would have settled are
-/// requeued. If the deciding place did not answer, the whole transaction may have taken effect all the same. 320 if this
-/// node is stopping.
+/// 406 if a queue refuses it, 404 if one has stopped or its node is down, 541 if it is unreachable otherwise. The
+/// deliveries that it would have settled are requeued. If the deciding place did not answer, the whole transaction may have
+/// taken effect all the same. 320 if this node is stopping.
 pub(crate) async fn commit(
     shared: &Shared,
+    vhost: &str,
     publishes: Vec<QueuePublishes>,
     settled: Vec<SettledDeliveries>,
 ) -> Result<Option<Arrival>, AmqpError> {
     let copied = |it: &QueuePublishes| disk_budget::batch_bytes(shared, it.target, &it.batch.records);
     let copied_bytes = publishes.iter().map(copied).sum();
-    let queues = by_queue(shared, publishes, settled);
-    let deciding = check_settled_once(shared, &queues).and_then(|()| deciding_queue(shared, &queues));
-    let mut places = Places::default();
-    for QueuePart { target, place, part } in queues {
-        places.0.entry(place).or_default().parts.push((target.id, part));
-    }
+    let mut queues = by_queue(shared, publishes, settled);
+    let mut places = Places::of(&queues);
     let steps = async {
         shared.resources.disk_budget.check(copied_bytes, || "the transaction".to_owned())?;
         disk_budget::spend(shared, copied_bytes);
-        match deciding? {
-            Some((place, deciding)) => places.execute(shared, place, deciding).await,
-            None => std::mem::take(&mut places).send(shared).await.map(|()| None),
+        check_settled_once(shared, &queues)?;
+        while let Some((place, deciding)) = deciding_queue(&queues)? {
+            let id = match places.execute(shared, place, deciding).await? {
+                Attempt::Committed(arrival) => return Ok(arrival),
+                Attempt::Deleted(id) => id,
+            };
+            // Each attempt takes one queue out, so the loop ends.
+            let deleted = queues.iter_mut().find(|it| it.place == place && it.target.id == id);
+            deleted.ok_or_else(|| CommitRefusal::Deleted(id).into_error(shared))?.place.is_deleted = true;
+            places = Places::of(&queues);
         }
+        keep_messages(shared, vhost, &queues).await.map(|()| None)
     };
     let timeout = async {
         shared.stopped().await;
@@ -87,8 +102,41 @@ pub(crate) async fn commit(
 
 struct QueuePart {
     target: TargetQueue,
+    /// Present if the part has messages.
+    name: Option<ObjectName>,
     place: Place,
     part: CommitPart,
+}
+
+/// The result of an attempt that no queue has refused.
+enum Attempt {
+    Committed(Option<Arrival>),
+    /// This queue of the deciding place is closed or deleted, although this node still knows it. Nothing has taken effect.
+    Deleted(QueueId),
+}
+
+/// Keeps the messages of a transaction whose queues are all deleted.
+async fn keep_messages(shared: &Shared, vhost: &str, queues: &[QueuePart]) -> Result<(), AmqpError> {
+    let (vhost, mut transfers) = (Arc::<str>::from(vhost), TaskTransfers::new(PublishSource::Transfer));
+    for QueuePart { target, name, part, .. } in queues {
+        let Some(name) = name else { continue };
+        for record in batch::split_records(part.batch.records.clone()) {
+            transfers.add_missing(MissingCopy::of_commit(&vhost, target.id, name, record));
+        }
+    }
+    let timeout = async {
+        if shared.cluster.is_none() {
+            std::future::pending::<()>().await;
+        }
+        tokio::time::sleep(UNDELIVERABLE_TIMEOUT).await;
+    };
+    if transfers.store(shared, timeout, Duration::ZERO).await.contains(&false) {
+        return Err(AmqpError::temporary(format!(
+            "the queues of the transaction were deleted, and vhost '{vhost}' cannot keep its messages as undeliverable \
+             now: start the nodes that are down, and publish them again"
+        )));
+    }
+    Ok(())
 }
 
 fn by_queue(
@@ -96,23 +144,24 @@ fn by_queue(
     publishes: Vec<QueuePublishes>,
     settled: Vec<SettledDeliveries>,
 ) -> Vec<QueuePart> {
-    let mut parts = BTreeMap::<_, (_, CommitPart)>::new();
-    for QueuePublishes { target, batch } in publishes {
-        parts.insert(target.id, (target, CommitPart { batch, settlements: Vec::new() }));
+    let mut parts = BTreeMap::<_, (_, _, CommitPart)>::new();
+    for QueuePublishes { target, name, batch } in publishes {
+        let name = (batch.count > 0).then_some(name);
+        parts.insert(target.id, (target, name, CommitPart { batch, settlements: Vec::new() }));
     }
     for SettledDeliveries { source, settlement: kind, ranges } in settled {
         let settlement =
             CommitSettlement { consumer: Some(source.consumer), kind, ranges, is_named: source.is_named };
         parts
             .entry(source.target.id)
-            .or_insert_with(|| (source.target, CommitPart::default()))
-            .1
+            .or_insert_with(|| (source.target, None, CommitPart::default()))
+            .2
             .settlements
             .push(settlement);
     }
     parts
         .into_values()
-        .map(|(target, part)| QueuePart { target, place: Place::of(shared, target), part })
+        .map(|(target, name, part)| QueuePart { target, name, place: Place::of(shared, target), part })
         .collect()
 }
 
@@ -135,8 +184,7 @@ fn check_settled_once(shared: &Shared, queues: &[QueuePart]) -> Result<(), AmqpE
     Ok(())
 }
 
-/// Returns the queue that keeps the messages for other places. Returns `None` if there is only one place, or all queues
-/// are deleted.
+/// Returns the queue that keeps the messages for other places, if there are any. Returns `None` if all queues are deleted.
 ///
 /// Only the settlements in the deciding place are atomic with the publishes. The choice follows these rules, in order:
 ///
@@ -144,24 +192,26 @@ fn check_settled_once(shared: &Shared, queues: &[QueuePart]) -> Result<(), AmqpE
 ///    the copy could arrive first, and be dropped as a duplicate of the original, which is acknowledged afterwards.
 /// 2. The queue is durable. Any other would lose the messages that it keeps in a crash.
 /// 3. The queue has settlements, so that its jobs cannot be delivered again after their results are stored.
-fn deciding_queue(shared: &Shared, queues: &[QueuePart]) -> Result<Option<(Place, TargetQueue)>, AmqpError> {
+fn deciding_queue(queues: &[QueuePart]) -> Result<Option<(Place, TargetQueue)>, AmqpError> {
     if queues.iter().all(|queue| queue.place == queues[0].place) {
-        return Ok(None);
+        return Ok(queues
+            .first()
+            .filter(|queue| !queue.place.is_deleted)
+            .map(|queue| (queue.place, queue.target)));
     }
     let settles = |queue: &QueuePart| queue.part.settlements.iter().any(CommitSettlement::is_final);
     let replaces =
         |queue: &&QueuePart| queue.target.drops_duplicates && queue.part.batch.count > 0 && settles(queue);
-    let required = queues.iter().find(replaces).map(|queue| queue.place);
-    if queues.iter().filter(replaces).any(|queue| Some(queue.place) != required) {
+    let existing = || queues.iter().filter(|queue| !queue.place.is_deleted);
+    let required = existing().find(replaces).map(|queue| queue.place);
+    if existing().filter(replaces).any(|queue| Some(queue.place) != required) {
         return Err(precondition_failed(
             "cannot commit: the transaction settles and publishes in several queues that drop duplicates, and these \
              are not stored together; use one transaction for each of them",
         ));
     }
-    let topology = shared.topology();
-    let existing = queues.iter().filter(|queue| topology.queue_by_id(queue.target.id).is_some());
     let best =
-        existing.max_by_key(|queue| (Some(queue.place) == required, queue.target.durable, settles(queue)));
+        existing().max_by_key(|queue| (Some(queue.place) == required, queue.target.durable, settles(queue)));
     Ok(best.map(|queue| (queue.place, queue.target)))
 }
 
@@ -170,36 +220,55 @@ fn deciding_queue(shared: &Shared, queues: &[QueuePart]) -> Result<Option<(Place
 struct Places(BTreeMap<Place, Commit>);
 
 impl Places {
-    /// Takes the steps of the module's header.
+    fn of(queues: &[QueuePart]) -> Self {
+        let mut places = Self::default();
+        for QueuePart { target, name, place, part } in queues {
+            let commit = places.0.entry(*place).or_default();
+            commit.parts.push((target.id, part.clone()));
+            commit.names.extend(name.clone().map(|name| (target.id, name)));
+        }
+        places
+    }
+
+    /// Takes the steps of the module's header. With one place, that is only the decision.
     async fn execute(
         &mut self,
         shared: &Shared,
         place: Place,
         deciding: TargetQueue,
-    ) -> Result<Option<Arrival>, AmqpError> {
-        let token = shared.next_id();
-        let others = self.0.iter().filter(|(other, _)| **other != place);
+    ) -> Result<Attempt, AmqpError> {
+        let others = self.0.iter().filter(|(other, _)| **other != place && !other.is_deleted);
         Self(others.map(|(other, it)| (*other, Commit { is_check: true, ..it.clone() })).collect())
             .send(shared)
             .await?;
-        let mut decision = Commit { token, ..self.0.remove(&place).unwrap_or_default() };
+        let mut decision = self.0.remove(&place).unwrap_or_default();
         decision.parts.sort_by_key(|(queue, _)| *queue != deciding.id);
         for other in self.0.values_mut() {
-            for (target, part) in other.parts.iter_mut().filter(|(_, part)| part.batch.count > 0) {
-                decision.forwards.push(Forward { target: *target, batch: std::mem::take(&mut part.batch) });
+            // Exactly the parts with messages have names, in the same order.
+            let parts = other.parts.iter_mut().filter(|(_, part)| part.batch.count > 0);
+            for ((target, part), (_, name)) in parts.zip(other.names.drain(..)) {
+                decision.forwards.push(Forward {
+                    target: *target,
+                    name,
+                    batch: std::mem::take(&mut part.batch),
+                });
             }
             other.parts.retain(|(_, part)| !part.settlements.is_empty());
         }
-        let has_forwards = !decision.forwards.is_empty();
-        Self([(place, decision)].into()).send(shared).await?;
+        let arrival = (!decision.forwards.is_empty()).then(|| Arrival { deciding, token: shared.next_id() });
+        decision.token = arrival.as_ref().map_or(0, |arrival| arrival.token);
+        if let Some(id) = Self([(place, decision)].into()).send(shared).await? {
+            return Ok(Attempt::Deleted(id));
+        }
         // The transaction has taken effect, so an error would mislead the client. A settlement that fails now only
         // causes a redelivery.
         let _ = std::mem::take(self).send(shared).await;
-        Ok(has_forwards.then_some(Arrival { deciding, token }))
+        Ok(Attempt::Committed(arrival))
     }
 
-    /// Sends all parts at once, and waits for all of them. Returns the first error.
-    async fn send(self, shared: &Shared) -> Result<(), AmqpError> {
+    /// Sends all parts at once, and waits for all of them. Returns the first error, or a queue that its place has
+    /// reported as deleted.
+    async fn send(self, shared: &Shared) -> Result<Option<QueueId>, AmqpError> {
         let mut sent = Vec::new();
         for (place, part) in self.0 {
             let Some(queue) = part.first_queue() else { continue };
@@ -207,14 +276,16 @@ impl Places {
             place.send(shared, queue, Box::new(part), reply_to);
             sent.push((queue, response));
         }
-        let mut result = Ok(());
+        let (mut errors, mut deleted) = (Vec::new(), None);
         for (queue, response) in sent {
-            result = result.and(match response.wait().await {
-                QueueResponse::Commit(result) => result.map_err(|refusal| refusal.into_error(shared)),
-                _ => Err(shared.unavailable_error_for(queue)),
-            });
+            match response.wait().await {
+                QueueResponse::Commit(Ok(())) => {}
+                QueueResponse::Commit(Err(CommitRefusal::Deleted(id))) => deleted = Some(id),
+                QueueResponse::Commit(Err(refusal)) => errors.push(refusal.into_error(shared)),
+                _ => errors.push(shared.unavailable_error_for(queue).await),
+            }
         }
-        result
+        errors.into_iter().next().map_or(Ok(deleted), Err)
     }
 }
 
@@ -244,7 +315,7 @@ impl Place {
     fn of(shared: &Shared, queue: TargetQueue) -> Self {
         Self {
             remote: Some(queue.shard).filter(|shard| *shard >= shared.layout.shards),
-            is_deleted: queue.durable && shared.topology().queue_by_id(queue.id).is_none(),
+            is_deleted: shared.topology().queue_by_id(queue.id).is_none(),
         }
     }
 

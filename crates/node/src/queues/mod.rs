@@ -5,6 +5,7 @@
 //! - `transactions`: one task that makes a commit atomic over the shards of this node
 //! - `spill`: chooses and writes what goes to the cold store
 //! - `transfer`: how messages get from one queue to others
+//! - `routed_transfers`: the same for jobs and shovels, whose messages may reach only some of their targets
 //! - `cold`: the threads of the cold store
 //! - `snapshots`: reads and writes snapshots of queues for other nodes
 //! - `restore`, `replay`: load a queue from the cold store, and apply the log to it
@@ -15,6 +16,7 @@ pub(crate) mod cold;
 pub(crate) mod commit;
 pub(crate) mod replay;
 pub(crate) mod restore;
+pub(crate) mod routed_transfers;
 pub(crate) mod shard;
 pub(crate) mod snapshots;
 pub(crate) mod spill;

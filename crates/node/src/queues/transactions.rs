@@ -1,7 +1,8 @@
 //! The transactions task makes each commit a single log record, so that a crash leaves all of it or nothing.
 //!
 //! 1. It asks the shards to let their queues decide ([`ShardInput::Reserve`]). Each returns the changes that it will
-//!    make. If a queue refuses its part, the others abort theirs, and the settled deliveries are requeued.
+//!    make. If a queue refuses its part, the others abort theirs, and the settled deliveries are requeued. If a queue
+//!    has just been deleted, they abort too, and the commit begins again without it ([`Commit::forward_deleted`]).
 //! 2. All changes go into one log record. Commits of several clients share a sync.
 //! 3. When the record is synced, the shards apply the changes ([`ShardInput::FinishCommit`]), and the client gets its
 //!    reply. Requests that it sends afterwards queue up behind that input, and so see the whole commit.
@@ -55,8 +56,8 @@ struct PendingCommit {
     /// Number of shards that have not answered.
     unanswered: usize,
     refusal: Option<CommitRefusal>,
-    /// The requests that return the deliveries after a refusal.
-    requeues: Vec<ShardInput>,
+    /// The commit itself, to return its deliveries after a refusal or to begin again.
+    request: Commit,
     reply_to: ReplyTo,
 }
 
@@ -104,20 +105,19 @@ impl Transactions {
     /// Asks the shards to decide their parts.
     fn begin(&mut self, commit: Commit, reply_to: ReplyTo) {
         self.last_number += 1;
-        let requeues = commit.requeues().filter(|_| !commit.is_check).collect();
-        let Commit { parts, mut forwards, token, is_check } = commit;
+        let (mut forwards, token, is_check) = (commit.forwards.clone(), commit.token, commit.is_check);
         let mut by_shard = BTreeMap::new();
-        for (id, part) in parts {
+        for (id, part) in commit.parts.iter().cloned() {
             // The first queue keeps the messages for other places.
             let new =
-                || Commit { parts: Vec::new(), forwards: std::mem::take(&mut forwards), token, is_check };
+                || Commit { forwards: std::mem::take(&mut forwards), token, is_check, ..Commit::default() };
             by_shard.entry(self.shared.layout.local_shard(id)).or_insert_with(new).parts.push((id, part));
         }
         let pending = PendingCommit {
             reserved: BTreeMap::new(),
             unanswered: by_shard.len(),
             refusal: None,
-            requeues,
+            request: commit,
             reply_to,
         };
         for (shard, commit) in by_shard {
@@ -153,6 +153,13 @@ impl Transactions {
 
     /// Logs the changes of a commit for which all shards have answered, or refuses it.
     fn decide(&mut self, mut commit: PendingCommit) {
+        if let Some(CommitRefusal::Deleted(id)) = commit.refusal {
+            commit.refusal = commit.request.forward_deleted(&self.shared, id).err();
+            if commit.refusal.is_none() {
+                self.end_reservations(commit.reserved, QueueCommand::Abort);
+                return self.begin(commit.request, commit.reply_to);
+            }
+        }
         // A queue may have stopped since its reservation. Its checkpoint (`broken.rs`) knows no reservations, so a restart
         // would ignore a later record with these numbers.
         let mut queues = commit.reserved.values().flatten().map(|(id, _)| *id);
@@ -190,16 +197,26 @@ impl Transactions {
     /// Lets the shards apply or abort their parts, and answers the client.
     fn finish(&self, commit: PendingCommit, result: Result<(), CommitRefusal>) {
         let command = if result.is_ok() { QueueCommand::Commit } else { QueueCommand::Abort };
-        for (shard, reserved) in commit.reserved.into_iter().filter(|(_, reserved)| !reserved.is_empty()) {
+        self.end_reservations(commit.reserved, command);
+        if result.is_err() && !commit.request.is_check {
+            for request in commit.request.requeues() {
+                if let ShardInput::Request(id, ..) = &request {
+                    self.shared.shards[usize::from(self.shared.layout.local_shard(*id))].push(request);
+                }
+            }
+        }
+        commit.reply_to.respond(QueueResponse::Commit(result));
+    }
+
+    fn end_reservations(
+        &self,
+        by_shard: BTreeMap<u16, Vec<(QueueId, Reserved)>>,
+        command: fn(u64) -> QueueCommand,
+    ) {
+        for (shard, reserved) in by_shard.into_iter().filter(|(_, reserved)| !reserved.is_empty()) {
             let commands =
                 reserved.into_iter().map(|(id, reserved)| (id, command(reserved.number))).collect();
             self.shared.shards[usize::from(shard)].push(ShardInput::FinishCommit(commands));
         }
-        for request in commit.requeues.into_iter().filter(|_| result.is_err()) {
-            if let ShardInput::Request(id, ..) = &request {
-                self.shared.shards[usize::from(self.shared.layout.local_shard(*id))].push(request);
-            }
-        }
-        commit.reply_to.respond(QueueResponse::Commit(result));
     }
 }

@@ -6,6 +6,7 @@
 //! 3. A [`Ticket`] per message counts the targets that have responded, and then reports to the source.
 //!    A target that refuses a dead letter returns it to the source's shard, which sends it to the queue for
 //!    undeliverable messages. That queue takes the target's place on the ticket.
+//!    Jobs and shovels do the same through `routed_transfers.rs`, unless no target at all has taken the message.
 //! 4. Only then the source settles the message. A crash leaves it in the source, in the targets or in both.
 //!
 //! A new leader of the source repeats unfinished transfers and marks them as duplicates. The originals may still
@@ -28,7 +29,7 @@ use crate::base::mailbox::Mailbox;
 use crate::base::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
 use crate::base::resources::disk_budget;
 use crate::base::shared::Shared;
-use crate::base::ticket::{Origin, Ticket, TransferOutcome};
+use crate::base::ticket::{MissingCopy, Origin, Ticket, TransferOutcome};
 
 /// A batch is closed at this size.
 pub(crate) const BATCH_BYTES: usize = 256 * 1024;
@@ -63,6 +64,18 @@ impl TransferBatches {
         message: &Message<'_>,
         copies: u32,
         ticket: Option<&Arc<Ticket>>,
+    ) {
+        self.add_with(source, targets, message, copies, || ticket.cloned());
+    }
+
+    /// Like [`Self::add`]. `next_ticket` returns the ticket of each target in turn.
+    fn add_with(
+        &mut self,
+        source: PublishSource,
+        targets: &[TargetQueue],
+        message: &Message<'_>,
+        copies: u32,
+        mut next_ticket: impl FnMut() -> Option<Arc<Ticket>>,
     ) {
         let encode = |records: &mut Vec<u8>| {
             let start = records.len();
@@ -99,7 +112,7 @@ impl TransferBatches {
                 encode(&mut batch.records);
             }
             batch.persistent += u32::from(message.persistent);
-            batch.tickets.push(ticket.cloned());
+            batch.tickets.push(next_ticket());
         }
     }
 
@@ -181,6 +194,7 @@ impl TransferBatch {
 pub(crate) struct TaskTransfers {
     source: PublishSource,
     batches: TransferBatches,
+    missing: Vec<(Box<MissingCopy>, Arc<Ticket>)>,
     reports: Arc<Mailbox<ShardInput>>,
     outcomes: Vec<Option<TransferOutcome>>,
 }
@@ -190,6 +204,7 @@ impl TaskTransfers {
         Self {
             source,
             batches: TransferBatches::default(),
+            missing: Vec::new(),
             reports: Arc::new(Mailbox::new(usize::MAX)),
             outcomes: Vec::new(),
         }
@@ -200,47 +215,74 @@ impl TaskTransfers {
         self.source = source;
     }
 
-    /// Adds a message with at least one target.
-    pub(crate) fn add(&mut self, targets: &[TargetQueue], message: &Message<'_>, copies: u32) {
-        let ticket = Ticket::new(&self.reports, Origin::Task(self.outcomes.len() as u64));
-        ticket.split_target(targets.len());
-        self.batches.add(self.source, targets, message, copies, Some(&ticket));
-        self.outcomes.push(None);
+    /// Returns the position that the next outcome will have.
+    pub(crate) fn next_position(&self) -> usize {
+        self.outcomes.len()
     }
 
-    /// Sends the messages. Returns for each of them whether all its targets have stored it, so that its source may
-    /// settle it. `interrupted` ends the wait for capacity at once, and the wait for responses after `grace_period`.
+    /// Adds a message. Each target has an outcome of its own.
+    pub(crate) fn add(&mut self, targets: &[TargetQueue], message: &Message<'_>, copies: u32) {
+        let Self { source, batches, reports, outcomes, .. } = self;
+        batches.add_with(*source, targets, message, copies, || Some(new_ticket(reports, outcomes)));
+    }
+
+    /// Adds a message whose target is the queue for undeliverable messages.
+    pub(crate) fn add_missing(&mut self, copy: MissingCopy) {
+        self.missing.push((Box::new(copy), new_ticket(&self.reports, &mut self.outcomes)));
+    }
+
+    /// Like [`Self::outcomes`]. Returns for each target whether it has stored its message, so that the source may settle it.
     pub(crate) async fn store(
-        mut self,
+        self,
         shared: &Shared,
         interrupted: impl Future<Output = ()>,
         grace_period: Duration,
     ) -> Vec<bool> {
+        let outcomes = self.outcomes(shared, interrupted, grace_period).await;
+        outcomes.into_iter().map(|outcome| outcome == TransferOutcome::Stored).collect()
+    }
+
+    /// Sends the messages, and returns the outcomes in the order in which they were added. `interrupted` ends the wait for
+    /// capacity at once, and the wait for responses after `grace_period`.
+    pub(crate) async fn outcomes(
+        mut self,
+        shared: &Shared,
+        interrupted: impl Future<Output = ()>,
+        grace_period: Duration,
+    ) -> Vec<TransferOutcome> {
         let mut interrupted = pin!(interrupted);
         tokio::select! {
             biased;
             () = self.send(shared) => {}
-            () = &mut interrupted => return vec![false; self.outcomes.len()],
+            () = &mut interrupted => return vec![TransferOutcome::Refused; self.outcomes.len()],
         }
         tokio::select! {
             biased;
             () = self.wait() => {}
             () = interrupted => {}
         }
-        // After the timeout, the remaining messages count as not stored.
+        // After the timeout, the remaining messages may still arrive.
         let _ = timeout(grace_period, self.wait()).await;
-        self.outcomes.iter().map(|outcome| *outcome == Some(TransferOutcome::Stored)).collect()
+        self.outcomes.iter().map(|outcome| outcome.unwrap_or(TransferOutcome::InDoubt)).collect()
     }
 
     /// Waits until the targets and the disks have room. Sends all messages then, so that a cancelled call has sent none.
     async fn send(&mut self, shared: &Shared) {
-        let batches = self.batches.take();
-        for batch in &batches {
+        for batch in &self.batches.batches {
             shared.shard(batch.target).capacity_available().await;
         }
-        let copied_bytes = batches.iter().map(|batch| batch.disk_bytes(shared)).sum();
+        let copied_bytes = self.batches.batches.iter().map(|batch| batch.disk_bytes(shared)).sum();
         shared.resources.disk_budget.room_available(copied_bytes).await;
-        batches.into_iter().for_each(|batch| batch.send(shared));
+        self.send_now(shared);
+    }
+
+    /// Sends the messages without a wait, for a caller that has its own back-pressure.
+    pub(crate) fn send_now(&mut self, shared: &Shared) {
+        self.batches.take().into_iter().for_each(|batch| batch.send(shared));
+        for (copy, ticket) in self.missing.drain(..) {
+            let shard = &shared.shards[usize::from(shared.layout.local_shard(copy.target))];
+            shard.push(ShardInput::Keep(copy, ticket));
+        }
     }
 
     /// Waits for all outcomes. A cancelled call keeps those that have arrived.
@@ -258,4 +300,14 @@ impl TaskTransfers {
             }
         }
     }
+}
+
+/// Returns the ticket for one more outcome of a task.
+fn new_ticket(
+    reports: &Arc<Mailbox<ShardInput>>,
+    outcomes: &mut Vec<Option<TransferOutcome>>,
+) -> Arc<Ticket> {
+    let ticket = Ticket::new(reports, Origin::Task(outcomes.len() as u64));
+    outcomes.push(None);
+    ticket
 }

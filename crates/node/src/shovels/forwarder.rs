@@ -70,6 +70,8 @@ pub(super) struct Forwarder<'a> {
     length_due_ms: Option<u64>,
     /// Time for the next declaration of the source, while one is needed.
     keep_alive_ms: Option<u64>,
+    /// The source is not read, because the shovel is stalled and the budget of a memory alarm is used up.
+    is_out_of_memory: bool,
     is_stopping: bool,
 }
 
@@ -94,6 +96,7 @@ impl<'a> Forwarder<'a> {
             full_length: None,
             length_due_ms: Some(0),
             keep_alive_ms: None,
+            is_out_of_memory: false,
             is_stopping: false,
         }
     }
@@ -111,7 +114,7 @@ impl<'a> Forwarder<'a> {
                 return source.and(destination);
             }
             let wake_at = self.wake_at_ms().map(|ms| self.shared.clock.instant_of(ms));
-            let may_read = self.window.has_capacity()
+            let may_read = self.has_capacity()
                 && self.source.client().is_some_and(|it| it.output().length() < SOURCE_OUTPUT_BYTES_MAX);
             poll_fn(|cx| {
                 let ends = [self.destination.poll(cx, true), self.source.poll(cx, may_read)];
@@ -201,6 +204,9 @@ impl<'a> Forwarder<'a> {
                     self.destination.note_progress();
                 }
                 ServerInput::Method(AMQPClass::Basic(Basic::Nack(nack))) => {
+                    if self.settings.destination.queue.is_none() {
+                        self.window.mark_partly_stored(nack.delivery_tag, nack.multiple);
+                    }
                     self.window.confirm(nack.delivery_tag, nack.multiple, false, now_ms);
                     self.failure = None;
                 }
@@ -260,8 +266,19 @@ impl<'a> Forwarder<'a> {
         self.worker.status().remaining.is_some_and(|remaining| taken >= remaining)
     }
 
+    fn has_capacity(&self) -> bool {
+        self.window.has_capacity() && !self.is_out_of_memory
+    }
+
+    /// A shovel that makes progress may be what ends a memory alarm. A stalled one only fills its window, and there may be
+    /// hundreds of them, so its deliveries are taken from the budget of the alarm.
     fn read_deliveries(&mut self) -> Result<(), String> {
-        while self.window.has_capacity()
+        let needs_budget = self.shared.resources.alarms.has_memory_alarm()
+            && (self.window.is_paused()
+                || self.destination.client().is_none_or(|client| client.is_blocked()));
+        // Without a message, the shovel could not find out that its destination has room again.
+        self.is_out_of_memory &= needs_budget && self.window.count() > 0;
+        while self.has_capacity()
             && let Some(input) = self.source.client().map_or(Ok(None), AmqpClient::next_input)?
         {
             match input {
@@ -273,7 +290,11 @@ impl<'a> Forwarder<'a> {
                     self.accepted_tags.push_back(message.tag);
                     self.accepted_count += 1;
                 }
-                ServerInput::Delivery(message) => self.window.push(message),
+                ServerInput::Delivery(message) => {
+                    let bytes = message.header.len() + message.body.len();
+                    self.is_out_of_memory = needs_budget && !self.shared.pass_alarm_for_node(bytes);
+                    self.window.push(message);
+                }
                 ServerInput::Method(AMQPClass::Queue(queue::AMQPMethod::DeclareOk(_))) => {}
                 ServerInput::Method(method) => self.subscription = subscription_after(method)?,
                 ServerInput::Returned(_) => return Err("unexpected return".to_owned()),

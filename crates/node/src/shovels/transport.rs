@@ -63,8 +63,11 @@ fn open_pipe(clients: &Arc<Clients>, identity: Option<Identity>) -> Result<Duple
     let [node, .., high, middle, low] = clients.shared.next_id().to_be_bytes();
     let address = |ip: Ipv4Addr| SocketAddr::from((ip, 0));
     let (peer, local) = (address([127, high, middle, low].into()), address([127, 0, node, 1].into()));
-    let endpoint =
-        ClientEndpoint { identity: identity.map(Box::new), ..ClientEndpoint::new(peer, Some(local)) };
+    let endpoint = ClientEndpoint {
+        is_shovel: true,
+        identity: identity.map(Box::new),
+        ..ClientEndpoint::new(peer, Some(local))
+    };
     let (client, server) = tokio::io::duplex(PIPE_BYTES);
     task::spawn(connection::run(Arc::clone(clients), Socket::buffered(server), endpoint, Arc::new(slot)));
     Ok(client)

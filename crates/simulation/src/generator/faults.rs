@@ -1,7 +1,7 @@
 //! Faults, and what clients do while they last.
 
 use super::Generator;
-use crate::scenario::{DAY_MS, Fault, NodeId, Op, TrapEffect};
+use crate::scenario::{DAY_MS, Fault, NodeId, Op, Publish, Settlement, TrapEffect};
 
 const NODE_FAULTS: [&str; 12] = [
     "stop",
@@ -125,6 +125,9 @@ impl Generator {
         let after = self.random.below(after_max);
         let fault = match name {
             "stop" => Fault::Stop { node },
+            "crash" if self.setup.limits.is_sync_relaxed && self.swarm.sometimes("catch up", 4) => {
+                return self.lose_acknowledgements();
+            }
             "crash" => Fault::Crash { node, loses_power },
             "crash at a change" => Fault::CrashAtChange { node, loses_power, after },
             "trap" | "hold up" => return self.trap(name == "hold up"),
@@ -137,6 +140,7 @@ impl Generator {
             "stall" => Fault::StallDisk { node, ms: self.random.pick(&[100, 1000, 6000]) },
             "disk error" => Fault::DiskError { node, after },
             "full disk" => Fault::FillDisk { node, free_bytes: self.random.pick(&[0, 20_000, 2 << 20]) },
+            "memory alarm" if self.random.one_in(2) => return self.leave_during_alarm(node),
             "memory alarm" => Fault::MemoryAlarm { node },
             "upgrade" => return vec![Op::Upgrade],
             "cut" => Fault::Cut { from: node, to },
@@ -154,6 +158,42 @@ impl Generator {
             _ => unreachable!("no fault is called {name}"),
         };
         vec![Op::Fault(fault)]
+    }
+
+    /// Returns a memory alarm during which the clients of its node are blocked, publish more, and leave.
+    fn leave_during_alarm(&mut self, node: NodeId) -> Vec<Op> {
+        let mut ops = vec![Op::Fault(Fault::MemoryAlarm { node }), Op::Wait { ms: 300 }];
+        for client in (0..self.setup.clients.len()).cycle().take(6) {
+            if self.setup.clients[client].node != node {
+                continue;
+            }
+            let [first, last] = [(); 2].map(|()| self.publish());
+            ops.extend([
+                Op::Publish(Publish { client, count: 1, body_bytes: 16, ..first }),
+                Op::Wait { ms: 100 },
+                Op::Publish(Publish { client, count: 1, body_bytes: 1500, ..last }),
+                Op::Disconnect { client, is_orderly: !self.random.one_in(4) },
+            ]);
+        }
+        // A node looks once per second whether a blocked client is leaving.
+        ops.push(Op::Wait { ms: 1200 });
+        ops
+    }
+
+    /// The power fails between two relaxed syncs, when a consumer has just acknowledged messages of the cold store. The
+    /// log may lose the acknowledgements, so the store must still have the messages. A clean stop has put them there.
+    fn lose_acknowledgements(&mut self) -> Vec<Op> {
+        let (client, _, mut ops) = self.take_backlog();
+        let consume = ops.iter().position(|op| matches!(op, Op::Consume { .. })).unwrap();
+        let pause = Op::Wait { ms: 300 };
+        ops.splice(consume..consume, [Op::Fault(Fault::Stop { node: 0 }), pause.clone(), Op::Heal, pause]);
+        ops.extend([
+            Op::Settle { client, skip: 0, count: usize::MAX, how: Settlement::Ack },
+            Op::EndTransaction { client, commits: true },
+            Op::Wait { ms: self.random.pick(&[30, 50, 70]) },
+            Op::Fault(Fault::Crash { node: 0, loses_power: true }),
+        ]);
+        ops
     }
 
     /// A temporary fault of a sector matters if the node starts once without the sector, and then again with it.

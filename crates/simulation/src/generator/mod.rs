@@ -222,7 +222,12 @@ impl Generator {
             features.extend(self.swarm.sometimes("auto-delete", 6).then_some(Feature::AutoDelete));
         }
         let bound_to = self.setup.exchanges.clone().into_iter().filter(|_| !self.random.one_in(3)).collect();
-        QueueSpec { kind, node: self.node(), features, bound_to }
+        let mut spec = QueueSpec { kind, node: self.node(), features, bound_to };
+        let may_be_mirrored = needs_classic && self.setup.nodes > 1 && kind == QueueType::Classic;
+        if may_be_mirrored && !spec.drops_duplicates() && self.random.one_in(3) {
+            spec.features.push(Feature::Replicated);
+        }
+        spec
     }
 
     /// Returns features that a policy can set as well.

@@ -290,7 +290,7 @@ impl Generator {
     }
 
     /// Publishes a backlog, and starts a consumer with the largest prefetch on it.
-    fn take_backlog(&mut self) -> (ClientId, QueueId, Vec<Op>) {
+    pub(super) fn take_backlog(&mut self) -> (ClientId, QueueId, Vec<Op>) {
         let client =
             (0..self.setup.clients.len()).max_by_key(|client| self.setup.clients[*client].prefetch).unwrap();
         let queue = self.queue();
@@ -366,7 +366,7 @@ impl Generator {
     /// A consumer takes a backlog, settles all that it has, and leaves without waiting for the effect.
     fn consumer_leaves(&mut self) -> Vec<Op> {
         let (client, queue, mut ops) = self.take_backlog();
-        ops.extend(self.result_of_worker(client, queue));
+        let result = self.result_of_worker(client, queue);
         let how =
             self.random.pick(&[Settlement::Ack, Settlement::Reject, Settlement::Reject, Settlement::Reject]);
         let last = match self.random.below(4) {
@@ -374,6 +374,12 @@ impl Generator {
             2 => Op::Cancel { client, queue },
             _ => Op::Disconnect { client, is_orderly: true },
         };
+        // The queue of the result may be gone before the commit.
+        let deleted = match (&result, &last) {
+            (Some(Op::Publish(Publish { to: Target::Queue(to), .. })), Op::Cancel { .. }) => Some(*to),
+            _ => None,
+        };
+        ops.extend(result.into_iter().chain(deleted.map(|queue| Op::DeleteOwn { client, queue })));
         let settle = Op::Settle { client, skip: 0, count: usize::MAX, how };
         ops.extend([
             settle,
@@ -382,6 +388,7 @@ impl Generator {
             self.wait(),
             Op::Declare { queue },
         ]);
+        ops.extend(deleted.map(|queue| Op::Declare { queue }));
         ops
     }
 
@@ -425,6 +432,12 @@ impl Generator {
             "tenants later" if !is_stream => Op::Policy { node, queue, features: vec![Feature::Tenants] },
             "migration" if self.setup.nodes > 1 => {
                 Op::Policy { node, queue, features: vec![Feature::Replicated] }
+            }
+            // The second job finds what the first has left. They may double the messages, like a copy.
+            "jobs" if queues > 2 && !is_stream && self.copies < 3 && self.random.one_in(3) => {
+                self.copies += 1;
+                let to = [1, 2].map(|step| (queue + step) % queues);
+                return vec![Op::MoveToBoth { node, from: queue, to }; 2];
             }
             "jobs" if queue != other => {
                 let (from, to, is_source_stream) =

@@ -18,6 +18,8 @@ use crate::scenario::{NodeId, Setup};
 pub(crate) const USER: &str = "tester";
 /// The exchanges of definitions files begin with this.
 pub(crate) const FROM_FILE: &str = "from-file";
+/// So small that a few messages use it up.
+pub(crate) const ALARM_BUDGET_BYTES: usize = 4096;
 /// A node with this variable acts as the next release.
 const NEXT_VERSION: &str = "WARREN_TEST_NEXT_VERSION";
 

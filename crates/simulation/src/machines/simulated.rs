@@ -285,6 +285,7 @@ fn config(setup: &Setup, node: NodeId) -> (Config, EffectiveConfig) {
     config.storage.log_bytes_max = limits.segment_bytes * limits.log_segments_max;
     config.memory.messages_bytes = limits.messages_bytes.try_into().unwrap();
     config.limits.mailbox_bytes = limits.mailbox_bytes;
+    config.limits.alarm_budget_bytes = super::ALARM_BUDGET_BYTES as u64;
     (config, effective)
 }
 

@@ -50,6 +50,7 @@ impl Model {
         self.check_removed_count();
         self.check_jobs_into_deleted_queues();
         self.check_committed_acks();
+        self.check_deleted_targets();
         self.check_copies();
     }
 
@@ -139,10 +140,7 @@ impl Model {
     fn exactly_removed_from(&self, queue: QueueId) -> Option<usize> {
         let (counted, last) = self.history.removed_from(queue)?;
         let may_be_held = self.is_migrated(queue) || self.has_readers(queue, last);
-        // In a cluster, moved messages can arrive between the count and the deletion.
-        let may_arrive_late =
-            self.setup.nodes > 1 && self.has_transfers(queue) || self.gets_dead_letters(queue);
-        (!may_be_held && !may_arrive_late && self.setup.queues[queue].kind != QueueType::Stream)
+        (!may_be_held && !self.gets_dead_letters(queue) && self.setup.queues[queue].kind != QueueType::Stream)
             .then_some(counted)
     }
 
@@ -155,6 +153,8 @@ impl Model {
         // The moment at which a waiting message is routed is unknown.
         let is_routed_later = message.delay_ms() > 0 || message.is_half();
         match message.confirmed {
+            // It was not returned, so a queue of that name has taken it, even during a deletion.
+            Some(_) if message.is_mandatory && message.spec.to == Target::Queue(queue) => true,
             Some(confirmed) => {
                 self.is_certainly_routed(id, queue, if is_routed_later { Time::MAX } else { confirmed })
             }
@@ -261,7 +261,9 @@ impl Model {
     /// docs/reference/undeliverable-messages.md: "Transient messages of classic queues are only counted and logged."
     fn may_lose_transient(&self, id: MessageId, queue: QueueId) -> bool {
         let message = &self.messages[id];
-        let is_in_memory = self.setup.queues[queue].kind == QueueType::Classic;
+        // docs/reference/clusters.md: "A replicated queue stores all its messages on disk"
+        let spec = &self.setup.queues[queue];
+        let is_in_memory = spec.kind == QueueType::Classic && !spec.has(Feature::Replicated);
         let may_move =
             message.delay_ms() > 0 || message.is_half() || !self.reasons_to_leave(id, queue).is_empty();
         message.spec.is_transient
@@ -292,9 +294,9 @@ impl Model {
         // docs/reference/producer-sequences.md: "stores all messages as persistent"
         let stores_all =
             spec.kind != QueueType::Classic || spec.has(Feature::Sequences) || self.is_migrated(queue);
-        // A quorum queue makes its messages persistent, and they stay so as dead letters.
+        // A replicated queue makes its messages persistent, and they stay so as dead letters.
         let is_source = |source: &QueueId| {
-            self.setup.queues[*source].kind == QueueType::Quorum
+            (self.setup.queues[*source].kind == QueueType::Quorum || self.is_migrated(*source))
                 && self.dead_letter_queue(twin, *source) == Some(queue)
         };
         let may_be_made_persistent = || self.reachable_queues(twin).iter().any(is_source);

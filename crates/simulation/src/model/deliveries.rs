@@ -7,7 +7,7 @@ use super::history::{WORK_MS, now};
 use super::{Fact, MessageId, Model, Place, Severity, Time, Withdrawal};
 use crate::codec::{Value, lookup};
 use crate::props::Props;
-use crate::scenario::{Exchange, Feature, QueueId, QueueType, Target};
+use crate::scenario::{Exchange, Feature, JobAction, QueueId, QueueType, Target};
 use crate::wire;
 
 pub(crate) struct Delivery {
@@ -79,6 +79,7 @@ impl Model {
             copy.holder = Some(connection);
         }
         copy.receivers.insert(connection);
+        copy.consumed_by.extend(delivery.consumer.map(|_| connection));
     }
 
     /// Returns when a message has become ready, if it has passed at most one other queue and met no other obstacle.
@@ -116,6 +117,7 @@ impl Model {
         }
         self.check_removal(delivery, queue)?;
         self.check_sharing(delivery, queue)?;
+        self.check_moved_once(delivery, queue)?;
         // The other rules need to know which copy this is.
         if is_dead_letter || self.has_transfers(queue) {
             return Ok(());
@@ -279,6 +281,29 @@ impl Model {
         })
     }
 
+    /// However many jobs try to move a message, a target gets one copy without the flag `redelivered`. This is checked where
+    /// the moves from one queue are its only way, and that queue has it once.
+    ///
+    /// docs/reference/undeliverable-messages.md: "no later attempt gives the others a second copy"
+    fn check_moved_once(&self, delivery: &Delivery, queue: QueueId) -> Rule {
+        let message = &self.messages[delivery.id];
+        let is_repeated = message.copies.get(&delivery.place).is_some_and(|copy| copy.was_unmarked);
+        if !is_repeated || delivery.is_redelivered || self.setup.queues[queue].kind == QueueType::Stream {
+            return Ok(());
+        }
+        let into = |queue: QueueId| self.history.transfers(0).filter(move |(.., to)| *to == queue);
+        let Some((_, source, _)) = into(queue).next() else { return Ok(()) };
+        let has_one_way = into(queue).all(|(action, from, _)| action == JobAction::Move && from == source)
+            && into(source).next().is_none()
+            && !self.history.may_have_happened(Fact::Shovel(source, queue), true, 0)
+            && !self.history.may_have_happened(Fact::Retry, true, 0)
+            && !self.first_queues(delivery.id).contains(&queue)
+            && ![source, queue].into_iter().any(|it| self.gets_dead_letters(it) || self.is_migrated(it));
+        require(!has_one_way || !message.is_routed_at_once() || self.severity > Severity::None, || {
+            "jobs have repeated it without the flag redelivered".to_owned()
+        })
+    }
+
     /// Without a fault, a message is not delivered long after its expiry, nor before the end of its retry delay.
     fn check_timers(&self, delivery: &Delivery, queue: QueueId) -> Rule {
         let (message, features) = (&self.messages[delivery.id], &self.setup.queues[queue].features);
@@ -296,6 +321,8 @@ impl Model {
                 // docs/reference/queues-and-exchanges.md: "first delay in milliseconds"
                 (Feature::RetryDelayMs(ms), Some(returned)) => {
                     let is_due = now() + self.history.clock_error_ms() >= returned + ms as u64;
+                    // A refused commit takes its messages back without a delay.
+                    let is_due = is_due || self.is_uncommitted(delivery.id, delivery.place, returned);
                     require(is_due, || "it is back before the end of its retry delay".to_owned())?;
                 }
                 _ => {}

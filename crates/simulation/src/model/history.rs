@@ -81,6 +81,8 @@ pub(super) struct History {
     disturbances: Vec<(Time, Time)>,
     /// For how long the current faults may continue after their repair.
     aftermath_ms: u64,
+    /// From this time on, no queue is in a grace period.
+    pub(super) grace_ended: Time,
 }
 
 pub(crate) fn now() -> Time {
@@ -89,7 +91,13 @@ pub(crate) fn now() -> Time {
 
 impl History {
     pub(super) fn new(is_cluster: bool) -> Self {
-        Self { is_cluster, changes: Vec::new(), disturbances: Vec::new(), aftermath_ms: 0 }
+        Self {
+            is_cluster,
+            changes: Vec::new(),
+            disturbances: Vec::new(),
+            aftermath_ms: 0,
+            grace_ended: Time::MAX,
+        }
     }
 
     /// Returns by how much the times of the nodes may differ.
@@ -222,6 +230,7 @@ impl History {
         match ended {
             None => Time::MAX,
             Some(ended) if change.is_answered => ended,
+            Some(_) if self.may_have_grace(change) => self.grace_ended,
             Some(ended) => {
                 let overlaps = |(start, end): &&(Time, Time)| *start <= ended + WORK_MS && ended <= *end;
                 self.disturbances
@@ -231,6 +240,28 @@ impl History {
                     .fold(ended + WORK_MS, Time::max)
             }
         }
+    }
+
+    /// Whether the change is the deletion of a replicated queue whose consumer a fault may have ended, or of the source of
+    /// a shovel.
+    ///
+    /// docs/reference/clusters.md: "The time begins again with each new leader"
+    fn may_have_grace(&self, change: &Change) -> bool {
+        let (Origin::LastConsumer | Origin::Shovel(..), Fact::Exists(queue)) = (change.origin, &change.fact)
+        else {
+            return false;
+        };
+        let replicates = |other: &Change| match &other.fact {
+            Fact::Policy(of, features) => of == queue && features.contains(&Feature::Replicated),
+            _ => false,
+        };
+        // docs/reference/shovels.md: "An auto-delete source waits 30 seconds for its shovel"
+        change.origin != Origin::LastConsumer
+            || self.is_disturbed(change.sent, self.grace_ended) && self.changes.iter().any(replicates)
+    }
+
+    pub(super) fn may_have_grace_periods(&self) -> bool {
+        self.changes.iter().any(|change| self.may_have_grace(change))
     }
 
     /// Returns since when a shovel is certainly gone for good. Until then, it may end its consumer at any time.
@@ -258,6 +289,20 @@ impl History {
                 && (from == 0 || self.latest(made) < from)
                 && !self.changes_of(&fact, false).any(is_undone)
         }) && (from > 0 || self.changes_of(&fact, false).next().is_none())
+    }
+
+    /// Whether a fact was certainly true from a time on, until exactly this change has ended it.
+    pub(super) fn is_certain_until(&self, fact: Fact, from: Time, end: ChangeId) -> bool {
+        let end = &self.changes[end];
+        self.changes_of(&fact, true).any(|made| {
+            let is_undone = |undo: &Change| {
+                !std::ptr::eq(undo, end) && undo.sent <= self.latest(end) && self.latest(undo) >= made.sent
+            };
+            end.is_answered
+                && made.is_answered
+                && self.latest(made) < from
+                && !self.changes_of(&fact, false).any(is_undone)
+        })
     }
 
     /// Whether a fact may have been true at some time since `from`.

@@ -5,11 +5,15 @@
 //! - `routes`: the queues that a message may or must have reached
 //! - `deliveries`: rules for each delivery: content, place, time, order, duplicates
 //! - `sharing`: rates, the workers of partitions, and the turns of tenants
+//! - `auto_delete`: a replicated queue ends with its consumers, also after a fault
 //! - `transactions`: a commit takes effect as a whole
+//! - `accounts`: each publish is stored, returned, or counted
 //! - `conservation`: at the end, each confirmed message is consumed, or gone for a reason that the documents name
 //!
 //! Each exception quotes the sentence that allows it, and a test checks that the documents still contain it.
 
+mod accounts;
+mod auto_delete;
 mod conservation;
 mod deliveries;
 mod history;
@@ -25,7 +29,7 @@ use history::{History, Rejection};
 use transactions::Commit;
 pub(crate) use transactions::CommitId;
 
-use crate::scenario::{DAY_MS, Exchange, Feature, Publish, QueueId, QueueSpec, Settlement, Setup, Target};
+use crate::scenario::{Exchange, Feature, Publish, QueueId, QueueSpec, Settlement, Setup, Target};
 use crate::wire;
 
 /// Index into the list of all published messages.
@@ -47,7 +51,7 @@ pub(crate) enum Severity {
     LeadersMove,
     /// Its messages return to their queue.
     LinksBreak,
-    /// Its connection ends, so that its deliveries have failed.
+    /// Its connection ends, so that its deliveries may have failed.
     NodesEnd,
 }
 
@@ -63,6 +67,9 @@ pub(crate) enum Sent {
 #[derive(Debug)]
 pub(crate) struct Message {
     pub(crate) spec: Publish,
+    pub(crate) is_mandatory: bool,
+    /// It has got a nack, or was rolled back.
+    is_refused: bool,
     connection: usize,
     sent: Time,
     /// Since when it may be routed: not before the commit of its transaction or half message was sent.
@@ -95,6 +102,8 @@ struct Copy {
     /// The names of the queues in their `x-death`.
     died_in: BTreeSet<String>,
     last_delivered: Time,
+    /// The connections whose consumers have had it.
+    consumed_by: BTreeSet<usize>,
     /// When a consumer has last given it back.
     returned: Option<Time>,
     /// Number of times that a consumer has given it back.
@@ -115,6 +124,8 @@ pub(crate) struct Model {
     history: History,
     messages: Vec<Message>,
     commits: Vec<Commit>,
+    /// Messages of open transactions whose own connection has then deleted their queue, with that deletion.
+    deleted_targets: Vec<(MessageId, QueueId, ChangeId)>,
     /// Earlier messages are not published again.
     repeated_below: MessageId,
     deliveries: deliveries::Seen,
@@ -125,6 +136,8 @@ pub(crate) struct Model {
     readers: BTreeMap<(Place, usize), Time>,
     /// Connections that have ended or are ending.
     leaving: BTreeSet<usize>,
+    /// Connections that the broker has closed for a reason of its own, so that their deliveries have not failed.
+    excused: BTreeSet<usize>,
     /// Connections that await the answer to a request, and whether it is a commit.
     asking: BTreeMap<usize, bool>,
     /// Since when the settlements of such a connection wait behind its request. A refusal means that they are never sent.
@@ -171,9 +184,11 @@ impl Model {
             readers,
             leaving,
             shares: BTreeMap::new(),
+            excused: BTreeSet::new(),
             asking: BTreeMap::new(),
             unsent_since: BTreeMap::new(),
             commits: Vec::new(),
+            deleted_targets: Vec::new(),
             repeated_below: 0,
             drain_began: Time::MAX,
             severity: Severity::None,
@@ -233,7 +248,9 @@ impl Model {
     }
 
     pub(crate) fn deletes(&mut self, queue: QueueId, origin: Origin) -> ChangeId {
-        self.history.begin(Fact::Exists(queue), false, origin)
+        let change = self.history.begin(Fact::Exists(queue), false, origin);
+        self.note_deleted_target(queue, origin, change);
+        change
     }
 
     /// A shovel may be the last consumer of its source. If the queue goes with it, a later publish is unroutable, not lost.
@@ -278,9 +295,8 @@ impl Model {
     /// docs/internals/testing.md: "a stalled disk, and a `STATE` file that is missing after a crash of a new log, may be logged"
     pub(crate) fn logged(&mut self, line: &str, has_bad_disk: bool) {
         let is_error = line.starts_with("ERROR") && !line.contains("disk stalled");
-        // docs/reference/clusters.md: "that arrive in between are deleted with it"
-        // Messages can become dead letters while their queue is deleted with all that is in it. Only a single node
-        // decides and executes an automatic deletion in one step.
+        // docs/reference/differences.md: "only after the dead letters that it has at that moment have arrived"
+        // In a cluster, further messages can become dead letters while the request for the deletion is in flight.
         let may_race = self.setup.nodes > 1 || self.history.has_requested_deletion();
         let is_expected = line.contains("queue deleted before") && may_race
             // A new log has its first segment before its state is synced.
@@ -359,6 +375,9 @@ impl Model {
     /// The broker has closed a channel or connection.
     pub(crate) fn refused(&mut self, code: u16, text: &str, is_commit: bool) {
         if !self.may_refuse_with(code, is_commit) {
+            // No fault deletes a queue, and a missing leader or an outdated node is no reason for a final error.
+            let is_true = code != 404 || ["home node", "has stopped"].iter().any(|part| text.contains(part));
+            self.check(is_true, || format!("a passing state was answered with {code} {text}"));
             self.expect_fault(|| format!("the broker has refused a request with {code} {text}"));
         }
     }
@@ -397,6 +416,8 @@ impl Model {
         let sent = now();
         let mut message = Message {
             spec,
+            is_mandatory: false,
+            is_refused: false,
             connection,
             sent,
             released: None,
@@ -408,6 +429,12 @@ impl Model {
         };
         message.released =
             (!message.is_half() && !self.setup.clients[spec.client].is_transactional).then_some(sent);
+        // RabbitMQ does not keep the order of returns and confirms that the model expects.
+        message.is_mandatory = spec.client.is_multiple_of(2)
+            && message.released.is_some()
+            && message.is_routed_at_once()
+            && spec.to != Target::Exchange(Exchange::Deduplicating)
+            && !self.setup.is_rabbitmq;
         self.messages.push(message);
         (self.messages.len() - 1, self.messages.last().unwrap())
     }
@@ -426,11 +453,7 @@ impl Model {
         self.commits.push(Commit {
             sent: now(),
             first: ids.first().copied(),
-            acks: settlements
-                .iter()
-                .filter(|(.., how)| *how == Settlement::Ack)
-                .map(|(id, place, _)| (*id, *place))
-                .collect(),
+            settlements: settlements.to_vec(),
             settles_one_queue: settlements.windows(2).all(|pair| pair[0].1 == pair[1].1),
             answered: None,
         });
@@ -479,39 +502,6 @@ impl Model {
             (0..self.messages.len()).rev().filter(|id| waits(&self.messages[*id])).take(count).collect();
         ids.iter().for_each(|id| self.messages[*id].withdrawal = Withdrawal::Sent);
         ids
-    }
-
-    pub(crate) fn cancelled_too_late(&mut self, id: MessageId) {
-        self.messages[id].withdrawal = Withdrawal::TooLate;
-        let due = self.messages[id].sent + self.messages[id].delay_ms();
-        if now() + self.history.clock_error_ms() < due {
-            self.expect_fault(|| {
-                format!("message {id} could not be cancelled long before the end of its delay")
-            });
-        }
-    }
-
-    pub(crate) fn confirmed(&mut self, sent: Sent, is_ack: bool) {
-        let at = Some(now());
-        match (sent, is_ack) {
-            (Sent::Message(id), true) if self.messages[id].is_half() => self.messages[id].stored = at,
-            (Sent::Message(id) | Sent::Commit(id), true) => {
-                self.messages[id].confirmed.get_or_insert_with(now);
-            }
-            (Sent::Withdrawal(id), true) if self.messages[id].withdrawal == Withdrawal::Sent => {
-                self.messages[id].withdrawal = Withdrawal::Confirmed;
-                let is_undelivered = self.messages[id].copies.is_empty();
-                self.check(is_undelivered, || {
-                    format!("message {id} was delivered, and then withdrawn with success")
-                });
-            }
-            (Sent::Withdrawal(_), true) => {}
-            // docs/reference/transactional-messages.md: "An exchange remembers outcomes for 24 hours"
-            (Sent::Commit(id), false) if self.messages[id].released.is_some_and(|at| now() - at > DAY_MS) => {
-            }
-            (Sent::Message(id), false) if self.may_be_refused(id) => {}
-            (_, false) => self.expect_fault(|| format!("{sent:?} is refused with a nack")),
-        }
     }
 
     pub(crate) fn settled(

@@ -92,8 +92,18 @@ impl Model {
         !reasons.is_empty() && !has_place
     }
 
+    /// Notes whether the client is to blame for the error with which the broker has closed its channel or connection.
+    ///
+    /// docs/reference/queues-and-exchanges.md: "Only a consumer's failure counts as a failed delivery."
+    pub(crate) fn closed_by_broker(&mut self, connection: usize, code: u16, text: &str) {
+        let reasons = ["rejects publishes", "was returned to", "down or inaccessible", "due to timeout"];
+        if matches!(code, 320 | 541) || reasons.iter().any(|reason| text.contains(reason)) {
+            self.excused.insert(connection);
+        }
+    }
+
     /// Returns how many deliveries of a message may have failed: those that a consumer has given back, and one for each
-    /// reader that has left, because it need not have seen the message.
+    /// reader that may have left by its own doing, because it need not have seen the message.
     ///
     /// docs/reference/clusters.md: "This does not count towards `x-delivery-limit`."
     pub(super) fn failed_deliveries_max(&self, id: MessageId, queue: QueueId) -> usize {
@@ -101,12 +111,14 @@ impl Model {
             return usize::MAX;
         }
         let place = Place::Queue(queue);
-        // During a fault, a request for a queue on an unreachable node closes its channel, and its client learns that last.
+        // During a fault, any request may close its channel, and its client learns that last.
         let may_be_closed = |connection| {
             self.may_be_leaving(connection) || self.asking.contains_key(&connection) && !self.is_calm()
         };
         let has_left = |(from, connection): &&(Place, usize)| {
-            *from == place && (self.severity == Severity::NodesEnd || may_be_closed(*connection))
+            *from == place
+                && !self.excused.contains(connection)
+                && (self.severity == Severity::NodesEnd || may_be_closed(*connection))
         };
         let returns = self.messages[id].copies.get(&place).map_or(0, |copy| copy.returns);
         returns + self.readers.keys().filter(has_left).count()
@@ -122,6 +134,15 @@ impl Model {
         };
         self.check(reason != "cycle" || self.is_on_cycle(source), || {
             format!("q{source} reports a cycle, but is on none")
+        });
+        // docs/reference/undeliverable-messages.md: "source is the queue that it was to reach"
+        let may_lack_target = self.setup.queues[source].dead_letter_target().is_some()
+            || !self.history.is_certain(Fact::Exists(source), 0, Time::MAX)
+            || self.is_migrated(source)
+            || self.has_transfers(source)
+            || self.severity > Severity::None;
+        self.check(reason != "target_deleted" || may_lack_target, || {
+            format!("q{source} is the source of a message for another queue, but has no dead letters")
         });
     }
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::{Message, MessageId, Model, Place, Time, Withdrawal};
-use crate::scenario::{Exchange, QueueType, Target};
+use super::{ChangeId, Fact, Message, MessageId, Model, Origin, Place, Time, WORK_MS, Withdrawal};
+use crate::scenario::{Exchange, QueueId, QueueType, Settlement, Target};
 
 pub(crate) type CommitId = usize;
 
@@ -11,7 +11,7 @@ pub(super) struct Commit {
     pub(super) sent: Time,
     /// The first message that it publishes.
     pub(super) first: Option<MessageId>,
-    pub(super) acks: Vec<(MessageId, Place)>,
+    pub(super) settlements: Vec<(MessageId, Place, Settlement)>,
     /// All its settlements are of one queue, so they are atomic with its publishes in a cluster too.
     pub(super) settles_one_queue: bool,
     pub(super) answered: Option<Time>,
@@ -37,6 +37,35 @@ impl Model {
         });
     }
 
+    /// A connection's operations keep their order, so its uncommitted publishes are routed before its deletion.
+    pub(super) fn note_deleted_target(&mut self, queue: QueueId, origin: Origin, deletion: ChangeId) {
+        let is_open = |(_, message): &(MessageId, &Message)| {
+            origin == Origin::Connection(message.connection)
+                && message.spec.to == Target::Queue(queue)
+                && message.released.is_none()
+        };
+        let open = self.messages.iter().enumerate().filter(is_open);
+        self.deleted_targets.extend(open.map(|(id, _)| (id, queue, deletion)));
+    }
+
+    /// A committed message whose queue was deleted after its publish is undeliverable, unless a retry has sent it on or it
+    /// has expired where the model reads it.
+    ///
+    /// docs/reference/clusters.md: "queue that was deleted since their publish are"
+    pub(super) fn check_deleted_targets(&mut self) {
+        if self.setup.is_rabbitmq || self.history.may_have_happened(Fact::Retry, true, 0) {
+            return;
+        }
+        let lost = self.deleted_targets.iter().copied().find(|(id, queue, deletion)| {
+            let message = &self.messages[*id];
+            message.confirmed.is_some()
+                && message.spec.expiration_ms.is_none()
+                && self.history.is_certain_until(Fact::Exists(*queue), message.sent, *deletion)
+                && !message.copies.contains_key(&Place::Undeliverable)
+        });
+        self.check(lost.is_none(), || format!("a committed message for a deleted queue is lost: {lost:?}"));
+    }
+
     /// A refused commit stores nothing.
     pub(crate) fn commit_refused(&mut self, ids: &[MessageId]) {
         for id in ids {
@@ -47,13 +76,23 @@ impl Model {
         }
     }
 
+    /// Whether the settlement of a message at this time belongs to a commit that was refused, or still may be.
+    pub(super) fn is_uncommitted(&self, id: MessageId, place: Place, settled: Time) -> bool {
+        self.commits.iter().any(|commit| {
+            commit.answered.is_none()
+                && settled <= commit.sent + WORK_MS
+                && commit.settlements.iter().any(|(other, from, _)| (*other, *from) == (id, place))
+        })
+    }
+
     /// Returns the acknowledged messages that would be delivered again without the commit, and whether they were.
     ///
     /// docs/reference/clusters.md: "If it settles messages of several places, those of one place are atomic with it"
     fn checked_acks<'m>(&'m self, commit: &'m Commit) -> impl Iterator<Item = (MessageId, Place, bool)> + 'm {
         let is_atomic =
             !self.setup.limits.is_sync_relaxed && (self.setup.nodes == 1 || commit.settles_one_queue);
-        commit.acks.iter().filter(move |_| is_atomic).filter_map(|(id, place)| {
+        let acks = commit.settlements.iter().filter(move |(.., how)| is_atomic && *how == Settlement::Ack);
+        acks.filter_map(|(id, place, _)| {
             let (Place::Queue(queue), message) = (*place, &self.messages[*id]) else { return None };
             // docs/reference/clusters.md: "A job that is in its queue twice gives two results"
             let may_be_there_twice = self.setup.nodes > 1

@@ -4,9 +4,12 @@ use std::fmt::Display;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 
-use super::validate::QUEUE_ARGUMENTS;
+use super::QueueType;
+use super::validate::{QUEUE_ARGUMENTS, is_own_argument};
 use super::value::{integer, plain_text, type_name};
 use crate::protocol::error::{AmqpError, precondition_failed};
+
+const QUEUE_TYPE: &str = "x-queue-type";
 
 /// Compares a property, such as `durable`. `object` is the result of [`describe_object`](super::describe_object).
 pub(crate) fn compare_property<T: PartialEq + Display>(
@@ -46,8 +49,8 @@ fn inequivalent(name: &str, object: &str, received: &str, current: &str) -> Amqp
     .with_hint("declare it as before, or delete it first")
 }
 
-/// Compares the known arguments of a redeclared queue. Unknown arguments are ignored, and the queue type
-/// `classic` equals an absent one.
+/// Compares the arguments of a redeclared queue: first those that RabbitMQ compares for the type of the existing queue,
+/// then those of Warren's own features. All others are ignored, and the queue type `classic` equals an absent one.
 ///
 /// # Errors
 /// 406 "inequivalent arg" for the first argument that differs.
@@ -56,15 +59,70 @@ pub(crate) fn check_equivalence(
     requested: &FieldTable,
     object: &str,
 ) -> Result<(), AmqpError> {
-    QUEUE_ARGUMENTS
-        .iter()
-        .filter(|spec| spec.name != "x-queue-type" || queue_type(current) != queue_type(requested))
-        .try_for_each(|spec| compare_argument(spec.name, current, requested, object))
+    let current_type = QueueType::from_name(&queue_type(current)).unwrap_or_default();
+    // RabbitMQ's classic queues ignore these in a redeclaration. One that has them relies on Warren.
+    let is_extension = |name: &str| name == "x-delivery-limit" || name.starts_with("x-delayed-retry-");
+    let own = QUEUE_ARGUMENTS.iter().filter(|spec| spec.types.contains(&current_type)).map(|spec| spec.name);
+    let own = own.filter(|name| is_own_argument(name) || is_extension(name) && current.contains_key(name));
+    compared_by_rabbitmq(current_type).iter().copied().chain(own).try_for_each(|name| match name {
+        QUEUE_TYPE => compare_property(QUEUE_TYPE, queue_type(current), queue_type(requested), object),
+        name => compare_argument(name, current, requested, object),
+    })
 }
 
-fn queue_type(arguments: &FieldTable) -> &[u8] {
-    let name = arguments.inner().get("x-queue-type").and_then(AMQPValue::as_long_string);
-    name.map_or(b"classic", |name| name.as_bytes())
+/// The order is RabbitMQ's too, because the error names the first difference.
+fn compared_by_rabbitmq(queue_type: QueueType) -> &'static [&'static str] {
+    match queue_type {
+        QueueType::Classic => &[
+            "x-expires",
+            "x-message-ttl",
+            "x-dead-letter-exchange",
+            "x-dead-letter-routing-key",
+            "x-max-length",
+            "x-max-length-bytes",
+            "x-max-priority",
+            "x-overflow",
+            "x-queue-mode",
+            "x-queue-version",
+            "x-single-active-consumer",
+            QUEUE_TYPE,
+            "x-queue-master-locator",
+            "x-queue-leader-locator",
+        ],
+        QueueType::Quorum => &[
+            "x-dead-letter-exchange",
+            "x-dead-letter-routing-key",
+            "x-dead-letter-strategy",
+            "x-expires",
+            "x-max-length",
+            "x-max-length-bytes",
+            "x-max-in-memory-length",
+            "x-max-in-memory-bytes",
+            "x-overflow",
+            "x-single-active-consumer",
+            QUEUE_TYPE,
+            "x-quorum-initial-group-size",
+            "x-delivery-limit",
+            "x-message-ttl",
+            "x-queue-leader-locator",
+            // RabbitMQ has delayed retries from 4.3 on.
+            "x-delayed-retry-type",
+            "x-delayed-retry-min",
+            "x-delayed-retry-max",
+        ],
+        QueueType::Stream => &[
+            "x-max-length-bytes",
+            QUEUE_TYPE,
+            "x-max-age",
+            "x-stream-max-segment-size-bytes",
+            "x-initial-cluster-size",
+            "x-queue-leader-locator",
+        ],
+    }
+}
+
+fn queue_type(arguments: &FieldTable) -> String {
+    arguments.inner().get(QUEUE_TYPE).map_or_else(|| "classic".to_owned(), plain_text)
 }
 
 fn is_equal(current: &AMQPValue, requested: &AMQPValue) -> bool {
@@ -100,7 +158,7 @@ mod tests {
     fn text(name: &str, current: Option<AMQPValue>, requested: Option<AMQPValue>) -> Option<String> {
         check_equivalence(&table(name, current), &table(name, requested), "queue 'q' in vhost '/'")
             .err()
-            .map(|error| crate::protocol::error::without_hint(&error.reply_text()))
+            .map(|error| error.reply_text())
     }
 
     #[test]
@@ -111,6 +169,42 @@ mod tests {
     #[test]
     fn unknown_arguments_are_not_compared() {
         assert_eq!(text("x-nonsense", Some(AMQPValue::LongInt(5)), None), None);
+    }
+
+    #[test]
+    fn the_type_of_the_queue_decides_which_arguments_are_compared() {
+        // For a classic queue, a quorum queue and a stream: whether a redeclaration must not add the argument.
+        for (name, expected) in [
+            ("x-consumer-timeout", [false, false, false]),
+            ("x-stream-filter-size-bytes", [false, false, false]),
+            ("x-max-length-bytes", [true, true, true]),
+            ("x-message-ttl", [true, true, false]),
+            ("x-max-priority", [true, false, false]),
+            ("x-delivery-limit", [false, true, false]),
+            ("x-delayed-retry-min", [false, true, false]),
+            ("x-quorum-initial-group-size", [false, true, false]),
+            ("x-max-age", [false, false, true]),
+            ("x-max-unacked", [true, true, false]),
+        ] {
+            let is_compared = QueueType::ALL.map(|kind| {
+                let current = table(QUEUE_TYPE, Some(AMQPValue::LongString(kind.name().into())));
+                let mut requested = current.clone();
+                requested.insert(name.into(), AMQPValue::LongInt(5));
+                check_equivalence(&current, &requested, "queue").is_err()
+            });
+            assert_eq!(is_compared, expected, "{name}");
+        }
+        assert!(text("x-delivery-limit", Some(AMQPValue::LongInt(5)), None).is_some());
+    }
+
+    #[test]
+    fn the_error_names_the_difference_that_rabbitmq_finds_first() {
+        let mut quorum = table(QUEUE_TYPE, Some(AMQPValue::LongString("quorum".into())));
+        quorum.insert(NAME.into(), AMQPValue::LongInt(5));
+        let classic = FieldTable::default();
+        let first = |current, requested| check_equivalence(current, requested, "queue").unwrap_err().text;
+        assert!(first(&classic, &quorum).starts_with("inequivalent arg 'x-message-ttl'"));
+        assert!(first(&quorum, &classic).starts_with("inequivalent arg 'x-queue-type'"));
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub(crate) use stream::age_ms;
 pub use stream::{FILTER_VALUE, OFFSET, StreamConsumer, StreamSettings, StreamStart};
 pub(crate) use transactions::ARGUMENTS as TRANSACTION_ARGUMENTS;
 pub use transactions::{CHECK_QUEUE, TransactionSettings};
-pub(crate) use validate::{ArgumentCheck, QUEUE_ARGUMENTS};
+pub(crate) use validate::{ArgumentCheck, LEADER_LOCATORS, QUEUE_ARGUMENTS};
 pub(crate) use value::{erlang_term, flag, number, string_argument, text};
 pub use value::{integer, type_name};
 

@@ -16,7 +16,7 @@ const DELAY_MAX_MS: u64 = 315_360_000_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryType {
     All,
-    /// After `basic.reject`, or after the channel or connection ended.
+    /// After `basic.reject`, or after the client has caused the end of its channel or connection.
     Failed,
     /// After `basic.nack`, `basic.recover` or a consumer timeout.
     Returned,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use amq_protocol::types::FieldTable;
 
 use super::retry::RetrySettings;
-use super::validate::{ArgumentSpec, QUEUE_ARGUMENTS};
+use super::validate::{ArgumentCheck, ArgumentSpec, QUEUE_ARGUMENTS, is_own_argument};
 use super::value::{flag, integer, number, string_argument, text};
 use super::{
     DeliveryLimits, KeySettings, ProducerSettings, StreamSettings, TransactionSettings, deduplication,
@@ -242,10 +242,13 @@ fn check(arguments: &FieldTable, name: &str, vhost: &str) -> Result<(), AmqpErro
     let queue = describe_object("queue", name, vhost);
     // RabbitMQ checks this argument before all others and uses a different text.
     string_argument(arguments, "x-dead-letter-exchange", &queue)?;
-    QUEUE_ARGUMENTS.iter().try_for_each(|spec| spec.check.require(spec.name, arguments, &queue))?;
+    ArgumentCheck::QueueType.require("x-queue-type", arguments, &queue)?;
+    let queue_type = queue_type(arguments);
+    let mut applicable = QUEUE_ARGUMENTS.iter().filter(|spec| spec.types.contains(&queue_type));
+    applicable.try_for_each(|spec| spec.check.require(spec.name, arguments, &queue))?;
     check_applicable(arguments, &queue)?;
-    match queue_type(arguments) {
-        QueueType::Stream => stream::check(arguments, &queue),
+    match queue_type {
+        QueueType::Stream => stream::check(arguments),
         QueueType::Classic | QueueType::Quorum => {
             keys::check(arguments, &queue).and_then(|()| delivery_limits::check(arguments, &queue))
         }
@@ -256,18 +259,16 @@ fn check(arguments: &FieldTable, name: &str, vhost: &str) -> Result<(), AmqpErro
 fn check_applicable(arguments: &FieldTable, queue: &str) -> Result<(), AmqpError> {
     let queue_type = queue_type(arguments);
     let present = |spec: &&ArgumentSpec| arguments.contains_key(spec.name);
-    match QUEUE_ARGUMENTS.iter().filter(present).find(|spec| !spec.types.contains(&queue_type)) {
-        None => Ok(()),
-        Some(spec) => Err(precondition_failed(format!(
-            "invalid arg '{}' for {queue} of queue type rabbit_{}_queue",
-            spec.name,
-            queue_type.name()
-        ))
-        .with_hint(format!(
-            "it needs x-queue-type {}",
-            alternatives(&spec.types.iter().map(|it| it.name()).collect::<Vec<_>>())
-        ))),
-    }
+    let others = QUEUE_ARGUMENTS.iter().filter(present).filter(|spec| !spec.types.contains(&queue_type));
+    let Some(ArgumentSpec { name, types, .. }) = others.min_by_key(|spec| spec.name) else { return Ok(()) };
+    let text = format!("invalid arg '{name}' for {queue} of queue type rabbit_{}_queue", queue_type.name());
+    let types: Vec<_> = types.iter().map(|it| it.name()).collect();
+    let remedy = format!("it needs x-queue-type {}", alternatives(&types));
+    Err(if is_own_argument(name) {
+        precondition_failed(format!("{text}: {remedy}"))
+    } else {
+        precondition_failed(text).with_hint(remedy)
+    })
 }
 
 /// In RabbitMQ the policy takes precedence for quorum queues, the argument for classic queues.
@@ -351,8 +352,7 @@ mod tests {
         for (name, value) in pairs {
             arguments.insert((*name).into(), value.clone());
         }
-        QueueSettings::parse(&arguments, "q", "/")
-            .map_err(|error| crate::protocol::error::without_hint(&error.reply_text()))
+        QueueSettings::parse(&arguments, "q", "/").map_err(|error| error.reply_text())
     }
 
     #[test]
@@ -373,8 +373,7 @@ mod tests {
         let cases = [
             ("x-message-ttl", int(-1), "{value_negative,-1}"),
             ("x-message-ttl", string("1"), "\"expected integer, got longstr\""),
-            ("x-dead-letter-exchange", string(&"x".repeat(256)), "{max_length_exceeded,256}"),
-            ("x-message-ttl", AMQPValue::LongLongInt(i64::MAX), "{value_too_big,9223372036854775807}"),
+            ("x-message-ttl", AMQPValue::LongLongInt(i64::MAX), "{value_too_large,9223372036854775807}"),
             ("x-expires", int(0), "{value_zero,0}"),
             ("x-expires", int(-1), "{value_negative,-1}"),
             ("x-max-length", int(-1), "{value_negative,-1}"),
@@ -388,21 +387,57 @@ mod tests {
             ("x-max-priority", string("5"), "\"expected integer, got longstr\""),
             ("x-queue-type", string("nope"), "\"unsupported queue type 'nope'\""),
             ("x-queue-type", int(1), "{unacceptable_type,signedint}"),
+            ("x-queue-leader-locator", string("nope"), "invalid_queue_locator_arg"),
             ("x-single-active-consumer", string("true"), "{unacceptable_type,longstr}"),
-            ("x-message-deduplication", string("true"), "{unacceptable_type,longstr}"),
-            ("x-cache-size", int(0), "{value_zero,0}"),
-            ("x-cache-size", int(-1), "{value_negative,-1}"),
-            ("x-cache-size", int(1_000_001), "{max_value_exceeded,1000001}"),
-            ("x-cache-size", string("many"), "\"expected integer, got longstr\""),
-            ("x-cache-ttl", int(0), "{value_zero,0}"),
-            ("x-cache-ttl", string("-5"), "{value_negative,-5}"),
-            ("x-deduplication-header", int(1), "{unacceptable_type,signedint}"),
         ];
         for (name, value, reason) in cases {
             let expected =
                 format!("PRECONDITION_FAILED - invalid arg '{name}' for queue 'q' in vhost '/': {reason}");
             assert_eq!(parse(&[(name, value)]), Err(expected));
         }
+    }
+
+    #[test]
+    fn errors_that_only_warren_has_name_the_remedy() {
+        let int = AMQPValue::LongInt;
+        let size = "expected an integer from 1 to 1000000, got the";
+        let ttl = "expected an integer of milliseconds, from 1 to ten years, got the";
+        let cases = [
+            (
+                "x-dead-letter-exchange",
+                string(&"x".repeat(256)),
+                "it has 256 bytes, but at most 255",
+                "are allowed",
+            ),
+            (
+                "x-message-deduplication",
+                string("true"),
+                "expected the boolean true or false, got the",
+                "string 'true'",
+            ),
+            ("x-cache-size", int(0), size, "integer '0'"),
+            ("x-cache-size", int(-1), size, "integer '-1'"),
+            ("x-cache-size", int(1_000_001), size, "integer '1000001'"),
+            ("x-cache-size", string("many"), size, "string 'many'"),
+            ("x-cache-ttl", int(0), ttl, "integer '0'"),
+            ("x-cache-ttl", string("-5"), ttl, "string '-5'"),
+            (
+                "x-deduplication-header",
+                int(1),
+                "expected a string of at most 255 bytes, got the",
+                "integer '1'",
+            ),
+        ];
+        for (name, value, reason, end) in cases {
+            let expected = format!(
+                "PRECONDITION_FAILED - invalid arg '{name}' for queue 'q' in vhost '/': {reason} {end}"
+            );
+            assert_eq!(parse(&[(name, value)]), Err(expected));
+        }
+        let stream = parse(&[("x-queue-type", string("stream")), ("x-tenant-header", string("h"))]);
+        assert!(
+            stream.unwrap_err().ends_with("rabbit_stream_queue: it needs x-queue-type classic or quorum")
+        );
     }
 
     #[test]
@@ -414,7 +449,7 @@ mod tests {
 
     #[test]
     fn arguments_of_other_queue_types_are_rejected() {
-        let classic = parse(&[("x-max-age", string("1h"))]).unwrap_err();
+        let classic = parse(&[("x-max-age", string("not even an age"))]).unwrap_err();
         assert!(classic.ends_with(
             "invalid arg 'x-max-age' for queue 'q' in vhost '/' of queue type rabbit_classic_queue"
         ));
@@ -486,7 +521,7 @@ mod tests {
         assert_eq!(settings.delivery_limit, Some(20));
         let text = |durable, exclusive, auto_delete| {
             let checked = settings.check_properties("q", "/", durable, exclusive, auto_delete);
-            checked.err().map(|error| crate::protocol::error::without_hint(&error.text))
+            checked.err().map(|error| error.text)
         };
         assert_eq!(text(true, false, false), None);
         let wrong =

@@ -6,7 +6,7 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use serde::{Deserialize, Serialize};
 
 use super::settings::MergedArguments;
-use super::validate::{invalid_argument, unacceptable};
+use super::validate::invalid_argument;
 use super::{ArgumentCheck, erlang_term, flag, integer, number, text, type_name};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::{properties, table};
@@ -44,22 +44,18 @@ impl StreamSettings {
 }
 
 /// Checks the arguments that have no effect here, so that a declaration that works here works on RabbitMQ too.
-pub(super) fn check(arguments: &FieldTable, queue: &str) -> Result<(), AmqpError> {
+pub(super) fn check(arguments: &FieldTable) -> Result<(), AmqpError> {
     if number(arguments, "x-stream-max-segment-size-bytes").is_some_and(|bytes| bytes > 3_000_000_000) {
         return Err(precondition_failed("Exceeded max value for x-stream-max-segment-size-bytes")
             .with_hint("use at most 3000000000"));
     }
     if number(arguments, "x-stream-filter-size-bytes").is_some_and(|bytes| !(16..=255).contains(&bytes)) {
+        // RabbitMQ's text has two spaces.
         return Err(
-            precondition_failed("Invalid value for x-stream-filter-size-bytes").with_hint("use 16 to 255")
+            precondition_failed("Invalid value for  x-stream-filter-size-bytes").with_hint("use 16 to 255")
         );
     }
-    let locators = &["client-local", "balanced", "random", "least-leaders"];
-    ArgumentCheck::OneOf(locators, "invalid_queue_locator_arg").require(
-        "x-queue-leader-locator",
-        arguments,
-        queue,
-    )
+    Ok(())
 }
 
 /// Reads a positive number with a unit, such as `7D`.
@@ -151,8 +147,10 @@ impl StreamConsumer {
         };
         let filter = values.iter().map(|value| match value {
             AMQPValue::LongString(text) => Ok(text.as_bytes().to_vec()),
-            other => Err(invalid_argument(FILTER, queue, &unacceptable(other))
-                .with_hint("use a string, or an array of strings")),
+            other => {
+                let reason = format!("expected a string or an array of strings, got {}", type_name(other));
+                Err(invalid_argument(FILTER, queue, &reason))
+            }
         });
         let filter = filter.collect::<Result<_, _>>()?;
         Ok(Self { start, name, filter, matches_unfiltered: flag(arguments, MATCH_UNFILTERED) })

@@ -20,8 +20,17 @@ pub(super) const CACHE_SIZE_MAX: i64 = 1_000_000;
 /// Maximum length of an AMQP short string (AMQP 0-9-1, section 4.2.5.3).
 const NAME_BYTES_MAX: usize = 255;
 
-/// Arguments that RabbitMQ does not have. Their errors are sentences instead of Erlang terms.
-const OWN_PREFIXES: [&str; 11] = [
+pub(crate) const LEADER_LOCATORS: &[&str] =
+    &["client-local", "balanced", "random", "least-leaders", "min-masters"];
+
+/// Arguments that RabbitMQ does not have. Their errors are sentences with the remedy, instead of Erlang terms.
+const OWN_PREFIXES: &[&str] = &[
+    "x-cache-",
+    "x-deduplication-",
+    "x-message-deduplication",
+    "x-delayed-retry-multiplier",
+    "x-delayed-retry-jitter",
+    "x-member-",
     "x-delivery-rate",
     "x-delivery-burst",
     "x-max-unacked",
@@ -33,6 +42,7 @@ const OWN_PREFIXES: [&str; 11] = [
     "x-transaction-",
     "x-stream-consumer-name",
     "x-stream-automatic-",
+    "x-stream-initial-",
 ];
 
 pub(crate) struct ArgumentSpec {
@@ -81,7 +91,7 @@ pub(crate) enum ArgumentCheck {
     MaxAge,
 }
 
-/// In the order in which RabbitMQ checks and compares them.
+/// In the order in which RabbitMQ checks them.
 pub(crate) const QUEUE_ARGUMENTS: &[ArgumentSpec] = &[
     both("x-expires", ArgumentCheck::Positive),
     both("x-message-ttl", ArgumentCheck::TimeToLive),
@@ -119,7 +129,7 @@ pub(crate) const QUEUE_ARGUMENTS: &[ArgumentSpec] = &[
     both("x-delayed-retry-jitter", ArgumentCheck::Percent),
     // Quorum queues only in RabbitMQ.
     all("x-consumer-timeout", ArgumentCheck::NotNegative),
-    all("x-queue-leader-locator", ArgumentCheck::Text),
+    all("x-queue-leader-locator", ArgumentCheck::OneOf(LEADER_LOCATORS, "invalid_queue_locator_arg")),
     classic_only("x-queue-master-locator", ArgumentCheck::Text),
     quorum_only("x-consumer-disconnected-timeout", ArgumentCheck::NotNegative),
     quorum_only("x-member-placement-tag", ArgumentCheck::Tag),
@@ -164,6 +174,10 @@ const fn stream_only(name: &'static str, check: ArgumentCheck) -> ArgumentSpec {
     ArgumentSpec { name, check, types: &[QueueType::Stream] }
 }
 
+pub(super) fn is_own_argument(name: &str) -> bool {
+    OWN_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
 /// Returns RabbitMQ's error for an invalid argument of this object.
 pub(super) fn invalid_argument(name: &str, object: &str, reason: &str) -> AmqpError {
     precondition_failed(format!("invalid arg '{name}' for {object}: {reason}"))
@@ -174,7 +188,7 @@ impl ArgumentCheck {
     pub(crate) fn require(self, name: &str, arguments: &FieldTable, object: &str) -> Result<(), AmqpError> {
         let Some(value) = arguments.inner().get(name) else { return Ok(()) };
         let Some(reason) = self.error(value, arguments) else { return Ok(()) };
-        Err(if OWN_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+        Err(if is_own_argument(name) {
             invalid_argument(name, object, &self.expected(value))
         } else {
             invalid_argument(name, object, &reason).with_hint(format!("use {}", self.allowed()))
@@ -233,12 +247,8 @@ impl ArgumentCheck {
             Self::NotNegative => number(value).and_then(not_negative).err(),
             Self::Positive => number(value).and_then(not_zero).and_then(expiry).err(),
             Self::TimeToLive => number(value).and_then(expiry).err(),
-            Self::Multiplier => multiplier_milli(value)
-                .is_none()
-                .then(|| "\"expected a number above 1, up to 1000000\"".to_owned()),
-            Self::Percent => {
-                jitter_percent(value).is_none().then(|| "\"expected an integer from 0 to 100\"".to_owned())
-            }
+            Self::Multiplier => multiplier_milli(value).is_none().then(|| unacceptable(value)),
+            Self::Percent => jitter_percent(value).is_none().then(|| unacceptable(value)),
             Self::Text => text(value).err(),
             Self::Name => name(value).err(),
             Self::Bool => value.as_bool().is_none().then(|| unacceptable(value)),
@@ -278,25 +288,25 @@ fn not_zero(number: i64) -> Result<i64, String> {
 }
 
 fn expiry(number: i64) -> Result<i64, String> {
-    if number > EXPIRY_MAX_MS { Err(format!("{{value_too_big,{number}}}")) } else { not_negative(number) }
+    if number > EXPIRY_MAX_MS { Err(format!("{{value_too_large,{number}}}")) } else { not_negative(number) }
 }
 
 fn text(value: &AMQPValue) -> Result<&[u8], String> {
     value.as_long_string().map(LongString::as_bytes).ok_or_else(|| unacceptable(value))
 }
 
-/// Reads a string that fits into an AMQP short string.
+/// Reads a string that fits into an AMQP short string. RabbitMQ has no error for a longer one.
 fn name(value: &AMQPValue) -> Result<&[u8], String> {
     let name = text(value)?;
     if name.len() > NAME_BYTES_MAX {
-        Err(format!("{{max_length_exceeded,{}}}", name.len()))
+        Err(format!("it has {} bytes, but at most {NAME_BYTES_MAX} are allowed", name.len()))
     } else {
         Ok(name)
     }
 }
 
 /// Returns the reason for a value of the wrong type.
-pub(super) fn unacceptable(value: &AMQPValue) -> String {
+fn unacceptable(value: &AMQPValue) -> String {
     format!("{{unacceptable_type,{}}}", type_name(value))
 }
 

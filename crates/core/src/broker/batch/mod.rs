@@ -56,6 +56,9 @@ pub enum Role {
     Commit = 6,
     /// Request to delete a half message.
     Rollback = 7,
+    /// A delayed message that is a dead letter of a queue with `dead-letter-strategy: at-least-once`. It keeps that
+    /// guarantee until it is in a queue again.
+    AtLeastOnce = 8,
     /// Contains a message that the broker could not place, see [`super::undeliverable`].
     Undeliverable = 11,
 }
@@ -71,7 +74,7 @@ impl Role {
             5 => Self::InDoubt,
             6 => Self::Commit,
             7 => Self::Rollback,
-
+            8 => Self::AtLeastOnce,
             11 => Self::Undeliverable,
             _ => Self::Message,
         }

@@ -4,6 +4,7 @@
 use crate::broker::batch::{self, Batch};
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::maps::Map;
+use crate::broker::undeliverable::ObjectName;
 
 /// Size at which the buffer of a queue is followed by another one. A single buffer would be copied to a larger one
 /// again and again, and need up to three times the memory of its messages.
@@ -21,6 +22,7 @@ pub struct Transaction {
 #[derive(Debug)]
 struct PublishBuffer {
     target: TargetQueue,
+    name: ObjectName,
     /// Earlier records, in buffers of at least [`BUFFER_BYTES`].
     full: Vec<Vec<u8>>,
     records: Vec<u8>,
@@ -32,6 +34,8 @@ struct PublishBuffer {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueuePublishes {
     pub target: TargetQueue,
+    /// The queue may be deleted before the commit, and its messages are then kept under this name.
+    pub name: ObjectName,
     pub batch: Batch,
 }
 
@@ -54,19 +58,31 @@ pub struct TransactionContent {
 }
 
 impl Transaction {
-    /// Adds a message that `encode` writes.
-    pub fn append(&mut self, target: TargetQueue, persistent: bool, encode: impl FnOnce(&mut Vec<u8>)) {
-        let at = *self.index_by_queue.entry(target.id).or_insert(self.buffers.len());
-        if at == self.buffers.len() {
-            self.buffers.push(PublishBuffer {
-                target,
-                full: Vec::new(),
-                records: Vec::new(),
-                count: 0,
-                persistent: 0,
-            });
+    /// Prepares for messages to a queue. Returns false if the queue is new to the transaction and has no name any more,
+    /// because it has just been deleted.
+    pub fn add_target(&mut self, target: TargetQueue, name: impl FnOnce() -> Option<ObjectName>) -> bool {
+        if self.index_by_queue.contains_key(&target.id) {
+            return true;
         }
-        let Some(buffer) = self.buffers.get_mut(at) else { return };
+        let Some(name) = name() else { return false };
+        self.index_by_queue.insert(target.id, self.buffers.len());
+        self.buffers.push(PublishBuffer {
+            target,
+            name,
+            full: Vec::new(),
+            records: Vec::new(),
+            count: 0,
+            persistent: 0,
+        });
+        true
+    }
+
+    /// Adds a message that `encode` writes, if [`Self::add_target`] has accepted its queue.
+    pub fn append(&mut self, target: TargetQueue, persistent: bool, encode: impl FnOnce(&mut Vec<u8>)) {
+        let Some(buffer) = self.index_by_queue.get(&target.id).and_then(|at| self.buffers.get_mut(*at))
+        else {
+            return;
+        };
         if buffer.records.len() >= BUFFER_BYTES {
             buffer.full.push(std::mem::take(&mut buffer.records));
         }
@@ -88,8 +104,13 @@ impl Transaction {
     /// Returns the number of messages, counted once for each queue.
     #[must_use]
     pub fn messages(&self) -> u64 {
-        let queued: u64 = self.buffers.iter().map(|buffer| u64::from(buffer.count)).sum();
-        queued + self.unroutable.len() as u64
+        self.queued_messages() + self.unroutable.len() as u64
+    }
+
+    /// Like [`Self::messages`], without the unroutable ones.
+    #[must_use]
+    pub fn queued_messages(&self) -> u64 {
+        self.buffers.iter().map(|buffer| u64::from(buffer.count)).sum()
     }
 
     /// Returns the size of all records.
@@ -106,7 +127,7 @@ impl Transaction {
             let mut records = join(buffer.full, buffer.records);
             batch::set_arrival_time(&mut records, now_ms);
             let batch = Batch::new(records, buffer.count, buffer.persistent);
-            QueuePublishes { target: buffer.target, batch }
+            QueuePublishes { target: buffer.target, name: buffer.name, batch }
         });
         TransactionContent { publishes: publishes.collect(), unroutable }
     }
@@ -134,6 +155,7 @@ mod tests {
 
     fn publish(transaction: &mut Transaction, queue: u64, message: &Message<'_>) {
         let target = TargetQueue { id: QueueId(queue), shard: 0, durable: true, drops_duplicates: false };
+        assert!(transaction.add_target(target, || Some(ObjectName::queue("q"))));
         transaction.append(target, message.persistent, |records| message.encode(records));
     }
 

@@ -339,9 +339,7 @@ mod tests {
 
     #[test]
     fn binding_keys_are_weights() {
-        let text = |key: &str| {
-            validate_binding(key).err().map(|error| crate::protocol::error::without_hint(&error.text))
-        };
+        let text = |key: &str| validate_binding(key).err().map(|error| error.text);
         assert_eq!((text("1"), text("+7"), text("99999999999999")), (None, None, None));
         assert_eq!(text("0").as_deref(), Some("The binding key must be greater than 0"));
         assert_eq!(text("-3").as_deref(), Some("The binding key must be greater than 0"));
@@ -355,9 +353,7 @@ mod tests {
     #[test]
     fn contradictory_arguments_are_rejected() {
         let text = |pairs: &[(&str, AMQPValue)]| {
-            validate(&table(pairs), "exchange 'x' in vhost '/'")
-                .err()
-                .map(|error| crate::protocol::error::without_hint(&error.text))
+            validate(&table(pairs), "exchange 'x' in vhost '/'").err().map(|error| error.text)
         };
         assert_eq!(text(&[]), None);
         assert_eq!(text(&[(HASH_HEADER, string("h"))]), None);

@@ -9,12 +9,12 @@ use self::ValueCheck::{
 use super::{ApplyTo, Pattern, PolicyScope};
 use crate::broker::arguments::QueueType::{Classic, Quorum};
 use crate::broker::arguments::{
-    KEY_PROPERTIES, PERIOD_MS_MAX, PRODUCER_MODES, PRODUCERS_MAX, QUEUE_ARGUMENTS, QueueType, RATE_MAX,
-    UNACKED_MAX, age_ms, erlang_term, integer, key_without_rate,
+    KEY_PROPERTIES, LEADER_LOCATORS, PERIOD_MS_MAX, PRODUCER_MODES, PRODUCERS_MAX, QUEUE_ARGUMENTS,
+    QueueType, RATE_MAX, UNACKED_MAX, age_ms, erlang_term, integer, key_without_rate,
 };
 use crate::broker::readable::alternatives;
 use crate::broker::spelling::nearest_setting;
-use crate::protocol::error::HINT;
+use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::frame::comma_separated;
 
 /// Maximum segment size of a stream.
@@ -48,7 +48,7 @@ enum ValueCheck {
 
 const EXCHANGE_NAME: &str = "is not a valid alternate exchange name";
 const MEMORY: &str = "is not a valid maximum memory in bytes";
-const LOCATORS: ValueCheck = OneOf(&["client-local", "balanced", "random", "least-leaders", "min-masters"]);
+const LOCATORS: ValueCheck = OneOf(LEADER_LOCATORS);
 
 const POLICY_KEYS: &[PolicyKey] = &[
     key("alternate-exchange", Text, EXCHANGE_NAME),
@@ -138,6 +138,20 @@ const STREAM_KEYS: &[&str] = &[
     "stream-max-segment-size-bytes",
 ];
 
+/// Keys that RabbitMQ does not have. The text of their errors says what is allowed.
+const OWN_PREFIXES: &[&str] = &[
+    "delivery-burst",
+    "delivery-rate",
+    "keep-undeliverable",
+    "max-producers",
+    "max-unacked",
+    "message-group-",
+    "producer-",
+    "tenant-",
+    "trace",
+    "transaction-",
+];
+
 const DELAY_MAX: &str = "is not a valid delayed retry maximum delay. Must be a positive integer";
 const DELAY_MIN: &str = "is not a valid delayed retry minimum delay. Must be a positive integer";
 const DELAY_TYPE: &str = "is not a valid delayed retry type. Must be one of: all, failed, returned, disabled";
@@ -156,6 +170,16 @@ const fn operator_key(name: &'static str, check: ValueCheck, reason: &'static st
 impl PolicyKey {
     const fn unsupported_by(self, unsupported_by: &'static [QueueType]) -> Self {
         Self { unsupported_by, ..self }
+    }
+
+    fn error(&self, value: &AMQPValue) -> AmqpError {
+        let text = format!("{} {}", json_term(value), self.reason);
+        let remedy = format!("'{}' needs {}", self.name, self.check.allowed());
+        if OWN_PREFIXES.iter().any(|prefix| self.name.starts_with(prefix)) {
+            precondition_failed(format!("{text}: {remedy}"))
+        } else {
+            precondition_failed(text).with_hint(remedy)
+        }
     }
 }
 
@@ -220,32 +244,30 @@ fn find(name: &str) -> Option<&'static PolicyKey> {
 ///
 /// # Errors
 /// The first problem in RabbitMQ's words.
-pub(super) fn check(definition: &FieldTable, scope: PolicyScope) -> Result<(), String> {
+pub(super) fn check(definition: &FieldTable, scope: PolicyScope) -> Result<(), AmqpError> {
     let terms = definition.inner();
     if terms.is_empty() {
-        return Err("no policy provided".to_owned());
+        return Err(precondition_failed("no policy provided"));
     }
     let find_allowed = |name: &str| find(name).filter(|key| key.operator || scope == PolicyScope::User);
     let mut unknown = Vec::new();
     for (name, value) in terms {
         match find_allowed(name.as_str()) {
             Some(key) if key.check.accepts(value) => {}
-            Some(key) => {
-                let allowed = key.check.allowed();
-                return Err(format!("{} {}{HINT}'{name}' needs {allowed}", json_term(value), key.reason));
-            }
+            Some(key) => return Err(key.error(value)),
             None => unknown.push(format!("{{<<\"{name}\">>,{}}}", json_term(value))),
         }
     }
-    check_retries(definition)?;
+    check_retries(definition).map_err(precondition_failed)?;
     if let Some(name) = key_without_rate(definition, "x-").filter(|_| unknown.is_empty()) {
-        return Err(format!("{name} needs delivery-rate or tenant-delivery-rate in the same policy"));
+        let text = format!("{name} needs delivery-rate or tenant-delivery-rate in the same policy");
+        return Err(precondition_failed(text));
     }
     for (header, property) in
         [("message-group-header", "message-group-property"), ("tenant-header", "tenant-property")]
     {
         if terms.contains_key(header) && terms.contains_key(property) {
-            return Err(format!("{header} and {property} are mutually exclusive"));
+            return Err(precondition_failed(format!("{header} and {property} are mutually exclusive")));
         }
     }
     if unknown.is_empty() {
@@ -253,7 +275,8 @@ pub(super) fn check(definition: &FieldTable, scope: PolicyScope) -> Result<(), S
     }
     let mut names = terms.keys().map(|name| name.as_str());
     let hint = names.find(|name| find_allowed(name).is_none()).map(unknown_key_hint).unwrap_or_default();
-    Err(format!("[{}] are not recognised policy settings{HINT}{hint}", unknown.join(",")))
+    let text = format!("[{}] are not recognised policy settings", unknown.join(","));
+    Err(precondition_failed(text).with_hint(hint))
 }
 
 fn unknown_key_hint(name: &str) -> String {

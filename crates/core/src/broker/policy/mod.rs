@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::arguments::QueueType;
 use super::codec::field_table;
+use crate::protocol::error::{AmqpError, precondition_failed};
 pub use merge::EffectivePolicy;
 pub use pattern::Pattern;
 pub use preview::PolicyPreview;
@@ -118,7 +119,7 @@ impl Policy {
     ///
     /// # Errors
     /// All problems in RabbitMQ's words, one per line.
-    pub fn new(name: &str, scope: PolicyScope, spec: PolicySpec) -> Result<Self, String> {
+    pub fn new(name: &str, scope: PolicyScope, spec: PolicySpec) -> Result<Self, AmqpError> {
         let pattern = Pattern::new(spec.pattern);
         let apply_to = match spec.apply_to.as_str() {
             "" => Ok(ApplyTo::All),
@@ -134,8 +135,11 @@ impl Policy {
                 definition: spec.definition,
             }),
             (pattern, apply_to, definition) => {
-                let reasons = [pattern.err(), apply_to.err(), definition.err()];
-                Err(reasons.into_iter().flatten().collect::<Vec<_>>().join("\n"))
+                let (reason, hint) = definition.err().map(|error| (error.text, error.hint)).unzip();
+                let reasons: Vec<_> = [pattern.err(), apply_to.err(), reason].into_iter().flatten().collect();
+                let mut error = precondition_failed(reasons.join("\n"));
+                error.hint = hint.flatten();
+                Err(error)
             }
         }
     }

@@ -33,7 +33,7 @@ fn spec(pattern: &str, apply_to: &str, priority: i64, pairs: &[(&str, AMQPValue)
 }
 
 fn error(scope: PolicyScope, pairs: &[(&str, AMQPValue)]) -> String {
-    Policy::new("p", scope, spec(".*", "all", 0, pairs)).unwrap_err()
+    Policy::new("p", scope, spec(".*", "all", 0, pairs)).unwrap_err().text
 }
 
 #[test]
@@ -69,11 +69,20 @@ fn error_texts_match_rabbitmq() {
             "delayed-retry-max (4) must not be smaller than delayed-retry-min (5)",
         ),
     ] {
-        assert_eq!(crate::protocol::error::without_hint(&error(user, &pairs)), expected, "{pairs:?}");
+        assert_eq!(error(user, &pairs), expected, "{pairs:?}");
     }
     let exchange = [("dead-letter-exchange", string("x"))];
     let expected = "[{<<\"dead-letter-exchange\">>,<<\"x\">>}] are not recognised policy settings";
-    assert_eq!(crate::protocol::error::without_hint(&error(PolicyScope::Operator, &exchange)), expected);
+    assert_eq!(error(PolicyScope::Operator, &exchange), expected);
+}
+
+#[test]
+fn the_remedy_is_in_the_text_only_for_keys_that_rabbitmq_does_not_have() {
+    let refusal =
+        |name| Policy::new("p", PolicyScope::User, spec("", "", 0, &[(name, int(-1))])).unwrap_err();
+    assert_eq!(refusal("expires").hint.as_deref(), Some("'expires' needs an integer of 1 or more"));
+    assert_eq!(refusal("max-lenght").hint.as_deref(), Some("did you mean 'max-length'?"));
+    assert_eq!(refusal("trace").text, "-1 is not a valid boolean: 'trace' needs true or false");
 }
 
 #[test]
@@ -100,7 +109,9 @@ fn known_keys_are_accepted() {
 fn patterns_and_apply_to_are_validated() {
     let definition = [("max-length", int(1))];
     let new = |pattern: &str, apply_to: &str| {
-        Policy::new("p", PolicyScope::User, spec(pattern, apply_to, 0, &definition)).map(drop)
+        Policy::new("p", PolicyScope::User, spec(pattern, apply_to, 0, &definition))
+            .map(drop)
+            .map_err(|error| error.text)
     };
     assert_eq!(
         new("(", "all").unwrap_err(),

@@ -36,6 +36,8 @@ pub struct BrowsedMessage {
     pub state: MessageState,
     /// Whether the message was delivered before and returned.
     pub redelivered: bool,
+    /// Whether the queue may have sent it to another before a crash or a change of the leader.
+    pub may_have_left: bool,
     /// How often consumers have returned the message.
     pub requeues: u32,
     pub record: RecordLocation,
@@ -117,8 +119,8 @@ impl BrowsedMessage {
             None => RecordLocation::InChunk(segment.first(), segment.position(seq)),
         };
         let is_requeued = states.was_returned(seq) || state == MessageState::Delayed || requeues > 0;
-        let redelivered = is_requeued || seq < states.marks_at(seq).redelivered_below;
-        Self { seq, state, redelivered, requeues, record }
+        let may_have_left = seq < states.marks_at(seq).redelivered_below;
+        Self { seq, state, redelivered: is_requeued || may_have_left, may_have_left, requeues, record }
     }
 }
 

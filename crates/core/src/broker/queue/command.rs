@@ -69,6 +69,8 @@ pub enum QueueCommand {
     Suspend(ConsumerId),
     /// Remove a consumer. Its channel still owns the unacknowledged deliveries.
     Cancel(ConsumerId),
+    /// Remove a consumer whose node is gone. A replicated auto-delete queue waits for its client to return.
+    ConsumerLost(ConsumerId),
     /// Continue after [`Queue::pause_dead_letters`] or [`Queue::postpone_dead_letters`].
     ResumeDeadLetters,
     /// Make messages unacknowledged again that the previous leader delivered and the client still has. Ignored
@@ -93,6 +95,8 @@ pub enum QueueCommand {
     Purge,
     /// The queue was used: restart the time for `x-expires`, and cancel a pending deletion.
     Touch,
+    /// Record that the queue has agreed to its deletion, see [`Queue::is_closed`].
+    Close,
     /// Apply a changed policy.
     SetOptions(Box<Options>),
     /// Process everything that is due.
@@ -195,6 +199,9 @@ impl Queue {
         } else {
             self.drop_excess(u64::MAX, effects);
         }
+        if self.has_pending_deletion() {
+            self.give_up_leftovers(now_ms, effects);
+        }
         // The chunk that a replay waits for may have been deleted.
         self.history_replays.advance(&mut self.states, effects);
         self.dead_letters.continue_sending(&mut self.states, effects);
@@ -259,6 +266,7 @@ impl Queue {
             Command::Consume(spec) => self.add_consumer(spec, now_ms, effects),
             Command::Suspend(consumer) => self.consumers.suspend(consumer),
             Command::Cancel(consumer) => self.cancel_consumer(consumer, now_ms),
+            Command::ConsumerLost(consumer) => self.lose_consumer(consumer, now_ms),
             Command::RecoverDeliveries(consumer, ranges) => self.recover_deliveries(consumer, &ranges),
             Command::DeliveriesRecovered => {
                 self.skip_tokens_of_recovery(now_ms);
@@ -289,6 +297,7 @@ impl Queue {
             }
             Command::ForgetIds(bytes_max) => self.forget_ids(bytes_max),
             Command::ReplayHistory(number) => self.history_replays.start(&mut self.states, number, effects),
+            Command::Close => self.states.store.record(&Change::Closed),
             Command::Touch => self.mark_used(now_ms),
             Command::SetOptions(options) => self.change_options(*options, now_ms),
             Command::Synced => self.kind.stream_mut().into_iter().for_each(|stream| stream.synced()),
@@ -318,6 +327,7 @@ impl Queue {
 
     fn add_consumer(&mut self, spec: ConsumerSpec, now_ms: u64, effects: &mut Vec<Effect>) {
         self.pending_deletion = None;
+        self.set_had_consumer(true);
         if self.options.is_stream() {
             self.with_stream(|stream, queue| stream.add_consumer(queue, spec, now_ms, effects));
         } else {
@@ -325,7 +335,11 @@ impl Queue {
         }
     }
 
-    fn cancel_consumer(&mut self, id: ConsumerId, now_ms: u64) {
+    pub(super) fn cancel_consumer(&mut self, id: ConsumerId, now_ms: u64) {
+        if self.options.auto_delete && self.consumers.may_return(id) {
+            self.consumers.remove(id);
+            return self.await_consumer(now_ms);
+        }
         let is_stream = self.with_stream(|stream, queue| stream.cancel(queue, id, now_ms)).is_some();
         if !is_stream && self.consumers.cancel(id, &self.options) {
             self.check_last_consumer(now_ms);
@@ -335,6 +349,8 @@ impl Queue {
     fn finish_consumer_recovery(&mut self, now_ms: u64) {
         if self.consumers.finish_recovery() {
             self.check_last_consumer(now_ms);
+        } else {
+            self.begin_grace_period(now_ms);
         }
         self.with_stream(|stream, queue| stream.elect_all(queue, now_ms));
     }
@@ -491,29 +507,6 @@ impl Queue {
                 self.pending_deletion = Some(Box::new(PendingDeletion::new(Effect::AutoDelete)));
             }
         }
-    }
-
-    /// Requests the pending deletion if its dead letters have arrived.
-    fn continue_deletion(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        let Some(mut deletion) = self.pending_deletion.take() else { return };
-        let are_known = deletion.has_started() || !self.may_have_overdue_dead_letters(now_ms);
-        if are_known && deletion.advance(&self.states) {
-            // The queue expires again if the request has no effect.
-            self.last_used_ms = now_ms;
-            effects.push(deletion.effect);
-        } else {
-            self.pending_deletion = Some(deletion);
-        }
-    }
-
-    /// Whether messages may still be ready although they have expired or exceed a limit. They wait for a later step
-    /// or for their chunk.
-    fn may_have_overdue_dead_letters(&self, now_ms: u64) -> bool {
-        self.options.dead_letters
-            && (self.has_overdue_messages
-                || self.is_outpaced()
-                || self.due_loading.is_behind(now_ms)
-                || self.states.store.segments().any(|segment| segment.is_loading() && segment.must_be_read()))
     }
 
     /// Makes messages unacknowledged that the previous leader delivered to a consumer.

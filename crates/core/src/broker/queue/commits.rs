@@ -19,6 +19,7 @@ use super::{
 use crate::broker::batch::{self, Batch};
 use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
+use crate::broker::undeliverable::ObjectName;
 
 /// Everything that a transaction does in one queue.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -53,16 +54,18 @@ impl CommitSettlement {
 pub struct Forwards {
     /// See [`Queue::is_forwarding`].
     pub token: u64,
-    pub batches: Vec<(QueueId, Batch)>,
+    pub batches: Vec<(QueueId, ObjectName, Batch)>,
 }
 
 /// Reason why a queue refuses its part.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PartRefusal {
-    /// The part breaks a limit or another rule of the queue. The text follows the queue's name.
+    /// The queue has no room for the messages or their producer. The text follows the queue's name.
     Rule(String),
     /// A settled message no longer belongs to the channel.
     Returned,
+    /// A named consumer of a stream has settled a message before an earlier one.
+    OutOfOrder,
 }
 
 /// A part that the queue has accepted.
@@ -134,9 +137,14 @@ impl Queue {
             let mut changes = queue.settlement_changes(&part.settlements, now_ms);
             queue.add_publish_changes(&part.batch, &verdicts, now_ms, &mut changes);
             let (number, token) = (queue.states.store.issue_stamp(), forwards.token);
-            let forward =
-                |(target, batch): (_, Batch)| Forward { number, target, token, records: batch.records };
-            changes.extend(forwards.batches.into_iter().map(forward).map(Change::Forward));
+            let forward = |(target, name, batch): (_, _, Batch)| Forward {
+                number,
+                target,
+                name,
+                token,
+                records: batch.records,
+            };
+            changes.extend(forwards.batches.into_iter().map(forward).map(Box::new).map(Change::Forward));
             queue.states.store.reserve(number, changes);
             let CommitPart { batch: Batch { count, publisher, .. }, settlements } = part;
             queue.commits.push(PendingCommit {
@@ -163,8 +171,7 @@ impl Queue {
             return Err(PartRefusal::Returned);
         }
         if self.kind.stream().is_some_and(|stream| stream.skips_message(&part.settlements)) {
-            let reason = "stores one offset for a named consumer: acknowledge its messages in order";
-            return Err(PartRefusal::Rule(reason.to_owned()));
+            return Err(PartRefusal::OutOfOrder);
         }
         if !self.has_checks(Way::Transaction) {
             return Ok(Default::default());
@@ -298,11 +305,17 @@ impl Queue {
 
     fn send_forwards(&self, is_sent: impl Fn(&Forward) -> bool, effects: &mut Vec<Effect>) {
         let completed_below = self.states.store.commits_completed_below();
-        for Forward { number, target, records, .. } in
+        for Forward { number, target, name, records, .. } in
             self.states.store.tables().forwards().filter(|it| is_sent(it))
         {
-            let batch = Batch::parse(records.clone()).unwrap_or_default();
-            effects.push(Effect::Forward { target: *target, number: *number, completed_below, batch });
+            let batch = Box::new(Batch::parse(records.clone()).unwrap_or_default());
+            effects.push(Effect::Forward {
+                target: *target,
+                name: name.clone(),
+                number: *number,
+                completed_below,
+                batch,
+            });
         }
     }
 

@@ -10,7 +10,7 @@ use crate::broker::batch::Batch;
 use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
 use crate::broker::trace;
-use crate::broker::undeliverable::Reason;
+use crate::broker::undeliverable::{ObjectName, Reason};
 
 /// Reason for dead-lettering a message, as in `x-death` (RabbitMQ: Dead Letter Exchanges).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -23,6 +23,8 @@ pub enum DeathReason {
     MaxLength,
     /// The delivery limit was exceeded.
     DeliveryLimit,
+    /// The message was left in a queue that has expired. It is not dead-lettered before its time, but undeliverable.
+    QueueExpired,
 }
 
 impl DeathReason {
@@ -35,6 +37,7 @@ impl DeathReason {
             Self::Rejected => Exit::Rejected,
             Self::MaxLength => Exit::DropHead,
             Self::DeliveryLimit => Exit::Undeliverable(Reason::DeliveryLimit),
+            Self::QueueExpired => Exit::QueueDeleted,
         }
     }
 
@@ -42,7 +45,7 @@ impl DeathReason {
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
-            Self::Expired => "expired",
+            Self::Expired | Self::QueueExpired => "expired",
             Self::Rejected => "rejected",
             Self::MaxLength => "maxlen",
             Self::DeliveryLimit => "delivery_limit",
@@ -138,9 +141,11 @@ pub enum Effect {
     /// safe. Then send [`super::QueueCommand::Forwarded`]. `completed_below` is that of the [`super::CommitKey`].
     Forward {
         target: QueueId,
+        name: ObjectName,
         number: u64,
         completed_below: u64,
-        batch: Batch,
+        /// Boxed, so that the frequent effects stay small.
+        batch: Box<Batch>,
     },
     /// Publish a message to the dead-letter exchange, then send [`super::QueueCommand::DeadLettered`].
     DeadLetter {

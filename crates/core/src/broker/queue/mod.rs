@@ -21,6 +21,7 @@
 //! - `settling`: what follows a delivery
 //! - `due_times`, `due_loading`: expiry, and loading from the cold store before it
 //! - `dead_letters`: sends dead letters in order; `pending_deletion`: an automatic deletion that waits for them
+//! - `grace_period`: the time for which a replicated auto-delete queue waits for lost consumers
 //! - `history_replay`: copies of all messages for new bindings
 //! - `cold_storage`: which messages leave memory
 //! - `poison`: lets operators take a message that consumers return again and again
@@ -39,6 +40,7 @@ mod due_loading;
 mod due_times;
 mod duplicates;
 mod effect;
+mod grace_period;
 mod history_replay;
 #[cfg(any(test, all(debug_assertions, feature = "small-limits")))]
 mod invariants;
@@ -242,7 +244,9 @@ impl Queue {
     /// Restarts the time for `x-expires` and cancels a pending deletion, because a client may rely on the queue.
     fn mark_used(&mut self, now_ms: u64) {
         self.last_used_ms = now_ms;
-        self.pending_deletion = None;
+        if self.pending_deletion.take().is_some() {
+            self.set_had_consumer(false);
+        }
     }
 
     /// Whether the queue will request its deletion when its dead letters have arrived.
@@ -350,6 +354,16 @@ impl Queue {
         let mut claimed = self.states.claim(seqs);
         claimed.extend(self.claim_poison(seqs));
         claimed
+    }
+
+    /// Notes that another queue may have these claimed messages. They are then treated as after a crash, and so are the
+    /// messages before them, see [`BrowsedMessage::may_have_left`].
+    pub fn mark_as_sent(&mut self, seqs: &[u64]) {
+        for seq in seqs.iter().copied() {
+            if self.states.is_claimed(seq) {
+                self.states.mark_redelivered_up_to(seq);
+            }
+        }
     }
 
     /// Whether publishers should wait, because messages above a limit arrive faster than they can be dead-lettered.

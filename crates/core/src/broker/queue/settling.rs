@@ -18,10 +18,14 @@ pub enum Settlement {
     Fail,
     /// Dead-lettered or dropped.
     Reject,
-    /// Returned to the queue because its node lost contact with the consumer's node. Never sent to another node.
-    Recall,
-    /// Taken back by the broker, as after a consumer timeout. This does not count towards the delivery limit: a
-    /// worker that holds messages for later, or has merely prefetched them, has not failed to process them.
+    /// Taken back after a consumer timeout. The retry delay applies, but this does not count towards the delivery
+    /// limit: a worker that holds messages for later, or has merely prefetched them, has not failed to process them.
+    TimeOut,
+    /// Taken back for a reason of the broker or of an operator, such as a broken link, a refused commit or a shutdown.
+    /// The message is ready again at once, and is only marked as redelivered.
+    ///
+    /// Such reasons repeat without regard to the message. If they counted as failures, an unstable link or a full queue
+    /// of results would use up the delivery limit of all prefetched messages within seconds.
     Withdraw,
     /// Stored by the replicated successor of the queue. Never sent to another node.
     Migrate,
@@ -44,12 +48,10 @@ impl Queue {
             Settlement::Reject => self.remove(ranges, Exit::Rejected),
             Settlement::Ack => self.remove(ranges, Exit::Acknowledged),
             Settlement::Migrate => self.remove(ranges, Exit::Migrated),
-            Settlement::Requeue | Settlement::Fail | Settlement::Withdraw => {
+            Settlement::Requeue | Settlement::Fail | Settlement::TimeOut => {
                 self.requeue(ranges, settlement, now_ms, effects)
             }
-            // Recalled deliveries do not count as failed. Otherwise an unstable link between two nodes could use up the
-            // delivery limit of a message.
-            Settlement::Recall => {
+            Settlement::Withdraw => {
                 self.for_each_unacked(ranges, |queue, seq| queue.states.requeue_delivery(seq, effects))
             }
         };
@@ -90,7 +92,7 @@ impl Queue {
             if settlement == Settlement::Fail { RequeueCause::Failed } else { RequeueCause::Returned };
         let limit = self.options.delivery_limit.unwrap_or(u64::MAX);
         self.for_each_unacked(ranges, |queue, seq| {
-            if settlement != Settlement::Withdraw && !queue.count_requeue(seq, limit, now_ms) {
+            if settlement != Settlement::TimeOut && !queue.count_requeue(seq, limit, now_ms) {
                 queue.states.trace(&queue.options, Event::Dropped, seq, effects);
                 return queue.remove_delivery(seq, DeathReason::DeliveryLimit, effects);
             }

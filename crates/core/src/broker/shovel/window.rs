@@ -10,7 +10,7 @@
 //!                +--- set aside <--+
 //! ```
 //!
-//! A publish that fails may still make copies: a fan-out stores the message in the queues that have room, and
+//! A publish that fails may still make copies: a fan-out of another broker stores it in the queues that have room, and
 //! `reject-publish-dlx` makes a dead letter of it. So after a rejection only one message is tried, at intervals that
 //! double without a limit. The number of copies then grows only with the logarithm of the time.
 
@@ -217,6 +217,15 @@ impl Window {
         }
     }
 
+    /// Marks the messages of a `basic.nack` as possible duplicates, before [`Self::confirm`] gets it. The destination may
+    /// have stored them in some of their queues.
+    pub fn mark_partly_stored(&mut self, number: u64, multiple: bool) {
+        let first = if multiple { 0 } else { number };
+        for (_, position) in self.unconfirmed.range(first..=number) {
+            self.entries.entry(*position).and_modify(|entry| entry.message.redelivered = true);
+        }
+    }
+
     fn accept(&mut self, position: u64) {
         if self.set_aside.contains_key(&position) {
             self.retry = Backoff::default();
@@ -384,6 +393,16 @@ mod tests {
         run(&mut window, 60_000, |message| message.body.len() < 9);
         assert_eq!(window.take_accepted().collect::<Vec<_>>(), [1, 3, 4]);
         assert_eq!((window.oldest_tag(), window.set_aside_count()), (Some(2), 1));
+    }
+
+    #[test]
+    fn a_message_that_some_queues_may_have_is_marked_when_it_is_published_again() {
+        let mut window = window_of(&[1]);
+        window.publish(0, |message| !message.redelivered);
+        window.mark_partly_stored(1, false);
+        window.confirm(1, false, false, 0);
+        run(&mut window, 1000, |message| message.redelivered);
+        assert_eq!(window.take_accepted().collect::<Vec<_>>(), [1]);
     }
 
     #[test]

@@ -306,8 +306,10 @@ fn check_equivalence(
 }
 
 fn parse_kind(name: &str) -> Result<ExchangeKind, AmqpError> {
+    // RabbitMQ calls a name invalid if Erlang knows it as an atom, as it does the empty one.
+    let problem = if name.is_empty() { "invalid" } else { "unknown" };
     ExchangeKind::from_name(name)
-        .ok_or_else(|| precondition_failed(format!("unknown exchange type '{name}'")).with_hint(TYPES_HINT))
+        .ok_or_else(|| precondition_failed(format!("{problem} exchange type '{name}'")).with_hint(TYPES_HINT))
 }
 
 /// Returns the routing type of a delayed exchange.

@@ -9,7 +9,12 @@ use super::queues::Queues;
 use super::{Change, Outcome, QueueEntry, Topology};
 
 impl Topology {
+    /// The migration of a queue may begin after it has agreed to its deletion. It then has nothing left to pass on, but
+    /// its successor may have confirmed new messages, and stays.
     pub(super) fn delete_queue_by_id(&mut self, id: QueueId) -> Outcome {
+        if self.successor_of(id).is_some() {
+            return self.migrate(|queues| queues.forget_predecessors(|predecessor| predecessor.id == id));
+        }
         let outcome = self.remove_queues([id], Outcome::default());
         Outcome { queue: outcome.deleted_queues.first().cloned(), ..outcome }
     }
@@ -18,20 +23,24 @@ impl Topology {
         self.remove_queues(self.queues.exclusive_queues_of(owner), Outcome::default())
     }
 
-    /// Deletes the transient and exclusive queues of a stopped node.
+    /// Deletes the transient and exclusive queues of a stopped node. Replicated queues belong to no node, and stay.
+    ///
+    /// A transient predecessor is deleted too. Its successor delivers nothing new until the migration is complete, so it
+    /// would otherwise wait for a node that has lost the remaining messages anyway.
     pub(super) fn delete_transient_queues(&mut self, node: NodeId) -> Outcome {
         let is_lost = |queue: &QueueEntry| {
             let is_exclusive = queue.exclusive.is_some_and(|owner| node_of(owner) == node);
             is_exclusive || (queue.home == Home::Node(node) && !queue.durable)
         };
-        self.remove_queues(self.queue_ids_where(is_lost), Outcome::default())
+        let outcome = self.migrate(|queues| queues.forget_predecessors(is_lost));
+        self.remove_queues(self.queue_ids_where(is_lost), outcome)
     }
 
     /// Removes a node that will never return. Queues that only existed there are deleted; internal queues of
     /// exchanges are recreated empty on `replacement`.
     pub(super) fn forget_node(&mut self, node: NodeId, replacement: NodeId) -> Outcome {
         let is_there = |queue: &QueueEntry| queue.home == Home::Node(node);
-        let outcome = self.migrate(|queues| queues.forget_predecessors_on(node));
+        let outcome = self.migrate(|queues| queues.forget_predecessors(is_there));
         let outcome = self.remove_queues(self.queue_ids_where(is_there), outcome);
         // Auto-delete exchanges that have lost their last binding with these queues may have left orphans on the node.
         let mut outcome = self.remove_queues(self.queue_ids_where(is_there), outcome);

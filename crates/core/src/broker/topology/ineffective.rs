@@ -42,7 +42,7 @@ pub struct IneffectiveSetting {
 }
 
 impl IneffectiveSetting {
-    fn new(key: &str, reason: impl Into<String>) -> Self {
+    pub(super) fn new(key: &str, reason: impl Into<String>) -> Self {
         Self { key: key.to_owned(), reason: reason.into() }
     }
 }
@@ -101,10 +101,10 @@ impl Owner {
 }
 
 /// Settings that need something else, whether they have it, and what they need.
-type Requirement = (&'static [&'static str], bool, &'static str);
+pub(super) type Requirement = (&'static [&'static str], bool, &'static str);
 
 /// Returns the arguments and policy keys that lack what they need.
-fn unmet(
+pub(super) fn unmet(
     requirements: &[Requirement],
     arguments: &FieldTable,
     policy: Option<&EffectivePolicy>,
@@ -131,13 +131,19 @@ impl QueueEntry {
     /// Returns the arguments and policy keys of the queue that have no effect on it.
     #[must_use]
     pub fn ineffective_settings(&self) -> Vec<IneffectiveSetting> {
+        let mut found = Owner::Queue.unknown_among(&self.arguments);
+        found.extend(unmet(&self.requirements(), &self.arguments, self.effective_policy.as_deref()));
+        found
+    }
+
+    pub(super) fn requirements(&self) -> [Requirement; 7] {
         let (settings, policy) = (&self.settings, self.effective_policy.as_deref());
         let features = settings.features();
         let retry_type = policy.and_then(|policy| text(&policy.definition, "delayed-retry-type"));
         let retry_type = retry_type.or_else(|| text(&self.arguments, RETRY[0]));
         let has_retries = settings.retry.schedule().is_some() || retry_type.as_deref() == Some("disabled");
         let has_limit = settings.max_length.or(settings.max_length_bytes).is_some();
-        let requirements: [Requirement; 7] = [
+        [
             (
                 RETRY,
                 has_retries,
@@ -166,10 +172,7 @@ impl QueueEntry {
                 features.tenants.is_some(),
                 "a header or property for the tenant, and a queue without x-max-priority",
             ),
-        ];
-        let mut found = Owner::Queue.unknown_among(&self.arguments);
-        found.extend(unmet(&requirements, &self.arguments, policy));
-        found
+        ]
     }
 }
 
@@ -254,7 +257,7 @@ impl Topology {
     }
 }
 
-fn foreign_key(key: &str, apply_to: ApplyTo) -> Option<IneffectiveSetting> {
+pub(super) fn foreign_key(key: &str, apply_to: ApplyTo) -> Option<IneffectiveSetting> {
     let reason = match apply_to {
         _ if key.starts_with("federation-") => "Warren has no federation. Use a shovel.",
         _ if matches!(key, "shards-per-node" | "routing-key") => {

@@ -13,6 +13,7 @@ use crate::broker::arguments::{QueueSettings, erlang_term, has_deduplication, in
 use crate::broker::deduplication::Deduplication;
 use crate::broker::exchange::ExchangeKind;
 use crate::broker::ids::{Home, QueueId, TargetQueue};
+use crate::broker::undeliverable::{ObjectName, SourceKind};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::properties::Properties;
 use crate::protocol::table;
@@ -118,6 +119,22 @@ impl QueueEntry {
     pub fn is_history(&self) -> bool {
         self.name.starts_with(NAME_PREFIX) && self.settings.max_length.is_some()
     }
+
+    #[must_use]
+    pub fn object_name(&self) -> ObjectName {
+        match &self.delay_queue_of {
+            Some(exchange) => ObjectName { kind: SourceKind::Exchange, name: Arc::clone(exchange) },
+            None => ObjectName { kind: SourceKind::Queue, name: Arc::clone(&self.name) },
+        }
+    }
+}
+
+impl ObjectName {
+    /// Whether the target of a message with this name is the history of an exchange, which only ever has copies.
+    #[must_use]
+    pub fn is_history(&self) -> bool {
+        self.kind == SourceKind::Queue && self.name.starts_with(NAME_PREFIX)
+    }
 }
 
 impl Queues {
@@ -132,7 +149,7 @@ impl Queues {
         // Clients cannot declare a name with this prefix, and this queue cannot be found by its name.
         let name = format!("{NAME_PREFIX}{}", exchange.name);
         let internal_queue = Arc::new(QueueEntry {
-            durable: exchange.durable || matches!(home, Home::Group(_)),
+            durable: exchange.durable,
             settings: exchange.internal_queue_settings(),
             ..self.plain_entry(id, home, vhost, &name)
         });

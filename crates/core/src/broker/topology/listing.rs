@@ -43,8 +43,16 @@ impl Topology {
     /// to, must not be kept.
     #[must_use]
     pub fn keeps_undeliverable(&self, source: &QueueEntry) -> bool {
+        let former;
         let policy = match &source.delay_queue_of {
-            Some(name) => self.exchange(&source.vhost, name).and_then(|it| it.effective_policy.as_deref()),
+            Some(name) => match self.exchange(&source.vhost, name) {
+                Some(exchange) => exchange.effective_policy.as_deref(),
+                None => {
+                    let vhost = self.vhosts.get(&*source.vhost);
+                    former = vhost.and_then(|vhost| vhost.policies.of_former_exchange(name));
+                    former.as_deref()
+                }
+            },
             None => self.queue_by_id(source.id).map_or(source, Arc::as_ref).effective_policy.as_deref(),
         };
         vhost_queues::keeps_undeliverable(policy)

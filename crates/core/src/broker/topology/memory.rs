@@ -5,10 +5,12 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 
 use crate::broker::arguments::CHECK_QUEUE;
 use crate::broker::exchange::ExchangeKind;
+use crate::broker::ids::TargetQueue;
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 use super::bindings::Binding;
-use super::{Command, ExchangeEntry, QueueEntry, Topology};
+use super::vhost::Vhost;
+use super::{Command, Destination, ExchangeEntry, QueueEntry, Topology, without_line_breaks};
 
 /// Memory for an empty queue, with its state in the shard and its statistics.
 const QUEUE_BYTES: usize = 4096;
@@ -26,13 +28,7 @@ const DESTINATION_BYTES: usize = 384;
 
 /// Refuses a command that would create an object in a vhost whose objects need more than `bytes_max`.
 pub(super) fn check(topology: &Topology, command: &Command, bytes_max: usize) -> Result<(), AmqpError> {
-    let (Command::DeclareQueue { vhost, arguments, passive: false, .. }
-    | Command::DeclareExchange { vhost, arguments, passive: false, .. }
-    | Command::Bind { vhost, arguments, .. }) = command
-    else {
-        return Ok(());
-    };
-    let Some(vhost) = topology.vhosts.get(vhost.as_str()) else { return Ok(()) };
+    let Some((vhost, arguments)) = declaration_of(topology, command) else { return Ok(()) };
     if vhost.object_bytes + arguments_bytes(arguments) < bytes_max || vhost.has_object_of(command) {
         return Ok(());
     }
@@ -41,6 +37,47 @@ pub(super) fn check(topology: &Topology, command: &Command, bytes_max: usize) ->
          memory.vhost_bytes",
         vhost.name
     )))
+}
+
+/// The space that a declaration needs.
+#[derive(Debug)]
+pub struct Addition {
+    /// The approximate size of the new queue, exchange or binding.
+    pub bytes: usize,
+    /// For a binding to an exchange with a history: its internal queue, and the number of copies of each message.
+    pub replay: Option<(TargetQueue, usize)>,
+}
+
+impl Topology {
+    /// Returns `None` unless the command declares a queue, an exchange or a binding that does not exist yet.
+    #[must_use]
+    pub fn addition_of(&self, command: &Command) -> Option<Addition> {
+        let (vhost, arguments) = declaration_of(self, command)?;
+        let replay = match command {
+            Command::Bind { source, destination, .. } => {
+                let find = |name: &str| self.exchange(&vhost.name, &without_line_breaks(name));
+                let history = find(source).and_then(|source| source.history_queue_for(None));
+                let copies = match destination {
+                    Destination::Queue(_) => 1,
+                    Destination::Exchange(name) => find(name).map_or(0, |exchange| exchange.bindings_from),
+                };
+                history.map(|history| (history, copies))
+            }
+            _ => None,
+        };
+        let bytes = QUEUE_BYTES + arguments_bytes(arguments);
+        (!vhost.has_object_of(command)).then_some(Addition { bytes, replay })
+    }
+}
+
+fn declaration_of<'a>(topology: &'a Topology, command: &'a Command) -> Option<(&'a Vhost, &'a FieldTable)> {
+    let (Command::DeclareQueue { vhost, arguments, passive: false, .. }
+    | Command::DeclareExchange { vhost, arguments, passive: false, .. }
+    | Command::Bind { vhost, arguments, .. }) = command
+    else {
+        return None;
+    };
+    Some((topology.vhosts.get(vhost.as_str())?, arguments))
 }
 
 /// The settings of a queue contain copies of its arguments.

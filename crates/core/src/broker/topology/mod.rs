@@ -13,7 +13,7 @@
 //!   successors of queues
 //! - `group_load`: the group of a new replicated queue, and the replicas that queues ask for
 //! - `route`: from exchange, routing keys and headers to queues; `explain`: the same way, for operators
-//! - `ineffective`: arguments and policies that have no effect
+//! - `ineffective`: arguments and policies that have no effect; `policy_problems`: the same for the policies of one queue
 //! - `row`, `restore`: persisted form, and restoring it after a restart
 //! - `listing`: finds objects, and lists them in order
 //! - `errors`: errors shared by several commands
@@ -32,6 +32,7 @@ mod listing;
 mod memory;
 mod permissions;
 mod policies;
+mod policy_problems;
 mod queue_migration;
 mod queues;
 mod restore;
@@ -60,7 +61,7 @@ pub use group_load::ReplicaRequest;
 pub use ineffective::{IneffectiveSetting, ineffective_consumer_arguments};
 pub use internal_queues::{DedupCheck, HistoryReplay, ReplayTarget};
 pub use listing::BindingEntry;
-pub use memory::consumer_bytes;
+pub use memory::{Addition, consumer_bytes};
 pub use policies::{MatchedObject, PolicyUpdates};
 pub use queue_migration::MigrationState;
 pub use queues::{QueueEntry, RequestingNode};

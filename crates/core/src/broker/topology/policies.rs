@@ -47,6 +47,12 @@ impl Policies {
         self.merged.get_or_merge(self.user.find(kind, name), self.operator.find(kind, name))
     }
 
+    /// Like [`Self::effective`], for an exchange that no longer exists.
+    pub(super) fn of_former_exchange(&self, name: &str) -> Option<Arc<EffectivePolicy>> {
+        let kind = ObjectKind::Exchange;
+        EffectivePolicy::merge(self.user.find(kind, name), self.operator.find(kind, name))
+    }
+
     /// Returns the policies that apply to an object after the latest changes, if they differ from `previous`.
     fn find_changed(
         &self,
@@ -130,7 +136,7 @@ impl Vhost {
         requesting_node: NodeId,
         queues: &mut Queues,
     ) -> Result<Outcome, AmqpError> {
-        let policy = Policy::new(name, scope, spec).map_err(precondition_failed)?;
+        let policy = Policy::new(name, scope, spec)?;
         check_size(&policy, self.policies.in_scope(scope), &self.name)?;
         let mut changes = vec![Change::Put(row(&self.name, scope, &policy))];
         let new_queues =

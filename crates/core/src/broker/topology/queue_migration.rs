@@ -1,6 +1,6 @@
 //! Migration of queues to replicated ones.
 //!
-//! A durable queue with a single replica cannot be replicated in place. If a policy asks for replicas, it
+//! A queue with a single replica cannot be replicated in place. If a policy asks for replicas, it
 //! gets a successor: a new queue with its own ID in a Raft group, which takes over name and bindings. The
 //! predecessor stays on its node without a name. Its messages, and messages still published to its ID, are
 //! moved to the successor. The successor delivers nothing until it has received all messages of the
@@ -19,7 +19,7 @@ use crate::broker::queue::MIGRATED_PRIORITY_MAX;
 /// State of a successor's migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationState {
-    /// The predecessor and its node; `None` if that node will never return.
+    /// The predecessor and its node; `None` if it was lost with that node.
     pub predecessor: Option<(QueueId, NodeId)>,
     /// Whether all messages of the predecessor have arrived.
     pub is_complete: bool,
@@ -34,10 +34,9 @@ impl QueueEntry {
 
     fn lacks_replicas(&self) -> bool {
         matches!(self.home, Home::Node(_))
-            && self.durable
             && self.delay_queue_of.is_none()
             && self.successor.is_none()
-            && is_replicated(&self.settings, self.durable, self.effective_policy.as_deref())
+            && is_replicated(&self.settings, self.exclusive, self.effective_policy.as_deref())
     }
 
     /// Returns why the queue keeps its single replica although a policy asks for more, as a sentence for operators.
@@ -64,7 +63,7 @@ impl QueueEntry {
         self.settings.deduplication.is_some() || self.settings.features().producers.is_some()
     }
 
-    /// Returns the entry of the predecessor, if its node still belongs to the cluster. It keeps only the
+    /// Returns the entry of the predecessor, unless it was lost with its node. It keeps only the
     /// settings that decide when messages expire and where they are dead-lettered.
     fn predecessor(&self, queues: &Queues) -> Option<Arc<Self>> {
         let (id, node) = self.migration?.predecessor?;
@@ -136,11 +135,9 @@ impl Queues {
         outcome
     }
 
-    /// Ends the migrations from a node that will never return. Messages that were still there are lost.
-    pub(super) fn forget_predecessors_on(&mut self, node: NodeId) -> Outcome {
-        let is_from = |queue: &&Arc<QueueEntry>| {
-            queue.migration.and_then(|migration| migration.predecessor).is_some_and(|(_, from)| from == node)
-        };
+    /// Deletes the predecessors that are lost with their node, and ends their migrations.
+    pub(super) fn forget_predecessors(&mut self, is_lost: impl Fn(&QueueEntry) -> bool) -> Outcome {
+        let is_from = |queue: &&Arc<QueueEntry>| self.predecessor(queue).is_some_and(|it| is_lost(it));
         let mut successors: Vec<_> = self.iter().filter(is_from).cloned().collect();
         successors.sort_unstable_by_key(|successor| successor.id);
         let mut outcome = Outcome::default();

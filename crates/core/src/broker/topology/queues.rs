@@ -27,7 +27,7 @@ use crate::protocol::reply_code::ReplyCode;
 const RESERVED_IDS: u64 = 1024;
 
 const QUEUE_TYPE: &str = "x-queue-type";
-/// Policy key that makes durable queues mirrored (RabbitMQ: Classic Queue Mirroring).
+/// Policy key that makes classic queues mirrored (RabbitMQ: Classic Queue Mirroring).
 const HA_MODE: &str = "ha-mode";
 
 /// A declared queue. Its messages and consumers are kept by its shard.
@@ -43,7 +43,7 @@ pub struct QueueEntry {
     pub vhost: Arc<str>,
     /// The name, unique in its vhost.
     pub name: Arc<str>,
-    /// Whether the queue survives a restart. Exclusive queues never do.
+    /// Whether the queue was declared as durable, and is not exclusive. Storage follows [`Self::survives_restart`].
     pub durable: bool,
     /// The only connection that may use the queue.
     pub exclusive: Option<ConnectionId>,
@@ -69,13 +69,20 @@ pub struct QueueEntry {
 }
 
 impl QueueEntry {
+    /// Whether the queue's changes are logged. A group replicates only its log, so this holds for every replicated queue,
+    /// also for one that clients declare and see as not durable.
+    #[must_use]
+    pub fn survives_restart(&self) -> bool {
+        self.durable || matches!(self.home, Home::Group(_))
+    }
+
     /// Returns where to send messages for this queue.
     #[must_use]
     pub fn target(&self) -> TargetQueue {
         TargetQueue {
             id: self.id,
             shard: self.shard,
-            durable: self.durable,
+            durable: self.survives_restart(),
             drops_duplicates: self.settings.deduplication.is_some(),
         }
     }
@@ -211,7 +218,7 @@ impl Vhost {
         if let Some(policy) = &effective_policy {
             settings = settings.with_policy(&declaration.arguments, &policy.definition);
         }
-        let is_replicated = is_replicated(&settings, declaration.is_durable(), effective_policy.as_deref());
+        let is_replicated = is_replicated(&settings, declaration.exclusive, effective_policy.as_deref());
         if requesting_node.is_leaving && declaration.is_durable() && !is_replicated {
             return Err(errors::node_is_leaving(name, &self.name));
         }
@@ -289,11 +296,11 @@ impl Vhost {
 /// Returns whether a queue must have replicas on several nodes if there is a cluster.
 pub(super) fn is_replicated(
     settings: &QueueSettings,
-    durable: bool,
+    exclusive: Option<ConnectionId>,
     policy: Option<&EffectivePolicy>,
 ) -> bool {
     let is_mirrored = || policy.is_some_and(|policy| policy.definition.contains_key(HA_MODE));
-    settings.queue_type != QueueType::Classic || (durable && is_mirrored())
+    settings.queue_type != QueueType::Classic || (exclusive.is_none() && is_mirrored())
 }
 
 /// The queues of all vhosts by ID and by owner, and the next ID.

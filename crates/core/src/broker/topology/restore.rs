@@ -205,7 +205,7 @@ impl Topology {
         if let Some(policy) = &effective_policy {
             settings = settings.with_policy(&arguments, &policy.definition);
         }
-        let is_replicated = is_replicated(&settings, durable, effective_policy.as_deref());
+        let is_replicated = is_replicated(&settings, exclusive, effective_policy.as_deref());
         let home = self.queues.restore_home(id, home, is_replicated);
         let queue = Arc::new(QueueEntry {
             durable,

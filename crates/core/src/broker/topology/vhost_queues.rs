@@ -100,7 +100,7 @@ impl VhostQueues {
     }
 
     /// Deletes the internal queues of a removed exchange. If no user has asked for that, those with waiting messages
-    /// become orphans.
+    /// become orphans. That holds with `keep-undeliverable: false` too, which does not apply to at-least-once dead letters.
     pub(super) fn release_queues_of(
         &mut self,
         exchange: &ExchangeEntry,
@@ -108,9 +108,8 @@ impl VhostQueues {
         queues: &mut Queues,
         outcome: &mut Outcome,
     ) {
-        let is_kept = is_automatic && keeps_undeliverable(exchange.effective_policy.as_deref());
         for queue in exchange.own_queues() {
-            if is_kept && queue.delay_queue_of.is_some() {
+            if is_automatic && queue.delay_queue_of.is_some() {
                 let QueueEntry { id, home, durable, .. } = **queue;
                 let orphan = self.add(VhostQueue::Orphan, id, home, &exchange.name, durable, queues);
                 outcome.changes.extend(orphan.vhost_queue_row(queues).map(Change::Put));

@@ -142,7 +142,7 @@ fn a_publish_is_reported_before_its_content_and_discarded_on_close() {
     inbound.next(&PROTOCOL_HEADER).unwrap();
     let mut bytes = Vec::new();
     put_publish(&mut bytes, 7, "key", &[1; 20_000], 20_000);
-    bytes.truncate(15_000);
+    let mut rest = bytes.split_off(15_000);
     let started = inbound.next(&bytes).unwrap();
     assert_eq!(started.input.as_ref().map(|input| (input.channel(), input.method_id())), Some((7, (60, 40))));
     let mut at = started.consumed;
@@ -150,16 +150,17 @@ fn a_publish_is_reported_before_its_content_and_discarded_on_close() {
         at += inbound.next(&bytes[at..]).unwrap().consumed;
     }
     assert!(inbound.incomplete_bytes() > 14_000);
-    inbound.skip_to_close_ok();
-    assert_eq!(inbound.incomplete_bytes(), 0);
-    // The rest of the body and the answer to the close.
-    let mut rest = vec![1; 5000];
+    assert_eq!((inbound.skip_bodies(), inbound.skip_bodies(), inbound.incomplete_bytes()), (1, 0, 0));
+    // The rest of the body, another publish, and the answer to the close.
+    put_publish(&mut rest, 7, "key", &[1; 100], 20_000);
     put_frame(&mut rest, METHOD, 0, &[0, 10, 0, 51]);
-    let skipped = inbound.next(&rest).unwrap();
-    assert_eq!(
-        (skipped.consumed, skipped.input.map(|input| input.method_id())),
-        (rest.len(), Some((10, 51)))
-    );
+    let (mut at, mut publishes, mut last) = (0, 0, None);
+    while at < rest.len() {
+        let step = inbound.next(&rest[at..]).unwrap();
+        publishes += usize::from(step.input.as_ref().is_some_and(Input::ends_publish));
+        (at, last) = (at + step.consumed, step.input.map(|input| input.method_id()));
+    }
+    assert_eq!((publishes, last, inbound.incomplete_bytes()), (1, Some((10, 51)), 0));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use axum::extract::Path;
 use serde_json::{Value, json};
 use warren_core::broker::channel::unacked::Settlement;
-use warren_node::{FetchedMessage, GET_BYTES_MAX, Publication};
+use warren_node::{ControlError, FetchedMessage, GET_BYTES_MAX, Publication};
 
 use super::payload::{
     Encoding, JsonMessages, body_of, headers_of, number, properties_of, properties_to_json,
@@ -13,10 +13,10 @@ use crate::api::queues::require_queue;
 use crate::http::{ApiError, ApiResult, Body, Caller, ObjectPath, reply};
 
 pub(super) async fn publish(caller: Caller, Path((vhost, exchange)): ObjectPath, body: Body) -> ApiResult {
-    caller.require_access(&vhost)?;
+    caller.require_access_to_create(&vhost)?;
     let exchange = exchange_name(exchange);
     if !exchange.is_empty() && caller.control.topology().exchange(&vhost, &exchange).is_none() {
-        return Err(ApiError::object_not_found());
+        return Err(ApiError::not_found("exchange_not_found"));
     }
     body.require(&["routing_key", "properties", "payload", "payload_encoding"])?;
     let routing_key = body.text("routing_key")?.unwrap_or_default().to_owned();
@@ -29,15 +29,19 @@ pub(super) async fn publish(caller: Caller, Path((vhost, exchange)): ObjectPath,
 }
 
 pub(super) async fn get(caller: Caller, Path((vhost, queue)): ObjectPath, body: Body) -> ApiResult {
-    require_queue(&caller, &vhost, &queue)?;
+    caller.require_access_to_create(&vhost)?;
+    require_queue(&caller, &vhost, &queue).map_err(|_| ApiError::not_found("queue_not_found"))?;
     body.require(&["ackmode", "count", "encoding"])?;
     let mode = match body.text("ackmode")?.unwrap_or_default() {
-        // Requeues as when a channel closes.
-        "ack_requeue_true" => Settlement::Requeue,
+        // A look is no failed delivery. Otherwise a monitoring script would use up the delivery limit.
+        "ack_requeue_true" | "reject_requeue_true" => Settlement::Withdraw,
         "ack_requeue_false" => Settlement::Ack,
-        "reject_requeue_true" => Settlement::Fail,
         "reject_requeue_false" => Settlement::Reject,
-        other => return Err(ApiError::bad_request(format!("Unsupported ackmode '{other}'."))),
+        other => {
+            let valid = "ack_requeue_true, ack_requeue_false, reject_requeue_true, reject_requeue_false";
+            let reason = format!("Invalid ackmode value: {other}. Valid values are: {valid}");
+            return Err(ApiError::bad_request(reason));
+        }
     };
     let encoding = Encoding::of(body.text("encoding")?)?;
     let count = number(&body, "count")?.unwrap_or(0);
@@ -47,7 +51,11 @@ pub(super) async fn get(caller: Caller, Path((vhost, queue)): ObjectPath, body: 
     // Reserve memory before messages are removed from the queue: a request that waits may be cancelled.
     let bytes = truncate.map_or(GET_BYTES_MAX, |truncate| count.saturating_mul(truncate).min(GET_BYTES_MAX));
     caller.reserve_memory(bytes).await;
-    let messages = caller.control.messages().get(&vhost, &queue, count, mode, truncate).await?;
+    let messages = caller.control.messages().get(&vhost, &queue, count, mode, truncate).await;
+    let messages = messages.map_err(|error| match error {
+        ControlError::Refused(reason) => ApiError::not_authorised(format!("ACCESS_REFUSED - {reason}")),
+        other => other.into(),
+    })?;
     Ok(reply::json(&JsonMessages(&messages, |message| show(message, encoding))))
 }
 

@@ -22,6 +22,7 @@ pub(super) struct Row {
     /// Like the owner, only included when a single queue is requested.
     consumers: Option<Vec<ConsumerRow>>,
     owner: Option<ConnectionSummary>,
+    excluded_policies: Vec<String>,
     histories: Histories,
 }
 
@@ -44,14 +45,21 @@ struct BackingQueueStatus {
 
 impl Row {
     pub(super) fn new(queue: QueueInfo, now_ms: u64) -> Self {
-        Self { queue, now_ms, consumers: None, owner: None, histories: Histories::default() }
+        Self {
+            queue,
+            now_ms,
+            consumers: None,
+            owner: None,
+            excluded_policies: Vec::new(),
+            histories: Histories::default(),
+        }
     }
 
     pub(super) fn with_detail(detail: QueueDetail, histories: Histories, now_ms: u64) -> Self {
-        let QueueDetail { queue, consumers, owner } = detail;
+        let QueueDetail { queue, consumers, owner, excluded_policies } = detail;
         let consumers = Some(consumers.into_iter().map(ConsumerRow).collect());
         let owner = owner.map(|connection| ConnectionSummary::of(&connection));
-        Self { queue, now_ms, consumers, owner, histories }
+        Self { queue, now_ms, consumers, owner, excluded_policies, histories }
     }
 
     /// Writes the fields of message groups, tenants, producers and streams.
@@ -64,7 +72,10 @@ impl Row {
         let stream = features.and_then(|features| features.stream.as_ref());
         let waits = "The policy changes tenants or message groups. It takes effect when the queue is empty.";
         let waiting = features.filter(|features| features.is_policy_waiting).map(|_| waits.to_owned());
-        object.optional("policy_problem", self.queue.migration_obstacle.clone().or(waiting))?;
+        let replicas = self.queue.is_clustered.then_some(self.queue.members.len());
+        let mut problems = self.queue.entry.policy_problems(replicas);
+        problems.extend(self.excluded_policies.iter().cloned().chain(waiting));
+        object.optional("policy_problem", (!problems.is_empty()).then(|| problems.join(" ")))?;
         object.optional("message_groups", features.and_then(|features| features.groups.as_ref()))?;
         object.optional("tenants", features.and_then(|features| features.tenants.as_ref()))?;
         object.optional("producers", features.and_then(|features| features.producers.as_ref()))?;

@@ -48,6 +48,12 @@ impl ClusterAdmin {
         }
     }
 
+    /// Returns whether this node knows all declarations that were confirmed so far.
+    #[must_use]
+    pub fn is_up_to_date(&self) -> bool {
+        self.shared.is_up_to_date(self.shared.clock.now_ms())
+    }
+
     /// Returns the status of a single node in the form of a cluster with one member.
     fn single_node_status(&self) -> ClusterStatus {
         let this_node = NodeStatus {
@@ -131,6 +137,9 @@ pub(in crate::admin) async fn ask_manager(
         () = stopped => None,
     };
     match answer.and_then(|answer| decode(&answer)) {
+        Some(AdminResponse::Rejected(rejected)) if rejected.is_temporary => {
+            Err(ControlError::Unavailable(rejected.reason))
+        }
         Some(AdminResponse::Rejected(rejected)) => Err(ControlError::Invalid(rejected.reason)),
         Some(answer) => Ok(answer),
         None => Err(ControlError::Stopping),

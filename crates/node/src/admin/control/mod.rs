@@ -55,7 +55,7 @@ pub struct Control {
     identity: Arc<Identity>,
 }
 
-/// Reason why a request failed. Nothing has changed, except possibly for [`Self::Stopping`].
+/// Reason why a request failed. Nothing has changed, except possibly for the last two.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ControlError {
     /// The object does not exist.
@@ -64,9 +64,15 @@ pub enum ControlError {
     /// The request is invalid. Texts match RabbitMQ's.
     #[error("{0}")]
     Invalid(String),
+    /// Like [`Self::Invalid`], with the hint of an [`AmqpError`] after its text.
+    #[error("{0}; {1}")]
+    InvalidWithHint(String, Box<str>),
     /// The object is reserved, or the user lacks permission. Texts match RabbitMQ's.
     #[error("{0}")]
     Refused(String),
+    /// The same request may succeed later, for instance after an election. The change may or may not have been made.
+    #[error("{0}")]
+    Unavailable(String),
     /// The node is stopping. The change may or may not have been made.
     #[error("the node is stopping")]
     Stopping,
@@ -79,7 +85,14 @@ impl From<AmqpError> for ControlError {
             ReplyCode::NotFound | ReplyCode::NotAllowed => Self::NotFound(error.text),
             ReplyCode::AccessRefused => Self::Refused(error.text),
             ReplyCode::ConnectionForced => Self::Stopping,
-            _ => Self::Invalid(error.text),
+            ReplyCode::InternalError | ReplyCode::ResourceError => Self::Unavailable(match error.hint {
+                Some(hint) => format!("{}: {hint}", error.text),
+                None => error.text,
+            }),
+            _ => match error.hint {
+                Some(hint) => Self::InvalidWithHint(error.text, hint),
+                None => Self::Invalid(error.text),
+            },
         }
     }
 }

@@ -110,7 +110,7 @@ impl Control {
         name: &str,
         spec: PolicySpec,
     ) -> Result<PolicyPreview, ControlError> {
-        let policy = Policy::new(name, scope, spec.clone()).map_err(ControlError::Invalid)?;
+        let policy = Policy::new(name, scope, spec.clone())?;
         check_match_time(
             &self.shared,
             &Command::SetPolicy { vhost: vhost.to_owned(), scope, name: name.to_owned(), spec },

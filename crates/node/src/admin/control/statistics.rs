@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use warren_core::broker::ids::{ConnectionId, Home, NodeId, node_of};
 use warren_core::broker::maps::Map;
+use warren_core::broker::policy::PolicyScope;
 use warren_core::broker::queue::{ConsumerId, WaitReason};
 use warren_core::broker::topology::QueueEntry;
 use warren_core::protocol::error::AmqpError;
@@ -64,8 +65,8 @@ pub struct QueueInfo {
     pub members: Vec<String>,
     /// Members that responded.
     pub online: Vec<String>,
-    /// Why a queue in a cluster is not replicated although a policy asks for it.
-    pub migration_obstacle: Option<String>,
+    /// Whether the node belongs to a cluster.
+    pub is_clustered: bool,
     /// The consumer that the queue is waiting for.
     pub awaited_consumer: Option<Box<ConsumerDetails>>,
 }
@@ -78,6 +79,9 @@ pub struct QueueDetail {
     pub consumers: Vec<ConsumerInfo>,
     /// Connection that owns the queue, if it is exclusive.
     pub owner: Option<ConnectionDetails>,
+    /// Sentences about matching policies that do not apply to this type of queue. Lists do without them, because they
+    /// would have to match each name with the patterns of users again.
+    pub excluded_policies: Vec<String>,
 }
 
 /// A consumer and its state.
@@ -220,7 +224,13 @@ impl ClusterStatistics {
             Some(owner) => self.connection_by_id(owner).await.map(|connection| connection.details),
             None => None,
         };
-        Some(QueueDetail { queue, consumers, owner })
+        let excluded = |scope| {
+            let policies = self.shared.topology().policies(vhost, scope);
+            queue.entry.excluded_policy(scope, &policies)
+        };
+        let excluded_policies =
+            [PolicyScope::User, PolicyScope::Operator].into_iter().filter_map(excluded).collect();
+        Some(QueueDetail { queue, consumers, owner, excluded_policies })
     }
 
     async fn consumers_of(&self, queue: &QueueInfo) -> Vec<ConsumerInfo> {
@@ -296,7 +306,7 @@ impl ClusterStatistics {
             node: leader.as_ref().map(name).unwrap_or_default(),
             members: nodes.iter().map(name).collect(),
             online: nodes.iter().filter(|node| answered.contains(node)).map(name).collect(),
-            migration_obstacle: self.shared.cluster.as_ref().and_then(|_| entry.migration_obstacle()),
+            is_clustered: self.shared.cluster.is_some(),
             awaited_consumer: None,
             stats,
             state,

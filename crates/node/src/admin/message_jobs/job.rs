@@ -2,7 +2,7 @@
 //!
 //! Messages to move are claimed in their queue and copied. They are settled only when every target has logged
 //! its copy. A crash therefore leaves a message in its queue, in its targets, or in both, but never in
-//! neither. The order is kept.
+//! neither. The order is kept. `queues/routed_transfers.rs` says what happens if only some targets take a message.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,9 +27,9 @@ use crate::admin::message_jobs::job_request::{
     JobAction, JobPosition, JobSpec, JobState, JobStatus, TransferDestination,
 };
 use crate::admin::message_jobs::jobs::MessageJob;
-use crate::base::requests::{OperatorRequest, PublishSource, ReplyTo};
+use crate::base::requests::{OperatorRequest, ReplyTo};
 use crate::base::shared::Shared;
-use crate::queues::transfer::TaskTransfers;
+use crate::queues::routed_transfers::{Arrived, RoutedTransfers};
 
 /// The job is aborted after this number of messages that could not be moved.
 const FAILED_MAX: u64 = 1000;
@@ -43,6 +43,10 @@ const RATE_STEPS_PER_SECOND: u64 = 20;
 const ALARM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long an interrupted job waits for its targets. A message without their response may be in both queues.
 pub(super) const CONFIRM_GRACE_PERIOD: Duration = Duration::from_secs(3);
+
+pub(super) const TARGET_FULL: &str = "a target queue is full or cannot be reached";
+const PARTLY_ARRIVED: &str = "one of several target queues is full or cannot be reached: its copies are among the \
+                              undeliverable messages (warren undeliverable list)";
 
 /// Runs the job and records its result.
 pub(super) async fn run(admin: &Arc<Admin>, queue: QueueAccess, job: &MessageJob, position: JobPosition) {
@@ -305,11 +309,17 @@ impl JobRun<'_> {
         let _ = timeout_at(next_at, self.interrupted()).await;
     }
 
-    async fn process(&mut self, selected: Vec<PageMessage>) -> Result<(), Interruption> {
+    async fn process(&mut self, mut selected: Vec<PageMessage>) -> Result<(), Interruption> {
+        // The targets may have these messages from an earlier job, which has crashed or has got no answer from them.
+        if !matches!(self.spec.action, JobAction::Delete | JobAction::Copy(_)) {
+            for message in selected.iter_mut().filter(|message| message.may_have_left) {
+                message.record = batch::mark_as_duplicates(&message.record);
+            }
+        }
         match &self.spec.action {
             JobAction::Delete => self.delete(&selected).await,
             JobAction::Release => match self.queue.entry.delay_queue_of.as_deref() {
-                // As a move, because a job must not push other messages out of a full queue.
+                // As a move, because a job must not push other messages out of its only target.
                 Some(exchange) => {
                     self.move_to(selected, &TransferDestination::DelayOver(exchange.into())).await
                 }
@@ -368,10 +378,11 @@ impl JobRun<'_> {
         // Messages without a way are not claimed, so that automatic retries do not hide them from other jobs.
         if !seqs.is_empty() {
             let mut claimed = self.claim(seqs).await?;
-            let sent = retries.send(&claimed.seqs, self.queue.entry.target(), || self.interrupted()).await;
+            let sent = retries.send(&claimed.seqs, self.queue.entry.vhost_queue, || self.interrupted()).await;
             (done, failed) = (sent.delivered, failed + claimed.seqs.len() - sent.delivered);
             self.position.removed.extend(&sent.removable);
             claimed.settle_some(&sent.removable);
+            self.mark_as_sent(sent.in_doubt);
         }
         let mut progress = self.job.status();
         progress.done += done as u64;
@@ -380,10 +391,24 @@ impl JobRun<'_> {
         Ok(())
     }
 
-    /// Sends the messages with these numbers. Returns those that all their targets have stored.
-    async fn send(&self, seqs: &[u64], transfers: TaskTransfers) -> Vec<u64> {
-        let stored = transfers.store(self.shared, self.interrupted(), CONFIRM_GRACE_PERIOD).await;
-        seqs.iter().zip(stored).filter_map(|(seq, is_stored)| is_stored.then_some(*seq)).collect()
+    /// Sends the messages with these numbers. Returns those that their source need not keep.
+    async fn send(&self, seqs: &[u64], transfers: RoutedTransfers) -> Vec<u64> {
+        let arrived = transfers.store(self.shared, || self.interrupted(), CONFIRM_GRACE_PERIOD).await;
+        if arrived.contains(&Arrived::Partly) {
+            self.job.status().reason.get_or_insert_with(|| PARTLY_ARRIVED.to_owned());
+        }
+        let those = |fits: fn(Arrived) -> bool| -> Vec<u64> {
+            seqs.iter().zip(&arrived).filter(|(_, arrived)| fits(**arrived)).map(|(seq, _)| *seq).collect()
+        };
+        self.mark_as_sent(those(|arrived| arrived == Arrived::InDoubt));
+        those(Arrived::has_left)
+    }
+
+    /// Must precede the release of the claims. Otherwise another job could move the messages again without a mark.
+    fn mark_as_sent(&self, seqs: Vec<u64>) {
+        if !seqs.is_empty() {
+            self.queue.send(OperatorRequest::MarkAsSent(seqs), ReplyTo::None);
+        }
     }
 
     /// Prepares copies of the messages that can be transferred. Returns them with their sequence numbers.
@@ -391,13 +416,15 @@ impl JobRun<'_> {
         &self,
         selected: &[PageMessage],
         to: &TransferDestination,
-    ) -> Result<(Vec<u64>, TaskTransfers), Interruption> {
-        let now_ms = self.shared.clock.now_ms();
-        let (mut seqs, mut transfers) = (Vec::new(), TaskTransfers::new(PublishSource::Transfer));
+    ) -> Result<(Vec<u64>, RoutedTransfers), Interruption> {
+        let (source, now_ms) = (&self.queue.entry, self.shared.clock.now_ms());
+        let (mut seqs, mut transfers) = (Vec::new(), RoutedTransfers::new(None));
         let mut failure_reason = None;
         for message in selected {
             let Some((content, _)) = batch::read(&message.record) else { continue };
-            match prepare_transfer(self.shared, &self.queue.entry, to, &content, now_ms, &mut transfers) {
+            let origin =
+                message.undeliverable.as_ref().map_or_else(|| source.object_name(), |it| it.source_name());
+            match prepare_transfer(self.shared, source, &origin, to, &content, now_ms, &mut transfers) {
                 Ok(()) => seqs.push(message.seq),
                 Err(reason) => failure_reason = Some(reason),
             }
@@ -413,8 +440,8 @@ impl JobRun<'_> {
         let mut progress = self.job.status();
         progress.done += done as u64;
         progress.failed += failed as u64;
-        if failed > 0 && progress.reason.is_none() {
-            progress.reason = Some("a target queue is full or cannot be reached".to_owned());
+        if failed > 0 && progress.reason.as_deref().is_none_or(|reason| reason == PARTLY_ARRIVED) {
+            progress.reason = Some(TARGET_FULL.to_owned());
         }
         if progress.failed > FAILED_MAX {
             let reason = progress.reason.clone().unwrap_or_default();

@@ -239,7 +239,7 @@ pub struct JobStatus {
     pub started_ms: u64,
     /// Unix milliseconds.
     pub ended_ms: Option<u64>,
-    /// Why the job failed or messages stayed in the queue.
+    /// Why the job failed, messages stayed in the queue, or some targets lack them.
     pub reason: Option<String>,
 }
 
@@ -289,4 +289,6 @@ pub(crate) enum JobResponse {
     /// With the ID at which to continue; `None` at the end of the queue.
     Groups(Vec<UndeliverableGroup>, Option<u64>),
     Records(RecordPage),
+    /// The node does not lead the queue at the moment, or may not know it yet.
+    Unavailable(String),
 }

@@ -43,9 +43,10 @@ use crate::admin::message_jobs::job_request::{
 };
 use crate::admin::message_jobs::jobs::MessageJob;
 use crate::base::clock::Clock;
+use crate::base::patience::OUTDATED;
 use crate::base::shared::Shared;
 use pages::{FIRST_PAGE, MessagePages};
-use queue_access::{QueueAccess, find_leader};
+use queue_access::{MOVED, QueueAccess, find_leader};
 
 /// Time after which long work lets other tasks run.
 const YIELD_INTERVAL_US: u64 = 1000;
@@ -63,11 +64,11 @@ async fn try_request(admin: &Arc<Admin>, request: JobRequest) -> Result<JobRespo
     match request {
         JobRequest::Search(name, search) => {
             let found = search_messages(shared, own_queue(admin, &name).await?, search).await;
-            found.map(JobResponse::Findings).map_err(JobResponse::Rejected)
+            found.map(JobResponse::Findings).map_err(failure)
         }
         JobRequest::Operate(name, operation) => {
             let result = operations::run(&admin.shared, own_queue(admin, &name).await?, operation).await;
-            result.map(JobResponse::Operated).map_err(JobResponse::Rejected)
+            result.map(JobResponse::Operated).map_err(failure)
         }
         JobRequest::Begin(spec) => start_job(admin, own_queue(admin, &spec.name).await?, spec),
         JobRequest::Continue(status, position) => {
@@ -75,12 +76,12 @@ async fn try_request(admin: &Arc<Admin>, request: JobRequest) -> Result<JobRespo
         }
         JobRequest::Groups(name, filter, from) => {
             let counted = undeliverable::count(shared, own_queue(admin, &name).await?, &filter, from).await;
-            let (groups, next) = counted.map_err(|error| JobResponse::Rejected(error.into()))?;
+            let (groups, next) = counted.map_err(|error| failure(error.into()))?;
             Ok(JobResponse::Groups(groups, next))
         }
         JobRequest::Read(name, request) => {
             let page = backup::read::read(shared, own_queue(admin, &name).await?, request).await;
-            page.map(JobResponse::Records).map_err(JobResponse::Rejected)
+            page.map(JobResponse::Records).map_err(failure)
         }
         JobRequest::Jobs => {
             Ok(JobResponse::Jobs(jobs.list().iter().map(|job| status(shared, job)).collect()))
@@ -93,16 +94,27 @@ async fn try_request(admin: &Arc<Admin>, request: JobRequest) -> Result<JobRespo
     }
 }
 
+/// Returns the response for a request that has failed while it used its queue.
+fn failure(text: String) -> JobResponse {
+    if text == MOVED { JobResponse::Unavailable(text) } else { JobResponse::Rejected(text) }
+}
+
 /// Returns access to a queue that this node leads.
 async fn own_queue(admin: &Arc<Admin>, name: &QueueName) -> Result<QueueAccess, JobResponse> {
     let shared = &admin.shared;
-    let entry = name.find(&shared.topology()).map_err(JobResponse::NotFound)?;
-    let leader = find_leader(admin, &entry).await.map_err(JobResponse::Rejected)?;
+    let was_up_to_date = shared.is_up_to_date(shared.clock.now_ms());
+    let entry = name.find(&shared.topology()).map_err(|text| {
+        if was_up_to_date {
+            JobResponse::NotFound(text)
+        } else {
+            JobResponse::Unavailable(OUTDATED.to_owned())
+        }
+    })?;
+    let leader = find_leader(admin, &entry).await.map_err(JobResponse::Unavailable)?;
     if leader != shared.own_node() {
         let node = shared.node_name(leader);
-        let text =
-            format!("queue '{}' is led by node '{node}' now: send the request to that node", name.queue);
-        return Err(JobResponse::Rejected(text));
+        let text = format!("queue '{}' is led by node '{node}' now: try again", name.queue);
+        return Err(JobResponse::Unavailable(text));
     }
     Ok(QueueAccess::new(shared, entry))
 }

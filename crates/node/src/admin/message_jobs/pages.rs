@@ -26,6 +26,8 @@ pub(super) struct PageMessage {
     pub(super) seq: u64,
     pub(super) state: MessageState,
     pub(super) redelivered: bool,
+    /// See [`BrowsedMessage::may_have_left`].
+    pub(super) may_have_left: bool,
     pub(super) requeues: u32,
     pub(super) record: Bytes,
     pub(super) undeliverable: Option<Box<Undeliverable>>,
@@ -142,8 +144,16 @@ impl MessagePages {
             if let Some((undeliverable, record)) =
                 self.record(&message).await?.and_then(|record| self.open(record))
             {
-                let BrowsedMessage { seq, state, redelivered, requeues, .. } = message;
-                page.push(PageMessage { seq, state, redelivered, requeues, record, undeliverable });
+                let BrowsedMessage { seq, state, redelivered, may_have_left, requeues, .. } = message;
+                page.push(PageMessage {
+                    seq,
+                    state,
+                    redelivered,
+                    may_have_left,
+                    requeues,
+                    record,
+                    undeliverable,
+                });
             }
         }
         self.rewind_to(browsed.map(|message| message.seq));

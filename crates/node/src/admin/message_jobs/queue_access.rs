@@ -20,6 +20,9 @@ use crate::base::shared::Shared;
 use crate::cluster::inputs::{GroupControl, GroupInput};
 use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 
+/// The text of [`AccessError::Moved`].
+pub(super) const MOVED: &str = "the queue is led by another node now";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AccessError {
     Deleted,
@@ -31,7 +34,7 @@ impl From<AccessError> for String {
     fn from(error: AccessError) -> Self {
         match error {
             AccessError::Deleted => "the queue was deleted".to_owned(),
-            AccessError::Moved => "the queue is led by another node now".to_owned(),
+            AccessError::Moved => MOVED.to_owned(),
         }
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! A message may reach some of its targets while another one is full. If it stayed as it is, each further retry would
 //! give the former another copy, with at-least-once dead letters once per second. So it is replaced by one
-//! undeliverable message for each queue that lacks it.
+//! undeliverable message for each queue that lacks it, see `queues/routed_transfers.rs`.
 
 use std::sync::Arc;
 
@@ -13,12 +13,12 @@ use warren_core::broker::batch::Message;
 use warren_core::broker::dead_letter::former_queues;
 use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::rights::Right;
-use warren_core::broker::topology::{RouteError, RouteQuery, remove_repeated_keys};
+use warren_core::broker::topology::{RouteError, RouteQuery, VhostQueue, remove_repeated_keys};
 use warren_core::broker::undeliverable::{Reason, SourceKind, Undeliverable};
 use warren_core::broker::{batch, delay};
-use warren_core::protocol::properties::{self, Properties};
+use warren_core::protocol::properties::Properties;
 
-use super::job::CONFIRM_GRACE_PERIOD;
+use super::job::{CONFIRM_GRACE_PERIOD, TARGET_FULL};
 use super::job_request::{JobAction, JobSpec};
 use super::pages::PageMessage;
 use super::transfers::check_name_lengths;
@@ -27,7 +27,7 @@ use super::{Yielding, transfers};
 use crate::base::requests::PublishSource;
 use crate::base::shared::Shared;
 use crate::clients::auth::{ObjectKind, VhostAccess, access_refused};
-use crate::queues::transfer::TaskTransfers;
+use crate::queues::routed_transfers::{Arrived, RoutedTransfers};
 
 /// The retries of one page of messages.
 pub(super) struct Retries<'a> {
@@ -58,6 +58,8 @@ pub(super) struct SentRetries {
     pub(super) delivered: usize,
     /// The messages that may leave their source, including those that were replaced.
     pub(super) removable: Vec<u64>,
+    /// The messages that stay although a target may have them.
+    pub(super) in_doubt: Vec<u64>,
 }
 
 impl<'a> Retries<'a> {
@@ -89,38 +91,30 @@ impl<'a> Retries<'a> {
     pub(super) async fn send<F: Future<Output = ()>>(
         &mut self,
         claimed: &[u64],
-        own_queue: TargetQueue,
+        own_queue: Option<VhostQueue>,
         interrupted: impl Fn() -> F,
     ) -> SentRetries {
         self.planned.retain(|retry| claimed.binary_search(&retry.seq).is_ok());
-        let now_ms = self.shared.clock.now_ms();
-        let mut transfers = TaskTransfers::new(PublishSource::Transfer);
-        self.planned.iter().for_each(|retry| retry.add_to(&mut transfers, now_ms));
-        let mut stored = transfers.store(self.shared, interrupted(), CONFIRM_GRACE_PERIOD).await.into_iter();
-
-        let (mut sent, mut replaced) = (SentRetries::default(), Vec::new());
-        let mut transfers = TaskTransfers::new(PublishSource::Transfer);
+        let (now_ms, mut transfers) = (self.shared.clock.now_ms(), RoutedTransfers::new(own_queue));
         for retry in &self.planned {
-            let targets = retry.targets.iter().chain(&retry.delay_queues);
-            let lacking: Vec<_> = targets.filter(|_| stored.next() != Some(true)).collect();
-            if lacking.is_empty() {
-                sent.delivered += 1;
-                sent.removable.push(retry.seq);
-                continue;
-            }
-            self.failure = Some("a target queue is full or cannot be reached".to_owned());
-            let is_partial = lacking.len() < retry.targets.len() + retry.delay_queues.len();
-            let names: Option<Vec<_>> =
-                lacking.into_iter().map(|target| queue_name(self.shared, *target)).collect();
-            if let Some(names) = names.filter(|_| is_partial) {
-                names.iter().for_each(|name| retry.add_replacement(&mut transfers, name, own_queue, now_ms));
-                replaced.push((retry.seq, names.len()));
-            }
+            let (message, source) = (retry.message(now_ms), retry.description.source_name());
+            let delayed = delay::delay_transferred(&message, own_queue == Some(VhostQueue::AtLeastOnce));
+            // The copy that a `drop-head` queue has missed while its node was down would otherwise wait for room that
+            // a ring buffer never has.
+            let is_late_copy = self.spec.action == JobAction::AutomaticRetry && retry.description.is_routed;
+            let way = if is_late_copy { PublishSource::FanOut } else { PublishSource::Transfer };
+            let forms = [(&retry.targets[..], message), (&retry.delay_queues[..], delayed)];
+            transfers.add(self.shared, way, Some(&source), &forms, retry.copies);
         }
-        let mut stored = transfers.store(self.shared, interrupted(), CONFIRM_GRACE_PERIOD).await.into_iter();
-        for (seq, count) in replaced {
-            if stored.by_ref().take(count).filter(|is_stored| *is_stored).count() == count {
-                sent.removable.push(seq);
+        let arrived = transfers.store(self.shared, interrupted, CONFIRM_GRACE_PERIOD).await;
+        let mut sent = SentRetries::default();
+        for (retry, arrived) in self.planned.iter().zip(arrived) {
+            sent.removable.extend(arrived.has_left().then_some(retry.seq));
+            sent.in_doubt.extend((arrived == Arrived::InDoubt).then_some(retry.seq));
+            if arrived == Arrived::Everywhere {
+                sent.delivered += 1;
+            } else {
+                self.failure = Some(TARGET_FULL.to_owned());
             }
         }
         sent
@@ -152,8 +146,13 @@ impl<'a> Retries<'a> {
             .as_ref()
             .map(|queue| transfers::queue(self.shared, &self.spec.name.vhost, queue))
         {
-            // A full queue may have been replaced by one with another name.
-            Some(Err(_)) if description.reason == Reason::TargetFull => self.route(&mut retry)?,
+            // The only target of a dead letter may have been replaced by a queue with another name.
+            Some(Err(_))
+                if !description.is_routed
+                    && !matches!(description.reason, Reason::DeliveryLimit | Reason::SourceDeleted) =>
+            {
+                self.route(&mut retry)?;
+            }
             Some(targets) => {
                 self.check_write("", &[])?;
                 retry.targets = targets?;
@@ -195,7 +194,7 @@ impl<'a> Retries<'a> {
     /// Sets the exchange, the routing key and the targets of a message.
     fn route(&self, retry: &mut Retry<'_>) -> Result<(), String> {
         let (vhost, description) = (&self.spec.name.vhost, retry.description);
-        let is_from_queue = description.source_kind == SourceKind::Queue;
+        let is_from_queue = description.source_kind == SourceKind::Queue && !description.is_routed;
         let source = self
             .shared
             .topology()
@@ -220,7 +219,7 @@ impl<'a> Retries<'a> {
         let properties = Properties::parse(retry.original.header).unwrap_or_default();
         let query = RouteQuery {
             properties: Some(&properties),
-            is_delay_over: description.due_at_ms.is_some(),
+            is_delay_over: description.due_at_ms.is_some() && description.source_kind == SourceKind::Exchange,
             ..self.shared.route_query(vhost, exchange, &keys)
         };
         let routed = self.shared.topology().route(&query, &mut retry.targets);
@@ -259,35 +258,6 @@ impl Retry<'_> {
             due_at_ms: time_to_live_ms.map(|time_to_live_ms| now_ms.saturating_add(time_to_live_ms)),
             ..original
         }
-    }
-
-    /// Adds a transfer for each target, so that each has its own outcome.
-    fn add_to(&self, transfers: &mut TaskTransfers, now_ms: u64) {
-        let message = self.message(now_ms);
-        self.targets.iter().for_each(|target| transfers.add(&[*target], &message, self.copies));
-        for target in &self.delay_queues {
-            let delay_ms = delay::delay_ms(properties::headers(message.header)).unwrap_or(0);
-            transfers.add(&[*target], &delay::delay_message(&message, delay_ms), self.copies);
-        }
-    }
-
-    /// Adds an undeliverable message that only this queue lacks.
-    fn add_replacement(
-        &self,
-        transfers: &mut TaskTransfers,
-        queue: &str,
-        own_queue: TargetQueue,
-        now_ms: u64,
-    ) {
-        let description = Undeliverable {
-            reason: Reason::TargetFull,
-            queue: Some(queue.to_owned()),
-            exchange: self.exchange.clone(),
-            routing_keys: vec![self.routing_key.clone()],
-            ..self.description.clone()
-        };
-        let record = description.wrap(&self.message(now_ms), now_ms);
-        batch::messages(&record).for_each(|wrapper| transfers.add(&[own_queue], &wrapper, 0));
     }
 }
 

@@ -191,6 +191,9 @@ impl TestQueues {
                 return self.apply(id, QueueCommand::SettleClaimed(seqs, exit));
             }
             OperatorRequest::ReleaseClaims(seqs) => return self.apply(id, QueueCommand::ReleaseClaims(seqs)),
+            OperatorRequest::MarkAsSent(seqs) => {
+                return self.queues.get_mut(&id).unwrap().mark_as_sent(&seqs);
+            }
             OperatorRequest::Sync if self.is_log_lost => return,
             OperatorRequest::Sync => QueueResponse::Done,
             OperatorRequest::Operate { operation, .. } => panic!("{operation:?}"),

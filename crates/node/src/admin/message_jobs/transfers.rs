@@ -6,13 +6,15 @@ use warren_core::broker::deduplication::with_former_place;
 use warren_core::broker::delay;
 use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::topology::{QueueEntry, RouteError, RouteInfo, RouteQuery};
+use warren_core::broker::undeliverable::ObjectName;
 use warren_core::protocol::properties::Properties;
 use warren_core::protocol::table;
 
 use crate::admin::message_jobs::job_request::{JobSpec, TransferDestination};
+use crate::base::requests::PublishSource;
 use crate::base::shared::Shared;
+use crate::queues::routed_transfers::RoutedTransfers;
 use crate::queues::shard;
-use crate::queues::transfer::TaskTransfers;
 
 /// Checks that an exchange name and a routing key fit into short strings (AMQP 4.2.5.3), as in a stored message.
 pub(super) fn check_name_lengths(exchange: &str, key: &str) -> Result<(), String> {
@@ -36,17 +38,18 @@ pub(super) fn check_destination(shared: &Shared, spec: &JobSpec) -> Result<(), S
     }
 }
 
-/// Prepares a message for its destination.
+/// Prepares a message for its destination. `origin` is its source if it should become undeliverable.
 ///
 /// # Errors
 /// The reason why the message cannot be transferred.
 pub(super) fn prepare_transfer(
     shared: &Shared,
     source: &QueueEntry,
+    origin: &ObjectName,
     to: &TransferDestination,
     stored: &Message<'_>,
     now_ms: u64,
-    transfers: &mut TaskTransfers,
+    transfers: &mut RoutedTransfers,
 ) -> Result<(), String> {
     let vhost = &*source.vhost;
     // A delayed message arrives as if its delay had ended.
@@ -95,7 +98,7 @@ pub(super) fn prepare_transfer(
         due_at_ms: time_to_live_ms.map(|time_to_live_ms| now_ms.saturating_add(time_to_live_ms)),
         ..*original
     };
-    transfers.add(&targets, &message, 0);
+    transfers.add(shared, PublishSource::Transfer, Some(origin), &[(&targets[..], message)], 0);
     Ok(())
 }
 

@@ -113,7 +113,7 @@ impl ConnectionRegistry {
         let Some(counts) = users.get_mut(&connection.user) else { return Ok(()) };
         if let Some(most) = limits.max_channels.filter(|most| counts.channels >= *most) {
             return Err(not_allowed(format!(
-                "number of channels opened for user '{}' has reached the maximum allowed user limit of {most}",
+                "number of channels opened for user '{}' has reached the maximum allowed user limit of ({most})",
                 connection.user
             )));
         }

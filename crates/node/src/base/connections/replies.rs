@@ -86,12 +86,11 @@ impl Replies {
         node_of(name).filter(|node| is_reached(*node)).map(|node| ReplyRoute::Remote(node, name.into()))
     }
 
-    /// Delivers a reply from another node. Drops it if the channel no longer exists.
-    pub(crate) fn deliver_remote(&self, now_ms: u64, reply: &RemoteReply) {
+    /// Delivers a reply from another node. Returns false if it is dropped, as when the channel no longer exists.
+    pub(crate) fn deliver_remote(&self, now_ms: u64, reply: &RemoteReply) -> bool {
         let names = std::str::from_utf8(&reply.vhost).ok().zip(std::str::from_utf8(&reply.name).ok());
-        if let Some(requester) = names.and_then(|(vhost, name)| self.find(vhost, name)) {
-            requester.reply_from_remote(now_ms, &reply.record);
-        }
+        let requester = names.and_then(|(vhost, name)| self.find(vhost, name));
+        requester.is_some_and(|requester| requester.reply_from_remote(now_ms, &reply.record))
     }
 }
 
@@ -114,24 +113,26 @@ impl Requester {
         Self { vhost, link, channel, consumer, full_since_ms, is_dropping }
     }
 
-    /// Sends a reply that `put` encodes. Drops it if the channel has taken none for too long.
-    pub(crate) fn reply(&self, now_ms: u64, put: impl FnOnce(&mut Vec<u8>)) {
+    /// Sends a reply that `put` encodes. Drops it and returns false if the channel has taken none for too long.
+    pub(crate) fn reply(&self, now_ms: u64, put: impl FnOnce(&mut Vec<u8>)) -> bool {
         if !self.may_accept(now_ms) {
             self.warn_dropping();
-            return;
+            return false;
         }
         let mut record = Vec::new();
         put(&mut record);
         let bytes = record.len();
         let reply = ClientInput::Reply { channel: self.channel, consumer: self.consumer, record };
         self.link.mailbox.push_counted(reply, bytes);
+        true
     }
 
-    fn reply_from_remote(&self, now_ms: u64, record: &[u8]) {
+    fn reply_from_remote(&self, now_ms: u64, record: &[u8]) -> bool {
         if self.link.mailbox.bytes() < REMOTE_REPLY_BYTES_MAX {
-            self.reply(now_ms, |out| out.extend_from_slice(record));
+            self.reply(now_ms, |out| out.extend_from_slice(record))
         } else {
             self.warn_dropping();
+            false
         }
     }
 
@@ -190,11 +191,11 @@ mod tests {
     fn a_blocked_channel_delays_senders_until_a_timeout_and_then_loses_replies() {
         let (link, requester) = requester(10);
         let reply = |now_ms| requester.reply(now_ms, |record| record.resize(6, 0));
-        (0..2).for_each(|_| reply(5000));
+        (0..2).for_each(|_| assert!(reply(5000)));
         assert!(!requester.has_capacity());
         assert_eq!(requester.wait_until_ms(5000), 5000 + SLOW_REQUESTER_TIMEOUT_MS);
         reply(5000 + SLOW_REQUESTER_TIMEOUT_MS - 1);
-        reply(5000 + SLOW_REQUESTER_TIMEOUT_MS);
+        assert!(!reply(5000 + SLOW_REQUESTER_TIMEOUT_MS));
         assert!(!requester.may_accept(5000 + SLOW_REQUESTER_TIMEOUT_MS));
         assert_eq!(taken(&link), 3);
         reply(9000);

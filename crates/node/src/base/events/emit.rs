@@ -67,7 +67,7 @@ impl Shared {
     }
 
     /// Publishes a message of the node itself, without confirm. Never blocks: queues without capacity do not
-    /// receive the message, and the result is false.
+    /// receive the message, and the result is false. The same holds beyond the budget of an alarm.
     pub(crate) fn publish_internal(
         &self,
         exchange: &str,
@@ -90,7 +90,9 @@ impl Shared {
             ..Message::default()
         };
         let target_count = targets.len();
-        targets.retain(|target| self.shard(*target).has_capacity());
+        targets.retain(|target| {
+            self.shard(*target).has_capacity() && self.pass_alarm_for_node(message.length())
+        });
         for target in &targets {
             let mut record = Vec::with_capacity(message.length());
             message.encode(&mut record);

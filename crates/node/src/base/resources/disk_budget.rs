@@ -138,12 +138,13 @@ impl DiskBudget {
         if self.allows(copied_bytes) {
             return Ok(());
         }
-        Err(precondition_failed(format!(
+        let text = format!(
             "{} needs {} bytes of disk space, but only {} can be used now: try again later, or free disk space",
             what(),
             copied_bytes.saturating_mul(WRITES_PER_COPY),
             self.left_bytes()
-        )))
+        );
+        Err(precondition_failed(text).excused())
     }
 }
 

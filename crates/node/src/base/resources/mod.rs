@@ -1,11 +1,13 @@
 //! Limits for memory, disk space and file descriptors.
 //!
 //! - `resource_alarm`: blocks publishers during an alarm
+//! - `alarm_budget`: limits the sum of all exceptions to the alarms
 //! - `disk_budget`: disk space for accepted messages that are not written yet
 //! - `full_queues`: queues whose publishers must wait
 //! - `large_message_budget`: memory for incomplete messages
 //! - `machine`: the limits of the machine
 
+pub(crate) mod alarm_budget;
 pub(crate) mod disk_budget;
 pub(crate) mod full_queues;
 pub(crate) mod large_message_budget;
@@ -18,6 +20,7 @@ use std::sync::atomic::AtomicUsize;
 use warren_config::Config;
 
 use crate::base::resources::full_queues::FullQueues;
+use alarm_budget::AlarmBudget;
 use disk_budget::DiskBudget;
 use large_message_budget::LargeMessageBudget;
 use resource_alarm::ResourceAlarms;
@@ -34,6 +37,7 @@ const UNDELIVERABLE_BYTES: u64 = 1 << 30;
 #[derive(Debug)]
 pub(crate) struct Resources {
     pub(crate) alarms: ResourceAlarms,
+    pub(crate) alarm_budget: AlarmBudget,
     pub(crate) disk_budget: DiskBudget,
     pub(crate) large_message_budget: LargeMessageBudget,
     /// Memory for message IDs in the queues of all shards and groups.
@@ -49,6 +53,7 @@ impl Resources {
     pub(crate) fn new(config: &Config) -> Self {
         Self {
             alarms: ResourceAlarms::default(),
+            alarm_budget: AlarmBudget::new(config.limits.alarm_budget_bytes),
             disk_budget: DiskBudget::default(),
             large_message_budget: LargeMessageBudget::new(config.memory.large_messages_bytes),
             message_id_bytes: Arc::default(),

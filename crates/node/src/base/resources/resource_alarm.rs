@@ -17,7 +17,7 @@ use crate::lock;
 /// rapid changes.
 const SLACK_BYTES_MAX: u64 = 64 << 20;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Resource {
     /// Memory of the process.
     Memory,
@@ -25,6 +25,8 @@ pub(crate) enum Resource {
     Disk,
     /// Disk space of other nodes, which may store messages of this node's publishers.
     OtherDisks,
+    /// Memory of other nodes, for the same reason.
+    OtherMemory,
     /// Disk space for messages that were accepted and are not written yet.
     DiskBudget,
     /// A majority of nodes for each group that this node's publishers use.
@@ -45,8 +47,8 @@ pub(crate) struct ResourceAlarms {
     bits: AtomicU8,
     /// Number of queue clients whose group has no majority.
     missing_majorities: Mutex<usize>,
-    /// Other nodes that are low on disk space.
-    full_nodes: Mutex<BTreeSet<NodeId>>,
+    /// The alarms of other nodes.
+    full_nodes: Mutex<BTreeSet<(Resource, NodeId)>>,
 }
 
 impl ResourceAlarms {
@@ -56,12 +58,17 @@ impl ResourceAlarms {
         self.bits.load(Ordering::Acquire) != 0
     }
 
+    /// Returns whether an alarm is on that may last for hours. That of the disk budget ends when the disks have caught up.
+    pub(crate) fn is_lasting(&self) -> bool {
+        self.bits.load(Ordering::Acquire) & !Resource::DiskBudget.bit() != 0
+    }
+
     /// Returns the reason for `connection.blocked`.
     pub(crate) fn reason(&self) -> Option<&'static str> {
         let is_active = |resource| self.is_active(resource);
         let is_disk_low =
             self.has_disk_alarm() || is_active(Resource::OtherDisks) || is_active(Resource::DiskBudget);
-        match (self.has_memory_alarm(), is_disk_low) {
+        match (self.has_memory_alarm() || is_active(Resource::OtherMemory), is_disk_low) {
             // A missing majority is the most important reason.
             _ if is_active(Resource::Majority) => {
                 Some("the cluster has no majority for queues of this node's publishers")
@@ -100,12 +107,13 @@ impl ResourceAlarms {
         self.set(Resource::Majority, *count > 0)
     }
 
-    /// Sets whether another node is low on disk space. Returns whether that has changed, and whether this ended
-    /// the last alarm.
-    pub(crate) fn track_full_node(&self, node: NodeId, is_full: bool) -> (bool, bool) {
+    /// Sets whether another node is low on a resource. Returns whether that has changed, and whether this ended the last
+    /// alarm.
+    fn track_full_node(&self, resource: Resource, node: NodeId, is_full: bool) -> (bool, bool) {
         let mut nodes = lock(&self.full_nodes);
-        let has_changed = if is_full { nodes.insert(node) } else { nodes.remove(&node) };
-        (has_changed, has_changed && self.set(Resource::OtherDisks, !nodes.is_empty()))
+        let has_changed =
+            if is_full { nodes.insert((resource, node)) } else { nodes.remove(&(resource, node)) };
+        (has_changed, has_changed && self.set(resource, nodes.iter().any(|(other, _)| *other == resource)))
     }
 
     pub(crate) fn is_active(&self, resource: Resource) -> bool {
@@ -113,10 +121,11 @@ impl ResourceAlarms {
     }
 }
 
-/// A node's report about its disk, which the publishers of all nodes fill.
+/// A node's report about its disk and its memory, which the publishers of all nodes fill.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DiskSpace {
-    pub(crate) has_alarm: bool,
+pub(crate) struct NodeSpace {
+    pub(crate) has_disk_alarm: bool,
+    pub(crate) has_memory_alarm: bool,
     /// The space that new messages may use up.
     pub(crate) room_bytes: u64,
 }
@@ -124,36 +133,47 @@ pub(crate) struct DiskSpace {
 impl Shared {
     /// Starts or ends the memory alarm or the disk alarm of this node, and publishes the event.
     pub(crate) fn set_alarm(&self, resource: Resource, on: bool) {
+        // The event precedes the start of an alarm and follows its end, so that it needs no budget.
+        if !on && self.resources.alarms.set(resource, false) {
+            self.unblock_publishers();
+        }
         let event = if on { "alarm.set" } else { "alarm.cleared" };
         self.emit_event(event, || {
             let name =
                 if matches!(resource, Resource::Memory | Resource::TestMemory) { "memory" } else { "disk" };
             vec![("resource", text(name)), ("node", text(&self.config.node.name))]
         });
-        if self.resources.alarms.set(resource, on) {
-            self.unblock_publishers();
+        if on {
+            self.resources.alarms.set(resource, true);
         }
     }
 
-    /// Notifies all clients that the last alarm has ended.
+    /// Notifies all clients that the last alarm has ended, and refills the budget for the next one.
     pub(crate) fn unblock_publishers(&self) {
+        self.resources.alarm_budget.refill();
         for client in &self.connections.links {
             client.mailbox.push(ClientInput::AlarmsCleared);
         }
     }
 
-    /// Handles the report of another node about its disk space, or with `None` the end of the link to it.
-    pub(crate) fn disk_space_reported(&self, node: NodeId, space: Option<DiskSpace>) {
+    /// Handles the report of another node, or with `None` the end of the link to it.
+    pub(crate) fn space_reported(&self, node: NodeId, space: Option<NodeSpace>) {
         self.resources.disk_budget.set_room_of(node, space.map(|space| space.room_bytes));
-        let is_on = space.is_some_and(|space| space.has_alarm);
-        let (has_changed, is_last) = self.resources.alarms.track_full_node(node, is_on);
-        if has_changed && is_on {
-            tracing::warn!(node, "disk alarm on another node: publishers are blocked");
-        } else if has_changed {
-            tracing::warn!(node, "disk alarm on another node cleared");
-        }
-        if is_last {
-            self.unblock_publishers();
+        let NodeSpace { has_disk_alarm, has_memory_alarm, .. } = space.unwrap_or_default();
+        let alarms = [
+            (Resource::OtherDisks, "disk", has_disk_alarm),
+            (Resource::OtherMemory, "memory", has_memory_alarm),
+        ];
+        for (resource, name, is_on) in alarms {
+            let (has_changed, is_last) = self.resources.alarms.track_full_node(resource, node, is_on);
+            if has_changed && is_on {
+                tracing::warn!(node, "{name} alarm on another node: publishers are blocked");
+            } else if has_changed {
+                tracing::warn!(node, "{name} alarm on another node cleared");
+            }
+            if is_last {
+                self.unblock_publishers();
+            }
         }
     }
 }
@@ -209,13 +229,22 @@ mod tests {
     fn publishers_wait_until_all_nodes_have_disk_space() {
         let alarms = ResourceAlarms::default();
         assert_eq!(
-            [true, true].map(|is_full| alarms.track_full_node(2, is_full)),
+            [true, true].map(|is_full| alarms.track_full_node(Resource::OtherDisks, 2, is_full)),
             [(true, false), (false, false)]
         );
-        assert_eq!((alarms.track_full_node(3, true), alarms.reason()), ((true, false), Some("low on disk")));
-        assert_eq!((alarms.track_full_node(2, false), alarms.any_active()), ((true, false), true));
-        assert_eq!((alarms.track_full_node(3, false), alarms.any_active()), ((true, true), false));
-        assert_eq!(alarms.track_full_node(3, false), (false, false));
+        assert_eq!(
+            (alarms.track_full_node(Resource::OtherDisks, 3, true), alarms.reason()),
+            ((true, false), Some("low on disk"))
+        );
+        assert_eq!(
+            (alarms.track_full_node(Resource::OtherDisks, 2, false), alarms.any_active()),
+            ((true, false), true)
+        );
+        assert_eq!(
+            (alarms.track_full_node(Resource::OtherDisks, 3, false), alarms.any_active()),
+            ((true, true), false)
+        );
+        assert_eq!(alarms.track_full_node(Resource::OtherDisks, 3, false), (false, false));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Statistics as plain values that nodes exchange.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use amq_protocol::types::FieldTable;
@@ -70,7 +71,7 @@ impl ConnectionDetails {
 }
 
 /// Returns the name that a client has chosen for its connection.
-pub(super) fn client_name(client_properties: &FieldTable) -> Option<&str> {
+pub(crate) fn client_name(client_properties: &FieldTable) -> Option<&str> {
     let value = client_properties.inner().get("connection_name")?;
     value.as_long_string().map(|text| std::str::from_utf8(text.as_bytes()).unwrap_or_default())
 }
@@ -468,6 +469,8 @@ pub struct NodeStats {
     pub clients: ClientStats,
     /// Messages that left queues of this node without an acknowledgement, by reason.
     pub deaths: DeadLetterCounts,
+    /// Publishes that were not stored, by the name of the reason.
+    pub refused_publishes: BTreeMap<String, u64>,
     /// Created and deleted objects.
     pub churn: Churn,
     /// Classic queues on this node.

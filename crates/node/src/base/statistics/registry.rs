@@ -8,7 +8,7 @@ use amq_protocol::types::FieldTable;
 use bytes::Bytes;
 use warren_core::broker::arguments::QueueType;
 use warren_core::broker::counts::{DeadLetterCounts, ExchangeCounts, MessageCounts};
-use warren_core::broker::exit::{Exit, MessageFlow};
+use warren_core::broker::exit::MessageFlow;
 use warren_core::broker::ids::ConnectionId;
 use warren_core::broker::queue::{ConsumerId, DeathReason};
 use warren_core::broker::topology::QueueEntry;
@@ -24,6 +24,7 @@ use super::model::{
     SIZE_BOUNDS_BYTES, StorageStats, TlsDetails, Traffic, TrafficRates, client_name,
 };
 use crate::base::concurrent_map::ConcurrentMap;
+use crate::base::refused_publishes::RefusedPublishes;
 use crate::base::tls::TlsSession;
 use crate::lock;
 
@@ -297,6 +298,7 @@ pub(crate) type ExchangeKey = (Box<str>, Box<str>);
 pub(crate) struct Statistics {
     pub(crate) connections: ConcurrentMap<ConnectionId, Arc<ConnectionRecord>>,
     pub(crate) consumers: ConcurrentMap<ConsumerId, Arc<ConsumerRecord>>,
+    pub(crate) refused_publishes: RefusedPublishes,
     /// For each exchange: its counts, and the keys and the episode of its latest unroutable publishes.
     exchanges: ConcurrentMap<ExchangeKey, (ExchangeCounts, RecentKeys, Episode)>,
     habits: Mutex<Habits>,
@@ -474,6 +476,7 @@ impl Statistics {
             DeathReason::Rejected => &mut counts.rejected,
             DeathReason::Expired => &mut counts.expired,
             DeathReason::DeliveryLimit => &mut counts.delivery_limit,
+            DeathReason::QueueExpired => return,
         } = count;
         self.deaths.add(counts.to_array());
     }
@@ -487,12 +490,6 @@ impl Statistics {
     pub(crate) fn count_undeliverable(&self, undeliverable: u64, dropped: u64) {
         self.deaths
             .add(DeadLetterCounts { undeliverable, dropped, ..DeadLetterCounts::default() }.to_array());
-    }
-
-    /// Counts publishes that reached a queue just after its deletion.
-    pub(crate) fn count_deleted_with_queue(&self, count: u64) {
-        let (_, flow) = &mut lock(&self.deleted_queues)[type_index(QueueType::Classic)];
-        flow.pass_through(Exit::QueueDeleted, count);
     }
 
     pub(crate) fn deaths(&self) -> DeadLetterCounts {

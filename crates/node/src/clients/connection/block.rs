@@ -1,36 +1,97 @@
 //! Stops reading from publishing connections while a resource alarm is on (RabbitMQ: Memory and Disk Alarms).
+//!
+//! Normally the next publish stays unread until the alarm ends. Some inputs may pass, within the
+//! [budget](crate::base::resources::alarm_budget) that all connections share: resolutions of half messages, commits, and
+//! the last publishes of a client that is leaving, because other clients may be waiting for messages that it holds. Their
+//! size is known only after they have been parsed and routed, so one that does not fit is *held*, and tried again each
+//! second.
+//!
+//! Nothing overtakes a publish that waits, even when it is dropped because its socket has gone. A worker publishes a
+//! result, acknowledges its job and exits: if the acknowledgement were handled without the publish, the job would be gone
+//! without a result. Likewise, `close-ok` would tell a client that its messages are stored. The test
+//! `resources::alarms::leaving_clients_share_one_budget` shows both.
 
+use std::future::poll_fn;
+use std::time::Duration;
+
+use warren_core::broker::channel::unacked::Settlement;
 use warren_core::protocol::connection::Connection;
+use warren_core::protocol::error::MethodId;
+use warren_core::protocol::inbound::{Input, LARGE_BODY_BYTES, LargePublish};
 
 use super::context::Context;
+use super::session::Session;
 use super::{Client, READ_BYTES_MAX};
+use crate::base::refused_publishes::RefusalReason;
 use crate::base::shared::Shared;
 
 /// How often a blocked connection is checked for a closed socket or a pending `connection.close`.
 pub(super) const CHECK_INTERVAL_MS: u64 = 1000;
 
+/// Maximum time for counting the unread publishes of a connection that has ended. Its socket may still be open.
+const COUNTING_TIMEOUT: Duration = Duration::from_secs(1);
+
+const TX_COMMIT: MethodId = (90, 20);
+
 /// Effect of resource alarms on this connection.
 #[derive(Debug, Default)]
-pub(super) enum BlockState {
-    /// The client has not published during an alarm.
-    #[default]
-    Unblocked,
-    /// A publish is held back. `is_notified`: the client was sent `connection.blocked`.
-    Blocked { is_notified: bool, next_check_ms: u64 },
-    /// The client is closing the connection. Its remaining input is handled, because other clients may be
-    /// waiting for messages that it holds.
-    Closing,
+pub(super) struct BlockState {
+    /// Set while the connection is blocked.
+    next_check_ms: Option<u64>,
+    /// The client was sent `connection.blocked`, and not yet `connection.unblocked`.
+    is_notified: bool,
+    /// The client has sent `connection.close` or closed its socket, so its remaining input is finite.
+    is_leaving: bool,
+    /// The client has closed its socket.
+    is_gone: bool,
+    /// A publish or commit for which the budget was too small.
+    held: Option<Box<Input<'static>>>,
 }
 
 impl BlockState {
-    /// Whether publishes must wait for alarms. Checked once per read.
-    pub(super) fn respects_alarms(&self, shared: &Shared) -> bool {
-        shared.resources.alarms.any_active() && !matches!(self, Self::Closing)
+    /// Whether the next method must wait. Closing connections are never blocked.
+    pub(super) fn is_blocked(&self, connection: &Connection) -> bool {
+        self.next_check_ms.is_some() && connection.is_running()
     }
 
-    /// Whether the next method must wait until the alarm ends. Closing connections are never blocked.
-    pub(super) fn is_blocked(&self, connection: &Connection) -> bool {
-        matches!(self, Self::Blocked { .. }) && connection.is_running()
+    pub(super) fn is_leaving(&self) -> bool {
+        self.is_leaving
+    }
+
+    pub(super) fn is_holding(&self) -> bool {
+        self.held.is_some()
+    }
+
+    /// Returns how the unacknowledged messages return when the socket has ended.
+    ///
+    /// The input that still waits is dropped, and may have acknowledged them. If that counted as a failure, workers that
+    /// connect for each job would use up the delivery limits of healthy jobs during an alarm.
+    pub(super) fn last_settlement(&self) -> Settlement {
+        if self.next_check_ms.is_some() || self.is_holding() {
+            Settlement::Withdraw
+        } else {
+            Settlement::Fail
+        }
+    }
+
+    /// Whether a publish may be read during an alarm, to compare it with the budget. Once that is used up, the messages
+    /// of further clients stay in their sockets. One that `has_begun` is completed, because it is in memory anyway.
+    pub(super) fn may_read_publish(&self, shared: &Shared, has_begun: bool) -> bool {
+        self.is_leaving && (has_begun || !shared.resources.alarm_budget.is_used_up())
+    }
+
+    /// Returns the size of a held message if it is large. It counts as incomplete, so that it cannot keep a memory
+    /// alarm on, for whose end it waits.
+    pub(super) fn held_large_bytes(&self) -> usize {
+        let bytes = self.held.as_deref().and_then(Input::publish).map(|publish| publish.body.len());
+        bytes.filter(|bytes| *bytes >= LARGE_BODY_BYTES).unwrap_or(0)
+    }
+
+    /// Whether the connection must end without its remaining input, because its client has gone and the budget is too
+    /// small. If such connections waited, they would take the places of consumers, and keep their exclusive queues and
+    /// unacknowledged messages.
+    pub(super) fn must_drop_input(&self, shared: &Shared) -> bool {
+        self.is_gone && self.next_check_ms.is_some() && shared.resources.alarms.is_lasting()
     }
 
     /// Blocks the connection if an alarm is on. Called before a publish is read.
@@ -40,52 +101,117 @@ impl BlockState {
             return false;
         }
         tracing::debug!(connection = context.link.id, peer = %context.endpoint.peer, reason, "connection blocked");
-        let is_notified = connection.send_blocked(reason, &mut context.output.frames);
+        self.is_notified = self.is_notified || connection.send_blocked(reason, &mut context.output.frames);
         context.counters.report_soon();
-        *self = Self::Blocked { is_notified, next_check_ms: context.now_ms + CHECK_INTERVAL_MS };
+        self.next_check_ms = Some(context.now_ms + CHECK_INTERVAL_MS);
         true
     }
 
     /// Blocks a connection whose unconfirmed publishes wait for a majority, so that a client that waits for
     /// confirms is notified too.
     pub(super) fn block_for_missing_majority(&mut self, context: &mut Context, connection: &Connection) {
-        if matches!(self, Self::Unblocked) {
+        if self.next_check_ms.is_none() && !self.is_leaving {
             self.block(context, connection);
         }
     }
 
-    /// Unblocks the connection when all alarms are over.
-    pub(super) fn check_alarms(&mut self, context: &mut Context, connection: &Connection) {
-        if let Self::Blocked { is_notified, .. } = *self
-            && !context.shared.resources.alarms.any_active()
-        {
-            *self = Self::Unblocked;
-            context.counters.report_soon();
-            if is_notified && connection.is_running() {
-                connection.send_unblocked(&mut context.output.frames);
+    pub(super) fn check_at_ms(&self) -> Option<u64> {
+        self.next_check_ms
+    }
+}
+
+impl Session {
+    /// Returns whether a parsed input may be handled during an alarm, and if so takes what it stores from the budget.
+    pub(super) fn pass_alarm(&mut self, input: &Input<'_>) -> bool {
+        let Self { context, connection, publisher, .. } = self;
+        match input.publish() {
+            Some(publish) => {
+                !connection.is_channel_open(publish.channel) || publisher.pass_alarm(context, &publish)
             }
+            None if input.method_id() == TX_COMMIT && connection.is_running() => {
+                let channel = context.channels.get(input.channel());
+                let transaction = channel.and_then(|channel| channel.transaction.as_deref());
+                transaction.is_none_or(|transaction| context.shared.pass_alarm(transaction.bytes() as u64))
+            }
+            None => true,
         }
     }
 
-    pub(super) fn check_at_ms(&self) -> Option<u64> {
-        match *self {
-            Self::Blocked { next_check_ms, .. } => Some(next_check_ms),
-            Self::Unblocked | Self::Closing => None,
+    /// Keeps an input that [`Self::pass_alarm`] has refused, and blocks the connection.
+    pub(super) fn hold(&mut self, input: Input<'_>) {
+        if let Some(publish) = input.publish() {
+            let bytes = publish.header.len() + publish.body.len();
+            self.context.shared.resources.alarm_budget.spend(bytes as u64);
         }
+        let owned = match input {
+            Input::Publish(publish) => Input::LargePublish(Box::new(LargePublish::copy_of(&publish))),
+            Input::LargePublish(publish) => Input::LargePublish(publish),
+            Input::Method { channel, method } => Input::Method { channel, method },
+            other => {
+                debug_assert!(false, "only publishes and commits are held, not {other:?}");
+                return;
+            }
+        };
+        self.block_with(Box::new(owned));
+    }
+
+    fn block_with(&mut self, held: Box<Input<'static>>) {
+        self.block.held = Some(held);
+        if !self.block.block(&mut self.context, &self.connection) {
+            // The alarm has just ended. The next turn notices that.
+            self.block.next_check_ms = Some(self.context.now_ms);
+        }
+    }
+
+    /// Handles the held input, if there is one. Returns false if it must wait further.
+    pub(super) async fn handle_held(&mut self) -> bool {
+        let Some(input) = self.block.held.take() else { return true };
+        if !self.pass_alarm(&input) {
+            self.block_with(input);
+            return false;
+        }
+        // `handle` counts each publish as dropped, so it must get only those of closed channels.
+        if self.connection.is_passed_through(&input) {
+            Box::pin(self.handle_unverified(*input)).await;
+        } else {
+            self.handle(*input).await;
+        }
+        // The frames of this publish are gone, and the cache must not learn those of the next input for it.
+        self.publisher.clear_cache();
+        true
     }
 }
 
 impl Client {
-    /// Periodically checks whether a blocked client has closed its socket, or has sent `connection.close` and
-    /// waits for the reply.
-    pub(super) async fn check_blocked_peer(&mut self) {
-        let BlockState::Blocked { next_check_ms, .. } = &mut self.session.block else { return };
-        if *next_check_ms > self.session.context.now_ms {
+    /// Unblocks the connection when all alarms are over. Until then, checks periodically whether the client has closed
+    /// its socket or has sent `connection.close`, and lets it try the budget.
+    pub(super) async fn check_block(&mut self) {
+        let Session { context, connection, block, .. } = &mut self.session;
+        if block.next_check_ms.is_none() && !block.is_notified {
             return;
         }
-        *next_check_ms = self.session.context.now_ms + CHECK_INTERVAL_MS;
-        if self.is_peer_leaving().await {
-            self.session.block = BlockState::Closing;
+        if !context.shared.resources.alarms.any_active() {
+            (block.next_check_ms, self.has_unhandled_inputs) = (None, true);
+            context.counters.report_soon();
+            // A write to a closed socket fails, which would end the connection before all its messages are read.
+            if std::mem::take(&mut block.is_notified)
+                && connection.is_running()
+                && !self.socket.is_half_closed().await
+            {
+                connection.send_unblocked(&mut context.output.frames);
+            }
+            return;
+        }
+        if block.next_check_ms.is_none_or(|at_ms| at_ms > context.now_ms) {
+            return;
+        }
+        block.next_check_ms = Some(context.now_ms + CHECK_INTERVAL_MS);
+        let is_leaving = self.session.block.is_leaving || self.is_peer_leaving().await;
+        let is_gone = is_leaving && self.socket.is_half_closed().await;
+        let block = &mut self.session.block;
+        (block.is_leaving, block.is_gone) = (is_leaving, is_gone);
+        if is_leaving || block.is_holding() {
+            (block.next_check_ms, self.has_unhandled_inputs) = (None, true);
         }
     }
 
@@ -100,5 +226,47 @@ impl Client {
         let peeked = self.socket.peek(input.get_mut(buffered..).unwrap_or_default()).await;
         input.truncate(buffered + peeked);
         self.inbound.contains_connection_close(&input)
+    }
+
+    /// Counts the publishes that have arrived and were not handled, after their connection has ended.
+    pub(super) async fn count_dropped_publishes(&mut self) {
+        let Session { connection, block, context, was_open, was_closed_by_client, .. } = &mut self.session;
+        if !*was_open || *was_closed_by_client {
+            return;
+        }
+        let has_waited = block.next_check_ms.is_some() || block.is_leaving || block.is_holding();
+        let reason = if has_waited && connection.is_running() {
+            RefusalReason::Alarm
+        } else {
+            RefusalReason::ChannelClosed
+        };
+        let is_gone = reason == RefusalReason::Alarm || context.output.is_broken();
+        let mut count = u64::from(block.held.take().is_some_and(|input| input.publish().is_some()));
+        let _ = tokio::time::timeout(COUNTING_TIMEOUT, self.skip_publishes(is_gone, &mut count)).await;
+        // The rest of a message that was too large for the socket's buffer has never arrived.
+        count += u64::from(reason == RefusalReason::Alarm && self.inbound.incomplete_bytes() > 0);
+        self.session.context.count_refused(reason, count);
+    }
+
+    /// Discards input and adds its publishes to `count`: all input if the client `is_gone`, else what has arrived.
+    async fn skip_publishes(&mut self, is_gone: bool, count: &mut u64) {
+        loop {
+            while let Ok(step) = self.inbound.next(self.read.get(self.consumed..).unwrap_or_default())
+                && step.consumed > 0
+            {
+                *count += u64::from(step.input.as_ref().is_some_and(Input::ends_publish));
+                self.consumed += step.consumed;
+            }
+            if self.is_socket_ended || !is_gone && !self.socket.has_unread_bytes() {
+                return;
+            }
+            self.read.drain(..self.consumed);
+            self.consumed = 0;
+            self.read.reserve(READ_BYTES_MAX);
+            let read = poll_fn(|cx| self.socket.poll_read(&mut self.read, cx)).await;
+            if !matches!(read, Ok(1..)) {
+                return;
+            }
+        }
     }
 }

@@ -6,6 +6,7 @@ use std::task::Poll;
 use super::Client;
 use super::context::Context;
 use super::session::Session;
+use crate::base::refused_publishes::RefusalReason;
 use crate::base::resources::large_message_budget::Usage;
 
 /// Time after which a small decrease of the usage is reported. An idle connection wakes once after this time.
@@ -58,13 +59,14 @@ impl Client {
     /// Reports the memory used for incomplete messages and open transactions, and requests permission to
     /// continue. Called once per loop.
     pub(super) async fn update_budget(&mut self) {
-        let Session { context, publisher, budget: share, .. } = &mut self.session;
-        let unhandled_bytes = self.read.len() - self.consumed;
+        let Session { context, publisher, budget: share, block, .. } = &mut self.session;
+        let unhandled_bytes = self.read.len() - self.consumed + block.held_large_bytes();
         let incomplete_bytes =
             self.inbound.incomplete_bytes() + publisher.transaction_bytes() + unhandled_bytes;
         share.report(context, Usage::new(incomplete_bytes, publisher.sent_large_bytes()));
         let budget = &context.shared.resources.large_message_budget;
-        if share.usage.is_empty() || !budget.is_exceeded() {
+        // A blocked client that leaves has sent all that it will send, so it completes its message at once.
+        if share.usage.is_empty() || !budget.is_exceeded() || block.is_leaving() {
             share.retry_ms = None;
             return;
         }
@@ -85,7 +87,7 @@ impl Client {
     /// Drops incomplete messages of a closed connection. The client may take long to answer the close.
     pub(super) fn drop_incomplete_if_closed(&mut self) {
         if self.inbound.incomplete_bytes() > 0 && !self.session.connection.is_running() {
-            self.inbound.skip_to_close_ok();
+            self.session.context.count_refused(RefusalReason::ChannelClosed, self.inbound.skip_bodies());
             self.session.budget.leave(&self.session.context);
         }
     }

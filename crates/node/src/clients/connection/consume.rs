@@ -9,7 +9,7 @@ use warren_core::broker::arguments::{
     PARTITION_INDEX, Partition, QueueType, StreamConsumer, StreamStart, describe_object, integer, type_name,
 };
 use warren_core::broker::channel::consumers::ChannelConsumer;
-use warren_core::broker::channel::unacked::DeliverySource;
+use warren_core::broker::channel::unacked::{DeliverySource, Settlement};
 use warren_core::broker::ids::{Home, TargetQueue};
 use warren_core::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, ConsumerSpec, GetReply};
 use warren_core::broker::topology::{QueueEntry, consumer_bytes};
@@ -20,6 +20,7 @@ use warren_core::protocol::reply_code::ReplyCode;
 
 use super::context::queue_not_found;
 use super::declare::{generate_name, unimplemented};
+use super::release::UNCOUNTED_REQUEUES;
 use super::release::channel_consumers;
 use super::session::Session;
 use super::timeouts::{ack_timed_out, ack_timeout_ms, queue_ack_timeout_ms};
@@ -109,6 +110,9 @@ impl Session {
         let spec = self.consumer_spec(number, &consume, &tag, &entry)?;
         let (id, window_bytes) = (spec.id, spec.window_bytes);
         let is_named = spec.stream.as_ref().is_some_and(|stream| stream.name.is_some());
+        if is_named {
+            self.context.shared.admit_to_disk(bytes, "the offset of a named consumer")?;
+        }
         let initial_timeout_ms = ack_timeout_ms(
             &self.context.shared,
             &DeliverySource { target: entry.target(), consumer: id, timeout_ms, is_named },
@@ -173,6 +177,7 @@ impl Session {
             shared: Arc::clone(&channel.shared_prefetch),
             is_recovered: false,
             was_active: false,
+            may_return: self.connection.has_capability(UNCOUNTED_REQUEUES),
             stream,
             partition: Partition::read(&consume.arguments, connection, tag),
         })
@@ -187,18 +192,20 @@ impl Session {
         let queue = describe_object("queue", &entry.name, &entry.vhost);
         if consume.no_ack {
             Partition::check(&consume.arguments, true, true, &queue)?;
-            let text = format!("automatic acknowledgement not supported by stream {queue}");
-            return Err(AmqpError::connection(ReplyCode::NotImplemented, text));
-        }
-        if self.context.channel(number)?.prefetch == 0 {
-            let text = format!("consumer prefetch count is not set for stream {queue}");
-            return Err(precondition_failed(text));
         }
         let (clock, tag) = (&self.context.shared.clock, consume.consumer_tag.as_str());
         let mut stream =
             StreamConsumer::parse(&consume.arguments, tag, &queue, clock.to_unix_ms(self.context.now_ms))?;
         if let StreamStart::TimeMs(at_ms) = &mut stream.start {
             *at_ms = clock.node_ms_of(*at_ms);
+        }
+        if self.context.channel(number)?.prefetch == 0 {
+            let text = format!("consumer prefetch count is not set for stream {queue}");
+            return Err(precondition_failed(text));
+        }
+        if consume.no_ack {
+            let text = format!("automatic acknowledgement not supported by stream {queue}");
+            return Err(AmqpError::connection(ReplyCode::NotImplemented, text));
         }
         Ok(Box::new(stream))
     }
@@ -219,11 +226,11 @@ impl Session {
     }
 
     /// Ends a consumer. Handles deliveries that are already in the mailbox first, so that none follows
-    /// `basic.cancel-ok`.
-    pub(super) async fn end_consumer(&mut self, id: ConsumerId, target: TargetQueue) {
+    /// `basic.cancel-ok`. Returns false if its queue has cancelled it first.
+    pub(super) async fn end_consumer(&mut self, id: ConsumerId, target: TargetQueue) -> bool {
         self.context.shared.request(target, QueueRequest::Cancel(id)).wait().await;
         self.drain_mailbox();
-        self.consumers.remove(&mut self.context, id);
+        self.consumers.remove(&mut self.context, id).is_some()
     }
 
     /// Removes a consumer that the client has not cancelled (RabbitMQ: Consumer Cancel Notification).
@@ -278,7 +285,8 @@ impl Session {
         let may_cancel = queue_type != Some(QueueType::Classic)
             && self.connection.has_capability("consumer_cancel_notify");
         let Some(tag) = tag.filter(|_| may_cancel) else {
-            self.withdraw_deliveries(number).await;
+            // The error would count all deliveries of the channel as failed, also those of its other consumers.
+            self.release_channel(number, Settlement::TimeOut).await;
             return self.close_with_error(number, &ack_timed_out(number, timeout_ms), (0, 0)).await;
         };
         let (consumer, target) = (source.consumer, source.target);
@@ -293,9 +301,12 @@ impl Session {
         // taking over before they are back.
         self.context.shared.request(target, QueueRequest::Suspend(consumer)).wait().await;
         self.drain_mailbox();
-        self.context.requeue_from(number, |other| *other == source);
-        self.end_consumer(consumer, target).await;
-        self.context.output.frames.cancel(number, &tag, true);
+        self.context.requeue_from(number, Settlement::TimeOut, |other| *other == source);
+        // If its queue was deleted in the meantime, the consumer has been cancelled. A second `basic.cancel` would make
+        // pika and amqplib fail.
+        if self.end_consumer(consumer, target).await {
+            self.context.output.frames.cancel(number, &tag, true);
+        }
     }
 
     async fn get(&mut self, number: u16, get: &basic::Get) -> Result<(), AmqpError> {
@@ -403,8 +414,8 @@ fn check_get(entry: &QueueEntry) -> Result<(), AmqpError> {
         return Ok(());
     }
     let text = format!(
-        "cannot obtain access to locked queue '{}' in vhost '{}'. basic.get operations are not supported by quorum \
-         queues with single active consumer",
+        "cannot obtain access to locked queue '{}' in vhost '{}'. basic.get operations are not supported by \
+         <<\"quorum\">> queues with single active consumer",
         entry.name, entry.vhost
     );
     Err(AmqpError::channel(ReplyCode::ResourceLocked, text))

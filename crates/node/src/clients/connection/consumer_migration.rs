@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use warren_core::broker::arguments::Partition;
+use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{ConsumerId, ConsumerSpec};
 use warren_core::broker::topology::QueueEntry;
@@ -44,7 +45,7 @@ impl Session {
         // Oldest first, so that a single active consumer stays active.
         consumers.sort_unstable_by_key(|(id, _)| *id);
         self.suspend_consumers(&consumers).await;
-        self.context.requeue_from(number, |source| source.target.id == queue);
+        self.context.requeue_from(number, Settlement::Withdraw, |source| source.target.id == queue);
         for (id, target) in consumers {
             self.context.shared.request(target, QueueRequest::Cancel(id)).wait().await;
             self.drain_mailbox();
@@ -72,6 +73,7 @@ impl Session {
             shared: Arc::clone(shared_prefetch),
             is_recovered: false,
             was_active: false,
+            may_return: self.connection.has_capability(super::release::UNCOUNTED_REQUEUES),
             stream: None,
             partition: Partition::read(
                 &record.arguments,

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use amq_protocol::protocol::AMQPClass;
-use warren_core::broker::batch::Message;
 use warren_core::broker::channel::channels::Channels;
 use warren_core::broker::channel::confirm::ConfirmReply;
 use warren_core::broker::channel::{Channel, ChannelId};
@@ -17,6 +16,7 @@ use super::output::Output;
 use super::permissions::UserAccess;
 use crate::base::inputs::ClientLink;
 use crate::base::mailbox::Mailbox;
+use crate::base::refused_publishes::RefusalReason;
 use crate::base::shared::Shared;
 use crate::clients::Clients;
 use crate::clients::auth::ObjectKind;
@@ -64,9 +64,9 @@ impl Context {
         self.now_ms = self.steady_ms + self.shared.clock.advanced_ms();
     }
 
-    /// Returns an unroutable mandatory message to its publisher.
-    pub(super) fn return_unroutable(&mut self, number: u16, message: &Message<'_>) {
-        self.output.return_message(number, ReplyCode::NoRoute.name(), message);
+    /// Counts publishes that this connection drops before they reach a queue.
+    pub(super) fn count_refused(&self, reason: RefusalReason, count: u64) {
+        self.shared.count_refused(reason, self.access.vhost(), None, count);
     }
 
     /// Returns a channel that the protocol machine knows to be open.
@@ -115,6 +115,9 @@ impl Context {
         let mut confirmed = 0;
         let mut answered = confirms.confirmed_up_to();
         while let Some(reply) = confirms.next_reply() {
+            if let Some(returned) = confirms.take_return() {
+                self.output.write_held_return(number, &returned);
+            }
             match reply {
                 ConfirmReply::Ack(last, multiple) => {
                     confirmed += last - answered;

@@ -159,7 +159,10 @@ impl Context {
                 QueueCounts::default()
             } else {
                 // As in RabbitMQ, a passive declare counts as use of the queue and restarts `x-expires`.
-                let Some(counts) = self.shared.counts(&entry).await? else { continue };
+                let Some(counts) = self.shared.counts(&entry).await? else {
+                    self.shared.wait_for_deletion(&entry).await;
+                    continue;
+                };
                 counts
             };
             if !declare.passive {
@@ -174,7 +177,13 @@ impl Context {
             self.reply(number, declare.nowait, AMQPClass::Queue(queue::AMQPMethod::DeclareOk(ok)));
             return Ok(());
         }
-        Err(queue_not_found(&name, self.access.vhost()))
+        if declare.passive {
+            return Err(queue_not_found(&name, self.access.vhost()));
+        }
+        let vhost = self.access.vhost();
+        Err(AmqpError::temporary(format!(
+            "queue '{name}' in vhost '{vhost}' is being deleted; try again later"
+        )))
     }
 
     async fn delete_queue(&mut self, number: u16, delete: &queue::Delete) -> Result<(), AmqpError> {

@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use warren_core::broker::arguments::describe_object;
+use warren_core::broker::batch::Message;
 use warren_core::broker::channel::Channel;
 use warren_core::broker::channel::confirm::ConfirmTracker;
 use warren_core::broker::named;
@@ -14,10 +16,13 @@ use warren_core::protocol::reply_code::ReplyCode;
 use super::context::Context;
 use super::publisher::Publisher;
 use crate::base::inputs::ClientInput;
-use crate::base::shared::shutdown_error;
+use crate::base::patience::OUTDATED;
+use crate::base::requests::{QueueRequest, QueueResponse};
+use crate::base::shared::{Shared, shutdown_error};
 use crate::clients::Clients;
 use crate::clients::auth::Identity;
 use crate::clients::client_endpoint::ClientEndpoint;
+use crate::queues::shard::route;
 
 /// Channel number of the only channel.
 const CHANNEL: u16 = 1;
@@ -49,11 +54,13 @@ pub(crate) async fn publish(
     let mut publish = PendingPublish::start(clients, peer, vhost, identity, message)?;
     let outcome = async {
         loop {
-            if let Some(outcome) = publish.outcome()? {
-                return Ok(outcome);
+            match publish.outcome()? {
+                Some(PublishOutcome::Rejected) => break,
+                Some(outcome) => return Ok(outcome),
+                None => publish.wait().await,
             }
-            publish.wait().await;
         }
+        check_targets(&clients.shared, vhost, message).await.map(|()| PublishOutcome::Rejected)
     };
     tokio::select! {
         biased;
@@ -65,6 +72,32 @@ pub(crate) async fn publish(
             Err(AmqpError::connection(ReplyCode::InternalError, text))
         }
     }
+}
+
+/// A nack has no reason. Returns a temporary error if that may be a node or a leader that does not respond.
+async fn check_targets(shared: &Shared, vhost: &str, publish: &Publish<'_>) -> Result<(), AmqpError> {
+    if !shared.is_up_to_date(shared.clock.now_ms()) {
+        return Err(AmqpError::temporary(OUTDATED));
+    }
+    let message = Message { routing_key: publish.routing_key, header: publish.header, ..Message::default() };
+    let mut targets = Vec::new();
+    let routed =
+        route(shared, vhost, &String::from_utf8_lossy(publish.exchange), &message, false, &mut targets);
+    targets.extend(routed.unwrap_or_default().delay_queues);
+    // One queue answers for its node or group.
+    targets.sort_by_key(|target| target.shard);
+    targets.dedup_by_key(|target| target.shard);
+    for target in targets {
+        let Some(queue) = shared.topology().queue_by_id(target.id).cloned() else { continue };
+        if matches!(
+            shared.request(target, QueueRequest::MessageBytes).wait().await,
+            QueueResponse::Unavailable
+        ) {
+            let queue = describe_object("queue", &queue.name, vhost);
+            return Err(AmqpError::temporary(format!("{queue} does not respond; try again later")));
+        }
+    }
+    Ok(())
 }
 
 /// A message that was published and is not confirmed yet.
@@ -82,15 +115,6 @@ impl PendingPublish {
         identity: &Identity,
         message: &Publish<'_>,
     ) -> Result<Self, AmqpError> {
-        // Commits and rollbacks free space.
-        if let Some(reason) = clients.shared.resources.alarms.reason()
-            && !named::is_resolution(message.header)
-        {
-            return Err(AmqpError::channel(
-                ReplyCode::ResourceError,
-                format!("publishers are blocked: {reason}"),
-            ));
-        }
         let context = Context::new(Arc::clone(clients), ClientEndpoint::new(peer, None));
         let mut pending = Self { context, publisher: Publisher::default() };
         let Self { context, publisher } = &mut pending;
@@ -100,8 +124,17 @@ impl PendingPublish {
         context.channels.insert(CHANNEL, channel);
         publisher.check_tracing(context);
         publisher.begin_turn(context);
-        publisher
-            .publish(context, &Publish { channel: CHANNEL, mandatory: true, immediate: false, ..*message })?;
+        let message = Publish { channel: CHANNEL, mandatory: true, immediate: false, ..*message };
+        // Commits and rollbacks free space.
+        if let Some(reason) = clients.shared.resources.alarms.reason()
+            && !(named::is_resolution(message.header) && publisher.pass_alarm(context, &message))
+        {
+            return Err(AmqpError::channel(
+                ReplyCode::ResourceError,
+                format!("publishers are blocked: {reason}"),
+            ));
+        }
+        publisher.publish(context, &message)?;
         publisher.send_pending(context);
         Ok(pending)
     }
@@ -117,6 +150,7 @@ impl PendingPublish {
                 ClientInput::Confirmed(confirm, is_accepted) => {
                     publisher.on_result(context, &confirm, is_accepted);
                 }
+                ClientInput::QueueGone(gone) => publisher.on_queue_gone(context, &gone),
                 ClientInput::Close(error) => return Err(*error),
                 _ => {}
             }

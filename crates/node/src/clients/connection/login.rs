@@ -18,11 +18,24 @@ use crate::clients::auth::{
 
 impl Session {
     pub(super) async fn login(&mut self, mechanism: &'static str, user: String, password: Vec<u8>) {
-        let Context { clients, endpoint, .. } = &mut self.context;
-        let found = match endpoint.identity.take() {
-            Some(identity) => Ok(*identity),
-            // Boxed, so that its state does not stay in the task of every connection.
-            None => Box::pin(auth::authenticate_client(clients, endpoint, mechanism, &user, &password)).await,
+        let found = loop {
+            let was_up_to_date = self.context.shared.is_up_to_date(self.context.now_ms);
+            let Context { clients, endpoint, .. } = &mut self.context;
+            let found = match endpoint.identity.take() {
+                Some(identity) => Ok(*identity),
+                // Boxed, so that its state does not stay in the task of every connection.
+                None => {
+                    Box::pin(auth::authenticate_client(clients, endpoint, mechanism, &user, &password)).await
+                }
+            };
+            if found.is_ok() || was_up_to_date {
+                break found;
+            }
+            // The user or the password may be newer than the declarations on this node.
+            if let Err(error) = self.context.shared.catch_up().await {
+                return Box::pin(self.force_close(&error)).await;
+            }
+            self.refresh_time();
         };
         self.refresh_time();
         match found {
@@ -117,7 +130,11 @@ impl Session {
     }
 
     pub(super) async fn open_vhost(&mut self, vhost: String) {
-        match self.enter_vhost(&vhost) {
+        // The vhost or the permission may be newer than the declarations on this node.
+        let was_up_to_date = self.context.shared.is_up_to_date(self.context.now_ms);
+        let is_in_doubt = !was_up_to_date && self.connection_limits(&vhost).is_err();
+        let caught_up = if is_in_doubt { self.context.shared.catch_up().await } else { Ok(()) };
+        match caught_up.and_then(|()| self.enter_vhost(&vhost)) {
             Ok(()) => {
                 tracing::debug!(
                     connection = self.context.link.id,

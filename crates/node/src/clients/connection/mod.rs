@@ -9,6 +9,7 @@
 //! - `permissions`: permission checks
 //! - `declare`: exchanges, queues and bindings
 //! - `publisher`: publishes and transactions; `internal_publisher`: publishes without a socket
+//! - `returns`: returns mandatory messages with their confirms
 //! - `block`: stops publishers while a resource alarm is on
 //! - `budget`: limits the memory for incomplete messages
 //! - `consume`: starts and ends consumers; `consumer_migration`: moves those of migrated queues
@@ -16,6 +17,7 @@
 //! - `timeouts`: delivery acknowledgement timeout
 //! - `direct_reply`: direct reply-to
 //! - `counters`, `events`: statistics and events of connections, channels and consumers
+//! - `retry`: requests that meet a passing state of the cluster
 //! - `release`: cleanup when a channel or connection ends
 //!
 //! In these files `number` is the number of a channel.
@@ -37,6 +39,8 @@ mod pending_commit;
 mod permissions;
 mod publisher;
 mod release;
+mod retry;
+mod returns;
 mod session;
 mod settle;
 mod socket;
@@ -45,7 +49,6 @@ mod tests;
 mod timeouts;
 
 use std::future::poll_fn;
-use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
@@ -90,7 +93,9 @@ pub(crate) async fn run(
     client.session.slot = Some(slot);
     let reason = client.serve().await;
     client.session.budget.leave(&client.session.context);
-    client.session.release().await;
+    let settlement = client.session.block.last_settlement();
+    client.session.release(settlement).await;
+    client.count_dropped_publishes().await;
     client.socket.shut_down().await;
     if client.session.was_closed_by_client {
         client.linger().await;
@@ -147,12 +152,11 @@ impl Client {
         let mut is_stop_sent = false;
         loop {
             self.session.context.read_clock();
-            let Session { context, connection, publisher, block, .. } = &mut self.session;
+            let Session { context, publisher, .. } = &mut self.session;
             publisher.check_backpressure(context);
-            block.check_alarms(context, connection);
             publisher.check_tracing(context);
+            self.check_block().await;
             self.update_budget().await;
-            self.check_blocked_peer().await;
             if self.session.may_read() {
                 self.read_and_handle().await;
             }
@@ -170,9 +174,13 @@ impl Client {
             self.session.check_timeouts();
             self.session.check_deliveries().await;
             self.session.migrate_consumers().await;
-            if let Err(error) = self.session.flush(&mut self.socket) {
-                return error.to_string();
+            if self.session.was_closed_by_client
+                && !self.session.connection.is_closed()
+                && !self.answer_close().await
+            {
+                return "the connection ended while its messages were in flight".to_owned();
             }
+            self.session.flush(&mut self.socket);
             if self.session.ack_timeouts.has_request() && !self.has_unread_input() {
                 self.session.ack_timeouts.answer_request(self.session.context.now_ms);
             }
@@ -196,11 +204,32 @@ impl Client {
                 continue;
             }
             self.release_buffers();
-            if let Err(error) = self.wait().await {
-                return error.to_string();
-            }
+            self.wait().await;
             tokio::task::consume_budget().await;
         }
+    }
+
+    /// Writes `connection.close-ok` when all earlier publishes have their results. Returns false if the client leaves or
+    /// the node stops before.
+    ///
+    /// Clients without confirms take `close-ok` to mean that their messages are stored. Those for a group without a
+    /// majority are only in the memory of this node, and its restart would lose them. The mailboxes of local queues need
+    /// no wait, because a stop empties them. `cluster::passing_states` tests this.
+    async fn answer_close(&mut self) -> bool {
+        if let Some(mut answered) = self.session.publisher.await_remote(&self.session.context) {
+            self.session.flush(&mut self.socket);
+            let interval = Duration::from_millis(block::CHECK_INTERVAL_MS);
+            while tokio::time::timeout(interval, &mut answered).await.is_err() {
+                if self.session.context.shared.is_stopping() || self.socket.is_half_closed().await {
+                    return false;
+                }
+            }
+            self.session.refresh_time();
+        }
+        let Session { connection, context, .. } = &mut self.session;
+        connection.close_ok(&mut context.output.frames);
+        context.output.frames.seal();
+        true
     }
 
     /// Whether the client has sent something that this task will handle soon. An advance of the time waits for it:
@@ -221,7 +250,7 @@ impl Client {
 
     /// Reads available bytes and handles all complete frames.
     async fn read_and_handle(&mut self) {
-        if self.has_unhandled_inputs || self.consumed < self.read.len() {
+        if self.has_unhandled_inputs || self.consumed < self.read.len() || self.session.block.is_holding() {
             self.handle_inputs().await;
         }
         if self.has_unhandled_inputs || !self.session.may_read() || self.is_socket_ended {
@@ -301,9 +330,13 @@ impl Client {
         if self.session.context.now_ms < self.takes_turns_until_ms && self.consumed < self.read.len() {
             self.wait_for_routing_turn().await;
         }
-        let respects_alarms = self.session.block.respects_alarms(&self.session.context.shared);
-        let uses_cache = self.session.publisher.begin_turn(&self.session.context) && !respects_alarms;
+        let mut uses_cache = self.session.publisher.begin_turn(&self.session.context);
         let until_ms = self.session.context.now_ms + HANDLING_TIME_MAX_MS;
+        if self.session.block.is_holding() && !self.session.handle_held().await {
+            return;
+        }
+        let mut has_alarm = self.session.context.shared.resources.alarms.any_active();
+        uses_cache &= !has_alarm;
 
         // A few messages may go to thousands of queues, so check the receivers before each step.
         while self.session.wants_input()
@@ -321,11 +354,13 @@ impl Client {
             // Commits and rollbacks of transactional messages free space, so they pass.
             let Session { context, connection, block, .. } = &mut self.session;
             let mut must_wait = || {
-                self.inbound
-                    .continues_with_header(bytes, named::is_resolution)
-                    .is_none_or(|passes| !passes && block.block(context, connection))
+                !block.may_read_publish(&context.shared, !is_between)
+                    && self
+                        .inbound
+                        .continues_with_header(bytes, named::is_resolution)
+                        .is_none_or(|passes| !passes && block.block(context, connection))
             };
-            if respects_alarms && self.inbound.continues_with_publish(bytes) && must_wait() {
+            if has_alarm && self.inbound.continues_with_publish(bytes) && must_wait() {
                 break;
             }
             match self.inbound.next(bytes) {
@@ -333,6 +368,19 @@ impl Client {
                     let consumed = step.consumed;
                     self.session.publisher.expect_more(consumed < bytes.len());
                     match step.input {
+                        Some(input) if has_alarm && !self.session.pass_alarm(&input) => {
+                            self.session.hold(input);
+                            self.consumed += consumed;
+                            break;
+                        }
+                        Some(input)
+                            if self.session.publisher.is_unverified()
+                                && self.session.connection.is_passed_through(&input) =>
+                        {
+                            Box::pin(self.session.handle_unverified(input)).await;
+                            // This may have waited for seconds. The cache is not used in such a turn.
+                            has_alarm = self.session.context.shared.resources.alarms.any_active();
+                        }
                         Some(input) if self.session.connection.is_passed_through(&input) => {
                             let (channel, cause) = (input.channel(), input.method_id());
                             if let Err(error) = self.session.handle_fast_path(input) {
@@ -343,6 +391,9 @@ impl Client {
                             if let Some(frame_max) = self.session.handle(input).await {
                                 self.inbound.set_frame_max(frame_max);
                             }
+                            // Any number of connections may have waited here while an alarm began.
+                            has_alarm = self.session.context.shared.resources.alarms.any_active();
+                            uses_cache &= !has_alarm;
                         }
                         None if consumed == 0 => break,
                         None => {}
@@ -368,28 +419,35 @@ impl Client {
     }
 
     /// Waits for input, socket readiness or a timeout.
-    async fn wait(&mut self) -> io::Result<()> {
+    async fn wait(&mut self) {
         let Self { socket, session, timer, .. } = self;
         let (reads, writes) =
             (session.may_read() && !self.is_socket_ended, session.context.output.wants_to_write());
         let idle_at_ms = (!self.has_released_buffers).then_some(self.active_ms + IDLE_AFTER_MS);
         let timeout = session.next_timeout(idle_at_ms);
-        let mut capacity = pin!(session.publisher.capacity_available(&session.context));
-        poll_fn(|cx| {
-            if let Err(error) = socket.poll_drain(cx) {
-                return Poll::Ready(Err(error));
-            }
-            if reads && let Poll::Ready(result) = socket.poll_read_ready(cx) {
-                return Poll::Ready(result);
-            }
-            if writes && let Poll::Ready(result) = socket.poll_write_ready(cx) {
-                return Poll::Ready(result);
-            }
-            let is_woken = session.context.link.mailbox.poll_filled(cx).is_ready()
-                || timer.poll(timeout, cx).is_ready()
-                || capacity.as_mut().poll(cx).is_ready();
-            if is_woken { Poll::Ready(Ok(())) } else { Poll::Pending }
-        })
-        .await
+        let is_broken = session.context.output.is_broken();
+        let written = {
+            let mut capacity = pin!(session.publisher.capacity_available(&session.context));
+            poll_fn(|cx| {
+                if !is_broken && let Err(error) = socket.poll_drain(cx) {
+                    return Poll::Ready(Err(error));
+                }
+                // The next read finds the error again, or the end of the stream.
+                if reads && socket.poll_read_ready(cx).is_ready() {
+                    return Poll::Ready(Ok(()));
+                }
+                if writes && let Poll::Ready(result) = socket.poll_write_ready(cx) {
+                    return Poll::Ready(result);
+                }
+                let is_woken = session.context.link.mailbox.poll_filled(cx).is_ready()
+                    || timer.poll(timeout, cx).is_ready()
+                    || capacity.as_mut().poll(cx).is_ready();
+                if is_woken { Poll::Ready(Ok(())) } else { Poll::Pending }
+            })
+            .await
+        };
+        if written.is_err() {
+            session.context.output.mark_broken();
+        }
     }
 }

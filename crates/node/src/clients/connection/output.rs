@@ -6,7 +6,8 @@ use std::io;
 use std::ops::RangeInclusive;
 
 use warren_config::Config;
-use warren_core::broker::batch::Message;
+use warren_core::broker::batch::{self, Message};
+use warren_core::broker::channel::confirm::Return;
 use warren_core::protocol::connection::Deadline;
 use warren_core::protocol::outbound::Outbound;
 use warren_core::protocol::reply_code::ReplyCode;
@@ -45,12 +46,19 @@ pub(super) struct Output {
     /// index).
     barriers: VecDeque<(u64, u64)>,
     has_returned_message: bool,
+    /// Size of the returned messages that wait in their channels for the turn of their confirms.
+    held_return_bytes: usize,
     /// Since when the socket has accepted none of the output that waits for it.
     unread_since_ms: Option<u64>,
     /// Limit for that time; 0 means no limit.
     send_timeout_ms: u64,
     /// When the socket is closed even if output is left.
     flush_deadline: Option<Deadline>,
+    /// A write has failed, so the client has gone.
+    ///
+    /// Its input is read to the end all the same. A client may write a thousand publishes and exit, and the return or
+    /// the confirm for the first one then meets a closed socket. If that ended the connection, the others would be lost.
+    is_broken: bool,
 }
 
 /// Progress of one flush.
@@ -75,9 +83,11 @@ impl Output {
             queued_reply_bytes: 0,
             barriers: VecDeque::new(),
             has_returned_message: false,
+            held_return_bytes: 0,
             unread_since_ms: None,
             send_timeout_ms: config.limits.send_timeout_ms,
             flush_deadline: None,
+            is_broken: false,
         }
     }
 
@@ -117,6 +127,24 @@ impl Output {
         self.has_returned_message = true;
     }
 
+    /// Counts a return of this size as output until [`Self::write_held_return`].
+    pub(super) fn hold_return(&mut self, bytes: usize) {
+        self.held_return_bytes += bytes;
+    }
+
+    pub(super) fn write_held_return(&mut self, number: u16, returned: &Return) {
+        self.held_return_bytes -= returned.record.len();
+        if let Some((message, _)) = batch::read(&returned.record) {
+            self.return_message(number, returned.text, &message);
+        }
+    }
+
+    /// Whether reading must wait until earlier publishes have their results, because returns wait behind them.
+    #[inline]
+    pub(super) fn is_full_of_held_returns(&self) -> bool {
+        self.held_return_bytes > self.queued_bytes_max
+    }
+
     pub(super) fn has_returned_message(&self) -> bool {
         self.has_returned_message
     }
@@ -144,7 +172,20 @@ impl Output {
 
     /// Whether output is queued that may be written now.
     pub(super) fn wants_to_write(&self) -> bool {
-        self.sent_bytes < self.write_limit()
+        self.sent_bytes < self.write_limit() && !self.is_broken
+    }
+
+    pub(super) fn mark_broken(&mut self) {
+        self.is_broken = true;
+    }
+
+    pub(super) fn is_broken(&self) -> bool {
+        self.is_broken
+    }
+
+    /// Whether no more input can be handled, because its replies would never leave.
+    pub(super) fn is_stuck(&self) -> bool {
+        self.is_broken && self.is_full_without(self.queued_delivery_bytes + self.queued_reply_bytes)
     }
 
     /// Whether the queued replies exceed the limit for reading further requests. Deliveries and direct
@@ -152,6 +193,7 @@ impl Output {
     /// them only after all their publishes are written.
     pub(super) fn is_full(&self) -> bool {
         self.is_full_without(self.queued_delivery_bytes + self.queued_reply_bytes)
+            || self.is_full_of_held_returns()
     }
 
     /// Whether too much output is queued, not counting `bytes`.
@@ -181,20 +223,19 @@ impl Output {
         synced: u64,
         counters: &mut SessionCounters,
         now_ms: u64,
-    ) -> io::Result<Flushed> {
+    ) -> Flushed {
         while self.barriers.front().is_some_and(|(_, index)| *index <= synced) {
             self.barriers.pop_front();
         }
         self.frames.discard_late_frames();
         let (limit, mut flushed) = (self.write_limit(), Flushed::default());
-        while self.sent_bytes < limit {
+        while self.sent_bytes < limit && !self.is_broken {
             let part = self.frames.next_part();
             let length = part.len();
             let allowed = usize::try_from(limit - self.sent_bytes).unwrap_or(usize::MAX);
             let end = length.min(self.written.saturating_add(allowed));
             match socket.try_write(part.get(self.written..end).unwrap_or_default()) {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(count) => {
+                Ok(count @ 1..) => {
                     flushed.has_progress = true;
                     flushed.was_full |= self.is_full_without(0);
                     self.written += count;
@@ -209,12 +250,12 @@ impl Output {
                     }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Err(error) => return Err(error),
+                Ok(0) | Err(_) => self.is_broken = true,
             }
         }
         flushed.is_complete = !self.frames.has_parts() && self.written == self.frames.buf.len();
         self.compact_output();
-        Ok(flushed)
+        flushed
     }
 
     /// Returns the reason for ending the connection if the client has stopped reading. Its consumers would block their
@@ -239,7 +280,7 @@ impl Output {
     pub(super) fn is_finished(&mut self, now_ms: u64) -> bool {
         let deadline =
             *self.flush_deadline.get_or_insert_with(|| Deadline::after_idle(FLUSH_TIMEOUT_MS, now_ms));
-        !self.has_bytes() || deadline.at_ms <= now_ms
+        !self.has_bytes() || self.is_broken || deadline.at_ms <= now_ms
     }
 
     pub(super) fn next_timeout_ms(&self) -> Option<u64> {

@@ -1,8 +1,12 @@
 //! Cleanup when a channel or connection ends: consumers, unacknowledged messages and exclusive queues.
+//!
+//! The cause of the end decides how the unacknowledged messages return. They have failed ([`Settlement::Fail`]) if the
+//! client has closed, crashed or made a mistake. If the broker or an operator is the cause, they are withdrawn.
 
 use tokio::sync::oneshot;
 use warren_core::broker::channel::Channel;
-use warren_core::broker::ids::TargetQueue;
+use warren_core::broker::channel::unacked::Settlement;
+use warren_core::broker::ids::{Home, TargetQueue};
 use warren_core::broker::queue::ConsumerId;
 use warren_core::broker::topology::Command;
 
@@ -13,31 +17,30 @@ use crate::base::requests::QueueRequest;
 
 /// A client with this capability only passes messages on, so the end of its channel is no failure to process them.
 /// Shovels have it. Otherwise restarting a shovel whose destination is full would use up the source's delivery limit.
-const UNCOUNTED_REQUEUES: &str = "uncounted_requeues";
+pub(super) const UNCOUNTED_REQUEUES: &str = "uncounted_requeues";
 
 impl Session {
     /// Ends a channel and requeues its unacknowledged messages in their original order.
-    pub(super) async fn release_channel(&mut self, number: u16) {
-        if self.connection.has_capability(UNCOUNTED_REQUEUES) {
-            self.withdraw_deliveries(number).await;
-        }
+    pub(super) async fn release_channel(&mut self, number: u16, settlement: Settlement) {
         // Earlier publishes are still valid. The protocol machine drops everything that follows.
         self.publisher.send_pending(&mut self.context);
         let consumers = self.context.channels.get(number).map(channel_consumers).unwrap_or_default();
         self.suspend_consumers(&consumers).await;
-        self.end_channel(number).await;
+        self.end_channel(number, self.unless_excused(settlement)).await;
     }
 
-    /// Requeues all deliveries of a channel that is about to close, as after a timeout. The end of the channel would
-    /// count them as failed, also those of its other consumers, and repeated timeouts would use up their delivery limit.
-    pub(super) async fn withdraw_deliveries(&mut self, number: u16) {
-        self.publisher.send_pending(&mut self.context);
-        let consumers = self.context.channels.get(number).map(channel_consumers).unwrap_or_default();
-        self.suspend_consumers(&consumers).await;
-        if let Some(channel) = self.context.channels.get_mut(number) {
-            channel.unacked.rollback();
-        }
-        self.context.requeue_from(number, |_| true);
+    /// Returns `settlement`, or [`Settlement::Withdraw`] if no end of this connection can be a failure of its client.
+    ///
+    /// A stop and the deletion of a user close the connection, but the end can look like the client's doing. At a stop,
+    /// the connection is released only when the client answers or leaves. A deleted user loses its permissions first,
+    /// so a busy worker gets 403 for its next result before its connection is closed.
+    fn unless_excused(&self, settlement: Settlement) -> Settlement {
+        let Context { shared, access, .. } = &self.context;
+        let is_user_deleted =
+            access.identity().token.is_none() && shared.topology().user(access.user()).is_none();
+        let is_excused =
+            is_user_deleted || shared.is_stopping() || self.connection.has_capability(UNCOUNTED_REQUEUES);
+        if is_excused { Settlement::Withdraw } else { settlement }
     }
 
     /// Suspends consumers. When this returns, all their deliveries have been handled.
@@ -57,21 +60,24 @@ impl Session {
     }
 
     /// Ends a channel whose consumers are suspended.
-    async fn end_channel(&mut self, number: u16) {
+    async fn end_channel(&mut self, number: u16, settlement: Settlement) {
         let Some(consumers) = self.context.channels.get(number).map(channel_consumers) else { return };
         self.cancel_reply_consumer(number);
         if let Some(channel) = self.context.channels.get_mut(number) {
-            channel.unacked.release_all();
+            channel.unacked.release_all(settlement);
         }
         self.publisher.drop_transaction(&mut self.context, number);
         self.context.send_settled();
         // Cancel only now: another consumer must not take over before the requeued messages, which are older,
         // are back.
-        self.context.shared.request_for_each(&consumers, QueueRequest::Cancel).await;
+        let mut cancelled = consumers.clone();
+        cancelled.retain(|(_, queue)| !self.ends_with_node(*queue));
+        self.context.shared.request_for_each(&cancelled, QueueRequest::Cancel).await;
         self.drain_mailbox();
         for (id, _) in consumers {
             self.consumers.remove(&mut self.context, id);
         }
+        self.context.write_last_returns(number);
         self.context.channels.remove(number);
         self.context.emit_channel_event("channel.closed", number);
         self.context.shared.statistics.count_churn(|churn| churn.channel_closed += 1);
@@ -79,8 +85,21 @@ impl Session {
         self.context.shared.connections.registry.close_channel(self.context.link.id);
     }
 
+    /// Whether a consumer of this queue stays suspended until this node has stopped, instead of being cancelled.
+    ///
+    /// A cancel would delete a replicated auto-delete queue with its messages in each rolling restart. A consumer that
+    /// ends with its node begins the queue's grace period instead, in which the client can connect to another node.
+    fn ends_with_node(&self, queue: TargetQueue) -> bool {
+        let shared = &self.context.shared;
+        shared.is_stopping()
+            && shared
+                .topology()
+                .queue_by_id(queue.id)
+                .is_some_and(|queue| queue.auto_delete && matches!(queue.home, Home::Group(_)))
+    }
+
     /// Ends the connection: first all channels, then the exclusive queues. Later calls do nothing.
-    pub(super) async fn release(&mut self) {
+    pub(super) async fn release(&mut self, settlement: Settlement) {
         if std::mem::replace(&mut self.is_released, true) {
             return;
         }
@@ -89,15 +108,11 @@ impl Session {
         // Suspend all consumers first. Otherwise messages requeued by one channel would be delivered to the
         // next, and each time count as a failed delivery.
         self.stop_deliveries().await;
-        if self.connection.has_capability(UNCOUNTED_REQUEUES) {
-            for number in self.context.channels.numbers().collect::<Vec<_>>() {
-                self.withdraw_deliveries(number).await;
-            }
-        }
-        self.end_idle_channels();
+        let settlement = self.unless_excused(settlement);
+        self.end_idle_channels(settlement);
         let numbers: Vec<_> = self.context.channels.numbers().collect();
         for number in numbers {
-            self.end_channel(number).await;
+            self.end_channel(number, settlement).await;
         }
         debug_assert_eq!(self.publisher.transaction_bytes(), 0, "transactions end with their channels");
         self.report_counters();
@@ -112,15 +127,16 @@ impl Session {
 
     /// Ends all channels without consumers at once. Ending them one by one would take quadratic time, because
     /// each end searches the remaining channels. The consumers of the other channels are suspended.
-    fn end_idle_channels(&mut self) {
+    fn end_idle_channels(&mut self, settlement: Settlement) {
         let is_idle = |channel: &Channel| channel.consumers.iter().next().is_none();
         for number in self.context.channels.numbers().collect::<Vec<_>>() {
             if self.context.channels.get(number).is_some_and(is_idle) {
+                self.context.write_last_returns(number);
                 self.publisher.drop_transaction(&mut self.context, number);
             }
         }
         for channel in self.context.channels.iter_mut().filter(|channel| is_idle(channel)) {
-            channel.unacked.release_all();
+            channel.unacked.release_all(settlement);
         }
         self.context.send_settled();
         let before = self.context.channels.len();
@@ -156,7 +172,7 @@ impl Drop for Session {
         // Deliveries in the mailbox belong to this client, so take them before the consumers are cancelled.
         self.drain_mailbox();
         let Context { shared, channels, .. } = &mut self.context;
-        channels.iter_mut().for_each(|channel| channel.unacked.release_all());
+        channels.iter_mut().for_each(|channel| channel.unacked.release_all(Settlement::Withdraw));
         shared.statistics.count_churn(|churn| churn.channel_closed += channels.len() as u64);
         self.report_counters();
         self.context.unregister_connection();

@@ -1,12 +1,11 @@
 //! The state of a connection without its socket, and the dispatch of inputs.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, confirm, tx};
-use warren_core::broker::channel::Channel;
 use warren_core::broker::channel::unacked::Settlement;
+use warren_core::broker::channel::{Channel, ChannelId};
 use warren_core::broker::ids::QueueId;
 use warren_core::protocol::connection::{Connection, Event, Limits};
 use warren_core::protocol::error::{AmqpError, MethodId, Scope, precondition_failed};
@@ -23,7 +22,9 @@ use super::socket::Socket;
 use super::timeouts::AckTimeouts;
 use crate::base::connections::slots::ConnectionSlot;
 use crate::base::inputs::ClientInput;
+use crate::base::refused_publishes::RefusalReason;
 use crate::base::statistics::ConnectionState;
+use crate::base::statistics::model::client_name;
 use crate::clients::Clients;
 use crate::clients::client_endpoint::ClientEndpoint;
 
@@ -166,7 +167,9 @@ impl Session {
 
     /// Whether reading is paused because receivers or other publishers are busy.
     pub(super) fn waits_for_others(&self) -> bool {
-        self.publisher.is_waiting() || self.budget.retry_ms().is_some()
+        self.publisher.is_waiting()
+            || self.budget.retry_ms().is_some()
+            || self.context.output.is_full_of_held_returns()
     }
 
     /// Ends the connection of a client that will not read the remaining output either.
@@ -185,7 +188,8 @@ impl Session {
 
     /// Returns the reason if the connection has ended and its output is written or cannot be.
     pub(super) fn end_reason(&mut self, socket_ended: bool) -> Option<String> {
-        if socket_ended {
+        if socket_ended || self.context.output.is_stuck() || self.block.must_drop_input(&self.context.shared)
+        {
             return Some("the peer closed the socket".to_owned());
         }
         let closed = self.connection.is_closed().then(|| "closed".to_owned());
@@ -197,6 +201,10 @@ impl Session {
     pub(super) async fn handle(&mut self, input: Input<'_>) -> Option<u32> {
         let mut frame_max = None;
         self.publisher.clear_cache();
+        // A publish on an open channel comes here only after an alarm has held it. All others are dropped.
+        if input.ends_publish() && !self.connection.is_passed_through(&input) {
+            self.context.count_refused(RefusalReason::ChannelClosed, 1);
+        }
         let (was_running, length_before) =
             (self.connection.is_running(), self.context.output.frames.buf.len());
         if let Err(error) = self.check_channel_limit(&input) {
@@ -239,13 +247,13 @@ impl Session {
             }
             Event::Channel(number, input) => self.on_channel(number, input).await,
             Event::ChannelClosing(number) => {
-                self.release_channel(number).await;
+                self.release_channel(number, Settlement::Fail).await;
                 self.connection.channel_close_ok(number, &mut self.context.output.frames);
             }
             Event::Closing => {
-                self.release().await;
+                self.release(Settlement::Fail).await;
+                // The task answers, because it must watch the socket while it waits.
                 self.was_closed_by_client = true;
-                self.connection.close_ok(&mut self.context.output.frames);
             }
             Event::Closed(reason) => self.close_reason = Some(reason),
         }
@@ -254,6 +262,9 @@ impl Session {
     async fn on_channel(&mut self, number: u16, input: Input<'_>) {
         let cause = input.method_id();
         let result = match input {
+            Input::Method { method, .. } if self.may_repeat(&method) => {
+                self.repeat_method(number, &method).await
+            }
             Input::Method { method, .. } => self.on_method(number, *method).await,
             Input::TooLarge { size, .. } => Err(message_too_large(size, self.limits.body_max)),
             input => self.handle_fast_path(input),
@@ -263,13 +274,14 @@ impl Session {
         }
     }
 
-    async fn on_method(&mut self, number: u16, method: AMQPClass) -> Result<(), AmqpError> {
+    pub(super) async fn on_method(&mut self, number: u16, method: AMQPClass) -> Result<(), AmqpError> {
         self.publisher.send_pending(&mut self.context);
         match method {
             AMQPClass::Exchange(method) => self.context.on_exchange(number, method).await,
             AMQPClass::Queue(method) => self.context.on_queue(number, method).await,
             AMQPClass::Basic(method) => self.on_basic(number, method).await,
             AMQPClass::Confirm(confirm::AMQPMethod::Select(select)) => {
+                self.await_unnumbered_returns(number).await;
                 let channel = self.context.channel(number)?;
                 if channel.transaction.is_some() {
                     return Err(precondition_failed("cannot switch from tx to confirm mode")
@@ -289,6 +301,20 @@ impl Session {
             }
             other => Err(unimplemented(&other)),
         }
+    }
+
+    /// Waits for the results of mandatory requests that a channel has published before `confirm.select`. The client
+    /// would take a later return for that of a publish with a number.
+    async fn await_unnumbered_returns(&mut self, number: u16) {
+        let Some(epoch) = self.context.channels.get(number).map(|channel| channel.epoch) else { return };
+        let answered = async {
+            while self.publisher.may_return_unnumbered(ChannelId { number, epoch }) {
+                self.context.link.mailbox.wait_until_filled().await;
+                self.drain_mailbox();
+            }
+        };
+        // Later returns are dropped.
+        let _ = tokio::time::timeout(LAST_DELIVERIES_TIMEOUT, answered).await;
     }
 
     /// Handles publishes and settlements, which bypass the protocol machine. Never waits.
@@ -317,24 +343,28 @@ impl Session {
         }
     }
 
-    /// Closes a channel or the connection because of a client error.
+    /// Closes a channel or the connection because a request has failed.
     pub(super) async fn close_with_error(&mut self, number: u16, error: &AmqpError, cause: MethodId) {
         tracing::info!(
             connection = self.context.link.id,
             peer = %self.context.endpoint.peer,
+            client_name = client_name(&self.connection.shared_client_properties()),
+            user = self.context.access.user(),
             channel = number,
             %error,
+            hint = error.hint.as_deref(),
             "client error: closing the channel or connection"
         );
         self.publisher.clear_cache();
+        let settlement = if error.blames_client() { Settlement::Fail } else { Settlement::Withdraw };
         match error.scope {
             Scope::Channel => {
-                self.release_channel(number).await;
+                self.release_channel(number, settlement).await;
                 self.connection.fail_channel(number, error, cause, &mut self.context.output.frames);
             }
             Scope::Connection => {
                 self.close_connection(error, cause).await;
-                self.release().await;
+                self.release(settlement).await;
             }
         }
         self.refresh_time();
@@ -353,6 +383,7 @@ impl Session {
         tracing::info!(
             connection = self.context.link.id,
             peer = %self.context.endpoint.peer,
+            client_name = client_name(&self.connection.shared_client_properties()),
             ?error,
             "client error: closing the connection"
         );
@@ -377,14 +408,14 @@ impl Session {
         let Context { link, endpoint, .. } = &self.context;
         tracing::info!(connection = link.id, peer = %endpoint.peer, %error, "connection closed by the broker");
         self.close_connection(error, (0, 0)).await;
-        self.release().await;
+        self.release(Settlement::Withdraw).await;
     }
 
     /// Cleans up after the protocol machine has closed the connection itself.
     pub(super) async fn release_if_failed(&mut self) {
-        if self.was_open && !self.connection.is_running() {
+        if self.was_open && !self.connection.is_running() && !self.was_closed_by_client {
             self.context.output.frames.seal();
-            self.release().await;
+            self.release(Settlement::Fail).await;
         }
     }
 
@@ -407,6 +438,7 @@ impl Session {
                 ClientInput::Confirmed(confirm, accepted) => {
                     self.publisher.on_result(&mut self.context, &confirm, accepted);
                 }
+                ClientInput::QueueGone(gone) => self.publisher.on_queue_gone(&mut self.context, &gone),
                 ClientInput::CommitArrived(has_arrived) => {
                     self.publisher.pending_commit().iter_mut().for_each(|commit| commit.finish(has_arrived));
                 }
@@ -440,9 +472,9 @@ impl Session {
     }
 
     /// Writes as much as the socket accepts, without waiting.
-    pub(super) fn flush(&mut self, socket: &mut Socket) -> io::Result<()> {
+    pub(super) fn flush(&mut self, socket: &mut Socket) {
         let Context { shared, output, counters, steady_ms, .. } = &mut self.context;
-        let flushed = output.flush(socket, shared.metadata_sync.index(), counters, *steady_ms)?;
+        let flushed = output.flush(socket, shared.metadata_sync.index(), counters, *steady_ms);
         if flushed.was_full {
             // The peer may be too busy reading to send heartbeats, so accepted output counts as a sign of life.
             self.note_received();
@@ -462,7 +494,6 @@ impl Session {
         if self.has_reply_consumer {
             self.context.link.mailbox.set_paused(self.context.output.is_full_of_replies());
         }
-        Ok(())
     }
 
     /// Frees what an idle connection does not need: empty buffers and cached routes.
@@ -491,6 +522,8 @@ impl Session {
 }
 
 fn message_too_large(size: u64, max: u64) -> AmqpError {
-    precondition_failed(format!("message size {size} is larger than configured max size {max}"))
+    // RabbitMQ does not call its largest possible limit configured.
+    let limit = if max == 512 << 20 { "max size" } else { "configured max size" };
+    precondition_failed(format!("message size {size} is larger than {limit} {max}"))
         .with_hint("send smaller messages, or raise limits.message_bytes_max")
 }

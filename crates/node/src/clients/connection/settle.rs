@@ -50,12 +50,17 @@ impl Context {
         Ok(())
     }
 
-    /// Requeues the unacknowledged messages of a channel that come from the selected sources.
-    pub(super) fn requeue_from(&mut self, number: u16, is_selected: impl Fn(&DeliverySource) -> bool) {
+    /// Takes back the unacknowledged messages of a channel that come from the selected sources.
+    pub(super) fn requeue_from(
+        &mut self,
+        number: u16,
+        settlement: Settlement,
+        is_selected: impl Fn(&DeliverySource) -> bool,
+    ) {
         if let Some(channel) = self.channels.get_mut(number) {
             let sources: Vec<_> = channel.unacked.sources().iter().copied().filter(is_selected).collect();
             for source in sources {
-                channel.unacked.requeue_from(source);
+                channel.unacked.requeue_from(source, settlement);
             }
             channel.shared_prefetch.release(channel.unacked.take_freed_places());
         }

@@ -209,7 +209,7 @@ async fn slow_reader_receives_all_output_of_a_closed_connection() {
     let Client { mut session, mut socket, .. } = Client::new(clients(&node().0), socket, origin);
     session.context.output.frames.buf = vec![7; 64 << 20];
     session.close_reason = Some("over".to_owned());
-    session.flush(&mut socket).unwrap();
+    session.flush(&mut socket);
     assert_eq!(session.end_reason(false), None);
     for _ in 0..3 {
         session.context.steady_ms += 4000;
@@ -233,7 +233,7 @@ async fn slow_reader_of_a_delivery_misses_no_heartbeats() {
     let Client { mut session, mut socket, .. } = client;
     session.context.output.frames.buf = vec![7; 64 << 20];
     session.context.output.mark_deliveries(0);
-    session.flush(&mut socket).unwrap();
+    session.flush(&mut socket);
     for _ in 0..3 {
         session.context.steady_ms += 2000;
         read_some(&mut peer, &mut session, &mut socket).await;
@@ -253,7 +253,7 @@ async fn read_some(peer: &mut TcpStream, session: &mut Session, socket: &mut Soc
             count = peer.read(&mut taken) => assert!(count.unwrap() > 0),
             ready = poll_fn(|cx| socket.poll_write_ready(cx)) => ready.unwrap(),
         }
-        session.flush(socket).unwrap();
+        session.flush(socket);
     }
 }
 

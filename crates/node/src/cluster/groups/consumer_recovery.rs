@@ -80,6 +80,7 @@ impl ConsumerRecovery {
             }
             QueueRequest::Suspend(consumer)
             | QueueRequest::Cancel(consumer)
+            | QueueRequest::ConsumerLost(consumer)
             | QueueRequest::Credit(consumer, _)
             | QueueRequest::SetPrefetch(consumer, _) => self.delayed_consumers.contains(consumer),
             // Until the clients' nodes have reported, delivered messages look ready. A purge would delete them,

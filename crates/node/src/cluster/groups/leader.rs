@@ -487,10 +487,10 @@ fn shows_messages(request: &OperatorRequest) -> bool {
 }
 
 /// Adapts a session's input to replicated queues. Queues are only deleted through the metadata group, so a
-/// deletion is reduced to a check whether it is allowed. Transient messages become persistent.
+/// deletion only closes them. Transient messages become persistent.
 fn adapt_input(mut input: ShardInput) -> ShardInput {
     match &mut input {
-        ShardInput::Request(_, QueueRequest::Delete(condition), _) => condition.check_only = true,
+        ShardInput::Request(_, QueueRequest::Delete(condition), _) => condition.only_closes = true,
         ShardInput::Request(_, QueueRequest::Publish { batch, .. }, _) => {
             *batch = std::mem::take(batch).into_persistent();
         }

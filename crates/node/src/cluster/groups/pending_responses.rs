@@ -58,7 +58,7 @@ impl PendingResponses {
     pub(super) fn release(&mut self, synced: u64, out: &mut Vec<NodeResponses>) {
         for (node, batch) in take_up_to(&mut self.waiting, synced) {
             for response in &batch.responses {
-                if let Response::Reply(number, _) = response {
+                if let Response::Reply(number, _) | Response::QueueGone(number) = response {
                     self.pending_replies.remove(&(node, *number));
                 }
             }
@@ -73,7 +73,8 @@ impl PendingResponses {
 
     fn must_wait(&mut self, node: NodeId, response: &Response) -> bool {
         match response {
-            Response::Reply(number, _) => {
+            // Until the entry that has closed a queue is committed, the next leader may continue with that queue.
+            Response::Reply(number, _) | Response::QueueGone(number) => {
                 self.pending_replies.insert((node, *number));
                 true
             }

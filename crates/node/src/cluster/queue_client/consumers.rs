@@ -49,6 +49,10 @@ impl AttachedConsumer {
         !self.spec.no_ack
     }
 
+    pub(super) fn may_return(&self) -> bool {
+        self.spec.may_return
+    }
+
     /// Notifies the client that the server has ended its consumer.
     pub(super) fn report_cancelled(self) {
         self.client.mailbox.push(ClientInput::ConsumerCancelled(self.spec.id));

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
+use tokio::sync::oneshot;
 use warren_core::broker::batch::mark_as_duplicates;
 use warren_core::broker::ids::QueueId;
 
@@ -21,8 +23,12 @@ pub(super) struct PendingRequest {
     pub(super) request: QueueRequest,
     /// Positions of the messages that the queue has rejected.
     pub(super) rejected: Vec<(u32, u32)>,
+    /// The queue has rejected all messages of a publisher, because it is deleted.
+    pub(super) is_queue_gone: bool,
     pub(super) reply: ReplyTo,
     bytes: usize,
+    /// A closing connection waits until this is dropped.
+    waiters: Vec<Arc<oneshot::Sender<()>>>,
 }
 
 impl PendingRequest {
@@ -33,7 +39,15 @@ impl PendingRequest {
             }
             request => request.message_bytes(),
         };
-        Self { queue, request: operation, rejected: Vec::new(), reply, bytes: bytes + REQUEST_OVERHEAD_BYTES }
+        Self {
+            queue,
+            request: operation,
+            rejected: Vec::new(),
+            is_queue_gone: false,
+            reply,
+            bytes: bytes + REQUEST_OVERHEAD_BYTES,
+            waiters: Vec::new(),
+        }
     }
 
     /// Returns whether the server remembers the request permanently. Such requests keep their number when
@@ -121,6 +135,17 @@ impl InFlight {
         self.next_number += 1;
     }
 
+    /// Keeps `waiter` until the present publishes of a connection are complete.
+    pub(super) fn await_publishes(&mut self, publisher: u32, waiter: &Arc<oneshot::Sender<()>>) {
+        for pending in self.requests.values_mut() {
+            if pending.request.publish_count() > 0
+                && pending.request.batch().is_some_and(|batch| batch.publisher == publisher)
+            {
+                pending.waiters.push(Arc::clone(waiter));
+            }
+        }
+    }
+
     pub(super) fn get_mut(&mut self, number: u64) -> Option<&mut PendingRequest> {
         self.requests.get_mut(&number)
     }
@@ -155,7 +180,11 @@ impl InFlight {
         for (_, pending) in self.requests.range_mut(..self.next_unsent) {
             match &mut pending.request {
                 // Targets recognise committed messages by their key.
-                QueueRequest::Publish { batch, source: PublishSource::DeadLetters, .. } => {
+                QueueRequest::Publish {
+                    batch,
+                    source: PublishSource::DeadLetters | PublishSource::AtLeastOnce,
+                    ..
+                } => {
                     batch.records = mark_as_duplicates(&batch.records);
                 }
                 QueueRequest::Deduplicate { batch, .. } => {

@@ -17,6 +17,7 @@ use super::QueueClient;
 use super::consumers::{AttachedConsumer, ConsumerState};
 use super::in_flight::{InFlight, PendingRequest};
 use crate::base::inputs::ClientInput;
+use crate::base::refused_publishes::RefusalReason;
 use crate::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::base::shared::Shared;
 use crate::cluster::queue_requests::QueueHome;
@@ -206,18 +207,25 @@ impl QueueClient {
 
     /// Ends the incomplete requests that match, in order.
     pub(super) fn fail_all(&mut self, fits: impl Fn(&PendingRequest) -> bool) {
-        self.in_flight.take_if(fits).into_iter().for_each(|pending| self.fail(pending));
+        for pending in self.in_flight.take_if(fits) {
+            pending.reply.mark_in_doubt();
+            self.fail(pending);
+        }
     }
 
     /// Ends a request that cannot reach its queue.
     pub(super) fn fail(&mut self, pending: PendingRequest) {
-        self.remove_cancelled_consumer(&pending);
         self.record_cancel(&pending);
+        self.remove_cancelled_consumer(&pending);
         let PendingRequest { queue, request, reply, .. } = pending;
         if let QueueRequest::Consume(spec) = &request
             && !self.consumers.is_confirmed(spec.id)
         {
             self.consumers.remove(spec.id);
+        }
+        let count = request.publish_count();
+        if count > 0 {
+            self.shared.count_refused_by(RefusalReason::QueueUnavailable, queue, count);
         }
         match (request, reply) {
             (QueueRequest::Commit(commit), reply) => {
@@ -247,6 +255,7 @@ impl QueueClient {
     fn record_cancel(&mut self, pending: &PendingRequest) {
         if let QueueRequest::Cancel(consumer) = pending.request
             && self.is_replicated()
+            && !self.consumers.get_mut(consumer).is_some_and(|attached| attached.may_return())
         {
             let topology = self.shared.topology();
             if topology.queue_by_id(pending.queue).is_some_and(|queue| queue.auto_delete) {

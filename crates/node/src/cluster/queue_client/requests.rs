@@ -21,6 +21,9 @@ impl QueueClient {
                 // The sender may be gone.
                 let _ = reply.send(());
             }
+            ShardInput::AwaitPublishes(publisher, waiter) => {
+                self.in_flight.await_publishes(publisher, &waiter);
+            }
             // Only for local shards.
             _ => {}
         }

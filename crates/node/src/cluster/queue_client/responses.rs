@@ -35,6 +35,11 @@ impl QueueClient {
                     pending.rejected = positions;
                 }
             }
+            Response::QueueGone(number) => {
+                if let Some(pending) = self.in_flight.get_mut(number) {
+                    pending.is_queue_gone = true;
+                }
+            }
             Response::Done(first, last) | Response::PublishesDone(first, last) => {
                 self.in_flight.numbers(first, last).for_each(|number| self.complete(number));
             }
@@ -85,6 +90,8 @@ impl QueueClient {
         if pending.request.effective_commit().is_some() && self.is_replicated() {
             let result = pending.rejected.is_empty().then_some(()).ok_or(CommitRefusal::Forgotten);
             pending.reply.respond(QueueResponse::Commit(result));
+        } else if let Some(batch) = pending.request.batch().filter(|_| pending.is_queue_gone) {
+            pending.reply.report_gone(pending.queue, batch.clone());
         } else {
             pending.reply.report(pending.request.result_count(), &pending.rejected);
         }

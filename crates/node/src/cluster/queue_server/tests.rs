@@ -77,6 +77,7 @@ impl TestServer {
             window_bytes: 1000,
             is_recovered: false,
             was_active: false,
+            may_return: false,
             ..ConsumerSpec::default()
         });
         self.forward(1, 0, vec![QueueRequest::Consume(consumer)]);
@@ -233,10 +234,10 @@ fn unsettled_messages_are_requeued_before_other_consumers_continue() {
     let [
         ShardInput::Request(
             QUEUE,
-            QueueRequest::Settle { consumer: 8, kind: Settlement::Recall, ranges },
+            QueueRequest::Settle { consumer: 8, kind: Settlement::Withdraw, ranges },
             ReplyTo::None,
         ),
-        ShardInput::Request(QUEUE, QueueRequest::Cancel(8), _),
+        ShardInput::Request(QUEUE, QueueRequest::ConsumerLost(8), _),
     ] = inputs.as_slice()
     else {
         panic!("{inputs:?}")
@@ -255,7 +256,7 @@ fn unsettled_messages_are_requeued_before_other_consumers_continue() {
     server.queue_server.round(8);
     let inputs = server.shard();
     assert!(
-        matches!(inputs.as_slice(), [ShardInput::Request(QueueId(5), QueueRequest::Settle { consumer: 0, kind: Settlement::Recall, ranges }, ReplyTo::None)] if ranges == &[(20, 1)])
+        matches!(inputs.as_slice(), [ShardInput::Request(QueueId(5), QueueRequest::Settle { consumer: 0, kind: Settlement::Withdraw, ranges }, ReplyTo::None)] if ranges == &[(20, 1)])
     );
     // A session that does not know that it has ended must be notified.
     server.forward(4, 0, vec![QueueRequest::Counts]);

@@ -249,6 +249,10 @@ impl Peers for PeerLinks {
     fn is_up(&self, node: NodeId) -> bool {
         self.context.nodes.load().get(&node).is_some_and(|peer| peer.is_up())
     }
+
+    fn known_run(&self, node: NodeId) -> u64 {
+        self.context.nodes.load().get(&node).map_or(0, |peer| peer.known_run())
+    }
 }
 
 impl LinkContext {

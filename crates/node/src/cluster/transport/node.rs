@@ -49,6 +49,10 @@ impl Peer {
         self.known_run.fetch_max(run, Ordering::AcqRel);
     }
 
+    pub(super) fn known_run(&self) -> u64 {
+        self.known_run.load(Ordering::Acquire)
+    }
+
     /// Returns why a connection from this run must be rejected: a node with outdated data has lost votes and
     /// acknowledged entries.
     pub(super) fn outdated_reason(&self, run: u64) -> Option<String> {

@@ -477,7 +477,7 @@ impl MetadataCluster {
             ShardInput::Create(queue) => drop(node.queues.insert(queue.id)),
             ShardInput::Request(id, QueueRequest::Delete(_), _) if self.unresponsive_queues.contains(&id) => {
             }
-            ShardInput::Request(id, QueueRequest::Delete(condition), reply) if condition.check_only => {
+            ShardInput::Request(id, QueueRequest::Delete(condition), reply) if condition.only_closes => {
                 let is_used = condition.if_unused && self.in_use.contains(&id);
                 let answer = if is_used { Err(DeleteError::InUse) } else { Ok(7) };
                 reply.respond(QueueResponse::Delete(answer));

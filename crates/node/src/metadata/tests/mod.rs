@@ -234,7 +234,11 @@ fn a_minority_rejects_declarations_with_a_reason() {
     cluster.advance(9_000);
     assert!(pending.try_take().is_none());
     cluster.advance(1_500);
-    assert!(pending.error_text().starts_with("541 INTERNAL_ERROR - no majority of the cluster's nodes"));
+    let text = pending.error_text();
+    assert!(text.starts_with(
+        "541 INTERNAL_ERROR - Could not declare quorum queue 'minority' in vhost '/' on node '"
+    ));
+    assert!(text.ends_with("' because the metadata store operation timed out"), "{text}");
     let other = cluster.leader_except(leader);
     cluster.declare(other, queue("majority", true, true));
     (1..=3).filter(|node| *node != leader).for_each(|node| cluster.link(leader, node, LinkState::Up));
@@ -464,7 +468,10 @@ fn a_queue_whose_node_is_down_cannot_be_declared_again() {
     let mut cluster = MetadataCluster::with_nodes(3);
     cluster.declare(3, queue("q", true, false));
     cluster.kill(3);
-    cluster.advance(2_000);
+    let early = cluster.apply(1, queue("q", true, false));
+    cluster.advance(300);
+    assert!(early.error_text().starts_with("541 "), "the node may still return");
+    cluster.advance(5_000);
     let text = "404 NOT_FOUND - home node 'node3' of durable queue 'q' in vhost '/' is down or inaccessible";
     let (declared, deleted) =
         (cluster.apply(1, queue("q", true, false)), cluster.delete(2, "q", DeleteCondition::default()));

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use warren_core::broker::batch::{self, Batch};
+use warren_core::broker::batch;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{
     CommitKey, CommitPart, Forwards, PartRefusal, Queue, QueueCommand, Reserved,
@@ -18,7 +18,7 @@ use warren_core::broker::topology::QueueEntry;
 use warren_machine::sometimes;
 
 use super::Shard;
-use crate::base::commit::{Commit, CommitRefusal};
+use crate::base::commit::{Commit, CommitRefusal, DELETED, Forward};
 use crate::base::inputs::{ReservationRequest, ShardInput, TransactionInput};
 use crate::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
 use crate::base::ticket::{Origin, Ticket};
@@ -34,8 +34,8 @@ pub(super) struct Commits {
     /// Once a reservation waits, all later ones do. Each shard gets them in the same order, so a transaction then only
     /// waits for older ones. Otherwise two of them could each wait in one shard for the other's reservation.
     is_reservation_blocked: bool,
-    /// Messages of decided transactions: their source, key and target.
-    unsent_forwards: Vec<(Arc<QueueEntry>, CommitKey, QueueId, Batch)>,
+    /// Messages of decided transactions: the queue that has them, and their key.
+    unsent_forwards: Vec<(Arc<QueueEntry>, CommitKey, Forward)>,
     /// Requests of [`QueueRequest::AwaitCommit`]: the deciding queue and the token.
     awaited: Vec<(QueueId, u64, ReplyTo)>,
 }
@@ -106,7 +106,7 @@ impl Shard {
             .iter_mut()
             .for_each(|(_, part)| part.batch = std::mem::take(&mut part.batch).into_persistent());
         let requeues: Vec<_> = commit.requeues().filter(|_| !commit.is_check).collect();
-        let reserved = self.reserve(commit, now_ms).inspect_err(|_| {
+        let reserved = self.reserve_without_deleted(commit, now_ms).inspect_err(|_| {
             requeues.into_iter().for_each(|request| self.handle_input(request, now_ms));
         })?;
         // If a queue panics here, the leader proposes nothing of this round.
@@ -116,10 +116,33 @@ impl Shard {
         Ok(())
     }
 
+    /// A group has all queues of its part in this shard, so it knows beforehand which of them are deleted.
+    fn reserve_without_deleted(
+        &mut self,
+        mut commit: Commit,
+        now_ms: u64,
+    ) -> Result<Vec<(QueueId, Reserved)>, CommitRefusal> {
+        while let Some(id) = self.deleted_target(&commit) {
+            commit.forward_deleted(&self.shared, id)?;
+        }
+        self.reserve(commit, now_ms)
+    }
+
+    /// Returns a deleted queue that was to store or to forward messages of a commit. A part that only settles needs no
+    /// queue, because no other worker can get the messages of a deleted one.
+    fn deleted_target(&self, commit: &Commit) -> Option<QueueId> {
+        let deciding = commit.first_queue().filter(|_| !commit.forwards.is_empty());
+        let targets = commit.parts.iter().filter(|(_, part)| part.batch.count > 0).map(|(id, _)| *id);
+        deciding.into_iter().chain(targets).filter(|_| !commit.is_check).find(|id| self.is_deleted(*id))
+    }
+
     pub(super) fn reserve_for_transactions_task(&mut self, request: ReservationRequest, now_ms: u64) {
         let ReservationRequest { transaction, shard, commit } = request;
         self.memory.batch_received(commit.message_bytes());
-        let reply = self.reserve(commit, now_ms);
+        let reply = match self.deleted_target(&commit) {
+            Some(id) => Err(CommitRefusal::Deleted(id)),
+            None => self.reserve(commit, now_ms),
+        };
         // The record of the commit must follow those on which it builds. If its settlement preceded the message in the
         // log, a replay would restore that message. A duplicate that it drops needs the first copy, and the messages of
         // a tenant need the name of their lane.
@@ -129,8 +152,8 @@ impl Shard {
 
     /// Reserves the parts of all queues, or of none. A commit that is only checked reserves nothing.
     fn reserve(&mut self, commit: Commit, now_ms: u64) -> Result<Vec<(QueueId, Reserved)>, CommitRefusal> {
-        let Commit { parts, forwards, token, is_check } = commit;
-        let batches = forwards.into_iter().map(|forward| (forward.target, forward.batch)).collect();
+        let Commit { parts, forwards, token, is_check, .. } = commit;
+        let batches = forwards.into_iter().map(|it| (it.target, it.name, it.batch)).collect();
         let (mut forwards, mut all) = (Forwards { token, batches }, Vec::<(QueueId, Reserved)>::new());
         for (id, part) in parts {
             match self.reserve_part(id, part, std::mem::take(&mut forwards), is_check, now_ms) {
@@ -153,7 +176,6 @@ impl Shard {
         is_check: bool,
         now_ms: u64,
     ) -> Result<Option<Reserved>, CommitRefusal> {
-        let (count, is_deciding) = (part.batch.count, !forwards.batches.is_empty());
         let decide = |queue: &mut Queue, effects: &mut _| match is_check {
             true => queue.check_commit(&part, now_ms, effects).map(|()| None),
             false => queue.reserve(part, forwards, now_ms, effects).map(Some),
@@ -161,16 +183,11 @@ impl Shard {
         match self.run_on_queue(id, now_ms, decide).map(|(result, _)| result) {
             Some(Ok(reserved)) => Ok(reserved),
             Some(Err(PartRefusal::Returned)) => Err(CommitRefusal::Returned(id)),
+            Some(Err(PartRefusal::OutOfOrder)) => Err(CommitRefusal::OutOfOrder(id)),
             Some(Err(PartRefusal::Rule(reason))) => Err(CommitRefusal::Target(id, reason)),
-            // A queue that has stopped while it was created has no slot, so only the list knows it.
-            None if self.shared.stopped_parts.queue(id).is_some() => Err(CommitRefusal::Stopped(id)),
-            None if is_deciding => Err(CommitRefusal::Target(id, "was deleted during the commit".to_owned())),
-            // No other worker can get the messages of a deleted queue, so they may be settled. The publishes count as
-            // deleted with it, as if they had arrived a moment earlier.
-            None => {
-                self.shared.statistics.count_deleted_with_queue(if is_check { 0 } else { count.into() });
-                Ok(None)
-            }
+            None if !self.is_deleted(id) => Err(CommitRefusal::Stopped(id)),
+            // The queue is deleted, and its part has no messages or is only checked, see `deleted_target`.
+            None => Ok(None),
         }
     }
 
@@ -189,26 +206,29 @@ impl Shard {
     }
 
     /// Notes messages of a decided transaction, which [`Self::continue_commits`] sends.
-    pub(super) fn forward(&mut self, key: CommitKey, target: QueueId, batch: Batch) {
+    pub(super) fn forward(&mut self, key: CommitKey, forward: Forward) {
         let source = self.slots.get(&key.source).map(|slot| Arc::clone(&slot.entry));
-        self.commits.unsent_forwards.extend(source.map(|source| (source, key, target, batch)));
+        self.commits.unsent_forwards.extend(source.map(|source| (source, key, forward)));
     }
 
     /// Sends the messages of decided transactions, and answers the requests that wait for their arrival.
     pub(super) fn continue_commits(&mut self, now_ms: u64) {
-        for (source, key, id, batch) in std::mem::take(&mut self.commits.unsent_forwards) {
+        for (source, key, forward) in std::mem::take(&mut self.commits.unsent_forwards) {
+            let id = forward.target;
             let target = self.shared.topology().queue_by_id(id).map(|queue| queue.target());
             // After a restart the node may not know a new queue yet, and must not take it for a deleted one.
             if target.is_none()
                 && id >= self.shared.topology().next_queue_id()
                 && !self.shared.is_up_to_date(now_ms)
             {
-                self.commits.unsent_forwards.push((source, key, id, batch));
+                self.commits.unsent_forwards.push((source, key, forward));
                 continue;
             }
             sometimes!("a decided transaction sends messages to another place");
             let origin = Origin::Forward { source: key.source, number: key.number, target: id };
-            let ticket = Ticket::with_sender(&self.mailbox, origin, Some(source));
+            let ticket = Ticket::with_sender(&self.mailbox, origin, Some(source), false);
+            let Forward { name, batch, .. } = forward;
+            ticket.name_targets([(id, name)]);
             ticket.split_target(batch.count as usize);
             match target {
                 Some(target) => {
@@ -226,7 +246,7 @@ impl Shard {
                     continue;
                 }
                 Some(_) => Ok(()),
-                None => Err(CommitRefusal::Target(id, "was deleted during the commit".to_owned())),
+                None => Err(CommitRefusal::Target(id, DELETED.to_owned())),
             };
             reply_to.respond(QueueResponse::Commit(result));
         }

@@ -97,6 +97,12 @@ impl Transfers {
     }
 }
 
+impl Slot {
+    pub(super) fn drops_head(&self) -> bool {
+        self.entry.settings.overflow == Overflow::DropHead
+    }
+}
+
 impl Shard {
     /// Adds a dead letter of a queue to the pending transfers.
     pub(super) fn dead_letter(&mut self, id: QueueId, seq: u64, reason: DeathReason, record: Bytes) {
@@ -168,9 +174,14 @@ impl Shard {
 
     /// Ends a dead letter that a full queue cannot pass on. It returns to its source if that keeps it, for example
     /// because it has promised at-least-once. Others end here, because returning many copies would delay the shard.
+    ///
+    /// The ticket of a dead letter from another node or group has no sender. Only its source knows whether to keep it, so
+    /// it always returns. If it ended here, the source would take it for stored, and remove the last copy.
     fn fail_refused(&mut self, queue: &Arc<QueueEntry>, record: Bytes, reason: Reason, ticket: Arc<Ticket>) {
         let is_persistent = batch::summarize(&record).is_some_and(|summary| summary.persistent);
-        if ticket.sender().is_some_and(|sender| undeliverable::is_kept(&self.shared, sender, is_persistent)) {
+        let is_kept =
+            |sender: &QueueEntry| undeliverable::is_kept(&self.shared, sender, &ticket, is_persistent);
+        if ticket.sender().is_none_or(is_kept) {
             ticket.refuse(queue.id, record);
         } else {
             self.transfers.undeliverable.give_up(&self.shared, queue, reason, &ticket);
@@ -347,8 +358,14 @@ impl Shard {
             let mut all = targets.iter().chain(transfer.delay_queues()).copied();
             all.find(|target| !may_transfer(&self.shared, source, *target))
         };
+        // An undeliverable message needs disk space too. The whole backlog of a queue that an operator deletes to free the
+        // disk would otherwise be written once more, and stop the node.
+        let may_give_up = || {
+            self.transfers.closing.contains(&source.id)
+                && self.shared.resources.disk_budget.has_room_for(record.len() as u64)
+        };
         let copies = match seq.is_some().then(blocked_by).flatten() {
-            Some(_) if self.transfers.closing.contains(&source.id) => Err(Reason::SourceDeleted),
+            Some(_) if may_give_up() => Err(Reason::SourceDeleted),
             Some(target) => {
                 self.transfers.blocked.insert(source.id, (target, disk_bytes));
                 self.transfers.targets = targets;
@@ -359,7 +376,12 @@ impl Shard {
         let ticket = ticket.clone().unwrap_or_else(|| {
             let origin =
                 seq.map_or(Origin::RefusedPublish, |seq| Origin::Queue(source.id, seq, transfer.exit()));
-            Ticket::with_sender(&self.mailbox, origin, Some(Arc::clone(source)))
+            Ticket::with_sender(
+                &self.mailbox,
+                origin,
+                Some(Arc::clone(source)),
+                transfer.is_at_least_once(source),
+            )
         });
         match transfer.failure().map_or(copies, Err) {
             Ok(copies) => {
@@ -368,8 +390,14 @@ impl Shard {
                     disk_budget::spend(&self.shared, disk_bytes);
                 }
                 ticket.split_target(count);
+                // If the only target of a dead letter is gone, a retry may look for another. That would be wrong if
+                // other queues have the message, if it has a delay, or if a full queue passes it on.
+                if targets.len() != 1 || count > 1 || pending.ticket.is_some() {
+                    name_targets(&self.shared, &ticket, targets.iter().chain(transfer.delay_queues()));
+                }
                 let key = seq.and_then(|seq| self.slots.get(&source.id)?.queue.commit_key(source.id, seq));
-                let way = key.map_or(PublishSource::DeadLetters, PublishSource::HalfMessage);
+                let of_dead_letters = PublishSource::of_dead_letters(ticket.is_at_least_once());
+                let way = key.map_or(of_dead_letters, PublishSource::HalfMessage);
                 transfer.add_to(&mut self.transfers, way, &targets, copies, Some(&ticket), now_ms);
             }
             Err(failure) if pending.ticket.is_some() => {
@@ -502,6 +530,12 @@ impl Shard {
             self.update_slot(id);
         }
     }
+}
+
+fn name_targets<'a>(shared: &Shared, ticket: &Ticket, targets: impl Iterator<Item = &'a TargetQueue>) {
+    let topology = shared.topology();
+    let queues = targets.filter_map(|target| topology.queue_by_id(target.id));
+    ticket.name_targets(queues.map(|queue| (queue.id, queue.object_name())));
 }
 
 /// A dead letter stays in its queue until this node knows all declarations, because a binding may be missing. It also

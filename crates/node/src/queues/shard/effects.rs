@@ -7,6 +7,7 @@ use warren_core::broker::queue::record::LogRecord;
 use warren_core::broker::queue::{CommitKey, ConsumerId, Effect, GetReply, QueueCommand, record};
 
 use super::Shard;
+use crate::base::commit::Forward;
 use crate::base::inputs::{ClientInput, MetadataInput, ShardInput};
 use crate::base::requests::QueueResponse;
 
@@ -70,8 +71,11 @@ impl Shard {
                     let index = self.log.append(kind, head, body);
                     applied.log_index = applied.log_index.max(is_awaited.then_some(index));
                 }
-                Effect::Forward { target, number, completed_below, batch } => {
-                    self.forward(CommitKey { source: id, number, completed_below }, target, batch);
+                Effect::Forward { target, name, number, completed_below, batch } => {
+                    self.forward(
+                        CommitKey { source: id, number, completed_below },
+                        Forward { target, name, batch: *batch },
+                    );
                 }
                 // A duplicate logs nothing, but its confirm must wait for the first copy, whose record is among those
                 // logged so far. Otherwise a publisher that repeats an unconfirmed message would get a confirm at once,

@@ -49,6 +49,11 @@ pub(super) fn forms<'a>(shared: &Shared, batch: &'a Batch, request: &DedupReques
     batch::messages(&batch.records).zip(targets).collect()
 }
 
+/// Whether all queues of a message were deleted since it was routed.
+fn is_orphaned(request: &DedupRequest, forms: &[Form<'_>]) -> bool {
+    request.targets.iter().any(|ids| !ids.is_empty()) && forms.iter().all(|(_, targets)| targets.is_empty())
+}
+
 impl ExchangeDedup {
     /// Returns the message unless it is a duplicate. `has_seen` asks the internal queue.
     pub(super) fn check(
@@ -74,6 +79,11 @@ impl ExchangeDedup {
                 publishers.push(publisher);
                 return None;
             }
+        }
+        if !request.is_returned && is_orphaned(request, forms) {
+            // The message was routable, so its publisher does not expect it to be dropped, and it cannot be returned.
+            log.reject(publisher);
+            return None;
         }
         if request.is_returned {
             log.reject(publisher.split_off(Failure::RESULTS, &[(Failure::NotFound.position(), 1)]));

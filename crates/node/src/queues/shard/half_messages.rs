@@ -34,11 +34,14 @@ impl CommitConfirms {
     }
 
     /// Confirms the commits whose messages have been transferred. Their removal need not be synced, because the
-    /// targets recognise a message that is sent again.
+    /// targets recognise a message that is sent again. A message that was deleted with its exchange may not have arrived,
+    /// so its commit is rejected.
     pub(super) fn release(&mut self, slots: &Map<QueueId, Box<Slot>>, log: &mut ShardLog) {
+        let deleted = self.0.extract_if(.., |(id, ..)| !slots.contains_key(id));
+        deleted.for_each(|(.., reply_to)| log.reject(reply_to));
         let transferred = self.0.extract_if(.., |(id, seqs, ..)| {
             let queue = slots.get(id).map(|slot| &slot.queue);
-            while seqs.pop_if(|seq| queue.is_none_or(|queue| !queue.contains(*seq))).is_some() {}
+            while seqs.pop_if(|seq| queue.is_some_and(|queue| !queue.contains(*seq))).is_some() {}
             seqs.is_empty()
         });
         transferred.for_each(|(.., log_index, reply_to)| log.confirm_at(log_index, reply_to));
@@ -88,9 +91,12 @@ impl Slot {
     }
 }
 
+/// Whether further checks must wait. No alarm stops them, because their answers free space. So they wait for room on the
+/// disks like dead letters; otherwise they would copy all half messages to a disk that is nearly full.
 pub(super) fn is_full(shared: &Shared, check_queue: Option<TargetQueue>) -> bool {
-    check_queue.is_some_and(|target| match shared.local_shards().get(usize::from(target.shard)) {
-        Some(shard) => !shard.has_capacity(),
-        None => shared.has_dead_letter_backlog(target),
-    })
+    !shared.resources.disk_budget.has_room_for(1)
+        || check_queue.is_some_and(|target| match shared.local_shards().get(usize::from(target.shard)) {
+            Some(shard) => !shard.has_capacity(),
+            None => shared.has_dead_letter_backlog(target),
+        })
 }

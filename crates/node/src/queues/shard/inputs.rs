@@ -14,15 +14,15 @@ use warren_core::broker::queue::{
 };
 use warren_core::broker::topology::QueueEntry;
 
+use super::deletion::answer_for_closed_queue;
 use super::{Applied, Shard, Slot, exchange_dedup, queue_options, statistics, undeliverable};
-use crate::base::inputs::{ClientInput, ClientLink, ShardInput};
+use crate::base::inputs::{ClientLink, ShardInput};
+use crate::base::refused_publishes::RefusalReason;
 use crate::base::requests::{
-    ConsumeError, DeleteCondition, DeleteError, OperatorRequest, PublishSource, QueueRequest, QueueResponse,
-    ReplyTo,
+    ConsumeError, OperatorRequest, PublishSource, QueueRequest, QueueResponse, ReplyTo,
 };
 use crate::base::ticket::{Origin, TransferOutcome};
 use crate::queues::restore::declared_queue;
-use crate::queues::spill::TrackedQueue;
 
 /// Queues reconfigured per round.
 const QUEUES_PER_ROUND: usize = 512;
@@ -79,6 +79,9 @@ impl Shard {
             ShardInput::Refused(refusal) => {
                 self.transfers.undeliverable.add_refused(&self.shared, *refusal, now_ms);
             }
+            ShardInput::Keep(copy, ticket) => {
+                self.transfers.undeliverable.add_missing(&self.shared, *copy, ticket, now_ms);
+            }
             ShardInput::Command(id, command) => drop(self.apply(id, command, now_ms)),
             ShardInput::Reserve(request) => self.reserve_for_transactions_task(*request, now_ms),
             ShardInput::FinishCommit(commands) => self.finish_commit(commands, now_ms),
@@ -104,13 +107,23 @@ impl Shard {
             ShardInput::DueMessagesLoaded(id, messages) => self.due_messages_loaded(id, messages, now_ms),
             ShardInput::Checkpoint(reply) => self.begin_checkpoint(reply),
             ShardInput::NextDue(reply) => self.requesters.next_due = Some(reply),
+            // The earlier inputs have been handled.
+            ShardInput::AwaitPublishes(..) => {}
             ShardInput::Stop(reply) => self.requesters.stop = Some(reply),
         }
     }
 
     fn execute(&mut self, id: QueueId, request: QueueRequest, reply_to: ReplyTo, now_ms: u64) {
-        let accepted = match self.slots.get(&id).filter(|slot| slot.is_stopped) {
-            Some(slot) => slot.refuse(request, reply_to, &mut self.log, now_ms),
+        let accepted = match self.slots.get(&id).filter(|slot| !slot.takes_commands()) {
+            Some(slot) if slot.is_closed => answer_for_closed_queue(request, reply_to, &mut self.log),
+            Some(slot) => {
+                let count = request.publish_count();
+                let accepted = slot.refuse(request, reply_to, &mut self.log, now_ms);
+                if accepted.is_none() {
+                    self.shared.count_refused_by(RefusalReason::QueueStopped, id, count);
+                }
+                accepted
+            }
             None => Some((request, reply_to)),
         };
         let Some((request, reply_to)) = accepted else { return };
@@ -151,6 +164,11 @@ impl Shard {
                 self.consumers.remove(&consumer);
                 response
             }
+            QueueRequest::ConsumerLost(consumer) => {
+                let response = apply(QueueCommand::ConsumerLost(consumer));
+                self.consumers.remove(&consumer);
+                response
+            }
             QueueRequest::Get { no_ack } => match self.slots.get_mut(&id) {
                 Some(slot) => {
                     slot.pending_gets.push_back(reply_to);
@@ -165,16 +183,24 @@ impl Shard {
                 let response = QueueResponse::Purge(self.purge(id, now_ms));
                 return self.log.respond_when_synced(reply_to, response);
             }
-            QueueRequest::Delete(condition) => QueueResponse::Delete(self.delete(id, condition)),
+            QueueRequest::Delete(condition) => return self.delete(id, condition, reply_to, now_ms),
             QueueRequest::Counts => QueueResponse::Counts(self.counts(id, now_ms)),
+            QueueRequest::MessageBytes => {
+                QueueResponse::MessageBytes(self.slots.get(&id).map_or(0, |slot| slot.queue.sizes().bytes))
+            }
             QueueRequest::Deduplicate { batch, check } => {
                 let Self { exchange_dedup, slots, shared, mailbox, log, transfers, .. } = self;
                 let has_seen = |message_id: &Id| {
                     slots.get(&id).is_some_and(|slot| slot.queue.has_seen_id(message_id, now_ms))
                 };
                 let forms = exchange_dedup::forms(shared, &batch, &check);
+                let routed = check.targets.iter().flatten().count() as u64;
+                let existing = forms.iter().flat_map(|(_, targets)| targets).count() as u64;
+                shared.count_refused(RefusalReason::QueueDeleted, "", None, routed - existing);
                 if let Some(message) = exchange_dedup.check(id, &check, &forms, has_seen, reply_to, log) {
                     exchange_dedup.transfer(message, &forms, mailbox, log, &mut transfers.batches);
+                } else {
+                    shared.count_refused(RefusalReason::Duplicate, "", None, existing);
                 }
                 return;
             }
@@ -225,6 +251,13 @@ impl Shard {
                 self.apply(id, QueueCommand::ReleaseClaims(seqs), now_ms);
                 QueueResponse::Done
             }
+            OperatorRequest::MarkAsSent(seqs) => {
+                if let Some(queue) = queue {
+                    queue.mark_as_sent(&seqs);
+                }
+                self.update_slot(id);
+                QueueResponse::Done
+            }
             OperatorRequest::Sync => return self.log.respond_when_synced(reply_to, QueueResponse::Done),
             OperatorRequest::Operate { operation, records } => {
                 let response = QueueResponse::Operate(self.operate(id, operation, records, now_ms));
@@ -243,10 +276,16 @@ impl Shard {
         now_ms: u64,
     ) {
         let count = batch.count;
+        if source == PublishSource::Publisher && self.is_deleted(id) {
+            self.shared.count_refused(RefusalReason::QueueDeleted, "", None, count.into());
+            return reply_to.report_gone(id, batch);
+        }
         let dead_letters = source.is_final().then(|| batch.clone());
         self.memory.batch_received(batch.records.len());
         let command = match source {
-            PublishSource::DeadLetters => QueueCommand::EnqueueDeadLetters(batch),
+            PublishSource::DeadLetters | PublishSource::AtLeastOnce => {
+                QueueCommand::EnqueueDeadLetters(batch)
+            }
             PublishSource::HalfMessage(key) => QueueCommand::EnqueueHalfMessage(batch, key),
             PublishSource::Transaction(key) => QueueCommand::EnqueueForwarded(batch, key),
             PublishSource::Migration { requeues } => QueueCommand::EnqueueMigrated(batch, requeues),
@@ -254,7 +293,10 @@ impl Shard {
             PublishSource::Transfer if self.slots.get(&id).is_some_and(|slot| slot.entry.is_history()) => {
                 QueueCommand::Enqueue(batch)
             }
-            PublishSource::Transfer => QueueCommand::EnqueueMoved(batch),
+            PublishSource::FanOut if self.slots.get(&id).is_some_and(|slot| slot.drops_head()) => {
+                QueueCommand::EnqueueDeadLetters(batch)
+            }
+            PublishSource::Transfer | PublishSource::FanOut => QueueCommand::EnqueueMoved(batch),
             PublishSource::Restore { first_offset } => QueueCommand::EnqueueRestored(batch, first_offset),
             PublishSource::Publisher => QueueCommand::Enqueue(batch),
         };
@@ -262,20 +304,18 @@ impl Shard {
         if let Some(batch) = dead_letters.filter(|_| applied.is_none()) {
             return reply_to.refuse_dead_letters(id, &batch, &[(0, count)]);
         }
-        let Applied { log_index, rejected, committed } = match applied {
-            Some(applied) => applied,
-            // A queue that has stopped while it was created or deleted has no slot, so only the list knows it.
-            None if self.shared.stopped_parts.queue(id).is_some() => return self.log.reject(reply_to),
-            // The queue was deleted. Moved messages must stay in their source.
-            None if source.is_operator() => return self.log.reject(reply_to),
-            // Publishes count as deleted with the queue, as if they had arrived a moment earlier.
-            None => {
-                self.shared.statistics.count_deleted_with_queue(count.into());
-                Applied::default()
+        // The queue has stopped, or was deleted. Moved messages stay in their source.
+        let Some(Applied { log_index, rejected, committed }) = applied else {
+            if source == PublishSource::Publisher {
+                self.shared.count_refused_by(RefusalReason::QueueStopped, id, count.into());
             }
+            return self.log.reject(reply_to);
         };
         if !rejected.is_empty() {
             let (positions, records): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
+            if source == PublishSource::Publisher {
+                self.count_rejected(id, positions.iter().map(|(_, count)| u64::from(*count)).sum());
+            }
             self.refuse(id, records, source, reply_to.split_off(count, &positions), now_ms);
         }
         if !source.is_final()
@@ -287,12 +327,23 @@ impl Shard {
         self.confirm(id, log_index, committed, reply_to);
     }
 
+    fn count_rejected(&self, id: QueueId, count: u64) {
+        let Some(entry) = self.slots.get(&id).map(|slot| &slot.entry) else { return };
+        let reason = if entry.delay_queue_of.is_some() {
+            RefusalReason::ExchangeRefused
+        } else {
+            RefusalReason::QueueFull
+        };
+        self.shared.count_refused(reason, &entry.vhost, Some(&entry.name), count);
+    }
+
     fn resolve(&mut self, id: QueueId, request: Batch, mut reply_to: ReplyTo, now_ms: u64) {
         self.memory.batch_received(request.records.len());
         // The exchange was deleted, so the request cannot be executed, and its publisher must not rely on it.
         let Some(Applied { log_index, rejected, committed }) =
             self.apply(id, QueueCommand::Resolve(request), now_ms)
         else {
+            self.shared.count_refused(RefusalReason::QueueDeleted, "", None, 1);
             return self.log.reject(reply_to);
         };
         for (position, _) in rejected {
@@ -414,76 +465,14 @@ impl Shard {
         slot.entry = entry;
         self.apply(id, QueueCommand::SetOptions(Box::new(options)), now_ms);
     }
-
-    fn delete(&mut self, id: QueueId, condition: DeleteCondition) -> Result<u64, DeleteError> {
-        let ready = self.check_delete(id, condition)?;
-        if condition.check_only {
-            return Ok(ready);
-        }
-        self.shared.stopped_parts.remove_queue(id);
-        if let Some(mut slot) = self.slots.remove(&id) {
-            if slot.queue.is_broken() {
-                slot.queue = TrackedQueue::new(Queue::default());
-            }
-            slot.retain_counts(&self.shared, true);
-            self.shared.statistics.count_churn(|churn| churn.queue_deleted += 1);
-            self.clean_up_deleted(id, *slot);
-        }
-        Ok(ready)
-    }
-
-    /// Checks whether a queue may be deleted. Returns the number of ready messages.
-    fn check_delete(&self, id: QueueId, condition: DeleteCondition) -> Result<u64, DeleteError> {
-        let Some(slot) = self.slots.get(&id).filter(|slot| !slot.queue.is_broken()) else { return Ok(0) };
-        let counts = slot.queue.counts();
-        // As in RabbitMQ, the conditions do not apply to streams.
-        if slot.entry.settings.is_stream() {
-            return Ok(counts.ready);
-        }
-        let was_used = condition.idle_since_ms.is_some_and(|since_ms| slot.queue.last_used_ms() > since_ms);
-        // The queue may have asked for this deletion before it got the dead letters that it waits for now.
-        let is_in_use = counts.consumers > 0 || slot.queue.has_pending_deletion();
-        if was_used || condition.if_unused && is_in_use {
-            return Err(DeleteError::InUse);
-        }
-        if condition.if_empty && counts.ready + counts.delayed + counts.dead_lettering > 0 {
-            return Err(DeleteError::NotEmpty);
-        }
-        Ok(counts.ready)
-    }
-
-    fn clean_up_deleted(&mut self, id: QueueId, slot: Slot) {
-        if let Some(tick_at_ms) = slot.tick_at_ms {
-            self.timers.remove(&(tick_at_ms, id));
-        }
-        self.memory.queues.remove(id, &slot.queue);
-        if slot.is_full {
-            self.shared.resources.full_queues.set_full(id, false);
-        }
-        self.cold.count_deleted(bytes_on_disk(&slot));
-        self.message_ids.queue_changed(slot.id_bytes, 0);
-        if slot.is_stored {
-            self.cold.delete_queue(id);
-        }
-        self.history_replays.forget(id);
-        self.forget_transfers(&slot);
-        for consumer in slot.queue.consumer_ids() {
-            if let Some(client) = self.consumers.remove(&consumer) {
-                client.mailbox.push(ClientInput::ConsumerCancelled(consumer));
-            }
-        }
-        for reply_to in slot.pending_gets {
-            reply_to.respond(QueueResponse::Get(None));
-        }
-    }
 }
 
 /// Returns the approximate size of a queue's messages in log and cold store.
-fn bytes_on_disk(slot: &Slot) -> u64 {
+pub(super) fn bytes_on_disk(slot: &Slot) -> u64 {
     let sizes = slot.queue.sizes();
     let spilled_bytes = sizes.bytes.saturating_sub(sizes.in_memory.1);
     // Persistent messages may be spilled too, so a sum could count them twice.
-    if slot.entry.durable { sizes.persistent.1.max(spilled_bytes) } else { spilled_bytes }
+    if slot.entry.survives_restart() { sizes.persistent.1.max(spilled_bytes) } else { spilled_bytes }
 }
 
 /// Sends a reply. The requester may be gone, which is no error.

@@ -166,7 +166,7 @@ impl Shard {
         if chunks.is_empty() {
             return;
         }
-        if let Some(slot) = self.slots.get(&id).filter(|slot| !slot.entry.durable) {
+        if let Some(slot) = self.slots.get(&id).filter(|slot| !slot.entry.survives_restart()) {
             // The row lets a restart find and delete the chunks of a transient queue.
             self.cold.batch().put_queue(id.0, &slot.queue.row());
         }
@@ -271,7 +271,7 @@ impl Shard {
         if !checkpoint.writer.is_complete() {
             let written = checkpoint.writer.write_round(
                 &mut self.slots,
-                |slot| slot.entry.durable,
+                |slot| slot.entry.survives_restart(),
                 Queue::row,
                 &mut self.cold,
             );

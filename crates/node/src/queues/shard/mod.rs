@@ -19,6 +19,7 @@
 //! - `half_messages`: checks and commits of transactional messages
 //! - `reports`: traces and notices for operators
 //! - `statistics`: queue statistics
+//! - `deletion`: queues that agree to their deletion
 //! - `stopped`: queues that have stopped after a panic
 //! - `memory`: spilling to the cold store, and checkpoints
 //! - `record`: format of queue records in the log
@@ -26,6 +27,7 @@
 
 mod commits;
 mod dead_letters;
+mod deletion;
 mod effects;
 mod exchange_dedup;
 mod half_messages;
@@ -98,6 +100,15 @@ struct Slot {
     warnings: ReportTimer,
     /// The queue gets no more commands; see [`stopped`].
     is_stopped: bool,
+    /// The queue has agreed to its deletion, and gets no more commands; see [`deletion`].
+    is_closed: bool,
+}
+
+impl Slot {
+    #[inline]
+    fn takes_commands(&self) -> bool {
+        !self.is_stopped && !self.is_closed
+    }
 }
 
 impl AsMut<TrackedQueue> for Box<Slot> {
@@ -206,9 +217,14 @@ impl Shard {
             pending_gets: VecDeque::new(),
             is_stored: false,
             is_stopped: false,
+            is_closed: false,
         };
         slot.restore_stop(&self.shared);
+        let is_closed = slot.queue.is_closed();
         self.slots.insert(id, Box::new(slot));
+        if is_closed {
+            self.note_closed(id);
+        }
         self.update_slot(id);
     }
 
@@ -232,6 +248,8 @@ impl Shard {
             }
             tokio::task::consume_budget().await;
         }
+        let lost = self.slots.values().filter(|slot| slot.takes_commands() && !slot.entry.survives_restart());
+        lost.for_each(|slot| slot.log_dropped_messages());
         self.log_clean_stop();
     }
 
@@ -387,7 +405,7 @@ impl Shard {
         }
     }
 
-    /// Applies a command and executes its effects. Returns `None` if the queue does not exist or has stopped.
+    /// Applies a command and executes its effects. Returns `None` if the queue does not exist, or takes no commands.
     fn apply(&mut self, id: QueueId, command: QueueCommand, now_ms: u64) -> Option<Applied> {
         Some(self.run_on_queue(id, now_ms, |queue, effects| queue.apply(command, now_ms, effects))?.1)
     }
@@ -412,7 +430,7 @@ impl Shard {
         now_ms: u64,
         work: impl FnOnce(&mut Queue, &mut Vec<Effect>) -> T,
     ) -> Option<(T, Applied)> {
-        let slot = self.slots.get_mut(&id).filter(|slot| !slot.is_stopped)?;
+        let slot = self.slots.get_mut(&id).filter(|slot| slot.takes_commands())?;
         let mut effects = std::mem::take(&mut self.effects);
         let evicted_before = undeliverable::evicted(slot);
         let result = work(&mut slot.queue, &mut effects);
@@ -433,7 +451,7 @@ impl Shard {
     /// Updates the queue's timer and its memory usage.
     fn update_slot(&mut self, id: QueueId) {
         let Some(slot) = self.slots.get_mut(&id) else { return };
-        let tick_at_ms = if slot.is_stopped { None } else { slot.queue.next_due_at_ms() };
+        let tick_at_ms = if slot.takes_commands() { slot.queue.next_due_at_ms() } else { None };
         if tick_at_ms != slot.tick_at_ms {
             if let Some(old_tick_ms) = slot.tick_at_ms {
                 self.timers.remove(&(old_tick_ms, id));
@@ -449,7 +467,7 @@ impl Shard {
         }
         // Publishers do not wait for a target that is not available. Replicated queues have most publishers on other
         // nodes.
-        let is_full = !slot.is_stopped
+        let is_full = slot.takes_commands()
             && slot.queue.is_outpaced()
             && !self.transfers.is_blocked(id)
             && !self.log.is_group();
@@ -488,7 +506,7 @@ impl Shard {
         let timers = self.slots.iter().filter_map(|(id, slot)| Some((slot.tick_at_ms?, *id)));
         assert!(timers.clone().all(|timer| self.timers.contains(&timer)), "each queue must have its timer");
         assert_eq!(timers.count(), self.timers.len(), "a timer must belong to a queue");
-        for slot in self.slots.values_mut().filter(|slot| !slot.is_stopped && !slot.queue.is_broken()) {
+        for slot in self.slots.values_mut().filter(|slot| slot.takes_commands() && !slot.queue.is_broken()) {
             let Some(due_ms) = slot.queue.next_due_at_ms() else { continue };
             assert!(slot.tick_at_ms.is_some_and(|tick_ms| tick_ms <= due_ms), "a timer would fire late");
         }
@@ -544,7 +562,8 @@ impl Shard {
     /// Otherwise a crash in the next run would find the old records, and deliver messages a second time without the
     /// flag `redelivered`.
     pub(crate) fn log_clean_stop(&mut self) {
-        for (id, slot) in self.slots.iter().filter(|(_, slot)| slot.entry.durable && !slot.queue.is_broken())
+        for (id, slot) in
+            self.slots.iter().filter(|(_, slot)| slot.entry.survives_restart() && !slot.queue.is_broken())
         {
             let head = record::delivered(*id, &slot.queue.delivered_below());
             self.log.append(record::DELIVERED, head, bytes::Bytes::new());

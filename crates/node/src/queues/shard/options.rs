@@ -16,7 +16,7 @@ pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
         features.get_or_insert_default().queue_name = Some(Arc::clone(&entry.name));
     }
     Options {
-        durable: entry.durable,
+        durable: entry.survives_restart(),
         replicated: matches!(entry.home, Home::Group(_)),
         auto_delete: entry.auto_delete,
         message_ttl_ms: entry.settings.message_ttl_ms,

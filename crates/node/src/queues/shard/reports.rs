@@ -34,8 +34,11 @@ impl Slot {
         let at_ms = shared.clock.to_unix_ms(now_ms);
         let mut write = |event, seq, record: Option<&[u8]>| {
             let message = record.and_then(batch::read).map(|(message, _)| message);
-            Entry::new(event, Some((queue, seq)), message, at_ms)
-                .send(now_ms, |entry| transfers.add(&[target], entry, 0, None));
+            Entry::new(event, Some((queue, seq)), message, at_ms).send(now_ms, |entry| {
+                if shared.pass_alarm_for_node(entry.length()) {
+                    transfers.add(&[target], entry, 0, None);
+                }
+            });
         };
         for effect in effects {
             match effect {

@@ -51,6 +51,7 @@ impl Slot {
                 QueueResponse::Delete(Err(DeleteError::NotEmpty))
             }
             QueueRequest::Counts => QueueResponse::Counts(Some(self.queue.counts())),
+            QueueRequest::MessageBytes => QueueResponse::MessageBytes(0),
             QueueRequest::ReplayHistory { .. } => QueueResponse::Done,
             QueueRequest::Operator(operator) => match &**operator {
                 OperatorRequest::Claim(_) => QueueResponse::Claim(Some(Vec::new())),

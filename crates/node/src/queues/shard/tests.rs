@@ -4,18 +4,20 @@ use amq_protocol::types::AMQPValue;
 use warren_config::Config;
 use warren_core::broker::arguments::{Features, TransactionSettings};
 use warren_core::broker::batch::{Batch, Message, Role};
+use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::deduplication::Deduplication;
 use warren_core::broker::ids::MailboxLayout;
-use warren_core::broker::queue::Options;
+use warren_core::broker::queue::{BASIC_GET_CONSUMER, CommitPart, CommitSettlement, Options};
 use warren_core::broker::topology::{self, Topology};
+use warren_core::broker::undeliverable::ObjectName;
 use warren_core::protocol::properties::{Properties, encode_header};
 use warren_core::protocol::table;
 use warren_storage::{ColdStore, Log, LogOptions};
 
 use super::*;
 use crate::base::clock::Clock;
-use crate::base::commit::{Commit, Forward};
-use crate::base::inputs::{ReservationRequest, TransactionInput};
+use crate::base::commit::{Commit, CommitRefusal, Forward};
+use crate::base::inputs::{MetadataInput, ReservationRequest, TransactionInput};
 use crate::base::requests::{DeleteCondition, Leadership, PublishSource, QueueRequest};
 use crate::base::ticket::{Origin, Ticket, TransferOutcome};
 use crate::queues::cold::{ColdThreads, SteppedColdThreads};
@@ -212,13 +214,29 @@ fn dead_letters_prevent_a_deletion_if_empty_and_otherwise_count_as_dropped() {
 }
 
 #[test]
+fn dead_letters_wait_for_disk_space_even_if_their_queue_is_being_deleted() {
+    let (mut test, target) = TestShard::new();
+    let source = test.add_source("source");
+    test.shard.set_lease(LEADERSHIP, u64::MAX);
+    test.shard.shared.resources.disk_budget.set_own_room(0, 0);
+    test.enqueue(source, 1, NOW_MS + 1);
+    test.round(NOW_MS + 1);
+    test.round(NOW_MS + 1);
+    assert!(test.shard.transfers.is_blocked(source));
+    test.shard.give_up_dead_letters(source, NOW_MS + 1);
+    test.round(NOW_MS + 1);
+    assert_eq!((test.counts(source), test.counts(target)), ((0, 1), (0, 0)));
+    assert_eq!(test.shard.shared.statistics.deaths().undeliverable, 0);
+}
+
+#[test]
 fn a_deleted_queue_refuses_all_messages_that_their_source_can_take_back() {
     let (mut test, id) = TestShard::new();
     let delete = QueueRequest::Delete(DeleteCondition::default());
     test.shard.handle(ShardInput::Request(id, delete, ReplyTo::None), NOW_MS);
     for (source, expected) in [
         (PublishSource::Transfer, TransferOutcome::Refused),
-        (PublishSource::Publisher, TransferOutcome::Stored),
+        (PublishSource::Publisher, TransferOutcome::Refused),
         (PublishSource::DeadLetters, TransferOutcome::Refused),
     ] {
         let reports = Arc::new(Mailbox::new(usize::MAX));
@@ -231,6 +249,29 @@ fn a_deleted_queue_refuses_all_messages_that_their_source_can_take_back() {
         let [ShardInput::Transferred(_, outcome)] = &inputs[..] else { panic!("{inputs:?}") };
         assert_eq!(*outcome, expected, "{source:?}");
     }
+}
+
+#[test]
+fn a_dead_letter_from_another_node_returns_there_if_a_full_queue_cannot_pass_it_on() {
+    let (mut test, _) = TestShard::new();
+    let mut declare = topology::Command::declare_queue("/", "full", false);
+    let topology::Command::DeclareQueue { arguments, .. } = &mut declare else { panic!() };
+    arguments.insert("x-max-length".into(), AMQPValue::LongInt(0));
+    for (name, value) in [("x-overflow", "reject-publish-dlx"), ("x-dead-letter-exchange", "missing")] {
+        arguments.insert(name.into(), AMQPValue::LongString(value.into()));
+    }
+    let entry = test.shard.shared.topology_mut().apply(declare).unwrap().queue.unwrap();
+    let (id, queue) = (entry.id, Queue::new(queue_options(&entry), NOW_MS));
+    test.shard.insert(entry, queue);
+    let reports = Arc::new(Mailbox::new(usize::MAX));
+    let reply_to = ReplyTo::Tickets(vec![Some(Ticket::new(&reports, Origin::Task(0)))]);
+    let batch = Batch::of([Message { header: &[0; 14], persistent: true, ..Message::default() }]);
+    let request = QueueRequest::publish(batch, PublishSource::DeadLetters);
+    test.shard.handle(ShardInput::Request(id, request, reply_to), NOW_MS);
+    test.round(NOW_MS);
+    let mut inputs = Vec::new();
+    reports.take(&mut inputs);
+    assert!(matches!(inputs[..], [ShardInput::Transferred(_, TransferOutcome::Refused)]), "{inputs:?}");
 }
 
 /// The target is in the same shard as the source. A full shard must not wait for itself.
@@ -463,7 +504,8 @@ fn a_queue_is_not_deleted_before_it_has_sent_the_messages_of_its_reserved_commit
     let (mut test, target) = TestShard::new();
     let id = test.add_durable(None);
     let batch = Batch::of([Message { header: &[0; 14], persistent: true, ..Message::default() }]);
-    let (parts, forwards) = (vec![(id, Default::default())], vec![Forward { target, batch }]);
+    let forward = Forward { target, name: ObjectName::queue("q"), batch };
+    let (parts, forwards) = (vec![(id, Default::default())], vec![forward]);
     let commit = Commit { parts, forwards, ..Commit::default() };
     let request = ReservationRequest { transaction: 1, shard: 0, commit };
     test.shard.handle(ShardInput::Reserve(Box::new(request)), NOW_MS);
@@ -475,4 +517,70 @@ fn a_queue_is_not_deleted_before_it_has_sent_the_messages_of_its_reserved_commit
     test.shard
         .handle(ShardInput::FinishCommit(vec![(id, QueueCommand::Commit(reserved[0].1.number))]), NOW_MS);
     assert!(test.shard.commits.has_unsent_forwards() && !test.shard.has_queue(id));
+}
+
+#[test]
+fn a_commit_keeps_the_messages_for_a_queue_that_its_client_still_knows() {
+    assert_commit_keeps_messages(DeleteCondition::default());
+    assert_commit_keeps_messages(DeleteCondition { only_closes: true, ..DeleteCondition::default() });
+}
+
+fn assert_commit_keeps_messages(condition: DeleteCondition) {
+    let (mut test, deleted) = TestShard::new();
+    let other = test.add_durable(None);
+    let delete = QueueRequest::Delete(condition);
+    test.shard.handle(ShardInput::Request(deleted, delete, ReplyTo::None), NOW_MS);
+    let commit = |queues: &[QueueId]| {
+        let batch = Batch::of([Message { header: &[0; 14], persistent: true, ..Message::default() }]);
+        let consumer = Some(BASIC_GET_CONSUMER);
+        let ack = CommitSettlement { consumer, kind: Settlement::Ack, ranges: Vec::new(), is_named: false };
+        let part = CommitPart { batch, settlements: vec![ack] };
+        Commit {
+            parts: queues.iter().map(|id| (*id, part.clone())).collect(),
+            names: queues.iter().map(|id| (*id, ObjectName::queue("name"))).collect(),
+            ..Commit::default()
+        }
+    };
+    assert_eq!(test.shard.commit_in_group(commit(&[deleted]), NOW_MS), Err(CommitRefusal::Deleted(deleted)));
+    let mut repeatable = Commit { token: 1, ..commit(&[deleted, other]) };
+    repeatable.parts[1].1.settlements.clear();
+    assert_eq!(test.shard.commit_in_group(repeatable, NOW_MS), Err(CommitRefusal::Deleted(deleted)));
+    assert_eq!(test.shard.commit_in_group(commit(&[deleted, other]), NOW_MS), Ok(()));
+    assert_eq!((test.counts(other), test.shard.slots[&other].queue.pending_commits()), ((1, 0), 1));
+    test.shard.set_lease(LEADERSHIP, u64::MAX);
+    for _ in 0..4 {
+        test.round(NOW_MS);
+        test.shard.log.flush();
+        test.shard.log.synced(test.shard.log.last_index());
+    }
+    assert_eq!(test.shard.shared.statistics.deaths().undeliverable, 1);
+}
+
+#[test]
+fn the_commit_of_a_half_message_is_refused_if_its_exchange_is_deleted_before_it_has_left() {
+    let (mut test, _) = TestShard::new();
+    let (id, confirms) = (test.add_half_queue(), Arc::new(Mailbox::new(usize::MAX)));
+    test.request(id, Role::Half, b"", NOW_MS);
+    let reply_to = ReplyTo::Tickets(vec![Some(Ticket::new(&confirms, Origin::Task(0)))]);
+    test.shard.handle(ShardInput::publish(id, request(Role::Commit, "id", b"", NOW_MS), reply_to), NOW_MS);
+    let delete = QueueRequest::Delete(DeleteCondition::default());
+    test.shard.handle(ShardInput::Request(id, delete, ReplyTo::None), NOW_MS);
+    test.round(NOW_MS);
+    let mut inputs = Vec::new();
+    confirms.take(&mut inputs);
+    assert!(matches!(inputs[..], [ShardInput::Transferred(_, TransferOutcome::Refused)]), "{inputs:?}");
+}
+
+#[test]
+fn a_node_finishes_the_deletion_of_a_closed_queue_only_when_the_closing_is_durable() {
+    let (mut test, _) = TestShard::new();
+    let id = test.add_durable(None);
+    let close = QueueRequest::Delete(DeleteCondition { only_closes: true, ..DeleteCondition::default() });
+    test.shard.handle(ShardInput::Request(id, close, ReplyTo::None), NOW_MS);
+    test.round(NOW_MS);
+    assert!(test.shard.shared.metadata.is_empty());
+    test.shard.log.synced(test.shard.log.last_index());
+    let mut inputs = Vec::new();
+    test.shard.shared.metadata.take(&mut inputs);
+    assert!(matches!(inputs[..], [MetadataInput::QueueClosed(closed)] if closed == id));
 }

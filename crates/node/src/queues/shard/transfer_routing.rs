@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::batch::Message;
+use warren_core::broker::batch::{Message, Role};
 use warren_core::broker::dead_letter::{Death, automatic_deaths_after, dead_letter_header, visited_queues};
 use warren_core::broker::exit::Exit;
 use warren_core::broker::ids::TargetQueue;
@@ -13,7 +13,7 @@ use warren_core::broker::topology::{
 use warren_core::broker::undeliverable::{Reason, Undeliverable};
 use warren_core::broker::{batch, delay, named};
 use warren_core::protocol::properties::Properties;
-use warren_core::protocol::{properties, table};
+use warren_core::protocol::table;
 
 use super::dead_letters::Transfers;
 use super::undeliverable;
@@ -27,6 +27,8 @@ pub(super) struct Transfer<'a> {
     /// Delay queues, if the message asks for a delay.
     delay_queues: Vec<TargetQueue>,
     cause: Cause<'a>,
+    /// For a message that its queue leaves behind: when its time to live ends.
+    expires_at_ms: Option<u64>,
     /// Set if no queue can take the message.
     failure: Option<Reason>,
 }
@@ -38,8 +40,9 @@ enum Cause<'a> {
         routing_key: &'a [u8],
         automatic_deaths: u8,
     },
-    /// In a queue without a dead-letter exchange.
-    DeliveryLimit,
+    /// The message can only return to its queue. It has exceeded the delivery limit without a dead-letter exchange, or
+    /// its queue has expired and it never would.
+    NoWayOn,
     DelayOver,
     /// A half message.
     Commit,
@@ -52,6 +55,7 @@ impl<'a> Transfer<'a> {
             header: original.header.to_vec(),
             delay_queues: Vec::new(),
             cause,
+            expires_at_ms: None,
             failure: Some(reason),
         }
     }
@@ -64,11 +68,16 @@ impl<'a> Transfer<'a> {
         self.failure
     }
 
+    /// Whether the message is a dead letter of an at-least-once queue, now or from before its delay.
+    pub(super) fn is_at_least_once(&self, source: &QueueEntry) -> bool {
+        source.settings.is_at_least_once || self.original.role == Role::AtLeastOnce
+    }
+
     /// Returns what the source counts when the targets have stored the message.
     pub(super) fn exit(&self) -> Exit {
         match self.cause {
             Cause::DeadLetter { .. } => Exit::DeadLettered,
-            Cause::DeliveryLimit => Exit::Undeliverable(Reason::DeliveryLimit),
+            Cause::NoWayOn => Exit::Undeliverable(self.failure.unwrap_or(Reason::DeliveryLimit)),
             Cause::DelayOver => Exit::Due,
             Cause::Commit => Exit::Committed,
         }
@@ -87,7 +96,7 @@ impl<'a> Transfer<'a> {
                 due_at_ms: None,
                 ..self.original
             },
-            Cause::DeliveryLimit => self.original,
+            Cause::NoWayOn => self.original,
             Cause::DelayOver | Cause::Commit => delay::release_message(&self.original, header, now_ms),
         }
     }
@@ -106,13 +115,14 @@ impl<'a> Transfer<'a> {
         let routed = if source.delay_queue_of.is_some() { self.original } else { message };
         let description = Undeliverable {
             original_routing_key: String::from_utf8_lossy(self.original.routing_key).into_owned(),
-            queue: matches!(self.cause, Cause::DeliveryLimit).then(|| source.name.to_string()),
+            queue: matches!(self.cause, Cause::NoWayOn).then(|| source.name.to_string()),
             due_at_ms: self
                 .original
                 .due_at_ms
-                .filter(|_| is_orphan && matches!(self.cause, Cause::DelayOver)),
+                .filter(|_| is_orphan && matches!(self.cause, Cause::DelayOver))
+                .or(self.expires_at_ms),
             is_uncommitted: is_orphan && matches!(self.cause, Cause::Commit),
-            ..undeliverable::describe(shared, source, reason, &routed, now_ms)
+            ..undeliverable::describe(shared, &source.object_name(), reason, &routed, now_ms)
         };
         // The message may have reached a delayed exchange through other exchanges.
         let exchange = source.delay_queue_of.as_deref().map_or(description.exchange, str::to_owned);
@@ -136,8 +146,7 @@ impl<'a> Transfer<'a> {
                 .then(|| named::committed_header(self.original.header, true))
                 .flatten();
             let message = Message { header: with_bcc.as_deref().unwrap_or(header), ..message };
-            let delayed =
-                delay::delay_message(&message, delay::delay_ms(properties::headers(header)).unwrap_or(0));
+            let delayed = delay::delay_transferred(&message, ticket.is_some_and(|it| it.is_at_least_once()));
             transfers.batches.add(source, &self.delay_queues, &delayed, copies, ticket);
         }
     }
@@ -176,7 +185,7 @@ impl Transfers {
         let RouteInfo { delay_queues, own_delay_queue, .. } = routed.unwrap_or_default();
         let is_undelayed = !is_delay_over && own_delay_queue.is_some() && delay_queues.is_empty();
         let header = is_undelayed.then(|| named::undelayed_header(&header)).flatten().unwrap_or(header);
-        Some(Transfer { original, header, delay_queues, cause, failure })
+        Some(Transfer { original, header, delay_queues, cause, expires_at_ms: None, failure })
     }
 
     fn dead_letter_transfer<'a>(
@@ -190,7 +199,7 @@ impl Transfers {
     ) -> Option<Transfer<'a>> {
         let (original, _) = batch::read(record)?;
         let Some(exchange) = entry.settings.dead_letter_exchange.as_deref() else {
-            let failed = || Transfer::failed(original, Cause::DeliveryLimit, Reason::DeliveryLimit);
+            let failed = || Transfer::failed(original, Cause::NoWayOn, Reason::DeliveryLimit);
             return (reason == DeathReason::DeliveryLimit).then(failed);
         };
         let routing_key = entry.settings.dead_letter_routing_key.as_deref();
@@ -202,6 +211,20 @@ impl Transfers {
         let Some(header) = header else {
             return Some(Transfer::failed(original, cause, Reason::InvalidHeaders));
         };
+        if reason == DeathReason::QueueExpired {
+            // Leftovers are kept whatever their delivery mode, like the messages that wait in a delayed exchange.
+            let original = Message { persistent: true, ..original };
+            let by_queue_ms =
+                entry.settings.message_ttl_ms.map(|ttl_ms| original.enqueued_ms.saturating_add(ttl_ms));
+            let expires_at_ms = by_queue_ms.into_iter().chain(original.due_at_ms).min();
+            if expires_at_ms.is_none() {
+                return Some(Transfer::failed(original, Cause::NoWayOn, Reason::SourceDeleted));
+            }
+            if expires_at_ms > Some(now_ms) {
+                let failed = Transfer::failed(original, cause, Reason::SourceDeleted);
+                return Some(Transfer { header, expires_at_ms, ..failed });
+            }
+        }
         let dead_letter = Message { routing_key, header: &header, automatic_deaths, ..original };
         let routed = self.route_transfer(shared, entry, exchange, &dead_letter, false, targets);
         let mut failure = failure_of(&routed, targets);
@@ -217,7 +240,7 @@ impl Transfers {
             failure = failure.or_else(|| failure_of(&routed, targets).map(|_| Reason::Cycle));
         }
         let delay_queues = routed.unwrap_or_default().delay_queues;
-        Some(Transfer { original, header, delay_queues, cause, failure })
+        Some(Transfer { original, header, delay_queues, cause, expires_at_ms: None, failure })
     }
 
     fn route_transfer(

@@ -3,27 +3,29 @@
 //!
 //! Such a message keeps its ticket, so it leaves its source only when that queue has stored it. While that queue does
 //! not exist yet or cannot be reached, the messages wait here and their source sends no more.
+//!
+//! If only some targets lack a message, each of them gets an undeliverable message with its name. That is how the broker
+//! remembers which targets have a message, across retries and restarts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
 use warren_core::broker::arguments::Overflow;
-use warren_core::broker::batch::Message;
+use warren_core::broker::batch::{self, Message};
 use warren_core::broker::exit::Exit;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::Options;
 use warren_core::broker::topology::{Command, QueueEntry, VhostQueue};
-use warren_core::broker::undeliverable::{Reason, SourceKind, Undeliverable};
-use warren_core::broker::{batch, delay};
-use warren_core::protocol::properties::{self, Properties};
+use warren_core::broker::undeliverable::{ObjectName, Reason, SourceKind, Undeliverable};
+use warren_core::protocol::properties::Properties;
 
 use super::Slot;
 use super::transfer_routing::routing_keys;
 use crate::base::inputs::MetadataInput;
 use crate::base::requests::PublishSource;
 use crate::base::shared::Shared;
-use crate::base::ticket::{Origin, Refusal, Ticket};
+use crate::base::ticket::{MissingCopy, Origin, Refusal, Ticket};
 use crate::queues::transfer::TransferBatches;
 
 const REPORT_INTERVAL_MS: u64 = 60_000;
@@ -32,13 +34,13 @@ const CREATE_INTERVAL_MS: u64 = 1000;
 
 #[derive(Default)]
 pub(super) struct UndeliverableMessages {
-    /// By source queue.
-    unsent: BTreeMap<QueueId, Unsent>,
+    /// By source queue, or by target for a [`MissingCopy`]; and by whether they are retried automatically.
+    unsent: BTreeMap<(QueueId, bool), Unsent>,
     reports: Reports,
 }
 
 struct Unsent {
-    source: Arc<QueueEntry>,
+    vhost: Arc<str>,
     messages: Vec<(Vec<u8>, Arc<Ticket>)>,
     bytes: usize,
     /// An attempt to send the messages has failed.
@@ -60,7 +62,12 @@ impl UndeliverableMessages {
         if shared.topology().keeps_undeliverable(source) {
             shared.statistics.count_undeliverable(1, 1);
         }
-        self.reports.add(source, Event::Undeliverable { reason, is_kept: false }, 1);
+        self.reports.add(
+            source.id,
+            || Source::of(source),
+            Event::Undeliverable { reason, is_kept: false },
+            1,
+        );
         ticket.target_done();
     }
 
@@ -75,27 +82,41 @@ impl UndeliverableMessages {
         ticket: Arc<Ticket>,
         now_ms: u64,
     ) {
+        let wrap = || description.wrap(message, now_ms);
+        self.add_with(shared, source, description.reason, message.persistent, ticket, wrap);
+    }
+
+    /// Like [`Self::add`]. `wrap` returns the record to keep.
+    fn add_with(
+        &mut self,
+        shared: &Shared,
+        source: &Arc<QueueEntry>,
+        reason: Reason,
+        is_persistent: bool,
+        ticket: Arc<Ticket>,
+        wrap: impl FnOnce() -> Vec<u8>,
+    ) {
+        let key = (source.id, ticket.is_at_least_once());
         // No queue holds back refused publishes, and their publishers have got a nack.
         let is_excess = ticket.origin() == Origin::RefusedPublish
-            && self
-                .unsent
-                .get(&source.id)
-                .is_some_and(|unsent| unsent.bytes > shared.config.limits.mailbox_bytes);
-        let reason = description.reason;
-        if is_excess || !is_kept(shared, source, message.persistent) {
+            && self.unsent.get(&key).is_some_and(|unsent| unsent.bytes > shared.config.limits.mailbox_bytes);
+        if is_excess || !is_kept(shared, source, &ticket, is_persistent) {
             return self.give_up(shared, source, reason, &ticket);
         }
         ticket.mark_undeliverable(reason);
         shared.statistics.count_undeliverable(1, 0);
-        self.reports.add(source, Event::Undeliverable { reason, is_kept: true }, 1);
-        let unsent = self.unsent.entry(source.id).or_insert_with(|| Unsent {
-            source: Arc::clone(source),
+        self.reports.add(source.id, || Source::of(source), Event::Undeliverable { reason, is_kept: true }, 1);
+        self.keep(key, &source.vhost, wrap(), ticket);
+    }
+
+    fn keep(&mut self, key: (QueueId, bool), vhost: &Arc<str>, record: Vec<u8>, ticket: Arc<Ticket>) {
+        let unsent = self.unsent.entry(key).or_insert_with(|| Unsent {
+            vhost: Arc::clone(vhost),
             messages: Vec::new(),
             bytes: 0,
             is_stalled: false,
             create_at_ms: 0,
         });
-        let record = description.wrap(message, now_ms);
         unsent.bytes += record.len();
         unsent.messages.push((record, ticket));
     }
@@ -103,18 +124,60 @@ impl UndeliverableMessages {
     /// Adds a message that a full or deleted target has returned.
     pub(super) fn add_refused(&mut self, shared: &Shared, refusal: Refusal, now_ms: u64) {
         let Refusal { sender, ticket, target, record } = refusal;
-        let Some((mut message, _)) = batch::read(&record) else { return ticket.target_done() };
+        let (noted, queue) = (ticket.name_of(target), shared.topology().queue_by_id(target).cloned());
         // A shard deletes a queue a moment before the topology does.
-        let may_be_full = |queue: &&Arc<QueueEntry>| queue.settings.overflow != Overflow::DropHead;
-        let queue =
-            shared.topology().queue_by_id(target).filter(may_be_full).map(|queue| queue.name.to_string());
-        let reason = if queue.is_some() { Reason::TargetFull } else { Reason::TargetDeleted };
-        // On the way to a delayed exchange, the due time is the end of the delay and not of the time to live.
-        let is_delayed = queue.is_none() && delay::delay_ms(properties::headers(message.header)).is_some();
-        let due_at_ms = message.due_at_ms.take_if(|_| is_delayed);
+        let may_be_full = queue.as_ref().is_some_and(|queue| queue.settings.overflow != Overflow::DropHead);
+        let reason = if may_be_full { Reason::TargetFull } else { Reason::TargetDeleted };
+        // The queue that forwards the messages of a transaction is not their source. Otherwise its readers could see
+        // them, and a retry would send them to its dead-letter exchange.
+        if let (Origin::Forward { .. }, Some(name)) = (ticket.origin(), &noted) {
+            let copy = MissingCopy::of_commit(&sender.vhost, target, name, record);
+            return self.add_missing(shared, copy, ticket, now_ms);
+        }
+        let is_routed = noted.is_some();
+        let name = noted.or_else(|| queue.map(|queue| queue.object_name()));
+        let is_history = name.as_ref().is_some_and(ObjectName::is_history);
+        let Some((message, _)) = batch::read(&record).filter(|_| !is_history) else {
+            return ticket.target_done();
+        };
+        let wrap = || {
+            let description = Undeliverable {
+                is_routed,
+                ..describe(shared, &sender.object_name(), reason, &message, now_ms)
+            };
+            match &name {
+                Some(name) => description.wrap_for(name, &message, now_ms),
+                None => description.wrap(&message, now_ms),
+            }
+        };
+        self.add_with(shared, &sender, reason, message.persistent, ticket, wrap);
+    }
+
+    /// Like [`Self::add`], for a message that is kept whatever its delivery mode: its sender is about to learn that it has
+    /// arrived, and will forget it.
+    pub(super) fn add_missing(
+        &mut self,
+        shared: &Shared,
+        copy: MissingCopy,
+        ticket: Arc<Ticket>,
+        now_ms: u64,
+    ) {
+        let MissingCopy { vhost, source, target, target_name, reason, is_at_least_once, record } = copy;
+        let Some((message, _)) = batch::read(&record).filter(|_| !target_name.is_history()) else {
+            return ticket.target_done();
+        };
+        let is_kept = is_at_least_once || shared.live_config.load().undeliverable.is_kept;
+        shared.statistics.count_undeliverable(1, u64::from(!is_kept));
+        let named =
+            || Source { vhost: Arc::clone(&vhost), object: source.clone(), dead_letter_exchange: None };
+        self.reports.add(target, named, Event::Undeliverable { reason, is_kept }, 1);
+        if !is_kept {
+            return ticket.target_done();
+        }
         let description =
-            Undeliverable { queue, due_at_ms, ..describe(shared, &sender, reason, &message, now_ms) };
-        self.add(shared, &sender, &description, &message, ticket, now_ms);
+            Undeliverable { is_routed: true, ..describe(shared, &source, reason, &message, now_ms) };
+        let wrapped = description.wrap_for(&target_name, &message, now_ms);
+        self.keep((target, is_at_least_once), &vhost, wrapped, ticket);
     }
 
     /// Adds the messages to `batches` where that is possible, and writes the log lines that are due. Returns the
@@ -127,8 +190,8 @@ impl UndeliverableMessages {
     ) -> Vec<QueueId> {
         self.reports.write(now_ms);
         let mut resumed = Vec::new();
-        self.unsent.retain(|id, unsent| {
-            let is_sent = unsent.send(shared, batches, now_ms);
+        self.unsent.retain(|(id, is_at_least_once), unsent| {
+            let is_sent = unsent.send(shared, *is_at_least_once, batches, now_ms);
             resumed.extend((is_sent && unsent.is_stalled).then_some(*id));
             unsent.is_stalled = true;
             !is_sent
@@ -138,7 +201,7 @@ impl UndeliverableMessages {
 
     /// Whether a queue must keep its next dead letters, which bounds the memory for those that wait here.
     pub(super) fn is_stalled(&self, id: QueueId) -> bool {
-        self.unsent.get(&id).is_some_and(|unsent| unsent.is_stalled)
+        self.unsent.range((id, false)..=(id, true)).any(|(_, unsent)| unsent.is_stalled)
     }
 
     pub(super) fn is_waiting(&self) -> bool {
@@ -152,14 +215,20 @@ impl UndeliverableMessages {
     /// Counts and logs messages that the limits have removed from a queue for undeliverable messages.
     pub(super) fn report_evicted(&mut self, shared: &Shared, queue: &Arc<QueueEntry>, count: u64) {
         shared.statistics.count_undeliverable(0, count);
-        self.reports.add(queue, Event::Evicted, count);
+        self.reports.add(queue.id, || Source::of(queue), Event::Evicted, count);
     }
 }
 
 impl Unsent {
     /// Returns whether the messages have left.
-    fn send(&mut self, shared: &Shared, batches: &mut TransferBatches, now_ms: u64) -> bool {
-        let (vhost, is_at_least_once) = (&*self.source.vhost, self.source.settings.is_at_least_once);
+    fn send(
+        &mut self,
+        shared: &Shared,
+        is_at_least_once: bool,
+        batches: &mut TransferBatches,
+        now_ms: u64,
+    ) -> bool {
+        let vhost = &*self.vhost;
         let purpose = if is_at_least_once { VhostQueue::AtLeastOnce } else { VhostQueue::Undeliverable };
         let topology = shared.topology();
         let (has_vhost, queue) = (topology.has_vhost(vhost), topology.vhost_queue(vhost, purpose).cloned());
@@ -191,9 +260,9 @@ impl Unsent {
 }
 
 /// Whether an undeliverable message from this source is kept, and not only counted and logged.
-pub(super) fn is_kept(shared: &Shared, source: &QueueEntry, is_persistent: bool) -> bool {
+pub(super) fn is_kept(shared: &Shared, source: &QueueEntry, ticket: &Ticket, is_persistent: bool) -> bool {
     // Exchanges store their waiting messages whatever the delivery mode.
-    source.settings.is_at_least_once
+    ticket.is_at_least_once()
         || (is_persistent || source.delay_queue_of.is_some())
             && shared.live_config.load().undeliverable.is_kept
             && shared.topology().keeps_undeliverable(source)
@@ -202,7 +271,7 @@ pub(super) fn is_kept(shared: &Shared, source: &QueueEntry, is_persistent: bool)
 /// Describes a message that was to take the exchange and the routing keys that it has.
 pub(super) fn describe(
     shared: &Shared,
-    source: &QueueEntry,
+    source: &ObjectName,
     reason: Reason,
     message: &Message<'_>,
     now_ms: u64,
@@ -211,7 +280,7 @@ pub(super) fn describe(
     Undeliverable {
         reason,
         at_ms: shared.clock.to_unix_ms(now_ms),
-        source_kind: if source.delay_queue_of.is_some() { SourceKind::Exchange } else { SourceKind::Queue },
+        source_kind: source.kind,
         source: source.name.to_string(),
         exchange: String::from_utf8_lossy(message.exchange).into_owned(),
         routing_keys: routing_keys(message, &properties).into_iter().map(str::to_owned).collect(),
@@ -219,6 +288,7 @@ pub(super) fn describe(
         queue: None,
         due_at_ms: None,
         is_uncommitted: false,
+        is_routed: false,
     }
 }
 
@@ -258,17 +328,31 @@ struct Reports {
     next_ms: Option<u64>,
 }
 
+/// The object that a log line names. It may no longer exist.
+struct Source {
+    vhost: Arc<str>,
+    object: ObjectName,
+    dead_letter_exchange: Option<String>,
+}
+
+impl Source {
+    fn of(queue: &QueueEntry) -> Self {
+        let dead_letter_exchange = queue.settings.dead_letter_exchange.as_deref().map(str::to_owned);
+        Self { vhost: Arc::clone(&queue.vhost), object: queue.object_name(), dead_letter_exchange }
+    }
+}
+
 struct Report {
-    source: Arc<QueueEntry>,
+    source: Source,
     count: u64,
     due_ms: u64,
 }
 
 impl Reports {
-    fn add(&mut self, source: &Arc<QueueEntry>, event: Event, count: u64) {
-        let report = self.open.entry((source.id, event)).or_insert_with(|| {
+    fn add(&mut self, id: QueueId, source: impl FnOnce() -> Source, event: Event, count: u64) {
+        let report = self.open.entry((id, event)).or_insert_with(|| {
             self.next_ms = Some(0);
-            Report { source: Arc::clone(source), count: 0, due_ms: 0 }
+            Report { source: source(), count: 0, due_ms: 0 }
         });
         report.count += count;
     }
@@ -286,7 +370,7 @@ impl Reports {
     }
 }
 
-fn write_line(source: &QueueEntry, event: Event, count: u64) {
+fn write_line(source: &Source, event: Event, count: u64) {
     let vhost = &*source.vhost;
     let Event::Undeliverable { reason, is_kept } = event else {
         return tracing::warn!(
@@ -301,14 +385,14 @@ fn write_line(source: &QueueEntry, event: Event, count: u64) {
     } else {
         "were dropped, because they are transient or keeping is turned off"
     };
-    let source_exchange = source.delay_queue_of.as_deref();
-    let source_queue = source_exchange.is_none().then_some(&*source.name);
+    let [source_queue, source_exchange] = [SourceKind::Queue, SourceKind::Exchange]
+        .map(|kind| (source.object.kind == kind).then_some(&*source.object.name));
     let remedy = reason.remedy();
     tracing::warn!(
         vhost,
         source_queue,
         source_exchange,
-        dead_letter_exchange = source.settings.dead_letter_exchange.as_deref(),
+        dead_letter_exchange = source.dead_letter_exchange.as_deref(),
         reason = reason.name(),
         count,
         "undeliverable messages {fate}; {remedy}"

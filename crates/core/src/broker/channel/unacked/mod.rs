@@ -216,9 +216,9 @@ impl Unacked {
         next_ms.map(AckTimeout::NextCheckIn)
     }
 
-    /// Requeues all deliveries from a source without counting them towards the delivery limit. Later
+    /// Takes back all deliveries from a source, with [`Settlement::TimeOut`] or [`Settlement::Withdraw`]. Later
     /// acknowledgements of their tags are accepted and ignored, except [in a transaction](Self::returned_queue).
-    pub fn requeue_from(&mut self, source: DeliverySource) {
+    pub fn requeue_from(&mut self, source: DeliverySource, settlement: Settlement) {
         let before = self.count;
         let Some(index) = self.sources.iter().position(|other| *other == source) else { return };
         for at in 0..self.entries.len() {
@@ -226,7 +226,7 @@ impl Unacked {
             if entry.source_index() == index && !entry.has_flag(SETTLED | TIMED_OUT) {
                 let delivery = *entry;
                 entry.source |= TIMED_OUT;
-                self.record_settlement::<false>(delivery, Settlement::Withdraw);
+                self.record_settlement::<false>(delivery, settlement);
             }
         }
         self.timed_out += before - self.count;
@@ -286,9 +286,9 @@ impl Unacked {
     }
 
     /// Requeues all deliveries because the channel ends, including those settled in an open transaction.
-    pub fn release_all(&mut self) {
+    pub fn release_all(&mut self, settlement: Settlement) {
         self.rollback();
-        self.settle_all(Settlement::Fail);
+        self.settle_all(settlement);
     }
 
     fn settle_as<const TX: bool>(&mut self, tag: u64, multiple: bool, settlement: Settlement) -> Option<u64> {

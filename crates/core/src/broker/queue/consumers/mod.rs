@@ -80,6 +80,8 @@ pub struct ConsumerSpec {
     pub is_recovered: bool,
     /// The consumer received messages before the leader change. With a single active consumer, this was the active one.
     pub was_active: bool,
+    /// The consumer belongs to a shovel, which ends it whenever it restarts or moves to another node.
+    pub may_return: bool,
     /// Present if the queue is a stream.
     pub stream: Option<Box<StreamConsumer>>,
     /// Present if the consumer has `x-partition-index`.
@@ -185,6 +187,8 @@ pub(super) struct QueueConsumers {
     are_recovering: bool,
     /// A consumer ended during this recovery.
     lost_one_in_recovery: bool,
+    /// When an auto-delete queue stops waiting for the consumers that it has lost in a failure, or for its shovel.
+    pub(super) grace_ends_at_ms: Option<u64>,
     /// `basic.get` requests that wait for a chunk, with their `no_ack` flag.
     pending_gets: VecDeque<bool>,
     progress: Progress,
@@ -291,6 +295,10 @@ impl QueueConsumers {
         let was_registered = self.remove(id) || options.replicated;
         self.lost_one_in_recovery |= was_registered && self.are_recovering;
         was_registered && !self.are_recovering
+    }
+
+    pub(super) fn may_return(&self, id: ConsumerId) -> bool {
+        self.by_id.get(&id).and_then(|slot| self.slots[*slot].as_ref()).is_some_and(|it| it.spec.may_return)
     }
 
     fn leave_channel(&mut self, channel: (u64, u16)) {

@@ -90,11 +90,14 @@ pub struct FeatureStats {
 }
 
 impl Queue {
-    /// Whether the queue has tables or may get them. Other queues skip a few steps of each command.
+    /// Whether the queue has tables, may get them, or is in a grace period. Other queues skip a few steps of each command.
     #[inline]
     #[must_use]
     pub fn has_features(&self) -> bool {
-        self.options.features.is_some() || self.states.store.has_tables() || self.options.is_delay_queue
+        self.options.features.is_some()
+            || self.states.store.has_tables()
+            || self.options.is_delay_queue
+            || self.consumers.grace_ends_at_ms.is_some()
     }
 
     /// Makes the layout and the kind follow the options, after a recovery or a change of the policy.
@@ -210,6 +213,7 @@ impl Queue {
             watch.report(self.states.store.tables().producers(), now_ms, effects);
         }
         self.forget_ids(usize::MAX);
+        self.check_grace_period(now_ms);
     }
 
     /// Returns when a feature needs the next tick.
@@ -227,6 +231,7 @@ impl Queue {
         stream_ms
             .into_iter()
             .chain(self.next_token_ms())
+            .chain(self.consumers.grace_ends_at_ms)
             .chain(self.producers.as_ref().and_then(|watch| watch.due_at_ms()))
             .min()
     }

@@ -75,6 +75,13 @@ impl MessageStates {
         state.next_alive(cursor).map(|(index, seq)| (SegmentPosition { lane, index }, seq))
     }
 
+    /// Lets a present message, and those before it in its lane, count as delivered before.
+    pub(in crate::broker::queue) fn mark_redelivered_up_to(&mut self, seq: u64) {
+        let lane = self.lanes().lane_of(seq);
+        let marks = self.marks_mut(lane);
+        marks.redelivered_below = marks.redelivered_below.max(seq + 1);
+    }
+
     /// Lets all present messages of a lane count as delivered before.
     pub(in crate::broker::queue) fn mark_redelivered(&mut self, lane: usize) {
         self.marks_mut(lane).redelivered_below = self.lanes().get(lane).next_seq();

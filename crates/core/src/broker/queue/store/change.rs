@@ -81,12 +81,17 @@ pub(crate) enum Change {
     Rejected(u64),
     /// Keeps messages of a commit for a queue in another place. They are in the record that decides the commit, so no
     /// failure can leave its settlements without them.
-    Forward(Forward),
+    Forward(Box<Forward>),
     /// The target has stored the messages of the commit with this number.
     Forwarded(u64, QueueId),
     /// The messages of another queue's commit have arrived at a time. They are in the same record, so that a repetition
     /// is dropped exactly if they are stored.
     Arrived(CommitKey, u64),
+    /// The queue has agreed to its deletion. Without this change, a new leader would accept messages again, which the
+    /// deletion would then take with it.
+    Closed,
+    /// Says whether a replicated auto-delete queue has had a consumer, so that a new leader deletes it if none returns.
+    HadConsumer(bool),
 }
 
 /// The changes of one command, which become one log record.
@@ -246,10 +251,12 @@ impl Store {
             Change::Release { seq, number } => self.tables_mut().release(*seq, *number),
             Change::Rejected(seq) => drop(self.tables_mut().rejected.insert(*seq)),
             Change::Forward(forward) => {
-                self.tables_mut().forwards.insert((forward.number, forward.target), forward.clone());
+                self.tables_mut().forwards.insert((forward.number, forward.target), Forward::clone(forward));
             }
             Change::Forwarded(number, target) => drop(self.tables_mut().forwards.remove(&(*number, *target))),
             Change::Arrived(key, at_ms) => self.tables_mut().add_arrival(*key, *at_ms),
+            Change::Closed => self.tables_mut().is_closed = true,
+            Change::HadConsumer(had_consumer) => self.tables_mut().had_consumer = *had_consumer,
         }
         !change.is_transient()
     }
@@ -259,6 +266,7 @@ impl Store {
 #[cfg(test)]
 pub(super) fn examples() -> Vec<Change> {
     use crate::broker::arguments::{KeySettings, MessageKey};
+    use crate::broker::undeliverable::ObjectName;
     let tenants = Some(KeySettings { key: MessageKey::Header("t".into()), unacked_max: 2 });
     let offset = StoredOffset { offset: 1, used_ms: 2 };
     vec![
@@ -287,9 +295,17 @@ pub(super) fn examples() -> Vec<Change> {
         Change::ForgetOutcomes(18_000),
         Change::Release { seq: 19, number: 20 },
         Change::Rejected(21),
-        Change::Forward(Forward { number: 22, target: QueueId(23), token: 24, records: vec![25].into() }),
+        Change::Forward(Box::new(Forward {
+            number: 22,
+            target: QueueId(23),
+            name: ObjectName::queue("q"),
+            token: 24,
+            records: vec![25].into(),
+        })),
         Change::Forwarded(26, QueueId(27)),
         Change::Arrived(CommitKey { source: QueueId(28), number: 30, completed_below: 29 }, 31_000),
+        Change::Closed,
+        Change::HadConsumer(true),
     ]
 }
 

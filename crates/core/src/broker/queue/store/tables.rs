@@ -13,6 +13,7 @@ use crate::broker::arguments::KeySettings;
 use crate::broker::batch::Role;
 use crate::broker::codec;
 use crate::broker::ids::QueueId;
+use crate::broker::undeliverable::ObjectName;
 
 /// A queue recognises repeated commits of this many other queues, those that have sent one most recently.
 const COMMIT_SOURCES_MAX: usize = 4096;
@@ -62,6 +63,8 @@ pub(crate) struct Forward {
     /// See [`CommitKey::number`].
     pub(crate) number: u64,
     pub(crate) target: QueueId,
+    /// The messages are kept under this name if the target is deleted before they arrive.
+    pub(crate) name: ObjectName,
     /// The number by which the client's node asks whether the commit is complete.
     pub(crate) token: u64,
     #[serde(with = "codec::bytes")]
@@ -92,11 +95,22 @@ pub(crate) struct Tables {
     pub(super) rejected: BTreeSet<u64>,
     pub(super) forwards: BTreeMap<(u64, QueueId), Forward>,
     arrivals: BTreeMap<QueueId, Arrivals>,
+    pub(super) is_closed: bool,
+    /// Only set in replicated auto-delete queues.
+    pub(super) had_consumer: bool,
 }
 
 impl Tables {
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+
     pub(crate) fn ids(&self) -> &Ids {
         &self.ids
+    }
+
+    pub(crate) fn had_consumer(&self) -> bool {
+        self.had_consumer
     }
 
     pub(crate) fn producers(&self) -> &Producers {

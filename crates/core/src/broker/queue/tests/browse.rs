@@ -105,6 +105,17 @@ fn claimed_messages_are_withheld_until_they_are_released() {
 }
 
 #[test]
+fn a_claimed_message_that_another_queue_may_have_stays_marked() {
+    let mut queue = filled(Options::default(), &[0; 2]);
+    assert_eq!(queue.claim(&[0]), [0]);
+    queue.mark_as_sent(&[0, 1]);
+    apply(&mut queue, QueueCommand::ReleaseClaims(vec![0]));
+    let marks: Vec<_> = queue.find_messages(&[0, 1]).iter().map(|message| message.may_have_left).collect();
+    assert_eq!(marks, [true, false]);
+    assert_eq!([get(&mut queue), get(&mut queue)], [Some((0, true)), Some((1, false))]);
+}
+
+#[test]
 fn settled_claims_are_logged() {
     let mut queue = filled(Options { durable: true, ..Options::default() }, &[0; 4]);
     assert_eq!(queue.claim(&[1, 2]), [1, 2]);

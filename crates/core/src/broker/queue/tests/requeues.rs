@@ -3,6 +3,7 @@
 use super::test_queue::{ExpectedState, TestQueue, message};
 
 use super::{Options, default_queue, test_queue};
+use crate::broker::arguments::{RetrySettings, RetryType};
 use crate::broker::batch::{Batch, Message};
 use crate::broker::queue::store::Change;
 use crate::broker::queue::{
@@ -41,8 +42,10 @@ fn the_delivery_limit_is_the_number_of_requeues() {
 }
 
 #[test]
-fn recalled_deliveries_do_not_count_towards_the_delivery_limit() {
-    let (mut queue, mut effects) = (Queue::new(limited(0), 0), Vec::new());
+fn withdrawn_deliveries_are_neither_counted_nor_delayed() {
+    let retry = RetrySettings { kind: Some(RetryType::All), min_ms: Some(100), ..RetrySettings::default() };
+    let options = Options { retry: retry.schedule(), ..limited(0) };
+    let (mut queue, mut effects) = (Queue::new(options, 0), Vec::new());
     queue.apply(QueueCommand::Enqueue(Batch::of([Message::default()])), 0, &mut effects);
     for round in 0..3 {
         effects.clear();
@@ -53,7 +56,7 @@ fn recalled_deliveries_do_not_count_towards_the_delivery_limit() {
         };
         assert_eq!(redelivered, round > 0);
         queue.apply(
-            QueueCommand::Settle(Settlement::Recall, BASIC_GET_CONSUMER, vec![(seq, 1)]),
+            QueueCommand::Settle(Settlement::Withdraw, BASIC_GET_CONSUMER, vec![(seq, 1)]),
             0,
             &mut effects,
         );

@@ -317,7 +317,7 @@ impl TestQueue {
                 }
                 Settlement::Reject if self.options.dead_letters => ExpectedState::Withheld,
                 Settlement::Reject => ExpectedState::Settled,
-                Settlement::Recall | Settlement::Withdraw | Settlement::Migrate => {
+                Settlement::TimeOut | Settlement::Withdraw | Settlement::Migrate => {
                     unreachable!("the model does not take deliveries back")
                 }
             };

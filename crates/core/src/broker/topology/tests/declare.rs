@@ -129,8 +129,7 @@ fn refused_queues() {
         (
             queue_with("q", table(&[("x-queue-type", string("quorum"))])),
             format!(
-                "{inequivalent} 'x-queue-type' for queue 'q' in vhost '/': received the value 'quorum' of type \
-                 'longstr' but current is none"
+                "{inequivalent} 'x-queue-type' for queue 'q' in vhost '/': received 'quorum' but current is 'classic'"
             ),
         ),
         (with_flag(queue("q"), "exclusive"), LOCKED.replace("'ex'", "'q'")),

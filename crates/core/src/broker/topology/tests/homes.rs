@@ -72,14 +72,16 @@ fn replicated_queues_belong_to_a_group() {
     topology.apply(Command::SetPolicy { vhost, scope, name: "p".to_owned(), spec }).unwrap();
     topology.apply(durable_queue("ha.durable")).unwrap();
     topology.apply(queue("ha.transient")).unwrap();
+    topology.apply(with_flag(queue("ha.auto-delete"), "auto_delete")).unwrap();
+    topology.apply(with_flag(durable_queue("ha.exclusive"), "exclusive")).unwrap();
     let delayed_exchange =
         exchange_with("x", "x-delayed-message", table(&[("x-delayed-type", string("fanout"))]));
     topology.apply(with_flag(delayed_exchange, "durable")).unwrap();
-    for name in ["quorum", "ha.durable"] {
+    for name in ["quorum", "ha.durable", "ha.transient", "ha.auto-delete"] {
         let (id, home) = id_and_home(&topology, name);
         assert_eq!(home, Home::Group(1 + u16::try_from(id).unwrap() % GROUPS), "{name}");
     }
-    assert_eq!(id_and_home(&topology, "ha.transient").1, Home::Node(1));
+    assert_eq!(id_and_home(&topology, "ha.exclusive").1, Home::Node(1));
     let delay_queue = topology.exchange("/", "x").unwrap().delay_queue.clone().unwrap();
     assert!(matches!(delay_queue.home, Home::Group(_)) && delay_queue.shard >= 2);
 }
@@ -172,7 +174,7 @@ fn the_state_of_exchanges_is_replicated() {
     let mut topology = topology_on(1);
     for command in [history, exchange("x", "x-message-deduplication")] {
         let queue = topology.apply_from(2, command).unwrap().new_queues.remove(0);
-        assert!(queue.durable && matches!(queue.home, Home::Group(_)));
+        assert!(queue.survives_restart() && matches!(queue.home, Home::Group(_)));
     }
 }
 

@@ -169,10 +169,18 @@ fn arguments_are_checked_and_compared() {
         assert_eq!(fixture.error_of(wrong(value)), expected);
     }
     for (name, value, reason) in [
-        ("x-message-deduplication", string("true"), "{unacceptable_type,longstr}"),
-        ("x-cache-size", LongInt(0), "{value_zero,0}"),
-        ("x-cache-ttl", string("soon"), "\"expected integer, got longstr\""),
-        ("x-deduplication-header", LongInt(1), "{unacceptable_type,signedint}"),
+        (
+            "x-message-deduplication",
+            string("true"),
+            "expected the boolean true or false, got the string 'true'",
+        ),
+        ("x-cache-size", LongInt(0), "expected an integer from 1 to 1000000, got the integer '0'"),
+        (
+            "x-cache-ttl",
+            string("soon"),
+            "expected an integer of milliseconds, from 1 to ten years, got the string 'soon'",
+        ),
+        ("x-deduplication-header", LongInt(1), "expected a string of at most 255 bytes, got the integer '1'"),
     ] {
         let text = fixture.error_of(exchange_with("d", "direct", table(&[(name, value)])));
         let expected = format!(

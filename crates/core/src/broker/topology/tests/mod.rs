@@ -63,12 +63,7 @@ impl TestTopology {
         let refusal =
             checked.and_then(|()| self.topology.apply(command.clone())).expect_err(&format!("{command:?}"));
         assert_eq!(self.topology.version(), version, "an error changes nothing");
-        format!(
-            "{:?} {} {}",
-            refusal.scope,
-            refusal.code.id(),
-            crate::protocol::error::without_hint(&refusal.reply_text())
-        )
+        format!("{:?} {} {}", refusal.scope, refusal.code.id(), refusal.reply_text())
     }
 
     fn targets(&self, exchange: &str, key: &str) -> Vec<String> {

@@ -380,3 +380,60 @@ proptest! {
         }
     }
 }
+
+/// Returns the problems of a queue with these arguments under a policy, on a single node.
+fn problems(arguments: &[(&str, AMQPValue)], definition: &[(&str, AMQPValue)]) -> String {
+    let mut fixture = TestTopology::new();
+    fixture.apply(set("p", "", 0, definition));
+    let queue = fixture.apply(with_flag(queue_with("q", table(arguments)), "durable")).queue.unwrap();
+    let mut all = queue.policy_problems(None);
+    all.extend(queue.excluded_policy(PolicyScope::User, &fixture.topology.policies("/", PolicyScope::User)));
+    all.join(" ")
+}
+
+#[test]
+fn a_queue_names_the_policy_keys_that_have_no_effect_on_it() {
+    let int = AMQPValue::LongInt;
+    let quorum = || vec![("x-queue-type", string("quorum"))];
+    let cases = [
+        (vec![], ("ha-mode", string("all")), "not in a cluster"),
+        (vec![], ("ha-sync-mode", string("manual")), "synchronize"),
+        (vec![], ("ha-sync-mode", string("automatic")), ""),
+        (vec![], ("queue-mode", string("lazy")), "move to disk"),
+        (vec![], ("federation-upstream", string("u")), "no federation"),
+        (vec![], ("alternate-exchange", string("x")), "applies to exchanges"),
+        (vec![], ("dead-letter-routing-key", string("k")), "needs a dead-letter exchange"),
+        (vec![], ("overflow", string("reject-publish")), "needs max-length"),
+        (vec![], ("delivery-limit", int(3)), "does not apply at all"),
+        (quorum(), ("ha-mode", string("all")), ""),
+        (quorum(), ("target-group-size", int(3)), "has 1 replica."),
+        (vec![("x-max-priority", int(3))], ("tenant-header", string("t")), "without x-max-priority"),
+        (vec![("x-max-length", int(5))], ("max-length", int(9)), "'x-max-length' takes precedence"),
+        (vec![("x-max-length", int(5))], ("max-length", AMQPValue::LongLongInt(5)), ""),
+        (vec![("x-max-length", int(5))], ("max-length", int(2)), ""),
+        (vec![("x-dead-letter-exchange", string("a"))], ("dead-letter-exchange", string("b")), "precedence"),
+        (vec![("x-tenant-property", string("app_id"))], ("tenant-header", string("t")), "precedence"),
+    ];
+    for (arguments, setting, expected) in cases {
+        let (key, found) = (setting.0, problems(&arguments, &[setting]));
+        let is_right = found.contains(expected) && found.contains(&format!("'{key}'"));
+        assert!(if expected.is_empty() { found.is_empty() } else { is_right }, "{key}: {found}");
+    }
+}
+
+#[test]
+fn an_operator_policy_has_problems_only_where_its_bounds_do_not_hold() {
+    let mut fixture = TestTopology::new();
+    let int = AMQPValue::LongInt;
+    fixture.apply(set("p", "", 0, &[("expires", int(9000))]));
+    let bounds = [("expires", int(5000)), ("max-length", int(9)), ("ha-mode", string("all"))];
+    fixture.apply(operator(set("cap", "", 0, &bounds)));
+    let declare = with_flag(queue_with("q", table(&[("x-max-length", int(5))])), "exclusive");
+    assert_eq!(
+        fixture.apply(declare).queue.unwrap().policy_problems(Some(1)),
+        [
+            "'expires' of policy 'p' has no effect. Operator policy 'cap' takes precedence.",
+            "'ha-mode' has no effect. Exclusive queues are never replicated.",
+        ]
+    );
+}

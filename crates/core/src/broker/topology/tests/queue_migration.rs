@@ -97,6 +97,7 @@ fn only_eligible_queues_are_migrated_and_only_once() {
     for command in [
         Command::CreateVhost { name: "/".to_owned() },
         queue("transient"),
+        with_flag(queue("exclusive"), "exclusive"),
         with("priorities", "x-max-priority", AMQPValue::LongInt(127)),
         with("many priorities", "x-max-priority", AMQPValue::LongInt(128)),
         with("ids", "x-message-deduplication", AMQPValue::Boolean(true)),
@@ -110,7 +111,7 @@ fn only_eligible_queues_are_migrated_and_only_once() {
     let eligible: Vec<_> =
         topology.all_queues().into_iter().filter(|queue| queue.needs_migration()).collect();
     let eligible: Vec<_> = eligible.iter().map(|queue| &*queue.name).collect();
-    assert_eq!(eligible, ["priorities", "plain"]);
+    assert_eq!(eligible, ["transient", "priorities", "plain"]);
     let refused = topology.all_queues().into_iter().filter(|queue| queue.migration_obstacle().is_some());
     assert!(refused.map(|queue| queue.name.to_string()).eq(["many priorities", "ids"]));
     for queue in topology.all_queues() {
@@ -144,10 +145,16 @@ fn a_migration_is_completed_once() {
 }
 
 #[test]
-fn a_predecessor_is_only_deleted_with_its_successor() {
+fn a_deletion_that_a_migration_has_overtaken_leaves_the_successor() {
     let mut topology = migrated_topology(1);
-    let outcome = topology.apply(Command::DeleteQueueById { id: QueueId(1) }).unwrap();
-    assert!(outcome.deleted_queues.is_empty() && topology.queue("/", "q").is_some());
+    topology.apply(Command::DeleteQueueById { id: QueueId(1) }).unwrap();
+    assert!(topology.queue_by_id(QueueId(1)).is_none());
+    assert!(topology.queue("/", "q").unwrap().migration.is_some_and(|migration| migration.is_complete));
+}
+
+#[test]
+fn a_predecessor_is_deleted_with_its_successor() {
+    let mut topology = migrated_topology(1);
     let outcome = topology.apply(Command::DeleteQueueById { id: QueueId(2) }).unwrap();
     let gone: Vec<_> = outcome.deleted_queues.iter().map(|queue| queue.id.0).collect();
     assert_eq!(gone, [2, 1]);
@@ -167,4 +174,29 @@ fn a_migration_ends_when_the_old_node_is_forgotten() {
     assert_eq!(successor.migration, Some(MigrationState { predecessor: None, is_complete: true }));
     assert!(matches!(successor.home, Home::Group(_)));
     assert_eq!(topology.all_queues().len(), 1);
+}
+
+#[test]
+fn a_stopped_node_takes_only_its_transient_predecessors_along() {
+    let mut topology = migrated_topology(1);
+    for command in [queue("t"), exchange("x", "fanout"), bind("x", to_queue("t"), "")] {
+        topology.apply_from(2, command).unwrap();
+    }
+    let predecessor = topology.queue("/", "t").unwrap().id;
+    topology.apply(mirror_policy("")).unwrap();
+    topology.apply(Command::StartMigration { id: predecessor }).unwrap();
+    let outcome = topology.apply(Command::DeleteTransientQueues { node: 2 }).unwrap();
+    assert_eq!(outcome.deleted_queues.iter().map(|queue| queue.id).collect::<Vec<_>>(), [predecessor]);
+    assert!(topology.queue("/", "q").unwrap().migration.is_some_and(|migration| !migration.is_complete));
+
+    let layout = MailboxLayout { node: 1, shards: 2, groups: GROUPS };
+    let mut restored = Topology::restore(layout, topology.rows().into_iter()).unwrap();
+    assert_eq!(restored.all_queues(), topology.all_queues());
+    let successor = restored.apply(queue("t")).unwrap().queue.unwrap();
+    assert_eq!(successor.migration, Some(MigrationState { predecessor: None, is_complete: true }));
+    assert!(!successor.durable && successor.target().durable);
+    let mut targets = Vec::new();
+    let query = RouteQuery { vhost: "/", exchange: "x", keys: &[""], ..RouteQuery::default() };
+    restored.route(&query, &mut targets).unwrap();
+    assert_eq!(targets, [successor.target()]);
 }

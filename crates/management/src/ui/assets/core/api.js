@@ -84,6 +84,8 @@ async function read(response) {
 function reason(response, content) {
     const detail = typeof content === 'object' && content !== null ? (content.reason ?? content.error) : content;
     const text = typeof detail === 'string' ? detail : detail ? JSON.stringify(detail) : '';
-    if (text && text !== 'Not Found' && text.length < 2000) return text.trim();
+    if (text && text !== 'Not Found' && text.length < 2000) {
+        return content.hint ? `${text.trim()}; ${content.hint}` : text.trim();
+    }
     return { 401: 'not authorised', 403: 'not allowed', 404: 'object not found' }[response.status] ?? `status ${response.status}`;
 }

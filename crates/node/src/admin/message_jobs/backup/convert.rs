@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use warren_core::broker::batch::{Message, Role};
+use warren_core::broker::dead_letter::former_queues;
 use warren_core::broker::topology::QueueEntry;
 use warren_core::broker::undeliverable::Undeliverable;
 use warren_core::broker::{batch, named};
@@ -72,7 +73,10 @@ pub(crate) fn prepare_restore(
             too_large += 1;
             continue;
         }
-        let message = to_message(clock, queue, &saved, restarts_ttl, now_ms);
+        let mut message = to_message(clock, queue, &saved, restarts_ttl, now_ms);
+        if is_delayed_at_least_once(shared, queue, &saved) {
+            message.role = Role::AtLeastOnce;
+        }
         // Each batch names the offset of its first message, so it must end at a gap in the offsets.
         if saved.offset != next_offset || batch_bytes >= BATCH_BYTES {
             transfers.set_source(PublishSource::Restore { first_offset: saved.offset });
@@ -105,6 +109,18 @@ fn belongs_in(saved: &SavedMessage<'_>, queue: &QueueEntry) -> bool {
             Some(_) if is_half => saved.has_id,
             Some(_) => saved.due_at_ms.is_some(),
         }
+}
+
+/// Whether a message had [`Role::AtLeastOnce`], which the file does not say. Only the broker's own dead letters count
+/// their copies, so a publisher cannot get that role with an `x-death` header.
+fn is_delayed_at_least_once(shared: &Shared, queue: &QueueEntry, saved: &SavedMessage<'_>) -> bool {
+    if queue.delay_queue_of.is_none() || saved.has_id || saved.copies == 0 {
+        return false;
+    }
+    let topology = shared.topology();
+    let last = former_queues(properties::headers(saved.header)).next();
+    let source = last.and_then(|name| topology.queue(&queue.vhost, std::str::from_utf8(name).ok()?));
+    source.is_some_and(|source| source.settings.is_at_least_once)
 }
 
 fn to_message<'a>(

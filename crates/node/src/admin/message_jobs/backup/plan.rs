@@ -73,7 +73,9 @@ impl BackupPlan {
                 if !queue.settings.is_stream() || is_target || has_waiting_dead_letters {
                     self.turns.push(first + vertex);
                 }
-                self.turns.extend(queue.settings.is_at_least_once.then_some(at_least_once));
+                let is_after_delay = is_target && queue.delay_queue_of.is_some();
+                self.turns
+                    .extend((queue.settings.is_at_least_once || is_after_delay).then_some(at_least_once));
             }
             // A message is delayed only once, however its exchanges are bound to each other.
             if is_cycle && component.iter().any(|vertex| graph.queues[*vertex].delay_queue_of.is_none()) {

@@ -198,7 +198,7 @@ mod tests {
     async fn a_message_fetched_for_a_cancelled_request_is_requeued() {
         let (shared, entry) = node();
         let messages = Control::new(crate::admin::Admin::of_single_node(&shared)).messages();
-        let mut request = Box::pin(messages.get_detached(Arc::clone(&entry), 10, Settlement::Requeue, None));
+        let mut request = Box::pin(messages.get_detached(Arc::clone(&entry), 10, Settlement::Withdraw, None));
         assert!(poll_fn(|cx| Poll::Ready(request.as_mut().poll(cx).is_pending())).await);
         let ShardInput::Request(_, QueueRequest::Get { no_ack: false }, reply) = next_input(&shared).await
         else {
@@ -210,7 +210,7 @@ mod tests {
         assert!(reply.respond(QueueResponse::Get(Some(message))), "the request was dropped");
         let requeue = next_input(&shared).await;
         let is_requeued = |input: &ShardInput| {
-            matches!(input, ShardInput::Request(id, QueueRequest::Settle { consumer: BASIC_GET_CONSUMER, kind: Settlement::Requeue, ranges }, ReplyTo::None)
+            matches!(input, ShardInput::Request(id, QueueRequest::Settle { consumer: BASIC_GET_CONSUMER, kind: Settlement::Withdraw, ranges }, ReplyTo::None)
                 if *id == entry.id && *ranges == [(7, 1)])
         };
         assert!(is_requeued(&requeue));

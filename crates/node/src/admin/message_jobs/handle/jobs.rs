@@ -95,7 +95,7 @@ impl Messages {
         entry: &QueueEntry,
         request: JobRequest,
     ) -> Result<JobResponse, ControlError> {
-        let node = queue_access::find_leader(&self.admin, entry).await.map_err(ControlError::Invalid)?;
+        let node = queue_access::find_leader(&self.admin, entry).await.map_err(ControlError::Unavailable)?;
         self.send_to_node(node, request).await
     }
 
@@ -145,6 +145,7 @@ pub(super) fn job_error(answer: JobResponse) -> ControlError {
     match answer {
         JobResponse::NotFound(text) => ControlError::NotFound(text),
         JobResponse::Rejected(text) => ControlError::Invalid(text),
+        JobResponse::Unavailable(text) => ControlError::Unavailable(text),
         _ => ControlError::Invalid("a node sent an unexpected response".to_owned()),
     }
 }

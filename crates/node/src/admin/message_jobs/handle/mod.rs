@@ -142,6 +142,7 @@ fn checked_header(properties: &Properties<'_>, body_size: u64) -> Result<Vec<u8>
 fn control_error(error: &AmqpError) -> ControlError {
     match ControlError::from(error.clone()) {
         ControlError::Invalid(_) => ControlError::Invalid(error.to_string()),
+        ControlError::InvalidWithHint(_, hint) => ControlError::InvalidWithHint(error.to_string(), hint),
         other => other,
     }
 }

@@ -5,6 +5,7 @@ use warren_core::broker::batch::{Message, RecordTemplate};
 use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::routes::{Route, RouteIndex};
 use warren_core::protocol::frame_templates::{FrameTemplate, FrameTemplates};
+use warren_core::protocol::inbound::Publish;
 
 use super::{OPEN_BATCH_BYTES_MAX, Publisher};
 use crate::clients::connection::context::Context;
@@ -46,6 +47,7 @@ struct CachedPublish {
     template: RecordTemplate,
     persistent: bool,
     confirms: bool,
+    is_mandatory: bool,
     /// Position of the exchange in the connection's counters.
     exchange: usize,
     /// Position of the last batch for its queue.
@@ -102,13 +104,14 @@ impl Publisher {
     pub(super) fn cache_publish(
         &mut self,
         context: &Context,
-        number: u16,
+        publish: &Publish<'_>,
         message: &Message<'_>,
         index: RouteIndex,
     ) {
         if !self.cache.is_worth_learning() {
             return;
         }
+        let number = publish.channel;
         // Transactions collect messages elsewhere.
         let channel = context.channels.get(number).filter(|channel| channel.transaction.is_none());
         let Some(channel) = channel else { return };
@@ -132,6 +135,7 @@ impl Publisher {
             template,
             persistent: message.persistent,
             confirms: channel.confirms.is_some(),
+            is_mandatory: publish.mandatory,
             exchange: context.counters.last_exchange_position(),
             batch: 0,
             count: 0,
@@ -177,11 +181,11 @@ impl Publisher {
         }
         cached.count += 1;
         counters.count_size(body.len());
-        let CachedPublish { channel, route, template, persistent, batch, .. } = cached;
+        let CachedPublish { channel, route, template, persistent, batch, is_mandatory, .. } = cached;
         let mut number = None;
         if cached.confirms {
             let confirms = channels.get_mut(channel.number).and_then(|channel| channel.confirms.as_mut());
-            number = confirms.map(|confirms| confirms.publish(route.len()));
+            number = confirms.map(|confirms| confirms.publish(route.len(), route.len(), *is_mandatory));
         }
         let encode = |records: &mut Vec<u8>| template.encode(body, *now_ms, records);
         match &**route {

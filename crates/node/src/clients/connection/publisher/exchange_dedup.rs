@@ -12,6 +12,7 @@ use warren_core::protocol::properties;
 use super::order::Detour;
 use super::routing::UncachedRoute;
 use super::{Publisher, RoutedPublish, text};
+use crate::base::refused_publishes::RefusalReason;
 use crate::base::requests::{DedupRequest, QueueRequest};
 use crate::clients::connection::context::{Context, channel_not_open};
 
@@ -35,9 +36,10 @@ impl Publisher {
         let queue = check.internal_queue;
         let channel = context.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
         let channel_id = ChannelId { number: publish.channel, epoch: channel.epoch };
-        let confirm = channel.confirms.as_mut().map(|confirms| confirms.publish(1));
+        let confirm = channel.confirms.as_mut().map(|confirms| confirms.publish(1, 1, publish.mandatory));
         if let (Some(confirm), Some(_)) = (confirm, self.unverified.version()) {
             // If the message had to be repeated later, it would be dropped as a duplicate.
+            context.count_refused(RefusalReason::QueueUnavailable, 1);
             context.on_confirmed(channel_id, &[(confirm, 1)], false);
             return Ok(());
         }
@@ -58,7 +60,8 @@ impl Publisher {
             .iter()
             .filter(|(_, targets)| !targets.is_empty())
             .chain(is_returned.then_some(&without_targets));
-        let batch = Batch::of(forms.clone().map(|(message, _)| *message));
+        let mut batch = Batch::of(forms.clone().map(|(message, _)| *message));
+        batch.publisher = super::publisher_id(context);
         let check = Box::new(DedupRequest {
             id: id.map(|id| id.to_vec()),
             id_expires_at_ms: check.deduplication.expires_at_ms(Some(headers), context.now_ms),

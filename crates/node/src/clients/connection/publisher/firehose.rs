@@ -143,6 +143,10 @@ impl Publisher {
             enqueued_ms: context.now_ms,
             ..Message::default()
         };
+        // Consumers continue during an alarm, and each of their deliveries would add a copy.
+        if !context.shared.pass_alarm_for_node(message.length().saturating_mul(targets.len())) {
+            return;
+        }
         let channel = ChannelId { number, epoch };
         for target in targets {
             self.outgoing.append(channel, target, false, None, |records| message.encode(records));

@@ -7,11 +7,14 @@
 //! - `named`: delayed messages with an ID, and transactional messages
 //! - `exchange_dedup`: publishes to exchanges with deduplication
 //! - `order`: keeps their order among other publishes
+//! - `shovel`: publishes of shovels to several queues
 //! - `transaction`: publishes and settlements that wait for `tx.commit`
 //! - `unverified`: publishes while the node may not know all declarations
 //! - `backpressure`: stops reading while a receiver is over its limit
+//! - `alarm`: publishes that may pass an alarm
 //! - `firehose`: message tracing
 
+mod alarm;
 mod backpressure;
 mod cache;
 mod exchange_dedup;
@@ -21,6 +24,7 @@ mod large;
 mod named;
 mod order;
 mod routing;
+mod shovel;
 mod transaction;
 mod unverified;
 
@@ -53,6 +57,8 @@ use self::unverified::UnverifiedPublishes;
 use super::context::{Context, channel_not_open};
 use super::pending_commit::PendingCommit;
 use crate::base::connections::replies::{RemoteReply, ReplyRoute};
+use crate::base::inputs::UnplacedBatch;
+use crate::base::refused_publishes::RefusalReason;
 use crate::base::requests::{PublishSource, QueueRequest, ReplyTo};
 use crate::base::resources::disk_budget::copied_bytes;
 use crate::base::shared::Shared;
@@ -102,6 +108,12 @@ impl Publisher {
         self.router.begin_turn();
         self.unverified.check_declarations(context);
         self.unverified.version().is_none()
+    }
+
+    /// Whether this node was not up to date at the beginning of the turn.
+    #[inline]
+    pub(super) fn is_unverified(&self) -> bool {
+        self.unverified.version().is_some()
     }
 
     /// Whether routing has taken so long that other tasks must have their turn.
@@ -207,9 +219,21 @@ impl Publisher {
         }
     }
 
+    /// A queue was deleted before these messages have arrived.
+    pub(super) fn on_queue_gone(&mut self, context: &mut Context, gone: &UnplacedBatch) {
+        self.order.on_result(&gone.confirm);
+        context.on_queue_gone(gone);
+    }
+
+    /// Whether a request that the channel has published without confirm mode may still be returned.
+    pub(super) fn may_return_unnumbered(&self, channel: ChannelId) -> bool {
+        self.mandatory_requests.has_unnumbered(channel)
+    }
+
     #[inline]
     pub(super) fn publish(&mut self, context: &mut Context, publish: &Publish<'_>) -> Result<(), AmqpError> {
-        self.check_and_send(context, publish, false).map(drop)
+        let sent = self.check_and_send(context, publish, false);
+        sent.map(drop).inspect_err(|_| context.count_refused(RefusalReason::ChannelClosed, 1))
     }
 
     pub(super) fn publish_large(
@@ -217,7 +241,10 @@ impl Publisher {
         context: &mut Context,
         publish: LargePublish,
     ) -> Result<(), AmqpError> {
-        if let Some(prepared) = self.check_and_send(context, &publish.publish(), true)? {
+        let sent = self.check_and_send(context, &publish.publish(), true);
+        if let Some(prepared) =
+            sent.inspect_err(|_| context.count_refused(RefusalReason::ChannelClosed, 1))?
+        {
             let (bytes, batches) = prepared.into_batches(publish.into_bytes());
             self.sent_large_bytes += bytes;
             // Earlier publishes must keep their place.
@@ -294,7 +321,7 @@ impl Publisher {
             // Publishes with a direct reply name are checked each time, because the reply consumer may be
             // gone.
             PublishRoute::Cached(index) if reply_name.is_none() => {
-                self.cache_publish(context, publish.channel, &message, index);
+                self.cache_publish(context, publish, &message, index);
             }
             PublishRoute::Uncached(route) if self.watchers.is_traced => {
                 self.trace_publish(context, publish.channel, &message, &route.targets);
@@ -314,8 +341,10 @@ impl Publisher {
             context.shared.clock.to_unix_ms(context.now_ms),
         );
         entry.send(context.now_ms, |entry| {
-            let batch = ClosedBatch { target, batch: Batch::of([*entry]), confirm: None };
-            send_batch(context, &mut self.full_receivers, batch);
+            if context.shared.pass_alarm_for_node(entry.length()) {
+                let batch = ClosedBatch { target, batch: Batch::of([*entry]), confirm: None };
+                send_batch(context, &mut self.full_receivers, batch);
+            }
         });
     }
 
@@ -348,11 +377,19 @@ impl Publisher {
         if route.parts(&channel.routes).targets.iter().any(drops_duplicates) {
             self.send_settled_in_order(context);
         }
+        if let PublishRoute::Uncached(uncached) = route
+            && context.endpoint.is_shovel
+            && self.publish_for_shovel(context, routed, uncached)
+        {
+            return Ok(None);
+        }
         let channel = context.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
         let RouteParts { targets, replies, delay_queues, is_unroutable } = route.parts(&channel.routes);
         let is_unverified = self.unverified.version().is_some();
         let results = targets.len() + delay_queues.len() + usize::from(is_unverified);
-        let number = channel.confirms.as_mut().map(|confirms| confirms.publish(results));
+        let queues = targets.len() + delay_queues.len() - route.history_targets();
+        let number =
+            channel.confirms.as_mut().map(|confirms| confirms.publish(results, queues, publish.mandatory));
         let channel_id = ChannelId { number: publish.channel, epoch: channel.epoch };
         if let (Some(number), Some(confirms)) = (number.filter(|_| is_unverified), &mut channel.confirms) {
             if is_unroutable {
@@ -390,6 +427,7 @@ impl Publisher {
             }
         }
         self.send_replies(
+            &context.shared,
             context.clients.cluster.as_deref(),
             context.access.vhost(),
             replies,
@@ -398,7 +436,7 @@ impl Publisher {
         );
         let is_stored = !targets.is_empty() || !delay_queues.is_empty();
         if is_unroutable && publish.mandatory {
-            context.return_unroutable(publish.channel, message);
+            context.return_unroutable(publish.channel, number, message);
         }
         if !is_stored {
             context.write_confirms(publish.channel);
@@ -412,6 +450,7 @@ impl Publisher {
     /// Sends a reply, encoded by `encode`, to its receivers. Notes one that is full, if any.
     fn send_replies(
         &mut self,
+        shared: &Shared,
         cluster: Option<&Cluster>,
         vhost: &str,
         routes: &[ReplyRoute],
@@ -422,7 +461,9 @@ impl Publisher {
         for route in routes {
             match route {
                 ReplyRoute::Local(requester) => {
-                    requester.reply(now_ms, &encode);
+                    if !requester.reply(now_ms, &encode) {
+                        shared.count_refused(RefusalReason::ReplyDropped, vhost, None, 1);
+                    }
                     if !requester.has_capacity() && requester.may_accept(now_ms) {
                         full_receiver = Some(FullReceiver::Requester(
                             Arc::clone(requester),

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use warren_core::broker::arguments::describe_object;
 use warren_core::broker::batch::{Batch, Message, Role};
-use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::outgoing::{ClosedBatch, PendingConfirms};
+use warren_core::broker::channel::{Channel, ChannelId};
 use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::named::{Failure, InvalidHeader};
 use warren_core::broker::topology::RouteInfo;
@@ -190,6 +190,12 @@ impl MandatoryRequests {
         ClosedBatch { target, batch, confirm: Some(PendingConfirms { channel: REQUEST_CHANNEL, ranges }) }
     }
 
+    pub(super) fn has_unnumbered(&self, channel: ChannelId) -> bool {
+        self.pending
+            .values()
+            .any(|request| request.confirm.channel == channel && request.confirm.ranges.is_empty())
+    }
+
     /// Records results, and returns their request when it has all of them.
     fn complete(&mut self, confirm: &PendingConfirms, is_accepted: bool) -> Option<MandatoryRequest> {
         let number = confirm.ranges.first()?.0 / RESULTS;
@@ -205,11 +211,14 @@ impl MandatoryRequests {
             return;
         };
         let ChannelId { number, epoch } = confirm.channel;
-        let is_open = context.channels.get(number).is_some_and(|channel| channel.epoch == epoch);
-        let Some((request, _)) = batch::read(&records).filter(|_| is_open) else { return };
+        let publish = confirm.ranges.first().map(|(publish, _)| *publish);
+        let is_awaited =
+            |channel: &Channel| channel.epoch == epoch && channel.confirms.is_some() == publish.is_some();
+        let is_awaited = context.channels.get(number).is_some_and(is_awaited);
+        let Some((request, _)) = batch::read(&records).filter(|_| is_awaited) else { return };
         let result = Failure::of_results(results.map(|result| result == Some(true)));
         if let Some(Err(failure)) = result {
-            context.output.return_message(number, failure.reply_text(request.role), &request);
+            context.return_message(number, publish, failure.reply_text(request.role), &request);
         }
         let is_accepted = result.is_some_and(|result| result.is_ok() || !request.role.is_transactional());
         context.on_confirmed(confirm.channel, &confirm.ranges, is_accepted);

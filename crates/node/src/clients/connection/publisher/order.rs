@@ -8,6 +8,10 @@
 //! Direct messages are not tracked, because they are the fast path. On this node the mailbox of the queue keeps them
 //! before a later detour. For other nodes an empty batch follows them, and the detour waits for its result.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
 use warren_core::broker::batch::Batch;
 use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::outgoing::{ClosedBatch, PendingConfirms};
@@ -15,7 +19,7 @@ use warren_core::broker::ids::{QueueId, TargetQueue};
 use warren_core::broker::maps::{Map, Set};
 
 use super::backpressure::FullReceivers;
-use super::{reply_to, send_batch};
+use super::{Publisher, publisher_id, reply_to, send_batch};
 use crate::base::inputs::ShardInput;
 use crate::base::requests::QueueRequest;
 use crate::clients::connection::context::Context;
@@ -33,6 +37,8 @@ pub(super) struct PublishOrder {
     awaited: Set<(ChannelId, u64)>,
     /// The mailboxes for other nodes and groups that direct messages may not have passed yet.
     direct_shards: Vec<u16>,
+    /// All mailboxes for other nodes and groups that have got messages of this connection.
+    remote_shards: BTreeSet<u16>,
     /// Present while the connection waits: the messages of the one publish that has changed a path.
     held: Option<Vec<Held>>,
     last_number: u64,
@@ -49,6 +55,24 @@ pub(super) struct Detour {
     pub(super) targets: Vec<TargetQueue>,
     pub(super) request: QueueRequest,
     pub(super) confirm: Option<PendingConfirms>,
+}
+
+impl Publisher {
+    /// Returns a receiver that ends when other nodes and groups have answered all publishes of this connection so far.
+    /// Returns `None` if there were none.
+    pub(in crate::clients::connection) fn await_remote(
+        &self,
+        context: &Context,
+    ) -> Option<oneshot::Receiver<()>> {
+        self.order.remote_shards.first()?;
+        let (waiter, ended) = oneshot::channel();
+        let waiter = Arc::new(waiter);
+        for shard in &self.order.remote_shards {
+            let input = ShardInput::AwaitPublishes(publisher_id(context), Arc::clone(&waiter));
+            context.shared.shards[usize::from(*shard)].push(input);
+        }
+        Some(ended)
+    }
 }
 
 impl PublishOrder {
@@ -81,11 +105,17 @@ impl PublishOrder {
         if let Some(held) = &mut self.held {
             return held.push(Held::Direct(batch));
         }
-        let shard = batch.target.shard;
+        self.note_direct(context, batch.target);
+        send_batch(context, full, batch);
+    }
+
+    /// Notes a message that goes directly to its queue.
+    #[inline]
+    pub(super) fn note_direct(&mut self, context: &Context, TargetQueue { shard, .. }: TargetQueue) {
         if usize::from(shard) >= context.shared.local_shards().len() && !self.direct_shards.contains(&shard) {
             self.direct_shards.push(shard);
+            self.remote_shards.insert(shard);
         }
-        send_batch(context, full, batch);
     }
 
     /// Sends or holds a detour. Earlier direct messages must have been sent.
@@ -111,6 +141,9 @@ impl PublishOrder {
         let Detour { internal_queue, targets, request, confirm } = detour;
         let confirm = if targets.is_empty() { confirm } else { Some(self.await_result(confirm)) };
         self.paths.extend(targets.iter().map(|target| (target.id, internal_queue.id)));
+        if usize::from(internal_queue.shard) >= context.shared.local_shards().len() {
+            self.remote_shards.insert(internal_queue.shard);
+        }
         let bytes = request.message_bytes();
         let input = ShardInput::Request(internal_queue.id, request, reply_to(context, confirm));
         context.shared.shard(internal_queue).push_counted(input, bytes);

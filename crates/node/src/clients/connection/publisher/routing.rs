@@ -90,6 +90,12 @@ impl PublishRoute {
         }
     }
 
+    /// Returns how many of the targets are histories of exchanges, which do not make a message routable.
+    #[inline]
+    pub(super) fn history_targets(&self) -> usize {
+        if let Self::Uncached(route) = self { route.info.history_targets } else { 0 }
+    }
+
     pub(super) fn route<'a>(&'a self, routes: &'a RouteCache) -> Option<&'a Route> {
         match self {
             Self::Cached(index) => routes.get(*index),
@@ -193,6 +199,8 @@ impl Router {
             && (routed.delay_queues.is_empty() || !would_be_routed(context, query));
         // The reply consumer may disappear without a change of the topology.
         let is_reply = publish.exchange.is_empty() && keys.iter().any(|key| is_reply_name(key));
+        // A cached route would bypass `publish_for_shovel`.
+        let may_cache = may_cache && !(context.endpoint.is_shovel && self.targets.len() > 1);
         if may_cache && routed.is_cacheable && is_permitted && !is_reply {
             let index = context.channel(publish.channel)?.routes.insert(Arc::from(self.targets.as_slice()));
             return Ok(PublishRoute::instead_of(index, waiting, is_returned));

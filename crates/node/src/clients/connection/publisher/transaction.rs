@@ -5,6 +5,7 @@ use amq_protocol::protocol::{AMQPClass, tx};
 use warren_core::broker::batch;
 use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::transaction::QueuePublishes;
+use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::maps::Map;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
 
@@ -13,6 +14,7 @@ use super::unverified::verify_transaction;
 use super::{Publisher, RoutedPublish, publisher_id};
 use crate::base::commit::CommitRefusal;
 use crate::base::connections::replies::ReplyRoute;
+use crate::base::refused_publishes::RefusalReason;
 use crate::base::shared::Shared;
 use crate::clients::connection::context::{Context, channel_not_open};
 use crate::clients::connection::declare::unimplemented;
@@ -82,10 +84,19 @@ impl Publisher {
         let channel = context.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
         let Some(transaction) = channel.transaction.as_deref_mut() else { return Ok(()) };
         let RouteParts { targets, replies, delay_queues, is_unroutable } = route.parts(&channel.routes);
-        let is_returned = is_unroutable && publish.mandatory;
-        let copies = targets.len() + replies.len() + usize::from(is_returned);
+        // A queue that was deleted after the routing, a moment ago, counts as if it had not matched.
+        let shared = &context.shared;
+        let [queues, delays] = [targets, delay_queues].map(|targets| {
+            let name =
+                |target: &TargetQueue| shared.topology().queue_by_id(target.id).map(|it| it.object_name());
+            targets.iter().filter(|target| transaction.add_target(**target, || name(target))).count()
+        });
+        let deleted = targets.len() + delay_queues.len() - queues - delays;
+        shared.count_refused(RefusalReason::QueueDeleted, "", None, deleted as u64);
+        let is_returned = (is_unroutable || queues + delays + replies.len() == 0) && publish.mandatory;
+        let copies = queues + replies.len() + usize::from(is_returned);
         let bytes = message.length().saturating_mul(copies);
-        let bytes = bytes.saturating_add(delayed.length().saturating_mul(delay_queues.len()));
+        let bytes = bytes.saturating_add(delayed.length().saturating_mul(delays));
         let bytes_max = context.shared.config.limits.transaction_bytes_max;
         if bytes > bytes_max.saturating_sub(self.transactions.bytes) {
             return Err(transaction_too_large(bytes_max));
@@ -132,17 +143,22 @@ impl Publisher {
         let served: Vec<_> = settled.iter().map(|settled| settled.source.consumer).collect();
         let targets: Vec<_> = content.publishes.iter().map(|publishes| publishes.target).collect();
         let id = ChannelId { number, epoch: context.channel(number)?.epoch };
+        let count = content.publishes.iter().map(|publishes| u64::from(publishes.batch.count)).sum();
+        let count_refused = |_: &AmqpError| context.count_refused(RefusalReason::NotCommitted, count);
         if (!targets.is_empty() || !settled.is_empty())
-            && let Some(arrival) = commit(&context.shared, content.publishes, settled).await?
+            && let Some(arrival) = commit(&context.shared, context.access.vhost(), content.publishes, settled)
+                .await
+                .inspect_err(count_refused)?
         {
             self.pending_commit = Some(Box::new(PendingCommit::start(context, id, arrival)));
         }
         for (message, _) in content.unroutable.iter().filter_map(|record| batch::read(record)) {
-            context.return_unroutable(number, &message);
+            context.return_unroutable(number, None, &message);
         }
         for (record, route) in replies {
             let encode = |out: &mut Vec<u8>| out.extend_from_slice(&record);
             self.send_replies(
+                &context.shared,
                 context.clients.cluster.as_deref(),
                 context.access.vhost(),
                 &[route],
@@ -164,8 +180,12 @@ impl Publisher {
     fn rollback(&mut self, context: &mut Context, number: u16) -> Result<(), AmqpError> {
         self.end_transaction(context, number)?;
         let channel = context.channel(number)?;
-        channel.transaction = Some(Box::default());
+        let dropped = channel
+            .transaction
+            .replace(Box::default())
+            .map_or(0, |transaction| transaction.queued_messages());
         channel.unacked.rollback();
+        context.count_refused(RefusalReason::NotCommitted, dropped);
         Ok(())
     }
 
@@ -173,6 +193,11 @@ impl Publisher {
     pub(in crate::clients::connection) fn drop_transaction(&mut self, context: &mut Context, number: u16) {
         // An error means that there is no transaction.
         let _ = self.end_transaction(context, number);
+        let transaction = context.channels.get(number).and_then(|channel| channel.transaction.as_deref());
+        context.count_refused(
+            RefusalReason::NotCommitted,
+            transaction.map_or(0, |transaction| transaction.queued_messages()),
+        );
     }
 
     /// Ends a transaction and releases its memory. Returns its direct replies.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use warren_config::Minority;
 use warren_core::broker::channel::ChannelId;
-use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_core::protocol::error::AmqpError;
 
 use crate::base::shared::Shared;
 use crate::clients::connection::context::Context;
@@ -115,7 +115,7 @@ impl UnverifiedPublishes {
 /// version while it was not.
 ///
 /// # Errors
-/// If their route may have been wrong, or if the wait takes too long.
+/// 541 if their route may have been wrong, or if the wait takes too long.
 pub(super) async fn verify_transaction(context: &Context, version: u64) -> Result<(), AmqpError> {
     let timeout_ms = context.shared.config.cluster.as_ref().map_or(0, |config| config.leader_timeout_ms);
     let until_ms = context.now_ms.saturating_add(timeout_ms.saturating_mul(COMMIT_TIMEOUT_FACTOR));
@@ -128,7 +128,7 @@ pub(super) async fn verify_transaction(context: &Context, version: u64) -> Resul
         if is_up_to_date || now_ms >= until_ms {
             let text = "cannot commit: this node was disconnected from the cluster and may have missed \
                         declarations; repeat the transaction";
-            return Err(precondition_failed(text));
+            return Err(AmqpError::temporary(text));
         }
         tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)).await;
     }

@@ -575,6 +575,7 @@ pub(super) fn consume(id: u64, is_recovered: bool) -> QueueRequest {
         window_bytes,
         is_recovered,
         was_active: false,
+        may_return: false,
         ..ConsumerSpec::default()
     }))
 }

@@ -18,7 +18,7 @@ fn delete_checks(cluster: &TestCluster, node: NodeId) -> Vec<bool> {
 }
 
 fn if_unused() -> QueueRequest {
-    QueueRequest::Delete(DeleteCondition { if_unused: true, check_only: true, ..DeleteCondition::default() })
+    QueueRequest::Delete(DeleteCondition { if_unused: true, only_closes: true, ..DeleteCondition::default() })
 }
 
 /// Returns a queue, its leader, and sessions of the other two nodes. The first one has a consumer, which does

@@ -246,6 +246,23 @@ fn dead_letters_for_a_removed_node_are_returned() {
 }
 
 #[test]
+fn only_a_moved_message_that_was_in_flight_when_the_link_broke_is_in_doubt() {
+    let mut test = TestClient::new(QueueHome::Node(2), "");
+    for expected in [TransferOutcome::InDoubt, TransferOutcome::Refused] {
+        let (ticket, source) = dead_letter_ticket(1);
+        let request = QueueRequest::publish(batch(0..1, true), PublishSource::Transfer);
+        test.request(ShardInput::Request(QUEUE, request, ReplyTo::Tickets(vec![Some(ticket)])));
+        test.round(0);
+        test.break_link(2);
+        test.round(0);
+        let mut received = Vec::new();
+        source.take(&mut received);
+        let [ShardInput::Transferred(_, outcome)] = &received[..] else { panic!("{received:?}") };
+        assert_eq!(*outcome, expected);
+    }
+}
+
+#[test]
 fn a_new_session_starts_after_the_link_to_a_home_node_was_down() {
     let mut test = TestClient::new(QueueHome::Node(2), "");
     test.publish(0..1);

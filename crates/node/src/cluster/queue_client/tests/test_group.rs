@@ -160,6 +160,7 @@ pub(in crate::cluster) fn consumer_spec(id: ConsumerId) -> ConsumerSpec {
         shared: Arc::default(),
         is_recovered: false,
         was_active: false,
+        may_return: false,
         stream: None,
         partition: None,
     }
@@ -460,10 +461,7 @@ impl TestLeader {
             }
             ShardInput::Request(
                 _,
-                QueueRequest::Settle {
-                    kind: Settlement::Fail | Settlement::Recall | Settlement::Withdraw,
-                    ..
-                },
+                QueueRequest::Settle { kind: Settlement::Fail | Settlement::Withdraw, .. },
                 ReplyTo::None,
             ) => {}
             ShardInput::Request(_, QueueRequest::Consume(spec), ReplyTo::Consumer(link, reply)) => {
@@ -478,7 +476,11 @@ impl TestLeader {
             ShardInput::Request(_, QueueRequest::Suspend(_), reply) => {
                 reply.respond(QueueResponse::Done);
             }
-            ShardInput::Request(_, QueueRequest::Cancel(consumer), reply) => {
+            ShardInput::Request(
+                _,
+                QueueRequest::Cancel(consumer) | QueueRequest::ConsumerLost(consumer),
+                reply,
+            ) => {
                 self.consumers.retain(|(id, _)| *id != consumer);
                 reply.respond(QueueResponse::Done);
             }

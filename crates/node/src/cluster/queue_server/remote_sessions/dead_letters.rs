@@ -30,8 +30,16 @@ impl SessionDeadLetters {
 
     /// Starts a request. Its messages have consecutive numbers from `first` and these positions in the batch.
     /// Returns the reply channel for the shard.
-    pub(super) fn begin(&mut self, number: u64, first: u64, positions: impl Iterator<Item = u32>) -> ReplyTo {
-        let ticket = |(message, position)| (position, Ticket::new(&self.mailbox, Origin::Task(message)));
+    pub(super) fn begin(
+        &mut self,
+        number: u64,
+        first: u64,
+        positions: impl Iterator<Item = u32>,
+        is_at_least_once: bool,
+    ) -> ReplyTo {
+        let ticket = |(message, position)| {
+            (position, Ticket::with_sender(&self.mailbox, Origin::Task(message), None, is_at_least_once))
+        };
         let tickets: Vec<_> = (first..).zip(positions).map(ticket).collect();
         let reply_to = ReplyTo::Tickets(tickets.iter().map(|(_, ticket)| Some(Arc::clone(ticket))).collect());
         self.pending.insert(number, tickets);

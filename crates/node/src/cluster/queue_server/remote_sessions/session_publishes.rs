@@ -49,6 +49,12 @@ impl SessionPublishes {
             || self.finished.iter().any(|(finished, _)| *finished == number)
     }
 
+    /// Returns the number of the pending request that begins with this message.
+    pub(super) fn request_of(&self, first: u64) -> Option<u64> {
+        let at = self.open.binary_search_by_key(&first, |open| open.first).ok()?;
+        Some(self.open[at].number)
+    }
+
     /// Records the result of consecutive messages of one request.
     pub(super) fn resolve(&mut self, first: u64, count: u64, accepted: bool) {
         let at = self.open.partition_point(|open| open.first <= first);

@@ -184,6 +184,7 @@ fn with_a_consumer(home: QueueHome) -> RemoteSessions {
         window_bytes: 9,
         is_recovered: false,
         was_active: false,
+        may_return: false,
         ..ConsumerSpec::default()
     });
     sessions.receive(RequestBatch { home, ..request_batch(1, 1, 1, vec![QueueRequest::Consume(consumer)]) });
@@ -265,6 +266,17 @@ fn take_dead_letters(sessions: &mut RemoteSessions) -> (Batch, Vec<Arc<Ticket>>)
         panic!()
     };
     (batch, tickets.into_iter().flatten().collect())
+}
+
+#[test]
+fn the_tickets_of_at_least_once_dead_letters_have_their_guarantee() {
+    let mut sessions = RemoteSessions::new(QueueHome::Group(1), SessionTable::default());
+    let request = QueueRequest::publish(Batch::of([Message::default()]), PublishSource::AtLeastOnce);
+    sessions.receive(request_batch(1, 1, 1, vec![request]));
+    let Some(ShardInput::Request(_, _, ReplyTo::Tickets(tickets))) = take(&mut sessions).pop() else {
+        panic!()
+    };
+    assert!(matches!(&tickets[..], [Some(ticket)] if ticket.is_at_least_once()));
 }
 
 /// Creates the sessions of a new leader with this logged progress.

@@ -88,7 +88,7 @@ pub(crate) fn estimated_bytes(message: &PeerMessage) -> usize {
         PeerMessage::Snapshot(_)
         | PeerMessage::ProposalRejected(..)
         | PeerMessage::MetadataProgress(_)
-        | PeerMessage::DiskSpace(_) => 0,
+        | PeerMessage::NodeSpace(_) => 0,
         PeerMessage::Propose(_, bytes)
         | PeerMessage::AdminRequest(_, bytes)
         | PeerMessage::AdminResponse(_, bytes) => bytes.len(),

@@ -16,6 +16,7 @@ use warren_core::broker::queue::{
     CommitKey, CommitPart, CommitSettlement, ConsumerSpec, Delivery, DeliveryEntry, GetReply, QueueCounts,
 };
 use warren_core::broker::topology::ReplayTarget;
+use warren_core::broker::undeliverable::ObjectName;
 
 use super::*;
 use crate::base::commit::{Commit, CommitRefusal, Forward};
@@ -138,7 +139,13 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
     });
     let publish = prop_oneof![4 => publish, 1 => Just(QueueRequest::Resolve { batch: batch(&[1]) })];
     let delete = any::<(bool, bool, Option<u64>)>().prop_map(|(if_unused, if_empty, idle_since_ms)| {
-        QueueRequest::Delete(DeleteCondition { if_unused, if_empty, idle_since_ms, check_only: if_empty })
+        QueueRequest::Delete(DeleteCondition {
+            if_unused,
+            if_empty,
+            idle_since_ms,
+            is_automatic: if_unused,
+            only_closes: if_empty,
+        })
     });
     let deduplicate =
         any::<(Option<[u8; 2]>, u64, bool)>().prop_map(|(id, id_expires_at_ms, is_returned)| {
@@ -162,10 +169,11 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
             let forwards = batches
                 .iter()
                 .skip(1)
-                .map(|bodies| Forward { target: queue, batch: batch(bodies) })
+                .map(|bodies| Forward { target: queue, name: ObjectName::queue("q"), batch: batch(bodies) })
                 .collect();
             QueueRequest::Commit(Box::new(Commit {
                 parts: batches.iter().map(part).collect(),
+                names: vec![(queue, ObjectName::queue("q"))],
                 forwards,
                 token: 9,
                 is_check,
@@ -189,6 +197,7 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
         any::<bool>().prop_map(|no_ack| QueueRequest::Get { no_ack }),
         Just(QueueRequest::Purge),
         Just(QueueRequest::Counts),
+        Just(QueueRequest::MessageBytes),
         Just(QueueRequest::Noop),
     ]
 }

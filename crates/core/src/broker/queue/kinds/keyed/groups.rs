@@ -53,6 +53,7 @@ struct Group {
 ///
 /// A consumer that crashes returns all its messages, and each counts as failed. If it got the same ten messages again and
 /// again, nine that it has never tried would reach the delivery limit together with the one that makes it crash.
+/// A message that the broker has taken back, and that has never failed, starts no trial.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Trial {
     #[default]
@@ -233,7 +234,7 @@ impl Groups {
                 group.trial = match group.trial {
                     Trial::Running(tried) if tried == seq && !states.store.is_alive(seq) => Trial::None,
                     Trial::Running(tried) if tried == seq => Trial::Pending,
-                    Trial::None if !has_left => Trial::Pending,
+                    Trial::None if !has_left && states.store.requeues(seq) > 0 => Trial::Pending,
                     other => other,
                 };
             }

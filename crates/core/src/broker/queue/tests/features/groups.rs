@@ -420,3 +420,14 @@ fn a_group_gets_many_messages_again_after_one_has_succeeded() {
     stored.ack_next();
     assert_eq!(received(&stored), [1, 2, 3]);
 }
+
+#[test]
+fn a_group_gets_withdrawn_messages_again_all_at_once() {
+    let mut stored =
+        StoredQueue::new(options(Features { groups: Some(by_header("group", 10)), ..Features::default() }));
+    stored.publish((0..4).map(message));
+    stored.consume(1, 10, None);
+    let held = stored.received.drain(..).map(|held| (held.seq, 1)).collect();
+    stored.apply(QueueCommand::Settle(Settlement::Withdraw, 1, held));
+    assert_eq!(received(&stored), [0, 1, 2, 3]);
+}

@@ -1,6 +1,7 @@
 //! Tests of the optional features. Each is compared with a simple model while its queue spills, writes checkpoints
 //! and crashes.
 
+mod grace_period;
 mod groups;
 mod named;
 mod partitions;

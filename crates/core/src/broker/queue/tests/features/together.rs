@@ -16,6 +16,7 @@ use crate::broker::queue::{
     CommitKey, CommitPart, CommitSettlement, Effect, Forwards, Options, PartRefusal, Priorities,
     QueueCommand, Reserved, Settlement,
 };
+use crate::broker::undeliverable::ObjectName;
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -119,7 +120,9 @@ fn run(declaration: [bool; 3], policy: [bool; 10], steps: Vec<Step>) {
                     kind.and_then(|kind| Some(settling(stored.received.pop_front()?, kind, is_stream)));
                 let forwards = Forwards {
                     token: 1,
-                    batches: Vec::from_iter(has_forward.then(|| (QueueId(2), batch.clone()))),
+                    batches: Vec::from_iter(
+                        has_forward.then(|| (QueueId(2), ObjectName::queue("q"), batch.clone())),
+                    ),
                 };
                 let part = CommitPart { batch, settlements: settled.into_iter().collect() };
                 match stored.reserve(part, forwards) {
@@ -223,7 +226,8 @@ fn a_message_that_a_commit_has_rejected_is_dead_lettered_after_a_crash() {
 #[test]
 fn forwarded_messages_are_sent_until_they_have_arrived_and_are_stored_once() {
     let [mut source, mut target] = [(); 2].map(|()| StoredQueue::new(options(Features::default())));
-    let forwards = Forwards { token: 5, batches: vec![(QueueId(2), source.batch([Numbered::new(1)]))] };
+    let batches = vec![(QueueId(2), ObjectName::queue("q"), source.batch([Numbered::new(1)]))];
+    let forwards = Forwards { token: 5, batches };
     let reserved = source.reserve(CommitPart::default(), forwards).unwrap();
     let first_number = reserved.number;
     source.finish_commit(reserved);
@@ -232,9 +236,12 @@ fn forwarded_messages_are_sent_until_they_have_arrived_and_are_stored_once() {
     }
     assert_eq!((source.other_effects.len(), source.queue.pending_commits()), (3, 1));
     for effect in source.other_effects.drain(..) {
-        let Effect::Forward { number, completed_below, batch, .. } = effect else { panic!("{effect:?}") };
+        let Effect::Forward { name, number, completed_below, batch, .. } = effect else {
+            panic!("{effect:?}")
+        };
+        assert_eq!(name, ObjectName::queue("q"));
         target.apply(QueueCommand::EnqueueForwarded(
-            batch,
+            *batch,
             CommitKey { source: QueueId(1), number, completed_below },
         ));
         target.undergo(Incident::Crash);

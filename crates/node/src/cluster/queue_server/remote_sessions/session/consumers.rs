@@ -130,7 +130,7 @@ impl SessionConsumers {
             self.orphaned_gets.extract_if(.., |request| request.is_answered())
         {
             if let Some(QueueResponse::Get(Some(GetReply::Message { seq, .. }))) = response.get() {
-                send(settlement(queue, BASIC_GET_CONSUMER, Settlement::Recall, vec![(seq, 1)]));
+                send(settlement(queue, BASIC_GET_CONSUMER, Settlement::Withdraw, vec![(seq, 1)]));
             }
         }
     }
@@ -161,10 +161,10 @@ impl SessionConsumers {
     /// Completes the cleanup. All deliveries from before the suspension must have been recorded.
     pub(super) fn finish_shutdown(&mut self, send: ToShard<'_>) {
         for ((queue, consumer), ranges) in self.unacked.take() {
-            send(settlement(queue, consumer, Settlement::Recall, ranges));
+            send(settlement(queue, consumer, Settlement::Withdraw, ranges));
         }
         for (consumer, (queue, _)) in std::mem::take(&mut self.by_id) {
-            send(ShardInput::Request(queue, QueueRequest::Cancel(consumer), ReplyTo::None));
+            send(ShardInput::Request(queue, QueueRequest::ConsumerLost(consumer), ReplyTo::None));
         }
         self.shutdown = Shutdown::None;
     }

@@ -76,7 +76,7 @@ impl RemoteSession {
         }
         self.progress.request_mark();
         let reply_to = if request.has_dead_letters() {
-            self.dead_letters.begin(number, first, 0..count)
+            self.dead_letters.begin(number, first, 0..count, request.is_at_least_once())
         } else {
             let confirm =
                 PendingConfirms { channel: ChannelId::default(), ranges: vec![(first, count.into())] };

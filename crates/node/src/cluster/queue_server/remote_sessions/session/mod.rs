@@ -275,7 +275,7 @@ impl RemoteSession {
         if let Some(batch) = request.operation.batch().filter(|_| request.operation.has_dead_letters()) {
             let positions = self.progress.take_rejected(number);
             if !positions.is_empty() {
-                return self.resend_dead_letters(number, request.queue, batch, &positions, send);
+                return self.resend_dead_letters(number, request, batch, &positions, send);
             }
         } else if let Some(positions) = self.progress.rejected(number) {
             self.responses.push(Response::Rejected(number, positions.clone()));
@@ -291,7 +291,7 @@ impl RemoteSession {
     fn resend_dead_letters(
         &mut self,
         number: u64,
-        queue: QueueId,
+        request: &ForwardedRequest,
         batch: &Batch,
         positions: &[(u32, u32)],
         send: ToShard<'_>,
@@ -300,9 +300,11 @@ impl RemoteSession {
             positions.iter().flat_map(|(first, count)| *first..first.saturating_add(*count)).collect();
         let batch = dead_letters::select(batch, &positions);
         let first = self.publishes.begin(number, batch.count);
-        let reply_to = self.dead_letters.begin(number, first, positions.into_iter());
+        let is_at_least_once = request.operation.is_at_least_once();
+        let reply_to = self.dead_letters.begin(number, first, positions.into_iter(), is_at_least_once);
         self.progress.request_mark();
-        send(ShardInput::Request(queue, QueueRequest::publish(batch, PublishSource::DeadLetters), reply_to));
+        let source = PublishSource::of_dead_letters(is_at_least_once);
+        send(ShardInput::Request(request.queue, QueueRequest::publish(batch, source), reply_to));
     }
 
     fn is_pending(&self, number: u64) -> bool {
@@ -390,6 +392,15 @@ impl RemoteSession {
                 ClientInput::Confirmed(confirm, accepted) => {
                     for (first, count) in confirm.ranges {
                         self.publishes.resolve(first, count, accepted);
+                    }
+                }
+                // The messages are logged as rejected. If this response is lost with its leader, their publisher gets a nack.
+                ClientInput::QueueGone(gone) => {
+                    for (first, count) in gone.confirm.ranges {
+                        self.responses
+                            .others
+                            .extend(self.publishes.request_of(first).map(Response::QueueGone));
+                        self.publishes.resolve(first, count, false);
                     }
                 }
                 ClientInput::ConsumerCancelled(consumer) => {

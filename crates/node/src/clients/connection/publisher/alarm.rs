@@ -1,0 +1,49 @@
+//! Finds out how much a publish needs of the [budget for alarms](crate::base::resources::alarm_budget).
+
+use warren_core::protocol::inbound::Publish;
+use warren_core::protocol::properties::Properties;
+
+use super::Publisher;
+use super::headers::routing_headers;
+use super::named::Waiting;
+use super::routing::RouteParts;
+use crate::base::resources::disk_budget::copied_bytes;
+use crate::clients::connection::context::Context;
+
+/// Bytes that a stored message needs besides its content, so that empty ones count too.
+const OVERHEAD_BYTES: usize = 64;
+
+impl Publisher {
+    /// Returns whether a publish may be stored during an alarm, and if so takes all its copies from the budget.
+    ///
+    /// The publish is routed for this, and again when it is stored. That costs time only during an alarm.
+    pub(in crate::clients::connection) fn pass_alarm(
+        &mut self,
+        context: &mut Context,
+        publish: &Publish<'_>,
+    ) -> bool {
+        // An invalid publish passes, because it only causes an error.
+        self.needed_bytes(context, publish).is_none_or(|bytes| context.shared.pass_alarm(bytes))
+    }
+
+    fn needed_bytes(&mut self, context: &mut Context, publish: &Publish<'_>) -> Option<u64> {
+        let properties = Properties::parse(publish.header).ok()?;
+        let keys = properties.headers.map(routing_headers).transpose().ok()?.unwrap_or_default();
+        let route = self.router.route(context, !self.watchers.any(), publish, &properties, &keys).ok()?;
+        let channel = context.channels.get(publish.channel)?;
+        let RouteParts { targets, replies, delay_queues, .. } = route.parts(&channel.routes);
+        let shared = &*context.shared;
+        // A resolution or cancellation is not stored, and may be the only way to end the alarm. It needs memory only
+        // while it waits in a mailbox. If that is full, connections that leave at once could add any number of them.
+        if route.waiting().is_some_and(Waiting::is_only_request)
+            && delay_queues.iter().all(|queue| shared.shard(*queue).has_capacity())
+        {
+            return Some(0);
+        }
+        let Publish { exchange, routing_key, header, body, .. } = publish;
+        let bytes = OVERHEAD_BYTES + exchange.len() + routing_key.len() + header.len() + body.len();
+        let queued_bytes = copied_bytes(shared, targets, bytes) + copied_bytes(shared, delay_queues, bytes);
+        // An exchange with deduplication also remembers a message without a target.
+        Some((queued_bytes + replies.len() as u64 * bytes as u64).max(bytes as u64))
+    }
+}

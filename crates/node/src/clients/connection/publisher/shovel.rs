@@ -1,0 +1,70 @@
+//! Publishes of this node's shovels that match several queues.
+//!
+//! `basic.nack` does not say which queue has refused a message. A shovel would publish it again and again, and the
+//! queues with room would get a copy each time. So these messages travel like those of a job: the shovel gets a nack
+//! only if no queue has taken one, see `queues/routed_transfers.rs`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use warren_core::broker::batch::Role;
+use warren_core::broker::channel::ChannelId;
+use warren_core::broker::channel::outgoing::PendingConfirms;
+use warren_machine::task;
+
+use super::routing::UncachedRoute;
+use super::{Publisher, RoutedPublish, reply_to};
+use crate::base::requests::PublishSource;
+use crate::clients::connection::context::Context;
+use crate::queues::routed_transfers::{Arrived, RoutedTransfers};
+
+/// Time for which the result of a message is awaited when the node stops. A shovel completes its messages in that time.
+const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+impl Publisher {
+    /// Sends a message of a shovel. Returns false if it must take the way of an ordinary publish.
+    #[expect(clippy::disallowed_methods, reason = "a task for each message in the window of a shovel")]
+    pub(super) fn publish_for_shovel(
+        &mut self,
+        context: &mut Context,
+        RoutedPublish { publish, message, delayed, .. }: RoutedPublish<'_>,
+        route: &UncachedRoute,
+    ) -> bool {
+        let (targets, delay_queues) = (&route.targets[..], &route.info.delay_queues[..]);
+        let is_plain = targets.len() - route.info.history_targets + delay_queues.len() > 1
+            && matches!(delayed.role, Role::Message | Role::Named)
+            && !publish.exchange.is_empty()
+            && self.unverified.version().is_none()
+            && !self.order.is_holding();
+        let Some(channel) = context.channels.get_mut(publish.channel).filter(|_| is_plain) else {
+            return false;
+        };
+        let Some(number) =
+            channel.confirms.as_mut().map(|confirms| confirms.publish(1, 1, publish.mandatory))
+        else {
+            return false;
+        };
+        let channel = ChannelId { number: publish.channel, epoch: channel.epoch };
+        // Earlier publishes must keep their place.
+        self.send_batches(context);
+        let (shared, mut transfers) = (Arc::clone(&context.shared), RoutedTransfers::new(None));
+        transfers.add(
+            &shared,
+            PublishSource::Publisher,
+            None,
+            &[(targets, *message), (delay_queues, *delayed)],
+            0,
+        );
+        transfers.send_now(&shared);
+        for target in targets.iter().chain(delay_queues) {
+            self.order.note_direct(context, *target);
+            self.full_receivers.note_sent(&shared, *target, message.length());
+        }
+        let publisher = reply_to(context, Some(PendingConfirms { channel, ranges: vec![(number, 1)] }));
+        task::spawn(async move {
+            let arrived = transfers.store(&shared, || shared.stopped(), STOP_GRACE_PERIOD).await;
+            publisher.complete(arrived.into_iter().all(Arrived::has_left));
+        });
+        true
+    }
+}

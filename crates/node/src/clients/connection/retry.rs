@@ -1,0 +1,86 @@
+//! Repeats or delays requests while a passing state of the cluster would make them fail. `base/patience.rs` lists these
+//! states. The connection handles nothing else in the meantime, as when a queue waits for a leader.
+
+use amq_protocol::protocol::{AMQPClass, basic, queue};
+use warren_core::protocol::error::AmqpError;
+use warren_core::protocol::inbound::Input;
+use warren_core::protocol::reply_code::ReplyCode;
+
+use super::session::Session;
+use crate::base::patience::{OUTDATED, Patience};
+use crate::clients::auth::ObjectKind;
+
+impl Session {
+    /// Whether a method can fail temporarily, and be repeated then. A commit cannot, because it may have taken effect.
+    pub(super) fn may_repeat(&self, method: &AMQPClass) -> bool {
+        match method {
+            AMQPClass::Queue(_) | AMQPClass::Exchange(_) => true,
+            AMQPClass::Basic(basic::AMQPMethod::Consume(_) | basic::AMQPMethod::Get(_)) => {
+                self.context.shared.cluster.is_some()
+            }
+            _ => false,
+        }
+    }
+
+    /// Executes a method until it has a result that will last.
+    pub(super) async fn repeat_method(&mut self, number: u16, method: &AMQPClass) -> Result<(), AmqpError> {
+        let mut patience = Patience::default();
+        loop {
+            // Read first: the node may catch up just after the attempt has missed a declaration.
+            let was_up_to_date = self.context.shared.is_up_to_date(self.context.now_ms);
+            let Err(error) = self.on_method(number, method.clone()).await else { return Ok(()) };
+            let (shared, vhost) = (&self.context.shared, self.context.access.vhost());
+            let error = match (error.code, named_queue(method)) {
+                (ReplyCode::NotFound | ReplyCode::AccessRefused | ReplyCode::ResourceLocked, _)
+                    if !was_up_to_date =>
+                {
+                    AmqpError::temporary(OUTDATED)
+                }
+                (ReplyCode::ResourceLocked, Some(name)) => {
+                    shared.check_owner(vhost, name).await.err().unwrap_or(error)
+                }
+                _ => error,
+            };
+            patience.pause(shared, error).await?;
+            self.refresh_time();
+        }
+    }
+
+    /// Handles a publish or a settlement while this node may not be up to date. If it is not, a publish waits when its
+    /// exchange or the permission for it is missing, because they may have been declared through another node.
+    pub(super) async fn handle_unverified(&mut self, input: Input<'_>) {
+        let (number, cause) = (input.channel(), input.method_id());
+        let mut outdated = None;
+        if self.lacks_exchange(&input) {
+            self.publisher.send_pending(&mut self.context);
+            outdated = self.context.shared.catch_up().await.err();
+            self.refresh_time();
+            self.publisher.begin_turn(&self.context);
+        }
+        if let Err(error) = self.handle_fast_path(input) {
+            self.close_with_error(number, &outdated.unwrap_or(error), cause).await;
+        }
+    }
+
+    fn lacks_exchange(&mut self, input: &Input<'_>) -> bool {
+        let name = match input {
+            Input::Publish(publish) => publish.exchange,
+            Input::LargePublish(publish) => publish.publish().exchange,
+            _ => return false,
+        };
+        let name = std::str::from_utf8(name).unwrap_or_default();
+        let exists = name.is_empty()
+            || self.context.shared.topology().exchange(self.context.access.vhost(), name).is_some();
+        !exists || self.context.access.check_write(ObjectKind::Exchange, name).is_err()
+    }
+}
+
+/// Returns the queue of a method that succeeds when the queue has gone with its owner.
+fn named_queue(method: &AMQPClass) -> Option<&str> {
+    let name = match method {
+        AMQPClass::Queue(queue::AMQPMethod::Declare(declare)) => declare.queue.as_str(),
+        AMQPClass::Queue(queue::AMQPMethod::Delete(delete)) => delete.queue.as_str(),
+        _ => return None,
+    };
+    Some(name).filter(|name| !name.is_empty())
+}

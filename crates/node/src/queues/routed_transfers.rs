@@ -1,0 +1,194 @@
+//! Transfers of jobs, retries and shovels. Their source can keep a message, but only for all its targets together.
+//!
+//! A message is moved to an exchange with the queues `work` and `audit`, and `audit` is full. If it stayed in its source,
+//! each further attempt would give `work` another copy. So it takes the way of a dead letter:
+//!
+//! | Targets that have stored it | The source | Undeliverable messages |
+//! |---|---|---|
+//! | all | settles it | none |
+//! | some | settles it when those are stored | one for each other target, with its name |
+//! | none | keeps it | none |
+//! | not known, because a link broke | keeps it, and marks it as redelivered for the next attempt | none |
+//!
+//! The source would have kept the message without a limit, so these undeliverable messages have none either, and the
+//! broker retries them by itself. Only those for exclusive and auto-delete queues expire, because these seldom return.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use warren_core::broker::batch::{self, Message};
+use warren_core::broker::ids::TargetQueue;
+use warren_core::broker::topology::{QueueEntry, VhostQueue};
+use warren_core::broker::undeliverable::{ObjectName, Reason};
+
+use super::transfer::TaskTransfers;
+use crate::base::requests::PublishSource;
+use crate::base::shared::Shared;
+use crate::base::ticket::{MissingCopy, TransferOutcome};
+
+/// Targets, and the message as they get it. A message has a second form if it also waits in delay queues.
+pub(crate) type Form<'a> = (&'a [TargetQueue], Message<'a>);
+
+/// The rows of the table in the module's header.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Arrived {
+    Everywhere,
+    Partly,
+    Nowhere,
+    /// Also if some targets have it, but the undeliverable messages for the others could not be stored.
+    InDoubt,
+}
+
+impl Arrived {
+    /// Whether the source may settle the message.
+    pub(crate) fn has_left(self) -> bool {
+        matches!(self, Self::Everywhere | Self::Partly)
+    }
+}
+
+pub(crate) struct RoutedTransfers {
+    transfers: TaskTransfers,
+    /// For each message that was added; `None` if it has one target.
+    messages: Vec<Option<Copies>>,
+    /// The queue for undeliverable messages that the messages come from. Their missing copies return there.
+    own_queue: Option<VhostQueue>,
+}
+
+/// The copies of a message with several targets.
+struct Copies {
+    /// `None` for a message that comes straight from its publisher.
+    source: Option<ObjectName>,
+    /// Targets and records, in the order of their outcomes.
+    sent: Vec<(Arc<QueueEntry>, Bytes)>,
+    /// Copies of a job for histories of exchanges. They follow when a queue has the message, because each attempt that
+    /// fails would otherwise leave one there.
+    later: Vec<(Arc<QueueEntry>, Bytes)>,
+}
+
+impl RoutedTransfers {
+    pub(crate) fn new(own_queue: Option<VhostQueue>) -> Self {
+        Self { transfers: TaskTransfers::new(PublishSource::Transfer), messages: Vec::new(), own_queue }
+    }
+
+    /// Adds a message. `source` is the queue or exchange that has it, and `copies` is [`batch::copies`].
+    pub(crate) fn add(
+        &mut self,
+        shared: &Shared,
+        way: PublishSource,
+        source: Option<&ObjectName>,
+        forms: &[Form<'_>],
+        copies: u32,
+    ) {
+        self.transfers.set_source(way);
+        if forms.iter().map(|(targets, _)| targets.len()).sum::<usize>() == 1 {
+            forms.iter().for_each(|(targets, message)| self.transfers.add(targets, message, copies));
+            return self.messages.push(None);
+        }
+        let found: Vec<_> = forms.iter().map(|(targets, _)| existing_queues(shared, targets)).collect();
+        if way.is_operator() && found.iter().flatten().filter(|queue| !queue.is_history()).count() > 1 {
+            self.transfers.set_source(PublishSource::FanOut);
+        }
+        let mut all = Copies { source: source.cloned(), sent: Vec::new(), later: Vec::new() };
+        for (queues, (_, message)) in found.into_iter().zip(forms).filter(|(queues, _)| !queues.is_empty()) {
+            let mut record = Vec::new();
+            message.encode(&mut record);
+            let (record, mut targets) = (Bytes::from(record), Vec::new());
+            for queue in queues {
+                if way.is_operator() && queue.is_history() {
+                    all.later.push((queue, record.clone()));
+                } else {
+                    targets.push(queue.target());
+                    all.sent.push((queue, record.clone()));
+                }
+            }
+            self.transfers.add(&targets, message, copies);
+        }
+        self.messages.push(Some(all));
+    }
+
+    /// See [`TaskTransfers::send_now`].
+    pub(crate) fn send_now(&mut self, shared: &Shared) {
+        self.transfers.send_now(shared);
+    }
+
+    /// Sends the messages, and returns for each where it has arrived. The arguments are those of
+    /// [`TaskTransfers::outcomes`].
+    pub(crate) async fn store<F: Future<Output = ()>>(
+        self,
+        shared: &Shared,
+        interrupted: impl Fn() -> F,
+        grace_period: Duration,
+    ) -> Vec<Arrived> {
+        let Self { transfers, messages, own_queue } = self;
+        let mut outcomes = transfers.outcomes(shared, interrupted(), grace_period).await.into_iter();
+        let (mut rest, mut missing) = (TaskTransfers::new(PublishSource::Transfer), Vec::new());
+        for message in messages {
+            missing.push(match message {
+                Some(copies) => copies.add_rest(shared, &mut outcomes, own_queue, &mut rest),
+                None => match outcomes.next() {
+                    Some(TransferOutcome::Stored) => Ok(0..0),
+                    Some(TransferOutcome::Refused) => Err(Arrived::Nowhere),
+                    Some(TransferOutcome::InDoubt) | None => Err(Arrived::InDoubt),
+                },
+            });
+        }
+        let stored = rest.store(shared, interrupted(), grace_period).await;
+        let arrived = |missing: Result<Range<usize>, Arrived>| match missing.map(|range| stored.get(range)) {
+            Ok(Some([])) => Arrived::Everywhere,
+            Ok(Some(kept)) if !kept.contains(&false) => Arrived::Partly,
+            Ok(_) => Arrived::InDoubt,
+            Err(arrived) => arrived,
+        };
+        missing.into_iter().map(arrived).collect()
+    }
+}
+
+impl Copies {
+    /// Takes the outcomes of the message, and adds the copies that must follow to `rest`. Returns the positions of the
+    /// missing copies there, or the result for the message if no queue is known to have stored it.
+    fn add_rest(
+        self,
+        shared: &Shared,
+        outcomes: &mut impl Iterator<Item = TransferOutcome>,
+        own_queue: Option<VhostQueue>,
+        rest: &mut TaskTransfers,
+    ) -> Result<Range<usize>, Arrived> {
+        let (stored, lacking): (Vec<_>, Vec<_>) = std::iter::zip(self.sent, outcomes)
+            .filter(|((queue, _), _)| !queue.is_history())
+            .partition(|(_, outcome)| *outcome == TransferOutcome::Stored);
+        if stored.is_empty() {
+            let is_in_doubt = lacking.iter().any(|(_, outcome)| *outcome == TransferOutcome::InDoubt);
+            return Err(if is_in_doubt { Arrived::InDoubt } else { Arrived::Nowhere });
+        }
+        for (history, record) in &self.later {
+            batch::messages(record).for_each(|message| rest.add(&[history.target()], &message, 0));
+        }
+        let first = rest.next_position();
+        for ((queue, record), outcome) in lacking {
+            let exists = shared.topology().queue_by_id(queue.id).is_some();
+            let is_lasting = queue.exclusive.is_none() && !queue.auto_delete;
+            rest.add_missing(MissingCopy {
+                vhost: Arc::clone(&queue.vhost),
+                source: self.source.clone().unwrap_or_else(|| queue.object_name()),
+                target: queue.id,
+                target_name: queue.object_name(),
+                reason: if exists { Reason::TargetFull } else { Reason::TargetDeleted },
+                is_at_least_once: own_queue.map_or(is_lasting, |own| own == VhostQueue::AtLeastOnce),
+                record: if outcome == TransferOutcome::InDoubt {
+                    batch::mark_as_duplicates(&record)
+                } else {
+                    record
+                },
+            });
+        }
+        Ok(first..rest.next_position())
+    }
+}
+
+/// A queue that was deleted after the routing, a moment ago, counts as if it had not matched.
+fn existing_queues(shared: &Shared, targets: &[TargetQueue]) -> Vec<Arc<QueueEntry>> {
+    let topology = shared.topology();
+    targets.iter().filter_map(|target| topology.queue_by_id(target.id).cloned()).collect()
+}

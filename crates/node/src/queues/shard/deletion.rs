@@ -1,0 +1,181 @@
+//! The deletion of a queue is one step: once the queue has agreed, it accepts nothing more.
+//!
+//! On a single node the shard deletes the queue when it agrees, and the declaration follows. In a cluster the declaration
+//! goes only with an entry of the metadata group, which may take long, or never be proposed if the requester's node fails.
+//! Suppose that the queue continued in that time. It could agree to `if-empty`, confirm a message, and then be deleted
+//! with it. So the queue *closes* when it agrees. That is a durable change, which a restart or a new leader finds too, and
+//! it is final: a closed queue answers like a deleted one, and its node finishes the deletion if the requester does not.
+
+use std::sync::Arc;
+
+use warren_core::broker::ids::QueueId;
+use warren_core::broker::queue::{Queue, QueueCommand};
+
+use super::inputs::bytes_on_disk;
+use super::log::ShardLog;
+use super::{Shard, Slot};
+use crate::base::inputs::{ClientInput, MetadataInput};
+use crate::base::requests::{
+    ConsumeError, DeleteCondition, DeleteError, OperatorRequest, QueueRequest, QueueResponse, ReplyTo,
+};
+use crate::queues::spill::TrackedQueue;
+
+/// Answers a request for a closed queue. Returns it if the usual way is right, on which commands have no effect.
+pub(super) fn answer_for_closed_queue(
+    request: QueueRequest,
+    reply_to: ReplyTo,
+    log: &mut ShardLog,
+) -> Option<(QueueRequest, ReplyTo)> {
+    let response = match &request {
+        QueueRequest::Consume(_) => QueueResponse::Consume(Err(ConsumeError::QueueGone)),
+        QueueRequest::Get { .. } => QueueResponse::Get(None),
+        QueueRequest::Purge => QueueResponse::Purge(None),
+        QueueRequest::Operator(operator) if matches!(**operator, OperatorRequest::Claim(_)) => {
+            QueueResponse::Claim(None)
+        }
+        QueueRequest::ReplayHistory { .. } => QueueResponse::Done,
+        _ => return Some((request, reply_to)),
+    };
+    log.respond_when_synced(reply_to, response);
+    None
+}
+
+impl Shard {
+    /// Deletes or closes a queue if it fulfils the condition, and responds with its number of ready messages.
+    pub(super) fn delete(&mut self, id: QueueId, condition: DeleteCondition, reply_to: ReplyTo, now_ms: u64) {
+        let result = self.check_delete(id, condition);
+        if let Some(slot) = self.slots.get(&id).filter(|slot| result.is_ok() && slot.takes_commands()) {
+            // Without a requester, the declaration has gone first: with the queue's connection, or with its node.
+            let is_temporary = !slot.entry.survives_restart();
+            if condition.is_automatic || is_temporary && matches!(reply_to, ReplyTo::None) {
+                slot.log_dropped_messages();
+            }
+        }
+        if result.is_ok() && condition.only_closes {
+            if self.apply(id, QueueCommand::Close, now_ms).is_some() {
+                self.note_closed(id);
+            }
+            // A queue that opened again after a crash could confirm messages while its deletion is being committed.
+            return self.log.respond_when_synced(reply_to, QueueResponse::Delete(result));
+        }
+        if result.is_ok() {
+            self.remove(id);
+        }
+        reply_to.respond(QueueResponse::Delete(result));
+    }
+
+    /// Lets a queue whose store is closed take no more commands, and has this node finish its deletion.
+    ///
+    /// The deletion must wait until the closing is durable. Suppose that a leader closes a queue for `if-empty`, and is
+    /// replaced before the commit. The next leader has the queue open, confirms a message, and refuses the repeated
+    /// request. If the former leader's node still asked for a deletion, it would find the queue unused and delete it.
+    pub(super) fn note_closed(&mut self, id: QueueId) {
+        let Some(slot) = self.slots.get_mut(&id) else { return };
+        slot.is_closed = true;
+        let metadata = Arc::clone(&self.shared.metadata);
+        self.log.when_synced(move || metadata.push(MetadataInput::QueueClosed(id)));
+        self.update_slot(id);
+    }
+
+    /// Whether a queue is gone or closed. One that has stopped while it was created or deleted has no slot either, so only
+    /// the list of stopped parts knows it.
+    #[inline]
+    pub(super) fn is_deleted(&self, id: QueueId) -> bool {
+        self.slots
+            .get(&id)
+            .map_or_else(|| self.shared.stopped_parts.queue(id).is_none(), |slot| slot.is_closed)
+    }
+
+    /// Checks whether a queue may be deleted. Returns the number of ready messages.
+    fn check_delete(&self, id: QueueId, condition: DeleteCondition) -> Result<u64, DeleteError> {
+        let Some(slot) = self.slots.get(&id).filter(|slot| !slot.queue.is_broken()) else { return Ok(0) };
+        let counts = slot.queue.counts();
+        // As in RabbitMQ, the conditions do not apply to streams.
+        if slot.is_closed || slot.entry.settings.is_stream() {
+            return Ok(counts.ready);
+        }
+        let was_used = condition.idle_since_ms.is_some_and(|since_ms| slot.queue.last_used_ms() > since_ms);
+        // The queue may have asked for this deletion before it got the dead letters that it waits for now.
+        let is_in_use = counts.consumers > 0 || slot.queue.has_pending_deletion();
+        // The consumers of a queue that is being migrated have only moved to its successor, which needs its messages.
+        if condition.only_closes && self.shared.topology().successor_of(id).is_some() {
+            return Err(DeleteError::Migrating);
+        }
+        if was_used || condition.if_unused && is_in_use {
+            return Err(DeleteError::InUse);
+        }
+        let keeps_leftovers = condition.is_automatic && slot.queue.keeps_leftovers();
+        let has_messages = counts.ready + counts.delayed + counts.dead_lettering > 0;
+        // The predecessor's messages would go with the queue.
+        let expects_more = slot.entry.migration.is_some_and(|migration| !migration.is_complete);
+        if condition.if_empty && has_messages || keeps_leftovers && (has_messages || expects_more) {
+            return Err(DeleteError::NotEmpty);
+        }
+        // The predecessor may still have messages.
+        if condition.if_empty && expects_more {
+            return Err(DeleteError::Migrating);
+        }
+        Ok(counts.ready)
+    }
+
+    fn remove(&mut self, id: QueueId) {
+        self.shared.stopped_parts.remove_queue(id);
+        let Some(mut slot) = self.slots.remove(&id) else { return };
+        if slot.queue.is_broken() {
+            slot.queue = TrackedQueue::new(Queue::default());
+        }
+        slot.retain_counts(&self.shared, true);
+        self.shared.statistics.count_churn(|churn| churn.queue_deleted += 1);
+        self.clean_up_deleted(id, *slot);
+    }
+
+    fn clean_up_deleted(&mut self, id: QueueId, slot: Slot) {
+        if let Some(tick_at_ms) = slot.tick_at_ms {
+            self.timers.remove(&(tick_at_ms, id));
+        }
+        self.memory.queues.remove(id, &slot.queue);
+        if slot.is_full {
+            self.shared.resources.full_queues.set_full(id, false);
+        }
+        self.cold.count_deleted(bytes_on_disk(&slot));
+        self.message_ids.queue_changed(slot.id_bytes, 0);
+        if slot.is_stored {
+            self.cold.delete_queue(id);
+        }
+        self.history_replays.forget(id);
+        self.forget_transfers(&slot);
+        for consumer in slot.queue.consumer_ids() {
+            if let Some(client) = self.consumers.remove(&consumer) {
+                client.mailbox.push(ClientInput::ConsumerCancelled(consumer));
+            }
+        }
+        for reply_to in slot.pending_gets {
+            reply_to.respond(QueueResponse::Get(None));
+        }
+    }
+}
+
+impl Slot {
+    /// Logs the messages that go with a queue whose deletion no client has asked for.
+    pub(super) fn log_dropped_messages(&self) {
+        let (entry, count) = (&self.entry, self.queue.flow().remaining());
+        if count > 0
+            && let Some(exchange) = entry.delay_queue_of.as_deref()
+        {
+            tracing::info!(
+                vhost = &*entry.vhost,
+                exchange,
+                count,
+                "waiting messages were dropped with their exchange: to keep them over a restart, declare it as durable"
+            );
+        } else if count > 0 && !entry.is_history() {
+            tracing::info!(
+                vhost = &*entry.vhost,
+                queue = &*entry.name,
+                count,
+                "messages were dropped with their queue, which is exclusive, auto-delete, transient or has expired: to \
+                 keep such messages, declare a durable queue without these options"
+            );
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! A replicated auto-delete queue is deleted when its consumers are gone, whatever has ended them.
+
+use super::{Fact, Model, Place, now};
+use crate::scenario::{Feature, QueueId};
+
+impl Model {
+    pub(crate) fn may_have_grace_periods(&self) -> bool {
+        self.history.may_have_grace_periods()
+    }
+
+    pub(crate) fn end_grace_periods(&mut self) {
+        self.history.grace_ended = now();
+    }
+
+    /// Whether a queue must be deleted once all clients have gone: it has had a consumer since its last declaration.
+    ///
+    /// docs/reference/clusters.md: "it is deleted with its messages unless a consumer comes within 30 seconds"
+    pub(crate) fn is_abandoned(&self, queue: QueueId) -> bool {
+        let (spec, place) = (&self.setup.queues[queue], Place::Queue(queue));
+        // docs/reference/differences.md: "cancels this deletion"
+        let may_be_cancelled = spec.dead_letter_target().is_some()
+            || self.setup.clients.iter().any(|client| client.is_transactional);
+        let is_after_declarations = |connection: &usize| {
+            let since = self.readers.get(&(place, *connection));
+            since.is_some_and(|since| !self.history.may_have_happened(Fact::Exists(queue), true, *since))
+        };
+        let copies = self.messages.iter().filter_map(|message| message.copies.get(&place));
+        spec.has(Feature::AutoDelete)
+            && spec.has(Feature::Replicated)
+            && !may_be_cancelled
+            && copies.flat_map(|copy| &copy.consumed_by).any(is_after_declarations)
+    }
+}
