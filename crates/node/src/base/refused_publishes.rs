@@ -11,12 +11,13 @@
 //! inside a queue.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use warren_core::broker::ids::QueueId;
 
 use super::shared::Shared;
+use crate::lock;
 
 /// Minimum time between two log lines about the same reason and queue.
 const LOG_INTERVAL_MS: u64 = 60_000;
@@ -111,7 +112,7 @@ impl RefusedPublishes {
 
     /// Notes refusals for the log. If a line is due, returns its key and the number of refusals since the last one.
     fn due_line(&self, mut key: LogKey, count: u64, now_ms: u64) -> Option<(LogKey, u64)> {
-        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = lock(&self.lines);
         if lines.len() >= LOGGED_QUEUES_MAX && !lines.contains_key(&key) {
             lines.retain(|_, (logged_ms, _)| now_ms < *logged_ms + LOG_INTERVAL_MS);
             if lines.len() >= LOGGED_QUEUES_MAX {

@@ -20,8 +20,7 @@ use warren_core::protocol::reply_code::ReplyCode;
 
 use super::context::queue_not_found;
 use super::declare::{generate_name, unimplemented};
-use super::release::UNCOUNTED_REQUEUES;
-use super::release::channel_consumers;
+use super::release::{UNCOUNTED_REQUEUES, channel_consumers};
 use super::session::Session;
 use super::timeouts::{ack_timed_out, ack_timeout_ms, queue_ack_timeout_ms};
 use crate::base::connections::replies::REPLY_TO;

@@ -63,12 +63,8 @@ impl Session {
     }
 
     fn lacks_exchange(&mut self, input: &Input<'_>) -> bool {
-        let name = match input {
-            Input::Publish(publish) => publish.exchange,
-            Input::LargePublish(publish) => publish.publish().exchange,
-            _ => return false,
-        };
-        let name = std::str::from_utf8(name).unwrap_or_default();
+        let Some(publish) = input.publish() else { return false };
+        let name = std::str::from_utf8(publish.exchange).unwrap_or_default();
         let exists = name.is_empty()
             || self.context.shared.topology().exchange(self.context.access.vhost(), name).is_some();
         !exists || self.context.access.check_write(ObjectKind::Exchange, name).is_err()
