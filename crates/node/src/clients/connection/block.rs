@@ -170,7 +170,7 @@ impl Session {
             self.block_with(input);
             return false;
         }
-        // `handle` counts each publish as dropped, so it must get only those of closed channels.
+        // Publishes on open channels bypass the protocol machine, as in `handle_inputs`.
         if self.connection.is_passed_through(&input) {
             Box::pin(self.handle_unverified(*input)).await;
         } else {
@@ -193,7 +193,7 @@ impl Client {
         if !context.shared.resources.alarms.any_active() {
             (block.next_check_ms, self.has_unhandled_inputs) = (None, true);
             context.counters.report_soon();
-            // A write to a closed socket fails, which would end the connection before all its messages are read.
+            // A client that has closed its socket cannot read the notification.
             if std::mem::take(&mut block.is_notified)
                 && connection.is_running()
                 && !self.socket.is_half_closed().await

@@ -17,6 +17,7 @@ use crate::base::requests::QueueRequest;
 
 /// A client with this capability only passes messages on, so the end of its channel is no failure to process them.
 /// Shovels have it. Otherwise restarting a shovel whose destination is full would use up the source's delivery limit.
+/// An auto-delete queue also waits for the consumers of such a client, or that restart would delete it.
 pub(super) const UNCOUNTED_REQUEUES: &str = "uncounted_requeues";
 
 impl Session {

@@ -201,7 +201,7 @@ impl Session {
     pub(super) async fn handle(&mut self, input: Input<'_>) -> Option<u32> {
         let mut frame_max = None;
         self.publisher.clear_cache();
-        // A publish on an open channel comes here only after an alarm has held it. All others are dropped.
+        // The protocol machine drops a publish whose channel is closed, and refuses one that is too large.
         if input.ends_publish() && !self.connection.is_passed_through(&input) {
             self.context.count_refused(RefusalReason::ChannelClosed, 1);
         }
@@ -252,7 +252,7 @@ impl Session {
             }
             Event::Closing => {
                 self.release(Settlement::Fail).await;
-                // The task answers, because it must watch the socket while it waits.
+                // `Client::answer_close` writes `close-ok`, because it must watch the socket while it waits.
                 self.was_closed_by_client = true;
             }
             Event::Closed(reason) => self.close_reason = Some(reason),
