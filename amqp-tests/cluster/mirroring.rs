@@ -4,11 +4,7 @@ use serde_json::json;
 
 use super::nodes::Nodes;
 use crate::support::waiting::confirming;
-use crate::support::wire::{Conn, Dial, HttpApi};
-
-fn connect(nodes: &Nodes, index: usize) -> Conn {
-    Dial::to(&nodes.addresses()[index]).open()
-}
+use crate::support::wire::HttpApi;
 
 fn set_policy(nodes: &Nodes) {
     let policy = json!({"pattern": "", "definition": {"ha-mode": "all"}, "apply-to": "queues"});
@@ -19,7 +15,7 @@ fn set_policy(nodes: &Nodes) {
 fn transient_queues_keep_messages_and_bindings_without_their_node() {
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
-    let conn = connect(&nodes, 2);
+    let conn = nodes.connect(2);
     let ch = confirming(&conn, 1);
     ch.exchange_declare("calls", "fanout").ok();
     let add_queue_and_publish = |queue: &str, body: &str| {
@@ -36,7 +32,7 @@ fn transient_queues_keep_messages_and_bindings_without_their_node() {
     nodes.start_node(2);
     nodes.await_healthy();
 
-    let conn = connect(&nodes, 0);
+    let conn = nodes.connect(0);
     let ch = confirming(&conn, 1);
     ch.publish("calls", "", "3").send();
     assert!(ch.confirm().acked);
@@ -56,13 +52,13 @@ fn an_auto_delete_queue_waits_for_the_consumer_of_a_node_that_ends() {
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     set_policy(&nodes);
-    let conn = connect(&nodes, 0);
+    let conn = nodes.connect(0);
     let ch = confirming(&conn, 1);
     ch.queue_declare("replies").auto_delete().ok();
     ch.put("replies", "reply");
     assert!(ch.confirm().acked);
     let consume_through = |nodes: &Nodes, index| {
-        let consumer = connect(nodes, index);
+        let consumer = nodes.connect(index);
         consumer.channel(1).consume("replies", "c").ok();
         consumer
     };

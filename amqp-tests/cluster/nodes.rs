@@ -13,6 +13,7 @@ use tempfile::TempDir;
 use super::network::Network;
 use super::program;
 use crate::support::broker::send_signal;
+use crate::support::wire::{Conn, Dial};
 
 const CLIENT_PORT: u16 = 5672;
 const PEER_PORT: u16 = 25682;
@@ -43,6 +44,13 @@ impl Nodes {
     /// Starts nodes on unused loopback addresses.
     pub(super) fn on_loopback(count: usize) -> Self {
         Self::not_started(count).start_all()
+    }
+
+    /// Like [`Self::on_loopback`], and waits until the cluster is healthy.
+    pub(super) fn healthy(count: usize) -> Self {
+        let mut nodes = Self::on_loopback(count);
+        nodes.await_healthy();
+        nodes
     }
 
     /// Like [`Self::on_loopback`], with the data of one node in this directory. A disk alarm starts below
@@ -150,6 +158,10 @@ impl Nodes {
     /// Returns the addresses for AMQP clients.
     pub(super) fn addresses(&self) -> Vec<String> {
         self.nodes.iter().map(|node| format!("{}:{CLIENT_PORT}", node.host)).collect()
+    }
+
+    pub(super) fn connect(&self, index: usize) -> Conn {
+        Dial::to(&self.addresses()[index]).open()
     }
 
     /// Returns the addresses of the HTTP API.

@@ -6,32 +6,22 @@ use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
 use super::program;
 use crate::support::wait::QUIET;
-use crate::support::wire::{Conn, Dial, Encoder};
-
-fn start() -> Nodes {
-    let mut nodes = Nodes::on_loopback(3);
-    nodes.await_healthy();
-    nodes
-}
-
-fn connect(nodes: &Nodes, index: usize) -> Conn {
-    Dial::to(&nodes.addresses()[index]).open()
-}
+use crate::support::wire::Encoder;
 
 #[test]
 fn queues_of_a_crashed_node_can_be_declared_again_at_once() {
-    let mut nodes = start();
-    let owner = connect(&nodes, 2);
+    let mut nodes = Nodes::healthy(3);
+    let owner = nodes.connect(2);
     let ch = owner.channel(1);
     ch.queue_declare("exclusive").exclusive().ok();
     ch.queue_declare("deleted").exclusive().ok();
     ch.queue_declare("transient").ok();
     ch.queue_declare("durable").durable().ok();
-    let connections = [0, 1, 0, 1].map(|index| connect(&nodes, index));
+    let connections = [0, 1, 0, 1].map(|index| nodes.connect(index));
     let [exclusive, deleted, transient, durable] = connections.each_ref().map(|conn| conn.channel(1));
     exclusive.queue_declare("exclusive").exclusive().expect_close(405, (50, 10), "RESOURCE_LOCKED...");
     exclusive.open().ok();
-    let worker = connect(&nodes, 0);
+    let worker = nodes.connect(0);
     let committing = worker.channel(1);
     committing.tx_select().ok();
     committing.put("transient", "m");
@@ -50,8 +40,8 @@ fn queues_of_a_crashed_node_can_be_declared_again_at_once() {
 
 #[test]
 fn if_empty_gives_the_true_answer_while_a_queue_is_migrated() {
-    let nodes = start();
-    let conn = connect(&nodes, 0);
+    let nodes = Nodes::healthy(3);
+    let conn = nodes.connect(0);
     let ch = conn.channel(1);
     ch.queue_declare("empty").durable().ok();
     ch.queue_declare("filled").durable().ok();
@@ -72,8 +62,8 @@ fn if_empty_gives_the_true_answer_while_a_queue_is_migrated() {
 
 #[test]
 fn a_node_that_is_behind_does_not_deny_new_objects() {
-    let nodes = start();
-    let connections = [2, 2, 0].map(|index| connect(&nodes, index));
+    let nodes = Nodes::healthy(3);
+    let connections = [2, 2, 0].map(|index| nodes.connect(index));
     let [consuming, publishing, declaring] = connections.each_ref().map(|conn| conn.channel(1));
     publishing.confirm_select().ok();
     nodes.signal(2, "STOP");
@@ -97,8 +87,8 @@ fn a_node_that_is_behind_does_not_deny_new_objects() {
 // behaviour 428
 #[test]
 fn close_ok_waits_until_the_messages_have_reached_their_group() {
-    let nodes = start();
-    let [early, late] = [0, 0].map(|index| connect(&nodes, index));
+    let nodes = Nodes::healthy(3);
+    let [early, late] = [0, 0].map(|index| nodes.connect(index));
     let [stored, waiting] = [&early, &late].map(|conn| conn.channel(1));
     stored.queue_declare("q").durable().arg("x-queue-type", "quorum").ok();
     stored.confirm_select().ok();
@@ -112,14 +102,14 @@ fn close_ok_waits_until_the_messages_have_reached_their_group() {
     (1..3).for_each(|index| nodes.signal(index, "CONT"));
     // The client may learn in the meantime that the majority is missing.
     std::iter::repeat_with(|| late.next(0).method().ids).find(|ids| *ids == (10, 51));
-    assert_eq!(connect(&nodes, 1).channel(1).counts("q").0, 2);
+    assert_eq!(nodes.connect(1).channel(1).counts("q").0, 2);
 }
 
 // behaviour 425
 #[test]
 fn a_publish_over_http_may_be_repeated_while_its_node_restarts() {
-    let mut nodes = start();
-    connect(&nodes, 2).channel(1).queue_declare("q").durable().ok();
+    let mut nodes = Nodes::healthy(3);
+    nodes.connect(2).channel(1).queue_declare("q").durable().ok();
     nodes.stop(2);
     let message = json!({"routing_key": "q", "payload": "m", "payload_encoding": "string", "properties": {}});
     let answer =
@@ -130,11 +120,11 @@ fn a_publish_over_http_may_be_repeated_while_its_node_restarts() {
 // behaviour 237
 #[test]
 fn a_memory_alarm_blocks_the_publishers_of_other_nodes() {
-    let mut nodes = start();
+    let mut nodes = Nodes::healthy(3);
     nodes.stop(2);
     nodes.start_program(2, &program(), &[("WARREN_MEMORY__LIMIT_BYTES", "2MiB")]);
     nodes.await_log(0, "memory alarm on another node: publishers are blocked");
-    let conn = connect(&nodes, 0);
+    let conn = nodes.connect(0);
     conn.channel(1).put("q", "m");
     assert!(conn.next(0).method().is((10, 60)).args.ends_with(b"low on memory"));
     nodes.kill(2);

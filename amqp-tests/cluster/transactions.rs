@@ -10,22 +10,12 @@ use lapin::{BasicProperties, Connection, ConnectionProperties};
 use super::http_api::eventually;
 use super::nodes::Nodes;
 use super::{metrics, rounds, slow_disks};
-use crate::support::wire::{Channel, Conn, Dial, HttpApi};
+use crate::support::wire::{Channel, Conn, HttpApi};
 
 const COMMIT: (u16, u16) = (90, 20);
 
 /// The cluster has four groups, which get queues in turn. So of five queues, two are in the same group.
 const QUEUES: [&str; 5] = ["a", "b", "c", "d", "e"];
-
-fn start() -> Nodes {
-    let mut nodes = Nodes::on_loopback(3);
-    nodes.await_healthy();
-    nodes
-}
-
-fn connect(nodes: &Nodes, index: usize) -> Conn {
-    Dial::to(&nodes.addresses()[index]).open()
-}
 
 fn put_confirmed(ch: Channel<'_>, queue: &str, body: &str) {
     ch.publish("", queue, body).persistent().send();
@@ -44,8 +34,8 @@ fn acknowledging<'c>(conn: &'c Conn, queues: &[&str]) -> Channel<'c> {
 
 #[test]
 fn a_refused_commit_keeps_its_job_and_stores_no_result() {
-    let nodes = start();
-    let conn = connect(&nodes, 0);
+    let nodes = Nodes::healthy(3);
+    let conn = nodes.connect(0);
     let ch = conn.channel(1);
     ch.confirm_select().ok();
     for kind in ["classic", "quorum"] {
@@ -60,7 +50,7 @@ fn a_refused_commit_keeps_its_job_and_stores_no_result() {
             declare(&full).arg("x-max-length", 1).arg("x-overflow", "reject-publish").ok();
             put_confirmed(ch, &full, "earlier");
             for index in 0..3 {
-                let conn = connect(&nodes, index);
+                let conn = nodes.connect(index);
                 let worker = acknowledging(&conn, &[&jobs]);
                 worker.get_soon(&jobs);
                 worker.publish("", &roomy, "result").persistent().send();
@@ -78,16 +68,16 @@ fn a_refused_commit_keeps_its_job_and_stores_no_result() {
 // behaviour 414
 #[test]
 fn a_queue_whose_node_is_down_fails_no_delivery_of_another_queue() {
-    let mut nodes = start();
-    connect(&nodes, 2).channel(1).queue_declare("away").durable().ok();
-    let conn = connect(&nodes, 0);
+    let mut nodes = Nodes::healthy(3);
+    nodes.connect(2).channel(1).queue_declare("away").durable().ok();
+    let conn = nodes.connect(0);
     let ch = conn.channel(1);
     ch.confirm_select().ok();
     ch.queue_declare("jobs").durable().arg("x-delivery-limit", 0).ok();
     put_confirmed(ch, "jobs", "job");
     put_confirmed(ch, "jobs", "prefetched");
     nodes.kill(2);
-    let conn = connect(&nodes, 0);
+    let conn = nodes.connect(0);
     let reader = conn.channel(2);
     reader.get_soon("jobs");
     reader.basic_get("away").expect_close(404, (60, 70), "...is down or inaccessible");
@@ -103,12 +93,12 @@ fn a_queue_whose_node_is_down_fails_no_delivery_of_another_queue() {
 
 #[test]
 fn a_commit_over_several_groups_and_nodes_settles_and_stores_everything() {
-    let nodes = start();
+    let nodes = Nodes::healthy(3);
     let mut queues = vec!["on-0", "on-1", "on-2"];
     for (index, queue) in queues.iter().enumerate() {
-        connect(&nodes, index).channel(1).queue_declare(queue).durable().ok();
+        nodes.connect(index).channel(1).queue_declare(queue).durable().ok();
     }
-    let conn = connect(&nodes, 0);
+    let conn = nodes.connect(0);
     let ch = conn.channel(1);
     ch.confirm_select().ok();
     for queue in QUEUES {
@@ -117,7 +107,7 @@ fn a_commit_over_several_groups_and_nodes_settles_and_stores_everything() {
     queues.extend(QUEUES);
     queues.iter().for_each(|queue| put_confirmed(ch, queue, "job"));
     for index in 0..3 {
-        let conn = connect(&nodes, index);
+        let conn = nodes.connect(index);
         let worker = acknowledging(&conn, &queues);
         queues.iter().for_each(|queue| worker.publish("", queue, format!("of {index}")).persistent().send());
         worker.tx_commit().ok();
@@ -129,16 +119,16 @@ fn a_commit_over_several_groups_and_nodes_settles_and_stores_everything() {
 
 #[test]
 fn a_commit_can_replace_messages_with_known_ids_in_only_one_place() {
-    let nodes = start();
+    let nodes = Nodes::healthy(3);
     for (index, queue) in ["plain", "one", "other"].into_iter().enumerate() {
-        let conn = connect(&nodes, index);
+        let conn = nodes.connect(index);
         let ch = conn.channel(1);
         ch.queue_declare(queue).durable().arg("x-message-deduplication", index > 0).ok();
         ch.confirm_select().ok();
         ch.publish("", queue, "original").persistent().header("x-deduplication-header", "id").send();
         assert!(ch.confirm().acked);
     }
-    let conn = connect(&nodes, 0);
+    let conn = nodes.connect(0);
     let (ch, replace) = (conn.channel(2), |queues: &[&str]| {
         let worker = acknowledging(&conn, queues);
         for queue in queues {
@@ -157,9 +147,9 @@ fn a_commit_can_replace_messages_with_known_ids_in_only_one_place() {
 
 #[test]
 fn a_commit_to_an_unavailable_queue_has_no_effect() {
-    let mut nodes = start();
-    connect(&nodes, 2).channel(1).queue_declare("away").durable().ok();
-    let conn = connect(&nodes, 0);
+    let mut nodes = Nodes::healthy(3);
+    nodes.connect(2).channel(1).queue_declare("away").durable().ok();
+    let conn = nodes.connect(0);
     let ch = conn.channel(2);
     ch.confirm_select().ok();
     for queue in ["jobs", "results"] {
@@ -183,13 +173,13 @@ fn a_commit_to_an_unavailable_queue_has_no_effect() {
 #[test]
 fn a_pending_commit_is_counted_and_holds_no_other_jobs() {
     let nodes = slow_disks::start_with_library(&[("WARREN_STORAGE__STALL_TIMEOUT_MS", "3600000")]);
-    connect(&nodes, 2).channel(1).queue_declare("results").durable().ok();
-    connect(&nodes, 1).channel(1).queue_declare("jobs").durable().ok();
-    let conn = connect(&nodes, 0);
+    nodes.connect(2).channel(1).queue_declare("results").durable().ok();
+    nodes.connect(1).channel(1).queue_declare("jobs").durable().ok();
+    let conn = nodes.connect(0);
     let ch = conn.channel(1);
     ch.confirm_select().ok();
     ["first", "second"].iter().for_each(|job| put_confirmed(ch, "jobs", job));
-    let client = connect(&nodes, 0);
+    let client = nodes.connect(0);
     let worker = acknowledging(&client, &["jobs"]);
     assert_eq!(worker.get_soon("jobs").text(), "second");
     worker.publish("", "results", "result").persistent().send();
@@ -205,7 +195,7 @@ fn a_pending_commit_is_counted_and_holds_no_other_jobs() {
     conn.channel(2).queue_delete("jobs").expect_close(406, (50, 40), text);
     std::fs::remove_file(stall).expect("the file was there");
     eventually("no pending commit", || (overview()["queue_totals"]["commits_pending"] == 0).then_some(()));
-    let conn = connect(&nodes, 2);
+    let conn = nodes.connect(2);
     assert_eq!(conn.channel(1).pull_all("results"), ["result"]);
     assert_eq!(ch.pull_all("jobs"), ["second"]);
 }
@@ -246,8 +236,8 @@ async fn transfer(address: &str, turns: &AtomicUsize, commits: &AtomicUsize) -> 
 /// Each coin has a number, so that a loss cannot hide behind a duplicate.
 #[test]
 fn transfers_between_accounts_keep_their_sum_while_nodes_are_killed() {
-    let mut nodes = start();
-    let conn = connect(&nodes, 0);
+    let mut nodes = Nodes::healthy(3);
+    let conn = nodes.connect(0);
     let ch = conn.channel(1);
     ch.confirm_select().ok();
     for number in 0..ACCOUNTS {
@@ -283,7 +273,7 @@ fn transfers_between_accounts_keep_their_sum_while_nodes_are_killed() {
     (0..3).for_each(|index| nodes.kill(index));
     (0..3).for_each(|index| nodes.start_node(index));
     nodes.await_healthy();
-    let conn = connect(&nodes, 0);
+    let conn = nodes.connect(0);
     let ch = conn.channel(1);
     let mut found = Vec::new();
     let mut collect = || {
