@@ -23,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::record::StateRecord;
+use super::term_leaders::TermLeaders;
 use super::wire::Note;
 use warren_core::broker::ids::NodeId;
 
@@ -51,8 +52,7 @@ pub(super) struct Repair {
     pub(super) question: Option<u64>,
     /// Whether an operator has ordered this member to continue with what is readable.
     pub(super) has_accepted_loss: bool,
-    /// See `StateRecord::leadership`.
-    pub(super) leadership: (u64, u64),
+    pub(super) leaders: TermLeaders,
     /// The highest commit index that the entries in the log named at the start.
     pub(super) stored_commit: u64,
     /// As leader: when an empty entry must record the commit of the last proposal, unless another one follows.
@@ -71,7 +71,7 @@ impl Repair {
             damage: state.damage,
             question: state.may_lack_records.then_some(question),
             has_accepted_loss: false,
-            leadership: state.leadership,
+            leaders: state.leaders.clone(),
             stored_commit: 0,
             commit_record_due_ms: None,
             has_unhandled_loss: state.has_unhandled_loss,

@@ -18,6 +18,7 @@ use super::record::{StateRecord, shard_of};
 use super::removal::Removals;
 use super::snapshot::SnapshotTransfers;
 use super::step::Contacts;
+use super::term_leaders::TermLeaders;
 use warren_core::broker::ids::NodeId;
 use warren_storage::StorageError;
 use warren_storage::log::ReadableLog;
@@ -222,9 +223,10 @@ impl Group {
         (self.raw.raft.raft_log.last_term(), self.last_index())
     }
 
-    /// Returns the number that identifies this run of the node as a leader (`StateRecord::leadership`).
-    pub(super) fn leadership_id(&self) -> u64 {
-        mix(self.options.seed ^ mix(self.own_id()))
+    pub(super) fn learn_leaders(&mut self, leaders: &TermLeaders) {
+        if self.repair.leaders.learn(leaders, self.raw.store().entries.base().1) {
+            self.log_writer.request_state();
+        }
     }
 
     /// Like [`reset_after_removal`](Self::reset_after_removal), but then creates the group again without data
@@ -425,16 +427,14 @@ impl Group {
         if raft.randomized_election_timeout() != timeout {
             raft.set_randomized_election_timeout(timeout);
         }
-        let (term, is_running) = (raft.term, matches!(raft.state, StateRole::Candidate | StateRole::Leader));
-        if is_running && self.repair.leadership.0 != term {
-            // Written together with the vote for itself.
-            self.repair.leadership = (term, self.leadership_id());
-        }
         let raft = &self.raw.raft;
         if raft.state == StateRole::Leader && self.lease.term() != raft.term {
             self.lease.begin(raft.term);
             // A new leader appends an empty entry to find out what is committed.
             self.incoming_data.push((raft.raft_log.last_index(), raft.term, Bytes::new()));
+            // The seed alone could repeat, because a volume that was reset has also forgotten its later starts.
+            let number = mix(self.options.seed ^ mix(self.now_ms ^ mix(self.own_id())));
+            self.learn_leaders(&TermLeaders::of_term(raft.term, number));
         }
     }
 

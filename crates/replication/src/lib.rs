@@ -43,6 +43,7 @@ pub mod record;
 mod removal;
 mod snapshot;
 mod step;
+mod term_leaders;
 #[cfg(test)]
 mod tests;
 mod wire;

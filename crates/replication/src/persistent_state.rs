@@ -123,7 +123,7 @@ impl PersistentState {
             self.entries = EntryPositions::starting_after(self.applied, self.entries.last_term().max(1));
         }
         if gaps.is_open || gaps.since_entry > 0 || gaps.since_state > 0 || is_log_behind {
-            (self.state.may_lack_records, self.state.leadership) = (true, (0, 0));
+            self.state.may_lack_records = true;
         }
         if self.has_lost_records() {
             self.stored_commit = 0;

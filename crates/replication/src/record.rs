@@ -7,6 +7,7 @@ use raft::eraftpb::ConfState;
 use serde::{Deserialize, Serialize};
 
 use super::damage::Damage;
+use super::term_leaders::TermLeaders;
 use warren_core::broker::codec;
 use warren_core::broker::ids::{GroupId, NodeId};
 use warren_storage::Append;
@@ -179,9 +180,7 @@ pub(super) struct StateRecord {
     pub(super) damage: Damage,
     /// Whether the member's newest records may be lost; see the module `damage`.
     pub(super) may_lack_records: bool,
-    /// A term, and a number that identifies the run of the node from which this member has the entries of that term.
-    /// Members that have lost data unnoticed can elect a second leader in a term, whose entries look like the same.
-    pub(super) leadership: (u64, u64),
+    pub(super) leaders: TermLeaders,
     /// See [`Group::has_unhandled_loss`](super::Group::has_unhandled_loss).
     pub(super) has_unhandled_loss: bool,
 }
@@ -222,7 +221,7 @@ mod tests {
             members: Membership { index: 12, state },
             damage: Damage::State,
             may_lack_records: true,
-            leadership: (13, 14),
+            leaders: TermLeaders::of_term(13, 14),
             has_unhandled_loss: true,
         };
         warren_test_support::golden::check(

@@ -161,9 +161,6 @@ impl Group {
         if !self.restoring || meta.index == 0 {
             return Err(GroupError::Invalid);
         }
-        // The last entry will be the snapshot's, of whichever leader.
-        self.repair.leadership = (0, 0);
-        self.log_writer.request_state();
         let damage = self.repair.damage;
         if damage >= Damage::State || (damage != Damage::None && meta.index + 1 < self.first_index()) {
             return self.replace_log(meta, members);

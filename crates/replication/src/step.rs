@@ -247,7 +247,7 @@ impl Group {
             MessageType::MsgAppend => {
                 !self.is_restoring()
                     && self.repair.question.is_none()
-                    && self.check_history(message, received.note)
+                    && self.check_history(message, received.note.as_ref())
             }
             MessageType::MsgHeartbeat => {
                 // A leader that overestimates this node's log must not cause a panic. After a loss, the log may end
@@ -278,7 +278,7 @@ impl Group {
     /// Returns whether the leader's entries agree with the committed ones of this member. In Raft they always do, unless
     /// a majority has lost data without noticing, as when a volume is reset to a snapshot while another member is
     /// behind. This member then has the only copy of confirmed messages, and must not let the leader replace them.
-    fn check_history(&mut self, message: &Message, note: Option<Note>) -> bool {
+    fn check_history(&mut self, message: &Message, note: Option<&Note>) -> bool {
         if message.term < self.term() {
             return true;
         }
@@ -293,13 +293,12 @@ impl Group {
         let positions =
             [previous].into_iter().chain(message.entries.iter().map(|entry| (entry.term, entry.index)));
         let mut fork = positions.take_while(|(_, index)| *index <= commit).find(contradicts);
-        if let Some(Note::Leadership(id)) = note {
-            let (known, leadership) = (self.repair.leadership, (message.term, id));
-            if known.0 == message.term && known != leadership && log.last_term() == message.term {
-                fork = fork.or(Some(previous));
-            } else if fork.is_none() && known != leadership {
-                self.repair.leadership = leadership;
-                self.log_writer.request_state();
+        if let Some(Note::Leaders(leaders)) = note.filter(|_| fork.is_none()) {
+            let has_entries = |term| log.find_conflict_by_term(log.last_index(), term).1 == Some(term);
+            if self.repair.leaders.disputed_terms(leaders).any(has_entries) {
+                fork = Some(previous);
+            } else {
+                self.learn_leaders(leaders);
             }
         }
         let Some(position) = fork else { return true };
@@ -329,7 +328,7 @@ impl Group {
                 return false;
             }
             Some(Note::LogEnd { term, index }) => self.correct_progress(from, term, index),
-            Some(Note::Leadership(_) | Note::Answer { .. }) | None => {}
+            Some(Note::Leaders(_) | Note::Answer { .. }) | None => {}
         }
         self.repair.end_answer(from);
         true

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::entries::Entries;
 use super::record::EntryKind;
+use super::term_leaders::TermLeaders;
 use warren_core::broker::codec;
 use warren_storage::StorageError;
 
@@ -27,10 +28,10 @@ const ENTRY_HEADER_BYTES: usize = 13;
 const SLICED_BYTES_MIN: usize = 64 << 10;
 
 /// An addition to a message, with which members find and repair losses (see the module `damage`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Note {
-    /// With entries: the number that identifies the leader's run (`StateRecord::leadership`).
-    Leadership(u64),
+    /// With entries: the leaders that wrote them and the entry before them.
+    Leaders(TermLeaders),
     /// With a response: the sender has lost entries that it may have acknowledged. Its log now ends here.
     LogEnd { term: u64, index: u64 },
     /// With a response: the sender may have lost its newest records.
@@ -133,13 +134,20 @@ pub(super) fn decode(bytes: &Bytes) -> Option<ReceivedMessage> {
         data.push(decode_entry(&mut message, &mut rest)?);
     }
     let has_entries = message.get_msg_type() == MessageType::MsgAppend;
-    (has_entries || data.is_empty()).then_some(ReceivedMessage {
+    let is_valid = if has_entries { has_valid_terms(&message) } else { data.is_empty() };
+    is_valid.then_some(ReceivedMessage {
         message,
         data,
         needs_snapshot: flags & NEEDS_SNAPSHOT != 0,
         note,
         is_removal_notice: flags & REMOVAL_NOTICE != 0,
     })
+}
+
+/// The `raft` crate uses term 0 for entries that it does not have. It would take such an entry in a message for one
+/// that is in its log, and panic when it appends the next.
+fn has_valid_terms(append: &Message) -> bool {
+    (append.log_term > 0 || append.index == 0) && append.entries.iter().all(|entry| entry.term > 0)
 }
 
 fn decode_note(rest: &mut Bytes) -> Option<Note> {

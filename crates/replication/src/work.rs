@@ -224,7 +224,7 @@ impl Group {
             members: storage.members.clone(),
             damage: self.repair.damage,
             may_lack_records: self.repair.question.is_some(),
-            leadership: self.repair.leadership,
+            leaders: self.repair.leaders.clone(),
             has_unhandled_loss: self.repair.has_unhandled_loss,
         };
         let log_index = self.log_writer.write_state(&state, &storage.entries, out);
@@ -291,7 +291,10 @@ impl Group {
         let is_response = matches!(kind, MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse);
         let needs_snapshot = self.restoring || (is_response && self.repair.damage != Damage::None);
         let note = match kind {
-            MessageType::MsgAppend => Some(Note::Leadership(self.leadership_id())),
+            MessageType::MsgAppend => {
+                let last_term = message.entries.last().map_or(message.log_term, |entry| entry.term);
+                Some(Note::Leaders(self.repair.leaders.within(message.log_term..=last_term)))
+            }
             MessageType::MsgHeartbeat => self.repair.answer(to, message.term, self.commit()),
             _ => self.loss_note().filter(|_| is_response),
         };

@@ -140,9 +140,10 @@ fn a_sole_survivor_continues_with_the_readable_entries() {
 
 #[test]
 fn a_member_notices_that_the_others_continued_without_its_committed_entries() {
-    // The others elect their leader in a later term than that of the entries, or in the same one.
-    let mut are_terms_equal = BTreeSet::new();
-    for seed in 0..20 {
+    // The others elect their leader in a later term than that of the entries, or in the same one. That leader may
+    // write as many entries as were lost, and be replaced before the member returns.
+    let mut cases = BTreeSet::new();
+    for (seed, is_replaced) in (0..20).flat_map(|seed| [(seed, false), (seed, true)]) {
         let (mut cluster, [first, second, third]) = three_members(seed);
         let behind = if seed % 2 == 0 { first } else { third };
         let copies = [first, second, third].map(|at| (at, cluster.members[at].disk.copy()));
@@ -164,7 +165,13 @@ fn a_member_notices_that_the_others_continued_without_its_committed_entries() {
         }
         run(&mut cluster);
         let new = leader(&cluster).unwrap();
-        are_terms_equal.insert(group(&mut cluster, new).term() == term);
+        cases.insert((group(&mut cluster, new).term() == term, is_replaced));
+        if is_replaced {
+            commit(&mut cluster, 6);
+            let successor = group(&mut cluster, new).intact_successor().unwrap();
+            group(&mut cluster, new).transfer_leadership(successor).unwrap();
+            run(&mut cluster);
+        }
         cluster.members.iter_mut().for_each(|member| member.may_diverge = true);
         // With a later term it becomes the leader, and the others are the ones that must notice.
         let loser = if term > group(&mut cluster, new).term() { new } else { complete };
@@ -178,5 +185,5 @@ fn a_member_notices_that_the_others_continued_without_its_committed_entries() {
         run(&mut cluster);
         assert!(cluster.has_settled(&VOTERS), "seed {seed}");
     }
-    assert_eq!(are_terms_equal.len(), 2);
+    assert_eq!(cases.len(), 4);
 }
