@@ -64,6 +64,7 @@ fn a_declaration_that_panics_is_undone_and_all_other_objects_stay() {
     for queue in ["durable", &transient] {
         ch.queue_bind(queue, &exchange, "").ok();
     }
+    ch.exchange_declare("later", "x-delayed-message").arg("x-delayed-type", "fanout").ok();
     ch.publish(&exchange, "", "before").persistent().send();
     conn.channel(2).queue_declare(POISON).durable().expect_close(406, (50, 10), "...internal error...");
     conn.channel(3).queue_declare(POISON).expect_close(406, (50, 10), "...internal error...");
@@ -72,6 +73,7 @@ fn a_declaration_that_panics_is_undone_and_all_other_objects_stay() {
     broker.log_with(&["planted in the declaration", "is undone"]);
     assert_eq!(api.get(&format!("/queues/%2F/{POISON}")).0, 404);
     assert_eq!(api.get("/policies").1, json!([]));
+    ch.exchange_declare("later", "x-delayed-message").passive().ok();
     ch.queue_declare("later").durable().ok();
     ch.publish(&exchange, "", "after").persistent().send();
     assert_eq!(ch.pull_all(&transient), ["before", "after"]);

@@ -187,9 +187,7 @@ impl MetadataGroup {
             // No user requested these deletions. They are consequences of a node's removal.
             step.outcomes.iter().for_each(|outcome| publish_deletions(&self.shared, INTERNAL_USER, outcome));
             let deleted = step.outcomes.iter().flat_map(|outcome| &outcome.deleted_queues);
-            deleted
-                .filter(|it| !it.durable && it.delay_queue_of.is_none() && !it.is_history())
-                .for_each(|queue| self.log_lost(queue));
+            deleted.filter(|it| !it.durable && !it.is_history()).for_each(|queue| self.log_lost(queue));
         }
         let Some(answer) = step.result.filter(|_| entry.node_run == self.own_run) else { return };
         let outcome = outcome.unwrap_or_default();

@@ -195,7 +195,7 @@ impl MetadataTask {
             // The store has failed, which stops the node anyway.
             std::panic::resume_unwind(Box::new(reason.to_owned()));
         };
-        rows.extend(topology.get().take_transient_rows(first_new));
+        topology.get().add_transient_rows(&mut rows, first_new);
         // The errors are about bindings of the transient objects that the command has created or deleted.
         let (restored, _) = Topology::restore_consistent(self.shared.layout, rows.into_iter());
         if let Some(queue) = deleted.and_then(|id| restored.queue_by_id(id)) {

@@ -9,7 +9,7 @@ use super::internal_queues::{HISTORY_LENGTH, check_history_length, is_deduplicat
 use super::memory::exchange_bytes;
 use super::queues::Queues;
 use super::vhost::Vhost;
-use super::{Change, Outcome, QueueEntry, Row, errors};
+use super::{Change, Outcome, QueueEntry, Row, VhostQueue, errors};
 use crate::broker::arguments::{
     DEDUPLICATION_ARGUMENTS, TRANSACTION_ARGUMENTS, check_deduplication, compare_argument, compare_property,
     deduplication_cache, describe_object, string_argument, text,
@@ -141,7 +141,11 @@ impl ExchangeEntry {
 
     /// Returns the rows of the exchange and its internal queue; the exchange comes first.
     pub(super) fn rows(&self, vhost: &str, queues: &Queues) -> impl DoubleEndedIterator<Item = Row> {
-        let row = self.is_persisted(queues).then(|| self.row(vhost, queues));
+        let row = if self.is_persisted(queues) {
+            Some(self.row(vhost, queues))
+        } else {
+            self.delay_queue.as_ref().map(|queue| queue.vhost_queue_row(VhostQueue::Orphan, queues))
+        };
         row.into_iter()
             .chain(self.internal_queue_row(vhost, queues))
             .chain(self.half_queue_row(vhost, queues))
@@ -205,7 +209,7 @@ impl Vhost {
         let mut exchange =
             ExchangeEntry { durable, auto_delete, internal, ..ExchangeEntry::new(name, kind, arguments) };
         if delayed {
-            let (id, home) = queues.place_next(durable, requesting_node, &mut changes);
+            let (id, home) = queues.place_next(true, requesting_node, &mut changes);
             exchange.delay_queue = Some(queues.add_delay_queue(id, home, &self.name, &exchange));
         }
         exchange.set_effective_policy(self.policies.effective(ObjectKind::Exchange, name));

@@ -423,7 +423,8 @@ impl Queues {
         }
     }
 
-    /// Adds the internal queue for the delayed or half messages of an exchange.
+    /// Adds the internal queue for the delayed or half messages of an exchange. It is durable even if the exchange is
+    /// not, because the broker itself has confirmed these messages, and their sources have forgotten them.
     pub(super) fn add_delay_queue(
         &mut self,
         id: QueueId,
@@ -433,7 +434,7 @@ impl Queues {
     ) -> Arc<QueueEntry> {
         let entry = self.plain_entry(id, home, vhost, &exchange.name);
         let delay_queue_of = Some(Arc::clone(&entry.name));
-        let queue = Arc::new(QueueEntry { durable: exchange.durable, delay_queue_of, ..entry });
+        let queue = Arc::new(QueueEntry { durable: true, delay_queue_of, ..entry });
         self.insert(&queue);
         // In case the counter row is missing. Otherwise this has no effect.
         if id.0 >= self.next_id {

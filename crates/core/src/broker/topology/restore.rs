@@ -68,10 +68,14 @@ impl Topology {
         (topology, errors)
     }
 
-    /// Gives up a single node's topology in which a command has panicked, and returns the rows of its transient objects,
-    /// which are not stored. Omits the queues from `first_new` on, with their exchanges: the command has created them,
+    /// Gives up a single node's topology in which a command has panicked, and adds the rows of its transient objects
+    /// to the `stored` ones. Omits the queues from `first_new` on, with their exchanges: the command has created them,
     /// and their shards will never know them. The topology must be replaced afterwards.
-    pub fn take_transient_rows(&mut self, first_new: QueueId) -> Vec<Row> {
+    pub fn add_transient_rows(&mut self, stored: &mut Vec<Row>, first_new: QueueId) {
+        // The queues of transient exchanges are stored as orphans, but their exchanges continue.
+        let has_exchange =
+            |id: &QueueId| self.queues.get(*id).is_some_and(|queue| queue.vhost_queue.is_none());
+        stored.retain(|row| !matches!(row, Row::VhostQueue { id, .. } if has_exchange(id)));
         let durable: BTreeSet<_> = self.rows().iter().map(Row::key).collect();
         self.queues.give_transient_objects_rows();
         let is_new = |row: &Row| match row {
@@ -84,7 +88,7 @@ impl Topology {
                 .is_some_and(|exchange| exchange.own_queues().any(|queue| queue.id >= first_new)),
             _ => false,
         };
-        self.rows().into_iter().filter(|row| !durable.contains(&row.key()) && !is_new(row)).collect()
+        stored.extend(self.rows().into_iter().filter(|row| !durable.contains(&row.key()) && !is_new(row)));
     }
 
     fn restore_row(&mut self, row: Row) -> Result<(), Reason> {
@@ -134,11 +138,11 @@ impl Topology {
                 let restored = self.restore_half_queue(&vhost, &exchange, id, home);
                 restored.ok_or("the exchange is missing or the ID is in use")?;
             }
-            Row::VhostQueue { vhost, name, purpose, id, home, durable } => {
+            Row::VhostQueue { vhost, name, purpose, id, home } => {
                 let vhost = self.vhosts.get_mut(&*vhost).filter(|_| self.queues.get(id).is_none());
                 let vhost = vhost.ok_or("the vhost is missing or the ID is in use")?;
-                let home = self.queues.restore_home(id, home, durable);
-                vhost.own_queues.add(purpose, id, home, &name, durable, &mut self.queues);
+                let home = self.queues.restore_home(id, home, true);
+                vhost.own_queues.add(purpose, id, home, &name, &mut self.queues);
                 self.queues.resume_ids_at(id.0 + 1);
             }
             Row::Parameter { name, value } => drop(self.parameters.insert(name, value)),
@@ -178,7 +182,7 @@ impl Topology {
         }
         let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| errors::no_vhost(vhost))?;
         if let Some((id, home)) = delay_queue {
-            let home = self.queues.restore_home(id, home, exchange.durable);
+            let home = self.queues.restore_home(id, home, true);
             exchange.delay_queue = Some(self.queues.add_delay_queue(id, home, &vhost.name, &exchange));
         }
         vhost.object_bytes += exchange_bytes(&exchange);
@@ -247,7 +251,7 @@ impl Topology {
     fn restore_half_queue(&mut self, vhost: &str, name: &str, id: QueueId, home: Option<Home>) -> Option<()> {
         let vhost = self.vhosts.get_mut(vhost).filter(|_| self.queues.get(id).is_none())?;
         let exchange = vhost.exchanges.get_mut(vhost.exchanges.find(name)?);
-        let home = self.queues.restore_home(id, home, exchange.durable);
+        let home = self.queues.restore_home(id, home, true);
         exchange.half_queue = Some(self.queues.add_delay_queue(id, home, &vhost.name, exchange));
         Some(())
     }

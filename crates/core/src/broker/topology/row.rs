@@ -113,14 +113,7 @@ pub enum Row {
     /// A shovel.
     Shovel { vhost: String, name: String, spec: ShovelSpec },
     /// An internal queue that belongs to a vhost.
-    VhostQueue {
-        vhost: String,
-        name: String,
-        purpose: VhostQueue,
-        id: QueueId,
-        home: Option<Home>,
-        durable: bool,
-    },
+    VhostQueue { vhost: String, name: String, purpose: VhostQueue, id: QueueId, home: Option<Home> },
 }
 
 /// The key of a row. Its bytes define the order of the rows.

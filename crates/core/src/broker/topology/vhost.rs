@@ -111,7 +111,7 @@ impl Vhost {
         out.extend(self.policies.rows(&self.name));
         out.extend(self.exchanges.iter().flat_map(|exchange| exchange.rows(&self.name, queues)));
         out.extend(self.queues.values().filter_map(|queue| queue.row(queues)));
-        out.extend(self.own_queues.iter().filter_map(|queue| queue.vhost_queue_row(queues)));
+        out.extend(self.own_queues.rows(queues));
         out.extend(self.bindings.iter().filter_map(|binding| self.binding_row(binding, queues)));
     }
 
@@ -177,9 +177,7 @@ impl Vhost {
         deleted_queues.extend(self.queues.values().filter_map(|queue| queues.predecessor(queue).cloned()));
         deleted_queues.extend(self.exchanges.iter().flat_map(ExchangeEntry::own_queues).cloned());
         deleted_queues.extend(self.own_queues.iter().cloned());
-        changes.extend(
-            self.own_queues.iter().filter_map(|queue| queue.vhost_queue_row(queues)).map(Change::delete),
-        );
+        changes.extend(self.own_queues.rows(queues).map(Change::delete));
         deleted_queues.iter().for_each(|queue| queues.remove(queue));
         let rows = self.exchanges.iter().flat_map(|exchange| exchange.rows(&self.name, queues).rev());
         changes.extend(rows.chain(self.policies.rows(&self.name)).map(Change::delete));

@@ -4,7 +4,8 @@
 //!
 //! An auto-delete exchange must disappear with its last binding, but its delayed and half messages were confirmed. So
 //! its queue stays in the vhost as an *orphan*: all its messages become undeliverable at once, and it deletes itself
-//! when it is empty.
+//! when it is empty. A transient exchange of a single node disappears with a restart, so the row of its queue is that
+//! of an orphan from the beginning.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ pub enum VhostQueue {
     /// Undeliverable dead letters of queues with `dead-letter-strategy: at-least-once`. The queue has no limits, and
     /// its messages are retried automatically.
     AtLeastOnce,
-    /// The delayed or half messages of an exchange that was deleted automatically.
+    /// The delayed or half messages of an exchange that was deleted automatically, or has ended with a restart.
     Orphan,
 }
 
@@ -56,6 +57,10 @@ impl VhostQueues {
         self.by_id.values()
     }
 
+    pub(super) fn rows(&self, queues: &Queues) -> impl Iterator<Item = Row> {
+        self.iter().filter_map(|queue| row_of(queue, queues))
+    }
+
     pub(super) fn find(&self, purpose: VhostQueue) -> Option<&Arc<QueueEntry>> {
         self.iter().find(|queue| queue.vhost_queue == Some(purpose))
     }
@@ -68,8 +73,8 @@ impl VhostQueues {
         let mut changes = Vec::new();
         let (id, home) = queues.place_next(true, node, &mut changes);
         let name = if purpose == VhostQueue::AtLeastOnce { "amq.at-least-once" } else { "amq.undeliverable" };
-        let queue = self.add(purpose, id, home, name, true, queues);
-        changes.extend(queue.vhost_queue_row(queues).map(Change::Put));
+        let queue = self.add(purpose, id, home, name, queues);
+        changes.push(Change::Put(queue.vhost_queue_row(purpose, queues)));
         Outcome::of_new_queue(queue, changes)
     }
 
@@ -80,11 +85,10 @@ impl VhostQueues {
         id: QueueId,
         home: Home,
         name: &str,
-        durable: bool,
         queues: &mut Queues,
     ) -> Arc<QueueEntry> {
         let mut queue = QueueEntry {
-            durable,
+            durable: true,
             vhost_queue: Some(purpose),
             ..queues.plain_entry(id, home, &self.vhost, name)
         };
@@ -110,9 +114,8 @@ impl VhostQueues {
     ) {
         for queue in exchange.own_queues() {
             if is_automatic && queue.delay_queue_of.is_some() {
-                let QueueEntry { id, home, durable, .. } = **queue;
-                let orphan = self.add(VhostQueue::Orphan, id, home, &exchange.name, durable, queues);
-                outcome.changes.extend(orphan.vhost_queue_row(queues).map(Change::Put));
+                let orphan = self.add(VhostQueue::Orphan, queue.id, queue.home, &exchange.name, queues);
+                outcome.changes.push(Change::Put(orphan.vhost_queue_row(VhostQueue::Orphan, queues)));
                 outcome.changed_queues.push(orphan);
             } else {
                 queues.remove(queue);
@@ -123,23 +126,25 @@ impl VhostQueues {
 
     pub(super) fn remove(&mut self, id: QueueId, queues: &mut Queues, outcome: &mut Outcome) {
         let Some(queue) = self.by_id.remove(&id) else { return };
-        outcome.changes.extend(queue.vhost_queue_row(queues).map(Change::delete));
+        outcome.changes.extend(row_of(&queue, queues).map(Change::delete));
         queues.remove(&queue);
         outcome.deleted_queues.push(queue);
     }
 }
 
+fn row_of(queue: &QueueEntry, queues: &Queues) -> Option<Row> {
+    queue.vhost_queue.map(|purpose| queue.vhost_queue_row(purpose, queues))
+}
+
 impl QueueEntry {
-    /// Returns the row of an internal queue of a vhost, if it has one.
-    pub(super) fn vhost_queue_row(&self, queues: &Queues) -> Option<Row> {
-        let purpose = self.vhost_queue.filter(|_| queues.persists(self.durable))?;
-        Some(Row::VhostQueue {
+    /// Returns the row that restores this queue as an internal queue of its vhost.
+    pub(super) fn vhost_queue_row(&self, purpose: VhostQueue, queues: &Queues) -> Row {
+        Row::VhostQueue {
             vhost: self.vhost.to_string(),
             name: self.name.to_string(),
             purpose,
             id: self.id,
             home: queues.persisted_home(self.home),
-            durable: self.durable,
-        })
+        }
     }
 }
