@@ -308,12 +308,17 @@ impl Nodes {
         self.check_running();
         let status = self.command(0, &["status", "--wait", "90", "--nodes", &self.count().to_string()]);
         status.unwrap_or_else(|error| panic!("the cluster does not recover:\n{error}"));
-        // A node opens its port for clients a moment later.
+        // A node serves clients a moment later. Until then its port may be open, and HTTP requests get 503.
         let end = Instant::now() + Duration::from_secs(10);
         for node in self.nodes.iter().filter(|node| node.process.is_some()) {
             let address = format!("{}:{CLIENT_PORT}", node.host).parse().expect("an IP address");
+            let is_starting = || {
+                let probe = ureq::get(format!("http://{}:{MANAGEMENT_PORT}/readyz", node.host));
+                let answer = probe.config().timeout_global(Some(Duration::from_secs(1))).build().call();
+                matches!(answer, Err(ureq::Error::StatusCode(503)))
+            };
             while Instant::now() < end
-                && TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_err()
+                && (TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_err() || is_starting())
             {
                 std::thread::sleep(Duration::from_millis(10));
             }

@@ -288,8 +288,9 @@ fn the_messages_in_a_transient_delayed_exchange_outlive_it_in_a_crash() {
     broker.restart();
 
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));
-    declare_later(conn.channel(1));
-    assert_eq!(conn.channel(1).pull_soon("again").text(), "dead");
+    let ch = conn.channel(1);
+    declare_later(ch);
+    assert_eq!(ch.pull_soon("again").text(), "dead");
     assert_eq!(await_groups(&api, &[("later", "source_deleted", 1)])[0]["at_least_once"], false);
 }
 

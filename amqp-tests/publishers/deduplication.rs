@@ -410,19 +410,22 @@ fn concurrent_publishers_of_the_same_ids_store_one_copy() {
 fn delayed_messages_are_deduplicated_when_published() {
     let conn = Conn::open();
     let ch = conn.channel(1);
-    let (exchange, queue) = (unique("dedup"), ch.temp_queue());
+    let (exchange, queue) = (unique("dedup"), unique("target"));
+    // A delayed message is on disk, so it would be no duplicate of a transient one.
+    ch.queue_declare(&queue).durable().ok();
     let declare = ch.exchange_declare(&exchange, "x-delayed-message").arg("x-delayed-type", "fanout");
     declare.arg("x-message-deduplication", true).ok();
     ch.queue_bind(&queue, &exchange, "").ok();
     ch.confirm_select().ok();
     for (id, delay_ms) in [("a", 200), ("a", 1), ("b", 0), ("b", 100)] {
         let body = format!("{id}{delay_ms}");
-        ch.publish(&exchange, "", body).header(HEADER, id).header("x-delay", delay_ms).send();
+        ch.publish(&exchange, "", body).persistent().header(HEADER, id).header("x-delay", delay_ms).send();
     }
     assert_eq!(ch.confirms(1, 4), [true; 4]);
     ch.await_ready(&queue, 2);
     std::thread::sleep(Duration::from_millis(200));
     assert_eq!(ch.pull_all(&queue), ["b0", "a200"]);
+    ch.queue_delete(&queue).ok();
     ch.exchange_delete(&exchange).ok();
 }
 

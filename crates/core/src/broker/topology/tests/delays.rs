@@ -119,7 +119,7 @@ fn delay_queues_are_hidden_and_share_the_lifetime_of_their_exchange() {
 
     let declared = fixture.apply(with_flag(delayed_exchange("auto", string("direct")), "auto_delete"));
     let delay_queue = declared.queue.unwrap();
-    assert!(!delay_queue.durable);
+    assert!(delay_queue.durable, "also in a transient exchange");
     fixture.apply(bind("auto", to_queue("x"), "k"));
     let unbound = fixture.apply(unbind("auto", to_queue("x"), "k"));
     assert!(unbound.deleted_queues.is_empty(), "its messages must become undeliverable first");

@@ -221,7 +221,7 @@ fn transient_queues_are_deleted_with_their_node() {
 }
 
 #[test]
-fn a_forgotten_node_leaves_no_orphan_of_an_auto_delete_exchange() {
+fn the_delayed_messages_of_an_auto_delete_exchange_outlive_a_forgotten_node() {
     let mut topology = topology_on(1);
     let delayed = Command::DeclareExchange {
         vhost: "/".to_owned(),
@@ -237,7 +237,8 @@ fn a_forgotten_node_leaves_no_orphan_of_an_auto_delete_exchange() {
         topology.apply_from(2, command).unwrap();
     }
     topology.apply_from(1, Command::ForgetNode { node: 2, replacement: 1 }).unwrap();
-    assert!(topology.all_queues().is_empty());
+    let left: Vec<_> = topology.all_queues().iter().map(|queue| (queue.vhost_queue, queue.home)).collect();
+    assert!(matches!(left[..], [(Some(VhostQueue::Orphan), Home::Group(_))]), "{left:?}");
 }
 
 #[test]

@@ -339,10 +339,19 @@ proptest! {
         let count = |vhost: &str| restored.queues(vhost).len() + internal_queues(vhost);
         let listed: usize = restored.vhosts().iter().map(|vhost| count(vhost)).sum();
         let of_vhosts = |topology: &Topology| -> Vec<_> {
-            topology.all_queues().into_iter().filter(|queue| queue.durable && queue.vhost_queue.is_some()).collect()
+            topology.all_queues().into_iter().filter(|queue| queue.vhost_queue.is_some()).collect()
         };
-        prop_assert_eq!(of_vhosts(&restored), of_vhosts(&topology));
-        prop_assert_eq!(restored.all_queues().len(), listed + of_vhosts(&topology).len());
+        let (kept, orphans): (Vec<_>, Vec<_>) =
+            of_vhosts(&restored).into_iter().partition(|queue| of_vhosts(&topology).contains(queue));
+        prop_assert_eq!(&kept, &of_vhosts(&topology));
+        prop_assert_eq!(restored.all_queues().len(), listed + kept.len() + orphans.len());
+        // The delay queues of transient exchanges return without them.
+        let exchanges = topology.vhosts().into_iter().flat_map(|vhost| topology.exchanges(&vhost));
+        let transient = exchanges.filter(|x| !x.durable).filter_map(|x| x.delay_queue.as_ref());
+        prop_assert_eq!(
+            orphans.iter().map(|queue| (queue.id, queue.vhost_queue)).collect::<BTreeMap<_, _>>(),
+            transient.map(|queue| (queue.id, Some(VhostQueue::Orphan))).collect::<BTreeMap<_, _>>()
+        );
     }
 
     #[test]

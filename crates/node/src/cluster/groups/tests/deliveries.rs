@@ -107,7 +107,8 @@ fn deliveries_after_a_failed_transfer_are_marked_by_the_next_leader() {
     session.attempt += 1;
     session.sent.clear();
     session.request(&cluster, next, queue, limited(5, 0, true));
-    cluster.advance(100);
+    // Nothing is delivered before the lease of the killed leader has expired.
+    cluster.advance(500);
     assert_eq!(take_delivered(&mut cluster, session.node), of(&[("c", true), ("d", true), ("e", true)]));
 }
 
