@@ -113,14 +113,7 @@ impl Effects {
 
     fn change_queues(&mut self, outcome: &Outcome) {
         outcome.new_queues.iter().for_each(|queue| self.create_queue(queue));
-        for queue in &outcome.changed_queues {
-            // Successors have already received their messages, and orphans stay where their exchange had them.
-            if outcome.has_moved_queues && queue.migration.is_none() && queue.vhost_queue.is_none() {
-                self.move_queue(queue);
-            } else {
-                self.reconfigure(queue);
-            }
-        }
+        outcome.changed_queues.iter().for_each(|queue| self.reconfigure(queue));
         for (predecessor, _) in outcome.new_queues.iter().filter_map(|queue| queue.migration?.predecessor) {
             self.notify_consumers(predecessor);
         }
@@ -140,17 +133,6 @@ impl Effects {
         } else {
             self.add_to_group(queue);
         }
-    }
-
-    /// Creates a queue at its new home and deletes it at the old one.
-    fn move_queue(&mut self, queue: &Arc<QueueEntry>) {
-        let (own_node, groups) = (Home::Node(self.shared.layout.node), 1..=self.shared.layout.groups);
-        for before in std::iter::once(own_node).chain(groups.map(Home::Group)) {
-            if before != queue.home {
-                self.delete_queue(before, queue.id);
-            }
-        }
-        self.create_queue(queue);
     }
 
     fn delete_queue(&mut self, home: Home, id: QueueId) {
@@ -184,7 +166,11 @@ impl Effects {
         for queue in before.all_queues() {
             match after.queue_by_id(queue.id) {
                 None => self.delete_queue(queue.home, queue.id),
-                Some(now) if now.home != queue.home => self.move_queue(now),
+                // Queues never change their home, but a diverged node may have given the same ID to another one.
+                Some(now) if now.home != queue.home => {
+                    self.delete_queue(queue.home, queue.id);
+                    self.create_queue(now);
+                }
                 Some(now) if now != &queue => self.reconfigure(now),
                 Some(_) => {}
             }

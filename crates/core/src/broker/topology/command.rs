@@ -122,9 +122,8 @@ pub enum Command {
     DeleteQueueById { id: QueueId },
     /// Deletes the transient and exclusive queues of a stopped node.
     DeleteTransientQueues { node: NodeId },
-    /// Deletes the queues of a node that will never return. Internal queues of exchanges are recreated empty
-    /// on `replacement`.
-    ForgetNode { node: NodeId, replacement: NodeId },
+    /// Deletes the queues of a node that will never return.
+    ForgetNode { node: NodeId },
     /// Creates a replicated successor for a queue with a single replica. No effect if the queue does not
     /// exist or has a successor already.
     StartMigration { id: QueueId },
@@ -207,8 +206,6 @@ pub struct Outcome {
     pub deleted_bindings: Vec<(Arc<str>, BindingEntry)>,
     /// Queues with changed settings, which their shards must apply.
     pub changed_queues: Vec<Arc<QueueEntry>>,
-    /// Whether a node was removed, so that the changed queues have new homes.
-    pub has_moved_queues: bool,
     /// Whether policies may have other effects on queues and exchanges than before.
     pub affects_policies: bool,
     /// A deleted vhost, whose connections must be closed.

@@ -126,14 +126,6 @@ impl ExchangeEntry {
         self.delay_queue.iter().chain(&self.internal_queue).chain(&self.half_queue)
     }
 
-    /// Replaces the internal queue with the same ID. Returns `false` if this exchange has none with that ID.
-    pub(super) fn replace_internal_queue(&mut self, queue: &Arc<QueueEntry>) -> bool {
-        let internal_queues =
-            [&mut self.delay_queue, &mut self.internal_queue, &mut self.half_queue].into_iter().flatten();
-        let mut matching = internal_queues.filter(|internal_queue| internal_queue.id == queue.id);
-        matching.next().map(|slot| *slot = Arc::clone(queue)).is_some()
-    }
-
     /// Returns whether the exchange has a row. Predeclared exchanges have none.
     pub(super) fn is_persisted(&self, queues: &Queues) -> bool {
         queues.persists(self.durable) && !self.predeclared

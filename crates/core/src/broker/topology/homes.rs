@@ -1,4 +1,4 @@
-//! Deletes and moves queues of any vhost, which are found by their ID, owner or home.
+//! Deletes queues of any vhost, which are found by their ID, owner or home.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::broker::ids::{ConnectionId, Home, NodeId, QueueId, node_of};
 
 use super::queues::Queues;
-use super::{Change, Outcome, QueueEntry, Topology};
+use super::{Outcome, QueueEntry, Topology};
 
 impl Topology {
     /// The migration of a queue may begin after it has agreed to its deletion. It then has nothing left to pass on, but
@@ -36,46 +36,12 @@ impl Topology {
         self.remove_queues(self.queue_ids_where(is_lost), outcome)
     }
 
-    /// Removes a node that will never return. Queues that only existed there are deleted; internal queues of
-    /// exchanges are recreated empty on `replacement`.
-    pub(super) fn forget_node(&mut self, node: NodeId, replacement: NodeId) -> Outcome {
+    /// Removes a node that will never return, and deletes the queues that only existed there. Internal queues of
+    /// exchanges and vhosts are never among them, because they are always replicated.
+    pub(super) fn forget_node(&mut self, node: NodeId) -> Outcome {
         let is_there = |queue: &QueueEntry| queue.home == Home::Node(node);
         let outcome = self.migrate(|queues| queues.forget_predecessors(is_there));
-        let outcome = self.remove_queues(self.queue_ids_where(is_there), outcome);
-        // Auto-delete exchanges that have lost their last binding with these queues may have left orphans on the node.
-        let mut outcome = self.remove_queues(self.queue_ids_where(is_there), outcome);
-        for id in self.queue_ids_where(is_there) {
-            let moved = self.move_queue(id, Home::Node(replacement));
-            outcome.changes.extend(moved.changes);
-            outcome.changed_queues.extend(moved.changed_queues);
-        }
-        Outcome { has_moved_queues: true, ..outcome }
-    }
-
-    /// Assigns a queue to another node or group. No effect if the queue does not exist.
-    pub(super) fn move_queue(&mut self, id: QueueId, home: Home) -> Outcome {
-        let Some(old) = self.queues.get(id).filter(|queue| queue.home != home).cloned() else {
-            return Outcome::default();
-        };
-        let shard = self.queues.shard_of(home, id);
-        let queue = Arc::new(QueueEntry { home, shard, ..QueueEntry::clone(&old) });
-        self.queues.insert(&queue);
-        let mut outcome = Outcome { queue: Some(Arc::clone(&queue)), ..Outcome::default() };
-        if let Some(vhost) = self.vhosts.get_mut(&queue.vhost) {
-            if vhost.queues.get(&queue.name).is_some_and(|queue| queue.id == id) {
-                vhost.replace_queue(&queue);
-                outcome.changes.extend(queue.row(&self.queues).map(Change::Put));
-            } else if let Some(exchange) = vhost
-                .exchanges
-                .iter_mut()
-                .find_map(|exchange| exchange.replace_internal_queue(&queue).then_some(exchange))
-            {
-                outcome.changes.extend(exchange.rows(&vhost.name, &self.queues).map(Change::Put));
-            }
-        }
-        outcome.changed_queues.push(queue);
-        self.version += 1;
-        outcome
+        self.remove_queues(self.queue_ids_where(is_there), outcome)
     }
 
     /// Executes a step of migrations, and lets the names of the queues refer to the resulting successors.

@@ -244,7 +244,7 @@ impl Topology {
             Command::DeleteExclusiveQueues { owner } => Ok(self.delete_exclusive_queues(owner)),
             Command::DeleteQueueById { id } => Ok(self.delete_queue_by_id(id)),
             Command::DeleteTransientQueues { node } => Ok(self.delete_transient_queues(node)),
-            Command::ForgetNode { node, replacement } => Ok(self.forget_node(node, replacement)),
+            Command::ForgetNode { node } => Ok(self.forget_node(node)),
             Command::StartMigration { id } => Ok(self.migrate(|queues| queues.start_migration(id))),
             Command::CompleteMigration { id } => Ok(self.migrate(|queues| queues.complete_migration(id))),
             Command::RaiseClusterVersion { version } => Ok(self.raise_cluster_version(version)),

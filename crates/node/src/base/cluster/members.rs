@@ -70,16 +70,13 @@ impl ClusterMembers {
         Ok(number)
     }
 
-    /// Removes a node and returns the node that takes over its duties.
-    pub(crate) fn remove(&mut self, node: NodeId) -> Result<NodeId, AmqpError> {
+    pub(crate) fn remove(&mut self, node: NodeId) -> Result<(), AmqpError> {
         self.get(node)?;
-        let others = self.nodes.keys().copied().filter(|number| *number != node);
-        // Prefer a node that is up.
-        let successor = others.min_by_key(|number| (!self.is_up(*number), *number));
-        let successor =
-            successor.ok_or_else(|| precondition_failed("the last node of a cluster cannot be removed"))?;
+        if self.nodes.len() == 1 {
+            return Err(precondition_failed("the last node of a cluster cannot be removed"));
+        }
         self.nodes.remove(&node);
-        Ok(successor)
+        Ok(())
     }
 
     pub(crate) fn get(&mut self, node: NodeId) -> Result<&mut MemberNode, AmqpError> {

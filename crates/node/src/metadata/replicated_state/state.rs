@@ -204,8 +204,8 @@ impl MetadataState {
                 }
             }
             MetadataCommand::RemoveMember { node } => {
-                let successor = self.members.remove(*node)?;
-                self.forget_node(*node, successor, context);
+                self.members.remove(*node)?;
+                self.forget_node(*node, context);
             }
             MetadataCommand::NodeUp { node, run } => {
                 let known = self.members.get(*node)?;
@@ -241,7 +241,7 @@ impl MetadataState {
         let node = self.members.add(member, replaces)?;
         if let Some(replaced) = replaces {
             self.members.nodes.remove(&replaced);
-            self.forget_node(replaced, node, context);
+            self.forget_node(replaced, context);
         }
         context.put(rows::cluster_row(&self.members));
         self.member_changed(node, context);
@@ -249,8 +249,8 @@ impl MetadataState {
     }
 
     /// Removes a node: deletes the queues that only it had, and its stored results.
-    fn forget_node(&mut self, node: NodeId, replacement: NodeId, context: &mut EntryContext<'_>) {
-        let _ = context.apply_topology(node, Command::ForgetNode { node, replacement });
+    fn forget_node(&mut self, node: NodeId, context: &mut EntryContext<'_>) {
+        let _ = context.apply_topology(node, Command::ForgetNode { node });
         if let Some(node_replies) = self.recent_replies.0.remove(&node) {
             let node_run = NodeRun { node, run: node_replies.run };
             context

@@ -172,7 +172,7 @@ fn any_id_command() -> impl Strategy<Value = Command> {
         any::<u64>().prop_map(|owner| Command::DeleteExclusiveQueues { owner }),
         any::<u64>().prop_map(|id| Command::DeleteQueueById { id: QueueId(id) }),
         any::<u16>().prop_map(|node| Command::DeleteTransientQueues { node }),
-        any::<(u16, u16)>().prop_map(|(node, replacement)| Command::ForgetNode { node, replacement }),
+        any::<u16>().prop_map(|node| Command::ForgetNode { node }),
         any::<u16>().prop_map(|version| Command::RaiseClusterVersion { version }),
         any::<u64>().prop_map(|id| Command::StartMigration { id: QueueId(id) }),
         any::<u64>().prop_map(|id| Command::CompleteMigration { id: QueueId(id) }),

@@ -215,7 +215,7 @@ fn transient_queues_are_deleted_with_their_node() {
     for name in ["durable", "quorum", "ours"] {
         assert!(topology.queue("/", name).is_some(), "{name}");
     }
-    let outcome = topology.apply_from(1, Command::ForgetNode { node: 2, replacement: 1 }).unwrap();
+    let outcome = topology.apply_from(1, Command::ForgetNode { node: 2 }).unwrap();
     assert_eq!(outcome.deleted_queues.len(), 1, "queues on its disk are deleted");
     assert!(topology.queue("/", "durable").is_none() && topology.queue("/", "quorum").is_some());
 }
@@ -236,49 +236,19 @@ fn the_delayed_messages_of_an_auto_delete_exchange_outlive_a_forgotten_node() {
     for command in [delayed, queue("q"), bind("later", to_queue("q"), "")] {
         topology.apply_from(2, command).unwrap();
     }
-    topology.apply_from(1, Command::ForgetNode { node: 2, replacement: 1 }).unwrap();
+    topology.apply_from(1, Command::ForgetNode { node: 2 }).unwrap();
     let left: Vec<_> = topology.all_queues().iter().map(|queue| (queue.vhost_queue, queue.home)).collect();
     assert!(matches!(left[..], [(Some(VhostQueue::Orphan), Home::Group(_))]), "{left:?}");
 }
 
 #[test]
-fn a_moved_queue_keeps_its_id_and_bindings() {
-    let mut topology = topology_on(1);
-    topology.apply(durable_queue("q")).unwrap();
-    topology.apply(bind("amq.direct", to_queue("q"), "k")).unwrap();
-    let before = topology.queue("/", "q").unwrap().clone();
-    let version = topology.version();
-    let outcome = topology.move_queue(before.id, Home::Node(3));
-    let after = topology.queue("/", "q").unwrap().clone();
-    assert_eq!((after.id, after.home), (before.id, Home::Node(3)));
-    assert_eq!(outcome.queue.as_ref(), Some(&after));
-    assert!(topology.version() > version);
-    let mut found = Vec::new();
-    let query = RouteQuery { vhost: "/", exchange: "amq.direct", keys: &["k"], ..RouteQuery::default() };
-    topology.route(&query, &mut found).unwrap();
-    assert_eq!(found, [after.target()]);
-    assert_eq!(topology.bindings("/").len(), 1);
-    assert!(matches!(&outcome.changes[..], [Change::Put(Row::Queue { home: Some(Home::Node(3)), .. })]));
-}
-
-#[test]
-fn internal_queues_can_be_moved() {
-    let mut topology = grown_from([with_flag(exchange("h", "x-recent-history"), "durable")]);
-    topology
-        .apply_from(
-            2,
-            with_flag(
-                exchange_with("x", "x-delayed-message", table(&[("x-delayed-type", string("fanout"))])),
-                "durable",
-            ),
-        )
-        .unwrap();
-    let internal_queue = topology.exchange("/", "h").unwrap().internal_queue.clone().unwrap();
-    let delay_queue = topology.exchange("/", "x").unwrap().delay_queue.clone().unwrap();
-    assert!(matches!(internal_queue.home, Home::Group(_)), "a new cluster replicates the history");
-    topology.move_queue(internal_queue.id, Home::Node(2));
-    topology.move_queue(delay_queue.id, Home::Group(1));
-    assert_eq!(topology.exchange("/", "h").unwrap().internal_queue.as_ref().unwrap().home, Home::Node(2));
-    assert_eq!(topology.exchange("/", "x").unwrap().delay_queue.as_ref().unwrap().home, Home::Group(1));
-    assert_eq!(topology.queue_by_id(delay_queue.id).unwrap().home, Home::Group(1));
+fn the_internal_queues_of_exchanges_are_replicated() {
+    let mut topology = grown_from([with_flag(exchange("grown", "x-recent-history"), "durable")]);
+    let arguments =
+        table(&[("x-delayed-type", string("fanout")), ("x-transaction-check-queue", string("checks"))]);
+    for command in [exchange("h", "x-recent-history"), exchange_with("x", "x-delayed-message", arguments)] {
+        topology.apply_from(2, command).unwrap();
+    }
+    let homes: Vec<_> = topology.all_queues().iter().map(|queue| queue.home).collect();
+    assert!(homes.len() == 4 && homes.iter().all(|home| matches!(home, Home::Group(_))), "{homes:?}");
 }

@@ -168,7 +168,7 @@ fn a_predecessor_is_deleted_with_its_successor() {
 #[test]
 fn a_migration_ends_when_the_old_node_is_forgotten() {
     let mut topology = migrated_topology(1);
-    let outcome = topology.apply(Command::ForgetNode { node: 2, replacement: 1 }).unwrap();
+    let outcome = topology.apply(Command::ForgetNode { node: 2 }).unwrap();
     assert_eq!(outcome.deleted_queues.iter().map(|queue| queue.id.0).collect::<Vec<_>>(), [1]);
     let successor = topology.queue("/", "q").unwrap();
     assert_eq!(successor.migration, Some(MigrationState { predecessor: None, is_complete: true }));

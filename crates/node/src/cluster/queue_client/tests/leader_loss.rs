@@ -232,7 +232,7 @@ fn dead_letters_for_a_removed_node_are_returned() {
     ));
     test.round(5_000);
     assert!(source.is_empty(), "the node may return with its queue");
-    test.shared.topology_mut().apply(Command::ForgetNode { node: 2, replacement: 1 }).unwrap();
+    test.shared.topology_mut().apply(Command::ForgetNode { node: 2 }).unwrap();
     test.round(5_000);
     let mut received = Vec::new();
     source.take(&mut received);
