@@ -28,7 +28,7 @@ use warren_node::{
     DEMO_DEFINITIONS, FileLimits, HttpListener, HttpListeners, Logging, Node, StartError, start_demo_traffic,
 };
 
-use cli::{CliError, print_line, print_warning, rabbitmq};
+use cli::{CliError, print_line, print_warning, rabbitmq, terminal};
 use server::reload::Reload;
 use server::settings::ServerArgs;
 use server::{check, load_definitions, logging, settings, systemd, temporary};
@@ -97,7 +97,7 @@ fn main() -> ExitCode {
     let arguments = match Arguments::try_parse() {
         Ok(arguments) => arguments,
         Err(error) => {
-            let _ = error.print();
+            terminal::print_usage(&error);
             // `--help` and `--version` are not errors.
             return ExitCode::from(if error.use_stderr() { CliError::USAGE } else { 0 });
         }
@@ -112,6 +112,10 @@ fn exit_code(result: Result<(), CliError>) -> ExitCode {
 }
 
 fn run(command: Command) -> Result<(), CliError> {
+    // The other commands open no cold store, and manual pages are for all users.
+    if matches!(command, Command::Server(_) | Command::Demo(_) | Command::Check(_)) {
+        warren_machine::private::restrict_new_files();
+    }
     match command {
         Command::Client(client) => cli::run(*client, Arguments::command()),
         Command::Server(server) => run_server(server).map_err(CliError::usage),
@@ -119,11 +123,11 @@ fn run(command: Command) -> Result<(), CliError> {
         Command::Check(arguments) => check::run(arguments),
         Command::Config { command } => {
             let text = settings::run_config_command(&command).map_err(CliError::usage)?;
-            print_line(&text);
+            terminal::print_document(&text);
             Ok(())
         }
         Command::Perf(arguments) => {
-            warren_perf::run(&arguments, &mut std::io::stdout()).map_err(CliError::usage)
+            warren_perf::run(&arguments, &mut terminal::DocumentWriter).map_err(CliError::usage)
         }
     }
 }

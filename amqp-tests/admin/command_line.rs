@@ -1,5 +1,7 @@
 //! Every subcommand of the command line, used with a real broker.
 
+use std::io::{Read, Write};
+use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
@@ -337,13 +339,58 @@ fn the_environment_overrides_the_file_with_the_node() {
     std::fs::write(file.path(), text).expect("a file");
     let path = file.path().to_str().expect("a path");
     run(&[("WARREN_CLI_CONFIG", path)], &["list", "users"], "").expect_success();
-    let overridden =
-        run(&[("WARREN_CLI_CONFIG", path), ("WARREN_NODE", "127.0.0.1:1")], &["list", "users"], "");
+    let variables = [("WARREN_CLI_CONFIG", path), ("WARREN_NODE", "127.0.0.1:1")];
+    let refused = run(&variables, &["list", "users"], "");
+    assert!(refused.code == 1 && refused.err.contains("the stored login is for"), "{}", refused.err);
+    let overridden = run(&variables, &["list", "users", "--send-stored-login"], "");
     assert_eq!(overridden.code, 3, "the environment overrides the file");
     std::fs::write(file.path(), "nod = 1\n").expect("a file");
     let bad = run(&[("WARREN_CLI_CONFIG", path)], &["list", "users"], "");
     assert_eq!(bad.code, 1);
     assert!(bad.err.contains("nod"), "{}", bad.err);
+}
+
+#[test]
+fn a_redirect_is_not_followed() {
+    let server = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = server.local_addr().expect("an address").to_string();
+    let output = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let (mut client, _) = server.accept().expect("a client");
+            let response = "HTTP/1.1 302 Found\r\nlocation: http://127.0.0.1:1/\r\ncontent-length: 0\r\n\r\n";
+            assert!(client.read(&mut [0; 4096]).expect("a request") > 0);
+            client.write_all(response.as_bytes()).expect("a response");
+            let _ = client.read_to_end(&mut Vec::new());
+        });
+        run(&[("WARREN_NODE", &address)], &["list", "users"], "")
+    });
+    assert!(output.code == 3 && output.err.contains("redirects to 'http://127.0.0.1:1/'"), "{}", output.err);
+}
+
+#[test]
+fn names_are_escaped_in_all_output() {
+    const NAME: &str = "a\u{1b}]0;x\u{7}\u{9b}\u{202e}\nforged";
+    let Some(broker) = Broker::own() else { return };
+    let mut texts = Vec::new();
+    let mut go = |arguments: &[&str]| {
+        let output = warren(&broker, arguments);
+        texts.push(format!("{}{}", output.out, output.err));
+        output
+    };
+    go(&["declare", "queue", "q"]).expect_success();
+    go(&["declare", "binding", "amq.direct", "q", "--key", NAME]).expect_success();
+    go(&["publish", "amq.direct", NAME, NAME]).expect_success();
+    for format in ["text", "tsv", "json"] {
+        go(&["list", "bindings", "-o", format]).expect_success();
+        go(&["peek", "q", "-o", format]).expect_success();
+        go(&["route", "amq.direct", NAME, "-o", format]).expect_success();
+    }
+    assert_eq!(go(&["get", "q", "-o", "json"]).json()[0]["payload"], NAME, "JSON stays exact");
+    assert_eq!(go(&["why", NAME]).code, 4);
+    for text in texts {
+        let is_raw = text.contains(['\u{1b}', '\u{7}', '\u{9b}', '\u{202e}']) || text.contains("\nforged");
+        assert!(!is_raw, "{text:?}");
+    }
 }
 
 #[test]

@@ -57,6 +57,7 @@ mod returns;
 mod shovels;
 mod slow_disks;
 mod small_disk;
+mod storage;
 mod streams;
 mod transactions;
 mod upgrades;

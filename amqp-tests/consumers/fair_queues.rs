@@ -126,11 +126,13 @@ fn a_tenant_occupies_a_limited_number_of_workers() {
     );
     api.await_queue("q/messages?tenant=b", json!({"messages": [{"payload": "b1"}]}));
     broker.await_metric("warren_queue_tenants", 2);
-    let metrics = |path| {
-        let mut answer =
-            ureq::get(format!("http://{}/metrics{path}", broker.metrics())).call().expect("metrics");
+    let metrics_as = |login, path| {
+        let request = ureq::get(format!("http://{}/metrics{path}", broker.metrics()));
+        let mut answer = request.header("authorization", login).call().expect("metrics");
         answer.body_mut().read_to_string().expect("a text")
     };
+    assert!(!metrics_as("", "/detailed?family=queue_tenants").contains("tenant=\""), "names need a login");
+    let metrics = |path| metrics_as(crate::support::http_api::GUEST, path);
     assert!(
         metrics("").contains("warren_queue_tenant_wait_seconds_max{") && !metrics("").contains("tenant=\"")
     );

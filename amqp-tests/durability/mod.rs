@@ -9,4 +9,5 @@ mod panics;
 mod quorum_storage;
 pub(crate) mod startup;
 mod transactions;
+mod untrusted_files;
 mod upgrades;

@@ -65,71 +65,16 @@ fn missing_objects_are_404_and_unsupported_methods_405() {
     assert_eq!(http.get("/queues/%2F/").status, 200, "a trailing slash is ignored");
 }
 
-/// Paths with the user tag they require: `m`anagement, m`o`nitoring, `p`olicymaker or `a`dministrator.
-const PATHS: [(&str, &str, char); 36] = [
-    ("GET", "/overview", 'm'),
-    ("GET", "/whoami", 'm'),
-    ("GET", "/queues", 'm'),
-    ("GET", "/queues/%2F", 'm'),
-    ("GET", "/exchanges", 'm'),
-    ("GET", "/bindings", 'm'),
-    ("GET", "/connections", 'm'),
-    ("GET", "/channels", 'm'),
-    ("GET", "/consumers", 'm'),
-    ("GET", "/vhosts", 'm'),
-    ("GET", "/extensions", 'm'),
-    ("GET", "/cluster-name", 'm'),
-    ("GET", "/vhost-limits", 'm'),
-    ("GET", "/health/checks/alarms", 'm'),
-    ("GET", "/health/checks/port-listener/5672", 'm'),
-    ("GET", "/policies/%2F", 'm'),
-    ("GET", "/operator-policies/%2F", 'm'),
-    ("GET", "/nodes", 'o'),
-    ("GET", "/cluster", 'o'),
-    ("GET", "/health/checks/quorum-queues-without-elected-leaders/all-vhosts", 'o'),
-    ("GET", "/policies/%2F/p", 'p'),
-    ("GET", "/parameters", 'p'),
-    ("GET", "/global-parameters", 'p'),
-    ("PUT", "/policies/%2F/p", 'p'),
-    ("GET", "/users", 'a'),
-    ("GET", "/users/guest", 'a'),
-    ("PUT", "/users/x", 'a'),
-    ("GET", "/permissions", 'a'),
-    ("PUT", "/permissions/%2F/guest", 'a'),
-    ("GET", "/topic-permissions", 'a'),
-    ("GET", "/user-limits", 'a'),
-    ("PUT", "/operator-policies/%2F/p", 'a'),
-    ("PUT", "/cluster-name", 'a'),
-    ("POST", "/rebalance/queues", 'a'),
-    ("GET", "/exchanges/%2F/x/delayed", 'm'),
-    ("POST", "/exchanges/%2F/x/transactions/id/commit", 'm'),
-];
-
 #[test]
-fn each_path_requires_its_user_tag() {
+fn a_user_without_the_tag_gets_no_login_prompt() {
     let Some(broker) = Broker::own() else { return };
     let guest = Http::of(&broker);
-    for (tag, allowed) in [
-        ("", ""),
-        ("management", "m"),
-        ("monitoring", "mo"),
-        ("policymaker", "mp"),
-        ("administrator", "mopa"),
-    ] {
-        let user = guest.user(&format!("u-{tag}"), tag);
-        for (method, path, required) in PATHS {
-            let response = user.send(method, path, "", &[]);
-            assert_eq!(
-                response.status == 401,
-                !allowed.contains(required),
-                "{tag}: {method} {path}: {response:?}"
-            );
-            if response.status == 401 {
-                assert_eq!(response.body["error"], "not_authorised", "{tag}: {method} {path}");
-                let challenge = response.headers.contains_key("www-authenticate");
-                assert!(!challenge, "{tag}: {method} {path}: logged-in users get no login prompt");
-            }
-        }
+    let (untagged, user) = (guest.user("untagged", ""), guest.user("u", "management"));
+    for response in
+        [untagged.get("/overview"), user.get("/nodes"), user.get("/parameters"), user.get("/users")]
+    {
+        assert_eq!((response.status, &response.body["error"]), (401, &"not_authorised".into()));
+        assert!(!response.headers.contains_key("www-authenticate"), "{response:?}");
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of the HTTP API: responses, permissions and errors.
 
 mod access;
+mod access_table;
 mod connections;
 mod fuzz;
 mod http;
@@ -8,6 +9,7 @@ mod logins;
 mod overview;
 mod pagination;
 mod pausing;
+mod reading;
 mod shovels;
 mod topology;
 mod users;

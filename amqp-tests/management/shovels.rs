@@ -87,9 +87,26 @@ fn passwords_are_never_shown_but_survive_an_update() {
     assert_eq!(parameter["value"]["dest-uri"], json!([uri("****")]));
     assert_eq!(http.post("/definitions", http.get("/definitions").body.to_string()).status, 204);
     parameter["value"]["dest-queue"] = json!("new");
+    let of_another = http.user("eve", "policymaker").put(PARAMETER, parameter.to_string());
+    assert!(of_another.reason().contains("password of another user"), "{of_another:?}");
     assert_eq!(http.put(PARAMETER, parameter.to_string()).status, 204);
     await_text(&http, "/queues/%2F/new", "name", "new");
     assert!(put(&http, "dest-uri", "amqp://ann:****@elsewhere").reason().contains("hidden password"));
+}
+
+#[test]
+fn an_export_and_import_gives_a_shovel_no_more_permissions() {
+    let Some(broker) = Broker::own() else { return };
+    let http = Http::of(&broker);
+    let eve = http.user("eve", "policymaker");
+    let rights = json!({"configure": ".*", "write": ".*", "read": "^eve"});
+    assert_eq!(http.put("/permissions/%2F/eve", rights.to_string()).status, 204);
+    let value = json!({"src-uri": "amqp://", "src-queue": "pay", "dest-uri": "amqp://", "dest-queue": "eve"});
+    assert_eq!(eve.put("/parameters/shovel/%2F/s", json!({"value": value}).to_string()).status, 201);
+    let exported = http.get("/definitions").body;
+    assert_eq!(http.delete("/parameters/shovel/%2F/s").status, 204);
+    assert_eq!(http.post("/definitions", exported.to_string()).status, 204);
+    await_text(&http, "/shovels/vhost/%2F/s", "reason", "refused for user 'eve'");
 }
 
 #[test]

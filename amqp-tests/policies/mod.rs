@@ -5,6 +5,7 @@ mod limits;
 mod queues;
 mod restart;
 mod scale;
+mod storage;
 
 use serde_json::{Value as Json, json};
 

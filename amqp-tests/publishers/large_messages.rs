@@ -263,7 +263,9 @@ fn a_connection_waiting_to_send_a_large_message_can_be_closed() {
             send_body(ch, 2, PIECE);
             std::thread::sleep(Duration::from_millis(100));
             let (_, list) = api.get("/connections");
-            let waiting = list.as_array()?.iter().find(|one| one["state"] == "flow")?;
+            // On a busy machine, the other publisher has unread data too.
+            let first = list.as_array()?.iter().min_by_key(|one| one["connected_at"].as_u64());
+            let waiting = first.filter(|one| one["state"] == "flow")?;
             waiting["name"].as_str().map(str::to_owned)
         });
         let start = Instant::now();

@@ -23,7 +23,7 @@ def pretend(screen, findings):
 
 
 def finding(kind, name, summary):
-    texts = {"summary": summary, "evidence": MARKUP, "remedy": "Run `warren doctor`.", "command": f"warren why {name}"}
+    texts = {"summary": summary, "evidence": MARKUP, "remedy": "Run `warren doctor`.", "command": f"warren why -- '{name}  a'"}
     return {"kind": "test", "severity": "critical", "object": {"type": kind, "vhost": "/", "name": name}, "since": 0, **texts}
 
 
@@ -66,7 +66,7 @@ def test_many_findings_are_folded_and_a_command_is_copied(screen):
     screen.click("critical Problem 29.")
     screen.click("Copy the command")
     screen.wait_for("Copied")
-    assert screen.run("return getSelection().toString()") == "warren why q29"
+    assert screen.run("return getSelection().toString()") == "warren why -- 'q29  a'"
     check_layout(screen)
     pretend(screen, [])
     screen.wait_for("Nothing needs attention")

@@ -1,8 +1,8 @@
 //! The options that all commands share: node, login and output format. Options override environment
-//! variables, which override `~/.config/warren/cli.toml`.
+//! variables, which override `~/.config/warren/cli.toml`. `login` decides which credentials an address gets.
 
 use std::fmt::Display;
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
@@ -13,10 +13,9 @@ use warren_node::control_socket_path;
 
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment};
+use super::login::{self, Source};
+use super::terminal::print_question;
 use crate::server::settings;
-
-const DEFAULT_NODE: &str = "http://127.0.0.1:15672";
-const DEFAULT_USER: &str = "guest";
 
 /// Options that all commands share. No other argument may have the same field name, because clap identifies
 /// arguments by field name.
@@ -41,6 +40,9 @@ pub(crate) struct Access {
     /// OAuth 2.0 token, used instead of user and password [env: WARREN_TOKEN]
     #[arg(long = "token", global = true, value_name = "TOKEN")]
     as_token: Option<String>,
+    /// Send the password or token of the environment or the file although it is stored for another address
+    #[arg(long, global = true)]
+    send_stored_login: bool,
     /// PEM file with the certificate authority of an https:// node; replaces the public authorities [env: WARREN_CA_CERT]
     #[arg(long = "ca-cert", global = true, value_name = "FILE")]
     ca_cert_file: Option<String>,
@@ -90,7 +92,10 @@ pub(crate) struct Target {
 impl Target {
     /// Returns the control socket of the node with this data directory.
     pub(crate) fn local(data_dir: &Path) -> Self {
-        let socket = control_socket_path(data_dir);
+        Self::of_socket(control_socket_path(data_dir))
+    }
+
+    fn of_socket(socket: PathBuf) -> Self {
         let (node, user, password) = (socket.display().to_string(), String::new(), String::new());
         Self { node, socket: Some(socket), user, password, token: None, authorities: None }
     }
@@ -150,8 +155,7 @@ impl Access {
         if self.yes || !std::io::stdin().is_terminal() {
             return Ok(());
         }
-        let mut err = std::io::stderr();
-        let _ = write!(err, "Really {what}? [y/N] ").and_then(|()| err.flush());
+        print_question(&format!("Really {what}? [y/N] "));
         let mut line = String::new();
         let read = std::io::stdin().read_line(&mut line);
         if read.is_ok() && ["y", "yes"].contains(&line.trim().to_ascii_lowercase().as_str()) {
@@ -181,26 +185,21 @@ impl Access {
 
     /// Returns the node and the credentials. Options come first, then the environment, then the user's file.
     pub(crate) fn target(&self) -> Result<Target, CliError> {
-        let file = read_config_file()?;
-        let pick = |option: &Option<String>, name: &str, in_file: Option<String>| {
-            option.clone().or_else(|| variable(name)).or(in_file)
-        };
-        let node = pick(&self.node_url, "WARREN_NODE", file.node).unwrap_or_else(|| DEFAULT_NODE.to_owned());
-        let node = if node.contains("://") { node } else { format!("http://{node}") };
-        let default = || DEFAULT_USER.to_owned();
-        let ca_cert = pick(&self.ca_cert_file, "WARREN_CA_CERT", file.ca_cert);
-        let socket = self.socket()?;
-        Ok(Target {
-            node: match &socket {
-                Some(path) => path.display().to_string(),
-                None => node.trim_end_matches('/').trim_end_matches("/api").to_owned(),
-            },
-            socket,
-            user: pick(&self.as_user, "WARREN_USER", file.user).unwrap_or_else(default),
-            password: pick(&self.as_password, "WARREN_PASSWORD", file.password).unwrap_or_else(default),
-            token: pick(&self.as_token, "WARREN_TOKEN", file.token),
-            authorities: ca_cert.as_deref().map(read_certificates).transpose()?,
-        })
+        let ConfigFile { node, user, password, token, ca_cert } = read_config_file()?;
+        let ca_cert = self.ca_cert_file.clone().or_else(|| variable("WARREN_CA_CERT")).or(ca_cert);
+        let authorities = ca_cert.as_deref().map(read_certificates).transpose()?;
+        if let Some(path) = self.socket()? {
+            return Ok(Target { authorities, ..Target::of_socket(path) });
+        }
+        let file = Source { node, user, password, token };
+        let [node, user, password, token] =
+            ["WARREN_NODE", "WARREN_USER", "WARREN_PASSWORD", "WARREN_TOKEN"].map(variable);
+        let environment = Source { node, user, password, token };
+        let [node, user, password, token] =
+            [&self.node_url, &self.as_user, &self.as_password, &self.as_token].map(Clone::clone);
+        let options = Source { node, user, password, token };
+        let target = login::choose(&options, &environment, &file, self.send_stored_login)?;
+        Ok(Target { authorities, ..target })
     }
 }
 
@@ -239,10 +238,14 @@ fn read_config_file() -> Result<ConfigFile, CliError> {
         Err(_) if named.is_none() => return Ok(ConfigFile::default()),
         Err(error) => return Err(CliError::usage(format!("{}: {error}", path.display()))),
     };
-    toml::from_str(&text).map_err(|error| {
+    toml::from_str(&text).map_err(|error: toml::de::Error| {
+        // The whole error would quote the line, which may have the password.
+        let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         CliError::usage(format!(
-            "{}: {error}Allowed keys are node, user, password, token and ca_cert.",
-            path.display()
+            "{}, line {}: {}. Allowed keys are node, user, password, token and ca_cert.",
+            path.display(),
+            before.matches('\n').count() + 1,
+            error.message()
         ))
     })
 }

@@ -8,10 +8,11 @@ use serde_json::{Value, json};
 use warren_node::{ClusterStatus, join_cluster};
 
 use super::access::{Access, Output};
-use super::cluster_table::status_text;
+use super::cluster_table::status_lines;
 use super::error::CliError;
 use super::http::ApiClient;
-use super::output::{print_json, print_line, print_progress, print_result, terminal_width};
+use super::output::{print_json, print_progress, print_result};
+use super::terminal::{Line, terminal_width};
 
 /// Interval for checking whether a leaving node has left.
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -105,7 +106,7 @@ pub(super) fn run(ClusterArgs { command, access }: ClusterArgs) -> Result<(), Cl
             let status = status(&client, queues)?;
             match access.output {
                 Output::Json => print_json(&status),
-                output => print_line(&status_text(&status, output, terminal_width())),
+                output => status_lines(&status, output, terminal_width()).iter().for_each(Line::print),
             }
             return Ok(());
         }
@@ -158,18 +159,20 @@ fn unexpected_reply() -> CliError {
 fn wait_until_in_sync(client: &ApiClient, timeout: Duration, nodes: usize) -> Result<(), CliError> {
     let until = Instant::now() + timeout;
     loop {
+        let mut table = Vec::new();
         let problem = match status(client, false) {
             Ok(status) if status.nodes.len() < nodes => {
                 CliError::usage(format!("the cluster has only {} of {nodes} nodes", status.nodes.len()))
             }
             Ok(status) if status.is_complete() => return Ok(()),
             Ok(status) => {
-                let text = status_text(&status, Output::Text, None);
-                CliError::usage(format!("not all nodes are up and in sync\n\n{text}"))
+                table = status_lines(&status, Output::Text, None);
+                CliError::usage("not all nodes are up and in sync")
             }
             Err(problem) => problem,
         };
         if Instant::now() >= until {
+            table.iter().for_each(|line| print_progress(line.as_str()));
             return Err(problem);
         }
         sleep(SYNC_POLL_INTERVAL);

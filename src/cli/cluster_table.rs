@@ -4,6 +4,7 @@ use warren_node::{ClusterStatus, GroupMember, GroupOverview, NodeStatus, QueueOv
 
 use super::access::Output;
 use super::output::text_table;
+use super::terminal::Line;
 
 const NODE_COLUMNS: [&str; 9] =
     ["node", "name", "state", "leaders", "replicas", "zone", "address", "client address", "version"];
@@ -11,8 +12,8 @@ const GROUP_COLUMNS: [&str; 7] =
     ["group", "leader", "queues", "in sync", "lag entries", "lag bytes", "members"];
 const QUEUE_COLUMNS: [&str; 7] = ["vhost", "queue", "group", "leader", "in sync", "lag entries", "members"];
 
-/// Returns the status as text or as tab-separated lines, without a line break at the end. Tables fit `width`.
-pub(crate) fn status_text(status: &ClusterStatus, output: Output, width: Option<usize>) -> String {
+/// Returns the status as text or as tab-separated lines. Tables fit `width`.
+pub(crate) fn status_lines(status: &ClusterStatus, output: Output, width: Option<usize>) -> Vec<Line> {
     let up = status.nodes.iter().filter(|node| node.is_up).count();
     let is_leaderless = status.groups.iter().any(|group| !group.has_leader());
     let mut lines = Vec::new();
@@ -39,6 +40,7 @@ pub(crate) fn status_text(status: &ClusterStatus, output: Output, width: Option<
         lines.push(version_line(status));
         lines.push(String::new());
     }
+    let mut lines: Vec<_> = lines.iter().map(|line| Line::text(line)).collect();
     let nodes: Vec<_> = status.nodes.iter().map(|node| node_row(node, is_leaderless)).collect();
     let groups: Vec<_> = status.groups.iter().map(|group| group_cells(status, group).to_vec()).collect();
     let mut sections = vec![(NODE_COLUMNS.as_slice(), nodes), (GROUP_COLUMNS.as_slice(), groups)];
@@ -53,16 +55,16 @@ pub(crate) fn status_text(status: &ClusterStatus, output: Output, width: Option<
     }
     for (at, (columns, rows)) in sections.iter().enumerate() {
         if at > 0 {
-            lines.push(String::new());
+            lines.push(Line::text(""));
         }
         if output == Output::Text {
-            lines.extend(text_table(columns, rows, width, true).lines);
+            lines.extend(text_table(columns, rows, width, true).lines.iter().map(|line| Line::text(line)));
         } else {
-            lines.push(columns.join("\t"));
-            lines.extend(rows.iter().map(|row| row.join("\t")));
+            lines.push(Line::cells(columns));
+            lines.extend(rows.iter().map(|row| Line::cells(row)));
         }
     }
-    lines.join("\n")
+    lines
 }
 
 fn version_line(status: &ClusterStatus) -> String {
@@ -140,6 +142,10 @@ fn or_dash(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn status_text(status: &ClusterStatus, output: Output, width: Option<usize>) -> String {
+        status_lines(status, output, width).iter().map(Line::as_str).collect::<Vec<_>>().join("\n")
+    }
 
     fn status() -> ClusterStatus {
         let node = |node: u16, is_up| NodeStatus {

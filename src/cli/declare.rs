@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use super::access::{VhostAccess, VhostCommand};
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment};
-use super::output::{cell_text, items, print_result, print_warning, printable};
+use super::output::{cell_text, items, print_result, print_warning};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ObjectSpec {
@@ -87,7 +87,7 @@ pub(crate) enum ObjectSpec {
     Policy(Policy),
     /// An operator policy, which limits what other policies can set
     OperatorPolicy(Policy),
-    /// A limit of the virtual host: max-connections or max-queues; -1 removes it
+    /// A limit of the virtual host: max-connections, max-queues or max-stored-bytes; -1 removes it
     VhostLimit {
         limit: String,
         #[arg(allow_hyphen_values = true)]
@@ -211,7 +211,7 @@ pub(crate) fn run(VhostCommand { command, scope }: VhostCommand<ObjectSpec>) -> 
     }
     let checked = if is_queue { node.get(&request.path).ok() } else { preview };
     let warnings = checked.iter().flat_map(|object| items(&object["warnings"]));
-    warnings.for_each(|warning| print_warning(&printable(&cell_text(warning))));
+    warnings.for_each(|warning| print_warning(&cell_text(warning)));
     Ok(())
 }
 
@@ -264,11 +264,11 @@ fn matches_text(preview: &Value) -> String {
     let objects = items(&preview["objects"]).iter().take(NAMED_MAX);
     let names: Vec<_> =
         objects.map(|it| format!("{} '{}'", cell_text(&it["type"]), cell_text(&it["name"]))).collect();
-    printable(&match preview["count"].as_u64().unwrap_or(0).saturating_sub(names.len() as u64) {
+    match preview["count"].as_u64().unwrap_or(0).saturating_sub(names.len() as u64) {
         _ if names.is_empty() => "it applies to no queue or exchange yet".to_owned(),
         0 => format!("it applies to {}", names.join(", ")),
         more => format!("it applies to {} and {more} more", names.join(", ")),
-    })
+    }
 }
 
 /// A request that creates or updates an object.

@@ -6,12 +6,14 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use serde_json::Value;
 use warren_core::protocol::uri::HIDDEN_PASSWORD;
+use warren_management::definitions::Boundary;
 use warren_node::rabbitmq_hash;
 
 use super::access::{Access, Output};
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment, reason};
-use super::output::{cell_text, field_text, items, print_json, print_line, print_warning};
+use super::output::{cell_text, field_text, items, print_cells, print_json, print_line, print_warning};
+use super::private_file::PrivateFile;
 
 /// Value of `hashing_algorithm` for password hashes created by Warren.
 const WARREN_HASHES: &str = "argon2";
@@ -55,10 +57,10 @@ enum Importer {
 pub(crate) struct Import {
     /// Input file; -: standard input
     file: PathBuf,
-    /// Import everything into this virtual host
+    /// Import everything into this virtual host, and nothing that reaches outside it
     #[arg(long, short = 'V', value_name = "VHOST")]
     vhost: Option<String>,
-    /// Report the result for each object without changing anything
+    /// List users, permissions, shovels and problems without changing anything
     #[arg(long)]
     dry_run: bool,
     /// List all objects, not only those that were skipped, adapted or failed
@@ -86,7 +88,8 @@ pub(crate) fn export(export: &Export) -> Result<(), CliError> {
         return Ok(());
     };
     let text = serde_json::to_string_pretty(&file).unwrap_or_default();
-    std::fs::write(to, text + "\n").map_err(|error| CliError::usage(format!("{}: {error}", to.display())))?;
+    PrivateFile::write(to, (text + "\n").as_bytes())
+        .map_err(|error| CliError::usage(format!("{}: {error}", to.display())))?;
     let sections = file.as_object().into_iter().flatten();
     let counts = sections.filter_map(|(name, value)| Some(format!("{} {name}", value.as_array()?.len())));
     print_line(&format!("{}: {}", to.display(), counts.collect::<Vec<_>>().join(", ")));
@@ -179,7 +182,8 @@ pub(crate) fn import(import: &Import) -> Result<(), CliError> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
     let file: Value = serde_json::from_str(text).map_err(|error| failed(&error))?;
     let node = import.access.client()?;
-    let (report, result) = send_import(&node, &file, import.vhost.as_deref(), import.dry_run)?;
+    let (report, result) =
+        send_import(&node, &file, import.vhost.as_deref().map(Boundary::Into), import.dry_run)?;
     print_report(&report, import);
     result
 }
@@ -188,10 +192,15 @@ pub(crate) fn import(import: &Import) -> Result<(), CliError> {
 pub(super) fn send_import(
     node: &ApiClient,
     file: &Value,
-    vhost: Option<&str>,
+    only: Option<Boundary<'_>>,
     dry_run: bool,
 ) -> Result<(Value, Result<(), CliError>), CliError> {
-    let path = format!("{}?report=true&dry_run={dry_run}", definitions_path(vhost));
+    let query = format!("report=true&dry_run={dry_run}");
+    let path = match only {
+        None => format!("definitions?{query}"),
+        Some(Boundary::Into(vhost)) => format!("{}?{query}", definitions_path(Some(vhost))),
+        Some(Boundary::Within(vhost)) => format!("definitions?{query}&within={}", encode_segment(vhost)),
+    };
     let response = node.request("POST", &path, Some(file))?;
     let report = match response.body.get("report") {
         Some(report) => report.clone(),
@@ -210,11 +219,12 @@ fn definitions_path(vhost: Option<&str>) -> String {
 
 /// Names an object of an import's report, with the reason for its outcome if there is one.
 pub(super) fn describe_object(object: &Value) -> String {
-    let [kind, vhost, name, reason] =
-        ["kind", "vhost", "name", "reason"].map(|part| field_text(object, part));
+    let [kind, vhost, name, details, reason] =
+        ["kind", "vhost", "name", "details", "reason"].map(|part| field_text(object, part));
     let vhost_text = if vhost.is_empty() { String::new() } else { format!(" in vhost '{vhost}'") };
     let reason_text = if reason.is_empty() { String::new() } else { format!(": {reason}") };
-    format!("{kind} '{name}'{vhost_text}{reason_text}")
+    let details_text = if details.is_empty() { String::new() } else { format!(" ({details})") };
+    format!("{kind} '{name}'{vhost_text}{details_text}{reason_text}")
 }
 
 fn print_report(report: &Value, import: &Import) {
@@ -223,10 +233,12 @@ fn print_report(report: &Value, import: &Import) {
         return;
     }
     let objects = items(&report["objects"]);
-    for object in objects.iter().filter(|object| import.all || object.get("reason").is_some()) {
+    let is_notable = |it: &Value| it.get("reason").is_some() || import.dry_run && it.get("details").is_some();
+    for object in objects.iter().filter(|object| import.all || is_notable(object)) {
         if import.access.output == Output::Tsv {
-            let parts = ["outcome", "kind", "vhost", "name", "reason"].map(|part| field_text(object, part));
-            print_line(&parts.join("\t"));
+            let parts = ["outcome", "kind", "vhost", "name", "reason", "details"]
+                .map(|part| field_text(object, part));
+            print_cells(&parts);
         } else {
             print_line(&format!("{:9}  {}", field_text(object, "outcome"), describe_object(object)));
         }

@@ -8,7 +8,7 @@ use super::access::{Access, Output, VhostAccess};
 use super::declare::argument;
 use super::error::CliError;
 use super::http::encode_segment;
-use super::output::{field_text, items, print_json, print_line, print_rows, printable, shown_text};
+use super::output::{field_text, items, print_cells, print_json, print_line, print_rows, shown_text};
 
 #[derive(Args, Debug)]
 pub(crate) struct Doctor {
@@ -73,16 +73,18 @@ pub(crate) fn doctor(Doctor { vhost, critical, access }: &Doctor) -> Result<(), 
 }
 
 fn print_finding(finding: &Value) {
-    let text = |name| printable(&shown_text(finding, name));
+    let text = |name| shown_text(finding, name);
     let vhost = finding["object"]["vhost"].as_str().filter(|vhost| *vhost != "/");
-    let place = vhost.map(|vhost| format!(" in vhost '{}'", printable(vhost))).unwrap_or_default();
+    let place = vhost.map(|vhost| format!(" in vhost '{vhost}'")).unwrap_or_default();
     let [severity, kind, object_type, name, since] =
         ["severity", "kind", "object.type", "object.name", "since"].map(text);
     print_line(&format!(
         "{}: {object_type} '{name}'{place} ({kind}, since {since})",
         severity.to_uppercase()
     ));
-    print_line(&format!("  {}\n  {}\n  Remedy: {}", text("summary"), text("evidence"), text("remedy")));
+    print_line(&format!("  {}", text("summary")));
+    print_line(&format!("  {}", text("evidence")));
+    print_line(&format!("  Remedy: {}", text("remedy")));
     if finding["command"].is_string() {
         print_line(&format!("    {}", text("command")));
     }
@@ -100,7 +102,7 @@ pub(crate) fn why(Why { queue: name, scope }: &Why) -> Result<(), CliError> {
         }
         return Ok(());
     }
-    let text = |name| printable(&field_text(&queue, name));
+    let text = |name| field_text(&queue, name);
     let [ready, unacked, delayed] =
         ["messages_ready", "messages_unacknowledged", "messages_delayed"].map(text);
     let consumers = count(queue["consumers"].as_u64().unwrap_or(0), "consumer");
@@ -115,8 +117,11 @@ pub(crate) fn why(Why { queue: name, scope }: &Why) -> Result<(), CliError> {
         }
         Value::Null if ready == "0" => "The queue is not waiting: no message is ready.".to_owned(),
         Value::Null => "The queue is not waiting: it is delivering.".to_owned(),
-        _ => format!("{}\nRemedy: {}", text("waiting_for.text"), text("waiting_for.remedy")),
+        _ => text("waiting_for.text"),
     });
+    if !queue["waiting_for"].is_null() {
+        print_line(&format!("Remedy: {}", text("waiting_for.remedy")));
+    }
     let [vhost, name] = [&scope.vhost, name].map(|part| encode_segment(part));
     let findings = node.list(&format!("findings/{vhost}?object_type=queue&name={name}"))?;
     if !findings.is_empty() {
@@ -131,10 +136,10 @@ pub(crate) fn route(Route { exchange, key, headers, scope }: &Route) -> Result<(
     let [key_text, headers] = [key, &headers].map(|part| encode_segment(part));
     let path = format!("{}/route?routing_key={key_text}&headers={headers}", scope.exchange_path(exchange));
     let route = scope.access.client()?.get(&path)?;
-    let queues = items(&route["queues"]).iter().filter_map(Value::as_str).map(printable);
+    let queues = items(&route["queues"]).iter().filter_map(Value::as_str);
     match scope.access.output {
         Output::Json => print_json(&route),
-        Output::Tsv => queues.for_each(|queue| print_line(&queue)),
+        Output::Tsv => queues.for_each(|queue| print_cells(&[queue])),
         Output::Text => {
             items(&route["steps"]).iter().for_each(print_step);
             if route["routed"] == true {
@@ -152,7 +157,7 @@ pub(crate) fn route(Route { exchange, key, headers, scope }: &Route) -> Result<(
 }
 
 fn print_step(step: &Value) {
-    let line = |text: String| print_line(&printable(&text));
+    let line = |text: String| print_line(&text);
     let describe = |binding: &Value| {
         let [key, arguments, kind, name] = ["routing_key", "arguments", "destination_type", "destination"]
             .map(|name| field_text(binding, name));

@@ -9,6 +9,7 @@ use serde_json::Value;
 use ureq::http::{Request, StatusCode};
 use ureq::tls::{RootCerts, TlsConfig};
 use ureq::{Agent, RequestExt};
+use warren_core::broker::advised_command::AdvisedCommand;
 
 use super::access::Target;
 use super::control_socket::SocketConnector;
@@ -47,7 +48,9 @@ impl ApiClient {
     /// Returns a client whose requests fail after `timeout`.
     pub(crate) fn with_timeout(target: Target, timeout: Duration) -> Self {
         warren_node::install_crypto_provider();
-        let mut config = Agent::config_builder().http_status_as_error(false).timeout_global(Some(timeout));
+        // A redirect would let the server choose where a request goes.
+        let config = Agent::config_builder().http_status_as_error(false).max_redirects(0);
+        let mut config = config.timeout_global(Some(timeout));
         if let Some(authorities) = &target.authorities {
             let authorities = RootCerts::new_with_certs(authorities);
             config = config.tls_config(TlsConfig::builder().root_certs(authorities).build());
@@ -115,7 +118,7 @@ impl ApiClient {
     }
 
     fn check(&self, method: &str, path: &str, response: ApiResponse) -> Result<Value, CliError> {
-        if response.status.is_success() || response.status.is_redirection() {
+        if response.status.is_success() {
             return Ok(response.body);
         }
         Err(self.rejection(method, path, &response))
@@ -177,6 +180,11 @@ impl ApiClient {
         let request = request.body(body).map_err(|error| CliError::usage(format!("{url}: {error}")))?;
         let sent = request.with_agent(&self.agent).configure().allow_non_standard_methods(true).run();
         let mut response = sent.map_err(|error| self.unreachable(&error.to_string()))?;
+        if response.status().is_redirection() {
+            let location = response.headers().get("location").and_then(|value| value.to_str().ok());
+            let reason = format!("it redirects to '{}', which is not followed", location.unwrap_or_default());
+            return Err(self.unreachable(&reason));
+        }
         let read = response.body_mut().with_config().limit(BODY_BYTES_MAX).read_to_vec();
         let bytes = read.map_err(|error| self.unreachable(&error.to_string()))?;
         Ok((response.status(), bytes))
@@ -260,9 +268,11 @@ fn not_found_text(method: &str, path: &str) -> String {
     let parts: Vec<_> = parts.iter().map(String::as_str).collect();
     let in_vhost = parts.first().and_then(|part| kind_in_vhost(part));
     match (parts.as_slice(), in_vhost) {
-        (["exchanges", vhost, name, "publish"], _) => format!(
-            "no exchange '{name}' in vhost '{vhost}'; to publish to a queue: warren publish \"\" {name} hello"
-        ),
+        (["exchanges", vhost, name, "publish"], _) => {
+            let command = AdvisedCommand::Publish { vhost, queue: name }.line();
+            let hint = command.map(|line| format!("; to publish to a queue: {line}")).unwrap_or_default();
+            format!("no exchange '{name}' in vhost '{vhost}'{hint}")
+        }
         (["health", "checks", check @ ..], _) => format!("no health check '{}'", check.join("/")),
         (["bindings", vhost, "e", source, _, destination, ..], _) => {
             format!("no '{source}' or no '{destination}' in vhost '{vhost}'")
@@ -325,7 +335,7 @@ mod tests {
             assert_eq!(not_found_text(method, path), text);
         }
         let hint = not_found_text("POST", "exchanges/%2F/q1/publish");
-        assert!(hint.ends_with("warren publish \"\" q1 hello"), "{hint}");
+        assert!(hint.ends_with("warren publish -- '' q1 hello"), "{hint}");
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! The subcommands that are clients of the HTTP API of a running node.
 //!
-//! - `access`: options that all of them share; `error`: errors and exit codes
+//! - `access`: options that all of them share; `login`: the credentials for an address; `error`: errors and exit codes
 //! - `http`: the API client; `control_socket`: its transport to a node on this machine
-//! - `output`: tables, JSON and tab-separated lines
+//! - `output`: tables, JSON and tab-separated lines; `terminal`: writes all output, and escapes it
+//! - `private_file`: the files that commands write
 //! - `list`, `declare`, `delete`, `messages`, `positions`, `waiting`, `undeliverable`, `definitions`, `migrate`,
 //!   `status`, `log_level`: the subcommands
 //! - `diagnosis`: `warren doctor`, `why` and `route`; `watch`: `warren tail` and `top`
@@ -23,12 +24,15 @@ mod error;
 mod http;
 mod list;
 mod log_level;
+mod login;
 mod messages;
 mod migrate;
 mod output;
 mod positions;
+mod private_file;
 pub(crate) mod rabbitmq;
 mod status;
+pub(crate) mod terminal;
 mod undeliverable;
 mod waiting;
 mod watch;
@@ -259,7 +263,7 @@ pub(crate) fn run(command: ClientCommand, mut program: Command) -> Result<(), Cl
         ClientCommand::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut program, "warren", &mut script);
-            print_line(String::from_utf8_lossy(&script).trim_end());
+            terminal::print_document(String::from_utf8_lossy(&script).trim_end());
             Ok(())
         }
         ClientCommand::ManPages { folder } => std::fs::create_dir_all(&folder)
@@ -294,6 +298,7 @@ fn write_man_pages(command: &Command, folder: &Path) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use warren_core::broker::advised_command::AdvisedCommand;
 
     use super::*;
 
@@ -326,6 +331,45 @@ mod tests {
                 let line = format!("warren cluster {options} {command}");
                 let shown = format!("{:?}", Line::try_parse_from(line.split_whitespace()).unwrap().command);
                 assert!(shown.contains(node) && shown.contains("\"b\""), "{line}: {shown}");
+            }
+        }
+    }
+
+    /// Returns the arguments that a shell and then the parser make of each advised command with this name in it.
+    fn parse_advised_commands(name: &str) -> Vec<Vec<(String, String)>> {
+        use clap::CommandFactory;
+        let commands = AdvisedCommand::all(|field| if field == "id" { "17" } else { name });
+        let lines: Vec<_> = commands.iter().map(|command| command.line().unwrap().to_string()).collect();
+        let script = format!("warren() {{ printf '%s\\t' warren \"$@\"; echo; }}\n{}", lines.join("\n"));
+        let output = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();
+        let (text, mut parser) = (String::from_utf8(output.stdout).unwrap(), Line::command());
+        assert_eq!(text.lines().count(), lines.len(), "{script}");
+        let parse = |line: &str| {
+            let matches = parser.try_get_matches_from_mut(line.split_terminator('\t'));
+            let matches = matches.unwrap_or_else(|error| panic!("{line}: {error}"));
+            let mut arguments = Vec::new();
+            for level in std::iter::successors(Some(&matches), |level| Some(level.subcommand()?.1)) {
+                arguments.extend(level.subcommand_name().map(|name| (String::new(), name.to_owned())));
+                for id in level.ids() {
+                    let values = level.try_get_raw(id.as_str()).ok().flatten().into_iter().flatten();
+                    arguments.extend(values.map(|value| (id.to_string(), value.to_string_lossy().into())));
+                }
+            }
+            arguments
+        };
+        text.lines().map(parse).collect()
+    }
+
+    #[test]
+    fn advised_commands_take_hostile_names_as_data() {
+        let for_parser = ["--node=127.0.0.1:1", "--help", "-y", "--", "-", "", "help", "queue", "=a=", "a,b"];
+        let for_shell =
+            ["a  b", "'; echo '", "\"", "\\", "\\'", "$HOME `id` $(id)", "*", "~", "#", "{key}", "ä&"];
+        let plain = parse_advised_commands("PLAIN");
+        for name in for_parser.into_iter().chain(for_shell) {
+            for (parsed, plain) in parse_advised_commands(name).into_iter().zip(&plain) {
+                let with_name = |(id, value): &(String, String)| (id.clone(), value.replace("PLAIN", name));
+                assert_eq!(parsed, plain.iter().map(with_name).collect::<Vec<_>>());
             }
         }
     }

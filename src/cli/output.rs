@@ -1,13 +1,11 @@
-//! Output as tables that fit the terminal, as JSON, or as tab-separated lines.
+//! Output as tables that fit the terminal, as JSON, or as tab-separated lines. `terminal` writes and escapes it.
 
-use std::io::{IsTerminal, Write};
-use std::process::{Command, Stdio};
-
-use serde::Serialize;
 use serde_json::Value;
-use warren_core::broker::readable;
+use warren_core::broker::{printable, readable};
 
 use super::access::Output;
+use super::terminal::terminal_width;
+pub(crate) use super::terminal::{print_cells, print_json, print_line, print_progress};
 
 const COLUMN_GAP: usize = 2;
 /// Columns are not shortened below this width.
@@ -46,10 +44,9 @@ pub(crate) fn print_rows(rows: &[Value], columns: &[&str], is_selected: bool, ou
         }
         Output::Json => print_json(&rows),
         Output::Tsv => {
-            print_line(&columns.join("\t"));
+            print_cells(columns);
             for row in rows {
-                let cells: Vec<_> = columns.iter().map(|column| escaped(&field_text(row, column))).collect();
-                print_line(&cells.join("\t"));
+                print_cells(&columns.iter().map(|column| field_text(row, column)).collect::<Vec<_>>());
             }
         }
         Output::Text => {
@@ -76,29 +73,12 @@ pub(crate) fn print_list(list: &Value, columns: &[&str], output: Output) {
 pub(crate) fn print_object(pairs: &[(&str, String)], whole: &Value, output: Output) {
     match output {
         Output::Json => print_json(whole),
-        Output::Tsv => {
-            pairs.iter().for_each(|(name, value)| print_line(&format!("{name}\t{}", escaped(value))));
-        }
+        Output::Tsv => pairs.iter().for_each(|(name, value)| print_cells(&[*name, value.as_str()])),
         Output::Text => {
             let width = pairs.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
             pairs.iter().for_each(|(name, value)| print_line(&format!("{name:width$}  {value}")));
         }
     }
-}
-
-pub(crate) fn print_json(value: &impl Serialize) {
-    print_line(&serde_json::to_string_pretty(value).unwrap_or_default());
-}
-
-/// Writes a line and ignores errors, such as a closed pipe.
-pub(crate) fn print_line(line: &str) {
-    let mut out = std::io::stdout();
-    let _ = writeln!(out, "{line}").and_then(|()| out.flush());
-}
-
-/// Writes a line to standard error.
-pub(crate) fn print_progress(line: &str) {
-    let _ = writeln!(std::io::stderr(), "{line}");
 }
 
 pub(crate) fn print_warning(line: &str) {
@@ -159,11 +139,6 @@ fn relative_time(at_ms: u64) -> String {
     if at_ms > now_ms { format!("in {distance}") } else { format!("{distance} ago") }
 }
 
-/// Replaces control characters, with which a client could take over the terminal of an operator.
-pub(crate) fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
-}
-
 /// Returns the items of a JSON list; none for other values.
 pub(crate) fn items(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
@@ -181,10 +156,6 @@ pub(crate) fn cell_text(value: &Value) -> String {
     }
 }
 
-fn escaped(text: &str) -> String {
-    text.replace('\\', "\\\\").replace('\t', "\\t").replace('\n', "\\n").replace('\r', "\\r")
-}
-
 /// Formats rows as aligned columns. If they are wider than `width`, long values are shortened first, then
 /// columns are hidden from right to left if `may_hide` is set. Name columns always stay complete.
 pub(crate) fn text_table(
@@ -193,7 +164,8 @@ pub(crate) fn text_table(
     width: Option<usize>,
     may_hide: bool,
 ) -> TextTable {
-    let rows = rows.iter().map(|row| row.iter().map(|cell| printable(cell)).collect());
+    // The widths are those of the cells as they are written.
+    let rows = rows.iter().map(|row| row.iter().map(|cell| printable::escape(cell).into_owned()).collect());
     let header = columns.iter().copied().map(str::to_owned).collect();
     let lines: Vec<Vec<String>> = std::iter::once(header).chain(rows).collect();
     let cell_width = |line: &Vec<String>, at: usize| line.get(at).map_or(0, |cell| cell.chars().count());
@@ -253,24 +225,6 @@ fn padded(text: &str, width: usize) -> String {
     format!("{shortened}…")
 }
 
-/// Returns the width of the terminal; `None` if standard output is not a terminal.
-pub(crate) fn terminal_width() -> Option<usize> {
-    std::io::stdout().is_terminal().then(|| width_of(Stdio::inherit())).flatten()
-}
-
-/// Returns the width of the terminal that standard error is. Standard input and output may be pipes.
-pub(crate) fn stderr_width() -> usize {
-    width_of(std::io::stderr().into()).filter(|width| *width > 0).unwrap_or(80)
-}
-
-fn width_of(terminal: Stdio) -> Option<usize> {
-    let variable = std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok());
-    variable.or_else(|| {
-        let size = Command::new("stty").arg("size").stdin(terminal).stderr(Stdio::null()).output();
-        String::from_utf8(size.ok()?.stdout).ok()?.split_whitespace().nth(1)?.parse().ok()
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -325,7 +279,6 @@ mod tests {
         assert_eq!(field(&row, "a.b"), &json!(1));
         assert_eq!(field(&row, "a.c"), &Value::Null);
         assert_eq!(cell_text(field(&row, "tags")), "x,y");
-        assert_eq!(escaped(&cell_text(field(&row, "t"))), "a\\tb\\n");
-        assert_eq!(table(&["t"], &["a\tb\n"], None, true).lines, ["t", "a b"]);
+        assert_eq!(table(&["t"], &["a\tb\n"], None, true).lines, ["t", r"a\tb\n"]);
     }
 }

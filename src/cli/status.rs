@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::access::{Access, Output};
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment, reason};
-use super::output::{field_text, items, print_json, print_line, print_object, print_warning};
+use super::output::{field_text, items, print_cells, print_json, print_object, print_warning};
 
 #[derive(Args, Debug)]
 pub(crate) struct Health {
@@ -92,7 +92,7 @@ pub(crate) fn health(health: &Health) -> Result<(), CliError> {
         }
         let details = if is_ok { String::new() } else { failure_text(&response.body) };
         if health.access.output != Output::Json {
-            print_line(&format!("{}\t{check}{details}", if is_ok { "ok" } else { "failed" }));
+            print_cells(&[if is_ok { "ok" } else { "failed" }, &format!("{check}{details}")]);
         }
         results.push(json!({"check": check, "ok": is_ok, "response": response.body}));
         if !is_ok {

@@ -1,6 +1,5 @@
 //! `warren tail` and `warren top`: watch an exchange and the busiest queues.
 
-use std::io::{IsTerminal, Write};
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
@@ -10,12 +9,11 @@ use warren_core::broker::readable::{bytes, count};
 use super::access::{Access, Output, VhostAccess};
 use super::error::CliError;
 use super::http::encode_segment;
-use super::output::{field, field_text, items, print_progress, print_rows, print_warning, printable};
+use super::output::{field, field_text, items, print_progress, print_rows, print_warning};
+use super::terminal::{Line, clear_screen, is_terminal};
 
 const TAIL_INTERVAL: Duration = Duration::from_millis(200);
 const TOP_INTERVAL: Duration = Duration::from_secs(2);
-/// Moves the cursor to the top left corner, and clears the terminal.
-const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 
 #[derive(Args, Debug)]
 pub(crate) struct Tail {
@@ -61,8 +59,7 @@ pub(crate) fn tail(Tail { exchange, key, count: limit, scope }: &Tail) -> Result
         let response = node.get(&path)?;
         for message in items(&response["messages"]).iter().take(left) {
             left -= 1;
-            // The reader has gone, as after `| head`.
-            if writeln!(std::io::stdout(), "{}", message_line(message, scope.access.output)).is_err() {
+            if message_line(message, scope.access.output).try_print().is_err() {
                 return Ok(());
             }
         }
@@ -73,8 +70,8 @@ pub(crate) fn tail(Tail { exchange, key, count: limit, scope }: &Tail) -> Result
     Ok(())
 }
 
-fn message_line(message: &Value, output: Output) -> String {
-    let text = |name| printable(&field_text(message, name));
+fn message_line(message: &Value, output: Output) -> Line {
+    let text = |name| field_text(message, name);
     let ms = message["arrived_ms"].as_u64().unwrap_or(0) % 86_400_000;
     let time =
         format!("{:02}:{:02}:{:02}.{:03}", ms / 3_600_000, ms / 60_000 % 60, ms / 1000 % 60, ms % 1000);
@@ -82,10 +79,11 @@ fn message_line(message: &Value, output: Output) -> String {
     let unroutable = if message["routed"] == true { "" } else { ", unroutable" };
     let encoding = if message["payload_encoding"] == "base64" { ", base64" } else { "" };
     match output {
-        Output::Json => message.to_string(),
-        Output::Tsv => ["arrived_ms", "exchange", "routing_key", "routed", "payload"].map(text).join("\t"),
+        Output::Json => Line::json(message),
+        Output::Tsv => Line::cells(&["arrived_ms", "exchange", "routing_key", "routed", "payload"].map(text)),
         Output::Text => {
-            format!("{time}  {}  ({size}{encoding}{unroutable})  {}", text("routing_key"), text("payload"))
+            let [key, payload] = ["routing_key", "payload"].map(text);
+            Line::text(&format!("{time}  {key}  ({size}{encoding}{unroutable})  {payload}"))
         }
     }
 }
@@ -105,7 +103,7 @@ pub(crate) fn top(Top { vhost, count, once, access }: &Top) -> Result<(), CliErr
     let node = access.client()?;
     let vhost = vhost.as_deref().map(|vhost| format!("/{}", encode_segment(vhost))).unwrap_or_default();
     let path = format!("queues{vhost}?columns={}", COLUMNS.map(|(_, path)| path).join(","));
-    let repeats = !once && access.output == Output::Text && std::io::stdout().is_terminal();
+    let repeats = !once && access.output == Output::Text && is_terminal();
     loop {
         let row = |queue: &Value| -> Value {
             let cell = |path: &str| match field(queue, path) {
@@ -122,7 +120,7 @@ pub(crate) fn top(Top { vhost, count, once, access }: &Top) -> Result<(), CliErr
         rows.sort_by(|one, other| load(other).partial_cmp(&load(one)).unwrap_or(std::cmp::Ordering::Equal));
         rows.truncate(*count);
         if repeats {
-            let _ = write!(std::io::stdout(), "{CLEAR_SCREEN}");
+            clear_screen();
         }
         print_rows(&rows, &COLUMNS.map(|(name, _)| name), false, access.output);
         if !repeats {

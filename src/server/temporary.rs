@@ -1,9 +1,7 @@
 //! The parts in which `warren server --temporary` and `warren demo` differ from other brokers: their settings, their
 //! data directory, their output and their end. The requests of tests are in `crates/node/src/admin/testing.rs`.
 
-use std::fs::DirBuilder;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
@@ -12,7 +10,8 @@ use serde_json::json;
 use tokio::sync::oneshot;
 use warren_config::{Config, Overlay};
 
-use crate::cli::{print_line, print_warning};
+use crate::cli::print_warning;
+use crate::cli::terminal::Line;
 
 /// Segments of the log are allocated in full. With the usual size, twenty brokers would need more than a gigabyte of a
 /// temporary directory that is often in memory.
@@ -63,7 +62,7 @@ impl Directory {
             return Ok(None);
         }
         let path = config.node.data_dir.clone();
-        DirBuilder::new().mode(0o700).create(&path).map_err(|error| {
+        warren_machine::private::create_private_dir(&path).map_err(|error| {
             format!(
                 "cannot create the temporary directory {}: {error}; set TMPDIR to another place",
                 path.display()
@@ -100,7 +99,7 @@ pub(crate) async fn input_closed(is_watched: bool) {
 pub(crate) fn print_addresses(config: &Config, amqp: SocketAddr) {
     let http_url = config.management.bind.map(|address| format!("http://{}", reachable(address)));
     let line = json!({"amqp_url": amqp_url(config, amqp), "http_url": http_url, "pid": std::process::id()});
-    print_line(&line.to_string());
+    Line::json(&line).print();
 }
 
 /// Returns the URL with which the default user opens the default vhost.

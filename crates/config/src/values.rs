@@ -41,7 +41,10 @@ impl Sources<'_> {
     pub(super) fn values(&self) -> Result<Table, ConfigError> {
         let mut given = self.text.parse::<Table>().map_err(|problem| {
             let file = self.file.unwrap_or_else(|| Path::new("")).display();
-            ConfigError(format!("configuration {file}: {}", problem.to_string().trim_end()))
+            // The whole error has several lines, and quotes one of the file, which may have a password.
+            let before = problem.span().and_then(|span| self.text.get(..span.start)).unwrap_or_default();
+            let line = before.matches('\n').count() + 1;
+            ConfigError(format!("configuration {file}, line {line}: invalid TOML: {}", problem.message()))
         })?;
         // An overlay must not hide a mistake in the file.
         Sources { overlays: &[], ..*self }.with_defaults("", &given, &DEFAULTS)?;

@@ -6,6 +6,7 @@
 //! depends only on a seed (`simulated`). The code of the broker is the same in both cases.
 //! `docs/internals/testing.md` describes how the simulation uses that.
 
+pub mod private;
 #[cfg(not(feature = "simulation"))]
 mod real;
 mod seeded;

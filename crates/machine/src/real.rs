@@ -26,17 +26,14 @@ pub mod witness {
 pub mod fs {
     pub use std::fs::*;
     use std::io;
-    use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+    use std::os::unix::fs::MetadataExt;
     use std::path::Path;
+
+    pub use crate::private::{Existing, create_private_dir, create_private_dirs, open_private, restrict_dir};
 
     /// Whether there is a file or directory. False if that cannot be found out.
     pub fn is_present(path: impl AsRef<Path>) -> bool {
         path.as_ref().exists()
-    }
-
-    /// Creates a directory that only its owner can use.
-    pub fn create_private_dir(path: &Path) -> io::Result<()> {
-        DirBuilder::new().mode(0o700).create(path)
     }
 
     /// Returns the number of names that a file has.
@@ -128,7 +125,15 @@ pub mod random {
 
 /// Tasks.
 pub mod task {
-    pub use tokio::task::{block_in_place, spawn, spawn_blocking};
+    use tokio::runtime::{Handle, RuntimeFlavor};
+    pub use tokio::task::{spawn, spawn_blocking};
+
+    /// Hands the other tasks of this thread to a new one while `work` runs, unless the runtime has only one thread.
+    pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
+        let has_threads =
+            Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
+        if has_threads { tokio::task::block_in_place(work) } else { work() }
+    }
 
     /// Prepares a future for a `JoinSet` or a runtime's handle, which start tasks without [`spawn`].
     pub fn adopt<F: Future>(future: F) -> F {

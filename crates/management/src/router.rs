@@ -8,7 +8,7 @@ use super::api;
 use super::audit;
 use super::definitions;
 use super::health;
-use super::http::{Api, ApiError, amqp_over_websocket, doubt_refusals};
+use super::http::{Api, ApiError, amqp_over_websocket, doubt_refusals, share_threads};
 use super::ui;
 
 /// Returns the router for all paths.
@@ -18,6 +18,7 @@ pub(super) fn router(state: Api) -> Router {
     routes()
         .merge(testing)
         .fallback(not_found)
+        .layer(from_fn_with_state(state.control.clone(), share_threads))
         .layer(from_fn_with_state(state.clone(), doubt_refusals))
         .layer(from_fn(audit::log_changes))
         .layer(websocket)

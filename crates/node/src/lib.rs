@@ -70,7 +70,8 @@ pub use base::tls::{
 };
 pub use clients::auth::{HashingAlgorithm, LoginThrottle, StoredHash};
 pub use clients::auth::{
-    Identity, LoginAttempts, LoginError, LoginProtocol, LoginSource, ObjectKind, Requester, rabbitmq_hash,
+    Identity, LoginAttempts, LoginError, LoginProtocol, LoginSource, ObjectKind, Place, Requester,
+    rabbitmq_hash,
 };
 pub use clients::bound_socket::ListenError;
 pub use clients::control_socket::control_socket_path;

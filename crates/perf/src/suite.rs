@@ -147,7 +147,7 @@ pub(crate) fn run(options: &SuiteOptions, common: &Common, out: &mut dyn Write) 
             break;
         }
     }
-    if problems.is_empty() { Ok(()) } else { Err(problems.join("\n")) }
+    if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
 }
 
 impl SuiteOptions {

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use warren_machine::fs::{self, File, TryLockError};
+use warren_machine::fs::{self, Existing, File, TryLockError};
 
 use super::error::StorageError;
 use super::format_file::{FormatFile, newest_version};
@@ -61,13 +61,17 @@ pub fn open_directory(dir: &Path) -> Result<DirectoryLock, StorageError> {
 }
 
 /// Creates a directory and its missing parents durably. Only their owner can read them, because they contain
-/// messages and password hashes.
+/// messages and password hashes. That also holds for a directory that an operator has created before.
 pub(super) fn create_dir(dir: &Path) -> Result<(), StorageError> {
+    create_missing(dir).map(|()| fs::restrict_dir(dir))
+}
+
+fn create_missing(dir: &Path) -> Result<(), StorageError> {
     if is_dir(dir) {
         return Ok(());
     }
     let parent = parent_of(dir);
-    create_dir(parent)?;
+    create_missing(parent)?;
     match fs::create_private_dir(dir) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             Err(StorageError::io("create directory", dir)(error))
@@ -101,7 +105,7 @@ fn parent_of(dir: &Path) -> &Path {
 
 fn lock(dir: &Path) -> Result<File, StorageError> {
     let path = dir.join("LOCK");
-    let file = File::options().create(true).truncate(false).write(true).open(&path);
+    let file = fs::open_private(&path, Existing::Keep);
     let file = file.map_err(StorageError::io("open", &path))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
@@ -127,6 +131,22 @@ mod tests {
         drop(lock);
         fs::create_dir(dir.join("log")).unwrap();
         open_directory(&dir).unwrap();
+    }
+
+    #[test]
+    fn existing_files_and_directories_become_private_and_links_are_not_followed() {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = parent.path().join("data");
+        let (lock, outside) = (dir.join("LOCK"), parent.path().join("outside"));
+        fs::create_dir(&dir).unwrap();
+        fs::write(&lock, "").unwrap();
+        let paths = [parent.path(), &dir, &lock];
+        paths.iter().for_each(|path| fs::set_permissions(path, PermissionsExt::from_mode(0o755)).unwrap());
+        open_directory(&dir).unwrap();
+        assert_eq!(paths.map(|path| fs::metadata(path).unwrap().permissions().mode() & 0o077), [0o055, 0, 0]);
+        fs::remove_file(&lock).unwrap();
+        std::os::unix::fs::symlink(&outside, &lock).unwrap();
+        assert!(open_directory(&dir).is_err() && !outside.exists());
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use warren_machine::fs::{self, File};
+use warren_machine::fs::{self, Existing};
 
 use super::directory::sync_dir;
 use super::error::StorageError;
@@ -98,7 +98,8 @@ fn keep_copy(path: &Path) -> Result<(), StorageError> {
     if fs::read(&copy).is_ok_and(|copied| copied == text) {
         return Ok(());
     }
-    fs::write(&copy, text).map_err(StorageError::io("write", copy))
+    let written = fs::open_private(&copy, Existing::Truncate).and_then(|mut file| file.write_all(&text));
+    written.map_err(StorageError::io("write", copy))
 }
 
 /// Writes the file again from its second copy if the disk has damaged it. Any other difference is left for the caller
@@ -124,7 +125,7 @@ fn repair(path: &Path, newest: ClusterVersion) -> Result<(), StorageError> {
 fn write(path: &Path, version: ClusterVersion) -> io::Result<()> {
     let release = versions::release_of(version).unwrap_or("0.0.0-test");
     let text = format!("{}{version}{BEFORE_RELEASE}{release}", before_version());
-    let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
+    let mut file = fs::open_private(path, Existing::Keep)?;
     // The padding covers any earlier text.
     file.write_all(format!("{text:79}\n").as_bytes())?;
     file.sync_all()

@@ -11,6 +11,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use warren_machine::private::{Existing, open_private};
+
 use crate::{
     directory::{create_dir, list},
     error::StorageError,
@@ -124,7 +126,7 @@ fn link(original: &Path, link: &Path) -> Result<(), StorageError> {
 /// Unreadable sectors become zeros, which is how a start reads them too.
 fn copy_file(from: &Path, to: &Path) -> Result<(), StorageError> {
     let copy = || {
-        let (source, mut target) = (File::open(from)?, File::create_new(to)?);
+        let (source, mut target) = (File::open(from)?, open_private(to, Existing::Refuse)?);
         let (len, mut buffer) = (source.metadata()?.len(), vec![0; COPY_BYTES]);
         for offset in (0..len).step_by(COPY_BYTES) {
             let block = &mut buffer[..usize::try_from(len - offset).unwrap_or(COPY_BYTES).min(COPY_BYTES)];

@@ -10,7 +10,7 @@ use std::{
 };
 
 use crc32c::crc32c_append;
-use warren_machine::fs::File;
+use warren_machine::fs::{Existing, File, open_private};
 
 use super::error::StorageError;
 
@@ -27,7 +27,7 @@ pub struct StateFile {
 impl StateFile {
     /// Opens the file, and creates it if it is missing.
     pub fn open(path: PathBuf) -> Result<Self, StorageError> {
-        let file = File::options().create(true).truncate(false).read(true).write(true).open(&path);
+        let file = open_private(&path, Existing::Keep);
         let file = file.map_err(StorageError::io("open", &path))?;
         Ok(Self { path, file })
     }

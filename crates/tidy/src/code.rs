@@ -151,6 +151,83 @@ fn the_node_reaches_its_machine_only_through_one_crate() {
     assert_none(&problems);
 }
 
+/// The usual ways to create a file leave its mode to the umask, with which all users of the machine can read it.
+#[test]
+fn files_are_created_for_their_owner_alone() {
+    const CREATING: [&str; 8] = [
+        "File::create",
+        ".create(true)",
+        "create_new(",
+        "fs::write",
+        "fs::copy",
+        "fs::create_dir",
+        "create_dir_all",
+        "DirBuilder",
+    ];
+    /// Code that implements the private way, or writes neither messages nor passwords.
+    const EXEMPT: [&str; 4] = ["crates/machine/", "crates/perf/", "/benches/", "tests"];
+    /// Folders that other users must be able to read.
+    const PUBLIC: [&str; 2] = ["ClientCommand::ManPages", "fs::create_dir_all(parent)?;"];
+    let mut problems = Vec::new();
+    for file in source_files() {
+        let path = file.strip_prefix(root()).unwrap().display().to_string();
+        let code = without_comments(read(&file).split("\nmod tests {").next().unwrap());
+        let is_public = |line: &str| path.starts_with("src/cli") && PUBLIC.iter().any(|it| line.contains(it));
+        let creates = |line: &&str| CREATING.iter().any(|call| line.contains(call)) && !is_public(line);
+        if !EXEMPT.iter().any(|part| path.contains(part)) {
+            let code = code.replace("PrivateFile::create", "");
+            let lines = code.lines().filter(creates);
+            problems
+                .extend(lines.map(|line| format!("{path}: use warren_machine::private: {}", line.trim())));
+        }
+    }
+    assert_none(&problems);
+}
+
+/// Returns the lines of the program outside of comments, tests and the `exempt` files, each with its file.
+fn program_lines(exempt: &[&str]) -> Vec<(String, String)> {
+    let mut lines = Vec::new();
+    for file in source_files() {
+        let path = file.strip_prefix(root()).unwrap().display().to_string();
+        if !["tests", "benches", "build.rs"].iter().chain(exempt).any(|part| path.contains(part)) {
+            let text = read(&file);
+            let code = text.lines().take_while(|line| *line != "mod tests {").map(str::trim);
+            lines.extend(
+                code.filter(|line| !line.starts_with("//")).map(|line| (path.clone(), line.to_owned())),
+            );
+        }
+    }
+    lines
+}
+
+/// Any other writer could pass the escape sequence in a name to the terminal of an operator.
+#[test]
+fn all_output_passes_the_writer_that_escapes() {
+    const DIRECT: [&str; 6] = ["stdout()", "stderr()", "print!", "println!", "eprint!", "eprintln!"];
+    let lines = program_lines(&["src/cli/terminal.rs", "src/server/logging.rs"]);
+    let direct = lines.iter().filter(|(_, line)| DIRECT.iter().any(|call| has_word(line, call)));
+    let problem = |(path, line): &(String, String)| format!("{path}: use src/cli/terminal.rs: {line}");
+    assert_none(&direct.map(problem).collect::<Vec<_>>());
+}
+
+/// In a command from `format!`, a name could become an option or a second command.
+#[test]
+fn commands_with_names_come_from_the_table_of_advised_commands() {
+    /// Texts that begin like a command, but are none.
+    const SENTENCES: [&str; 3] = ["is ", "formats ", "refused "];
+    let has_placeholder = |rest: &str| {
+        let rest = rest.replace("{\\\"", "").replace("\\\"", "");
+        let command = rest.split(['`', '"', ')']).next().unwrap();
+        command.contains('{') && !SENTENCES.iter().any(|start| command.starts_with(start))
+    };
+    assert!(has_placeholder(r#"publish \"\" {name}")"#) && !has_placeholder("doctor` has {count}"));
+    // The equivalents of `rabbitmqctl` contain only the path of the operator's own data directory.
+    let lines = program_lines(&["advised_command.rs", "rabbitmq/equivalents.rs"]);
+    let formatted = lines.iter().filter(|(_, line)| line.split("warren ").skip(1).any(has_placeholder));
+    let problem = |(path, line): &(String, String)| format!("{path}: use AdvisedCommand: {line}");
+    assert_none(&formatted.map(problem).collect::<Vec<_>>());
+}
+
 #[test]
 fn files_are_small() {
     let sizes = source_files()

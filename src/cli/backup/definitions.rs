@@ -62,22 +62,29 @@ pub(super) fn rename_vhost(definitions: &mut Value, vhost: &str) {
     }
 }
 
+/// Returns the values by which an import finds the object that it overwrites. Other fields must not count, or a file
+/// could add one to pass its object off as a new one.
+fn identity(section: &str, object: &Value) -> Vec<String> {
+    let (section, fields): (_, &[&str]) = match section {
+        "permissions" => (section, &["vhost", "user"]),
+        "topic_permissions" => (section, &["vhost", "user", "exchange"]),
+        "parameters" if object["component"] != "policy" => (section, &["vhost", "name", "component"]),
+        "parameters" | "policies" => ("policies", &["vhost", "name"]),
+        _ => (section, &["name"]),
+    };
+    [section].into_iter().chain(fields.iter().map(|field| text(object, field))).map(str::to_owned).collect()
+}
+
 /// Removes the objects that would overwrite those of the broker, and the permissions of users that would not exist.
 /// Restoring one queue must not reset passwords and policies to those of last week.
 pub(super) fn keep_missing(definitions: &mut Value, existing: &Value) {
-    let key = |section: &str, object: &Value| {
-        (
-            section.to_owned(),
-            ["vhost", "name", "user", "exchange", "component"].map(|it| text(object, it).to_owned()),
-        )
-    };
     let keys_of =
-        |section: &'static str| items(&existing[section]).iter().map(move |object| key(section, object));
+        |section: &'static str| items(&existing[section]).iter().map(move |object| identity(section, object));
     let keys: BTreeSet<_> = OVERWRITTEN.into_iter().flat_map(keys_of).collect();
     let users = items(&existing["users"]).iter().chain(items(&definitions["users"]));
     let users: BTreeSet<_> = users.map(|user| text(user, "name").to_owned()).collect();
     retain(definitions, |section, object| {
-        !keys.contains(&key(section, object))
+        !keys.contains(&identity(section, object))
             && (!section.ends_with("permissions") || users.contains(text(object, "user")))
     });
 }
@@ -114,4 +121,26 @@ pub(super) fn take_stream_bindings<'s>(
 /// Whether an object is the password or a permission of this user.
 pub(super) fn is_of_user(section: &str, object: &Value, user: &str) -> bool {
     section == "users" && object["name"] == user || section.ends_with("permissions") && object["user"] == user
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn further_fields_do_not_make_an_existing_object_new() {
+        let existing = json!({
+            "users": [{"name": "u"}],
+            "vhosts": [{"name": "t"}],
+            "permissions": [{"vhost": "t", "user": "u"}],
+            "policies": [{"vhost": "t", "name": "p"}],
+        });
+        let mut file = json!({
+            "vhosts": [{"name": "t", "user": "x"}],
+            "permissions": [{"vhost": "t", "user": "u", "name": "x"}],
+            "parameters": [{"vhost": "t", "name": "p", "component": "policy"}],
+        });
+        keep_missing(&mut file, &existing);
+        assert_eq!(file, json!({"vhosts": [], "permissions": [], "parameters": []}));
+    }
 }

@@ -10,7 +10,8 @@
 //! ```
 //!
 //! Each checksum is the CRC-32C of all earlier bytes of the file except the checksums. So blocks that are missing or
-//! exchanged are noticed too, and a damaged length is noticed before memory is allocated for it.
+//! exchanged are noticed too, and a damaged length is noticed before memory is allocated for it. A forged
+//! length has a valid checksum, so the memory for a block grows only with the bytes that arrive.
 //!
 //! Each release must read the files of all earlier ones. A change needs a new [`VERSION`] and a further file in
 //! `amqp-tests/fixtures/backup`, all of which `backup::files_of_all_versions_can_be_restored` restores.
@@ -24,6 +25,9 @@ use warren_node::{BackupSource, SAVED_BYTES_MAX, SavedMessage};
 
 const MAGIC: &[u8; 8] = b"WARRENBK";
 const VERSION: u32 = 1;
+
+/// A block is read in steps of this size.
+const STEP_BYTES: usize = 4 << 20;
 
 const CONTENTS: u8 = 1;
 const MESSAGES: u8 = 2;
@@ -131,6 +135,13 @@ impl<R: Read> FileReader<R> {
             (CONTENTS, _, json) => reader.parse(&json)?,
             _ => return Err(reader.damaged("the contents are missing")),
         };
+        if contents
+            .sources
+            .iter()
+            .any(|it| it.name.vhost.len().max(it.name.queue.len()) > usize::from(u8::MAX))
+        {
+            return Err(reader.damaged("a name has more than 255 bytes"));
+        }
         reader.counts = vec![0; contents.sources.len()];
         Ok((reader, contents))
     }
@@ -172,8 +183,12 @@ impl<R: Read> FileReader<R> {
         if length > SAVED_BYTES_MAX {
             return Err(self.damaged("it is too long"));
         }
-        let mut payload = vec![0; length];
-        self.read(&mut payload)?;
+        let mut payload = Vec::new();
+        while payload.len() < length {
+            let start = payload.len();
+            payload.resize(length.min(start + STEP_BYTES), 0);
+            self.read(&mut payload[start..])?;
+        }
         self.verify_checksum()?;
         Ok((kind, source, payload))
     }

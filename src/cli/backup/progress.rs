@@ -1,14 +1,12 @@
 //! A progress bar on standard error, if that is a terminal. Logs and pipes get nothing of it.
 
-use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-use crate::cli::output::{print_warning, stderr_width};
+use crate::cli::output::print_warning;
+use crate::cli::terminal::{redraw_line, stderr_width};
 
 const DRAW_INTERVAL: Duration = Duration::from_millis(100);
 const BAR_WIDTH: u64 = 20;
-/// Returns to the start of the line and erases it.
-const CLEAR_LINE: &str = "\r\x1b[K";
 
 pub(super) struct ProgressBar {
     /// `None` without a terminal.
@@ -23,7 +21,7 @@ pub(super) struct ProgressBar {
 impl ProgressBar {
     /// Calls `total` only if the bar is shown.
     pub(super) fn new(action: &'static str, total: impl FnOnce() -> Option<u64>) -> Self {
-        let width = std::io::stderr().is_terminal().then(stderr_width);
+        let width = stderr_width();
         Self { width, action, total: width.and_then(|_| total()), started: Instant::now(), drawn: None }
     }
 
@@ -47,9 +45,7 @@ impl ProgressBar {
         {
             line += &format!("  {}:{:02} left", left_ms / 60_000, left_ms / 1000 % 60);
         }
-        // A line that wraps could not be erased, and a name may contain escape sequences.
-        let shown = line.chars().chain("  ".chars()).chain(name.chars().filter(|it| !it.is_control()));
-        draw(&shown.take(width.saturating_sub(1)).collect::<String>());
+        redraw_line(&format!("{line}  {name}"), width);
     }
 
     /// Writes a warning where the bar is. The bar returns below it.
@@ -60,7 +56,7 @@ impl ProgressBar {
 
     fn clear(&mut self) {
         if self.drawn.take().is_some() {
-            draw("");
+            redraw_line("", 0);
         }
     }
 }
@@ -69,9 +65,4 @@ impl Drop for ProgressBar {
     fn drop(&mut self) {
         self.clear();
     }
-}
-
-fn draw(line: &str) {
-    // A closed terminal must not end a backup.
-    let _ = std::io::stderr().write_all(format!("{CLEAR_LINE}{line}").as_bytes());
 }

@@ -15,12 +15,13 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
+use warren_management::definitions::Boundary;
 use warren_node::{BackupSource, MessageSource, RestoreOutcome, SavedMessage};
 
 use super::file::{Block, Contents, FileReader};
 use super::progress::ProgressBar;
 use super::{Selection, definitions, now_unix_ms, parse_response, queue_path, row_of};
-use crate::cli::access::Access;
+use crate::cli::access::{Access, Output};
 use crate::cli::definitions::{describe_object, send_import};
 use crate::cli::error::CliError;
 use crate::cli::http::{ApiClient, encode_segment};
@@ -63,6 +64,8 @@ struct Target {
     restored: u64,
     /// Why the queue takes no more blocks.
     failure: Option<String>,
+    /// Why the first message was refused that a client could not have published.
+    invalid: Option<String>,
 }
 
 /// By the position in the contents; `None` for sources that are not selected.
@@ -95,12 +98,16 @@ pub(crate) fn restore(restore: &Restore) -> Result<(), CliError> {
     if restore.dry_run {
         let targets = checked.map_or_else(|| count_messages(reader, targets, None).map_err(refused), Ok)?;
         restore.report_late(&targets);
-        let failures = import(&node, &definitions, true)?;
-        restore.print_counts(&targets, &["messages", "late"]);
+        let objects = restore.import(&node, &definitions, true)?;
+        let mut failures = report_problems(&objects);
+        failures.extend(targets.iter().flatten().filter_map(Target::describe_invalid));
+        restore.print_dry_run(&targets, &objects);
         print_result("dry run, nothing was changed", restore.access.output);
         return result_of(&failures);
     }
     checked.iter().for_each(|targets| restore.report_late(targets));
+    let import =
+        |definitions: &Value| restore.import(&node, definitions, false).map(|it| report_problems(&it));
     let user = node.login().map(|(user, _)| user);
     let deferred = definitions::take(&mut definitions, |section, object| {
         definitions::is_shovel(section, object)
@@ -113,14 +120,14 @@ pub(crate) fn restore(restore: &Restore) -> Result<(), CliError> {
         // Unlike an import, this gives the user permissions in the vhost.
         node.call("PUT", &format!("vhosts/{}", encode_segment(vhost)), None)?;
     }
-    let mut failures = import(&node, &definitions, false)?;
+    let mut failures = import(&definitions)?;
     for Target { source, .. } in targets.iter().flatten().filter(|target| target.source.is_paused) {
         let paused = node.call("PUT", &format!("{}/pause", queue_path(&source.name)), None);
         failures.extend(paused.err().map(|error| format!("{} is not paused: {}", source.name, error.text)));
     }
     let mut bind_streams = |vhost: &str| {
         if let Some(bindings) = bindings.remove(vhost) {
-            failures.extend(import(&node, &json!({"bindings": bindings}), false)?);
+            failures.extend(import(&json!({"bindings": bindings}))?);
         }
         Ok(())
     };
@@ -128,17 +135,17 @@ pub(crate) fn restore(restore: &Restore) -> Result<(), CliError> {
     if checked.is_none() {
         restore.report_late(&targets);
     }
-    restore.print_counts(&targets, &["messages", "restored", "refused", "late"]);
+    restore.print_counts(&targets, &["messages", "restored", "refused", "late"], []);
     sent.map_err(|error| CliError::new(error.code, format!("the restore is incomplete: {}", error.text)))?;
     for bindings in bindings.into_values() {
-        failures.extend(import(&node, &json!({"bindings": bindings}), false)?);
+        failures.extend(import(&json!({"bindings": bindings}))?);
     }
     let has_late = targets.iter().flatten().any(|target| target.late > 0 && !target.source.is_stream);
     for target in targets.iter().flatten() {
         failures.extend(target.describe_refused(has_late));
         failures.extend(restore.set_offsets(&node, &target.source).err());
     }
-    failures.extend(import(&node, &deferred, false)?);
+    failures.extend(import(&deferred)?);
     result_of(&failures)
 }
 
@@ -150,21 +157,24 @@ fn count_messages(
 ) -> Result<Targets, String> {
     let mut progress = ProgressBar::new("checking", || length);
     while let Some(block) = reader.next_block()? {
-        targets[block.source].iter_mut().for_each(|target| target.count(&block));
+        if let Some(target) = &mut targets[block.source] {
+            target.count(&block);
+            let mut messages = SavedMessage::decode_all(&block.messages).flatten();
+            target.invalid = target.invalid.take().or_else(|| messages.find_map(|it| it.check().err()));
+        }
         progress.show(reader.position(), reader.position(), "");
     }
     Ok(targets)
 }
 
-/// Imports definitions, and warns about those that differ afterwards. Returns the objects that have failed.
-fn import(node: &ApiClient, definitions: &Value, dry_run: bool) -> Result<Vec<String>, CliError> {
-    let (report, _) = send_import(node, definitions, None, dry_run)?;
+/// Warns about the objects of an import that differ afterwards. Returns those that have failed.
+fn report_problems(objects: &[Value]) -> Vec<String> {
     let objects = |outcome: &'static str| {
-        let objects = items(&report["objects"]).iter().filter(move |object| object["outcome"] == outcome);
+        let objects = objects.iter().filter(move |object| object["outcome"] == outcome);
         objects.map(move |object| format!("{outcome}: {}", describe_object(object)))
     };
     objects("skipped").for_each(|line| print_warning(&line));
-    Ok(objects("failed").collect())
+    objects("failed").collect()
 }
 
 fn result_of(failures: &[String]) -> Result<(), CliError> {
@@ -176,11 +186,18 @@ fn result_of(failures: &[String]) -> Result<(), CliError> {
 }
 
 impl Restore {
+    /// Imports definitions, and returns the result for each object. The node keeps them inside the vhost of the options.
+    fn import(&self, node: &ApiClient, definitions: &Value, dry_run: bool) -> Result<Vec<Value>, CliError> {
+        let vhost = self.into_vhost.as_deref().or(self.selection.vhost.as_deref());
+        let (report, _) = send_import(node, definitions, vhost.map(Boundary::Within), dry_run)?;
+        Ok(items(&report["objects"]).to_vec())
+    }
+
     fn targets(&self, contents: &Contents) -> Targets {
         let target = |source: &BackupSource| {
             let mut source = source.clone();
             self.into_vhost.iter().for_each(|vhost| source.name.vhost.clone_from(vhost));
-            Target { source, messages: 0, late: 0, restored: 0, failure: None }
+            Target { source, messages: 0, late: 0, restored: 0, failure: None, invalid: None }
         };
         contents
             .sources
@@ -281,8 +298,9 @@ impl Restore {
         loop {
             match node.request_bytes("POST", &path, &block.messages)? {
                 Ok(response) => {
-                    if let RestoreOutcome::Done { stored, .. } = parse_response(&response)? {
+                    if let RestoreOutcome::Done { stored, reason, .. } = parse_response(&response)? {
                         target.restored += stored;
+                        target.invalid = target.invalid.take().or(reason);
                         return Ok(());
                     }
                 }
@@ -338,7 +356,18 @@ impl Restore {
         }
     }
 
-    fn print_counts(&self, targets: &Targets, columns: &[&str]) {
+    /// Prints the counts, and the objects that would give access. Text has a line for each, which no table cuts short.
+    fn print_dry_run(&self, targets: &Targets, objects: &[Value]) {
+        let is_imported = |it: &&Value| it["outcome"] != "failed" && it["outcome"] != "skipped";
+        let listed = objects.iter().filter(is_imported).filter(|it| it.get("details").is_some());
+        if self.access.output != Output::Text {
+            return self.print_counts(targets, &["messages", "late", "details"], listed.cloned());
+        }
+        self.print_counts(targets, &["messages", "late"], []);
+        listed.for_each(|it| print_result(&format!("would import {}", describe_object(it)), Output::Text));
+    }
+
+    fn print_counts(&self, targets: &Targets, columns: &[&str], more: impl IntoIterator<Item = Value>) {
         let is_shown = |it: &&Target| it.messages > 0 || !it.source.name.source.is_undeliverable();
         let rows = targets.iter().flatten().filter(is_shown).map(|target| {
             let Target { source, messages, late, restored, .. } = target;
@@ -348,7 +377,7 @@ impl Restore {
             row
         });
         let columns = [&["vhost", "name", "kind"], columns].concat();
-        print_rows(&rows.collect::<Vec<_>>(), &columns, false, self.access.output);
+        print_rows(&rows.chain(more).collect::<Vec<_>>(), &columns, false, self.access.output);
     }
 }
 
@@ -368,21 +397,25 @@ impl Target {
         self.late += SavedMessage::decode_all(&block.messages).flatten().filter(is_late).count() as u64;
     }
 
+    fn describe_invalid(&self) -> Option<String> {
+        Some(format!("{}: messages would be refused: {}", self.source.name, self.invalid.as_ref()?))
+    }
+
     /// `has_late` says whether restored messages have moved on at once, because they were expired or overdue.
     fn describe_refused(&self, has_late: bool) -> Option<String> {
-        let reason = self.failure.as_deref().unwrap_or(if self.source.is_stream {
-            "other messages have taken their offsets, they exceed limits.message_bytes_max, or the stream was not \
-             available"
-        } else {
-            "they exceed a length limit or limits.message_bytes_max, or the queue was not available"
-        });
+        let reason =
+            self.failure.as_deref().or(self.invalid.as_deref()).unwrap_or(if self.source.is_stream {
+                "other messages have taken their offsets, or the stream was not available"
+            } else {
+                "they exceed a length limit, or the queue was not available"
+            });
         let refused = self.messages - self.restored;
         let remedy = match (self.source.name.source, &self.failure) {
             (MessageSource::Transactions, Some(_)) => {
                 ". If a removed policy had made the exchange transactional, set one with transaction-check-queue, and \
                  restore the exchange again with --queues"
             }
-            (MessageSource::Queue, None) if has_late && !self.source.is_stream => {
+            (MessageSource::Queue, None) if has_late && !self.source.is_stream && self.invalid.is_none() => {
                 ". Expired or overdue messages of this restore may have filled the queue: raise its limit, and restore \
                  it again with --queues and --append"
             }

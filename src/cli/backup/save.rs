@@ -1,10 +1,8 @@
 //! `warren backup`: follows the node's plan, and writes the pages of each queue to the file.
 
 use std::collections::{BTreeSet, HashMap};
-use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
-use std::io::{self, BufWriter, IsTerminal, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -20,6 +18,8 @@ use crate::cli::definitions::shovel_warning;
 use crate::cli::error::CliError;
 use crate::cli::http::{ApiClient, encode_segment};
 use crate::cli::output::{field_text, items, print_progress, print_result, print_rows, print_warning};
+use crate::cli::private_file::PrivateFile;
+use crate::cli::terminal::raw_output;
 
 #[derive(Args, Debug)]
 pub(crate) struct Backup {
@@ -41,14 +41,15 @@ fn parse_rate(text: &str) -> Result<f64, &'static str> {
 pub(crate) fn backup(backup: &Backup) -> Result<(), CliError> {
     let (node, selection) = (backup.access.client()?, &backup.selection);
     let is_piped = backup.file.as_os_str() == "-";
-    if is_piped && io::stdout().is_terminal() {
-        return Err(CliError::usage("a backup is not text: redirect standard output, or name a file"));
-    }
+    let not_text = || CliError::usage("a backup is not text: redirect standard output, or name a file");
+    let pipe = is_piped.then(|| raw_output().ok_or_else(not_text)).transpose()?;
     let (contents, turns) = prepare(&node, selection)?;
     let failed = |error| write_error(&backup.file, &error);
-    let (out, partial) = if is_piped { (None, None) } else { open(&backup.file).map_err(failed)? };
-    let out: Box<dyn Write> =
-        out.map_or_else(|| Box::new(io::stdout().lock()) as _, |file| Box::new(file) as _);
+    let file = (!is_piped).then(|| PrivateFile::create(&backup.file)).transpose().map_err(failed)?;
+    let out: Box<dyn Write> = match &file {
+        Some(file) => Box::new(file.writer().map_err(failed)?),
+        None => pipe.ok_or_else(not_text)?,
+    };
     let mut saving = Saving {
         backup,
         node: &node,
@@ -65,7 +66,7 @@ pub(crate) fn backup(backup: &Backup) -> Result<(), CliError> {
     drop(progress);
     let summary = format!("saved {messages} messages, {} MB", writer.bytes() / 1_000_000);
     let counts = writer.finish().map_err(failed)?;
-    partial.map_or(Ok(()), PartialFile::complete).map_err(failed)?;
+    file.map_or(Ok(()), PrivateFile::complete).map_err(failed)?;
     if is_piped {
         print_progress(&summary);
         return Ok(());
@@ -257,43 +258,6 @@ impl KnownMessages {
         let is_new = equal.with_due_time > equal.saved;
         equal.saved += u32::from(is_new);
         is_new
-    }
-}
-
-/// A backup gets its name only when it is complete and on disk. A failure must not destroy the previous backup of that
-/// name, or leave a file that looks like one.
-struct PartialFile {
-    file: File,
-    path: PathBuf,
-    target: PathBuf,
-}
-
-/// Opens a device or a named pipe directly, and anything else as a partial file.
-fn open(path: &Path) -> io::Result<(Option<File>, Option<PartialFile>)> {
-    if fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
-        return Ok((Some(File::options().write(true).open(path)?), None));
-    }
-    let target = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
-    let mut path = target.clone().into_os_string();
-    path.push(format!(".{}-{}.partial", std::process::id(), now_unix_ms()));
-    // The definitions contain password hashes.
-    let file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
-    let partial = PartialFile { file, path: path.into(), target };
-    Ok((Some(partial.file.try_clone()?), Some(partial)))
-}
-
-impl PartialFile {
-    fn complete(self) -> io::Result<()> {
-        self.file.sync_all()?;
-        fs::rename(&self.path, &self.target)?;
-        self.target.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
-    }
-}
-
-impl Drop for PartialFile {
-    fn drop(&mut self) {
-        // The path no longer exists after `complete`.
-        let _ = fs::remove_file(&self.path);
     }
 }
 

@@ -55,11 +55,17 @@ fn listeners(overview: &Value) -> impl Iterator<Item = Value> {
         .map(|name| finding(UNSUPPORTED, "listener", &json!({"name": name}), "clients must use AMQP 0-9-1"))
 }
 
-/// Counts the definitions that can be imported unchanged, and lists the others.
+/// Counts the definitions that can be imported unchanged. Lists the others, and those that give access.
 fn imports(report: &Value) -> Vec<Value> {
-    let (mut counts, mut problems) = (BTreeMap::<_, u64>::new(), Vec::new());
+    let (mut counts, mut listed, mut problems) = (BTreeMap::<_, u64>::new(), Vec::new(), Vec::new());
     for object in items(&report["objects"]) {
         let kind = cell_text(&object["kind"]);
+        listed.extend(
+            object["details"]
+                .as_str()
+                .filter(|_| object["outcome"] != "failed")
+                .map(|details| finding(OK, &kind, object, details)),
+        );
         match object["reason"].as_str() {
             None => *counts.entry(kind).or_default() += 1,
             Some(reason) if object["outcome"] == "failed" => {
@@ -70,7 +76,7 @@ fn imports(report: &Value) -> Vec<Value> {
     }
     let count_row =
         |(kind, count)| finding(OK, "definitions", &json!({"name": kind}), &format!("{count} to import"));
-    counts.into_iter().map(count_row).chain(problems).collect()
+    counts.into_iter().map(count_row).chain(listed).chain(problems).collect()
 }
 
 /// Returns definitions that can be imported, but need the operator's attention while both brokers run.

@@ -146,7 +146,7 @@ impl Migration {
         let quiet_time_s = if is_exact { args.quiet_time } else { args.quiet_time.max(SETTLE_TIME_S) };
         let done: &[&str] =
             if args.accept_missing { &["empty", "missing", "stays", "full"] } else { &["empty"] };
-        let (mut pace, mut shown, mut tally) = (Pace::OnDemand, String::new(), self.old.tally());
+        let (mut pace, mut shown, mut tally) = (Pace::OnDemand, Vec::new(), self.old.tally());
         loop {
             std::thread::sleep(Duration::from_secs(quiet_time_s.clamp(1, POLL_INTERVAL_S)));
             let Ok(progress) =
@@ -162,7 +162,7 @@ impl Migration {
                 ));
             }
             if std::mem::replace(&mut shown, progress.summary()) != shown {
-                self.say(&shown);
+                shown.iter().for_each(|line| self.say(line));
             }
             let is_unused = !progress.has_clients();
             let is_done = has_lasted(&mut empty_since, is_unused && progress.has_only(done), quiet_time_s);

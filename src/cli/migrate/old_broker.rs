@@ -1,17 +1,18 @@
 //! The addresses of the old broker. Nodes never reveal a password, so later commands find them in a file of the user.
 
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
 use warren_core::protocol::uri::{AmqpUri, with_vhost};
+use warren_machine::private::create_private_dirs;
 
 use super::tally::Tally;
 use crate::cli::access::{Target, config_dir};
 use crate::cli::error::CliError;
 use crate::cli::http::{ApiClient, encode_segment};
 use crate::cli::output::print_warning;
+use crate::cli::private_file::PrivateFile;
 
 pub(super) struct OldBroker {
     amqp: String,
@@ -77,9 +78,8 @@ impl OldBroker {
 
     fn write_file(&self) -> io::Result<()> {
         let path = self.file.as_ref().ok_or_else(|| io::Error::other("HOME is not set"))?;
-        path.parent().map_or(Ok(()), fs::create_dir_all)?;
-        let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
-        Ok(serde_json::to_writer(file, &(&self.amqp, self.api.address()))?)
+        path.parent().map_or(Ok(()), create_private_dirs)?;
+        PrivateFile::write(path, &serde_json::to_vec(&(&self.amqp, self.api.address()))?)
     }
 
     /// Returns the counts of an unfinished last step.
@@ -90,7 +90,7 @@ impl OldBroker {
 
     /// Saves the counts for `--status`, and for a command that continues after an interruption.
     pub(super) fn save_tally(&self, tally: &Tally) {
-        let write = |path| fs::write(path, serde_json::to_vec(tally)?);
+        let write = |path: PathBuf| PrivateFile::write(&path, &serde_json::to_vec(tally)?);
         if let Some(Err(error)) = self.tally_file().map(write) {
             print_warning(&format!("cannot save the message counts for later commands: {error}"));
         }

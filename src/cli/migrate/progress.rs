@@ -87,7 +87,8 @@ impl Progress {
         !self.clients.is_empty()
     }
 
-    pub(super) fn summary(&self) -> String {
+    /// Returns a line with the totals, and one for each kind of problem.
+    pub(super) fn summary(&self) -> Vec<String> {
         let sum =
             |rows: &[Value], column| rows.iter().filter_map(|row| field(row, column).as_u64()).sum::<u64>();
         let (connections, messages) = (sum(&self.clients, "connections"), sum(&self.queues, "messages"));
@@ -96,14 +97,15 @@ impl Progress {
         summary += &format!(
             "{connections} connections, {messages} messages; at the destination: {arrived} messages"
         );
+        let mut lines = vec![summary];
         for (state, remedy) in PROBLEMS {
             let queues = self.queues.iter().filter(|queue| queue["state"] == state);
             let names: Vec<_> = queues.map(|queue| cell_text(&queue["queue"])).collect();
             if !names.is_empty() {
-                summary += &format!("\n{state} ({}): {remedy}", names.join(", "));
+                lines.push(format!("{state} ({}): {remedy}", names.join(", ")));
             }
         }
-        summary
+        lines
     }
 
     pub(super) fn print(&self, output: Output) {
@@ -117,7 +119,8 @@ impl Progress {
             print_line("");
             print_rows(&self.clients, &CLIENT_COLUMNS, true, output);
         }
-        print_result(&format!("\n{}", self.summary()), output);
+        print_result("", output);
+        self.summary().iter().for_each(|line| print_result(line, output));
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
+use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
 use super::env_file::EnvFile;
@@ -73,7 +73,7 @@ impl DataDir {
     fn hand_over(&self) -> io::Result<()> {
         let parent = self.path.parent().unwrap_or(&self.path);
         fs::create_dir_all(parent)?;
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
+        warren_machine::private::create_private_dirs(&self.path)?;
         // A folder with another name was chosen by the user, and may contain files that are not ours.
         if !self.path.ends_with(NAME) {
             return lchown(&self.path, Some(RABBITMQ_ID), Some(RABBITMQ_ID));

@@ -1,5 +1,7 @@
 //! The `warren` commands for those of `rabbitmqctl` and `rabbitmq-diagnostics` that Warren does not accept.
 
+use warren_core::broker::advised_command::quote;
+
 /// Commands of RabbitMQ with the arguments of `warren` that do the same on a running node.
 const EQUIVALENTS: [(&str, &str); 40] = [
     ("alarms", "health alarms"),
@@ -51,7 +53,7 @@ pub(super) fn of(command: &str, data_dir: &std::path::Path) -> Option<String> {
         "version" | "server_version" => Some("warren --version".to_owned()),
         _ => {
             let (_, arguments) = EQUIVALENTS.iter().find(|(name, _)| *name == command)?;
-            Some(format!("warren {arguments} --data-dir {}", data_dir.display()))
+            Some(format!("warren {arguments} --data-dir {}", quote(&data_dir.to_string_lossy())?))
         }
     }
 }

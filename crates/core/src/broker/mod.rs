@@ -13,10 +13,12 @@
 //! - [`trace`]: entries that describe the life of a message
 //! - [`counts`]: message counters; [`report_timer`]: limit for repeated warnings
 //! - [`readable`]: times, sizes and counts for people; [`spelling`]: finds the name that was probably meant
+//! - [`printable`]: text from clients, made safe for terminals; [`advised_command`]: commands for operators, with such text
 //! - [`channel`]: publishes, confirms, deliveries and acknowledgements of one channel
 //! - [`codec`]: encoding of stored and sent values; [`versions`]: which encodings a cluster uses
 //! - [`ids`]: IDs of queues, nodes and groups; `maps`: hash maps; `seq_set`: sets of message numbers
 
+pub mod advised_command;
 pub mod arguments;
 pub mod batch;
 pub mod channel;
@@ -32,6 +34,7 @@ pub mod ids;
 pub mod maps;
 pub mod named;
 pub mod policy;
+pub mod printable;
 pub mod queue;
 pub mod readable;
 pub mod report_timer;

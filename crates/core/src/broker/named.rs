@@ -122,6 +122,14 @@ fn long_string<'a>(field: &Field<'a>) -> Option<&'a [u8]> {
     field.as_bytes().filter(|_| field.kind == b'S')
 }
 
+/// Checks the ID of a half message, or of a named delayed message, as that of a publish is checked.
+///
+/// # Errors
+/// If the ID is missing or invalid.
+pub fn check_waiting_id(headers: &[u8], is_half: bool) -> Result<(), InvalidHeader> {
+    check_id(headers, if is_half { TRANSACTION_ID } else { DELAY_ID })
+}
+
 fn check_id(headers: &[u8], name: &'static [u8]) -> Result<(), InvalidHeader> {
     let id = table::find(headers, name);
     // Only the text of an error needs the decoded value.

@@ -24,7 +24,16 @@ pub fn nearest_setting<'a>(name: &str, known: impl IntoIterator<Item = &'a str>)
     similar.min_by_key(|(changes, _)| *changes).map(|(_, known)| known)
 }
 
-/// Returns the number of changed bare if one text looks like a mistyped form of the other.
+/// Returns about how many [`Steps`](super::exchange::Steps) it takes at most to compare two names, or a pattern and a
+/// routing key: each word is compared with each other, and so is each character.
+pub(crate) fn steps_to_compare(one: &str, other: &str) -> usize {
+    if one.len().max(other.len()) > LENGTH_MAX {
+        return 1;
+    }
+    10 * one.split('.').count() * other.split('.').count() + one.len() * other.len() / 16
+}
+
+/// Returns the number of changed characters if one text looks like a mistyped form of the other.
 ///
 /// Texts that differ only in their digits, such as `user.17` and `user.18`, are different on purpose.
 #[must_use]

@@ -111,6 +111,8 @@ impl Reason {
 pub enum SourceKind {
     Queue,
     Exchange,
+    /// The queue is usually gone when its messages are read, so they must remember that its name does not give access.
+    ExclusiveQueue,
 }
 
 /// The name under which users know a queue: its own, or that of the exchange whose delayed or half messages it has.
@@ -171,7 +173,7 @@ impl Undeliverable {
     #[must_use]
     pub fn wrap_for(self, target: &ObjectName, message: &Message<'_>, now_ms: u64) -> Vec<u8> {
         let name = target.name.to_string();
-        if target.kind == SourceKind::Queue {
+        if target.kind != SourceKind::Exchange {
             return Self { queue: Some(name), ..self }.wrap(message, now_ms);
         }
         let is_uncommitted = message.role.is_transactional();

@@ -93,7 +93,7 @@ pub(super) fn parse_settlement(channel: u16, id: MethodId, arguments: &[u8]) -> 
 
 /// Returns the body size in a content header of class basic; `None` for any other header.
 #[inline]
-fn parse_body_size(payload: &[u8]) -> Option<u64> {
+pub(super) fn parse_body_size(payload: &[u8]) -> Option<u64> {
     if payload.len() < HEADER_MIN {
         return None;
     }
@@ -115,7 +115,7 @@ fn parse_publish_fields(arguments: &[u8]) -> Option<PublishMethod<'_>> {
 }
 
 #[inline]
-fn is_utf8(name: &[u8]) -> bool {
+pub(super) fn is_utf8(name: &[u8]) -> bool {
     name.is_ascii() || std::str::from_utf8(name).is_ok()
 }
 

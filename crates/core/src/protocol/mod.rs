@@ -7,6 +7,7 @@
 //!   from frames
 //! - `inbound`: from the bytes of a socket to [`inbound::Input`]; `outbound`: from answers and deliveries to
 //!   bytes
+//! - `unframed`: the same checks for messages that arrive over HTTP or in a file
 //! - `connection`: the state machine of one connection, with `negotiation`, `sasl` and `heartbeat`
 //! - `error`, `reply_code`: errors sent to clients
 //! - `uri`, `server_frames`: addresses and output of other brokers, for shovels
@@ -33,5 +34,6 @@ pub mod server_frames;
 pub mod table;
 #[cfg(test)]
 mod tests;
+pub mod unframed;
 pub mod uri;
 pub mod wire;

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::disk::{FileState, Node};
 use super::{Process, current, locked, thread, time};
+pub use crate::private::Existing;
 
 pub struct File {
     process: Arc<Process>,
@@ -71,6 +72,19 @@ pub fn metadata(path: impl AsRef<Path>) -> io::Result<Metadata> {
 
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
     create(path, Node::Directory(Arc::default()))
+}
+
+pub fn create_private_dirs(path: &Path) -> io::Result<()> {
+    create_dir_all(path)
+}
+
+pub fn restrict_dir(_: &Path) {}
+
+pub fn open_private(path: impl AsRef<Path>, existing: Existing) -> io::Result<File> {
+    if existing == Existing::Refuse && is_present(&path) {
+        return Err(Errno::EXIST.into());
+    }
+    File::options().create(true).truncate(existing == Existing::Truncate).open(path)
 }
 
 pub fn create_dir_all(path: impl AsRef<Path>) -> io::Result<()> {

@@ -63,7 +63,7 @@ async fn restore(
         Err(ControlError::Refused(reason)) => return Err(ApiError::not_authorised(reason)),
         outcome => outcome?,
     };
-    if let RestoreOutcome::Done { stored, refused } = outcome {
+    if let RestoreOutcome::Done { stored, refused, .. } = outcome {
         let (vhost, queue) = (&name.vhost, name.object_name());
         tracing::info!(
             caller = caller.name(),

@@ -189,7 +189,7 @@ async fn show(caller: Caller, Path((vhost, name)): ObjectPath, query: ListQuery)
 async fn add_waiting_messages(control: &Control, vhost: &str, name: &str, shown: &mut Value) {
     let fetch = |source| async move {
         let name = QueueName { vhost: vhost.to_owned(), queue: name.to_owned(), source };
-        match control.messages().operate(name, None, Operation::Statistics).await {
+        match control.messages().operate(name, Operation::Statistics).await {
             Ok(OperationResult::Statistics(stats)) => stats.waiting,
             _ => None,
         }
@@ -228,7 +228,7 @@ async fn declare(caller: Caller, Path((vhost, name)): ObjectPath, body: Body) ->
     let (durable, auto_delete) = (body.boolean("durable")?, body.boolean("auto_delete")?);
     let (internal, passive) = (body.boolean("internal")?, false);
     let arguments = table_from_json(&arguments).map_err(ApiError::bad_request)?;
-    Rights::new(&caller, &vhost).declare_exchange(&name, &arguments)?;
+    Rights::new(&caller, &vhost).declare_exchange(&name, &kind, &arguments)?;
     let command =
         Command::DeclareExchange { vhost, name, kind, passive, durable, auto_delete, internal, arguments };
     Ok(reply::put(caller.control.apply(command).await?))

@@ -3,8 +3,8 @@
 use axum::Router;
 use axum::routing::get;
 use serde_json::{Value, json};
-use warren_core::broker::rights::Right;
-use warren_node::{Finding, FindingKind, ObjectKind, ObjectType};
+use warren_core::broker::undeliverable::SourceKind;
+use warren_node::{Finding, FindingKind, ObjectType, Place};
 
 use crate::http::{Api, ApiResult, Caller, ListQuery, ListScope};
 
@@ -25,14 +25,16 @@ async fn list(scope: ListScope, query: ListQuery) -> ApiResult {
     query.reply(visible.map(row).filter(is_selected).collect())
 }
 
-/// The rules are those of the lists that show the evidence.
+/// The rules are those of the lists that show the evidence. The node has removed the parts of messages.
 fn is_visible(caller: &Caller, Finding { kind, object, .. }: &Finding) -> bool {
     let Some(vhost) = &object.vhost else { return caller.is_monitoring() };
-    let may_read = || caller.control.authorize(Right::Read, ObjectKind::Queue, vhost, &object.name).is_ok();
     match object.object_type {
         _ if caller.require_visible(vhost).is_err() => false,
-        // The finding shows a routing key of a stored message.
-        _ if *kind == FindingKind::Undeliverable => caller.is_administrator() || may_read(),
+        of_source if *kind == FindingKind::Undeliverable => {
+            let kind = if of_source == ObjectType::Queue { SourceKind::Queue } else { SourceKind::Exchange };
+            caller.is_administrator()
+                || caller.control.may_read(vhost, Place::Undeliverable(kind, &object.name, None))
+        }
         ObjectType::Client => caller.is_monitoring() || object.name == caller.name(),
         ObjectType::Policy => caller.require_access(vhost).is_ok(),
         _ => true,

@@ -23,15 +23,15 @@ pub(super) fn routes() -> Router<Api> {
 }
 
 /// The limits of a virtual host or user by name.
-type Limits = [(&'static str, Option<u64>); 2];
+type Limits<const N: usize> = [(&'static str, Option<u64>); N];
 
 /// Returns the limits that are set as a JSON object.
-pub(crate) fn limits_object(limits: Limits) -> Map<String, Value> {
+pub(crate) fn limits_object<const N: usize>(limits: Limits<N>) -> Map<String, Value> {
     let set = limits.into_iter().filter_map(|(name, value)| Some((name.to_owned(), Value::from(value?))));
     set.collect()
 }
 
-fn row(kind: &str, name: &str, limits: Limits) -> Option<Value> {
+fn row<const N: usize>(kind: &str, name: &str, limits: Limits<N>) -> Option<Value> {
     let value = limits_object(limits);
     (!value.is_empty()).then(|| json!({kind: name, "value": value}))
 }
@@ -98,6 +98,7 @@ fn vhost_limit<'a>(limits: &'a mut VhostLimits, name: &str) -> Option<&'a mut Op
     match name {
         "max-connections" => Some(&mut limits.max_connections),
         "max-queues" => Some(&mut limits.max_queues),
+        "max-stored-bytes" => Some(&mut limits.max_stored_bytes),
         _ => None,
     }
 }

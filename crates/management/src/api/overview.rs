@@ -138,7 +138,7 @@ fn all_totals(control: &Control, nodes: &[NodeStats], histories: &Histories) -> 
 
 /// Returns the totals of the virtual hosts and connections that the user can see. They have no histories.
 async fn visible_totals(caller: &Caller) -> Totals {
-    let VhostTotals { queues, clients } = fetch_visible_totals(caller).await;
+    let VhostTotals { queues, clients, .. } = fetch_visible_totals(caller).await;
     let (mut connections, mut channels) = (0, 0);
     for connection in connections::visible(caller, |_| true).await {
         connections += 1;

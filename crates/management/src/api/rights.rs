@@ -3,8 +3,8 @@
 use amq_protocol::types::{AMQPValue, FieldTable};
 use warren_core::broker::arguments::CHECK_QUEUE;
 use warren_core::broker::rights::Right;
-use warren_core::broker::topology::Destination;
-use warren_node::{Control, ObjectKind};
+use warren_core::broker::topology::{Destination, without_line_breaks};
+use warren_node::{Control, ObjectKind, Place};
 
 use crate::http::{ApiError, Caller};
 
@@ -35,14 +35,23 @@ impl<'a> Rights<'a> {
 
     /// Checks the permission to declare an exchange. An alternate exchange also needs read access to the
     /// exchange and write access to the alternate exchange.
-    pub(super) fn declare_exchange(&self, name: &str, arguments: &FieldTable) -> Result<(), ApiError> {
+    pub(super) fn declare_exchange(
+        &self,
+        name: &str,
+        kind: &str,
+        arguments: &FieldTable,
+    ) -> Result<(), ApiError> {
         self.configure_exchange(name)?;
+        let cleaned = without_line_breaks(name);
+        let check_messages =
+            || self.control.check_messages(self.vhost, Place::new_exchange(&cleaned, kind, arguments));
         if arguments.contains_key(CHECK_QUEUE) {
-            // Checks are published through the default exchange.
+            // Checks are copies of half messages, and are published through the default exchange.
+            check_messages()?;
             self.check(Right::Write, ObjectKind::Exchange, "")?;
         }
         let Some(alternate) = text(arguments, ALTERNATE_EXCHANGE) else { return Ok(()) };
-        self.check(Right::Read, ObjectKind::Exchange, name)?;
+        check_messages()?;
         self.check(Right::Write, ObjectKind::Exchange, &alternate)
     }
 
@@ -62,7 +71,7 @@ impl<'a> Rights<'a> {
 
     /// Checks the permission to purge a queue.
     pub(super) fn read_queue(&self, name: &str) -> Result<(), ApiError> {
-        self.check(Right::Read, ObjectKind::Queue, name)
+        Ok(self.control.check_messages(self.vhost, Place::Queue(name))?)
     }
 
     /// Checks the permission to create or delete a binding with this key.
@@ -72,8 +81,7 @@ impl<'a> Rights<'a> {
             Destination::Exchange(_) => ObjectKind::Exchange,
         };
         self.check(Right::Write, kind, destination.name())?;
-        self.check(Right::Read, ObjectKind::Exchange, source)?;
-        Ok(self.control.authorize_key(Right::Read, self.vhost, source, key)?)
+        Ok(self.control.check_messages(self.vhost, Place::Binding(&without_line_breaks(source), key))?)
     }
 }
 

@@ -33,6 +33,8 @@ pub(super) fn routes() -> Router<Api> {
 pub(super) struct VhostTotals {
     pub(super) queues: QueueTotals,
     pub(super) clients: VhostStats,
+    /// Measured only with the limit `max-stored-bytes`.
+    stored_bytes: Option<u64>,
 }
 
 /// Returns the totals of all virtual hosts, or of one.
@@ -44,6 +46,9 @@ async fn fetch_totals(control: &Control, vhost: Option<&str>) -> HashMap<String,
     for queue in queues {
         let sum = totals.entry(queue.entry.vhost.to_string()).or_default();
         sum.queues.add(&queue.stats.unwrap_or_default());
+    }
+    for (name, bytes, _) in statistics.stored_bytes() {
+        totals.entry(name.to_string()).and_modify(|sum| sum.stored_bytes = Some(bytes));
     }
     totals
 }
@@ -93,7 +98,7 @@ impl HasHistories for Row {
 impl Serialize for Row {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let VhostSettings { description, tags, default_queue_type, is_protected, .. } = &self.settings;
-        let Self { totals: VhostTotals { queues, clients }, histories, .. } = self;
+        let Self { totals: VhostTotals { queues, clients, stored_bytes }, histories, .. } = self;
         let traffic_rate = |name, current| histories.rate(name, rounded(current));
         let stats = || MessageStats::new(&clients.counts, &clients.rates).with(histories);
         let metadata = Metadata {
@@ -119,6 +124,9 @@ impl Serialize for Row {
         object.field("messages_ready_details", histories.rate("messages_ready", 0.0))?;
         object.field("messages_unacknowledged", queues.unacked)?;
         object.field("messages_unacknowledged_details", histories.rate("messages_unacknowledged", 0.0))?;
+        if let Some(bytes) = stored_bytes {
+            object.field("stored_bytes", bytes)?;
+        }
         object.field("recv_oct", clients.recv_oct)?;
         object.field("recv_oct_details", traffic_rate("recv_oct", clients.traffic_rates.recv_oct))?;
         object.field("send_oct", clients.send_oct)?;

@@ -69,7 +69,7 @@ fn insert_common_fields(file: &mut Value, topology: &Topology, vhosts: &[Arc<str
         .map(|(vhost, policy)| policy_parameter("operator_policy", vhost, &policy));
     let shovels = topology.shovels().filter(|shovel| vhosts.iter().any(|vhost| **vhost == *shovel.vhost()));
     file["parameters"] =
-        limits.chain(operator).chain(shovels.map(|shovel| shovel_parameter(shovel))).collect();
+        limits.chain(operator).chain(shovels.map(|shovel| show_shovel(topology, shovel))).collect();
     file["policies"] =
         policies(PolicyScope::User).map(|(vhost, policy)| show_policy(vhost, &policy)).collect();
     file["queues"] = vhosts.iter().flat_map(|vhost| queues(topology, vhost)).collect();
@@ -117,6 +117,20 @@ pub fn limits_parameter(topology: &Topology, vhost: &str) -> Option<Value> {
 
 fn global_parameter((name, value): (&str, &str)) -> Value {
     json!({"name": name, "value": serde_json::from_str(value).unwrap_or(Value::Null)})
+}
+
+/// Names the owner, because an imported shovel without one has all permissions. Otherwise a user could create a shovel from
+/// a forbidden queue, and wait for the next restore. Administrators can give themselves any permission, so their shovels
+/// need no owner, and also work on a broker without that user.
+fn show_shovel(topology: &Topology, shovel: &Shovel) -> Value {
+    let is_administrator = |name: &str| {
+        topology.user(name).is_some_and(|user| user.tag_list().any(|tag| tag == "administrator"))
+    };
+    let mut parameter = shovel_parameter(shovel);
+    if let Some(owner) = shovel.spec().owner.as_deref().filter(|owner| !is_administrator(owner)) {
+        parameter["owner"] = json!(owner);
+    }
+    parameter
 }
 
 /// Formats a shovel as a parameter, with hidden passwords.

@@ -65,7 +65,11 @@ impl<'a> Fields<'a> {
 
     /// Returns limits from an object, or from a list of objects with `name` and `value`. A negative value
     /// means no limit.
-    pub(super) fn limits(&self, name: &str, names: [&str; 2]) -> Result<Option<[Option<u64>; 2]>, String> {
+    pub(super) fn limits<const N: usize>(
+        &self,
+        name: &str,
+        names: [&str; N],
+    ) -> Result<Option<[Option<u64>; N]>, String> {
         self.get(name).map(|value| limits(value, names)).transpose()
     }
 
@@ -76,7 +80,7 @@ impl<'a> Fields<'a> {
 }
 
 /// Parses limits in either format.
-pub(super) fn limits(value: &Value, names: [&str; 2]) -> Result<[Option<u64>; 2], String> {
+pub(super) fn limits<const N: usize>(value: &Value, names: [&str; N]) -> Result<[Option<u64>; N], String> {
     let pairs: Vec<(&str, &Value)> = match value {
         Value::Object(fields) => fields.iter().map(|(name, value)| (name.as_str(), value)).collect(),
         Value::Array(items) => items
@@ -88,7 +92,7 @@ pub(super) fn limits(value: &Value, names: [&str; 2]) -> Result<[Option<u64>; 2]
             .collect::<Result<_, _>>()?,
         other => return Err(format!("limits are neither an object nor a list: {other}")),
     };
-    let mut limits = [None; 2];
+    let mut limits = [None; N];
     for (name, value) in pairs {
         let index = names.iter().position(|limit| *limit == name);
         let index = index.ok_or_else(|| format!("unknown limit '{name}'"))?;

@@ -10,6 +10,7 @@ use hyper::StatusCode;
 use hyper::header::{CONTENT_DISPOSITION, CONTENT_TYPE, HeaderValue, LOCATION};
 use serde_json::{Value, json};
 
+use super::boundary::Boundary;
 use super::export::{export, export_vhost};
 use super::import::{Mode, import, parse};
 use super::report::ImportReport;
@@ -51,11 +52,12 @@ async fn import_file(
 ) -> ApiResult {
     let vhost = vhost.as_ref().map(|Path(vhost)| vhost.as_str());
     vhost.map_or(Ok(()), |vhost| caller.require_vhost(vhost))?;
+    let only = vhost.map(Boundary::Into).or_else(|| parameters.get("within").map(Boundary::Within));
     let mode = if parameters.is_set("dry_run") { Mode::DryRun } else { Mode::Import };
     let content_type = request.headers().get(CONTENT_TYPE).cloned();
     let content_type = content_type.as_ref().and_then(|content_type| content_type.to_str().ok());
     let (file, redirect) = read_upload(content_type, read_body(request).await?).await?;
-    let report = import(&caller.control, &file, vhost, mode).await.map_err(ApiError::bad_request)?;
+    let report = import(&caller.control, &file, only, mode).await.map_err(ApiError::bad_request)?;
     match mode {
         Mode::Import => {
             tracing::info!(caller = caller.name(), counts = ?report.counts, "definitions imported");

@@ -10,6 +10,7 @@ use warren_core::broker::topology::{Command, Topology};
 use warren_machine::task;
 use warren_node::{Control, ControlError, NO_MAJORITY};
 
+use super::boundary::{Boundary, BoundaryCheck};
 use super::report::{ImportOutcome, ImportReport, ReportedObject};
 use super::section::{BINDING, SECTIONS, Section, unknown_keys};
 use super::step::{Context, ImportStep};
@@ -33,14 +34,14 @@ pub(super) fn parse(file: &[u8]) -> serde_json::Result<Value> {
     serde_json::from_slice(file.strip_prefix(BYTE_ORDER_MARK).unwrap_or(file))
 }
 
-/// Imports a file, into a single virtual host if `only` is set.
+/// Imports a file. With `only`, it can change nothing but that virtual host.
 ///
 /// # Errors
 /// If the file contains no definitions or the virtual host does not exist. Nothing has been changed then.
 pub async fn import(
     control: &Control,
     file: &Value,
-    only: Option<&str>,
+    only: Option<Boundary<'_>>,
     mode: Mode,
 ) -> Result<ImportReport, String> {
     if mode == Mode::Import {
@@ -54,13 +55,23 @@ pub async fn import(
 ///
 /// # Errors
 /// Like [`import`].
-pub async fn dry_run(copy: &mut Topology, file: &Value, only: Option<&str>) -> Result<ImportReport, String> {
+pub async fn dry_run(
+    copy: &mut Topology,
+    file: &Value,
+    only: Option<Boundary<'_>>,
+) -> Result<ImportReport, String> {
     import_to(Target::Copy(copy), file, only).await
 }
 
-async fn import_to(mut target: Target<'_>, file: &Value, only: Option<&str>) -> Result<ImportReport, String> {
+async fn import_to(
+    mut target: Target<'_>,
+    file: &Value,
+    only: Option<Boundary<'_>>,
+) -> Result<ImportReport, String> {
     let file = sections(file)?;
-    if let Some(vhost) = only.filter(|vhost| !target.read(|topology| topology.has_vhost(vhost))) {
+    let check = only.map(|boundary| target.read(|topology| BoundaryCheck::new(boundary, topology)));
+    let target_vhost = if let Some(Boundary::Into(vhost)) = only { Some(vhost) } else { None };
+    if let Some(vhost) = target_vhost.filter(|vhost| !target.read(|topology| topology.has_vhost(vhost))) {
         return Err(format!("vhost '{vhost}' does not exist"));
     }
     let mut report = ImportReport { dry_run: matches!(target, Target::Copy(_)), ..ImportReport::default() };
@@ -68,7 +79,7 @@ async fn import_to(mut target: Target<'_>, file: &Value, only: Option<&str>) -> 
     let version = version.unwrap_or_default();
     for section in SECTIONS {
         let Some(objects) = file.get(section.key).and_then(Value::as_array) else { continue };
-        if only.is_some() && !section.is_per_vhost {
+        if target_vhost.is_some() && !section.is_per_vhost {
             // Like RabbitMQ, the import continues with the other sections.
             if !objects.is_empty() {
                 let reason = "not imported into a single vhost";
@@ -77,9 +88,11 @@ async fn import_to(mut target: Target<'_>, file: &Value, only: Option<&str>) -> 
             continue;
         }
         let typed_vhosts = target.vhosts_with_default_type();
-        let context = Context { target_vhost: only, version, typed_vhosts: &typed_vhosts };
+        let context = Context { target_vhost, version, typed_vhosts: &typed_vhosts };
         for objects in objects.chunks(BATCH_SIZE) {
-            for reported in target.apply(section.steps(objects, context), section.kind).await {
+            let mut steps = section.steps(objects, context);
+            steps.iter_mut().for_each(|step| step.review(check.as_ref()));
+            for reported in target.apply(steps, section.kind).await {
                 report.add(reported);
             }
         }
@@ -220,13 +233,14 @@ fn set_hash(command: &mut Command, hash: &str) {
 
 fn report_section(key: &str, outcome: ImportOutcome, reason: &str) -> ReportedObject {
     let (name, reason) = (key.to_owned(), Some(reason.to_owned()));
-    ReportedObject { kind: "section", vhost: None, name, outcome, reason }
+    ReportedObject { kind: "section", vhost: None, name, outcome, reason, details: None }
 }
 
 fn report_step(kind: &'static str, result: Result<bool, ControlError>, step: ImportStep) -> ReportedObject {
     let notes = (!step.notes.is_empty()).then(|| step.notes.join("; "));
+    let (refused, refusal) = step.refusal.unzip();
     let (outcome, reason) = match result {
-        _ if step.error.is_some() => (ImportOutcome::Failed, step.error),
+        _ if refusal.is_some() => (refused.unwrap_or(ImportOutcome::Failed), refusal),
         Err(ControlError::InvalidWithHint(reason, _))
             if step.is_declaration && reason.starts_with("inequivalent arg") =>
         {
@@ -239,5 +253,5 @@ fn report_step(kind: &'static str, result: Result<bool, ControlError>, step: Imp
         Ok(is_new) if step.is_declaration && !is_new => (ImportOutcome::Unchanged, None),
         Ok(_) => (ImportOutcome::Imported, None),
     };
-    ReportedObject { kind, vhost: step.vhost, name: step.name, outcome, reason }
+    ReportedObject { kind, vhost: step.vhost, name: step.name, outcome, reason, details: step.details }
 }

@@ -5,9 +5,12 @@
 //! - `step`: the commands for an object of a file; `fields`: reads its fields
 //! - `users`, `vhosts`, `settings`, `objects`: conversions by type of object
 //! - `import`: executes the commands on the node or on a copy, and continues after errors
-//! - `report`: the result for each object
+//! - `boundary`: keeps the commands inside one virtual host
+//! - `report`: the result for each object; `details`: the access that it gives
 //! - `http`: the API paths
 
+mod boundary;
+mod details;
 mod export;
 mod fields;
 mod hashes;
@@ -21,6 +24,7 @@ mod step;
 mod users;
 mod vhosts;
 
+pub use boundary::Boundary;
 pub use export::{export_with_passwords, limits_parameter, policy_parameter, shovel_parameter};
 pub use http::routes;
 pub use import::{Mode, dry_run, import, import_at_start, read};

@@ -11,7 +11,7 @@ use super::step::{Context, ImportStep};
 use crate::json::table_from_json;
 
 const QUEUE_TYPE: &str = "x-queue-type";
-const RESERVED_PREFIX: &str = "amq.";
+const GENERATED_PREFIX: &str = "amq.gen-";
 /// Default for hand-written files without this field, as in RabbitMQ for queues (since 3.13) and exchanges
 /// (since 4.3).
 const DURABLE_DEFAULT: bool = true;
@@ -47,8 +47,8 @@ pub(super) fn queue(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportS
         arguments.insert(QUEUE_TYPE.into(), AMQPValue::LongString(kind.into()));
     }
     Ok(ImportStep::declaration(Some(&vhost), &name).with(Command::DeclareQueue {
-        // Only the broker itself creates names with the reserved prefix.
-        generated: name.starts_with(RESERVED_PREFIX),
+        // A client can have a queue with such a name, but with no other that begins with `amq.`.
+        generated: name.starts_with(GENERATED_PREFIX),
         vhost,
         name,
         passive: false,

@@ -13,7 +13,7 @@ pub enum ImportOutcome {
     /// The object already matched the file.
     Unchanged,
     /// Nothing was changed: the object exists with other properties, a binding's exchange or queue does not
-    /// exist, or the section cannot be imported into a single virtual host.
+    /// exist, or an import into a single virtual host cannot change it.
     Skipped,
     /// The object was imported with differences.
     Adapted,
@@ -36,6 +36,9 @@ pub struct ReportedObject {
     /// The reason, if the object differs from the file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// For users, permissions, shovels and the like: the access that they give, or the restriction that they set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub details: Option<String>,
 }
 
 impl fmt::Display for ReportedObject {

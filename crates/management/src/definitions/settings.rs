@@ -27,16 +27,18 @@ pub(super) fn parameter(fields: &Fields<'_>, context: Context<'_>) -> Result<Imp
     let value = fields.get("value").ok_or("'value' is missing")?;
     let step = ImportStep::new(Some(&vhost), &format!("{component} {name}"));
     match component {
+        "vhost-limits" if name != "limits" => Err(format!("the only parameter of {component} is 'limits'")),
         "vhost-limits" => {
-            let [max_connections, max_queues] = limits(value, LIMITS)?;
-            let limits = VhostLimits { max_connections, max_queues };
+            let [max_connections, max_queues, max_stored_bytes] = limits(value, LIMITS)?;
+            let limits = VhostLimits { max_connections, max_queues, max_stored_bytes };
             Ok(step.with(Command::SetVhostLimits { name: vhost, limits }))
         }
         "operator_policy" => with_policy(step, vhost, name, PolicyScope::Operator, &Fields::new(value)?),
         "policy" => with_policy(step, vhost, name, PolicyScope::User, &Fields::new(value)?),
         shovel::COMPONENT => {
-            // Only administrators import, and they often have no permissions in the vhosts of the file.
-            let spec = Some(ShovelSpec { definition: value.to_string(), owner: None });
+            // The importing user is no default: administrators often have no permissions in the vhosts of the file.
+            let owner = fields.text("owner")?.map(str::to_owned);
+            let spec = Some(ShovelSpec { definition: value.to_string(), owner });
             Ok(step.with(Command::PutShovel { vhost, name, spec, expected: None }))
         }
         "federation-upstream" | "federation-upstream-set" => {

@@ -5,6 +5,10 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 use warren_core::broker::topology::Command;
 
+use super::boundary::BoundaryCheck;
+use super::details;
+use super::report::ImportOutcome;
+
 /// The commands that create one object of a file.
 #[derive(Debug, Default)]
 pub(super) struct ImportStep {
@@ -20,8 +24,10 @@ pub(super) struct ImportStep {
     pub(super) is_declaration: bool,
     /// How the new object will differ from the file.
     pub(super) notes: Vec<String>,
-    /// Why the object is invalid. It has no commands then.
-    pub(super) error: Option<String>,
+    /// Why the object is not imported. It has no commands then.
+    pub(super) refusal: Option<(ImportOutcome, String)>,
+    /// The access that the object gives.
+    pub(super) details: Option<String>,
 }
 
 impl ImportStep {
@@ -39,7 +45,15 @@ impl ImportStep {
         let text = |field: &str| object.get(field).and_then(Value::as_str);
         let name = text("name").or_else(|| text("source")).or_else(|| text("user"));
         let name = name.map_or_else(|| object.to_string().chars().take(80).collect(), str::to_owned);
-        Self { name, error: Some(reason), ..Self::default() }
+        Self { name, refusal: Some((ImportOutcome::Failed, reason)), ..Self::default() }
+    }
+
+    /// Describes the commands for the report, and drops all of them if one crosses the boundary.
+    pub(super) fn review(&mut self, boundary: Option<&BoundaryCheck<'_>>) {
+        self.details = self.commands.iter().find_map(details::describe);
+        if let Some(refusal) = self.commands.iter().find_map(|command| boundary?.refusal(command)) {
+            (self.refusal, self.commands, self.password) = (Some(refusal), Vec::new(), None);
+        }
     }
 
     pub(super) fn with(mut self, command: Command) -> Self {

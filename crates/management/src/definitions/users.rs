@@ -15,11 +15,11 @@ pub(super) fn user(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportSt
     let algorithm = fields.text("hashing_algorithm")?;
     let password_hash = match (fields.text("password_hash")?, fields.text("password")?) {
         (Some(hash), _) => hashes::to_stored(hash, algorithm, context.version)?,
+        (None, None | Some("")) => String::new(),
         (None, Some(password)) => {
             step.password = Some(password.to_owned());
             String::new()
         }
-        (None, None) => String::new(),
     };
     if password_hash.is_empty() && step.password.is_none() {
         step.notes.push("the user has no password and cannot log in with one until it is set".to_owned());

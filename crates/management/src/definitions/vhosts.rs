@@ -6,7 +6,7 @@ use warren_core::broker::topology::{Command, VhostLimits};
 use super::fields::Fields;
 use super::step::{Context, ImportStep};
 
-pub(super) const LIMITS: [&str; 2] = ["max-connections", "max-queues"];
+pub(super) const LIMITS: [&str; 3] = ["max-connections", "max-queues", "max-stored-bytes"];
 
 pub(super) fn vhost(fields: &Fields<'_>, _: Context<'_>) -> Result<ImportStep, String> {
     let name = fields.required("name")?.to_owned();
@@ -42,8 +42,8 @@ pub(super) fn vhost(fields: &Fields<'_>, _: Context<'_>) -> Result<ImportStep, S
     if is_protected {
         step.commands.push(Command::ProtectVhost { name: name.clone(), is_protected });
     }
-    if let Some([max_connections, max_queues]) = fields.limits("limits", LIMITS)? {
-        let limits = VhostLimits { max_connections, max_queues };
+    if let Some([max_connections, max_queues, max_stored_bytes]) = fields.limits("limits", LIMITS)? {
+        let limits = VhostLimits { max_connections, max_queues, max_stored_bytes };
         if limits != VhostLimits::default() {
             step.commands.push(Command::SetVhostLimits { name, limits });
         }

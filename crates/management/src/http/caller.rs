@@ -190,19 +190,27 @@ impl Caller {
     }
 
     async fn authenticate(parts: &Parts, api: &Api) -> Result<Self, ApiError> {
-        // Only the server can add extensions. It adds this one to requests through the control socket.
-        if let Some(identity) = parts.extensions.get::<Identity>() {
-            return Ok(Self::new(api, identity.clone()));
-        }
-        let peer = *parts.extensions.get::<Peer>().ok_or_else(ApiError::login_required)?;
-        let header = parts.headers.get(AUTHORIZATION).ok_or_else(ApiError::login_required)?;
-        let header = header.to_str().map_err(|_| ApiError::login_required())?;
-        if let Some(token) = bearer(header) {
-            return Self::from_login(api, api.control.authenticate_token(token, peer.login_source).await);
-        }
-        let (name, password) = basic(header).ok_or_else(ApiError::login_required)?;
-        Self::by_password(api, &name, &password, peer).await
+        Self::from_login(api, log_in(parts, &api.control).await?)
     }
+}
+
+/// Checks the credentials of a request.
+///
+/// # Errors
+/// 401 if it has none.
+pub async fn log_in(parts: &Parts, control: &Control) -> Result<Result<Identity, LoginError>, ApiError> {
+    // Only the server can add extensions. It adds this one to requests through the control socket.
+    if let Some(identity) = parts.extensions.get::<Identity>() {
+        return Ok(Ok(identity.clone()));
+    }
+    let peer = *parts.extensions.get::<Peer>().ok_or_else(ApiError::login_required)?;
+    let header = parts.headers.get(AUTHORIZATION).ok_or_else(ApiError::login_required)?;
+    let header = header.to_str().map_err(|_| ApiError::login_required())?;
+    if let Some(token) = bearer(header) {
+        return Ok(control.authenticate_token(token, peer.login_source).await);
+    }
+    let (name, password) = basic(header).ok_or_else(ApiError::login_required)?;
+    Ok(control.authenticate(&name, password.as_bytes(), peer.login_source).await)
 }
 
 /// Returns the token of a `Bearer` header (RFC 6750).
@@ -232,6 +240,7 @@ impl FromRequestParts<Api> for Caller {
         }
         if let Some(cell) = parts.extensions.get::<CallerCell>() {
             cell.set_user(&caller.identity.name, &api.user_slots).await;
+            cell.join_turns(&api.turns).await;
             caller.cell = cell.clone();
         }
         Ok(caller)

@@ -12,7 +12,7 @@ use hyper::header::{self, AUTHORIZATION, CACHE_CONTROL, HeaderValue, ORIGIN, VAR
 use hyper::service::Service;
 use hyper::{Method, Request, StatusCode, Uri};
 use hyper_util::service::TowerToHyperService;
-use warren_node::OUTDATED;
+use warren_node::{Control, OUTDATED};
 
 use super::error::ApiError;
 use super::web_pages::is_cross_site;
@@ -54,6 +54,17 @@ pub(crate) async fn handle_request(router: TowerToHyperService<Router>, request:
     }
     add_headers(&mut response, is_api);
     caller_cell.hold_until_sent(response)
+}
+
+/// Keeps the requests of one user from delaying probes and other users. There are only two threads for HTTP, and a list
+/// of a million bindings occupies one for seconds.
+pub(crate) async fn share_threads(
+    State(control): State<Control>,
+    request: Request<Body>,
+    next: Next,
+) -> Response {
+    let cell = request.extensions().get::<CallerCell>().cloned().unwrap_or_default();
+    cell.run_in_turns(next.run(request), control.has_large_vhosts()).await
 }
 
 /// Turns 404 and 401 into 503 while this node is not up to date. The object, the user or the permission may have been

@@ -37,14 +37,14 @@ use warren_config::{Config, EffectiveConfig};
 use warren_node::{Control, LoginSource};
 
 pub use body::{BODY_BYTES_MAX, Body, read_body, read_body_up_to};
-pub use caller::{Administrator, Caller, ListScope, Monitoring, Policymaker};
+pub use caller::{Administrator, Caller, ListScope, Monitoring, Policymaker, log_in};
 pub use error::{ApiError, ApiResult};
 pub use list::{List, ListQuery, Parameters};
-pub(crate) use middleware::{doubt_refusals, handle_request};
+pub(crate) use middleware::{doubt_refusals, handle_request, share_threads};
 pub use pattern::NamePattern;
 pub use server::HttpServer;
 use user_slots::MESSAGE_MEMORY_SLOTS;
-pub use user_slots::{CallerCell, UserSlots};
+pub use user_slots::{CallerCell, Turns, UserSlots};
 pub(crate) use websocket::amqp_over_websocket;
 pub use websocket_frames::{FrameDecoder, FrameError};
 
@@ -62,6 +62,8 @@ pub struct Api {
     pub effective: Arc<ArcSwap<EffectiveConfig>>,
     /// Limits the concurrent requests of each user.
     pub user_slots: Arc<UserSlots>,
+    /// Lets one request of each user compute at a time.
+    pub turns: Arc<Turns>,
     /// Limits the memory for responses with messages to each user.
     pub message_memory: Arc<UserSlots>,
     /// The threads for AMQP connections.
@@ -75,6 +77,7 @@ impl Api {
             config: Arc::new(config.clone()),
             effective,
             user_slots: Arc::new(UserSlots::new(config.management_requests_per_user)),
+            turns: Arc::default(),
             message_memory: Arc::new(UserSlots::new(MESSAGE_MEMORY_SLOTS)),
             amqp_threads: Handle::current(),
         }

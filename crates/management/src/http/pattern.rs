@@ -1,7 +1,6 @@
 //! Regular expressions in requests that filter objects by name.
 
 use std::borrow::Cow;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -10,11 +9,8 @@ use warren_machine::task;
 
 use super::error::ApiError;
 
-/// Limit for all names together, because other filters wait.
+/// Limit for all names together, because the other requests of the user wait.
 const FILTER_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Filters run one at a time, so that they use at most one core.
-static FILTER_TURN: Mutex<()> = Mutex::new(());
 
 /// A regular expression that can match anywhere in a name.
 #[derive(Debug)]
@@ -48,7 +44,6 @@ impl NamePattern {
         name: impl Fn(&T) -> Option<Cow<'_, str>>,
     ) -> Result<(), ApiError> {
         task::block_in_place(|| {
-            let _turn = FILTER_TURN.lock().unwrap_or_else(PoisonError::into_inner);
             let started = Instant::now();
             let is_timed_out = || started.elapsed() > FILTER_TIMEOUT;
             let matches = |name: Cow<'_, str>| self.0.matches(&name);

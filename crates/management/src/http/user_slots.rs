@@ -1,8 +1,10 @@
 //! Limits the concurrent requests of each user. A request can need megabytes of memory until the client has
-//! read the response, so a single user could otherwise exhaust the memory of the node.
+//! read the response, so a single user could otherwise exhaust the memory of the node. The requests also take turns to
+//! compute, so that a user occupies at most one core.
 
 use std::collections::HashMap;
-use std::pin::Pin;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::task::{Context, Poll, ready};
 
@@ -11,6 +13,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use warren_machine::task;
 
 /// Size of the parts in which a response is passed on. The HTTP server copies each part.
 pub(super) const PART_BYTES: usize = 64 << 10;
@@ -20,6 +23,9 @@ pub(super) const MESSAGE_MEMORY_SLOTS: usize = 64;
 /// Size of the messages for which a response needs one of these slots, which are 1 MiB. In JSON a message can be six
 /// times as long, and buffers grow in steps.
 const MESSAGE_BYTES_PER_SLOT: usize = (1 << 20) / 8;
+
+/// Size of a list or export from which it is sent alone.
+const LONG_RESPONSE_BYTES: u64 = 8 << 20;
 
 /// The users with requests.
 #[derive(Debug)]
@@ -45,6 +51,25 @@ impl UserSlots {
     }
 }
 
+/// Lets each user compute one response at a time, and receive one long response at a time.
+#[derive(Debug)]
+pub struct Turns {
+    computing: UserSlots,
+    sending: UserSlots,
+}
+
+impl Default for Turns {
+    fn default() -> Self {
+        Self { computing: UserSlots::new(1), sending: UserSlots::new(1) }
+    }
+}
+
+#[derive(Debug)]
+struct UserTurns {
+    computing: Arc<Semaphore>,
+    sending: Arc<Semaphore>,
+}
+
 /// A request extension with the authenticated user and its slot, shared by extractors and middleware.
 #[derive(Clone, Debug, Default)]
 pub struct CallerCell(Arc<CallerState>);
@@ -53,6 +78,8 @@ pub struct CallerCell(Arc<CallerState>);
 struct CallerState {
     name: OnceLock<Arc<str>>,
     slot: OnceLock<OwnedSemaphorePermit>,
+    turns: OnceLock<UserTurns>,
+    sending_turn: OnceLock<OwnedSemaphorePermit>,
     message_memory: OnceLock<OwnedSemaphorePermit>,
 }
 
@@ -70,6 +97,56 @@ impl CallerCell {
             && let Ok(slot) = slots.of_user(user).acquire_owned().await
         {
             let _ = self.0.slot.set(slot);
+        }
+    }
+
+    /// Continues the request only in the turns of its user.
+    pub(super) async fn join_turns(&self, all: &Turns) {
+        let turns =
+            |user| UserTurns { computing: all.computing.of_user(user), sending: all.sending.of_user(user) };
+        if self.0.name.get().is_some_and(|user| self.0.turns.set(turns(user)).is_ok()) {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Runs a request. It has its user's turn while it computes, and not while it waits. If `is_slow`, other users' requests
+    /// and probes move to another thread meanwhile.
+    ///
+    /// A long response keeps the turn until the previous one was sent. Otherwise a user who reads none of them could fill
+    /// the memory with one copy of all its bindings for each slot.
+    pub(super) async fn run_in_turns(
+        &self,
+        request: impl Future<Output = Response>,
+        is_slow: bool,
+    ) -> Response {
+        let mut request = pin!(request);
+        loop {
+            let turn = match self.0.turns.get() {
+                Some(turns) => turns.computing.acquire().await.ok(),
+                None => None,
+            };
+            let step = poll_fn(|cx| {
+                let mut step = || request.as_mut().poll(cx);
+                Poll::Ready(if is_slow { task::block_in_place(step) } else { step() })
+            });
+            if let Poll::Ready(response) = step.await {
+                // The memory for responses with messages was reserved before they were computed.
+                if response.size_hint().lower() >= LONG_RESPONSE_BYTES
+                    && self.0.message_memory.get().is_none()
+                    && let Some(turns) = self.0.turns.get()
+                    && let Ok(turn) = Arc::clone(&turns.sending).acquire_owned().await
+                {
+                    let _ = self.0.sending_turn.set(turn);
+                }
+                return response;
+            }
+            drop(turn);
+            // The request wakes this task when it can continue.
+            let mut has_waited = false;
+            poll_fn(
+                |_| if std::mem::replace(&mut has_waited, true) { Poll::Ready(()) } else { Poll::Pending },
+            )
+            .await;
         }
     }
 
@@ -152,7 +229,7 @@ mod tests {
         assert_eq!(response.size_hint().exact(), Some(3 * PART_BYTES as u64 + 1));
         CallerCell::default().set_user(&bob, &slots).await;
         let second = CallerCell::default();
-        let mut waiting = std::pin::pin!(second.set_user(&ann, &slots));
+        let mut waiting = pin!(second.set_user(&ann, &slots));
         assert!(futures_util::poll!(&mut waiting).is_pending(), "the only slot of the user is in use");
         let (mut body, mut sizes) = (response.into_body(), Vec::new());
         while let Some(frame) = body.frame().await {
@@ -162,6 +239,32 @@ mod tests {
         drop(body);
         waiting.await;
         assert_eq!(second.name(), Some("ann"));
+    }
+
+    #[tokio::test]
+    async fn a_user_with_unread_long_responses_computes_no_more_of_them() {
+        let (slots, turns, computed) = (UserSlots::new(9), Turns::default(), std::cell::Cell::new(0));
+        let list = async |user: &str| {
+            let cell = CallerCell::default();
+            let request = async {
+                cell.set_user(&user.into(), &slots).await;
+                cell.join_turns(&turns).await;
+                computed.set(computed.get() + 1);
+                Response::new(Body::from(vec![0; 8 << 20]))
+            };
+            let response = cell.run_in_turns(request, true).await;
+            cell.hold_until_sent(response)
+        };
+        let first = list("ann").await;
+        let mut others = pin!(futures_util::future::join(async { drop(list("ann").await) }, list("ann")));
+        for _ in 0..10 {
+            assert!(futures_util::poll!(&mut others).is_pending());
+        }
+        assert_eq!(computed.get(), 2);
+        list("bob").await;
+        drop(first);
+        others.await;
+        assert_eq!(computed.get(), 4);
     }
 
     #[tokio::test]

@@ -93,10 +93,7 @@ pub(super) async fn write(text: &mut Text, control: &Control, query: &ObjectQuer
         text.family(PREFIX, family, *kind, help);
         for (name, stats) in &queues {
             let Some(value) = value(stats) else { continue };
-            let group = stats.groups.as_ref().and_then(|groups| groups.stalled_by.as_deref());
-            let mut labels = vec![("vhost", name.vhost.as_str()), ("queue", &name.queue)];
-            labels.extend(group.filter(|_| family.ends_with("stalled")).map(|group| ("group", group)));
-            text.sample(&labels, value);
+            text.sample(&[("vhost", name.vhost.as_str()), ("queue", &name.queue)], value);
         }
     }
     let exchanges = |source| {
@@ -130,13 +127,13 @@ pub(super) async fn write(text: &mut Text, control: &Control, query: &ObjectQuer
     super::queues::write_flows(text, "exchange", &flows);
 }
 
-/// Writes metrics with the names of tenants as labels.
+/// Writes metrics with the names of tenants as labels, for the queues that the user of `control` may read.
 pub(super) async fn write_tenants(text: &mut Text, control: &Control, query: &ObjectQuery) {
     let mut queues = Vec::new();
     for (name, stats) in fetch(control, query).await {
         if stats.tenants.is_some()
             && let Ok(OperationResult::Tenants(tenants)) =
-                control.messages().operate(name.clone(), None, Operation::Tenants(TENANTS_MAX)).await
+                control.messages().operate(name.clone(), Operation::Tenants(TENANTS_MAX)).await
         {
             queues.push((name, tenants));
         }

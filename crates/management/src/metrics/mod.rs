@@ -16,7 +16,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{RawQuery, State};
+use axum::extract::State;
+use axum::http::request::Parts;
+use axum::middleware::from_fn_with_state;
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use percent_encoding::percent_decode_str;
@@ -26,6 +28,7 @@ use warren_node::statistics::QueueStats;
 use warren_node::{Control, HttpListener};
 
 use super::{HttpServer, health};
+use crate::http::{ApiError, log_in, share_threads};
 use stream::Writer;
 use text::Text;
 
@@ -41,6 +44,7 @@ pub fn start(control: Control, listeners: Vec<HttpListener>, threads: &Handle) -
         .route("/metrics", get(aggregated))
         .route("/metrics/per-object", get(per_object))
         .route("/metrics/detailed", get(detailed))
+        .layer(from_fn_with_state(control.clone(), share_threads))
         .merge(health::routes())
         .with_state(control);
     HttpServer::start(router, listeners, threads)
@@ -63,6 +67,7 @@ async fn aggregated(State(control): State<Control>) -> Response {
     queues::write_totals(&mut text, &node);
     node::write_warren_families(&mut text, &node);
     node::write_findings(&mut text, &control.statistics().own_findings());
+    node::write_stored_bytes(&mut text, &control.statistics().stored_bytes());
     features::write(&mut text, &control, &ObjectQuery::parse("")).await;
     ([("content-type", CONTENT_TYPE)], text.out).into_response()
 }
@@ -76,6 +81,7 @@ async fn per_object(State(control): State<Control>) -> Response {
         node::write(&mut text, &node, clients::has_family);
         node::write_warren_families(&mut text, &node);
         node::write_findings(&mut text, &control.statistics().own_findings());
+        node::write_stored_bytes(&mut text, &control.statistics().stored_bytes());
         writer.write(&mut text).await?;
         drop(node);
         let query = ObjectQuery { families: None, vhosts: BTreeSet::new() };
@@ -124,8 +130,15 @@ impl ObjectQuery {
 }
 
 /// The metrics that the query parameters select.
-async fn detailed(State(control): State<Control>, RawQuery(query): RawQuery) -> Response {
-    let query = ObjectQuery::parse(&query.unwrap_or_default());
+async fn detailed(State(control): State<Control>, request: Parts) -> Response {
+    let query = ObjectQuery::parse(request.uri.query().unwrap_or_default());
+    // The names of tenants are parts of messages, so they are the only metrics that need a login.
+    let login = if query.wants("queue_tenants") { log_in(&request, &control).await.ok() } else { None };
+    let control = match login {
+        Some(Ok(identity)) => control.as_user(&identity),
+        Some(Err(_)) => return ApiError::login_failed().into_response(),
+        None => control,
+    };
     stream::respond(CONTENT_TYPE, |writer| async move {
         let mut text = Text::default();
         let node = control.statistics().own_node().await;

@@ -1,5 +1,7 @@
 //! Metrics of a node: the ones that RabbitMQ's dashboards use, and additional ones.
 
+use std::sync::Arc;
+
 use warren_core::protocol::negotiation::COMPATIBLE_VERSION;
 use warren_node::statistics::{NodeStats, QueueTotals, SIZE_BOUNDS_BYTES, SYNC_BUCKETS_US};
 use warren_node::{Finding, FindingKind};
@@ -281,4 +283,25 @@ pub(super) fn write_findings(text: &mut Text, findings: &[Finding]) {
         let count = findings.iter().filter(|finding| finding.kind == *kind).count() as u64;
         text.sample(&[("kind", kind.name()), ("severity", kind.severity().name())], to_f64(count));
     }
+}
+
+/// Takes the vhosts that have the limit `max-stored-bytes`, each with its stored bytes and that limit.
+pub(super) fn write_stored_bytes(text: &mut Text, vhosts: &[(Arc<str>, u64, u64)]) {
+    if vhosts.is_empty() {
+        return;
+    }
+    text.family(
+        WARREN_PREFIX,
+        "vhost_stored_bytes",
+        Kind::Gauge,
+        "Size of a vhost's messages in the whole cluster",
+    );
+    vhosts.iter().for_each(|(vhost, bytes, _)| text.sample(&[("vhost", vhost)], to_f64(*bytes)));
+    text.family(
+        WARREN_PREFIX,
+        "vhost_stored_limit_bytes",
+        Kind::Gauge,
+        "Size at which a vhost refuses publishes",
+    );
+    vhosts.iter().for_each(|(vhost, _, limit)| text.sample(&[("vhost", vhost)], to_f64(*limit)));
 }

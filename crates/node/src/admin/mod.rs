@@ -5,6 +5,7 @@
 //! - `collector`, `sampler`: collect the statistics of this node, and keep their history
 //! - `findings`: draws conclusions from statistics and topology
 //! - `node_requests`: asks other nodes for all of this
+//! - `storage`: measures what each vhost stores, on all nodes
 //! - `logging`: the log
 //! - `upgrade`: finalizes an upgrade when its time has come
 //! - `testing`: the clock, resets and alarms of a temporary broker
@@ -16,6 +17,7 @@ pub(crate) mod logging;
 pub(crate) mod message_jobs;
 pub(crate) mod node_requests;
 pub(crate) mod sampler;
+pub(crate) mod storage;
 pub(crate) mod testing;
 pub(crate) mod upgrade;
 
@@ -42,6 +44,8 @@ pub(crate) struct Admin {
     /// Jobs that move, copy or delete messages.
     pub(crate) message_jobs: MessageJobs,
     findings: findings::Monitor,
+    /// The last measurements of this node, for the other nodes.
+    storage_report: std::sync::Mutex<storage::StorageReport>,
     /// Held while a test advances the clock or resets the broker.
     test_request: Mutex<()>,
 }
@@ -56,6 +60,7 @@ impl Admin {
             logging: OnceLock::new(),
             message_jobs: MessageJobs::default(),
             findings: findings::Monitor::default(),
+            storage_report: std::sync::Mutex::default(),
             test_request: Mutex::default(),
         }
     }

@@ -8,7 +8,7 @@ use warren_core::broker::ids::{ConnectionId, NodeId};
 use super::collector::StatsRequest;
 use super::control::statistics::close_own_connection;
 use super::message_jobs::job_request::JobRequest;
-use super::{Admin, collector, message_jobs};
+use super::{Admin, collector, message_jobs, storage};
 use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse, Opaque};
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -19,6 +19,8 @@ pub(super) enum NodeRequest {
     Statistics(StatsRequest),
     /// The response says whether the node had this connection.
     CloseConnection { id: ConnectionId, reason: String },
+    /// The response is a `StorageReport`.
+    Storage,
 }
 
 impl NodeRequest {
@@ -39,10 +41,14 @@ pub(crate) async fn answer(admin: Arc<Admin>, request: Opaque) -> AdminResponse 
         Some(NodeRequest::MessageJob(request)) => {
             Opaque::of(&message_jobs::handle_request(&admin, *request).await)
         }
-        Some(NodeRequest::Statistics(request)) => Opaque::of(&collector::respond(&admin, request).await),
+        Some(NodeRequest::Statistics(request)) => {
+            let respond = async { Opaque::of(&collector::respond(&admin, request).await) };
+            admin.shared.current_topology.run_aside(respond).await
+        }
         Some(NodeRequest::CloseConnection { id, reason }) => {
             Opaque::of(&close_own_connection(&admin.shared, id, &reason))
         }
+        Some(NodeRequest::Storage) => Opaque::of(&storage::own_report(&admin)),
         None => return AdminResponse::reject("unknown request; the node runs another version"),
     })
 }

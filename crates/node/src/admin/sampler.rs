@@ -69,7 +69,6 @@ async fn sample_queues(shared: &Shared) -> (TotalsByType, LengthsByVhost) {
             (*ready, *unacked, *delayed) =
                 (*ready + queue.ready, *unacked + queue.unacked, *delayed + queue.delayed);
         }
-        drop(topology);
         active.extend(queues.iter().map(|queue| queue.id));
         let now_ms = shared.clock.steady_ms();
         let mut histories = shared.statistics.histories();

@@ -89,6 +89,8 @@ pub(crate) enum QueueStatsReplyTo {
     PerQueue(oneshot::Sender<Vec<QueueStats>>),
     /// With the statistics of the queues that have had messages.
     Totals(oneshot::Sender<(TotalsByType, Vec<QueueStats>)>),
+    /// Measures the stored bytes of each queue, and brings the account of its vhost up to date.
+    StoredBytes(oneshot::Sender<Vec<(QueueId, u64)>>),
 }
 
 /// Inputs of a shard.

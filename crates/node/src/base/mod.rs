@@ -1,6 +1,7 @@
 //! Everything that all tasks of a node need, and that needs none of them.
 //!
 //! - `shared`: the handle to all of it; `cluster`: the node's knowledge of its cluster
+//! - `current_topology`: snapshots of the declared objects
 //! - `clock`, `timer`: time
 //! - `mailbox`, `inputs`: messages between tasks; `concurrent_map`: a map for all tasks
 //! - `requests`, `commit`, `ticket`: what is asked of a queue, and where its answer goes
@@ -18,6 +19,7 @@ pub(crate) mod commit;
 pub(crate) mod concurrent_map;
 pub(crate) mod connections;
 pub(crate) mod containment;
+pub(crate) mod current_topology;
 pub(crate) mod errors;
 pub(crate) mod events;
 pub(crate) mod inputs;

@@ -37,11 +37,13 @@ pub(crate) enum RefusalReason {
     Alarm,
     Duplicate,
     ReplyDropped,
+    VhostFull,
+    DeadLettersWaiting,
 }
 
 impl RefusalReason {
     /// In the order of the variants.
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 12] = [
         Self::QueueFull,
         Self::QueueUnavailable,
         Self::QueueStopped,
@@ -52,6 +54,8 @@ impl RefusalReason {
         Self::Alarm,
         Self::Duplicate,
         Self::ReplyDropped,
+        Self::VhostFull,
+        Self::DeadLettersWaiting,
     ];
 
     /// Returns the name in logs, metrics and the HTTP API.
@@ -67,12 +71,14 @@ impl RefusalReason {
             Self::Alarm => "alarm",
             Self::Duplicate => "duplicate",
             Self::ReplyDropped => "reply_dropped",
+            Self::VhostFull => "vhost_full",
+            Self::DeadLettersWaiting => "dead_letters_waiting",
         }
     }
 
     /// Returns what has happened and what to do; `None` for the effects of what clients have asked for, and for direct
     /// replies, which have a line of their own.
-    fn remedy(self) -> Option<&'static str> {
+    pub(crate) fn remedy(self) -> Option<&'static str> {
         Some(match self {
             Self::QueueFull => {
                 "the queue has reached its limit for messages, for one tenant or for producers: consume its messages, \
@@ -88,6 +94,14 @@ impl RefusalReason {
                 "the broker has closed their channel or connection: the line about that says why"
             }
             Self::Alarm => "their client has left while publishers were blocked: see `warren health`",
+            Self::VhostFull => {
+                "the vhost has reached its limit max-stored-bytes: consume or purge messages, delete undeliverable \
+                 ones, or raise the limit"
+            }
+            Self::DeadLettersWaiting => {
+                "undeliverable at-least-once messages count against the length limit of the queue: give them a target \
+                 with room, or delete them (warren undeliverable list)"
+            }
             Self::QueueDeleted | Self::NotCommitted | Self::Duplicate | Self::ReplyDropped => return None,
         })
     }

@@ -1,11 +1,8 @@
 //! The handle that every task of a node has. It contains the base floor only, so it gives no access to logins, shovels,
 //! message jobs or the tasks of a cluster.
-//!
-//! The topology is behind one lock. Only the metadata task writes it. Routing reads it when a channel's cache
-//! has no answer.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -24,6 +21,7 @@ use super::clock::Clock;
 use super::cluster::ClusterState;
 use super::connections::Connections;
 use super::containment::StoppedParts;
+use super::current_topology::CurrentTopology;
 use super::errors::stopped_error;
 use super::events::Events;
 use super::inputs::{
@@ -58,10 +56,7 @@ pub(crate) struct Shared {
     pub(crate) clock: Clock,
     /// Version of the data directory. Simulated nodes have none.
     pub(crate) format_file: OnceLock<Arc<FormatFile>>,
-    /// Only the metadata task writes it. Hold the lock only for a short time.
-    topology: RwLock<Topology>,
-    /// Version of the topology, readable without the lock.
-    topology_version: AtomicU64,
+    pub(crate) current_topology: CurrentTopology,
     /// `None` for a single node.
     pub(crate) cluster: Option<Arc<ClusterState>>,
     /// Mailboxes for queues: first those of the local shards, then those of remote groups and nodes
@@ -103,17 +98,18 @@ impl Shared {
         let mailbox_bytes = config.limits.mailbox_bytes;
         // Consumer IDs are sent to other nodes, so they must be unique in the cluster.
         let id_base = if cluster.is_some() { connection_id_base(layout.node, 0) } else { 0 };
+        let resources = Resources::new(&config);
+        resources.storage.set_limits(&topology);
         Self {
             live_config: ArcSwap::from_pointee(config.clone()),
             connections: Connections::default(),
-            resources: Resources::new(&config),
+            resources,
             events: Events::default(),
             stopped_parts: StoppedParts::default(),
             config,
             format_file: OnceLock::new(),
             clock,
-            topology_version: AtomicU64::new(topology.version()),
-            topology: RwLock::new(topology),
+            current_topology: CurrentTopology::new(topology),
             layout,
             shards: (0..layout.mailbox_count()).map(|_| Arc::new(Mailbox::new(mailbox_bytes))).collect(),
             metadata: Arc::new(Mailbox::new(mailbox_bytes)),
@@ -127,24 +123,23 @@ impl Shared {
         }
     }
 
-    /// Locks the topology for reading. Do not hold the lock across an `await`.
-    pub(crate) fn topology(&self) -> RwLockReadGuard<'_, Topology> {
-        self.topology.read().unwrap_or_else(PoisonError::into_inner)
+    /// Returns the topology as it is now. Later changes do not appear in it, and do not wait for it.
+    pub(crate) fn topology(&self) -> Arc<Topology> {
+        self.current_topology.snapshot()
     }
 
-    /// Only the metadata task may call this.
-    pub(crate) fn topology_mut(&self) -> RwLockWriteGuard<'_, Topology> {
-        self.topology.write().unwrap_or_else(PoisonError::into_inner)
+    /// Changes the topology without a metadata task.
+    #[cfg(test)]
+    pub(crate) fn change_topology<T>(&self, change: impl FnOnce(&mut Topology) -> T) -> T {
+        let mut draft = self.current_topology.draft();
+        let result = change(&mut draft);
+        self.current_topology.publish(Arc::new(draft), || {});
+        result
     }
 
     /// Returns the current version of the topology. Cached routes of other versions are invalid.
     pub(crate) fn topology_version(&self) -> u64 {
-        self.topology_version.load(Ordering::Acquire)
-    }
-
-    /// Sets the version after a change.
-    pub(crate) fn set_topology_version(&self, version: u64) {
-        self.topology_version.store(version, Ordering::Release);
+        self.current_topology.version()
     }
 
     /// Starts the IDs of connections and consumers in the range reserved for this run of a cluster node.

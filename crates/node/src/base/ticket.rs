@@ -55,7 +55,7 @@ pub(crate) struct Ticket {
     origin: Origin,
     /// The queue whose shard takes back the message if a target refuses it, even after the queue's deletion.
     sender: Option<Arc<QueueEntry>>,
-    /// If the message is undeliverable, it is kept without a limit and retried automatically.
+    /// If the message is undeliverable, it is never dropped, and is retried automatically.
     is_at_least_once: bool,
     /// The names of the targets, if a refused copy must reach its own target and no other.
     names: Mutex<Vec<(QueueId, ObjectName)>>,
@@ -84,7 +84,7 @@ pub(crate) struct MissingCopy {
     pub(crate) target: QueueId,
     pub(crate) target_name: ObjectName,
     pub(crate) reason: Reason,
-    /// The copy is kept without a limit, and the broker retries it by itself.
+    /// The copy is never dropped, and the broker retries it by itself.
     pub(crate) is_at_least_once: bool,
     pub(crate) record: Bytes,
 }

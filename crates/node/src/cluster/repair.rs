@@ -10,7 +10,7 @@
 use std::io::Write;
 use std::path::Path;
 
-use warren_machine::fs::{self, File};
+use warren_machine::fs::{self, Existing, File};
 use warren_storage::StorageError;
 
 use crate::base::shared::Shared;
@@ -45,7 +45,7 @@ impl RepairState {
     pub(crate) fn write(self, data_dir: &Path) -> Result<(), StorageError> {
         let path = data_dir.join(FILE);
         let write = || {
-            let mut file = File::create(&path)?;
+            let mut file = fs::open_private(&path, Existing::Truncate)?;
             file.write_all(self.text().as_bytes())?;
             file.sync_all()?;
             File::open(data_dir)?.sync_all()

@@ -28,7 +28,7 @@ use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{BrowseRequest, Queue, RecordLocation, records_in_chunk};
 use warren_core::broker::topology::QueueEntry;
 use warren_core::broker::{batch, codec};
-use warren_machine::fs::File;
+use warren_machine::fs::{Existing, File};
 use warren_machine::{fs, task};
 use warren_storage::{ColdStore, StorageError};
 
@@ -71,7 +71,7 @@ pub(crate) fn save(
 ) -> Result<(), StorageError> {
     let folder = data_dir.join(FOLDER);
     let failed = |source| StorageError::Io { action: "rescue messages to", path: folder.clone(), source };
-    fs::create_dir_all(&folder).map_err(failed)?;
+    fs::create_private_dirs(&folder).map_err(failed)?;
     let delay_queues = queues.iter().filter(|(entry, _)| entry.delay_queue_of.is_some());
     let files = queues.iter().map(|queue| (queue, false)).chain(delay_queues.map(|queue| (queue, true)));
     for ((entry, queue), is_held) in files {
@@ -81,7 +81,7 @@ pub(crate) fn save(
         {
             continue;
         }
-        let mut file = BufWriter::new(File::create(&draft).map_err(failed)?);
+        let mut file = BufWriter::new(fs::open_private(&draft, Existing::Truncate).map_err(failed)?);
         let header: Header = (entry.id, entry.vhost.to_string(), entry.name.to_string());
         write_part(&mut file, &codec::encode(VERSION, &header)).map_err(failed)?;
         let mut messages = 0_u64;
@@ -220,7 +220,10 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
     let folder = shared.config.node.data_dir.join(FOLDER);
     for check in 0_u64.. {
         let (notes, has_diverged) = (folder.clone(), cluster.state.has_diverged.load(Ordering::SeqCst));
-        let write = move || fs::create_dir_all(&notes).and_then(|()| fs::write(notes.join(NOTE), NOTE_TEXT));
+        let write = move || {
+            fs::create_private_dirs(&notes)?;
+            fs::open_private(notes.join(NOTE), Existing::Truncate)?.write_all(NOTE_TEXT.as_bytes())
+        };
         let is_noted = has_diverged && in_background(write).await.is_ok();
         let files = list(folder.clone()).await;
         cluster.state.rescued_files.store(files.len() as u64, Ordering::SeqCst);
@@ -253,7 +256,12 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
 /// first messages again, and the last ones, which the other replicas really lack, would never get in.
 async fn publish(shared: &Shared, path: &Path) -> io::Result<()> {
     let (waiting, draft) = (path.to_path_buf(), path.with_extension(DRAFT));
-    let open = move || Ok((BufReader::new(File::open(waiting)?), BufWriter::new(File::create(draft)?)));
+    let open = move || {
+        Ok((
+            BufReader::new(File::open(waiting)?),
+            BufWriter::new(fs::open_private(draft, Existing::Truncate)?),
+        ))
+    };
     let (mut file, mut remainder) = in_background(open).await?;
     let (mut target, mut published, mut refused) = (None, 0_u64, 0_u64);
     loop {

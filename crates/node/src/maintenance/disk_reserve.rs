@@ -9,7 +9,7 @@ use std::io;
 use std::path::PathBuf;
 
 use warren_config::Config;
-use warren_machine::fs::{self, File};
+use warren_machine::fs::{self, Existing};
 use warren_storage::ColdOptions;
 
 use crate::base::resources::machine;
@@ -66,7 +66,7 @@ pub(super) fn maintain(config: &Config, spare_bytes: u64, log_bytes: u64) -> io:
     if bytes < present_bytes + MARGIN_BYTES {
         return Ok(());
     }
-    let file = File::options().create(true).truncate(false).write(true).open(path(config))?;
+    let file = fs::open_private(path(config), Existing::Keep)?;
     Ok(fs::allocate(&file, bytes)?)
 }
 

@@ -1,6 +1,6 @@
 //! Applies committed entries of the metadata group.
 
-use std::sync::{Arc, RwLockWriteGuard};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_core::broker::ids::METADATA_GROUP;
@@ -8,10 +8,10 @@ use warren_core::broker::topology::{Command, QueueEntry, Topology};
 use warren_replication::shard_of;
 use warren_storage::StorageError;
 
+use super::draft::{self, refusal};
 use super::group::MetadataGroup;
 use super::refusals::CommandPlace;
 use super::reply::CommandReplyTo;
-use super::rollback::{TopologyLock, refusal};
 use crate::base::containment::contain;
 use crate::base::events::members::publish_member_changes;
 use crate::base::events::topology::{INTERNAL_USER, publish_deletions};
@@ -43,24 +43,22 @@ impl MetadataGroup {
     /// Applies an entry, or undoes it and returns false.
     fn try_entry(&mut self, index: u64, data: &Bytes) -> bool {
         tracing::debug!(index, "applying an entry of group 0");
-        let (shared, refused) = (Arc::clone(&self.shared), self.refusals.refused_in(index));
-        let mut topology = TopologyLock::new(&shared);
-        let (version, applied_index, mut position) =
-            (topology.get().version(), self.state.applied_index(), 0);
+        let (mut topology, refused) = (self.shared.current_topology.draft(), self.refusals.refused_in(index));
+        let (version, applied_index, mut position) = (topology.version(), self.state.applied_index(), 0);
         let applied = contain(|| {
             // A malformed entry takes the way of a panic. When it is refused, it has no commands.
             let entries = MetadataEntry::decode_all(data).or_else(|error| match refused.as_slice() {
                 [] => Err(format!("the entry is malformed: {error}")),
                 _ => Ok(Vec::new()),
             })?;
-            let (steps, changes) = self.state.apply(topology.get(), index, entries, |next| {
+            let (steps, changes) = self.state.apply(&mut topology, index, entries, |next| {
                 position = next;
                 if refused.contains(&next) { Err(refusal()) } else { Ok(()) }
             });
             let changes_policies = |step: &EntryEffects| step.outcomes.iter().any(|it| it.affects_policies);
             position = steps.iter().rposition(|(_, step)| changes_policies(step)).unwrap_or(position);
             let outcomes: Vec<_> = steps.iter().flat_map(|(_, step)| &step.outcomes).collect();
-            let by_policies = topology.apply_policies(&outcomes);
+            let by_policies = draft::apply_policies(&mut topology, &outcomes);
             Ok(((steps, changes), by_policies))
         });
         match applied.and_then(|applied| applied) {
@@ -71,26 +69,25 @@ impl MetadataGroup {
                         "a majority has refused the command that has panicked, and group 0 continues"
                     );
                 }
-                self.finish_entry(topology.into_guard(), version, index, applied, &by_policies);
+                self.finish_entry(topology, version, index, applied, &by_policies);
                 true
             }
             Err(reason) => {
-                self.undo(topology, applied_index, (index, position), &reason);
+                self.undo(applied_index, (index, position), &reason);
                 false
             }
         }
     }
 
     /// Restores the state after the entry `applied_index`, and asks the other nodes whether they have panicked too.
-    fn undo(&mut self, topology: TopologyLock<'_>, applied_index: u64, place: CommandPlace, reason: &str) {
+    fn undo(&mut self, applied_index: u64, place: CommandPlace, reason: &str) {
         let (index, position) = place;
         let restored =
             self.row_log.read_rows().map(|rows| MetadataState::from_rows(self.cluster.layout, rows));
-        let Some(Ok((state, restored))) = restored else {
+        let Some(Ok((state, _))) = restored else {
             let reason = format!("{reason}; the metadata cannot be read to undo the entry");
             return self.raft.fail(&StorageError::invalid_entry(shard_of(METADATA_GROUP), index, reason));
         };
-        topology.replace(restored);
         self.state = state;
         // Empty entries are not in the rows.
         self.state.skip(applied_index);
@@ -131,14 +128,13 @@ impl MetadataGroup {
     /// Logs the rows of an applied entry and runs its effects. `version` is that of the topology before it.
     fn finish_entry(
         &mut self,
-        topology: RwLockWriteGuard<'_, Topology>,
+        topology: Topology,
         version: u64,
         index: u64,
         (mut steps, changes): AppliedEntry,
         by_policies: &[Arc<QueueEntry>],
     ) {
         if let Err(error) = upgrade::record_version(&self.shared, topology.cluster_version()) {
-            drop(topology);
             return self.raft.fail(&error);
         }
         self.row_log.append(&changes);

@@ -1,10 +1,10 @@
 //! Effects of metadata changes on the queues and connections of this node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, RwLockWriteGuard};
+use std::sync::Arc;
 
 use warren_core::broker::ids::{GroupId, Home, QueueId};
-use warren_core::broker::topology::{HistoryReplay, Outcome, QueueEntry, Topology};
+use warren_core::broker::topology::{HistoryReplay, Outcome, QueueEntry, Topology, VhostQueue};
 use warren_machine::sometimes;
 
 use crate::base::inputs::{ClientInput, ShardInput};
@@ -23,14 +23,24 @@ pub(super) struct Effects {
     cluster: Option<Arc<Cluster>>,
     /// Unsent changes for each group: created or reconfigured queues, and deleted ones.
     group_updates: BTreeMap<GroupId, (Vec<Arc<QueueEntry>>, Vec<QueueId>)>,
+    /// Unsent inputs with the numbers of their local shards. Announcements must arrive before any message that was routed
+    /// with the next topology. Deletions may follow, so clients do not wait for the thousands of a deleted vhost.
+    announcements: Vec<(u16, ShardInput)>,
+    deletions: Vec<(u16, ShardInput)>,
 }
 
 impl Effects {
     pub(super) fn new(shared: Arc<Shared>, cluster: Option<Arc<Cluster>>) -> Self {
-        Self { shared, cluster, group_updates: BTreeMap::new() }
+        Self {
+            shared,
+            cluster,
+            group_updates: BTreeMap::new(),
+            announcements: Vec::new(),
+            deletions: Vec::new(),
+        }
     }
 
-    /// Runs the effects of commands that were applied to `topology`, and unlocks it. In a cluster, `metadata_index` is
+    /// Runs the effects of commands that were applied to `topology`, and publishes it. In a cluster, `metadata_index` is
     /// the Raft index of their entry. `by_policies` are the queues that policies have changed; they are added to
     /// the outcomes.
     ///
@@ -38,26 +48,24 @@ impl Effects {
     /// for it, up to [`HISTORY_REPLAY_TIMEOUT_MS`].
     pub(super) fn run(
         &mut self,
-        topology: RwLockWriteGuard<'_, Topology>,
+        topology: Topology,
         outcomes: &mut [&mut Outcome],
         by_policies: &[Arc<QueueEntry>],
         metadata_index: Option<u64>,
     ) -> Vec<PendingResponse> {
-        // Before the unlock: messages for a queue that its shard does not know would be lost.
-        for outcome in outcomes.iter() {
-            self.change_queues(outcome);
-        }
-        // Also before the unlock: publishes contain the metadata index that the group's leader must have applied.
-        if let Some(index) = metadata_index {
-            self.notify_groups(index);
-        }
-        let replays = outcomes.iter().filter_map(|outcome| self.replay_history(outcome)).collect();
-        self.shared.set_topology_version(topology.version());
-        drop(topology);
+        outcomes.iter().for_each(|outcome| self.change_queues(outcome));
+        let replays = outcomes.iter().filter_map(|outcome| outcome.history_replay.clone()).collect();
+        let replays = self.publish(topology, metadata_index, replays);
 
-        outcomes.iter().for_each(|outcome| self.close_connections(outcome));
+        for outcome in outcomes.iter() {
+            let migrated = outcome.new_queues.iter().filter_map(|queue| queue.migration?.predecessor);
+            migrated.for_each(|(predecessor, _)| self.notify_consumers(predecessor));
+            self.close_connections(outcome);
+            self.update_storage_accounts(outcome);
+        }
         if outcomes.iter().any(|outcome| outcome.affects_policies) {
             by_policies.iter().for_each(|queue| self.reconfigure(queue));
+            send(&self.shared, &mut self.announcements);
             for outcome in outcomes.iter_mut().filter(|outcome| outcome.affects_policies) {
                 outcome.changed_queues.extend_from_slice(by_policies);
             }
@@ -67,6 +75,32 @@ impl Effects {
             self.check_migrations();
         }
         replays
+    }
+
+    /// Publishes a topology, and sends the unsent inputs and the requests for `replays`.
+    fn publish(
+        &mut self,
+        topology: Topology,
+        metadata_index: Option<u64>,
+        replays: Vec<HistoryReplay>,
+    ) -> Vec<PendingResponse> {
+        let (shared, mut responses) = (Arc::clone(&self.shared), Vec::new());
+        // The last reference frees the deleted objects, and it should not be one in the task of a client.
+        let previous = shared.topology();
+        shared.current_topology.publish(Arc::new(topology), || {
+            send(&shared, &mut self.announcements);
+            // Publishes contain the metadata index that the group's leader must have applied.
+            if let Some(index) = metadata_index {
+                self.notify_groups(index);
+            }
+            // A new binding gets the history up to this point, and later messages by routing.
+            responses.extend(replays.into_iter().map(|HistoryReplay { internal_queue, target }| {
+                shared.request(internal_queue, QueueRequest::ReplayHistory { target, is_repeated: false })
+            }));
+        });
+        send(&shared, &mut self.deletions);
+        drop(previous);
+        responses
     }
 
     /// Sends the changes to the groups, then announces the metadata index.
@@ -86,10 +120,17 @@ impl Effects {
         cluster.queue_server.push(QueueServerInput::MetadataApplied);
     }
 
-    /// Sends the history of an exchange up to this point to a new binding.
-    fn replay_history(&self, outcome: &Outcome) -> Option<PendingResponse> {
-        let HistoryReplay { internal_queue, target } = outcome.history_replay.clone()?;
-        Some(self.shared.request(internal_queue, QueueRequest::ReplayHistory { target, is_repeated: false }))
+    /// A new limit applies before its request is answered, and a new vhost does not inherit the charges of a deleted one.
+    fn update_storage_accounts(&self, outcome: &Outcome) {
+        let accounts = &self.shared.resources.storage;
+        for queue in
+            outcome.deleted_queues.iter().filter(|it| it.vhost_queue == Some(VhostQueue::AtLeastOnce))
+        {
+            accounts.of(&queue.vhost).clear_waiting();
+        }
+        if outcome.affects_vhost_settings {
+            accounts.set_limits(&self.shared.topology());
+        }
     }
 
     fn close_connections(&self, outcome: &Outcome) {
@@ -105,7 +146,7 @@ impl Effects {
 
     fn create_queue(&mut self, queue: &Arc<QueueEntry>) {
         if self.is_local(queue.home) {
-            self.shared.shard(queue.target()).push(ShardInput::Create(Arc::clone(queue)));
+            self.announcements.push((queue.shard, ShardInput::Create(Arc::clone(queue))));
         } else {
             self.add_to_group(queue);
         }
@@ -114,10 +155,7 @@ impl Effects {
     fn change_queues(&mut self, outcome: &Outcome) {
         outcome.new_queues.iter().for_each(|queue| self.create_queue(queue));
         outcome.changed_queues.iter().for_each(|queue| self.reconfigure(queue));
-        for (predecessor, _) in outcome.new_queues.iter().filter_map(|queue| queue.migration?.predecessor) {
-            self.notify_consumers(predecessor);
-        }
-        outcome.deleted_queues.iter().for_each(|queue| self.delete_queue(queue.home, queue.id));
+        outcome.deleted_queues.iter().for_each(|queue| self.delete_queue(queue));
     }
 
     /// Moves this node's consumers to the successor of a migrated queue.
@@ -129,25 +167,19 @@ impl Effects {
 
     fn reconfigure(&mut self, queue: &Arc<QueueEntry>) {
         if self.is_local(queue.home) {
-            self.shared.shard(queue.target()).push(ShardInput::Reconfigure(vec![Arc::clone(queue)]));
+            self.announcements.push((queue.shard, ShardInput::Reconfigure(vec![Arc::clone(queue)])));
         } else {
             self.add_to_group(queue);
         }
     }
 
-    fn delete_queue(&mut self, home: Home, id: QueueId) {
+    fn delete_queue(&mut self, queue: &QueueEntry) {
         sometimes!("a deleted queue still has its messages");
-        if self.is_local(home) {
-            let shard = usize::from(self.shared.layout.mailbox_of(home, id));
-            if let Some(shard) = self.shared.local_shards().get(shard) {
-                shard.push(ShardInput::Request(
-                    id,
-                    QueueRequest::Delete(DeleteCondition::default()),
-                    ReplyTo::None,
-                ));
-            }
-        } else if let Home::Group(group) = home {
-            self.group_updates.entry(group).or_default().1.push(id);
+        if self.is_local(queue.home) {
+            let request = QueueRequest::Delete(DeleteCondition::default());
+            self.deletions.push((queue.shard, ShardInput::Request(queue.id, request, ReplyTo::None)));
+        } else if let Home::Group(group) = queue.home {
+            self.group_updates.entry(group).or_default().1.push(queue.id);
         }
     }
 
@@ -161,21 +193,23 @@ impl Effects {
         home == Home::Node(self.shared.layout.node)
     }
 
-    /// Applies the differences between two topologies.
-    pub(super) fn replace_topology(&mut self, before: &Topology, after: &Topology) {
+    /// Publishes the topology of a snapshot with this Raft index, and applies its differences to the current one.
+    pub(super) fn replace_topology(&mut self, mut after: Topology, metadata_index: u64) {
+        let (before, mut migrated) = (self.shared.topology(), Vec::new());
+        after.supersede(&before);
         for queue in before.all_queues() {
             match after.queue_by_id(queue.id) {
-                None => self.delete_queue(queue.home, queue.id),
+                None => self.delete_queue(&queue),
                 // Queues never change their home, but a diverged node may have given the same ID to another one.
                 Some(now) if now.home != queue.home => {
-                    self.delete_queue(queue.home, queue.id);
+                    self.delete_queue(&queue);
                     self.create_queue(now);
                 }
                 Some(now) if now != &queue => self.reconfigure(now),
                 Some(_) => {}
             }
             if queue.successor.is_none() && after.successor_of(queue.id).is_some() {
-                self.notify_consumers(queue.id);
+                migrated.push(queue.id);
             }
         }
         for queue in after.all_queues() {
@@ -183,6 +217,8 @@ impl Effects {
                 self.create_queue(&queue);
             }
         }
+        self.publish(after.clone(), Some(metadata_index), Vec::new());
+        migrated.into_iter().for_each(|queue| self.notify_consumers(queue));
         let vhosts: BTreeSet<_> = after.vhosts().into_iter().collect();
         for vhost in before.vhosts().iter().filter(|vhost| !vhosts.contains(*vhost)) {
             self.shared.connections.registry.close_vhost_connections(vhost);
@@ -193,4 +229,11 @@ impl Effects {
         // Policies may have changed.
         self.check_migrations();
     }
+}
+
+fn send(shared: &Shared, inputs: &mut Vec<(u16, ShardInput)>) {
+    // Not `drain`, which would keep the memory of the longest list.
+    std::mem::take(inputs)
+        .into_iter()
+        .for_each(|(shard, input)| shared.shards[usize::from(shard)].push(input));
 }

@@ -4,9 +4,9 @@
 //! Each command takes the same steps on a single node and in a cluster:
 //!
 //! 1. `deletion`: asks a queue before it is deleted
-//! 2. the topology applies the command, and returns an outcome that names all effects; `rollback` undoes a panic
+//! 2. `draft`: a copy of the topology applies the command, and returns an outcome that names all effects
 //! 3. `row_log`: stores the changed rows
-//! 4. `effects`: notifies shards, groups and clients
+//! 4. `effects`: publishes the copy, and notifies shards, groups and clients
 //! 5. `reply`: sends the result
 //!
 //! Only order and durability differ. A single node ([`MetadataTask`]) executes one command at a time, in the order of
@@ -25,6 +25,7 @@
 
 mod apply;
 mod deletion;
+mod draft;
 mod effects;
 pub(crate) mod group;
 mod node_monitor;
@@ -36,7 +37,6 @@ mod refusals;
 pub(crate) mod replicated_state;
 mod reply;
 mod requests;
-mod rollback;
 mod row_log;
 mod snapshot_transfer;
 #[cfg(test)]
@@ -47,14 +47,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use warren_core::broker::ids::{FIRST_NODE, QueueId};
-use warren_core::broker::topology::{Command, Topology};
+use warren_core::broker::topology::Command;
 use warren_core::protocol::error::AmqpError;
 use warren_storage::LogHandle;
 
 use self::deletion::DeleteCheck;
 use self::effects::{Effects, HISTORY_REPLAY_TIMEOUT_MS};
 use self::reply::CommandReplyTo;
-use self::rollback::{TopologyLock, refusal};
 use self::row_log::RowLog;
 use crate::base::containment::{QueueStop, contain};
 use crate::base::inputs::{AppliedCommand, MetadataInput};
@@ -150,16 +149,15 @@ impl MetadataTask {
 
     async fn apply(&mut self, command: Command) -> Result<AppliedCommand, AmqpError> {
         let (applied, replays) = {
-            let mut topology = TopologyLock::new(&self.shared);
-            let first_new = topology.get().next_queue_id();
+            let mut topology = self.shared.current_topology.draft();
             let deleted = if let Command::DeleteQueueById { id } = command { Some(id) } else { None };
             let applied = contain(|| {
-                let outcome = topology.get().apply_from(FIRST_NODE, command)?;
-                Ok((topology.apply_policies(&[&outcome]), outcome))
+                let outcome = topology.apply_from(FIRST_NODE, command)?;
+                Ok((draft::apply_policies(&mut topology, &[&outcome]), outcome))
             });
             let (by_policies, mut outcome) = match applied {
                 Ok(applied) => applied?,
-                Err(reason) => return Err(self.undo(topology, first_new, deleted, &reason)),
+                Err(reason) => return Err(self.refuse(deleted, &reason)),
             };
             let log_index = if outcome.changes.is_empty() {
                 // An existing object may have been declared just before and not be durable yet.
@@ -167,7 +165,7 @@ impl MetadataTask {
             } else {
                 Some(self.row_log.append(&outcome.changes))
             };
-            let replays = self.effects.run(topology.into_guard(), &mut [&mut outcome], &by_policies, None);
+            let replays = self.effects.run(topology, &mut [&mut outcome], &by_policies, None);
             (AppliedCommand { outcome, log_index }, replays)
         };
         for replayed in replays {
@@ -181,24 +179,11 @@ impl MetadataTask {
         Ok(applied)
     }
 
-    /// Restores the topology after a panic. `first_new` was the next queue ID before the command, and `deleted` is the
-    /// queue that it was to delete.
-    fn undo(
-        &self,
-        mut topology: TopologyLock<'_>,
-        first_new: QueueId,
-        deleted: Option<QueueId>,
-        reason: &str,
-    ) -> AmqpError {
+    /// Reports a panic in a command. `deleted` is the queue that it was to delete.
+    fn refuse(&self, deleted: Option<QueueId>, reason: &str) -> AmqpError {
         tracing::error!(reason, "a declaration has failed because of an internal error, and is undone");
-        let Some(mut rows) = self.row_log.read_rows() else {
-            // The store has failed, which stops the node anyway.
-            std::panic::resume_unwind(Box::new(reason.to_owned()));
-        };
-        topology.get().add_transient_rows(&mut rows, first_new);
-        // The errors are about bindings of the transient objects that the command has created or deleted.
-        let (restored, _) = Topology::restore_consistent(self.shared.layout, rows.into_iter());
-        if let Some(queue) = deleted.and_then(|id| restored.queue_by_id(id)) {
+        let topology = self.shared.topology();
+        if let Some(queue) = deleted.and_then(|id| topology.queue_by_id(id)) {
             // The queue's shard has deleted it already, and would confirm messages for it without storing them.
             self.shared.stopped_parts.add_queue(
                 queue,
@@ -206,7 +191,6 @@ impl MetadataTask {
                 &format!("{reason}, in its deletion"),
             );
         }
-        topology.replace(restored);
-        refusal()
+        draft::refusal()
     }
 }

@@ -6,9 +6,9 @@ use warren_core::broker::topology::Command;
 use warren_core::protocol::error::AmqpError;
 
 use super::deletion::{DeleteCheck, DeleteRequester};
+use super::draft;
 use super::group::MetadataGroup;
 use super::reply::CommandReplyTo;
-use super::rollback;
 use crate::base::cluster::placement::check_requested_replicas;
 use crate::base::containment::contain;
 use crate::base::inputs::AppliedCommand;
@@ -31,11 +31,11 @@ impl MetadataGroup {
         if let Some(error) = self.unreachable_error(&command).or(refusal) {
             drop(reply.send(Err(error)));
         } else if is_read_only {
-            // This command changes nothing, so a panic leaves nothing to undo.
-            let outcome = contain(|| self.shared.topology_mut().apply(command)).unwrap_or_else(|reason| {
-                tracing::error!(reason, "a passive declaration has failed because of an internal error");
-                Err(rollback::refusal())
-            });
+            let outcome =
+                contain(|| self.shared.current_topology.draft().apply(command)).unwrap_or_else(|reason| {
+                    tracing::error!(reason, "a passive declaration has failed because of an internal error");
+                    Err(draft::refusal())
+                });
             drop(reply.send(outcome.map(|outcome| AppliedCommand { outcome, log_index: None })));
         } else if let Command::DeleteExclusiveQueues { owner } = command
             && !self.shared.topology().has_exclusive_queues(owner)

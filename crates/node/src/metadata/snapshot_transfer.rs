@@ -137,31 +137,24 @@ impl MetadataGroup {
 
     /// Replaces this node's metadata by the snapshot. Returns false if the snapshot is invalid.
     fn replace_metadata(&mut self, rows: Vec<Row>, id: u64) -> bool {
-        let Ok((state, mut after)) = MetadataState::from_rows(self.cluster.layout, rows.clone()) else {
+        let Ok((state, after)) = MetadataState::from_rows(self.cluster.layout, rows.clone()) else {
             return false;
         };
         if let Err(error) = upgrade::record_version(&self.shared, after.cluster_version()) {
             self.raft.fail(&error);
             return false;
         }
-        let shared = self.shared.clone();
-        let mut topology = shared.topology_mut();
-        let old_rows = self.state.rows(&topology);
+        let old_rows = self.state.rows(&self.shared.topology());
         let notifier = self.cluster.clone();
         let on_durable = move || notifier.metadata.push(MetadataGroupInput::SnapshotInstalled(id));
         self.row_log.replace(&old_rows, &rows, on_durable);
         // Do not log the index before the store has the snapshot: after a crash, the node would find old
         // metadata without a marker.
         self.index_in_rows = state.applied_index();
-        after.supersede(&topology);
-        self.effects.replace_topology(&topology, &after);
+        self.effects.replace_topology(after, state.applied_index());
         self.refusals = Refusals::new(state.applied_index());
         self.state = state;
         self.propagation.set_last_change(self.state.applied_index());
-        self.effects.notify_groups(self.state.applied_index());
-        shared.set_topology_version(after.version());
-        *topology = after;
-        drop(topology);
         self.members_changed();
         self.answer_from_snapshot();
         true

@@ -10,8 +10,11 @@
 //! | none | keeps it | none |
 //! | not known, because a link broke | keeps it, and marks it as redelivered for the next attempt | none |
 //!
-//! The source would have kept the message without a limit, so these undeliverable messages have none either, and the
-//! broker retries them by itself. Only those for exclusive and auto-delete queues expire, because these seldom return.
+//! The source would have kept the message, so these undeliverable messages are never dropped either, and the broker
+//! retries them by itself. Only those for exclusive and auto-delete queues expire, because these seldom return.
+//!
+//! Once one target has a message, the copies for the others must be stored somewhere. So the storage account of the vhost
+//! is asked before anything is sent, and a message that it refuses stays in its source.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,6 +27,7 @@ use warren_core::broker::topology::{QueueEntry, VhostQueue};
 use warren_core::broker::undeliverable::{ObjectName, Reason};
 
 use super::transfer::TaskTransfers;
+use crate::base::refused_publishes::RefusalReason;
 use crate::base::requests::PublishSource;
 use crate::base::shared::Shared;
 use crate::base::ticket::{MissingCopy, TransferOutcome};
@@ -48,10 +52,39 @@ impl Arrived {
     }
 }
 
+/// Says what becomes of the originals, and so which limits of storage apply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// A shovel publishes the messages.
+    Publish,
+    Copy,
+    Move,
+    /// A move out of the vhost's at-least-once queue. That is how a charge for waiting messages ends, so none may prevent it.
+    Relief,
+}
+
+impl Purpose {
+    /// Returns the purpose of a move or a retry from this internal queue, or with `None` from another one.
+    pub(crate) fn of_move(source: Option<VhostQueue>) -> Self {
+        if source == Some(VhostQueue::AtLeastOnce) { Self::Relief } else { Self::Move }
+    }
+}
+
+enum Added {
+    OneTarget,
+    SeveralTargets(Copies),
+    /// The account of the vhost has refused the message.
+    Refused,
+}
+
 pub(crate) struct RoutedTransfers {
     transfers: TaskTransfers,
-    /// For each message that was added; `None` if it has one target.
-    messages: Vec<Option<Copies>>,
+    messages: Vec<Added>,
+    purpose: Purpose,
+    /// The size by which the messages will let their vhost grow.
+    added_bytes: u64,
+    /// Why the account has refused a message.
+    refusal: Option<RefusalReason>,
     /// The queue for undeliverable messages that the messages come from. Their missing copies return there.
     own_queue: Option<VhostQueue>,
 }
@@ -68,8 +101,42 @@ struct Copies {
 }
 
 impl RoutedTransfers {
-    pub(crate) fn new(own_queue: Option<VhostQueue>) -> Self {
-        Self { transfers: TaskTransfers::new(PublishSource::Transfer), messages: Vec::new(), own_queue }
+    pub(crate) fn new(purpose: Purpose, own_queue: Option<VhostQueue>) -> Self {
+        let transfers = TaskTransfers::new(PublishSource::Transfer);
+        Self { transfers, messages: Vec::new(), purpose, added_bytes: 0, refusal: None, own_queue }
+    }
+
+    /// Returns the reason and the remedy if the account of the vhost has refused a message.
+    pub(crate) fn refusal(&self) -> Option<String> {
+        self.refusal.and_then(RefusalReason::remedy).map(str::to_owned)
+    }
+
+    /// Asks the account of the vhost whether a message of this size may be sent to these queues.
+    fn admit(
+        &mut self,
+        shared: &Shared,
+        queues: &[&Arc<QueueEntry>],
+        bytes: u64,
+    ) -> Result<(), RefusalReason> {
+        let Some(first) = queues.first() else { return Ok(()) };
+        let (account, count) = (shared.resources.storage.of(&first.vhost), queues.len() as u64);
+        let (copies, room_bytes) = match self.purpose {
+            Purpose::Publish | Purpose::Copy => (count, account.room_bytes()),
+            Purpose::Move | Purpose::Relief => (count - 1, account.room_for_copies_bytes()),
+        };
+        if copies > 0 && room_bytes <= self.added_bytes {
+            return Err(RefusalReason::VhostFull);
+        }
+        // The message could add to the waiting ones: as a missing copy, or as a dead letter of its target.
+        let is_used_up = |queue: &&Arc<QueueEntry>| {
+            (count > 1 || queue.settings.is_at_least_once)
+                && account.is_used_up(queue, account.waiting(Some(&queue.name)))
+        };
+        if self.purpose != Purpose::Relief && queues.iter().any(is_used_up) {
+            return Err(RefusalReason::DeadLettersWaiting);
+        }
+        self.added_bytes += copies * bytes;
+        Ok(())
     }
 
     /// Adds a message. `source` is the queue or exchange that has it, and `copies` is [`batch::copies`].
@@ -81,13 +148,24 @@ impl RoutedTransfers {
         forms: &[Form<'_>],
         copies: u32,
     ) {
+        let found: Vec<_> = forms.iter().map(|(targets, _)| existing_queues(shared, targets)).collect();
+        let queues: Vec<_> = found.iter().flatten().filter(|queue| !queue.is_history()).collect();
+        let bytes = forms.first().map_or(0, |(_, message)| message.length() as u64);
+        if let Err(reason) = self.admit(shared, &queues, bytes) {
+            if self.purpose == Purpose::Publish {
+                queues
+                    .iter()
+                    .for_each(|queue| shared.count_refused(reason, &queue.vhost, Some(&queue.name), 1));
+            }
+            self.refusal = Some(reason);
+            return self.messages.push(Added::Refused);
+        }
         self.transfers.set_source(way);
         if forms.iter().map(|(targets, _)| targets.len()).sum::<usize>() == 1 {
             forms.iter().for_each(|(targets, message)| self.transfers.add(targets, message, copies));
-            return self.messages.push(None);
+            return self.messages.push(Added::OneTarget);
         }
-        let found: Vec<_> = forms.iter().map(|(targets, _)| existing_queues(shared, targets)).collect();
-        if way.is_operator() && found.iter().flatten().filter(|queue| !queue.is_history()).count() > 1 {
+        if way.is_operator() && queues.len() > 1 {
             self.transfers.set_source(PublishSource::FanOut);
         }
         let mut all = Copies { source: source.cloned(), sent: Vec::new(), later: Vec::new() };
@@ -105,7 +183,7 @@ impl RoutedTransfers {
             }
             self.transfers.add(&targets, message, copies);
         }
-        self.messages.push(Some(all));
+        self.messages.push(Added::SeveralTargets(all));
     }
 
     /// See [`TaskTransfers::send_now`].
@@ -121,13 +199,17 @@ impl RoutedTransfers {
         interrupted: impl Fn() -> F,
         grace_period: Duration,
     ) -> Vec<Arrived> {
-        let Self { transfers, messages, own_queue } = self;
+        let Self { transfers, messages, purpose, own_queue, .. } = self;
+        // The source of a copy job still has its messages, so no missing copy is the last one.
+        let is_dropped = purpose == Purpose::Copy && !shared.live_config.load().undeliverable.is_kept;
+        let own_queue = if is_dropped { Some(VhostQueue::Undeliverable) } else { own_queue };
         let mut outcomes = transfers.outcomes(shared, interrupted(), grace_period).await.into_iter();
         let (mut rest, mut missing) = (TaskTransfers::new(PublishSource::Transfer), Vec::new());
         for message in messages {
             missing.push(match message {
-                Some(copies) => copies.add_rest(shared, &mut outcomes, own_queue, &mut rest),
-                None => match outcomes.next() {
+                Added::Refused => Err(Arrived::Nowhere),
+                Added::SeveralTargets(copies) => copies.add_rest(shared, &mut outcomes, own_queue, &mut rest),
+                Added::OneTarget => match outcomes.next() {
                     Some(TransferOutcome::Stored) => Ok(0..0),
                     Some(TransferOutcome::Refused) => Err(Arrived::Nowhere),
                     Some(TransferOutcome::InDoubt) | None => Err(Arrived::InDoubt),

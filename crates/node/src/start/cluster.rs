@@ -147,7 +147,7 @@ impl Node {
         member.dispatch.set_tasks(&self.shared, &member.cluster);
         self.supervise_optional(
             "queue migration",
-            queue_migration::run(Arc::clone(&self.shared), Arc::clone(&member.cluster)),
+            self.aside(queue_migration::run(Arc::clone(&self.shared), Arc::clone(&member.cluster))),
         );
         self.supervise("rescue", rescue::run(Arc::clone(&self.shared), Arc::clone(&member.cluster)));
         self.start_manager(member);
@@ -226,7 +226,7 @@ impl Node {
             };
             self.supervise("group", GroupTask::new(params, now_ms)?.run());
         }
-        self.supervise("metadata", metadata_group.run());
+        self.supervise("metadata", self.aside(metadata_group.run()));
         Ok(())
     }
 
@@ -282,7 +282,7 @@ impl Node {
             seeds: config.seeds.clone(),
             drain: Duration::from_millis(config.drain_timeout_ms),
         };
-        self.supervise("manager", manager::run(environment, member.membership.clone(), options));
+        self.supervise("manager", self.aside(manager::run(environment, member.membership.clone(), options)));
     }
 
     /// Stops all groups, so that a restart finds their latest state.

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use warren_core::broker::ids::{GroupId, Home, METADATA_GROUP, QueueId};
 use warren_core::broker::queue::part_count;
 use warren_core::broker::topology::{Row, Topology};
-use warren_machine::fs::{self, File};
+use warren_machine::fs::{self, Existing, File};
 use warren_replication::Damage;
 use warren_storage::cold::ColdLosses;
 use warren_storage::{ColdStore, StorageError};
@@ -93,7 +93,8 @@ impl Repair<'_> {
         if losses.is_outdated {
             let reason = "an earlier start has rebuilt it with older rows".to_owned();
             losses.damage.get_or_insert(StorageError::DamagedStore { reason });
-            let written = File::create(&path).and_then(|_| File::open(&dir)?.sync_all());
+            let written =
+                fs::open_private(&path, Existing::Truncate).and_then(|_| File::open(&dir)?.sync_all());
             written.map_err(|source| StorageError::Io { action: "write", path, source })?;
         }
         self.is_store_doubtful |= losses.is_outdated || losses.are_group_rows_outdated;

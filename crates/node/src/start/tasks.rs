@@ -9,7 +9,7 @@ use warren_core::broker::topology::QueueEntry;
 use warren_machine::task;
 
 use super::Node;
-use crate::admin::{findings, sampler};
+use crate::admin::{findings, sampler, storage};
 use crate::base::containment::describe_panic;
 use crate::base::shared::{METADATA_SHARD, TRANSACTIONS_SHARD};
 use crate::maintenance::{checkpoint, clock_monitor, resource_monitor};
@@ -52,7 +52,7 @@ impl Node {
             let index = index_of(METADATA_SHARD);
             let cold = self.cold.link(Arc::clone(&self.shared.shards[0]));
             let (shared, log) = (Arc::clone(&self.shared), self.log.clone());
-            self.supervise("metadata", MetadataTask::new(shared, log, cold, index).run());
+            self.supervise("metadata", self.aside(MetadataTask::new(shared, log, cold, index).run()));
         }
         let last = u16::try_from(self.shared.local_shards().len()).unwrap_or(u16::MAX);
         let index = index_of(TRANSACTIONS_SHARD);
@@ -67,9 +67,16 @@ impl Node {
             checkpoint::run(shared, self.cluster(), log, cold, former_shards, is_salvaged),
         );
         self.supervise("resources", resource_monitor::run(Arc::clone(&self.shared), self.cluster()));
-        self.supervise_optional("sampler", sampler::run(Arc::clone(&self.admin)));
-        self.supervise_optional("findings", findings::run(Arc::clone(&self.admin)));
+        self.supervise_optional("sampler", self.aside(sampler::run(Arc::clone(&self.admin))));
+        self.supervise_optional("findings", self.aside(findings::run(Arc::clone(&self.admin))));
+        self.supervise("storage accounts", self.aside(storage::run(Arc::clone(&self.admin))));
         self.supervise("clock", clock_monitor::run(Arc::clone(&self.shared)));
+    }
+
+    /// Wraps a task that goes through all objects of a vhost, so that clients do not wait for its thread.
+    pub(super) fn aside<F: Future<Output = ()>>(&self, task: F) -> impl Future<Output = ()> + use<F> {
+        let (shared, task) = (Arc::clone(&self.shared), Box::pin(task));
+        async move { shared.current_topology.run_aside(task).await }
     }
 
     /// Runs a task that the node depends on. If it panics, the node stops.

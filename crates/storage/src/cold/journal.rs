@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use warren_machine::fs::{self, File};
+use warren_machine::fs::{self, Existing, File};
 use warren_machine::{random, sometimes};
 
 use super::MemoryFiles;
@@ -41,7 +41,7 @@ impl Journal {
     pub(super) fn open(dir: &Path) -> Result<Self, StorageError> {
         create_dir(dir)?;
         let path = dir.join(FILE);
-        let file = File::options().create(true).truncate(false).write(true).open(&path);
+        let file = fs::open_private(&path, Existing::Keep);
         let file = file.map_err(StorageError::io("open", &path))?;
         let bytes = fs::read(&path).map_err(StorageError::io("read", &path))?;
         let (rows, mut rest) = (Arc::<MemoryFiles>::default(), bytes.as_slice());

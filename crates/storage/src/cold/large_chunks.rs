@@ -29,7 +29,7 @@ use std::{
 
 use bytes::Bytes;
 use crc32c::{crc32c, crc32c_append};
-use warren_machine::fs::File;
+use warren_machine::fs::{Existing, File};
 use warren_machine::{fs, sync};
 
 use super::batch::ALL_SEQS;
@@ -223,7 +223,7 @@ impl LargeChunks {
     /// Creates a file to be written in parts. It gets its name when it is complete.
     pub(super) fn create_draft(&self, queue: u64, first: u64) -> Result<LargeChunkDraft, StorageError> {
         let path = self.path(queue, first).with_extension("draft");
-        let file = File::create(&path).map_err(StorageError::io("create", &path))?;
+        let file = fs::open_private(&path, Existing::Truncate).map_err(StorageError::io("create", &path))?;
         Ok(LargeChunkDraft {
             key: (queue, first),
             path,
@@ -382,7 +382,7 @@ fn header_matches(header: &[u8; HEADER_BYTES], crc: u32) -> bool {
 }
 
 fn write_file(path: &Path, chunk: &LargeChunk) -> io::Result<()> {
-    let mut file = File::create(path)?;
+    let mut file = fs::open_private(path, Existing::Truncate)?;
     let crc = crc32c_append(crc32c(&chunk.front), &chunk.records);
     file.write_all(&[&MAGIC[..], &crc.to_le_bytes(), &[0; 4], &chunk.front].concat())?;
     file.write_all(&chunk.records)?;

@@ -15,7 +15,7 @@ use std::{
 
 use crc32c::crc32c;
 use rustix::io::Errno;
-use warren_machine::fs::{self, File};
+use warren_machine::fs::{self, Existing, File};
 
 use crate::{
     directory::{list, sync_dir},
@@ -166,7 +166,7 @@ pub(super) fn create(
 
 /// The returned file is positioned after the header.
 fn write_draft(draft: &Path, header: &SegmentHeader, bytes: u64) -> io::Result<File> {
-    let mut file = File::options().create(true).truncate(false).read(true).write(true).open(draft)?;
+    let mut file = fs::open_private(draft, Existing::Keep)?;
     preallocate(&file, bytes)?;
     io::Write::write_all(&mut file, &header.encode())?;
     file.sync_all()?;

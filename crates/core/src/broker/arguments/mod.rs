@@ -32,7 +32,8 @@ pub use stream::{FILTER_VALUE, OFFSET, StreamConsumer, StreamSettings, StreamSta
 pub(crate) use transactions::ARGUMENTS as TRANSACTION_ARGUMENTS;
 pub use transactions::{CHECK_QUEUE, TransactionSettings};
 pub(crate) use validate::{ArgumentCheck, LEADER_LOCATORS, QUEUE_ARGUMENTS};
-pub(crate) use value::{erlang_term, flag, number, string_argument, text};
+pub use value::text;
+pub(crate) use value::{erlang_term, flag, number, string_argument};
 pub use value::{integer, type_name};
 
 /// Describes an object for error texts as RabbitMQ does, for example `queue 'q' in vhost '/'`.

@@ -28,7 +28,7 @@ pub struct QueueSettings {
     pub dead_letter_exchange: Option<String>,
     /// `x-dead-letter-routing-key`; `None` keeps the routing key of the message.
     pub dead_letter_routing_key: Option<String>,
-    /// `x-dead-letter-strategy` is `at-least-once`: undeliverable dead letters are kept and retried without a limit.
+    /// `x-dead-letter-strategy` is `at-least-once`: undeliverable dead letters are kept and retried until they arrive.
     pub is_at_least_once: bool,
     /// `x-max-length`: maximum number of ready messages.
     pub max_length: Option<u64>,

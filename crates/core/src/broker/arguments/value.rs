@@ -9,7 +9,9 @@ pub(crate) fn number(table: &FieldTable, name: &str) -> Option<u64> {
     table.inner().get(name).and_then(integer).and_then(|number| u64::try_from(number).ok())
 }
 
-pub(crate) fn text(table: &FieldTable, name: &str) -> Option<String> {
+/// Returns the value of a field if it is a string.
+#[must_use]
+pub fn text(table: &FieldTable, name: &str) -> Option<String> {
     Some(table.inner().get(name)?.as_long_string()?.to_string())
 }
 

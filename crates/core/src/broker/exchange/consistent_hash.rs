@@ -20,14 +20,14 @@ const HASH_HEADER: &str = "hash-header";
 const HASH_PROPERTY: &str = "hash-property";
 
 /// The bindings of a consistent hash exchange.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ConsistentHash {
     input: HashInput,
     destinations: Destinations,
 }
 
 /// The part of a message that is hashed.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum HashInput {
     RoutingKey,
     Header(Box<[u8]>),
@@ -63,8 +63,8 @@ impl ConsistentHash {
         self.destinations.add(binding, name, weight(binding.key).unwrap_or(1));
     }
 
-    pub(crate) fn remove(&mut self, binding: BindingRef<'_>) {
-        self.destinations.remove(binding, weight(binding.key).unwrap_or(1));
+    pub(crate) fn remove(&mut self, binding: BindingRef<'_>, name: &str) {
+        self.destinations.remove(binding, name, weight(binding.key).unwrap_or(1));
     }
 
     /// Returns the destination of a message. Only its own routing key counts, not those in `CC` and `BCC`.
@@ -204,7 +204,9 @@ mod tests {
     }
 
     fn target(exchange: &ConsistentHash, keys: &[&str], properties: &Properties<'_>) -> Hop {
-        exchange.matching(keys, Some(properties), &Steps::new(0)).unwrap().hops().next().unwrap()
+        let mut found = None;
+        exchange.matching(keys, Some(properties), &Steps::new(0)).unwrap().for_each(|hop| found = Some(hop));
+        found.unwrap()
     }
 
     /// Returns the destinations of many keys.
@@ -226,7 +228,7 @@ mod tests {
         let before = targets(&exchange);
         assert!(counts(&before).values().all(|count| (850..1150).contains(count)), "{:?}", counts(&before));
 
-        exchange.remove(binding(3, "1"));
+        exchange.remove(binding(3, "1"), "queue 3");
         let without = targets(&exchange);
         for (old, new) in before.iter().zip(&without) {
             assert_eq!(old != new, *old == hop(3), "{old:?} to {new:?}");
@@ -262,9 +264,9 @@ mod tests {
         add(&mut exchange, 0, "2");
         let counted = counts(&targets(&exchange));
         assert!(counted[&hop(0)].abs_diff(6000) < 200, "{counted:?}");
-        exchange.remove(binding(0, "2"));
+        exchange.remove(binding(0, "2"), "queue 0");
         assert_eq!(targets(&exchange), even);
-        exchange.remove(binding(0, "1"));
+        exchange.remove(binding(0, "1"), "queue 0");
         assert!(!targets(&exchange).contains(&hop(0)));
     }
 

@@ -1,19 +1,21 @@
 //! Destinations of exchanges that choose one of them for each message.
 
+use std::sync::Arc;
+
 use super::hash::{SplitMix64, hash, mix, pick_index};
 use super::{BindingRef, Hop, HopSet};
 
 /// Unique destinations, sorted by name. The order depends neither on the order of declarations nor on IDs,
 /// which can change with a restart.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Destinations {
-    entries: Vec<WeightedDestination>,
+    entries: Arc<Vec<Arc<WeightedDestination>>>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct WeightedDestination {
     name: Box<str>,
-    hop: Hop,
+    is_queue: bool,
     /// Hash of its type and name.
     pub(super) seed: u64,
     /// Sum of the weights of its bindings.
@@ -46,37 +48,41 @@ impl Destinations {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &WeightedDestination> {
-        self.entries.iter()
+        self.entries.iter().map(Arc::as_ref)
+    }
+
+    /// Returns the index of a destination, or else the one at which it belongs.
+    fn find(&self, hop: Hop, name: &str) -> Result<usize, usize> {
+        let is_queue = matches!(hop, Hop::Queue(_));
+        self.entries.binary_search_by(|entry| (&*entry.name, entry.is_queue).cmp(&(name, is_queue)))
     }
 
     pub(super) fn add(&mut self, binding: BindingRef<'_>, name: &str, weight: u32) {
-        let is_queue = matches!(binding.hop, Hop::Queue(_));
-        let compare = |entry: &WeightedDestination| {
-            (&*entry.name, matches!(entry.hop, Hop::Queue(_))).cmp(&(name, is_queue))
-        };
-        let index = self.entries.binary_search_by(compare).unwrap_or_else(|index| {
+        let found = self.find(binding.hop, name);
+        let entries = Arc::make_mut(&mut self.entries);
+        let index = found.unwrap_or_else(|index| {
+            let is_queue = matches!(binding.hop, Hop::Queue(_));
             let seed = mix(hash(name.as_bytes()).wrapping_add(u64::from(is_queue)));
-            let hops = HopSet::default();
-            self.entries.insert(
-                index,
-                WeightedDestination { name: name.into(), hop: binding.hop, seed, weight: 0, hops },
-            );
+            let entry =
+                WeightedDestination { name: name.into(), is_queue, seed, weight: 0, hops: HopSet::Empty };
+            entries.insert(index, Arc::new(entry));
             index
         });
-        let entry = &mut self.entries[index];
+        let entry = Arc::make_mut(&mut entries[index]);
         entry.weight += u64::from(weight);
         entry.hops.add(binding.hop);
     }
 
-    pub(super) fn remove(&mut self, binding: BindingRef<'_>, weight: u32) {
-        let Some(index) = self.entries.iter().position(|entry| entry.hop == binding.hop) else { return };
-        let entry = &mut self.entries[index];
+    pub(super) fn remove(&mut self, binding: BindingRef<'_>, name: &str, weight: u32) {
+        let Ok(index) = self.find(binding.hop, name) else { return };
+        let entries = Arc::make_mut(&mut self.entries);
+        let entry = Arc::make_mut(&mut entries[index]);
         entry.weight = entry.weight.saturating_sub(u64::from(weight));
         entry.hops.remove(binding.hop);
         if entry.hops.is_empty() {
-            self.entries.remove(index);
-            if self.entries.capacity() > 4 * self.entries.len() + 16 {
-                self.entries.shrink_to_fit();
+            entries.remove(index);
+            if entries.capacity() > 4 * entries.len() + 16 {
+                entries.shrink_to_fit();
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Hash functions for routing. Their results never change, so that a restart or an upgrade does not reroute
 //! messages.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Hashes bytes with FNV-1a and mixes the result.
@@ -23,13 +24,13 @@ pub(super) fn pick_index(hash: u64, count: usize) -> Option<usize> {
     usize::try_from(index).ok().filter(|_| count > 0)
 }
 
-/// Pseudo-random number generator for concurrent use.
-#[derive(Debug)]
-pub(crate) struct SplitMix64(AtomicU64);
+/// Pseudo-random number generator for concurrent use. Clones continue the same sequence.
+#[derive(Clone, Debug)]
+pub(crate) struct SplitMix64(Arc<AtomicU64>);
 
 impl SplitMix64 {
     pub(super) fn new(seed: u64) -> Self {
-        Self(AtomicU64::new(seed))
+        Self(Arc::new(AtomicU64::new(seed)))
     }
 
     pub(super) fn next(&self) -> u64 {

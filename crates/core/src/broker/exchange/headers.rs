@@ -1,12 +1,10 @@
 //! Headers exchanges (AMQP 0-9-1, section 3.1.3.4): compares binding arguments with message headers. For
 //! `x-match` see <https://www.rabbitmq.com/docs/exchanges#headers>.
 
-use std::collections::BTreeMap;
-
 use amq_protocol::types::{AMQPValue, FieldTable};
 
 use crate::broker::arguments::{erlang_term, type_name};
-use crate::broker::maps::Map;
+use crate::broker::maps::{Map, PersistentSortedMap};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::table::{self, Field};
 
@@ -16,13 +14,13 @@ use super::{BindingRef, HopSet, Steps};
 const SCANNED_HEADERS_MAX: usize = 16;
 
 /// The bindings of a headers exchange, by their encoded arguments.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Headers {
-    groups: BTreeMap<Box<[u8]>, ConditionGroup>,
+    groups: PersistentSortedMap<Box<[u8]>, ConditionGroup>,
 }
 
 /// All bindings with the same arguments.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct ConditionGroup {
     mode: MatchMode,
     hops: HopSet,
@@ -57,18 +55,17 @@ pub(crate) fn validate(arguments: &FieldTable) -> Result<(), AmqpError> {
 
 impl Headers {
     pub(crate) fn add(&mut self, binding: BindingRef<'_>) {
-        let group = self.groups.entry(binding.arguments.into()).or_insert_with(|| ConditionGroup {
-            mode: MatchMode::of(binding.arguments),
-            hops: HopSet::default(),
-        });
-        group.hops.add(binding.hop);
+        let mut hops = self.groups.get(binding.arguments).map(|group| group.hops.clone()).unwrap_or_default();
+        hops.add(binding.hop);
+        let group = ConditionGroup { mode: MatchMode::of(binding.arguments), hops };
+        self.groups.insert_mut(binding.arguments.into(), group);
     }
 
     pub(crate) fn remove(&mut self, binding: BindingRef<'_>) {
         let Some(group) = self.groups.get_mut(binding.arguments) else { return };
         group.hops.remove(binding.hop);
         if group.hops.is_empty() {
-            self.groups.remove(binding.arguments);
+            self.groups.remove_mut(binding.arguments);
         }
     }
 
@@ -333,10 +330,10 @@ mod tests {
         let mut headers = Headers::default();
         headers.add(binding(1));
         headers.add(binding(2));
-        assert_eq!(headers.groups.len(), 1);
+        assert_eq!(headers.groups.size(), 1);
         headers.remove(binding(1));
         let mut found = Vec::new();
-        headers.visit(&arguments, &Steps::new(0), |hop_set| found.extend(hop_set.hops()));
+        headers.visit(&arguments, &Steps::new(0), |hop_set| hop_set.for_each(|hop| found.push(hop)));
         assert_eq!(found, [hop(2)]);
         headers.remove(binding(2));
         assert!(headers.groups.is_empty());

@@ -1,32 +1,21 @@
-//! A set of hops. Small sets are searched linearly, large ones have an index, so that changes stay fast.
+//! A set of hops. Small sets are lists, which are fast to read. Large ones are trees, so that changes stay fast.
+
+use std::sync::Arc;
 
 use super::Hop;
-use crate::broker::maps::Map;
+use crate::broker::maps::PersistentSortedMap;
 
-/// Number of hops from which an index is kept.
-const INDEX_THRESHOLD: usize = 16;
+/// The most hops in a list.
+const LISTED_MAX: usize = 64;
 
-/// Hops, each with the number of bindings that lead to it.
-#[derive(Debug, Default)]
+/// Hops, each with the number of bindings that lead to it and differ only in key or arguments.
+#[derive(Clone, Debug, Default)]
 pub(crate) enum HopSet {
     #[default]
     Empty,
-    One(CountedHop),
-    Many(Box<IndexedHops>),
-}
-
-/// A hop and the number of bindings to it that differ only in key or arguments.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct CountedHop {
-    hop: Hop,
-    bindings: u32,
-}
-
-#[derive(Debug, Default)]
-pub(crate) struct IndexedHops {
-    entries: Vec<CountedHop>,
-    /// Index into `entries`, present in large sets.
-    positions: Option<Map<Hop, usize>>,
+    One((Hop, u32)),
+    Few(Arc<[(Hop, u32)]>),
+    Many(Box<PersistentSortedMap<Hop, u32>>),
 }
 
 impl HopSet {
@@ -35,106 +24,60 @@ impl HopSet {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.entries().len()
+        if let Self::Many(tree) = self { tree.size() } else { self.listed().len() }
     }
 
-    pub(crate) fn hops(&self) -> impl Iterator<Item = Hop> + '_ {
-        self.entries().iter().map(|entry| entry.hop)
-    }
-
-    fn entries(&self) -> &[CountedHop] {
+    #[inline]
+    pub(crate) fn for_each(&self, mut visit: impl FnMut(Hop)) {
         match self {
-            Self::Empty => &[],
+            Self::Many(tree) => tree.keys().for_each(|hop| visit(*hop)),
+            _ => self.listed().iter().for_each(|(hop, _)| visit(*hop)),
+        }
+    }
+
+    fn listed(&self) -> &[(Hop, u32)] {
+        match self {
+            Self::Empty | Self::Many(_) => &[],
             Self::One(entry) => std::slice::from_ref(entry),
-            Self::Many(many) => many.entries.as_slice(),
+            Self::Few(entries) => entries,
         }
     }
 
     /// Counts one more binding to this hop.
     pub(crate) fn add(&mut self, hop: Hop) {
-        match self {
-            Self::Empty => *self = Self::One(CountedHop { hop, bindings: 1 }),
-            Self::One(entry) if entry.hop == hop => entry.bindings += 1,
-            Self::One(entry) => {
-                let entries = vec![*entry, CountedHop { hop, bindings: 1 }];
-                *self = Self::Many(Box::new(IndexedHops { entries, positions: None }));
-            }
-            Self::Many(many) => many.add(hop),
-        }
+        self.count(hop, 1);
     }
 
     /// Counts one binding less and removes the hop with its last binding.
     pub(crate) fn remove(&mut self, hop: Hop) {
-        match self {
-            Self::Empty => {}
-            Self::One(entry) if entry.hop != hop => {}
-            Self::One(entry) if entry.bindings > 1 => entry.bindings -= 1,
-            Self::One(_) => *self = Self::Empty,
-            Self::Many(many) => {
-                many.remove(hop);
-                if let [last] = many.entries[..] {
-                    *self = Self::One(last);
-                }
-            }
-        }
-    }
-}
-
-impl IndexedHops {
-    fn add(&mut self, hop: Hop) {
-        if let Some(position) = self.position(hop) {
-            self.entries[position].bindings += 1;
-            return;
-        }
-        let position = self.entries.len();
-        self.entries.push(CountedHop { hop, bindings: 1 });
-        match &mut self.positions {
-            Some(positions) => {
-                positions.insert(hop, position);
-            }
-            None if self.entries.len() >= INDEX_THRESHOLD => {
-                let hops = self.entries.iter().enumerate();
-                self.positions = Some(hops.map(|(position, entry)| (entry.hop, position)).collect());
-            }
-            None => {}
-        }
+        self.count(hop, -1);
     }
 
-    fn remove(&mut self, hop: Hop) {
-        let Some(position) = self.position(hop) else { return };
-        let entry = &mut self.entries[position];
-        entry.bindings -= 1;
-        if entry.bindings > 0 {
-            return;
-        }
-        self.entries.swap_remove(position);
-        if let Some(positions) = &mut self.positions {
-            positions.remove(&hop);
-            if let Some(moved) = self.entries.get(position) {
-                positions.insert(moved.hop, position);
+    fn count(&mut self, hop: Hop, change: i32) {
+        let mut entries = self.listed().to_vec();
+        if let Self::Many(tree) = self {
+            match tree.get(&hop).unwrap_or(&0).saturating_add_signed(change) {
+                0 => drop(tree.remove_mut(&hop)),
+                bindings => tree.insert_mut(hop, bindings),
             }
-        }
-        self.shrink();
-    }
-
-    fn position(&self, hop: Hop) -> Option<usize> {
-        match &self.positions {
-            Some(positions) => positions.get(&hop).copied(),
-            None => self.entries.iter().position(|entry| entry.hop == hop),
-        }
-    }
-
-    /// Frees memory after many removals. The generous threshold avoids frequent reallocation.
-    fn shrink(&mut self) {
-        if self.entries.len() < INDEX_THRESHOLD / 2 {
-            self.positions = None;
-        }
-        if self.entries.capacity() > 4 * self.entries.len() + INDEX_THRESHOLD {
-            self.entries.shrink_to(2 * self.entries.len());
-            if let Some(positions) = &mut self.positions {
-                positions.shrink_to(2 * self.entries.len());
+            // The gap to the limit of lists avoids a conversion with each change.
+            if tree.size() > LISTED_MAX / 2 {
+                return;
             }
+            entries.extend(tree.iter().map(|(hop, bindings)| (*hop, *bindings)));
+        } else {
+            match entries.iter_mut().find(|(known, _)| *known == hop) {
+                Some((_, bindings)) => *bindings = bindings.saturating_add_signed(change),
+                None => entries.push((hop, u32::from(change > 0))),
+            }
+            entries.retain(|(_, bindings)| *bindings > 0);
         }
+        *self = match entries.len() {
+            0 => Self::Empty,
+            1 => Self::One(entries[0]),
+            2..=LISTED_MAX => Self::Few(entries.into()),
+            _ => Self::Many(Box::new(entries.into_iter().collect())),
+        };
     }
 }
 
@@ -149,7 +92,8 @@ mod tests {
     }
 
     fn content(hop_set: &HopSet) -> Vec<Hop> {
-        let mut hops: Vec<Hop> = hop_set.hops().collect();
+        let mut hops = Vec::new();
+        hop_set.for_each(|hop| hops.push(hop));
         hops.sort_unstable();
         hops
     }
@@ -178,6 +122,6 @@ mod tests {
 
     #[test]
     fn a_set_of_one_hop_is_small() {
-        assert!(size_of::<HopSet>() <= 24, "{}", size_of::<HopSet>());
+        assert!(size_of::<HopSet>() <= 32, "{}", size_of::<HopSet>());
     }
 }

@@ -3,7 +3,7 @@
 //! - `direct`, `topic`, `headers`: any number of destinations per message
 //! - `consistent_hash`, `destinations`, `hash`: one destination per message
 //! - `hop_set`: the destinations for one key, pattern or condition
-//! - `steps`: limits the work for one message
+//! - `steps`: limits the work for one message or search
 
 mod consistent_hash;
 mod destinations;
@@ -28,7 +28,7 @@ use direct::Direct;
 use hash::{SplitMix64, hash};
 use headers::Headers;
 pub(crate) use hop_set::HopSet;
-pub(crate) use steps::Steps;
+pub use steps::Steps;
 use topic::Topic;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -123,9 +123,9 @@ fn check_local_binding(key: &str, queue: Option<QueueType>) -> Result<(), AmqpEr
     Err(precondition_failed(text))
 }
 
-/// Index of an exchange in its vhost. Reused after the exchange was deleted.
+/// Number of an exchange in its vhost, on this node and until it restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct ExchangeSlot(pub(crate) u32);
+pub(crate) struct ExchangeSlot(pub(crate) u64);
 
 /// The destination of a binding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -144,7 +144,7 @@ pub(crate) struct BindingRef<'a> {
 }
 
 /// The bindings of one exchange, organised for routing.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum Matcher {
     Direct(Direct),
     /// Ignores keys and arguments (AMQP 0-9-1, section 3.1.3.2).
@@ -187,15 +187,15 @@ impl Matcher {
         }
     }
 
-    /// Removes an existing binding.
-    pub(crate) fn remove(&mut self, binding: BindingRef<'_>) {
+    /// Removes an existing binding; `name` is the name of its destination.
+    pub(crate) fn remove(&mut self, binding: BindingRef<'_>, name: &str) {
         match self {
             Self::Direct(direct) => direct.remove(binding),
             Self::Fanout(hops) => hops.remove(binding.hop),
             Self::Topic(topic) => topic.remove(binding),
             Self::Headers(headers) => headers.remove(binding),
-            Self::ConsistentHash(hash) => hash.remove(binding),
-            Self::ModulusHash(all) | Self::Random(all, _) => all.remove(binding, 1),
+            Self::ConsistentHash(hash) => hash.remove(binding, name),
+            Self::ModulusHash(all) | Self::Random(all, _) => all.remove(binding, name, 1),
         }
     }
 
@@ -239,18 +239,18 @@ impl Matcher {
         }
     }
 
-    /// Returns all hops without duplicates, sorted.
-    pub(crate) fn hops(&self) -> Vec<Hop> {
+    /// Returns all hops without duplicates, sorted. Stops early if `steps` does not allow more.
+    pub(crate) fn hops(&self, steps: &Steps) -> Vec<Hop> {
+        let sets: Box<dyn Iterator<Item = &HopSet>> = match self {
+            Self::Direct(direct) => Box::new(direct.hop_sets()),
+            Self::Fanout(all) => Box::new(std::iter::once(all)),
+            Self::Topic(topic) => Box::new(topic.hop_sets()),
+            Self::Headers(headers) => Box::new(headers.hop_sets()),
+            Self::ConsistentHash(hash) => Box::new(hash.hop_sets()),
+            Self::ModulusHash(all) | Self::Random(all, _) => Box::new(all.hop_sets()),
+        };
         let mut hops = Vec::new();
-        let mut add = |hop_set: &HopSet| hops.extend(hop_set.hops());
-        match self {
-            Self::Direct(direct) => direct.hop_sets().for_each(&mut add),
-            Self::Fanout(all) => add(all),
-            Self::Topic(topic) => topic.hop_sets().for_each(&mut add),
-            Self::Headers(headers) => headers.hop_sets().for_each(&mut add),
-            Self::ConsistentHash(hash) => hash.hop_sets().for_each(&mut add),
-            Self::ModulusHash(all) | Self::Random(all, _) => all.hop_sets().for_each(&mut add),
-        }
+        sets.take_while(|set| steps.take(1 + set.len())).for_each(|set| set.for_each(|hop| hops.push(hop)));
         hops.sort_unstable();
         hops.dedup();
         hops

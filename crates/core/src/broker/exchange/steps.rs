@@ -1,10 +1,10 @@
-//! Limit on the work for routing one message.
+//! Limit on the work for routing one message, or for a search in the topology.
 
 use std::cell::Cell;
 
-/// Counts the steps for routing one message. A step compares one word, header, key or destination.
+/// A budget of work. A step compares one word, header, key or destination.
 #[derive(Debug)]
-pub(crate) struct Steps {
+pub struct Steps {
     max: usize,
     left: Cell<usize>,
     is_exceeded: Cell<bool>,
@@ -12,15 +12,16 @@ pub(crate) struct Steps {
 
 impl Steps {
     /// Allows `max` steps; 0 means no limit.
-    pub(crate) fn new(max: usize) -> Self {
+    #[must_use]
+    pub fn new(max: usize) -> Self {
         let max = if max == 0 { usize::MAX } else { max };
         Self { max, left: Cell::new(max), is_exceeded: Cell::new(false) }
     }
 
     /// Takes steps. Returns false if the limit does not allow them. The caller must stop then, and the result
-    /// of the routing is void.
+    /// of its work is void.
     #[inline]
-    pub(crate) fn take(&self, count: usize) -> bool {
+    pub fn take(&self, count: usize) -> bool {
         let left = self.left.get().checked_sub(count);
         self.left.set(left.unwrap_or(0));
         if left.is_none() {
@@ -29,11 +30,13 @@ impl Steps {
         left.is_some()
     }
 
-    pub(crate) fn taken(&self) -> usize {
+    #[must_use]
+    pub fn taken(&self) -> usize {
         self.max - self.left.get()
     }
 
-    pub(crate) fn is_exceeded(&self) -> bool {
+    #[must_use]
+    pub fn is_exceeded(&self) -> bool {
         self.is_exceeded.get()
     }
 }

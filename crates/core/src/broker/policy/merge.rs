@@ -5,7 +5,7 @@ use std::sync::Arc;
 use amq_protocol::types::{AMQPValue, FieldTable};
 
 use super::{Policy, PolicyScope};
-use crate::broker::arguments::{flag, integer, merge_delivery_limits};
+use crate::broker::arguments::{flag, integer, merge_delivery_limits, number};
 
 /// The policies that apply to one queue or exchange.
 #[derive(Clone, Debug, PartialEq)]
@@ -28,6 +28,13 @@ impl EffectivePolicy {
     #[must_use]
     pub fn is_traced(&self) -> bool {
         flag(&self.definition, "trace")
+    }
+
+    /// Returns `max-length` and `max-length-bytes` of the operator policy alone.
+    #[must_use]
+    pub fn operator_limits(&self) -> (Option<u64>, Option<u64>) {
+        let limit = |key| number(&self.operator_policy.as_ref()?.definition, key);
+        (limit("max-length"), limit("max-length-bytes"))
     }
 
     /// Merges the policies. Returns `None` if there are none.

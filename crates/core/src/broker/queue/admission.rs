@@ -89,6 +89,8 @@ pub(super) enum Verdict {
     Full,
     /// The tenant of the message has more than its share of the length limit.
     AboveShare,
+    /// The [`super::Charges`] of the queue leave no room.
+    NoRoom,
 }
 
 /// The IDs and sequence numbers of accepted messages that are not in the store yet.
@@ -131,6 +133,8 @@ pub(super) struct Gate<'q> {
     /// The number and body size of the messages that count towards the limits; `None` if no limit applies.
     usage: Option<(u64, u64)>,
     shares: Option<TenantShares<'q>>,
+    /// See [`super::Charges::room_bytes`].
+    room_bytes: u64,
     /// The number of further producers that the queue can take.
     producer_room: u64,
     claims: Claims,
@@ -140,7 +144,7 @@ impl Queue {
     /// Whether a gate could do anything but accept.
     #[inline]
     pub(super) fn has_checks(&self, way: Way) -> bool {
-        self.options.drops_duplicates() || self.may_refuse(way)
+        self.options.drops_duplicates() || self.may_refuse(way) || self.states.limits().charges().is_some()
     }
 
     /// Whether a length limit can refuse messages that come this way.
@@ -166,7 +170,11 @@ impl Queue {
     ) -> Gate<'q> {
         let (rules, may_reject) = (way.rules(), self.states.limits().may_reject());
         let usage = self.may_refuse(way).then(|| match may_reject {
-            true => self.states.usage_with_reservations(),
+            true => {
+                let ((count, bytes), charged) =
+                    (self.states.usage_with_reservations(), self.charged_dead_letters());
+                (count.saturating_add(charged.messages), bytes.saturating_add(charged.bytes))
+            }
             // With `drop-head` an estimate that is too low would lose messages. So the queue counts as full while some
             // of them are not counted or still migrating.
             false => self
@@ -179,7 +187,17 @@ impl Queue {
             self.kind.tenants().filter(|_| rules.limits_tenants && may_reject).zip(self.options.max_length);
         let shares = tenants.map(|(tenants, limit)| tenants.shares(&self.states, limit));
         let producer_room = producers_max.saturating_sub(self.states.store.tables().producers().count());
-        Gate { queue: self, rules, now_ms, settled, usage, shares, producer_room, claims: Claims::default() }
+        Gate {
+            queue: self,
+            rules,
+            now_ms,
+            settled,
+            usage,
+            shares,
+            room_bytes: self.room_bytes(),
+            producer_room,
+            claims: Claims::default(),
+        }
     }
 }
 
@@ -217,10 +235,13 @@ impl Gate<'_> {
             || half.is_some_and(is_repeated_half)
         {
             Verdict::RepeatedId
+        } else if self.room_bytes == 0 {
+            Verdict::NoRoom
         } else {
             self.judge_limits(message)
         };
         if verdict == Verdict::Accepted {
+            self.room_bytes = self.room_bytes.saturating_sub(message.length() as u64);
             self.claims.ids.extend(id.map(|id| (id, is_durable)));
             self.claims.half_messages.extend(half);
         }

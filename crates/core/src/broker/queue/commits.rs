@@ -21,6 +21,9 @@ use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
 use crate::broker::undeliverable::ObjectName;
 
+const NO_ROOM: &str = "has no room: its vhost has reached max-stored-bytes, or at-least-once dead letters use up its \
+                       length limit";
+
 /// Everything that a transaction does in one queue.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct CommitPart {
@@ -185,6 +188,7 @@ impl Queue {
         for message in batch::messages(&batch.records) {
             let reason = match gate.judge(&message) {
                 Verdict::Full => "is full and rejects publishes".to_owned(),
+                Verdict::NoRoom => NO_ROOM.to_owned(),
                 Verdict::AboveShare => {
                     "rejects publishes of a tenant that has more than its share".to_owned()
                 }

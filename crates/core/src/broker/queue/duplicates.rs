@@ -20,6 +20,14 @@ impl Queue {
         if self.states.store.has_tables() { self.states.store.tables().ids().memory_bytes() } else { 0 }
     }
 
+    /// Returns the limit for the command `ForgetIds` that removes the oldest IDs whose time is
+    /// over, or `None` if there are none. Otherwise they stay until newer ones take their place.
+    #[must_use]
+    pub fn unexpired_id_bytes(&self, now_ms: u64) -> Option<usize> {
+        let bytes = Some(self.id_bytes()).filter(|bytes| *bytes > 0)?;
+        Some(self.states.store.tables().ids().unexpired_bytes(now_ms)).filter(|unexpired| *unexpired < bytes)
+    }
+
     /// Returns `None` if the message has no ID, or the queue no deduplication.
     pub(super) fn id_of(&self, message: &Message<'_>) -> Option<Id> {
         self.options.deduplication.as_ref()?.message_id(headers_of(message))

@@ -12,6 +12,7 @@
 //! New messages:
 //!
 //! - `admission`: their checks; `duplicates`, `producers`: IDs and sequence numbers
+//! - `charges`: storage outside the queue that limits them
 //! - `publishing`, `priorities`: their lanes; `commits`: transactions; `migration`: messages of a predecessor
 //!
 //! Messages in the queue:
@@ -30,6 +31,7 @@
 
 mod admission;
 mod browse;
+mod charges;
 mod cold_storage;
 mod command;
 mod commits;
@@ -72,6 +74,7 @@ pub use browse::{
     BrowsePage, BrowseRequest, BrowsedMessage, MessageState, RecordLocation, first_before_ends,
     is_before_ends,
 };
+pub use charges::{Charges, Usage};
 pub use cold_storage::{MemoryPressure, SPILL_BYTES_MIN};
 pub use command::QueueCommand;
 pub use commits::{CommitPart, CommitSettlement, Forwards, PartRefusal, Reserved};

@@ -67,9 +67,11 @@ pub enum WaitReason {
     TenantMaxUnacked {
         limit: u32,
     },
-    /// All ready messages wait for earlier ones of their groups. `group` has the most.
+    /// All ready messages wait for earlier ones of their groups. `group` has the most; it is hidden from users who may
+    /// not read the queue.
     MessageGroups {
-        group: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        group: Option<String>,
         parked: u64,
     },
     /// The partition has a new worker, which waits until the previous one has settled its deliveries.

@@ -273,7 +273,7 @@ impl Queue {
             }
             let is_seen =
                 || self.known_producers().get(name).is_none_or(|known| known.last_seen_ms() >= now_ms);
-            if matches!(verdict, Verdict::Full | Verdict::AboveShare) && is_seen() {
+            if matches!(verdict, Verdict::Full | Verdict::AboveShare | Verdict::NoRoom) && is_seen() {
                 continue;
             }
             if !matches!(changes.last(), Some(Change::Sequences { producer, .. }) if producer == name) {
@@ -287,7 +287,7 @@ impl Queue {
             let Some(Change::Sequences { numbers, duplicates, .. }) = changes.last_mut() else { continue };
             match (verdict, numbers.last_mut()) {
                 (Verdict::RepeatedNumber, _) => *duplicates += 1,
-                (Verdict::Full | Verdict::AboveShare | Verdict::TooManyProducers, _) => {}
+                (Verdict::Full | Verdict::AboveShare | Verdict::NoRoom | Verdict::TooManyProducers, _) => {}
                 (_, Some((first, count))) if *first + *count == number => *count += 1,
                 (Verdict::Accepted | Verdict::RepeatedId, _) => numbers.push((number, 1)),
             }

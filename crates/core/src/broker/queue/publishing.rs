@@ -44,9 +44,12 @@ impl Queue {
             changes.iter().for_each(|change| self.states.store.record(change));
             self.note_sequences(&changes, run.publisher, now_ms, effects);
             match verdict {
-                Verdict::Accepted => self.enqueue(run, now_ms, effects),
+                Verdict::Accepted => {
+                    self.use_room(run.records.len());
+                    self.enqueue(run, now_ms, effects);
+                }
                 Verdict::RepeatedNumber | Verdict::RepeatedId => self.drop_duplicates(count.into(), effects),
-                Verdict::TooManyProducers | Verdict::Full | Verdict::AboveShare => {
+                Verdict::TooManyProducers | Verdict::Full | Verdict::AboveShare | Verdict::NoRoom => {
                     effects.push(Effect::PublishRejected { position, count, records: run.records });
                 }
             }

@@ -3,11 +3,13 @@
 //! - `permission`: configure, write and read permissions by queue and exchange name
 //! - `topic`: write and read permissions by routing key of topic exchanges
 //! - `scope`: permissions from OAuth 2 scopes
+//! - `private`: messages that only one connection may see
 //!
 //! Permissions are checked once for each route that a channel caches, not for each message. A change of
 //! permissions invalidates all caches.
 
 mod permission;
+mod private;
 mod scope;
 mod topic;
 
@@ -16,6 +18,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 pub use permission::{Permission, PermissionSpec};
+pub use private::private_to;
 pub use scope::Scopes;
 pub use topic::{TopicPermission, TopicPermissionSpec};
 

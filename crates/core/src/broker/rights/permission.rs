@@ -48,10 +48,10 @@ impl Permission {
         self.pattern_for(right).matches(name)
     }
 
-    /// Whether the pattern is `.*`. Other patterns that match all names are not detected.
+    /// Whether the pattern is `.*` or another usual way to write that. Other patterns that match all names are not detected.
     #[must_use]
     pub fn allows_all(&self, right: Right) -> bool {
-        *self.pattern_for(right) == NamePattern::All
+        self.pattern_for(right).matches_all()
     }
 
     /// Returns the patterns as text.
@@ -102,6 +102,10 @@ impl NamePattern {
             Self::All => true,
             Self::Regex(pattern) => pattern.matches(name),
         }
+    }
+
+    pub(super) fn matches_all(&self) -> bool {
+        matches!(self.as_str(), ".*" | "^.*" | ".*$" | "^.*$" | ".+" | "^.+" | "^.+$" | "." | "^")
     }
 
     pub(super) fn as_str(&self) -> &str {

@@ -52,6 +52,25 @@ impl Scopes {
         self.grants.iter().any(|grant| grant.is_for(vhost, right, name))
     }
 
+    /// Whether one scope allows reading all queues and exchanges of the vhost, without a pattern that limits the keys.
+    #[must_use]
+    pub fn reads_everything(&self, vhost: &str) -> bool {
+        self.grants.iter().any(|grant| {
+            grant.is_for(vhost, Right::Read, "")
+                && grant.name.matches_all()
+                && grant.key.as_ref().is_none_or(WildcardPattern::matches_all)
+        })
+    }
+
+    /// Whether one scope allows reading all routing keys of a topic exchange.
+    #[must_use]
+    pub fn reads_every_key(&self, vhost: &str, exchange: &str) -> bool {
+        self.grants.iter().any(|grant| {
+            grant.is_for(vhost, Right::Read, exchange)
+                && grant.key.as_ref().is_some_and(WildcardPattern::matches_all)
+        })
+    }
+
     /// Whether the user may use a routing key of a topic exchange.
     #[must_use]
     pub fn allows_key(&self, vhost: &str, right: Right, exchange: &str, key: &str) -> bool {
@@ -87,6 +106,10 @@ struct WildcardPattern(Vec<Vec<u8>>);
 impl WildcardPattern {
     fn new(pattern: &str) -> Self {
         Self(pattern.split('*').map(|part| percent_encoding::percent_decode_str(part).collect()).collect())
+    }
+
+    fn matches_all(&self) -> bool {
+        self.0.len() > 1 && self.0.iter().all(Vec::is_empty)
     }
 
     fn matches(&self, name: &str) -> bool {

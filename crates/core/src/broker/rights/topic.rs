@@ -48,6 +48,12 @@ impl TopicPermission {
         }
     }
 
+    /// Whether the pattern for reading is known to match all routing keys.
+    #[must_use]
+    pub fn reads_every_key(&self) -> bool {
+        self.read.matches_all()
+    }
+
     #[must_use]
     pub fn spec(&self) -> &TopicPermissionSpec {
         &self.spec

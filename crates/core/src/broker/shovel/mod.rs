@@ -31,7 +31,7 @@ pub const COMPONENT: &str = "shovel";
 pub struct ShovelSpec {
     /// The value of the parameter as JSON, with passwords.
     pub definition: String,
-    /// The user whose permissions apply to URIs without host and password. Imported shovels have no owner and
+    /// The user whose permissions apply to URIs without host and password. A shovel without an owner has
     /// all permissions.
     pub owner: Option<String>,
 }

@@ -11,7 +11,7 @@ use super::memory::binding_bytes;
 use super::queues::Queues;
 use super::vhost::Vhost;
 use super::{BindingEntry, Change, Destination, Outcome, QueueEntry, Row, errors};
-use crate::broker::exchange::{BindingRef, ExchangeSlot, Hop};
+use crate::broker::exchange::{BindingRef, ExchangeSlot, Hop, Steps};
 use crate::broker::ids::ConnectionId;
 use crate::protocol::error::AmqpError;
 use crate::protocol::table;
@@ -159,7 +159,7 @@ impl Vhost {
         source.matcher.add(binding.bound(), destination);
         source.bindings_from += 1;
         self.object_bytes += binding_bytes(&binding, source.kind);
-        self.bindings.insert(binding);
+        self.bindings.insert_mut(binding);
     }
 
     /// Replaces the target in all bindings to a queue that has moved.
@@ -169,7 +169,7 @@ impl Vhost {
     /// the queue, and its share of the messages would be confirmed and reach no queue.
     pub(super) fn redirect_bindings(&mut self, old: &QueueEntry, queue: &QueueEntry) {
         let bindings = self.bindings_to(Hop::Queue(old.target()));
-        bindings.iter().for_each(|binding| self.remove_binding(binding));
+        bindings.iter().for_each(|binding| self.remove_binding(binding, &old.name));
         for binding in bindings {
             self.add_binding(Binding { destination: Hop::Queue(queue.target()), ..binding }, &queue.name);
         }
@@ -211,8 +211,9 @@ impl Vhost {
         outcome: &mut Outcome,
     ) -> Option<ExchangeSlot> {
         outcome.changes.extend(self.binding_row(binding, queues).map(Change::delete));
-        outcome.deleted_bindings.push((Arc::clone(&self.name), self.binding_entry(binding, queues)));
-        self.remove_binding(binding);
+        let entry = self.binding_entry(binding, queues);
+        self.remove_binding(binding, entry.destination.name());
+        outcome.deleted_bindings.push((Arc::clone(&self.name), entry));
         let source = self.exchanges.get(binding.source);
         (source.auto_delete && source.bindings_from == 0).then_some(binding.source)
     }
@@ -238,11 +239,12 @@ impl Vhost {
         range.take_while(|binding| binding.destination == destination).cloned().collect()
     }
 
-    /// Removes a binding without recording it and without regard to auto-delete.
-    fn remove_binding(&mut self, binding: &Binding) {
-        self.bindings.remove(binding);
+    /// Removes a binding without recording it and without regard to auto-delete. `destination` is the name of its
+    /// destination.
+    fn remove_binding(&mut self, binding: &Binding, destination: &str) {
+        self.bindings.remove_mut(binding);
         let source = self.exchanges.get_mut(binding.source);
-        source.matcher.remove(binding.bound());
+        source.matcher.remove(binding.bound(), destination);
         source.bindings_from -= 1;
         self.object_bytes -= binding_bytes(binding, source.kind);
     }
@@ -253,7 +255,7 @@ impl Vhost {
         queues: &Queues,
         outcome: &mut Outcome,
     ) {
-        for destination in self.exchanges.get_mut(source).take_matcher().hops() {
+        for destination in self.exchanges.get_mut(source).take_matcher().hops(&Steps::new(0)) {
             let first = Binding { source, ..Binding::first_to(destination) };
             let range = self.bindings.range(first..);
             let is_match =

@@ -192,6 +192,8 @@ pub struct Outcome {
     pub queue: Option<Arc<QueueEntry>>,
     /// Whether the command created the object.
     pub created: bool,
+    /// Whether the settings of a vhost, which include its limits, were changed or deleted with it.
+    pub affects_vhost_settings: bool,
     /// Changes of rows to persist, in order.
     pub changes: Vec<Change>,
     /// Queues that their shards must create, including the internal ones of exchanges.

@@ -17,7 +17,7 @@ use crate::broker::arguments::{
 use crate::broker::deduplication::Deduplication;
 use crate::broker::exchange::{ExchangeKind, ExchangeSlot, Hop, Matcher, validate_consistent_hash};
 use crate::broker::ids::NodeId;
-use crate::broker::maps::Map;
+use crate::broker::maps::{PersistentMap, PersistentSortedMap};
 use crate::broker::policy::{EffectivePolicy, ObjectKind};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
@@ -31,7 +31,7 @@ const TYPES_HINT: &str = "use direct, fanout, topic, headers, x-delayed-message,
                           x-random, x-local-random, x-recent-history or x-message-deduplication";
 
 /// A declared exchange.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ExchangeEntry {
     /// The name, unique in its vhost.
     pub name: Arc<str>,
@@ -320,11 +320,11 @@ fn parse_delayed_kind(arguments: &FieldTable) -> Result<ExchangeKind, AmqpError>
 }
 
 /// The exchanges of a vhost, by name and by slot.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Exchanges {
-    slots: Vec<Option<ExchangeEntry>>,
-    free: Vec<ExchangeSlot>,
-    by_name: Map<Arc<str>, ExchangeSlot>,
+    slots: PersistentSortedMap<ExchangeSlot, ExchangeEntry>,
+    next_slot: u64,
+    by_name: PersistentMap<Arc<str>, ExchangeSlot>,
 }
 
 impl Exchanges {
@@ -334,35 +334,36 @@ impl Exchanges {
 
     /// Returns the exchange in a slot that a binding refers to. Bindings are removed before their exchange.
     pub(super) fn get(&self, slot: ExchangeSlot) -> &ExchangeEntry {
-        self.slots[slot.0 as usize].as_ref().expect("slot contains an exchange")
+        self.slots.get(&slot).expect("slot contains an exchange")
     }
 
     pub(super) fn get_mut(&mut self, slot: ExchangeSlot) -> &mut ExchangeEntry {
-        self.slots[slot.0 as usize].as_mut().expect("slot contains an exchange")
+        self.slots.get_mut(&slot).expect("slot contains an exchange")
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &ExchangeEntry> {
-        self.slots.iter().flatten()
+        self.slots.values()
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut ExchangeEntry> {
-        self.slots.iter_mut().flatten()
+    /// Returns the slots of the exchanges that `is_wanted` accepts, in the order of their names.
+    pub(super) fn slots_where(&self, is_wanted: impl Fn(&ExchangeEntry) -> bool) -> Vec<ExchangeSlot> {
+        let mut wanted: Vec<_> = self.slots.iter().filter(|(_, exchange)| is_wanted(exchange)).collect();
+        wanted.sort_unstable_by_key(|(_, exchange)| &exchange.name);
+        wanted.into_iter().map(|(slot, _)| *slot).collect()
     }
 
     pub(super) fn insert(&mut self, exchange: ExchangeEntry) -> ExchangeSlot {
-        let slot = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(None);
-            ExchangeSlot(u32::try_from(self.slots.len() - 1).expect("fewer than 2^32 exchanges"))
-        });
-        self.by_name.insert(Arc::clone(&exchange.name), slot);
-        self.slots[slot.0 as usize] = Some(exchange);
+        let slot = ExchangeSlot(self.next_slot);
+        self.next_slot += 1;
+        self.by_name.insert_mut(Arc::clone(&exchange.name), slot);
+        self.slots.insert_mut(slot, exchange);
         slot
     }
 
     pub(super) fn remove(&mut self, slot: ExchangeSlot) -> ExchangeEntry {
-        let exchange = self.slots[slot.0 as usize].take().expect("slot contains an exchange");
-        self.by_name.remove(&exchange.name);
-        self.free.push(slot);
+        let exchange = self.get(slot).clone();
+        self.by_name.remove_mut(&exchange.name);
+        self.slots.remove_mut(&slot);
         exchange
     }
 }

@@ -7,13 +7,14 @@
 //! never used.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
 
 use super::vhost::Vhost;
 use super::{QueueEntry, Topology};
 use crate::broker::arguments::{number, text};
-use crate::broker::exchange::{ExchangeKind, Hop};
+use crate::broker::exchange::{ExchangeKind, Hop, Steps};
 use crate::broker::ids::{GroupId, Home, QueueId, group_of};
 
 /// Partitions with lower numbers get groups of their own. The others are placed by load alone.
@@ -54,12 +55,12 @@ impl ReplicaRequest {
 }
 
 /// For the groups 1, 2, ...: the number of queues by the replicas that they ask for, which are 0 for most queues.
-#[derive(Debug)]
-pub(super) struct GroupLoad(Vec<BTreeMap<usize, u64>>);
+#[derive(Clone, Debug)]
+pub(super) struct GroupLoad(Arc<[BTreeMap<usize, u64>]>);
 
 impl GroupLoad {
     pub(super) fn new(groups: u16) -> Self {
-        Self(vec![BTreeMap::new(); usize::from(groups)])
+        Self(vec![BTreeMap::new(); usize::from(groups)].into())
     }
 
     pub(super) fn add(&mut self, queue: &QueueEntry) {
@@ -72,7 +73,9 @@ impl GroupLoad {
 
     fn change_count(&mut self, queue: &QueueEntry, change: i64) {
         let Home::Group(group) = queue.home else { return };
-        let Some(counts) = self.0.get_mut(usize::from(group).wrapping_sub(1)) else { return };
+        let Some(counts) = Arc::make_mut(&mut self.0).get_mut(usize::from(group).wrapping_sub(1)) else {
+            return;
+        };
         let replicas = ReplicaRequest::of_queue(queue).map_or(0, |request| request.replicas);
         let count = counts.entry(replicas).or_default();
         *count = count.saturating_add_signed(change);
@@ -138,7 +141,9 @@ impl Topology {
             Hop::Queue(target) => replicated_in(self.queue_by_id(target.id)?),
             Hop::Exchange(_) => None,
         };
-        topics.map(|topic| topic.matcher.hops().into_iter().filter_map(group).collect()).collect()
+        topics
+            .map(|topic| topic.matcher.hops(&Steps::new(0)).into_iter().filter_map(group).collect())
+            .collect()
     }
 }
 

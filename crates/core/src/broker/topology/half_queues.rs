@@ -37,18 +37,16 @@ impl Exchanges {
         queues: &mut Queues,
         changes: &mut Vec<Change>,
     ) -> Vec<Arc<QueueEntry>> {
-        let needs_one = |exchange: &&mut ExchangeEntry| {
-            exchange.half_queue.is_none() && enables_transactions(policy, exchange)
-        };
-        let mut exchanges: Vec<_> = self.iter_mut().filter(needs_one).collect();
-        // All nodes must assign the same IDs, but their slots differ after a restart.
-        exchanges.sort_unstable_by(|one, other| one.name.cmp(&other.name));
-        let create = |exchange: &mut ExchangeEntry| {
+        // All nodes must assign the same IDs, but their slots differ after a restart. Their names do not.
+        let slots = self
+            .slots_where(|exchange| exchange.half_queue.is_none() && enables_transactions(policy, exchange));
+        let create = |slot| {
+            let exchange = self.get_mut(slot);
             exchange.create_half_queue(vhost, node, queues, changes);
             changes.extend(exchange.half_queue_row(vhost, queues).map(Change::Put));
             exchange.half_queue.clone()
         };
-        exchanges.into_iter().filter_map(create).collect()
+        slots.into_iter().filter_map(create).collect()
     }
 }
 

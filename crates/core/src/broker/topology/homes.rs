@@ -20,7 +20,8 @@ impl Topology {
     }
 
     pub(super) fn delete_exclusive_queues(&mut self, owner: ConnectionId) -> Outcome {
-        self.remove_queues(self.queues.exclusive_queues_of(owner), Outcome::default())
+        let ids: Vec<_> = self.queues.exclusive_queues_of(owner).collect();
+        self.remove_queues(ids, Outcome::default())
     }
 
     /// Deletes the transient and exclusive queues of a stopped node. Replicated queues belong to no node, and stay.

@@ -12,6 +12,7 @@ use crate::broker::arguments::{
     DEDUPLICATION_ARGUMENTS, QUEUE_ARGUMENTS, QueueType, TRANSACTION_ARGUMENTS, has_deduplication, text,
 };
 use crate::broker::exchange::ExchangeKind;
+use crate::broker::exchange::Steps;
 use crate::broker::policy::{ApplyTo, EffectivePolicy, ObjectKind, Policy, PolicyScope, concerns};
 use crate::broker::spelling::nearest_setting;
 
@@ -31,7 +32,21 @@ const EXCHANGE_ARGUMENTS: [&str; 5] =
     ["alternate-exchange", "x-delayed-type", "x-recent-history-length", "hash-header", "hash-property"];
 /// Maximum number of queues that an unused policy is matched with.
 const MATCHED_MAX: usize = 1000;
-const MATCHES_PER_TIME_CHECK: usize = 16;
+/// Maximum number of unknown arguments of one object that are compared with the known ones, and the work for each.
+const COMPARED_MAX: usize = 64;
+const COMPARISON_STEPS: usize = 1000;
+/// Work to find out whether an argument is known.
+const LOOKUP_STEPS: usize = 10;
+
+/// Returns about how many [`Steps`] it takes to find the ineffective ones among the arguments of an object.
+#[must_use]
+pub fn steps_to_examine(arguments: &FieldTable) -> usize {
+    let is_unknown =
+        |name: &str| ![Owner::Queue, Owner::Exchange, Owner::Consumer].iter().any(|it| it.knows(name));
+    let unknown =
+        arguments.inner().keys().filter(|name| is_unknown(name.as_str())).take(COMPARED_MAX).count();
+    arguments.inner().len() * LOOKUP_STEPS + unknown * COMPARISON_STEPS
+}
 
 /// An argument or policy key without effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,7 +111,7 @@ impl Owner {
             Some(IneffectiveSetting::new(name, reason))
         };
         let names = arguments.inner().keys().map(|name| name.as_str());
-        names.filter(|name| !self.knows(name)).filter_map(explain).collect()
+        names.filter(|name| !self.knows(name)).take(COMPARED_MAX).filter_map(explain).collect()
     }
 }
 
@@ -218,27 +233,23 @@ pub fn ineffective_consumer_arguments(arguments: &FieldTable, queue: &QueueEntry
 impl Topology {
     /// Returns the policies of a vhost, each with a key that has no effect.
     ///
-    /// A user chooses the patterns, and some are slow. They are only matched while `has_time` returns true, because all
-    /// changes of the topology wait for the caller.
+    /// A user chooses the patterns, and some are slow. They are only matched as far as `steps` allows.
     #[must_use]
-    pub fn ineffective_policies(
-        &self,
-        vhost: &str,
-        has_time: impl Fn() -> bool,
-    ) -> Vec<(&Policy, IneffectiveSetting)> {
+    pub fn ineffective_policies(&self, vhost: &str, steps: &Steps) -> Vec<(&Policy, IneffectiveSetting)> {
         let Some(vhost) = self.vhosts.get(vhost) else { return Vec::new() };
         let mut found = Vec::new();
         for scope in [PolicyScope::User, PolicyScope::Operator] {
             if vhost.policies.in_scope(scope).iter().next().is_none() {
                 continue;
             }
-            let with_policy = vhost
-                .queues
-                .values()
-                .map(|queue| (queue, queue.effective_policy.as_ref().and_then(|it| it.in_scope(scope))));
-            let used: BTreeSet<_> =
-                with_policy.clone().filter_map(|(_, policy)| Some(&*policy?.name)).collect();
-            let mut queues: Vec<_> = with_policy.take(MATCHED_MAX).collect();
+            let with_policy = || {
+                vhost
+                    .queues
+                    .values()
+                    .map(|queue| (queue, queue.effective_policy.as_ref().and_then(|it| it.in_scope(scope))))
+            };
+            let used: BTreeSet<_> = with_policy().filter_map(|(_, policy)| Some(&*policy?.name)).collect();
+            let mut queues: Vec<_> = with_policy().take(MATCHED_MAX).collect();
             queues.sort_unstable_by_key(|(queue, _)| &queue.name);
             for policy in vhost.policies.in_scope(scope).iter() {
                 let keys = policy.definition.inner().keys().map(|key| key.as_str());
@@ -247,7 +258,8 @@ impl Topology {
                 if used.contains(&*policy.name) {
                     continue;
                 }
-                let mut examined = queues.chunks(MATCHES_PER_TIME_CHECK).take_while(|_| has_time()).flatten();
+                let mut examined =
+                    queues.iter().take_while(|(queue, _)| steps.take(policy.pattern.steps(&queue.name)));
                 let excluded =
                     examined.find_map(|(queue, winner)| excluded(policy, queue, winner.map(|it| &**it)));
                 found.extend(excluded.map(|setting| (&**policy, setting)));

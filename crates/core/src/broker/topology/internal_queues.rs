@@ -124,6 +124,9 @@ impl QueueEntry {
     pub fn object_name(&self) -> ObjectName {
         match &self.delay_queue_of {
             Some(exchange) => ObjectName { kind: SourceKind::Exchange, name: Arc::clone(exchange) },
+            None if self.exclusive.is_some() => {
+                ObjectName { kind: SourceKind::ExclusiveQueue, name: Arc::clone(&self.name) }
+            }
             None => ObjectName { kind: SourceKind::Queue, name: Arc::clone(&self.name) },
         }
     }

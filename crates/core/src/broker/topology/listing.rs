@@ -106,13 +106,12 @@ impl Topology {
 
     #[must_use]
     pub fn has_exclusive_queues(&self, owner: ConnectionId) -> bool {
-        self.queues.has_owner(owner)
+        self.queues.exclusive_queues_of(owner).next().is_some()
     }
 
     #[must_use]
     pub fn exclusive_queues(&self, owner: ConnectionId) -> Vec<Arc<QueueEntry>> {
-        let ids = self.queues.exclusive_queues_of(owner);
-        ids.into_iter().filter_map(|id| self.queue_by_id(id).cloned()).collect()
+        self.queues.exclusive_queues_of(owner).filter_map(|id| self.queue_by_id(id).cloned()).collect()
     }
 
     #[must_use]
@@ -142,7 +141,7 @@ impl Topology {
         self.shovels.iter()
     }
 
-    /// Returns copies of a vhost's policies in one scope and of the objects, to try a change without a lock.
+    /// Returns copies of a vhost's policies in one scope and of the objects, to try a change.
     #[must_use]
     pub fn policy_matches(&self, vhost: &str, scope: PolicyScope) -> (RankedPolicies, Vec<MatchedObject>) {
         let Some(vhost) = self.vhosts.get(vhost) else { return Default::default() };

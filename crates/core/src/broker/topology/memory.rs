@@ -15,14 +15,14 @@ use super::{Command, Destination, ExchangeEntry, QueueEntry, Topology, without_l
 /// Memory for an empty queue, with its state in the shard and its statistics.
 const QUEUE_BYTES: usize = 4096;
 const EXCHANGE_BYTES: usize = 2048;
-const BINDING_BYTES: usize = 256;
+const BINDING_BYTES: usize = 384;
 const CONSUMER_BYTES: usize = 1024;
 /// Memory that a decoded table needs besides its fields, unless it is empty.
 const TABLE_BYTES: usize = 640;
 /// Memory that a decoded field needs besides its name and value.
 const FIELD_BYTES: usize = 64;
 /// Memory that a topic exchange needs for each word of a binding key.
-const WORD_BYTES: usize = 128;
+const WORD_BYTES: usize = 320;
 /// Memory for each destination of an exchange that chooses one of them.
 const DESTINATION_BYTES: usize = 384;
 

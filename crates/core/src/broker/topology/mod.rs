@@ -43,12 +43,12 @@ mod users;
 mod vhost;
 mod vhost_queues;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::broker::arguments::text;
 use crate::broker::ids::MailboxLayout;
-use crate::broker::maps::Map;
+use crate::broker::maps::{PersistentMap, PersistentSortedMap};
 use crate::broker::rights::{Permission, TopicPermission};
 use crate::broker::versions::{self, ClusterVersion};
 use crate::protocol::error::{AmqpError, not_found, precondition_failed};
@@ -58,11 +58,11 @@ pub use errors::without_line_breaks;
 pub use exchanges::ExchangeEntry;
 pub use explain::{RoutePath, RouteStep};
 pub use group_load::ReplicaRequest;
-pub use ineffective::{IneffectiveSetting, ineffective_consumer_arguments};
+pub use ineffective::{IneffectiveSetting, ineffective_consumer_arguments, steps_to_examine};
 pub use internal_queues::{DedupCheck, HistoryReplay, ReplayTarget};
 pub use listing::BindingEntry;
 pub use memory::{Addition, consumer_bytes};
-pub use policies::{MatchedObject, PolicyUpdates};
+pub use policies::MatchedObject;
 pub use queue_migration::MigrationState;
 pub use queues::{QueueEntry, RequestingNode};
 pub use restore::RestoreError;
@@ -79,18 +79,25 @@ use shovels::Shovels;
 use users::Users;
 use vhost::Vhost;
 
-/// All declared objects, as seen by one node. Plain data: callers that share it must lock it.
-#[derive(Debug)]
+/// Memory for the objects or the policies of a vhost from which work on all of them can take tens of milliseconds.
+const LARGE_VHOST_BYTES: usize = 16 << 20;
+
+/// All declared objects, as seen by one node.
+///
+/// A clone takes constant time, and shares all objects until one side changes them. So a node changes a clone while its
+/// tasks read the original. Every collection in here whose size a client chooses must therefore be a persistent one.
+#[derive(Clone, Debug)]
 pub struct Topology {
-    vhosts: Map<Arc<str>, Vhost>,
+    vhosts: PersistentMap<Arc<str>, Vhost>,
     users: Users,
     /// JSON values by name, which the broker stores and does not interpret (RabbitMQ: Runtime Parameters).
-    parameters: BTreeMap<String, String>,
+    parameters: PersistentSortedMap<String, String>,
     shovels: Shovels,
     queues: Queues,
     cluster_version: ClusterVersion,
     /// Vhosts with policies that are not applied to queues and exchanges yet.
     vhosts_with_new_policies: BTreeSet<Arc<str>>,
+    has_been_large: bool,
     version: u64,
 }
 
@@ -99,13 +106,14 @@ impl Topology {
     #[must_use]
     pub fn new(layout: MailboxLayout) -> Self {
         Self {
-            vhosts: Map::default(),
+            vhosts: PersistentMap::default(),
             users: Users::default(),
-            parameters: BTreeMap::new(),
+            parameters: PersistentSortedMap::default(),
             shovels: Shovels::default(),
             queues: Queues::new(layout),
             cluster_version: versions::FIRST,
             vhosts_with_new_policies: BTreeSet::new(),
+            has_been_large: false,
             version: 0,
         }
     }
@@ -117,8 +125,7 @@ impl Topology {
     pub fn apply(&mut self, command: Command) -> Result<Outcome, AmqpError> {
         let mut outcome = self.apply_from(self.queues.node(), command)?;
         if self.has_new_policies() {
-            let updates = self.match_policies();
-            outcome.changed_queues = self.apply_policies(updates);
+            outcome.changed_queues = self.apply_policies();
         }
         Ok(outcome)
     }
@@ -270,14 +277,15 @@ impl Topology {
         }
         let vhost = Vhost::new(name);
         let outcome = Outcome::of_put(vhost.row(), true);
-        self.vhosts.insert(Arc::clone(&vhost.name), vhost);
+        self.vhosts.insert_mut(Arc::clone(&vhost.name), vhost);
         self.version += 1;
         outcome
     }
 
     fn delete_vhost(&mut self, name: &str) -> Result<Outcome, AmqpError> {
-        self.vhost(name)?.check_deletable()?;
-        let vhost = self.vhosts.remove(name).ok_or_else(|| errors::no_vhost(name))?;
+        let vhost = self.vhost(name)?.clone();
+        vhost.check_deletable()?;
+        self.vhosts.remove_mut(name);
         let mut dependent = self.users.remove_vhost(name);
         dependent.extend(self.shovels.remove_vhost(name));
         self.version += 1;
@@ -287,10 +295,12 @@ impl Topology {
     fn put_parameter(&mut self, name: String, value: Option<String>) -> Result<Outcome, AmqpError> {
         let Some(value) = value else {
             let missing = || not_found(format!("no global parameter '{name}'"));
-            let value = self.parameters.remove(&name).ok_or_else(missing)?;
+            let value = self.parameters.get(&name).cloned().ok_or_else(missing)?;
+            self.parameters.remove_mut(&name);
             return Ok(Outcome::of_deleted([Row::Parameter { name, value }]));
         };
-        let created = self.parameters.insert(name.clone(), value.clone()).is_none();
+        let created = !self.parameters.contains_key(&name);
+        self.parameters.insert_mut(name.clone(), value.clone());
         Ok(Outcome::of_put(Row::Parameter { name, value }, created))
     }
 
@@ -302,6 +312,7 @@ impl Topology {
     ) -> Result<Outcome, AmqpError> {
         let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| errors::no_vhost(vhost))?;
         let outcome = change(vhost, &mut self.queues)?;
+        self.has_been_large |= vhost.object_bytes >= LARGE_VHOST_BYTES;
         self.version += u64::from(outcome.created || outcome.has_deletions());
         Ok(outcome)
     }
@@ -335,26 +346,25 @@ impl Topology {
         !self.vhosts_with_new_policies.is_empty()
     }
 
-    /// Finds the effects of changed policies. This matches them with all names in a vhost and can take long, so it is
-    /// separate from [`Self::apply_policies`], which excludes readers.
-    #[must_use]
-    pub fn match_policies(&self) -> PolicyUpdates {
-        let vhosts = self.vhosts_with_new_policies.iter().filter_map(|vhost| self.vhosts.get(vhost));
-        PolicyUpdates(vhosts.map(Vhost::match_policies).collect())
-    }
-
-    /// Applies changed policies to queues and exchanges. The topology must not have changed since `updates`
-    /// was created. Returns the queues with changed settings.
-    pub fn apply_policies(&mut self, updates: PolicyUpdates) -> Vec<Arc<QueueEntry>> {
-        self.vhosts_with_new_policies.clear();
+    /// Applies changed policies to queues and exchanges, which means matching them with all names in their vhost.
+    /// Returns the queues with changed settings.
+    pub fn apply_policies(&mut self) -> Vec<Arc<QueueEntry>> {
         let mut all_changed = Vec::new();
-        for update in updates.0 {
-            let Some(vhost) = self.vhosts.get_mut(&update.vhost) else { continue };
-            let (changed, routes_changed) = vhost.apply_policies(update, &mut self.queues);
+        for name in std::mem::take(&mut self.vhosts_with_new_policies) {
+            let Some(vhost) = self.vhosts.get_mut(&name) else { continue };
+            let (changed, routes_changed) = vhost.apply_policies(&mut self.queues);
+            self.has_been_large |= vhost.policies.bytes() >= LARGE_VHOST_BYTES;
             all_changed.extend(changed);
             self.version += u64::from(routes_changed);
         }
         all_changed
+    }
+
+    /// Whether a vhost is large enough, by its objects or policies, that work on all of them can take long. This stays true, because
+    /// the deletion of these objects is such work too.
+    #[must_use]
+    pub fn has_been_large(&self) -> bool {
+        self.has_been_large
     }
 
     /// Returns the version of the formats that all nodes use.
@@ -368,7 +378,7 @@ impl Topology {
     /// checked again.
     ///
     /// # Errors
-    /// 406 if a name is too long, or if a new object does not fit into `vhost_bytes_max`.
+    /// 406 if a name is empty or too long, or if a new object does not fit into `vhost_bytes_max`.
     pub fn check_request(&self, command: &Command, vhost_bytes_max: usize) -> Result<(), AmqpError> {
         check_name_lengths(command)?;
         memory::check(self, command, vhost_bytes_max)
@@ -382,6 +392,7 @@ impl Topology {
 
     /// Continues the version numbers of the topology that this one replaces.
     pub fn supersede(&mut self, previous: &Self) {
+        self.has_been_large |= previous.has_been_large;
         self.version = self.version.max(previous.version) + 1;
     }
 
@@ -395,13 +406,26 @@ impl Topology {
 }
 
 /// Refuses names that cannot be sent to clients as short strings (AMQP 4.2.5.3). They arrive over HTTP, or grow when
-/// invalid UTF-8 is replaced.
+/// invalid UTF-8 is replaced. Also refuses the empty names in definitions files, which no request could delete again.
 fn check_name_lengths(command: &Command) -> Result<(), AmqpError> {
     let check = |what: &str, name: &str| match name.len() {
         0..=255 => Ok(()),
         length => Err(precondition_failed(format!("{what} has {length} bytes of UTF-8, allowed are 255"))),
     };
     match command {
+        Command::CreateVhost { name }
+        | Command::PutUser { name, .. }
+        | Command::PutParameter { name, value: Some(_) }
+        | Command::PutShovel { name, spec: Some(_), .. }
+        | Command::SetPolicy { name, .. }
+        | Command::DeclareQueue { name, passive: false, .. }
+            if name.is_empty() =>
+        {
+            Err(precondition_failed("the name is empty"))
+        }
+        Command::CreateVhost { name } => check("the vhost name", name),
+        Command::PutUser { name, .. } => check("the user name", name),
+        Command::Bind { routing_key, .. } => check("the routing key", routing_key),
         Command::DeclareExchange { name, passive: false, .. } => check("the exchange name", name),
         Command::DeclareQueue { name, arguments, passive: false, .. } => {
             check("the queue name", name)?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use amq_protocol::types::FieldTable;
 
 use crate::broker::ids::NodeId;
+use crate::broker::maps::PersistentMap;
 use crate::broker::policy::{EffectivePolicy, ObjectKind, Policy, PolicyScope, PolicySpec, RankedPolicies};
 use crate::protocol::error::{AmqpError, not_found, precondition_failed};
 
@@ -20,10 +21,10 @@ const DEFINITION_BYTES_MAX: usize = 8 << 10;
 const POLICIES_BYTES_MAX: usize = 64 << 20;
 
 /// The user policies and operator policies of a vhost.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Policies {
-    user: RankedPolicies,
-    operator: RankedPolicies,
+    user: Arc<RankedPolicies>,
+    operator: Arc<RankedPolicies>,
     merged: EffectivePolicyCache,
 }
 
@@ -36,10 +37,10 @@ impl Policies {
     }
 
     pub(super) fn in_scope_mut(&mut self, scope: PolicyScope) -> &mut RankedPolicies {
-        match scope {
+        Arc::make_mut(match scope {
             PolicyScope::User => &mut self.user,
             PolicyScope::Operator => &mut self.operator,
-        }
+        })
     }
 
     /// Returns the policies that apply to an object.
@@ -67,8 +68,13 @@ impl Policies {
     }
 
     fn mark_applied(&mut self) {
-        self.user.mark_applied();
-        self.operator.mark_applied();
+        Arc::make_mut(&mut self.user).mark_applied();
+        Arc::make_mut(&mut self.operator).mark_applied();
+    }
+
+    /// Returns the estimated memory, which also grows with the time to match a name.
+    pub(super) fn bytes(&self) -> usize {
+        self.user.iter().chain(self.operator.iter()).map(|policy| policy_bytes(policy)).sum()
     }
 
     /// Returns the rows of all policies.
@@ -83,8 +89,10 @@ impl Policies {
 type MatchedPolicy<'a> = Option<&'a Arc<Policy>>;
 
 /// Shares one merged policy between all objects to which the same policies apply: there may be 100,000.
-#[derive(Debug, Default)]
-struct EffectivePolicyCache(Vec<Arc<EffectivePolicy>>);
+///
+/// The keys are the addresses of the user policy and the operator policy, which the values keep in use.
+#[derive(Clone, Debug, Default)]
+struct EffectivePolicyCache(PersistentMap<[Option<usize>; 2], Arc<EffectivePolicy>>);
 
 impl EffectivePolicyCache {
     fn get_or_merge(
@@ -94,13 +102,12 @@ impl EffectivePolicyCache {
     ) -> Option<Arc<EffectivePolicy>> {
         // Most objects have no policy and need no search.
         policy.or(operator_policy)?;
-        let is_same = |cached: &&Arc<EffectivePolicy>| {
-            EffectivePolicy::is_merged_from(Some(cached), policy, operator_policy)
-        };
-        if let Some(cached) = self.0.iter().find(is_same) {
+        let key = [policy, operator_policy].map(|policy| policy.map(|policy| Arc::as_ptr(policy).addr()));
+        if let Some(cached) = self.0.get(&key) {
             return Some(Arc::clone(cached));
         }
-        EffectivePolicy::merge(policy, operator_policy).inspect(|merged| self.0.push(Arc::clone(merged)))
+        EffectivePolicy::merge(policy, operator_policy)
+            .inspect(|merged| self.0.insert_mut(key, Arc::clone(merged)))
     }
 }
 
@@ -110,20 +117,6 @@ pub struct MatchedObject {
     pub kind: ObjectKind,
     pub name: Arc<str>,
     pub policy: Option<Arc<Policy>>,
-}
-
-/// Effects of changed policies on queues and exchanges.
-#[derive(Debug)]
-pub struct PolicyUpdates(pub(super) Vec<VhostUpdate>);
-
-#[derive(Debug)]
-pub(super) struct VhostUpdate {
-    pub(super) vhost: Arc<str>,
-    /// The queues with other policies than before.
-    queues: Vec<Arc<QueueEntry>>,
-    /// The exchanges with other policies than before.
-    exchanges: Vec<(Arc<str>, Option<Arc<EffectivePolicy>>)>,
-    merged: EffectivePolicyCache,
 }
 
 impl Vhost {
@@ -153,43 +146,34 @@ impl Vhost {
         Ok(Outcome::of_deleted([row(&self.name, scope, &policy)]))
     }
 
-    /// Finds the queues and exchanges whose policies have changed.
-    pub(super) fn match_policies(&self) -> VhostUpdate {
+    /// Applies changed policies to queues and exchanges. Returns the queues with changed settings, and whether cached
+    /// routes have become invalid.
+    pub(super) fn apply_policies(&mut self, queues: &mut Queues) -> (Vec<Arc<QueueEntry>>, bool) {
         let mut merged = EffectivePolicyCache::default();
-        let queues = self.queues.values().filter_map(|queue| {
+        let changed = self.queues.values().filter_map(|queue| {
             let kind = ObjectKind::Queue(queue.settings.queue_type);
             let (user, operator) =
                 self.policies.find_changed(kind, &queue.name, queue.effective_policy.as_deref())?;
             Some(Arc::new(queue.with_policy(merged.get_or_merge(user, operator))))
         });
-        let queues = queues.collect();
+        let mut changed: Vec<_> = changed.collect();
         let exchanges = self.exchanges.iter().filter_map(|exchange| {
             let previous = exchange.effective_policy.as_deref();
             let (user, operator) =
                 self.policies.find_changed(ObjectKind::Exchange, &exchange.name, previous)?;
             Some((Arc::clone(&exchange.name), merged.get_or_merge(user, operator)))
         });
-        let exchanges = exchanges.collect();
-        VhostUpdate { vhost: Arc::clone(&self.name), queues, exchanges, merged }
-    }
-
-    /// Returns the queues with changed settings, and whether cached routes have become invalid.
-    pub(super) fn apply_policies(
-        &mut self,
-        update: VhostUpdate,
-        queues: &mut Queues,
-    ) -> (Vec<Arc<QueueEntry>>, bool) {
-        self.policies.merged = update.merged;
+        let exchanges: Vec<_> = exchanges.collect();
+        self.policies.merged = merged;
         self.policies.mark_applied();
         let (mut half_queues, mut routes_changed) = (Vec::new(), false);
-        for (name, policy) in update.exchanges {
+        for (name, policy) in exchanges {
             let Some(slot) = self.exchanges.find(&name) else { continue };
             let exchange = self.exchanges.get_mut(slot);
             routes_changed |= exchange.set_effective_policy(policy);
             half_queues.extend(exchange.update_half_queue(queues));
         }
         routes_changed |= !half_queues.is_empty();
-        let mut changed = update.queues;
         changed.sort_unstable_by_key(|queue| queue.id);
         changed.retain(|queue| {
             self.replace_queue(queue);
@@ -202,7 +186,8 @@ impl Vhost {
 
     /// Applies the policies to all exchanges of a restored vhost. Its queues already have theirs.
     pub(super) fn restore_exchange_policies(&mut self, queues: &mut Queues) {
-        for exchange in self.exchanges.iter_mut() {
+        for slot in self.exchanges.slots_where(|_| true) {
+            let exchange = self.exchanges.get_mut(slot);
             exchange.set_effective_policy(self.policies.effective(ObjectKind::Exchange, &exchange.name));
             exchange.update_half_queue(queues);
         }
@@ -220,15 +205,18 @@ impl QueueEntry {
     }
 }
 
+fn policy_bytes(policy: &Policy) -> usize {
+    policy.pattern.compiled_bytes() + DEFINITION_BYTES_MAX
+}
+
 /// Checks that a policy fits beside the others. It replaces the one with its name.
 fn check_size(policy: &Policy, existing: &RankedPolicies, vhost: &str) -> Result<(), AmqpError> {
     if policy.name.len() + table_bytes(&policy.definition) > DEFINITION_BYTES_MAX {
         let text = format!("name and definition of a policy must not exceed {DEFINITION_BYTES_MAX} bytes");
         return Err(precondition_failed(text));
     }
-    let bytes = |policy: &Policy| policy.pattern.compiled_bytes() + DEFINITION_BYTES_MAX;
     let others = existing.iter().filter(|other| other.name != policy.name);
-    if others.map(|other| bytes(other)).sum::<usize>() + bytes(policy) > POLICIES_BYTES_MAX {
+    if others.map(|other| policy_bytes(other)).sum::<usize>() + policy_bytes(policy) > POLICIES_BYTES_MAX {
         return Err(precondition_failed(format!(
             "the policies in vhost '{vhost}' need more than {POLICIES_BYTES_MAX} bytes: use fewer policies or \
              simpler patterns"

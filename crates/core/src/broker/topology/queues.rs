@@ -1,6 +1,5 @@
 //! Queues: declaration, lookup and deletion.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
@@ -17,7 +16,7 @@ use crate::broker::exchange::Hop;
 use crate::broker::ids::{
     ConnectionId, FIRST_NODE, GroupId, Home, MailboxLayout, NodeId, QueueId, TargetQueue, group_of,
 };
-use crate::broker::maps::Map;
+use crate::broker::maps::{PersistentMap, PersistentSortedSet};
 use crate::broker::policy::{EffectivePolicy, ObjectKind};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
@@ -120,8 +119,16 @@ impl QueueEntry {
 
     /// Fails if the queue is exclusive to another connection.
     pub(super) fn check_exclusive_access(&self, connection: ConnectionId) -> Result<(), AmqpError> {
+        self.check_owner(Some(connection))
+    }
+
+    /// Checks that the queue is not exclusive to another connection. Operators have none.
+    ///
+    /// # Errors
+    /// RabbitMQ's 405.
+    pub fn check_owner(&self, connection: Option<ConnectionId>) -> Result<(), AmqpError> {
         match self.exclusive {
-            Some(owner) if owner != connection => Err(errors::queue_is_locked(&self.name, &self.vhost)),
+            Some(owner) if Some(owner) != connection => Err(errors::queue_is_locked(&self.name, &self.vhost)),
             _ => Ok(()),
         }
     }
@@ -241,13 +248,14 @@ impl Vhost {
 
     pub(super) fn add_queue(&mut self, queue: &Arc<QueueEntry>, queues: &mut Queues) {
         self.object_bytes += queue_bytes(queue);
-        self.queues.insert(Arc::clone(&queue.name), Arc::clone(queue));
+        self.queues.insert_mut(Arc::clone(&queue.name), Arc::clone(queue));
         queues.insert(queue);
     }
 
     /// Replaces the queue with the same name. Its bindings follow to another ID or home.
     pub(super) fn replace_queue(&mut self, queue: &Arc<QueueEntry>) {
-        let old = self.queues.insert(Arc::clone(&queue.name), Arc::clone(queue));
+        let old = self.queues.get(&queue.name).cloned();
+        self.queues.insert_mut(Arc::clone(&queue.name), Arc::clone(queue));
         if let Some(old) = old.filter(|old| (old.id, old.home) != (queue.id, queue.home)) {
             self.redirect_bindings(&old, queue);
         }
@@ -283,7 +291,7 @@ impl Vhost {
     ) {
         let unused = self.delete_bindings_to(Hop::Queue(queue.target()), queues, outcome);
         outcome.changes.extend(queue.row(queues).map(Change::delete));
-        self.queues.remove(&queue.name);
+        self.queues.remove_mut(&queue.name);
         self.object_bytes -= queue_bytes(queue);
         for deleted in std::iter::once(Arc::clone(queue)).chain(queues.predecessor(queue).cloned()) {
             queues.remove(&deleted);
@@ -304,30 +312,26 @@ pub(super) fn is_replicated(
 }
 
 /// The queues of all vhosts by ID and by owner, and the next ID.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Queues {
     layout: MailboxLayout,
-    by_id: Map<QueueId, Arc<QueueEntry>>,
-    by_owner: Map<ConnectionId, BTreeSet<QueueId>>,
+    by_id: PersistentMap<QueueId, Arc<QueueEntry>>,
+    by_owner: PersistentSortedSet<(ConnectionId, QueueId)>,
     group_load: GroupLoad,
     next_id: u64,
     /// Ids below this number are reserved in the persisted counter.
     reserved_below: u64,
-    /// Whether transient objects have rows.
-    has_transient_rows: bool,
 }
 
 impl Queues {
     pub(super) fn new(layout: MailboxLayout) -> Self {
-        let (by_id, by_owner) = (Map::default(), Map::default());
         Self {
             layout,
-            by_id,
-            by_owner,
+            by_id: PersistentMap::default(),
+            by_owner: PersistentSortedSet::default(),
             group_load: GroupLoad::new(layout.groups),
             next_id: 1,
             reserved_below: 1,
-            has_transient_rows: layout.groups > 0,
         }
     }
 
@@ -338,11 +342,7 @@ impl Queues {
     /// Returns whether a durable or transient object has a row. In a cluster both have, because the other
     /// nodes keep transient objects while one node restarts, and it must come back with the same state.
     pub(super) fn persists(&self, durable: bool) -> bool {
-        durable || self.has_transient_rows
-    }
-
-    pub(super) fn give_transient_objects_rows(&mut self) {
-        self.has_transient_rows = true;
+        durable || self.is_clustered()
     }
 
     pub(super) fn is_clustered(&self) -> bool {
@@ -395,10 +395,12 @@ impl Queues {
     /// Adds an entry, or replaces and returns the one with the same ID.
     pub(super) fn insert(&mut self, queue: &Arc<QueueEntry>) -> Option<Arc<QueueEntry>> {
         if let Some(owner) = queue.exclusive {
-            self.by_owner.entry(owner).or_default().insert(queue.id);
+            self.by_owner.insert_mut((owner, queue.id));
         }
         self.group_load.add(queue);
-        self.by_id.insert(queue.id, Arc::clone(queue)).inspect(|old| self.group_load.remove(old))
+        let old = self.by_id.get(&queue.id).cloned().inspect(|old| self.group_load.remove(old));
+        self.by_id.insert_mut(queue.id, Arc::clone(queue));
+        old
     }
 
     /// Returns the entry of a transient queue without arguments, as the base for others.
@@ -444,14 +446,12 @@ impl Queues {
     }
 
     pub(super) fn remove(&mut self, queue: &QueueEntry) {
-        if let Some(old) = self.by_id.remove(&queue.id) {
-            self.group_load.remove(&old);
+        if let Some(old) = self.by_id.get(&queue.id) {
+            self.group_load.remove(old);
         }
-        let Some(owner) = queue.exclusive else { return };
-        let Some(ids) = self.by_owner.get_mut(&owner) else { return };
-        ids.remove(&queue.id);
-        if ids.is_empty() {
-            self.by_owner.remove(&owner);
+        self.by_id.remove_mut(&queue.id);
+        if let Some(owner) = queue.exclusive {
+            self.by_owner.remove_mut(&(owner, queue.id));
         }
     }
 
@@ -465,12 +465,8 @@ impl Queues {
         self.reserved_below = self.next_id;
     }
 
-    pub(super) fn has_owner(&self, owner: ConnectionId) -> bool {
-        self.by_owner.contains_key(&owner)
-    }
-
-    pub(super) fn exclusive_queues_of(&self, owner: ConnectionId) -> BTreeSet<QueueId> {
-        self.by_owner.get(&owner).cloned().unwrap_or_default()
+    pub(super) fn exclusive_queues_of(&self, owner: ConnectionId) -> impl Iterator<Item = QueueId> {
+        self.by_owner.range((owner, QueueId(0))..=(owner, QueueId(u64::MAX))).map(|(_, id)| *id)
     }
 
     /// Returns ID and home of a new queue.

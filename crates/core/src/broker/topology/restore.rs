@@ -1,6 +1,5 @@
 //! Restoring a topology from its rows after a restart.
 
-use std::collections::BTreeSet;
 use std::error::Error;
 use std::sync::Arc;
 
@@ -15,7 +14,7 @@ use super::exchanges::ExchangeEntry;
 use super::memory::exchange_bytes;
 use super::queues::is_replicated;
 use super::vhost::Vhost;
-use super::{Command, MigrationState, QueueEntry, Row, RowKey, Topology, errors};
+use super::{Command, LARGE_VHOST_BYTES, MigrationState, QueueEntry, Row, RowKey, Topology, errors};
 
 /// A row that is inconsistent with the others.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -64,31 +63,12 @@ impl Topology {
                 errors.push((key, RestoreError { text: format!("{object} cannot be restored: {reason}") }));
             }
         }
-        topology.vhosts.values_mut().for_each(|vhost| vhost.restore_exchange_policies(&mut topology.queues));
+        for name in topology.vhosts() {
+            let Some(vhost) = topology.vhosts.get_mut(&name) else { continue };
+            vhost.restore_exchange_policies(&mut topology.queues);
+            topology.has_been_large |= vhost.object_bytes.max(vhost.policies.bytes()) >= LARGE_VHOST_BYTES;
+        }
         (topology, errors)
-    }
-
-    /// Gives up a single node's topology in which a command has panicked, and adds the rows of its transient objects
-    /// to the `stored` ones. Omits the queues from `first_new` on, with their exchanges: the command has created them,
-    /// and their shards will never know them. The topology must be replaced afterwards.
-    pub fn add_transient_rows(&mut self, stored: &mut Vec<Row>, first_new: QueueId) {
-        // The queues of transient exchanges are stored as orphans, but their exchanges continue.
-        let has_exchange =
-            |id: &QueueId| self.queues.get(*id).is_some_and(|queue| queue.vhost_queue.is_none());
-        stored.retain(|row| !matches!(row, Row::VhostQueue { id, .. } if has_exchange(id)));
-        let durable: BTreeSet<_> = self.rows().iter().map(Row::key).collect();
-        self.queues.give_transient_objects_rows();
-        let is_new = |row: &Row| match row {
-            Row::Queue { id, .. }
-            | Row::InternalQueue { id, .. }
-            | Row::HalfQueue { id, .. }
-            | Row::VhostQueue { id, .. } => *id >= first_new,
-            Row::Exchange { vhost, name, .. } => self
-                .exchange(vhost, name)
-                .is_some_and(|exchange| exchange.own_queues().any(|queue| queue.id >= first_new)),
-            _ => false,
-        };
-        stored.extend(self.rows().into_iter().filter(|row| !durable.contains(&row.key()) && !is_new(row)));
     }
 
     fn restore_row(&mut self, row: Row) -> Result<(), Reason> {
@@ -107,7 +87,7 @@ impl Topology {
             }
             Row::Vhost { name } => {
                 let vhost = Vhost::new(&name);
-                self.vhosts.insert(Arc::clone(&vhost.name), vhost);
+                self.vhosts.insert_mut(Arc::clone(&vhost.name), vhost);
             }
             Row::VhostSettings { vhost, settings } => self.vhost_mut(&vhost)?.settings = settings,
             Row::Exchange { vhost, name, kind, durable, auto_delete, internal, delay_queue, arguments } => {
@@ -145,7 +125,7 @@ impl Topology {
                 vhost.own_queues.add(purpose, id, home, &name, &mut self.queues);
                 self.queues.resume_ids_at(id.0 + 1);
             }
-            Row::Parameter { name, value } => drop(self.parameters.insert(name, value)),
+            Row::Parameter { name, value } => self.parameters.insert_mut(name, value),
             Row::Shovel { vhost, name, spec } => {
                 self.apply(Command::PutShovel { vhost, name, spec: Some(spec), expected: None })?;
             }

@@ -15,8 +15,8 @@ use super::vhost::Vhost;
 
 /// Bytes of headers and number of destinations that count as one step. Some exchanges search the headers, and
 /// destinations that match several bindings are sorted.
-const HEADER_BYTES_PER_STEP: usize = 64;
-const HOPS_PER_STEP: usize = 4;
+pub(super) const HEADER_BYTES_PER_STEP: usize = 64;
+pub(super) const HOPS_PER_STEP: usize = 4;
 
 /// A message to be routed.
 #[derive(Clone, Copy, Debug, Default)]
@@ -167,12 +167,10 @@ impl<'a, 'out> Walk<'a, 'out> {
             if !steps.take(hops.len() / HOPS_PER_STEP) {
                 return;
             }
-            for hop in hops.hops() {
-                match hop {
-                    Hop::Queue(target) => out.push(target),
-                    Hop::Exchange(slot) => pending.push(slot),
-                }
-            }
+            hops.for_each(|hop| match hop {
+                Hop::Queue(target) => out.push(target),
+                Hop::Exchange(slot) => pending.push(slot),
+            });
         });
         if exchange.keeps_history() {
             self.add_history_queue(exchange);

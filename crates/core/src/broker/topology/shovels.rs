@@ -1,15 +1,16 @@
 //! The shovels of all vhosts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{Change, Outcome, Row};
+use crate::broker::maps::PersistentSortedMap;
 use crate::broker::shovel::{DeleteAfter, Shovel, ShovelSpec};
 use crate::protocol::error::{AmqpError, not_found, precondition_failed};
 
 /// Shovels by vhost and name.
-#[derive(Debug, Default)]
-pub(super) struct Shovels(BTreeMap<(String, String), Arc<Shovel>>);
+#[derive(Clone, Debug, Default)]
+pub(super) struct Shovels(PersistentSortedMap<(String, String), Arc<Shovel>>);
 
 impl Shovels {
     pub(super) fn get(&self, vhost: &str, name: &str) -> Option<&Arc<Shovel>> {
@@ -35,12 +36,15 @@ impl Shovels {
             return Err(missing());
         }
         let Some(spec) = spec else {
-            let deleted = self.0.remove(&key).ok_or_else(missing)?;
+            let deleted = self.0.get(&key).cloned().ok_or_else(missing)?;
+            self.0.remove_mut(&key);
             return Ok(Outcome::of_deleted([row(&deleted)]));
         };
         let shovel = Arc::new(Shovel::new(vhost, name, spec, previous).map_err(precondition_failed)?);
         self.refuse_circle(&shovel)?;
-        Ok(Outcome::of_put(row(&shovel), self.0.insert(key, shovel).is_none()))
+        let outcome = Outcome::of_put(row(&shovel), previous.is_none());
+        self.0.insert_mut(key, shovel);
+        Ok(outcome)
     }
 
     /// Refuses a shovel that would close a circle of queues, in which messages would move at full speed without end.
@@ -66,10 +70,13 @@ impl Shovels {
 
     /// Deletes the shovels of a vhost.
     pub(super) fn remove_vhost(&mut self, vhost: &str) -> Vec<Change> {
-        let deleted = self.iter().filter(|shovel| shovel.vhost() == vhost);
-        let changes = deleted.map(row).map(Change::delete).collect();
-        self.0.retain(|_, shovel| shovel.vhost() != vhost);
-        changes
+        let before = self.0.clone();
+        let deleted = before.iter().filter(|((of, _), _)| of == vhost);
+        let delete = |(key, shovel)| {
+            self.0.remove_mut(key);
+            Change::delete(row(shovel))
+        };
+        deleted.map(delete).collect()
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::maps::Map;
+use crate::broker::maps::PersistentMap;
 use crate::broker::rights::VhostRights;
 use crate::protocol::error::AmqpError;
 
@@ -81,8 +81,8 @@ impl User {
 }
 
 /// Users by name.
-#[derive(Debug, Default)]
-pub(super) struct Users(Map<Arc<str>, User>);
+#[derive(Clone, Debug, Default)]
+pub(super) struct Users(PersistentMap<Arc<str>, User>);
 
 impl Users {
     pub(super) fn get(&self, name: &str) -> Option<&User> {
@@ -99,24 +99,28 @@ impl Users {
 
     /// Creates a user without limits and permissions, or replaces password and tags.
     pub(super) fn put(&mut self, name: &str, password_hash: String, tags: String) -> Outcome {
-        let before = self.0.remove(name);
+        let before = self.0.get(name).cloned();
         let created = before.is_none();
         let (limits, permissions) = before.map(|user| (user.limits, user.permissions)).unwrap_or_default();
         let user = User { name: name.into(), password_hash, tags, limits, permissions };
         let outcome = Outcome::of_put(user.row(), created);
-        self.0.insert(Arc::clone(&user.name), user);
+        self.0.insert_mut(Arc::clone(&user.name), user);
         outcome
     }
 
     pub(super) fn delete(&mut self, name: &str) -> Result<Outcome, AmqpError> {
-        let user = self.0.remove(name).ok_or_else(|| errors::no_user(name))?;
+        let user = self.0.get(name).cloned().ok_or_else(|| errors::no_user(name))?;
+        self.0.remove_mut(name);
         Ok(Outcome { deleted_user: Some(name.to_owned()), ..Outcome::of_deleted(user.rows()) })
     }
 
     /// Removes all permissions in a deleted vhost.
     pub(super) fn remove_vhost(&mut self, vhost: &str) -> Vec<Change> {
         let mut changes = Vec::new();
-        for user in self.0.values_mut() {
+        let before = self.0.clone();
+        for name in before.values().filter(|user| user.permissions.contains_key(vhost)).map(|user| &user.name)
+        {
+            let Some(user) = self.0.get_mut(name) else { continue };
             let Some(rights) = user.permissions.remove(vhost) else { continue };
             changes.extend(user.permission_rows(vhost, &rights).into_iter().map(Change::delete));
         }

@@ -1,13 +1,12 @@
 //! Vhosts: separate namespaces with predeclared exchanges, settings and limits.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::broker::arguments::QueueType;
 use crate::broker::exchange::ExchangeKind;
-use crate::broker::maps::Map;
+use crate::broker::maps::{PersistentMap, PersistentSortedSet};
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 use super::bindings::{Binding, BindingRequest};
@@ -53,13 +52,19 @@ pub struct VhostSettings {
 pub struct VhostLimits {
     pub max_connections: Option<u64>,
     pub max_queues: Option<u64>,
+    /// Limit for the records and message IDs in all queues of the vhost, including the internal ones.
+    pub max_stored_bytes: Option<u64>,
 }
 
 impl VhostLimits {
     /// Returns the limits with their names in the HTTP API and in events.
     #[must_use]
-    pub fn named(self) -> [(&'static str, Option<u64>); 2] {
-        [("max-connections", self.max_connections), ("max-queues", self.max_queues)]
+    pub fn named(self) -> [(&'static str, Option<u64>); 3] {
+        [
+            ("max-connections", self.max_connections),
+            ("max-queues", self.max_queues),
+            ("max-stored-bytes", self.max_stored_bytes),
+        ]
     }
 }
 
@@ -72,14 +77,14 @@ pub(super) fn check_default_queue_type(name: &str) -> Result<(), AmqpError> {
 }
 
 /// The objects declared in a vhost.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Vhost {
     pub(super) name: Arc<str>,
     pub(super) exchanges: Exchanges,
-    pub(super) queues: Map<Arc<str>, Arc<QueueEntry>>,
+    pub(super) queues: PersistentMap<Arc<str>, Arc<QueueEntry>>,
     pub(super) own_queues: VhostQueues,
     /// Sorted by destination, so that the bindings to one destination are adjacent.
-    pub(super) bindings: BTreeSet<Binding>,
+    pub(super) bindings: PersistentSortedSet<Binding>,
     pub(super) policies: Policies,
     pub(super) settings: VhostSettings,
     /// Estimated memory for the queues, the bindings and the exchanges that are not predeclared.
@@ -118,7 +123,7 @@ impl Vhost {
     /// Fails if the vhost has reached its limit of queues.
     pub(super) fn check_queue_limit(&self, name: &str) -> Result<(), AmqpError> {
         match self.settings.limits.max_queues {
-            Some(limit) if self.queues.len() as u64 >= limit => Err(precondition_failed(format!(
+            Some(limit) if self.queues.size() as u64 >= limit => Err(precondition_failed(format!(
                 "cannot declare queue '{name}': queue limit in vhost '{}' ({limit}) is reached",
                 self.name
             ))),
@@ -151,7 +156,11 @@ impl Vhost {
         let before = self.settings_row();
         update(&mut self.settings);
         let after = self.settings_row();
-        if before == after { Outcome::default() } else { Outcome::of(Change::between(before, after)) }
+        if before == after {
+            Outcome::default()
+        } else {
+            Outcome { affects_vhost_settings: true, ..Outcome::of(Change::between(before, after)) }
+        }
     }
 
     /// Fails if the vhost is protected from deletion.
@@ -184,6 +193,13 @@ impl Vhost {
         changes.extend(dependent);
         changes.extend(self.settings_row().map(Change::delete));
         changes.push(Change::delete(self.row()));
-        Outcome { changes, deleted_queues, deleted_exchanges, deleted_bindings, ..Outcome::default() }
+        Outcome {
+            changes,
+            deleted_queues,
+            deleted_exchanges,
+            deleted_bindings,
+            affects_vhost_settings: true,
+            ..Outcome::default()
+        }
     }
 }

@@ -7,7 +7,6 @@
 //! when it is empty. A transient exchange of a single node disappears with a restart, so the row of its queue is that
 //! of an orphan from the beginning.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use amq_protocol::types::AMQPValue;
@@ -17,6 +16,7 @@ use super::queues::Queues;
 use super::{Change, ExchangeEntry, Outcome, QueueEntry, Row};
 use crate::broker::arguments::QueueSettings;
 use crate::broker::ids::{Home, NodeId, QueueId};
+use crate::broker::maps::PersistentSortedMap;
 use crate::broker::policy::EffectivePolicy;
 
 /// Policy key with which users say that a queue or exchange drops messages on purpose.
@@ -29,8 +29,8 @@ const ORPHAN_EXPIRES_MS: u64 = 1000;
 pub enum VhostQueue {
     /// Undeliverable messages, limited by age and size.
     Undeliverable,
-    /// Undeliverable dead letters of queues with `dead-letter-strategy: at-least-once`. The queue has no limits, and
-    /// its messages are retried automatically.
+    /// Undeliverable dead letters of queues with `dead-letter-strategy: at-least-once`. The queue drops and refuses
+    /// nothing: its messages count against the limits of their sources. They are retried automatically.
     AtLeastOnce,
     /// The delayed or half messages of an exchange that was deleted automatically, or has ended with a restart.
     Orphan,
@@ -42,15 +42,15 @@ pub(super) fn keeps_undeliverable(policy: Option<&EffectivePolicy>) -> bool {
 }
 
 /// The internal queues of a vhost that belong to no exchange.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct VhostQueues {
     vhost: Arc<str>,
-    by_id: BTreeMap<QueueId, Arc<QueueEntry>>,
+    by_id: PersistentSortedMap<QueueId, Arc<QueueEntry>>,
 }
 
 impl VhostQueues {
     pub(super) fn new(vhost: &str) -> Self {
-        Self { vhost: vhost.into(), by_id: BTreeMap::new() }
+        Self { vhost: vhost.into(), by_id: PersistentSortedMap::default() }
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<QueueEntry>> {
@@ -99,7 +99,7 @@ impl VhostQueues {
         }
         let queue = Arc::new(queue);
         queues.insert(&queue);
-        self.by_id.insert(id, Arc::clone(&queue));
+        self.by_id.insert_mut(id, Arc::clone(&queue));
         queue
     }
 
@@ -125,7 +125,8 @@ impl VhostQueues {
     }
 
     pub(super) fn remove(&mut self, id: QueueId, queues: &mut Queues, outcome: &mut Outcome) {
-        let Some(queue) = self.by_id.remove(&id) else { return };
+        let Some(queue) = self.by_id.get(&id).cloned() else { return };
+        self.by_id.remove_mut(&id);
         outcome.changes.extend(row_of(&queue, queues).map(Change::delete));
         queues.remove(&queue);
         outcome.deleted_queues.push(queue);

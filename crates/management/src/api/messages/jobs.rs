@@ -105,7 +105,7 @@ fn show_job(job: &JobStatus) -> Value {
         TransferDestination::FirstDeathExchange => json!("first-death-exchange"),
         TransferDestination::DelayOver(name) => json!({ "exchange": name }),
     });
-    let filter = MessageFilter { requester: None, ..spec.filter.clone() };
+    let filter = (!job.is_redacted).then(|| MessageFilter { requester: None, ..spec.filter.clone() });
     // The length of a queue of undeliverable messages includes those that the user may not read.
     let total = if spec.name.source.is_undeliverable() { job.scanned } else { job.total };
     json!({

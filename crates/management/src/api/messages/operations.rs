@@ -7,7 +7,6 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 use warren_core::broker::arguments::StreamStart;
 use warren_core::broker::queue::{ConsumerId, GroupInfo, OffsetInfo, Operation, OperationResult};
-use warren_core::broker::rights::Right;
 
 use super::payload::number;
 use super::source::Source;
@@ -19,21 +18,19 @@ const COUNT_MAX: usize = 10_000;
 const GROUP_COUNT: usize = 20;
 
 pub(super) fn routes() -> Router<Api> {
-    let resolve =
-        |operation: fn(String) -> Operation| post(move |source| change(source, Right::Write, operation));
+    let resolve = |operation: fn(String) -> Operation| post(move |source| change(source, operation));
     Router::new()
         .route("/api/queues/{vhost}/{name}/offsets", get(offsets))
         .route(
             "/api/queues/{vhost}/{name}/offsets/{item}",
-            put(set_offset)
-                .delete(|source| change(source, Right::Read, |name| Operation::SetOffset(name, None))),
+            put(set_offset).delete(|source| change(source, |name| Operation::SetOffset(name, None))),
         )
         .route("/api/queues/{vhost}/{name}/message-groups", get(groups))
         .route("/api/queues/{vhost}/{name}/tenants", get(tenants))
         .route("/api/queues/{vhost}/{name}/producers", get(producers))
         .route(
             "/api/queues/{vhost}/{name}/producers/{item}",
-            get(producer).delete(|source| change(source, Right::Configure, Operation::ForgetProducer)),
+            get(producer).delete(|source| change(source, Operation::ForgetProducer)),
         )
         .route("/api/exchanges/{vhost}/{name}/delayed/{item}", delayed_by_id())
         .route("/api/exchanges/{vhost}/{name}/transactions/{item}/commit", resolve(Operation::Commit))
@@ -42,21 +39,17 @@ pub(super) fn routes() -> Router<Api> {
 }
 
 pub(super) fn delayed_by_id() -> MethodRouter<Api> {
-    patch(reschedule).delete(|source| change(source, Right::Write, Operation::Cancel))
+    patch(reschedule).delete(|source| change(source, Operation::Cancel))
 }
 
-async fn operate(
-    source: &Source,
-    right: Option<Right>,
-    operation: Operation,
-) -> Result<OperationResult, ApiError> {
-    let result = source.caller.control.messages().operate(source.name.clone(), right, operation).await;
+async fn operate(source: &Source, operation: Operation) -> Result<OperationResult, ApiError> {
+    let result = source.caller.control.messages().operate(source.name.clone(), operation).await;
     result.map_err(|error| source.error(error))
 }
 
 /// Changes the item in the path.
-async fn change(source: Source, right: Right, operation: impl FnOnce(String) -> Operation) -> ApiResult {
-    match operate(&source, Some(right), operation(source.item.clone())).await? {
+async fn change(source: Source, operation: impl FnOnce(String) -> Operation) -> ApiResult {
+    match operate(&source, operation(source.item.clone())).await? {
         OperationResult::Done(_) => Ok(reply::no_content()),
         OperationResult::Conflict(reason) => Err(ApiError::new(StatusCode::CONFLICT, "conflict", reason)),
         _ => Err(ApiError::object_not_found()),
@@ -66,7 +59,7 @@ async fn change(source: Source, right: Right, operation: impl FnOnce(String) -> 
 async fn reschedule(source: Source, body: Body) -> ApiResult {
     let delay_ms =
         number(&body, "delay_ms")?.ok_or_else(|| ApiError::bad_request("'delay_ms' is required"))?;
-    change(source, Right::Write, move |id| Operation::Reschedule(id, delay_ms)).await
+    change(source, move |id| Operation::Reschedule(id, delay_ms)).await
 }
 
 async fn set_offset(source: Source, body: Body) -> ApiResult {
@@ -87,7 +80,7 @@ async fn set_offset(source: Source, body: Body) -> ApiResult {
     if source.item.len() > 255 {
         return Err(ApiError::bad_request("the name is longer than 255 bytes"));
     }
-    change(source, Right::Read, move |name| Operation::SetOffset(name, Some(start))).await
+    change(source, move |name| Operation::SetOffset(name, Some(start))).await
 }
 
 fn count(parameters: &Parameters, default: usize) -> Result<usize, ApiError> {
@@ -113,7 +106,7 @@ async fn consumer_tags(source: &Source) -> impl Fn(Option<ConsumerId>) -> Option
 }
 
 async fn offsets(source: Source, query: ListQuery) -> ApiResult {
-    let OperationResult::Offsets(offsets) = operate(&source, None, Operation::Offsets).await? else {
+    let OperationResult::Offsets(offsets) = operate(&source, Operation::Offsets).await? else {
         return Err(lacks(&source, "offsets, because it is not a stream"));
     };
     let tag_of = consumer_tags(&source).await;
@@ -125,10 +118,9 @@ async fn offsets(source: Source, query: ListQuery) -> ApiResult {
     query.reply(offsets.into_iter().map(show).collect())
 }
 
-/// The names of groups and tenants are parts of messages, so they need the right to read these.
 async fn groups(source: Source, query: ListQuery) -> ApiResult {
     let operation = Operation::Groups(count(&query.parameters, GROUP_COUNT)?);
-    let OperationResult::Groups(groups) = operate(&source, Some(Right::Read), operation).await? else {
+    let OperationResult::Groups(groups) = operate(&source, operation).await? else {
         return Err(lacks(&source, "message groups"));
     };
     let tag_of = consumer_tags(&source).await;
@@ -144,21 +136,21 @@ async fn groups(source: Source, query: ListQuery) -> ApiResult {
 }
 
 async fn tenants(source: Source, query: ListQuery) -> ApiResult {
-    match operate(&source, Some(Right::Read), Operation::Tenants(count(&query.parameters, COUNT)?)).await? {
+    match operate(&source, Operation::Tenants(count(&query.parameters, COUNT)?)).await? {
         OperationResult::Tenants(tenants) => query.reply(tenants),
         _ => Err(lacks(&source, "tenants")),
     }
 }
 
 async fn producers(source: Source, query: ListQuery) -> ApiResult {
-    match operate(&source, None, Operation::Producers(count(&query.parameters, COUNT)?)).await? {
+    match operate(&source, Operation::Producers(count(&query.parameters, COUNT)?)).await? {
         OperationResult::Producers(producers) => query.reply(producers),
         _ => Err(lacks(&source, "producer sequences")),
     }
 }
 
 async fn producer(source: Source) -> ApiResult {
-    match operate(&source, None, Operation::Producer(source.item.clone())).await? {
+    match operate(&source, Operation::Producer(source.item.clone())).await? {
         OperationResult::Producers(producers) => reply::found(producers.first()),
         _ => Err(ApiError::object_not_found()),
     }

@@ -3,6 +3,7 @@
 use axum::extract::Path;
 use axum::http::StatusCode;
 use serde_json::{Value, json};
+use warren_core::broker::exchange::Steps;
 use warren_core::broker::rights::Right;
 use warren_core::broker::topology::{BindingEntry, Destination, RouteQuery, RouteStep};
 use warren_core::protocol::properties::Properties;
@@ -14,8 +15,8 @@ use crate::api::common::exchange_name;
 use crate::http::{ApiError, ApiResult, Caller, ObjectPath, Parameters, reply};
 use crate::json::{table_from_json, table_to_json};
 
-/// Work for one exchange on a route, in the steps of `limits.routing_steps_max`.
-const STEPS_MAX: usize = 1_000_000;
+/// Work for a route, and again for the bindings that nearly match, in the steps of `limits.routing_steps_max`.
+const STEPS_MAX: usize = 2_000_000;
 
 /// The bindings are visible to the same users.
 pub(super) async fn route(
@@ -39,10 +40,17 @@ pub(super) async fn route(
         exchange: &exchange,
         keys: &keys,
         properties: Some(&properties),
-        steps_max: STEPS_MAX,
         ..RouteQuery::default()
     };
-    let path = caller.control.topology().explain_route(&query).ok_or_else(ApiError::object_not_found)?;
+    let path =
+        caller.control.topology().explain_route(&query, &Steps::new(STEPS_MAX), &Steps::new(STEPS_MAX));
+    let path = path.ok_or_else(ApiError::object_not_found)?;
+    if !path.is_complete {
+        return Err(ApiError::bad_request(format!(
+            "the search for the route from exchange '{exchange}' was stopped, because it has too many bindings to \
+             examine: try an exchange further along the route"
+        )));
+    }
     let queues: Vec<&str> = path.queues.iter().map(|name| &**name).collect();
     let steps: Vec<_> = path.steps.iter().map(step_json).collect();
     Ok(reply::json(&json!({"routed": !queues.is_empty(), "queues": queues, "steps": steps})))
@@ -73,6 +81,7 @@ fn step_json(step: &RouteStep) -> Value {
 
 /// Returns the messages since the last request with the same parameters. The user sees those that a binding would
 /// give them. The default exchange has no bindings, so there the user must be allowed to read the queue.
+/// The node checks each message.
 pub(super) async fn tail(
     caller: Caller,
     Path((vhost, name)): ObjectPath,
@@ -97,11 +106,7 @@ pub(super) async fn tail(
         ApiError::new(StatusCode::TOO_MANY_REQUESTS, "too_many_requests", reason)
     };
     let tapped = control.statistics().tap(spec).await.ok_or_else(too_many)?;
-    let may_read = |message: &&TappedMessage| match &*exchange {
-        "" => control.authorize(Right::Read, ObjectKind::Queue, &vhost, &message.routing_key).is_ok(),
-        _ => control.authorize_key(Right::Read, &vhost, &exchange, &message.routing_key).is_ok(),
-    };
-    let messages: Vec<_> = tapped.messages.iter().filter(may_read).map(message_json).collect();
+    let messages: Vec<_> = tapped.messages.iter().map(message_json).collect();
     Ok(reply::json(&json!({"messages": messages, "skipped": tapped.skipped})))
 }
 

@@ -6,19 +6,20 @@
 //! - `queues`, `users`, `shovels`: changes that need more than a command, and logins
 //! - `permissions`: checks of the user's permissions
 //! - `policies`: checks and side effects of changes of policies
+//! - `redaction`: removes parts of messages from statistics
 //! - `cluster`, `statistics`: one handle each. [`Control`] provides them, and also [`Messages`].
 
 mod cluster;
 mod permissions;
 mod policies;
 mod queues;
+mod redaction;
 mod shovels;
 pub(crate) mod statistics;
 mod users;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::ops::Deref;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 
@@ -41,6 +42,7 @@ pub(super) use cluster::ask_manager;
 pub use cluster::{ClusterAdmin, ClusterCommand};
 pub(super) use queues::no_queue;
 pub use queues::{NO_CONNECTION, QueueSpec};
+pub(super) use redaction::mask_quotes;
 pub use statistics::{
     ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, QueueDetail, QueueInfo, QueueState,
 };
@@ -103,7 +105,7 @@ impl Control {
     }
 
     /// Returns a handle that acts on behalf of this user. Events name the user. Message operations check the
-    /// user's permissions; for all other calls, the caller must do so.
+    /// user's permissions, and statistics lack the parts of messages that the user may not read; for all other calls, the caller must do so.
     #[must_use]
     pub fn as_user(&self, identity: &Identity) -> Self {
         Self { identity: Arc::new(identity.clone()), ..self.clone() }
@@ -124,7 +126,7 @@ impl Control {
     /// Returns the handle for statistics and connections.
     #[must_use]
     pub fn statistics(&self) -> ClusterStatistics {
-        ClusterStatistics::new(&self.admin)
+        ClusterStatistics::new(self)
     }
 
     /// Returns the handle for the requests of tests, if the broker is temporary.
@@ -139,11 +141,16 @@ impl Control {
         Messages::new(Arc::clone(&self.admin), Arc::clone(&self.identity), self.clone())
     }
 
-    /// Locks the declared objects for reading. Declarations wait until the result is dropped, so drop it soon,
-    /// and before the next call to the node, which could otherwise deadlock.
+    /// Returns the declared objects as they are now. Later changes do not appear in the result, and do not wait for it.
     #[must_use]
-    pub fn topology(&self) -> impl Deref<Target = Topology> {
+    pub fn topology(&self) -> Arc<Topology> {
         self.shared.topology()
+    }
+
+    /// Whether a vhost is or was so large that going through its objects can take long.
+    #[must_use]
+    pub fn has_large_vhosts(&self) -> bool {
+        self.shared.current_topology.has_been_large()
     }
 
     /// Applies a command and waits until it is durable and in effect. Returns whether it created an object.

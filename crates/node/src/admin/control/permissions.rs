@@ -4,10 +4,11 @@ use warren_core::broker::rights::Right;
 use warren_core::broker::topology::without_line_breaks;
 
 use super::{Control, ControlError};
-use crate::clients::auth::{self, ObjectKind, VhostAccess};
+use crate::clients::auth::{self, ObjectKind, Place, Reader, VhostAccess};
 
 impl Control {
-    /// Checks this user's permission for a queue or an exchange, which need not exist.
+    /// Checks this user's permission for a queue or an exchange, which need not exist. Access to messages is decided by
+    /// [`Self::check_messages`] instead.
     ///
     /// # Errors
     /// Fails with the error that a client would get.
@@ -26,20 +27,17 @@ impl Control {
         Err(ControlError::Refused(auth::access_refused(right, kind, name, vhost, &self.identity.name).text))
     }
 
-    /// Checks this user's permission for a routing key of an exchange.
+    /// Checks that this user may read the messages in a place, and their parts.
     ///
     /// # Errors
     /// Fails with the error that a client would get.
-    pub fn authorize_key(
-        &self,
-        right: Right,
-        vhost: &str,
-        exchange: &str,
-        key: &str,
-    ) -> Result<(), ControlError> {
-        let topology = self.shared.topology();
-        let access = VhostAccess::of(&self.identity, vhost, &topology);
-        let exchange = without_line_breaks(exchange);
-        Ok(access.check_key(&topology, right, vhost, &exchange, key, &self.identity.name)?)
+    pub fn check_messages(&self, vhost: &str, place: Place<'_>) -> Result<(), ControlError> {
+        Ok(Reader::operator(&self.identity).check(&self.shared.topology(), vhost, place)?)
+    }
+
+    /// Returns whether [`Self::check_messages`] passes.
+    #[must_use]
+    pub fn may_read(&self, vhost: &str, place: Place<'_>) -> bool {
+        self.check_messages(vhost, place).is_ok()
     }
 }

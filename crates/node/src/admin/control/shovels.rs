@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use warren_core::broker::shovel::{Shovel, ShovelSettings, ShovelSpec};
 use warren_core::broker::topology::Command;
+use warren_core::protocol::uri::HIDDEN_PASSWORD;
 
 use super::{Control, ControlError};
 use crate::clients::auth::VhostAccess;
@@ -28,6 +29,7 @@ impl Control {
                 .map_err(ControlError::Invalid)?;
         }
         let spec = ShovelSpec { definition: definition.to_string(), owner };
+        self.check_hidden_passwords(vhost, name, &spec).map_err(ControlError::Invalid)?;
         self.put_shovel(vhost, name, Some(spec), None).await
     }
 
@@ -68,6 +70,22 @@ impl Control {
     ) -> Result<bool, ControlError> {
         let command = Command::PutShovel { vhost: vhost.to_owned(), name: name.to_owned(), spec, expected };
         self.apply(command).await.inspect(|_| self.admin.shovels.notify_change())
+    }
+
+    /// A hidden password stands for the stored one. Another user could keep it, change the source queue, and so read
+    /// everything that the user of that password may read, also in other vhosts.
+    fn check_hidden_passwords(&self, vhost: &str, name: &str, spec: &ShovelSpec) -> Result<(), String> {
+        let is_of_another =
+            self.shared.topology().shovel(vhost, name).is_some_and(|old| old.spec().owner != spec.owner);
+        if is_of_another
+            && !self.identity.has_tag("administrator")
+            && spec.definition.contains(&format!(":{HIDDEN_PASSWORD}@"))
+        {
+            return Err(format!(
+                "shovel '{name}' has the hidden password of another user: replace {HIDDEN_PASSWORD} by the password"
+            ));
+        }
+        Ok(())
     }
 
     fn check_shovel_owner(&self, vhost: &str) -> Result<(), String> {

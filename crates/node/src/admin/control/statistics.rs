@@ -12,7 +12,7 @@ use warren_core::broker::topology::QueueEntry;
 use warren_core::protocol::error::AmqpError;
 use warren_core::protocol::reply_code::ReplyCode;
 
-use super::ClusterAdmin;
+use super::{ClusterAdmin, Control};
 use crate::admin::collector::{StatsRequest, StatsResponse};
 use crate::admin::findings::Finding;
 use crate::admin::node_requests::{NodeRequest, read_response};
@@ -25,6 +25,7 @@ use crate::base::statistics::{
     ConnectionDetails, ConnectionStats, ConsumerDetails, ExchangeStats, HistoryOf, NodeStats, QueueStats,
     Series, Spans, VhostStats,
 };
+use crate::clients::auth::Place;
 use crate::shovels::status::ShovelStatus;
 
 /// Combined answer of all nodes.
@@ -106,11 +107,17 @@ pub struct ConnectionInfo {
 pub struct ClusterStatistics {
     shared: Arc<Shared>,
     admin: Arc<Admin>,
+    /// Its user gets only those parts of messages that they may read.
+    control: Control,
 }
 
 impl ClusterStatistics {
-    pub(super) fn new(admin: &Arc<Admin>) -> Self {
-        Self { shared: Arc::clone(&admin.shared), admin: Arc::clone(admin) }
+    pub(super) fn new(control: &Control) -> Self {
+        Self {
+            shared: Arc::clone(&control.shared),
+            admin: Arc::clone(&control.admin),
+            control: control.clone(),
+        }
     }
 
     /// Queries this node and all other nodes at the same time.
@@ -129,6 +136,17 @@ impl ClusterStatistics {
             }
         }
         result
+    }
+
+    /// Returns the vhosts that have the limit `max-stored-bytes`, each with its stored bytes in the cluster and that limit.
+    #[must_use]
+    pub fn stored_bytes(&self) -> Vec<(Arc<str>, u64, u64)> {
+        let vhosts = self.shared.topology().vhosts();
+        let with_limit = |vhost| {
+            let account = self.shared.resources.storage.of(&vhost);
+            Some((vhost, account.stored_bytes(), account.limit_bytes()?))
+        };
+        vhosts.into_iter().filter_map(with_limit).collect()
     }
 
     /// Returns the statistics of all nodes.
@@ -153,7 +171,13 @@ impl ClusterStatistics {
 
     /// Returns statistics of those `queues` that this node leads.
     pub async fn own_queue_stats(&self, queues: &[Arc<QueueEntry>]) -> Vec<QueueStats> {
-        own_queue_stats(&self.shared, queues, false).await
+        let mut all = own_queue_stats(&self.shared, queues, false).await;
+        let with_features = queues.iter().filter(|queue| queue.settings.features.is_some());
+        let by_id: Map<_, _> = with_features.map(|queue| (queue.id.0, queue)).collect();
+        for stats in &mut all {
+            self.control.redact_queue(by_id.get(&stats.id).map(|queue| &***queue), stats);
+        }
+        all
     }
 
     /// Returns the connections of this node.
@@ -166,7 +190,9 @@ impl ClusterStatistics {
     /// Returns the messages that clients of this node published, by exchange.
     #[must_use]
     pub fn own_exchange_stats(&self) -> Vec<ExchangeStats> {
-        collector::exchange_stats(&self.shared)
+        let mut all = collector::exchange_stats(&self.shared);
+        all.iter_mut().for_each(|stats| self.control.redact_exchange(stats));
+        all
     }
 
     /// Returns the histories of several objects from each node by its name, in the order of `of`. An object has none if
@@ -189,24 +215,31 @@ impl ClusterStatistics {
         }
         all.sort_by(|one, other| (one.key(), one.since_ms).cmp(&(other.key(), other.since_ms)));
         all.dedup_by(|one, other| one.key() == other.key());
+        all.iter_mut().for_each(|finding| self.control.redact_finding(finding));
         all
     }
 
     /// Returns the findings of this node's last examination, without waiting.
     #[must_use]
     pub fn own_findings(&self) -> Vec<Finding> {
-        self.admin.findings.latest()
+        let mut all = self.admin.findings.latest();
+        all.iter_mut().for_each(|finding| self.control.redact_finding(finding));
+        all
     }
 
-    /// Empties a tap on all nodes, or starts it. Returns the messages by time, or `None` if a node has too many taps.
+    /// Empties a tap on all nodes, or starts it. Returns the messages that the user may read by time, or `None` if a node
+    /// has too many taps.
     pub async fn tap(&self, spec: TapSpec) -> Option<Tapped> {
         let mut all = Tapped::default();
-        for (_, response) in self.query_nodes(StatsRequest::Tap(spec)).await.value {
+        for (_, response) in self.query_nodes(StatsRequest::Tap(spec.clone())).await.value {
             let StatsResponse::Tap(tapped) = response else { continue };
             let Tapped { messages, skipped } = tapped?;
             all.messages.extend(messages);
             all.skipped += skipped;
         }
+        all.messages.retain(|it| {
+            self.control.may_read(&spec.vhost, Place::Exchange(&spec.exchange, Some(&it.routing_key)))
+        });
         all.messages.sort_by_key(|message| message.at_ms);
         Some(all)
     }
@@ -266,7 +299,8 @@ impl ClusterStatistics {
         }
         let members = self.group_members(&entries).await;
         let info = |entry: Arc<QueueEntry>| {
-            let (leader, stats) = stats.remove(&entry.id.0).unzip();
+            let (leader, mut stats) = stats.remove(&entry.id.0).unzip();
+            stats.iter_mut().for_each(|stats| self.control.redact_queue(Some(&entry), stats));
             self.queue_info(entry, leader, stats, &answered, &members)
         };
         let mut queues: Vec<_> = entries.into_iter().map(info).collect();
@@ -401,6 +435,7 @@ impl ClusterStatistics {
                 }
             }
         }
+        sums.values_mut().for_each(|stats| self.control.redact_exchange(stats));
         sums
     }
 
@@ -420,7 +455,7 @@ impl ClusterStatistics {
     /// Returns the status of the shovels on this node.
     #[must_use]
     pub fn own_shovels(&self) -> Vec<ShovelStatus> {
-        self.admin.shovels.statuses()
+        self.admin.shovels.statuses().into_iter().map(|status| self.control.redact_shovel(status)).collect()
     }
 
     /// Returns the status of the shovels on all nodes that respond, by vhost and name.
@@ -430,6 +465,7 @@ impl ClusterStatistics {
             StatsResponse::Shovels(statuses) => statuses,
             _ => Vec::new(),
         });
+        let statuses = statuses.map(|status| self.control.redact_shovel(status));
         statuses.map(|status| ((status.vhost.clone(), status.name.clone()), status)).collect()
     }
 

@@ -38,9 +38,6 @@ impl Control {
         password: NewPassword<'_>,
         tags: &str,
     ) -> Result<bool, ControlError> {
-        if !(1..=255).contains(&name.len()) {
-            return Err(ControlError::Invalid("a user name must have 1 to 255 bytes".to_owned()));
-        }
         let password_hash = match password {
             NewPassword::None => String::new(),
             NewPassword::Hashed { hash, algorithm } => {

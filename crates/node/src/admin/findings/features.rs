@@ -1,8 +1,9 @@
 //! Findings about shovels, transactional messages, producer sequences, message groups and streams.
 
+use warren_core::broker::advised_command::AdvisedCommand;
 use warren_core::broker::readable::{count, duration};
 
-use super::report::{Advice, Report, command, consumer_name, messages, queue};
+use super::report::{Advice, Report, consumer_name, messages, queue};
 use super::survey::{Survey, SurveyedQueue};
 use super::{FindingKind, ObjectType};
 use crate::shovels::status::{ShovelState, ShovelStatus};
@@ -42,7 +43,7 @@ fn stuck_shovel(status: &ShovelStatus, forwarded_before: Option<u64>, report: &m
         remedy:
             "Repair the end that fails, or correct or delete the shovel. Its messages stay at the source."
                 .to_owned(),
-        command: command(Some(&status.vhost), &["list", "shovels"]),
+        command: AdvisedCommand::ListShovels { vhost: &status.vhost }.line(),
         since_ms: None,
     });
 }
@@ -65,7 +66,7 @@ fn transactions_in_doubt(surveyed: &SurveyedQueue, report: &mut Report) -> Optio
             remedy: "Make sure that this queue exists and has its consumer. Then resolve each message with \
                  `warren transactions check`, `commit` or `rollback`."
                 .to_owned(),
-            command: command(Some(&entry.vhost), &["transactions", "list", exchange, "--state", "in_doubt"]),
+            command: AdvisedCommand::ListInDoubt { vhost: &entry.vhost, exchange }.line(),
             since_ms: None,
         },
     );
@@ -78,10 +79,10 @@ fn sequence_gap(surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
     report.add(FindingKind::SequenceGap, queue(entry), "", || Advice {
         summary: "Messages of a producer have not arrived.".to_owned(),
         evidence: format!("Missing: {}, although later ones have arrived.", count(missing, "sequence number")),
-        remedy: "Let the producer publish the missing numbers, which the command lists. If they are lost, add the name \
-                 of the producer and --forget."
+        remedy: "Let the producer publish the missing numbers, which the command lists. If they are lost, forget the \
+                 producer with `warren producers --forget -- QUEUE PRODUCER`."
             .to_owned(),
-        command: command(Some(&entry.vhost), &["producers", &entry.name]),
+        command: AdvisedCommand::ListProducers { vhost: &entry.vhost, queue: &entry.name }.line(),
         since_ms: None,
     });
     Some(())
@@ -100,7 +101,7 @@ fn stalled_group(surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
         remedy:
             "Restart the consumer that holds this group, or move the messages of the group to another queue."
                 .to_owned(),
-        command: command(Some(&entry.vhost), &["why", &entry.name]),
+        command: AdvisedCommand::Why { vhost: &entry.vhost, queue: &entry.name }.line(),
         since_ms: None,
     });
     Some(())
@@ -129,7 +130,7 @@ fn stream_overrun(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report
         remedy: "Start this consumer or make it faster, or raise max-age and max-length-bytes with a policy. Delete a \
                  stored offset that is no longer used."
             .to_owned(),
-        command: reader.name.as_ref().and_then(|_| command(Some(&entry.vhost), &["offsets", "list", &entry.name])),
+        command: reader.name.as_ref().and_then(|_| AdvisedCommand::ListOffsets { vhost: &entry.vhost, stream: &entry.name }.line()),
         since_ms: None,
     });
     Some(())

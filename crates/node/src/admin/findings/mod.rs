@@ -11,9 +11,11 @@
 //!
 //! - `monitor`: the task that collects surveys, and remembers since when each finding has lasted
 //! - `survey`: the input of the rules; `report`: their output, and the words that they share
+//! - `budget`: limits the searches of the rules in each vhost
 //! - `queues`, `routing`, `features`, `settings`, `nodes`: the rules
 //! - `waiting`: why a queue is waiting, as sentences
 
+mod budget;
 mod features;
 mod monitor;
 mod nodes;
@@ -29,6 +31,7 @@ mod waiting;
 use serde::{Deserialize, Serialize};
 use warren_core::broker::topology::Topology;
 
+use budget::Budgets;
 pub(crate) use monitor::{Monitor, run};
 use report::Report;
 use survey::Survey;
@@ -70,6 +73,7 @@ pub enum ObjectType {
     Policy,
     Client,
     Parameter,
+    Vhost,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -142,6 +146,7 @@ kinds! {
     IneffectiveSetting "ineffective_setting" Warning 0,
     ConnectionPerMessage "connection_per_message" Warning 0,
     DeclarationPerMessage "declaration_per_message" Warning 0,
+    UnexaminedVhost "unexamined_vhost" Warning 0,
 }
 
 impl Finding {
@@ -153,11 +158,16 @@ impl Finding {
 
 /// Returns what is wrong at the time of a survey. The result depends on nothing but the arguments.
 fn diagnose(survey: &Survey, topology: &Topology) -> Vec<Finding> {
+    diagnose_within(survey, topology, &Budgets::new(topology))
+}
+
+fn diagnose_within(survey: &Survey, topology: &Topology, budgets: &Budgets) -> Vec<Finding> {
     let mut report = Report::new(topology, survey.now_ms);
     nodes::examine(survey, topology, &mut report);
-    routing::examine(survey, topology, &mut report);
-    queues::examine(survey, topology, &mut report);
+    routing::examine(survey, topology, budgets, &mut report);
+    queues::examine(survey, topology, budgets, &mut report);
     features::examine(survey, &mut report);
-    settings::examine(survey, topology, &mut report);
+    settings::examine(survey, topology, budgets, &mut report);
+    budgets.report_exceeded(&mut report);
     report.into_findings()
 }

@@ -194,7 +194,7 @@ impl Memory {
     /// Counting reads the messages, so it is repeated only if they have changed, and stops after its first step.
     async fn undeliverable(
         &mut self,
-        shared: &Shared,
+        shared: &Arc<Shared>,
         queues: &[Arc<QueueEntry>],
     ) -> Vec<(Arc<QueueEntry>, UndeliverableGroup)> {
         let (mut before, mut found) = (std::mem::take(&mut self.undeliverable), Vec::new());

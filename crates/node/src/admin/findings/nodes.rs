@@ -1,10 +1,11 @@
 //! Findings about nodes, their replicas and their certificates.
 
+use warren_core::broker::advised_command::AdvisedCommand;
 use warren_core::broker::ids::Home;
 use warren_core::broker::readable::{bytes, count, duration};
 use warren_core::broker::topology::Topology;
 
-use super::report::{Advice, Object, Report, command};
+use super::report::{Advice, Object, Report};
 use super::survey::Survey;
 use super::{FindingKind, ObjectType};
 use crate::base::statistics::NodeStats;
@@ -14,12 +15,12 @@ fn node(name: &str) -> Object<'_> {
     (ObjectType::Node, None, name)
 }
 
-fn advice(summary: &str, evidence: String, remedy: &str, words: &[&str]) -> Advice {
+fn advice(summary: &str, evidence: String, remedy: &str, command: AdvisedCommand<'_>) -> Advice {
     Advice {
         summary: summary.to_owned(),
         evidence,
         remedy: remedy.to_owned(),
-        command: command(None, words),
+        command: command.line(),
         since_ms: None,
     }
 }
@@ -32,7 +33,7 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
             let evidence = format!("The node knows of {}.", count(own.storage.damaged_places, "damaged place"));
             let remedy = "The log of the node names each place and its remedy. Check the disk. A replica is repaired \
                           from the others; for other data, stop the node and run `warren check`.";
-            advice("Stored data is damaged.", evidence, remedy, &["health", "storage"])
+            advice("Stored data is damaged.", evidence, remedy, AdvisedCommand::CheckStorage)
         });
     }
     for stopped in &own.stopped {
@@ -43,7 +44,7 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
                 &format!("The {} has stopped.", stopped.part),
                 format!("The reason: {}.", stopped.reason),
                 remedy,
-                &["status"],
+                AdvisedCommand::Status,
             )
         });
     }
@@ -60,12 +61,7 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
                 certificate.subject, certificate.file, certificate.expires_on
             );
             let remedy = "Replace the file. The node loads it within seconds, without a restart.";
-            advice(
-                &format!("A certificate {when}."),
-                evidence,
-                remedy,
-                &["health", "certificate-expiration/2/weeks"],
-            )
+            advice(&format!("A certificate {when}."), evidence, remedy, AdvisedCommand::CheckCertificates)
         });
     }
     if let Some(cluster) = &survey.cluster {
@@ -80,7 +76,7 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
                     count(leaderless, "group")
                 );
                 let remedy = "Wait while replicas are being moved. If nothing changes, add a node.";
-                advice("Queues have fewer replicas than they should.", evidence, remedy, &["cluster", "status"])
+                advice("Queues have fewer replicas than they should.", evidence, remedy, AdvisedCommand::ClusterStatus)
             });
         }
     }
@@ -88,9 +84,9 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
 
 fn alarms(own: &NodeStats, report: &mut Report) {
     let resources = &own.resources;
-    let mut add = |topic, evidence, remedy, words: &[&str]| {
+    let mut add = |topic, evidence, remedy, command| {
         let advice =
-            || advice(&format!("Publishers are blocked by the {topic} alarm."), evidence, remedy, words);
+            || advice(&format!("Publishers are blocked by the {topic} alarm."), evidence, remedy, command);
         report.add(FindingKind::ResourceAlarm, node(&own.name), topic, advice);
     };
     if resources.memory_alarm {
@@ -103,22 +99,26 @@ fn alarms(own: &NodeStats, report: &mut Report) {
             "memory",
             evidence,
             "Consume messages, or raise memory.limit_bytes.",
-            &["list", "queues", "--sort", "-memory"],
+            AdvisedCommand::ListQueuesByMemory,
         );
     }
     if resources.disk_alarm {
         let (free, limit) = (bytes(resources.disk_free_bytes), bytes(resources.disk_free_limit_bytes));
-        let words = ["list", "queues", "--sort", "-message_bytes"];
         add(
             "disk",
             format!("{free} are free, and the limit is {limit}."),
             "Free disk space, or consume messages.",
-            &words,
+            AdvisedCommand::ListQueuesByBytes,
         );
     }
     if resources.majority_alarm {
         let evidence = "The node does not reach a majority of the replicas of some queues.".to_owned();
-        add("majority", evidence, "Start the other nodes, or repair the network.", &["cluster", "status"]);
+        add(
+            "majority",
+            evidence,
+            "Start the other nodes, or repair the network.",
+            AdvisedCommand::ClusterStatus,
+        );
     }
 }
 
@@ -143,7 +143,7 @@ fn replica(cluster: &ClusterStatus, member: &NodeStatus, topology: &Topology, re
             );
             let remedy =
                 "Start the node, or repair the network. If it is lost for good, use `warren cluster forget`.";
-            advice("The node does not answer.", evidence, remedy, &["cluster", "status"])
+            advice("The node does not answer.", evidence, remedy, AdvisedCommand::ClusterStatus)
         });
     } else if member.has_slow_disk || !behind.is_empty() {
         report.add(FindingKind::SlowReplica, node(&member.name), "", || {
@@ -154,7 +154,12 @@ fn replica(cluster: &ClusterStatus, member: &NodeStatus, topology: &Topology, re
                 duration(member.disk_delay_ms)
             );
             let remedy = "Check its disk and its network. Stop no other node until it has caught up.";
-            advice("The replicas on this node do not keep up.", evidence, remedy, &["cluster", "status"])
+            advice(
+                "The replicas on this node do not keep up.",
+                evidence,
+                remedy,
+                AdvisedCommand::ClusterStatus,
+            )
         });
     } else {
         return false;

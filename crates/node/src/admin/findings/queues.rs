@@ -3,6 +3,7 @@
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
+use warren_core::broker::advised_command::AdvisedCommand;
 use warren_core::broker::arguments::Overflow;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{LOOP_REQUEUES_MIN, MostRequeued, WaitReason};
@@ -10,7 +11,8 @@ use warren_core::broker::readable::{count, duration};
 use warren_core::broker::topology::{QueueEntry, Topology};
 
 use super::FindingKind;
-use super::report::{Advice, Report, command, consumer_name, messages, queue};
+use super::budget::Budgets;
+use super::report::{Advice, Report, consumer_name, messages, queue};
 use super::survey::{BacklogSample, Survey, SurveyedQueue};
 use crate::base::statistics::ResourceStats;
 
@@ -60,8 +62,8 @@ const OVERRUN_LENGTH_MIN: u64 = 5;
 /// A forecast beyond this time says nothing.
 const FORECAST_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
-pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report) {
-    let dead_letter_targets = LazyCell::new(|| dead_letter_targets(topology));
+pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, report: &mut Report) {
+    let dead_letter_targets = LazyCell::new(|| dead_letter_targets(topology, budgets));
     let shovel_sources = shovel_sources(topology);
     for surveyed in &survey.queues {
         let SurveyedQueue { entry, stats, .. } = surveyed;
@@ -78,7 +80,11 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
         let was_consumed = stats.counts.deliver + stats.counts.deliver_no_ack > 0;
         let is_polled =
             surveyed.samples.first().is_some_and(|first| first.gets < BacklogSample::of(stats, 0).gets);
-        let is_parking = || has_parking_word(&entry.name) || dead_letter_targets.contains(&entry.id);
+        let is_parking = || {
+            has_parking_word(&entry.name)
+                || dead_letter_targets.contains(&entry.id)
+                || budgets.of(&entry.vhost).rules.is_exceeded()
+        };
         match surveyed.obstacles().and_then(|it| it.waiting_for.as_ref()) {
             _ if has_cause => {}
             Some(WaitReason::NoConsumers { .. }) if is_shoveled => {}
@@ -114,7 +120,7 @@ fn shovel_sources(topology: &Topology) -> BTreeSet<(&str, &str)> {
 }
 
 /// Returns the queues for failed and unroutable messages. The target of a queue with a time to live is one for delayed work instead.
-fn dead_letter_targets(topology: &Topology) -> BTreeSet<QueueId> {
+fn dead_letter_targets(topology: &Topology, budgets: &Budgets) -> BTreeSet<QueueId> {
     let sources = topology.named_queues().filter(|source| source.settings.message_ttl_ms.is_none());
     let ways = sources.filter_map(|source| {
         let (exchange, key) =
@@ -122,14 +128,17 @@ fn dead_letter_targets(topology: &Topology) -> BTreeSet<QueueId> {
         Some((&*source.vhost, exchange.as_deref()?, key.as_deref()))
     });
     let ways = ways.collect::<BTreeSet<_>>().into_iter();
-    let targets = ways.filter_map(|(vhost, exchange, key)| topology.reachable_queues(vhost, exchange, key));
+    let targets = ways.filter_map(|(vhost, exchange, key)| {
+        topology.reachable_queues(vhost, exchange, key, &budgets.of(vhost).rules)
+    });
     let mut targets: BTreeSet<_> = targets.flatten().map(|target| target.id).collect();
     for vhost in topology.vhosts() {
         let exchanges = topology.exchanges(&vhost);
         let alternates: BTreeSet<_> =
             exchanges.iter().filter_map(|exchange| exchange.alternate.as_deref()).collect();
-        let collecting =
-            alternates.into_iter().filter_map(|alternate| topology.reachable_queues(&vhost, alternate, None));
+        let collecting = alternates.into_iter().filter_map(|alternate| {
+            topology.reachable_queues(&vhost, alternate, None, &budgets.of(&vhost).rules)
+        });
         targets.extend(collecting.flatten().map(|target| target.id));
     }
     targets
@@ -175,7 +184,7 @@ fn stuck_consumer(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report
             ),
             remedy: "Unless this is an unusually long job, restart the client or close its connection. Its messages are then delivered again."
                 .to_owned(),
-            command: command(None, &["close", "connection", &consumer.connection_name]),
+            command: AdvisedCommand::CloseConnection { name: &consumer.connection_name }.line(),
             since_ms: None,
         }
     });
@@ -191,9 +200,10 @@ fn redelivery_loop(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
         return None;
     }
     report.add(FindingKind::RedeliveryLoop, queue(entry), "", || {
-        let (parked, vhost) = (format!("{}.parked", entry.name), Some(&*entry.vhost));
-        let declare = command(vhost, &["declare", "queue", &parked, "--type", settings.queue_type.name()]);
-        let park = command(vhost, &["move", &entry.name, &parked, "--id", &seq.to_string()]);
+        let (parked, vhost) = (format!("{}.parked", entry.name), &*entry.vhost);
+        let (kind, id) = (settings.queue_type.name(), &seq.to_string());
+        let declare = AdvisedCommand::DeclareQueueOfType { vhost, kind, queue: &parked }.line();
+        let park = AdvisedCommand::Move { vhost, id, queue: &entry.name, destination: &parked }.line();
         Advice {
             summary: "Consumers return the same message again and again.".to_owned(),
             evidence: format!(
@@ -204,7 +214,7 @@ fn redelivery_loop(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
             remedy: "Move the message aside. To end such loops by themselves, give the queue a delivery limit and a \
                      dead-letter exchange."
                 .to_owned(),
-            command: declare.zip(park).map(|(declare, park)| format!("{declare} && {park}")),
+            command: declare.zip(park).map(|(declare, park)| declare.then(&park)),
             since_ms: None,
         }
     });
@@ -229,7 +239,7 @@ fn no_consumers(survey: &Survey, surveyed: &SurveyedQueue) -> Advice {
         remedy:
             "Start the application that consumes this queue. If there is none any more, delete the queue."
                 .to_owned(),
-        command: command(Some(&entry.vhost), &["peek", &entry.name]),
+        command: AdvisedCommand::Peek { vhost: &entry.vhost, queue: &entry.name }.line(),
         since_ms: None,
     }
 }
@@ -307,7 +317,7 @@ fn growing_backlog(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
                 }
             ),
             remedy,
-            command: command(Some(&entry.vhost), &["why", &entry.name]),
+            command: AdvisedCommand::Why { vhost: &entry.vhost, queue: &entry.name }.line(),
             since_ms: Some(growth.first.at_ms),
         }
     });

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use warren_core::broker::advised_command::{AdvisedCommand, CommandLine};
 use warren_core::broker::policy::Pattern;
 use warren_core::broker::readable;
 use warren_core::broker::spelling::nearest_setting;
@@ -27,8 +28,9 @@ pub(super) fn queue(entry: &QueueEntry) -> Object<'_> {
 pub(super) struct Advice {
     pub(super) summary: String,
     pub(super) evidence: String,
+    /// Never contains a name: the web UI shows text between backticks as a command.
     pub(super) remedy: String,
-    pub(super) command: Option<String>,
+    pub(super) command: Option<CommandLine>,
     /// Set if the evidence shows when the problem began. Otherwise it began when it was first found.
     pub(super) since_ms: Option<u64>,
 }
@@ -56,7 +58,7 @@ impl Report {
                         evidence,
                         remedy: r#"Set it to an object such as {"no_consumers": "^audit$"}, or delete it."#
                             .to_owned(),
-                        command: command(None, &["delete", "global-parameter", IGNORED]),
+                        command: AdvisedCommand::DeleteGlobalParameter { name: IGNORED }.line(),
                         since_ms: None,
                     },
                 );
@@ -81,7 +83,7 @@ impl Report {
         *count += 1;
         let Advice { summary, evidence, remedy, command, since_ms } = advice();
         let (object, topic) = (FindingObject { object_type, vhost, name: name.to_owned() }, topic.to_owned());
-        let since_ms = since_ms.unwrap_or(self.now_ms);
+        let (since_ms, command) = (since_ms.unwrap_or(self.now_ms), command.map(|line| line.to_string()));
         self.findings.push(Finding { kind, object, topic, since_ms, summary, evidence, remedy, command });
     }
 
@@ -108,14 +110,6 @@ fn parse_ignored(json: &str) -> Result<BTreeMap<FindingKind, Pattern>, String> {
         ))
     };
     patterns.into_iter().map(parse).collect()
-}
-
-/// Returns a command line for a shell. Names come from clients, so every word is quoted where necessary.
-pub(super) fn command(vhost: Option<&str>, words: &[&str]) -> Option<String> {
-    let vhost = vhost.filter(|vhost| *vhost != "/").into_iter().flat_map(|vhost| ["--vhost", vhost]);
-    let words = std::iter::once("warren").chain(words.iter().copied()).chain(vhost);
-    // Quotes do not protect a terminal from control characters.
-    shlex::try_join(words).ok().filter(|line| !line.contains(char::is_control))
 }
 
 pub(super) fn messages(count: u64) -> String {

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use warren_core::broker::advised_command::AdvisedCommand;
 use warren_core::broker::exchange::ExchangeKind;
 use warren_core::broker::maps::Map;
 use warren_core::broker::readable::duration;
-use warren_core::broker::spelling::typing_errors;
 use warren_core::broker::topology::{BindingEntry, Destination, QueueEntry, RouteQuery, Topology};
 use warren_core::broker::undeliverable::SourceKind;
 
-use super::report::{Advice, Report, command, messages, queue};
+use super::budget::{Budget, Budgets};
+use super::report::{Advice, Report, messages, queue};
 use super::survey::{Survey, SurveyedQueue, unrouted};
 use super::{FindingKind, ObjectType};
 use crate::admin::message_jobs::undeliverable::UndeliverableGroup;
@@ -22,9 +23,10 @@ const UNSUBSCRIBED_MIN: u64 = 3;
 /// A name with this number of hexadecimal digits in a row, apart from hyphens, was generated.
 const GENERATED_DIGITS_MIN: usize = 16;
 
-pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report) {
+pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, report: &mut Report) {
     for ((vhost, exchange), keys, episode) in &survey.unroutable {
-        let routes = keys.iter().filter_map(|key| Unroutable::of(topology, vhost, exchange, key));
+        let routes =
+            keys.iter().filter_map(|key| Unroutable::of(topology, budgets.of(vhost), vhost, exchange, key));
         let routes =
             routes.filter(|it| !it.needs_headers || survey.now_ms <= episode.last_ms + HEADERS_MEMORY_MS);
         // An exchange with bindings may get a rare event that no service has subscribed to.
@@ -39,8 +41,8 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
         }
     }
     undeliverable(survey, report);
-    dead_ends(topology, report);
-    dropped_dead_letters(survey, topology, report);
+    dead_ends(topology, budgets, report);
+    dropped_dead_letters(survey, topology, budgets, report);
 }
 
 /// A routing key that still reaches no queue.
@@ -55,12 +57,18 @@ struct Unroutable<'a> {
 
 impl<'a> Unroutable<'a> {
     /// Returns `None` if the key has a way by now, or if its messages are meant for optional listeners.
-    fn of(topology: &Topology, vhost: &'a str, exchange: &'a str, key: &'a str) -> Option<Self> {
+    fn of(
+        topology: &Topology,
+        budget: &Budget,
+        vhost: &'a str,
+        exchange: &'a str,
+        key: &'a str,
+    ) -> Option<Self> {
         let entry = topology.exchange(vhost, exchange);
         let needs_headers = entry.is_some_and(|entry| entry.kind == ExchangeKind::Headers);
-        let path =
-            topology.explain_route(&RouteQuery { vhost, exchange, keys: &[key], ..RouteQuery::default() })?;
-        if !path.queues.is_empty() && !needs_headers {
+        let query = RouteQuery { vhost, exchange, keys: &[key], ..RouteQuery::default() };
+        let path = topology.explain_route(&query, &budget.rules, &budget.hints)?;
+        if !path.is_complete || !path.queues.is_empty() && !needs_headers {
             return None;
         }
         let nearest = path.steps.iter().find_map(|step| step.nearest.clone());
@@ -71,7 +79,8 @@ impl<'a> Unroutable<'a> {
             Some(_) if exchange == "celeryev" || exchange.ends_with(".pidbox") => true,
             Some(entry) if entry.bindings_from() == 0 => !entry.durable && entry.kind == ExchangeKind::Fanout,
             Some(_) => {
-                let queues = topology.reachable_queues(vhost, exchange, None).unwrap_or_default();
+                let queues =
+                    topology.reachable_queues(vhost, exchange, None, &budget.rules).unwrap_or_default();
                 let are_temporary = queues.iter().all(|queue| queue.exclusive.is_some() || queue.auto_delete);
                 nearest.is_none() && (is_generated(key) || !queues.is_empty() && are_temporary)
             }
@@ -87,7 +96,7 @@ impl<'a> Unroutable<'a> {
             messages(episode.count),
             duration(now_ms.saturating_sub(episode.last_ms))
         );
-        let mut command = command(Some(vhost), &["route", exchange, key]);
+        let mut command = AdvisedCommand::Route { vhost, exchange, key };
         let remedy = match &self.nearest {
             Some(near) if exchange.is_empty() => {
                 evidence = format!("{evidence} There is a queue '{}'.", near.routing_key);
@@ -99,9 +108,13 @@ impl<'a> Unroutable<'a> {
                     "{evidence} The binding '{}' to {kind} '{name}' nearly matches.",
                     near.routing_key
                 );
-                let bind =
-                    ["declare", "binding", &near.source, name, "--key", key, "--destination-type", kind];
-                command = super::report::command(Some(vhost), &bind[..if kind == "queue" { 6 } else { 8 }]);
+                let (source, destination) = (&*near.source, name);
+                command = match near.destination {
+                    Destination::Queue(_) => AdvisedCommand::BindQueue { vhost, key, source, destination },
+                    Destination::Exchange(_) => {
+                        AdvisedCommand::BindExchange { vhost, key, source, destination }
+                    }
+                };
                 "Correct the binding, or the routing key of the publisher. The command binds this key as well."
             }
             None if exchange.is_empty() => "Declare the queue, or correct the routing key of the publisher.",
@@ -116,7 +129,7 @@ impl<'a> Unroutable<'a> {
             summary: format!("Messages with the routing key '{key}' reach no queue."),
             evidence: self.note.into_iter().fold(evidence, |evidence, note| format!("{evidence} {note}")),
             remedy: remedy.to_owned(),
-            command,
+            command: command.line(),
             since_ms: Some(episode.since_ms),
         }
     }
@@ -136,12 +149,16 @@ fn is_generated(name: &str) -> bool {
 fn undeliverable(survey: &Survey, report: &mut Report) {
     for (entry, group) in &survey.undeliverable {
         let object_type =
-            if group.source_kind == SourceKind::Queue { ObjectType::Queue } else { ObjectType::Exchange };
+            if group.source_kind == SourceKind::Exchange { ObjectType::Exchange } else { ObjectType::Queue };
         let (object, reason) = ((object_type, Some(&*entry.vhost), &*group.source), group.reason.name());
         report.add(FindingKind::Undeliverable, object, reason, || {
             let (cause, repair) = group.reason.remedy().split_once(": ").unwrap_or_default();
             let way = match &group.queue {
                 Some(queue) => format!("queue '{queue}'"),
+                // Readers of the queue's name see this finding, but may not read these messages.
+                None if group.source_kind == SourceKind::ExclusiveQueue => {
+                    format!("exchange '{}'", group.exchange)
+                }
                 None => format!("exchange '{}' with the key '{}'", group.exchange, group.routing_key),
             };
             Advice {
@@ -152,20 +169,21 @@ fn undeliverable(survey: &Survey, report: &mut Report) {
                     messages(group.count)
                 ),
                 remedy: format!("First {repair}. Then retry the messages, or move or delete them."),
-                command: command(
-                    Some(&entry.vhost),
-                    &["undeliverable", "retry", "--source", object.2, "--reason", reason],
-                ),
+                command: AdvisedCommand::Retry { vhost: &entry.vhost, source: object.2, reason }.line(),
                 since_ms: Some(group.oldest_ms),
             }
         });
     }
 }
 
-fn dead_ends(topology: &Topology, report: &mut Report) {
-    let mut known = Map::default();
+fn dead_ends(topology: &Topology, budgets: &Budgets, report: &mut Report) {
+    let (vhosts, mut known) = (topology.vhosts(), Map::default());
     let mut is_dead_end = |vhost, exchange, key| {
-        let find = || topology.reachable_queues(vhost, exchange, key).is_some_and(|queues| queues.is_empty());
+        let find = || {
+            topology
+                .reachable_queues(vhost, exchange, key, &budgets.of(vhost).rules)
+                .is_some_and(|queues| queues.is_empty())
+        };
         *known.entry((vhost, exchange, key)).or_insert_with(find)
     };
     let mut sources: Vec<_> =
@@ -177,24 +195,22 @@ fn dead_ends(topology: &Topology, report: &mut Report) {
         if is_dead_end(&*source.vhost, exchange, key) {
             report.add(FindingKind::DeadEnd, queue(source), "", || Advice {
                 summary: format!("The dead-letter exchange '{exchange}' leads nowhere."),
-                ..dead_end(topology, &source.vhost, exchange, key)
+                ..dead_end(topology, budgets, &source.vhost, exchange, key)
             });
         }
     }
-    for vhost in topology.vhosts() {
-        for source in topology.exchanges(&vhost) {
+    for vhost in &vhosts {
+        for source in topology.exchanges(vhost) {
             let Some(alternate) = source.alternate.as_deref() else { continue };
             // A policy for all exchanges also gives the alternate exchange itself as its own one.
-            if *source.name != *alternate
-                && topology.reachable_queues(&vhost, alternate, None).is_some_and(|queues| queues.is_empty())
-            {
+            if *source.name != *alternate && is_dead_end(vhost, alternate, None) {
                 report.add(
                     FindingKind::DeadEnd,
-                    (ObjectType::Exchange, Some(&vhost), &source.name),
+                    (ObjectType::Exchange, Some(vhost), &source.name),
                     "",
                     || Advice {
                         summary: format!("The alternate exchange '{alternate}' leads nowhere."),
-                        ..dead_end(topology, &vhost, alternate, None)
+                        ..dead_end(topology, budgets, vhost, alternate, None)
                     },
                 );
             }
@@ -203,7 +219,7 @@ fn dead_ends(topology: &Topology, report: &mut Report) {
 }
 
 /// Reports dead letters whose own routing keys match no binding. Persistent ones are kept as undeliverable, and reported so.
-fn dropped_dead_letters(survey: &Survey, topology: &Topology, report: &mut Report) {
+fn dropped_dead_letters(survey: &Survey, topology: &Topology, budgets: &Budgets, report: &mut Report) {
     for SurveyedQueue { entry, stats, samples } in &survey.queues {
         let dropped = samples.first().map_or(0, |first| unrouted(stats).saturating_sub(first.unrouted));
         let Some(exchange) = entry.settings.dead_letter_exchange.as_deref().filter(|_| dropped > 0) else {
@@ -212,8 +228,9 @@ fn dropped_dead_letters(survey: &Survey, topology: &Topology, report: &mut Repor
         let are_kept = |(of, group): &(Arc<QueueEntry>, UndeliverableGroup)| {
             of.vhost == entry.vhost && *group.source == *entry.name
         };
-        let has_bindings =
-            topology.reachable_queues(&entry.vhost, exchange, None).is_some_and(|queues| !queues.is_empty());
+        let has_bindings = topology
+            .reachable_queues(&entry.vhost, exchange, None, &budgets.of(&entry.vhost).rules)
+            .is_some_and(|queues| !queues.is_empty());
         if entry.settings.dead_letter_routing_key.is_none()
             && has_bindings
             && !survey.undeliverable.iter().any(are_kept)
@@ -227,7 +244,7 @@ fn dropped_dead_letters(survey: &Survey, topology: &Topology, report: &mut Repor
                 remedy:
                     "Bind a queue with these keys, or set dead-letter-routing-key to the key of a binding."
                         .to_owned(),
-                command: command(Some(&entry.vhost), &["route", exchange, &entry.name]),
+                command: AdvisedCommand::Route { vhost: &entry.vhost, exchange, key: &entry.name }.line(),
                 since_ms: None,
             });
         }
@@ -235,27 +252,32 @@ fn dropped_dead_letters(survey: &Survey, topology: &Topology, report: &mut Repor
 }
 
 /// Returns all of the advice but its summary.
-fn dead_end(topology: &Topology, vhost: &str, exchange: &str, key: Option<&str>) -> Advice {
-    let route = ["route", exchange, key.unwrap_or_default()];
-    let (evidence, remedy, words) = match key {
-        Some(key) if exchange.is_empty() => {
-            (format!("There is no queue '{key}'."), "Declare this queue.", ["declare", "queue", key].to_vec())
-        }
+fn dead_end(
+    topology: &Topology,
+    budgets: &Budgets,
+    vhost: &str,
+    exchange: &str,
+    key: Option<&str>,
+) -> Advice {
+    let route = AdvisedCommand::Route { vhost, exchange, key: key.unwrap_or_default() };
+    let (evidence, remedy, command) = match key {
+        Some(key) if exchange.is_empty() => (
+            format!("There is no queue '{key}'."),
+            "Declare this queue.",
+            AdvisedCommand::DeclareQueue { vhost, queue: key },
+        ),
         _ if topology.exchange(vhost, exchange).is_none() => {
-            let all = topology.exchanges(vhost);
-            let near = all.iter().filter_map(|it| Some((typing_errors(&it.name, exchange)?, &it.name))).min();
-            let hint = near.map(|(_, name)| format!(" Did you mean '{name}'?")).unwrap_or_default();
+            let near = topology.nearest_exchange(vhost, exchange, &budgets.of(vhost).hints);
+            let hint = near.map(|name| format!(" Did you mean '{name}'?")).unwrap_or_default();
             let remedy = "Correct the name, or declare the exchange and bind a queue to it.";
             (
                 format!("The exchange does not exist.{hint}"),
                 remedy,
-                ["declare", "exchange", exchange, "fanout"].to_vec(),
+                AdvisedCommand::DeclareFanout { vhost, exchange },
             )
         }
-        Some(key) => {
-            (format!("No queue matches the key '{key}'."), "Bind a queue with this key.", route.to_vec())
-        }
-        None => ("No queue is bound to it.".to_owned(), "Bind a queue to the exchange.", route.to_vec()),
+        Some(key) => (format!("No queue matches the key '{key}'."), "Bind a queue with this key.", route),
+        None => ("No queue is bound to it.".to_owned(), "Bind a queue to the exchange.", route),
     };
-    Advice { evidence, remedy: remedy.to_owned(), command: command(Some(vhost), &words), ..Advice::default() }
+    Advice { evidence, remedy: remedy.to_owned(), command: command.line(), ..Advice::default() }
 }

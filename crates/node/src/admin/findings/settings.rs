@@ -1,12 +1,14 @@
 //! Findings about settings without effect, and about expensive habits of clients.
 
-use std::time::Duration;
-
+use amq_protocol::types::FieldTable;
+use warren_core::broker::advised_command::{AdvisedCommand, CommandLine};
 use warren_core::broker::readable::{count, duration};
-use warren_core::broker::topology::{IneffectiveSetting, Topology, ineffective_consumer_arguments};
-use warren_machine::time::thread_cpu_time;
+use warren_core::broker::topology::{
+    IneffectiveSetting, Topology, ineffective_consumer_arguments, steps_to_examine,
+};
 
-use super::report::{Advice, Object, Report, command, consumer_name, queue};
+use super::budget::Budgets;
+use super::report::{Advice, Object, Report, consumer_name, queue};
 use super::survey::Survey;
 use super::{FindingKind, ObjectType};
 use crate::base::statistics::episodes::Habit;
@@ -17,21 +19,22 @@ const HABIT_MS_MIN: u64 = 20_000;
 const HABIT_COUNT_MIN: u64 = 20;
 const HABIT_INTERVAL_MS_MAX: u64 = 2000;
 
-/// Limit for matching the unused policies of a vhost with its queues.
-const MATCH_TIME_MAX: Duration = Duration::from_millis(10);
-
 const REDECLARE: &str = "Correct the application or the policy. The arguments of an existing object change only if it \
                          is deleted and declared again; a policy can set most of them at once.";
 
-pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report) {
+pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, report: &mut Report) {
+    let has_steps = |vhost: &str, arguments: &FieldTable| {
+        let steps = &budgets.of(vhost).rules;
+        !steps.is_exceeded() && steps.take(steps_to_examine(arguments))
+    };
     let queues = topology
         .named_queues()
         .filter(|it| !it.arguments.inner().is_empty() || it.effective_policy.is_some());
     let mut queues: Vec<_> = queues.collect();
     queues.sort_unstable_by_key(|entry| entry.id);
-    for entry in queues {
+    for entry in queues.into_iter().filter(|entry| has_steps(&entry.vhost, &entry.arguments)) {
         for setting in entry.ineffective_settings() {
-            ineffective(report, queue(entry), &setting, REDECLARE, "queues");
+            ineffective(report, queue(entry), &setting, REDECLARE, QUEUES);
         }
         if let Some(reason) = survey.cluster.as_ref().and_then(|_| entry.migration_obstacle()) {
             let setting = IneffectiveSetting { key: "ha-mode".to_owned(), reason };
@@ -40,56 +43,54 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
                 queue(entry),
                 &setting,
                 "Replace the queue, or exclude it from the policy.",
-                "queues",
+                QUEUES,
             );
         }
     }
     for vhost in topology.vhosts() {
-        for exchange in topology.exchanges(&vhost) {
+        for exchange in topology.exchanges(&vhost).into_iter().filter(|it| has_steps(&vhost, &it.arguments)) {
             for setting in exchange.ineffective_settings() {
                 let object = (ObjectType::Exchange, Some(&*vhost), &*exchange.name);
-                ineffective(report, object, &setting, REDECLARE, "exchanges");
+                ineffective(report, object, &setting, REDECLARE, EXCHANGES);
             }
         }
-        let end = thread_cpu_time() + MATCH_TIME_MAX;
-        for (policy, setting) in topology.ineffective_policies(&vhost, || thread_cpu_time() < end) {
+        for (policy, setting) in topology.ineffective_policies(&vhost, &budgets.of(&vhost).rules) {
             let object = (ObjectType::Policy, Some(&*vhost), &*policy.name);
-            ineffective(report, object, &setting, "Correct the policy, or delete it.", "policies");
+            ineffective(report, object, &setting, "Correct the policy, or delete it.", POLICIES);
         }
     }
-    for consumer in &survey.own_consumers {
+    for consumer in survey.own_consumers.iter().filter(|it| has_steps(&it.vhost, &it.arguments)) {
         let Some(entry) = topology.queue(&consumer.vhost, &consumer.queue) else { continue };
-        for setting in ineffective_consumer_arguments(&consumer.arguments, entry) {
-            let remedy = format!("Correct the arguments of basic.consume in {}.", consumer_name(consumer));
-            ineffective(report, queue(entry), &setting, &remedy, "consumers");
+        for mut setting in ineffective_consumer_arguments(&consumer.arguments, entry) {
+            setting.reason = format!("{} It is set by {}.", setting.reason, consumer_name(consumer));
+            let remedy = "Correct the arguments of basic.consume in this client.";
+            ineffective(report, queue(entry), &setting, remedy, CONSUMERS);
         }
     }
     habits(survey, report);
 }
 
-/// `listed` is the type of objects that shows the setting in `warren list`.
+/// Returns the command that shows the settings of an object, from its vhost and name.
+type Listing = fn(&str, &str) -> Option<CommandLine>;
+
+const QUEUES: Listing = |vhost, name| AdvisedCommand::ListQueueSettings { vhost, name }.line();
+const EXCHANGES: Listing = |vhost, name| AdvisedCommand::ListExchangeSettings { vhost, name }.line();
+const POLICIES: Listing = |vhost, name| AdvisedCommand::ListPolicySettings { vhost, name }.line();
+const CONSUMERS: Listing = |vhost, name| AdvisedCommand::ListConsumerSettings { vhost, name }.line();
+
 fn ineffective(
     report: &mut Report,
     object: Object<'_>,
     setting: &IneffectiveSetting,
-    remedy: &str,
-    listed: &str,
+    remedy: &'static str,
+    listing: Listing,
 ) {
-    let columns = match listed {
-        "queues" => "name,arguments,effective_policy_definition",
-        "exchanges" => "name,arguments,policy",
-        "policies" => "name,pattern,apply-to,priority,definition",
-        _ => "queue.name,consumer_tag,arguments",
-    };
-    report.add(FindingKind::IneffectiveSetting, object, &setting.key, || {
-        let filter = format!("{}={}", if listed == "consumers" { "queue.name" } else { "name" }, object.2);
-        Advice {
-            summary: format!("'{}' has no effect.", setting.key),
-            evidence: setting.reason.clone(),
-            remedy: remedy.to_owned(),
-            command: command(object.1, &["list", listed, "--filter", &filter, "--columns", columns]),
-            since_ms: None,
-        }
+    report.add(FindingKind::IneffectiveSetting, object, &setting.key, || Advice {
+        summary: format!("'{}' has no effect.", setting.key),
+        evidence: setting.reason.clone(),
+        remedy: remedy.to_owned(),
+        command: object.1.and_then(|vhost| listing(vhost, object.2)),
+        since_ms: None,
     });
 }
 
@@ -125,7 +126,7 @@ fn habits(survey: &Survey, report: &mut Report) {
                 duration(lasted_ms)
             ),
             remedy: remedy.to_owned(),
-            command: command(None, &["list", "connections", "--filter", &format!("peer_host={host}")]),
+            command: AdvisedCommand::ListConnections { host: &host }.line(),
             since_ms: Some(episode.since_ms),
         });
     }

@@ -1,6 +1,8 @@
 //! The rules for incidents that are hard to stage. `amqp-tests/python/test_findings.py` stages the others.
 
+use amq_protocol::types::{AMQPValue, FieldTable};
 use warren_core::broker::ids::MailboxLayout;
+use warren_core::broker::topology::Command;
 
 use super::*;
 use crate::base::statistics::StoppedPart;
@@ -60,13 +62,6 @@ fn a_slow_or_missing_replica_gives_one_finding() {
 }
 
 #[test]
-fn names_in_commands_cannot_escape_their_quotes() {
-    let line = report::command(Some("a b"), &["why", "x'; rm -rf $HOME"]).unwrap();
-    assert_eq!(shlex::split(&line).unwrap(), ["warren", "why", "x'; rm -rf $HOME", "--vhost", "a b"]);
-    assert_eq!(report::command(None, &["why", "\x1b[2J"]), None);
-}
-
-#[test]
 fn only_whole_words_mark_a_queue_for_failed_messages() {
     assert!(
         ["orders.dlq", "ordersDLQ", "mail_errors", "DeadLetters", "q.parked"]
@@ -78,4 +73,28 @@ fn only_whole_words_mark_a_queue_for_failed_messages() {
             .into_iter()
             .any(queues::has_parking_word)
     );
+}
+
+#[test]
+fn a_vhost_that_is_too_complex_says_so_and_costs_the_others_nothing() {
+    let mut topology = Topology::new(MailboxLayout::single_node(1));
+    let exchange = |vhost: &str, name: String, kind: &str, alternate: String| {
+        let mut arguments = FieldTable::default();
+        arguments.insert("alternate-exchange".into(), AMQPValue::LongString(alternate.into()));
+        let (vhost, kind) = (vhost.to_owned(), kind.to_owned());
+        let [passive, durable, auto_delete, internal] = [false; 4];
+        Command::DeclareExchange { vhost, name, kind, passive, durable, auto_delete, internal, arguments }
+    };
+    let mut commands =
+        ["hostile", "other"].map(|name| Command::CreateVhost { name: name.to_owned() }).to_vec();
+    // Each of these exchanges is the start of a search through all that follow it.
+    commands
+        .extend((0..200).map(|at| exchange("hostile", format!("x{at}"), "fanout", format!("x{}", at + 1))));
+    commands.push(exchange("other", "orders".to_owned(), "topic", "missing".to_owned()));
+    commands.into_iter().for_each(|command| drop(topology.apply(command).unwrap()));
+    let budgets = Budgets::with_steps(&topology, 10_000, 1000);
+    let findings = diagnose_within(&Survey::default(), &topology, &budgets);
+    let has = |kind, name: &str| findings.iter().any(|it| it.kind == kind && it.object.name == name);
+    assert!(has(FindingKind::UnexaminedVhost, "hostile") && !has(FindingKind::UnexaminedVhost, "other"));
+    assert!(has(FindingKind::DeadEnd, "orders"), "{findings:?}");
 }

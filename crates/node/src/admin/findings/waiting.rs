@@ -131,7 +131,10 @@ fn describe(reason: &WaitReason, queue: &QueueInfo) -> (String, &'static str) {
         ),
         WaitReason::MessageGroups { group, parked } => (
             format!(
-                "All ready messages wait for earlier ones of their groups. Group '{group}' has {}.",
+                "All ready messages wait for earlier ones of their groups. {} has {}.",
+                group
+                    .as_ref()
+                    .map_or_else(|| "The largest group".to_owned(), |name| format!("Group '{name}'")),
                 messages(*parked)
             ),
             "Make the consumer of this group faster, or use more groups. More consumers do not help.",

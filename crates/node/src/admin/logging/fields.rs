@@ -1,13 +1,13 @@
 //! Formats the fields of log lines. Values can come from clients, so control characters are escaped: they
 //! could forge lines or change the terminal of an operator.
 
-use std::borrow::Cow;
 use std::fmt::{self, Debug, Write};
 
 use tracing::field::{Field, Visit};
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::Writer;
+use warren_core::broker::printable::is_harmful;
 
 /// Longer values are truncated.
 const VALUE_BYTES_MAX: usize = 2048;
@@ -81,33 +81,12 @@ impl Write for EscapedWriter<'_, '_> {
     }
 }
 
-/// Escapes the control characters that JSON allows in strings.
-#[must_use]
-pub(super) fn escape_json(line: &str) -> Cow<'_, str> {
-    let line_without_end = line.trim_end_matches('\n');
-    if !line_without_end.contains(is_harmful) {
-        return line.into();
-    }
-    let mut escaped = String::with_capacity(line.len() + 16);
-    for character in line_without_end.chars() {
-        if is_harmful(character) {
-            let _ = write!(escaped, "\\u{:04x}", u32::from(character));
-        } else {
-            escaped.push(character);
-        }
-    }
-    escaped.push('\n');
-    escaped.into()
-}
-
-/// Returns whether a character controls a terminal, ends a line, or changes the direction of text.
-fn is_harmful(character: char) -> bool {
-    character.is_control()
-        || matches!(character, '\u{2028}' | '\u{2029}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-}
-
 #[cfg(test)]
 mod tests {
+    use std::borrow::Cow;
+
+    use warren_core::broker::printable::escape_json;
+
     use super::*;
 
     fn escape(value: &dyn Debug) -> String {

@@ -68,7 +68,7 @@ pub struct MessageFilter {
     /// Why a message is undeliverable.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<Reason>,
-    /// Limits undeliverable messages to those whose source this user may read. The node that receives a request
+    /// Limits the messages to those that this user may read. The node that receives a request
     /// always overwrites it, so a client cannot choose it. `None` for the broker's own retries.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub requester: Option<Requester>,
@@ -105,6 +105,15 @@ impl MessageFilter {
         }
         let unknown = self.properties.keys().find(|name| property(&Properties::default(), name).is_none());
         unknown.map_or(Ok(()), |name| Err(format!("messages have no property '{name}'")))
+    }
+
+    /// Returns whether the result depends on what publishers have sent, and not only on positions and times. Publishers name
+    /// their delayed messages, so a filter for one whole `x-delay-id` tells no more than cancelling that ID.
+    pub(super) fn examines_content(&self) -> bool {
+        let is_delay_id = |(name, value): (&String, &String)| name == "x-delay-id" && !value.contains('*');
+        [&self.exchange, &self.routing_key, &self.text, &self.tenant].into_iter().any(Option::is_some)
+            || !self.properties.is_empty()
+            || !self.headers.iter().all(is_delay_id)
     }
 
     fn text_bytes(&self) -> usize {

@@ -16,8 +16,10 @@ use warren_core::broker::queue::{
 };
 use warren_machine::sometimes;
 
+use super::filter::MessageFilter;
 use super::handover::follow_leader;
 use super::pages::{FIRST_PAGE, MessagePages, PageMessage};
+use super::permissions::Permissions;
 use super::queue_access::{AccessError, QueueAccess};
 use super::retry::Retries;
 use super::transfers::prepare_transfer;
@@ -29,7 +31,7 @@ use crate::admin::message_jobs::job_request::{
 use crate::admin::message_jobs::jobs::MessageJob;
 use crate::base::requests::{OperatorRequest, ReplyTo};
 use crate::base::shared::Shared;
-use crate::queues::routed_transfers::{Arrived, RoutedTransfers};
+use crate::queues::routed_transfers::{Arrived, Purpose, RoutedTransfers};
 
 /// The job is aborted after this number of messages that could not be moved.
 const FAILED_MAX: u64 = 1000;
@@ -160,12 +162,18 @@ impl JobRun<'_> {
             BrowseRequest { from: self.position.next_seq, messages_max: self.page_messages(), ..FIRST_PAGE };
         let mut pages =
             MessagePages::new(self.queue.clone(), request).with_end_seqs(self.position.end_seqs.clone());
-        pages.narrow(&self.spec.filter, self.shared).await?;
+        let requester = self.spec.filter.requester.clone().filter(|_| self.spec.reads_messages());
+        pages.narrow(&MessageFilter { requester, ..self.spec.filter.clone() }, self.shared).await?;
+        let mut refusal = None;
         let (started, processed_before) = (Instant::now(), self.processed());
         while self.remaining() > 0
             && self.may_continue().await
             && let Some(page) = pages.next(self.spec.filter.ids.as_deref()).await?
         {
+            refusal = self.check_permissions().err();
+            if refusal.is_some() {
+                break;
+            }
             self.position.end_seqs.get_or_insert_with(|| pages.end_seqs().to_vec());
             self.process_page(page, &mut pages).await?;
             self.position.next_seq = pages.position();
@@ -183,8 +191,15 @@ impl JobRun<'_> {
             biased;
             () = job.cancelled() => Ok(()),
             () = shared.stopped() => Err(Interruption::Failed("the node has stopped; start the job again".to_owned())),
-            result = self.complete_removals() => result,
+            result = self.complete_removals() => result.and_then(|()| refusal.map_or(Ok(()), Err)),
         }
+    }
+
+    /// A job with a low rate runs for days. It must not keep copying messages for a user who has lost the permission.
+    fn check_permissions(&self) -> Result<(), Interruption> {
+        let Some(requester) = &self.spec.filter.requester else { return Ok(()) };
+        let checked = Permissions::of(&requester.identity(), &self.shared.topology()).check_job(self.spec);
+        checked.map_err(|error| Interruption::Failed(format!("the user has lost a permission: {error}")))
     }
 
     async fn process_page(
@@ -418,7 +433,9 @@ impl JobRun<'_> {
         to: &TransferDestination,
     ) -> Result<(Vec<u64>, RoutedTransfers), Interruption> {
         let (source, now_ms) = (&self.queue.entry, self.shared.clock.now_ms());
-        let (mut seqs, mut transfers) = (Vec::new(), RoutedTransfers::new(None));
+        let is_copy = matches!(self.spec.action, JobAction::Copy(_));
+        let purpose = if is_copy { Purpose::Copy } else { Purpose::of_move(source.vhost_queue) };
+        let (mut seqs, mut transfers) = (Vec::new(), RoutedTransfers::new(purpose, None));
         let mut failure_reason = None;
         for message in selected {
             let Some((content, _)) = batch::read(&message.record) else { continue };
@@ -429,7 +446,7 @@ impl JobRun<'_> {
                 Err(reason) => failure_reason = Some(reason),
             }
         }
-        if let Some(reason) = failure_reason {
+        if let Some(reason) = failure_reason.or_else(|| transfers.refusal()) {
             self.job.status().reason = Some(reason);
             self.count(0, selected.len() - seqs.len())?;
         }

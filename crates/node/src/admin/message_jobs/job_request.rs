@@ -241,6 +241,9 @@ pub struct JobStatus {
     pub ended_ms: Option<u64>,
     /// Why the job failed, messages stayed in the queue, or some targets lack them.
     pub reason: Option<String>,
+    /// The filter and the new routing key were removed, because the user who asks may not read the messages.
+    #[serde(skip)]
+    pub is_redacted: bool,
 }
 
 /// How far a job has come. Message numbers are the same on all replicas, so the next leader can continue from here.

@@ -113,6 +113,7 @@ impl MessageJob {
             started_ms: now_ms,
             ended_ms: None,
             reason: None,
+            is_redacted: false,
         };
         Self { status: Mutex::new(status), cancelled: SetOnce::new() }
     }

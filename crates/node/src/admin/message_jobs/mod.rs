@@ -2,13 +2,14 @@
 //! own tasks.
 //!
 //! - `handle`: the interface for the HTTP API; checks permissions and sends requests to the queue's node
+//! - `permissions`: checks for searches and jobs; `selection`: leaves out single messages that a user may not read
 //! - `queue_access`: access to a queue, or the node that leads it
 //! - `pages`: reads messages page by page, including those in the cold store
 //! - `operations`: requests for the features of a queue
 //! - `job`: runs a job; `handover`: passes it to the next leader of its queue
 //! - `transfers`: prepares messages for their destination
-//! - `undeliverable`: selects and counts undeliverable messages; `retry`: sends them the way that has failed;
-//!   `at_least_once`: does so automatically for dead letters
+//! - `undeliverable`: counts undeliverable messages; `retry`: sends them the way that has failed;
+//!   `at_least_once`: does so automatically for dead letters; `waiting_count`: counts these by their source
 //! - `backup`: reads all messages for a backup, and restores them
 
 pub(crate) mod at_least_once;
@@ -22,12 +23,15 @@ pub(crate) mod job_request;
 pub(crate) mod jobs;
 mod operations;
 mod pages;
+mod permissions;
 pub(crate) mod queue_access;
 mod retry;
+mod selection;
 #[cfg(test)]
 mod tests;
 mod transfers;
 pub(crate) mod undeliverable;
+pub(crate) mod waiting_count;
 
 use std::sync::Arc;
 
@@ -46,6 +50,7 @@ use crate::base::clock::Clock;
 use crate::base::patience::OUTDATED;
 use crate::base::shared::Shared;
 use pages::{FIRST_PAGE, MessagePages};
+use permissions::Permissions;
 use queue_access::{MOVED, QueueAccess, find_leader};
 
 /// Time after which long work lets other tasks run.
@@ -162,6 +167,12 @@ async fn search_messages(
     mut search: MessageSearch,
 ) -> Result<SearchResult, String> {
     prepare_filter(&mut search.filter, &queue)?;
+    // A search has many steps, and its name may belong to another queue by now.
+    if let Some(requester) = search.filter.requester.as_ref().filter(|_| queue.entry.vhost_queue.is_none()) {
+        let name = QueueName::of(&queue.entry);
+        let checked = Permissions::of(&requester.identity(), &shared.topology()).check_source(&name);
+        checked.map_err(|error| error.to_string())?;
+    }
     let is_exchange = queue.entry.delay_queue_of.is_some();
     let until_ms = shared.clock.now_ms() + search.timeout_ms;
     let mut yielding = Yielding::new(&shared.clock);
@@ -170,7 +181,7 @@ async fn search_messages(
     pages.narrow(&search.filter, shared).await?;
     let (mut result, mut bytes) = (SearchResult::default(), 0);
     while let Some(page) = pages.next(search.filter.ids.as_deref()).await? {
-        // Pages of undeliverable messages are empty if all belong to other sources.
+        // A page is empty if the selection leaves out all of its messages.
         if page.is_empty() && pages.position() < u64::MAX && shared.clock.now_ms() >= until_ms {
             return Ok(SearchResult { next: Some(pages.position()), timed_out: true, ..result });
         }

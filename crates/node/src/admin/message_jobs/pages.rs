@@ -1,10 +1,11 @@
 //! Reads the messages of a queue page by page. Messages in the cold store are read without loading them into
 //! the queue, so its memory and the next deliveries do not change.
 //!
-//! Undeliverable messages are unwrapped here, so that searches and jobs treat them like all others. Those that the
-//! requester may not read never leave this module.
+//! Undeliverable messages are unwrapped here, so that searches and jobs treat them like all others. Messages that
+//! the requester may not read never leave this module.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_core::broker::queue::{
@@ -14,7 +15,7 @@ use warren_core::broker::undeliverable::Undeliverable;
 
 use super::filter::MessageFilter;
 use super::queue_access::{AccessError, QueueAccess};
-use super::undeliverable::Selection;
+use super::selection::Selection;
 use crate::base::shared::Shared;
 
 /// A full page from the beginning of a queue. A shard returns one in well under a millisecond.
@@ -48,7 +49,7 @@ pub(super) struct MessagePages {
     bytes: usize,
     /// Remaining IDs, if only certain messages are requested.
     remaining_ids: Option<VecDeque<u64>>,
-    /// Present in a queue of undeliverable messages.
+    /// Present if the messages of the queue have different readers.
     selection: Option<Box<Selection>>,
     /// Number of messages that left the queue after it had listed them, and before their records were read.
     gone_count: u64,
@@ -88,7 +89,7 @@ impl MessagePages {
     pub(super) async fn narrow(
         &mut self,
         filter: &MessageFilter,
-        shared: &Shared,
+        shared: &Arc<Shared>,
     ) -> Result<(), AccessError> {
         self.selection = Selection::of(shared, &self.queue.entry, filter).map(Box::new);
         let since_ms = filter
@@ -160,11 +161,10 @@ impl MessagePages {
         Ok(Some(page))
     }
 
-    /// Unwraps an undeliverable message. Returns `None` if it is not selected.
+    /// Unwraps an undeliverable message. Returns `None` for a message that is not selected.
     fn open(&self, record: Bytes) -> Option<(Option<Box<Undeliverable>>, Bytes)> {
         let Some(selection) = &self.selection else { return Some((None, record)) };
-        let (description, record) = Undeliverable::open(&record)?;
-        selection.contains(&description).then(|| (Some(Box::new(description)), record))
+        selection.open(record)
     }
 
     /// Makes the next page begin with these messages. They must be the last ones of the current page.

@@ -27,7 +27,7 @@ use super::{Yielding, transfers};
 use crate::base::requests::PublishSource;
 use crate::base::shared::Shared;
 use crate::clients::auth::{ObjectKind, VhostAccess, access_refused};
-use crate::queues::routed_transfers::{Arrived, RoutedTransfers};
+use crate::queues::routed_transfers::{Arrived, Purpose, RoutedTransfers};
 
 /// The retries of one page of messages.
 pub(super) struct Retries<'a> {
@@ -95,7 +95,8 @@ impl<'a> Retries<'a> {
         interrupted: impl Fn() -> F,
     ) -> SentRetries {
         self.planned.retain(|retry| claimed.binary_search(&retry.seq).is_ok());
-        let (now_ms, mut transfers) = (self.shared.clock.now_ms(), RoutedTransfers::new(own_queue));
+        let (now_ms, mut transfers) =
+            (self.shared.clock.now_ms(), RoutedTransfers::new(Purpose::of_move(own_queue), own_queue));
         for retry in &self.planned {
             let (message, source) = (retry.message(now_ms), retry.description.source_name());
             let delayed = delay::delay_transferred(&message, own_queue == Some(VhostQueue::AtLeastOnce));
@@ -106,6 +107,7 @@ impl<'a> Retries<'a> {
             let forms = [(&retry.targets[..], message), (&retry.delay_queues[..], delayed)];
             transfers.add(self.shared, way, Some(&source), &forms, retry.copies);
         }
+        let refusal = transfers.refusal();
         let arrived = transfers.store(self.shared, interrupted, CONFIRM_GRACE_PERIOD).await;
         let mut sent = SentRetries::default();
         for (retry, arrived) in self.planned.iter().zip(arrived) {
@@ -114,7 +116,7 @@ impl<'a> Retries<'a> {
             if arrived == Arrived::Everywhere {
                 sent.delivered += 1;
             } else {
-                self.failure = Some(TARGET_FULL.to_owned());
+                self.failure = Some(refusal.as_deref().unwrap_or(TARGET_FULL).to_owned());
             }
         }
         sent
@@ -194,7 +196,7 @@ impl<'a> Retries<'a> {
     /// Sets the exchange, the routing key and the targets of a message.
     fn route(&self, retry: &mut Retry<'_>) -> Result<(), String> {
         let (vhost, description) = (&self.spec.name.vhost, retry.description);
-        let is_from_queue = description.source_kind == SourceKind::Queue && !description.is_routed;
+        let is_from_queue = description.source_kind != SourceKind::Exchange && !description.is_routed;
         let source = self
             .shared
             .topology()

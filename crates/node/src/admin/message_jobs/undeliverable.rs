@@ -1,4 +1,4 @@
-//! Selects undeliverable messages, and counts them by source and reason.
+//! Counts undeliverable messages by source and reason.
 //!
 //! One queue holds the messages of all sources in a vhost, so permissions are checked for each message, on the node
 //! that leads the queue. The groups are counted by reading the queue: separate counters would have to follow each
@@ -6,10 +6,10 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use warren_core::broker::queue::BrowseRequest;
-use warren_core::broker::rights::Right;
 use warren_core::broker::topology::{QueueEntry, VhostQueue};
 use warren_core::broker::undeliverable::{Reason, SourceKind, Undeliverable};
 
@@ -31,25 +31,6 @@ pub(super) fn is_queue_for_them(queue: &QueueEntry) -> bool {
 /// Returns the permissions of the user who sent a filter; `None` for the broker itself.
 pub(super) fn access_of(shared: &Shared, vhost: &str, filter: &MessageFilter) -> Option<VhostAccess> {
     Some(VhostAccess::of(&filter.requester.as_ref()?.identity(), vhost, &shared.topology()))
-}
-
-/// The undeliverable messages that a request asks for and may read.
-pub(super) struct Selection {
-    filter: MessageFilter,
-    access: Option<VhostAccess>,
-}
-
-impl Selection {
-    /// Returns `None` for a queue with other messages.
-    pub(super) fn of(shared: &Shared, queue: &QueueEntry, filter: &MessageFilter) -> Option<Self> {
-        is_queue_for_them(queue)
-            .then(|| Self { filter: filter.clone(), access: access_of(shared, &queue.vhost, filter) })
-    }
-
-    pub(super) fn contains(&self, description: &Undeliverable) -> bool {
-        self.filter.matches_description(description)
-            && self.access.as_ref().is_none_or(|access| access.allows(Right::Read, &description.source))
-    }
 }
 
 /// The undeliverable messages with the same source and reason.
@@ -122,7 +103,7 @@ impl Groups {
 
 /// Counts messages for a short time. Returns their groups, and the ID at which to continue unless the queue has ended.
 pub(crate) async fn count(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     queue: QueueAccess,
     filter: &MessageFilter,
     from: u64,

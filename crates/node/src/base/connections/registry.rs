@@ -209,7 +209,7 @@ mod tests {
     #[test]
     fn closed_connections_and_channels_free_capacity() {
         let registry = ConnectionRegistry::default();
-        let two = VhostLimits { max_connections: Some(2), max_queues: None };
+        let two = VhostLimits { max_connections: Some(2), ..VhostLimits::default() };
         let (any, one) =
             (VhostLimits::default(), UserLimits { max_connections: Some(1), max_channels: Some(2) });
         let unlimited = UserLimits::default();

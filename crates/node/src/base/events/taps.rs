@@ -5,12 +5,14 @@
 //! buffer instead, which the watcher empties several times per second. Messages that do not fit are only counted, and
 //! publishers never wait. While a vhost has a tap, its publishers bypass their caches.
 
-use std::sync::Mutex;
+use std::cell::LazyCell;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
 use warren_core::broker::batch::Message;
 use warren_core::broker::exchange::TopicPattern;
+use warren_core::broker::rights::private_to;
 use warren_core::broker::topology::RouteQuery;
 use warren_core::protocol::properties::Properties;
 
@@ -66,7 +68,7 @@ pub struct TappedMessage {
 #[derive(Debug)]
 struct Tap {
     spec: TapSpec,
-    pattern: TopicPattern,
+    pattern: Arc<TopicPattern>,
     buffer: Tapped,
     buffer_bytes: usize,
     /// By the steady clock.
@@ -105,29 +107,45 @@ impl Taps {
         {
             return None;
         }
-        let pattern = TopicPattern::new(&spec.pattern);
+        let pattern = Arc::new(TopicPattern::new(&spec.pattern));
         all.push(Tap { spec, pattern, buffer: Tapped::default(), buffer_bytes: 0, emptied_ms: steady_ms });
         self.publish_change(&all);
         Some(Tapped::default())
     }
 
-    /// Copies a message for the taps of the exchanges that it passes. The caller must not hold the lock of the topology.
+    /// Copies a message for the taps of the exchanges that it passes.
+    ///
+    /// Private messages are left out here, and not only when a tap is emptied: their queue may be gone by then, and nothing
+    /// would show that it was exclusive.
     #[cold]
     pub(crate) fn offer(&self, shared: &Shared, vhost: &str, message: &Message<'_>, is_routed: bool) {
         let (exchange, key) =
             (String::from_utf8_lossy(message.exchange), String::from_utf8_lossy(message.routing_key));
-        let is_on_the_way = |watched: &str| {
-            let (keys, properties) = ([&*key], Properties::parse(message.header).unwrap_or_default());
-            let query =
-                RouteQuery { properties: Some(&properties), ..shared.route_query(vhost, &exchange, &keys) };
-            shared.topology().passes_exchange(&query, watched)
+        let topology = shared.topology();
+        // Without a queue for its key, a message that was routed has taken the keys of `CC` or `BCC` to unknown queues.
+        if private_to(&topology, vhost, message.exchange, message.routing_key).is_some()
+            || exchange.is_empty() && is_routed && topology.queue(vhost, &key).is_none()
+        {
+            return self.end_idle(&mut lock(&self.all), shared.clock.steady_ms());
+        }
+        // Matching and routing can take long, so they happen outside the lock, which publishers of all vhosts need.
+        let watching = |tap: &Tap| {
+            (tap.spec.vhost == vhost).then(|| (tap.spec.exchange.clone(), Arc::clone(&tap.pattern)))
         };
+        let mut matched: Vec<_> = lock(&self.all).iter().filter_map(watching).collect();
+        let passed = LazyCell::new(|| {
+            let (keys, properties) = ([&*key], Properties::parse(message.header).unwrap_or_default());
+            let query = shared.route_query(vhost, &exchange, &keys);
+            topology.passed_exchanges(&RouteQuery { properties: Some(&properties), ..query })
+        });
+        matched.retain(|(watched, pattern)| {
+            pattern.matches(&key) && (*watched == exchange || passed.contains(&&**watched))
+        });
         let mut all = lock(&self.all);
         self.end_idle(&mut all, shared.clock.steady_ms());
-        for tap in all.iter_mut().filter(|tap| tap.spec.vhost == vhost && tap.pattern.matches(&key)) {
-            if tap.spec.exchange != exchange && !is_on_the_way(&tap.spec.exchange) {
-                continue;
-            }
+        for tap in
+            all.iter_mut().filter(|tap| matched.iter().any(|(_, pattern)| Arc::ptr_eq(pattern, &tap.pattern)))
+        {
             if tap.buffer.messages.len() >= MESSAGES_MAX || tap.buffer_bytes >= BUFFER_BYTES_MAX {
                 tap.buffer.skipped += 1;
                 continue;

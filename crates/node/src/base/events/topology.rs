@@ -173,7 +173,7 @@ fn user_limit_event(user: &str, limits: UserLimits) -> NamedEvent {
     (event, [("name", text("limits")), ("username", text(user))].into_iter().chain(limits).collect())
 }
 
-fn configured_limits(limits: [(&'static str, Option<u64>); 2]) -> EventFields {
+fn configured_limits<const N: usize>(limits: [(&'static str, Option<u64>); N]) -> EventFields {
     limits.into_iter().filter_map(|(name, limit)| Some((name, number(limit?)))).collect()
 }
 

@@ -5,6 +5,7 @@
 //! - `disk_budget`: disk space for accepted messages that are not written yet
 //! - `full_queues`: queues whose publishers must wait
 //! - `large_message_budget`: memory for incomplete messages
+//! - `storage_accounts`: the storage that each vhost and queue is charged for
 //! - `machine`: the limits of the machine
 
 pub(crate) mod alarm_budget;
@@ -13,6 +14,7 @@ pub(crate) mod full_queues;
 pub(crate) mod large_message_budget;
 pub(crate) mod machine;
 pub(crate) mod resource_alarm;
+pub(crate) mod storage_accounts;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -24,6 +26,7 @@ use alarm_budget::AlarmBudget;
 use disk_budget::DiskBudget;
 use large_message_budget::LargeMessageBudget;
 use resource_alarm::ResourceAlarms;
+use storage_accounts::StorageAccounts;
 
 /// Default memory limit in percent of the machine's memory, as in RabbitMQ 4.
 const MEMORY_LIMIT_PERCENT: u64 = 60;
@@ -43,6 +46,7 @@ pub(crate) struct Resources {
     /// Memory for message IDs in the queues of all shards and groups.
     pub(crate) message_id_bytes: Arc<AtomicUsize>,
     pub(crate) full_queues: FullQueues,
+    pub(crate) storage: StorageAccounts,
     /// Memory of the machine or container, if it is known.
     machine_bytes: Option<u64>,
     /// Size of the file system with the data directory, if it is known.
@@ -58,6 +62,7 @@ impl Resources {
             large_message_budget: LargeMessageBudget::new(config.memory.large_messages_bytes),
             message_id_bytes: Arc::default(),
             full_queues: FullQueues::default(),
+            storage: StorageAccounts::default(),
             machine_bytes: machine::memory_bytes(),
             disk_bytes: machine::disk_bytes(&config.node.data_dir),
         }

@@ -107,6 +107,13 @@ pub(crate) async fn own_queue_stats(
     stats
 }
 
+/// Returns the stored bytes of those `queues` that this node leads.
+pub(crate) async fn own_stored_bytes(shared: &Shared, queues: &[Arc<QueueEntry>]) -> Vec<(QueueId, u64)> {
+    let (owners, mut sizes) = (by_owner(shared, queues.iter()), Vec::new());
+    query_owners(shared, &owners, false, QueueStatsReplyTo::StoredBytes, |more| sizes.extend(more)).await;
+    sizes
+}
+
 /// Returns totals of all queues that this node leads. Passes the statistics of those that have had messages to `visit`,
 /// in batches.
 pub(crate) async fn own_queue_totals(shared: &Shared, mut visit: impl FnMut(&[QueueStats])) -> TotalsByType {

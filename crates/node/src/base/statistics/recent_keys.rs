@@ -15,6 +15,10 @@ impl RecentKeys {
         self.0.iter().map(String::as_str)
     }
 
+    pub(crate) fn retain(&mut self, keep: impl Fn(&str) -> bool) {
+        self.0.retain(|key| keep(key));
+    }
+
     /// Makes a key the latest one.
     pub(crate) fn add(&mut self, key: &str) {
         if let Some(at) = self.0.iter().position(|known| known == key) {

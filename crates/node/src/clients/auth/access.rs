@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use warren_core::broker::arguments::describe_object;
 use warren_core::broker::exchange::ExchangeKind;
-use warren_core::broker::rights::{DEFAULT_EXCHANGE, Permission, Right, VhostRights};
+use warren_core::broker::rights::{DEFAULT_EXCHANGE, Permission, Right, TopicPermission, VhostRights};
 use warren_core::broker::topology::Topology;
 use warren_core::protocol::error::AmqpError;
 use warren_core::protocol::reply_code::ReplyCode;
@@ -85,6 +85,30 @@ impl VhostAccess {
         rights.topics.is_empty() && rights.permission.as_ref().is_some_and(writes_all)
     }
 
+    /// Returns whether all queues, exchanges and routing keys may be read. Returns false if the permissions do not allow a
+    /// definite answer.
+    pub(super) fn reads_everything(&self) -> bool {
+        match &self.0 {
+            AccessSource::Nothing => false,
+            AccessSource::Rights(rights) => {
+                rights.permission.as_ref().is_some_and(|permission| permission.allows_all(Right::Read))
+                    && rights.topics.values().all(TopicPermission::reads_every_key)
+            }
+            AccessSource::Token(token, vhost) => token.scopes.reads_everything(vhost),
+        }
+    }
+
+    /// Returns whether topic permissions are known to allow reading all routing keys of the exchange.
+    pub(super) fn reads_every_key(&self, exchange: &str) -> bool {
+        match &self.0 {
+            AccessSource::Nothing => false,
+            AccessSource::Rights(rights) => {
+                rights.topics.get(exchange).is_none_or(TopicPermission::reads_every_key)
+            }
+            AccessSource::Token(token, vhost) => token.scopes.reads_every_key(vhost, exchange),
+        }
+    }
+
     /// Returns whether some routing keys of topic exchanges are forbidden.
     pub(crate) fn has_topic_restrictions(&self) -> bool {
         match &self.0 {
@@ -117,7 +141,7 @@ impl VhostAccess {
     }
 }
 
-fn is_topic(topology: &Topology, vhost: &str, exchange: &str) -> bool {
+pub(super) fn is_topic(topology: &Topology, vhost: &str, exchange: &str) -> bool {
     topology.exchange(vhost, exchange).is_some_and(|exchange| exchange.kind == ExchangeKind::Topic)
 }
 

@@ -80,6 +80,8 @@ pub struct Requester {
     name: String,
     /// Present if the user logged in with a token.
     scopes: Option<Scopes>,
+    #[serde(default)]
+    tags: Vec<String>,
 }
 
 impl Requester {
@@ -87,13 +89,23 @@ impl Requester {
         Self {
             name: identity.name.to_string(),
             scopes: identity.token.as_ref().map(|token| token.scopes.clone()),
+            tags: identity.tags.clone(),
         }
     }
 
-    /// Returns an identity with the same permissions, but without tags.
+    /// Returns whether this is the same user. A token and a user with a password may have one name by chance.
+    pub(crate) fn is(&self, identity: &Identity) -> bool {
+        *self.name == *identity.name && self.scopes.is_some() == identity.has_token()
+    }
+
+    /// Returns an identity with the same permissions and tags.
     pub(crate) fn identity(&self) -> Identity {
         let token = |scopes| Arc::new(Token { scopes, expires_ms: u64::MAX, is_unrestricted: false });
-        Identity { token: self.scopes.clone().map(token), ..Identity::named(&self.name) }
+        Identity {
+            name: self.name.as_str().into(),
+            tags: self.tags.clone(),
+            token: self.scopes.clone().map(token),
+        }
     }
 }
 

@@ -7,6 +7,7 @@
 //! - `oauth`: access tokens
 //! - `attempts`: delays after failed logins
 //! - `access`: permissions in a vhost
+//! - `reading`: decides whether a user may read a message
 
 mod access;
 mod attempts;
@@ -16,6 +17,7 @@ mod login;
 mod mechanisms;
 mod oauth;
 mod passwords;
+mod reading;
 
 use std::sync::Arc;
 
@@ -35,6 +37,8 @@ pub(crate) use login::{authenticate, authenticate_token};
 pub(crate) use mechanisms::{additional_mechanisms, authenticate_client};
 pub(crate) use oauth::Oauth;
 pub(crate) use passwords::{Passwords, hash_password, run_hashing};
+pub use reading::Place;
+pub(crate) use reading::Reader;
 
 /// The state that all logins of a node share.
 #[derive(Debug, Default)]

@@ -19,7 +19,7 @@ use crate::base::mailbox::Mailbox;
 use crate::base::refused_publishes::RefusalReason;
 use crate::base::shared::Shared;
 use crate::clients::Clients;
-use crate::clients::auth::ObjectKind;
+use crate::clients::auth::Place;
 use crate::clients::client_endpoint::ClientEndpoint;
 
 pub(super) struct Context {
@@ -90,9 +90,9 @@ impl Context {
     }
 
     /// Finds a queue that this connection may access and its user may read.
-    pub(super) fn find_readable_queue(&mut self, name: String) -> Result<Arc<QueueEntry>, AmqpError> {
+    pub(super) fn find_readable_queue(&self, name: String) -> Result<Arc<QueueEntry>, AmqpError> {
         // The lookup ignores line breaks, so the permission must ignore them too.
-        self.access.check_read(ObjectKind::Queue, &without_line_breaks(&name))?;
+        self.access.check_messages(self.link.id, Place::Queue(&without_line_breaks(&name)))?;
         let found = self.shared.topology().check_queue(self.access.vhost(), name.clone(), self.link.id)?;
         found.queue.ok_or_else(|| queue_not_found(&name, self.access.vhost()))
     }

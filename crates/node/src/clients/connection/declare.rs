@@ -32,7 +32,7 @@ impl Context {
         let owner = self.link.id;
         let (command, nowait, ok) = match method {
             Exchange::Declare(declare) => {
-                self.access.check_declare_exchange(&declare)?;
+                self.access.check_declare_exchange(self.link.id, &declare)?;
                 let command = Command::DeclareExchange {
                     vhost,
                     name: declare.exchange.to_string(),
@@ -75,7 +75,7 @@ impl Context {
             }
             other => return Err(unimplemented(&AMQPClass::Exchange(other))),
         };
-        self.access.check_binding(&command)?;
+        self.access.check_binding(self.link.id, &command)?;
         self.change_topology(command).await?;
         self.reply(number, nowait, AMQPClass::Exchange(ok));
         Ok(())
@@ -115,7 +115,7 @@ impl Context {
             }
             other => return Err(unimplemented(&AMQPClass::Queue(other))),
         };
-        self.access.check_binding(&command)?;
+        self.access.check_binding(self.link.id, &command)?;
         self.change_topology(command).await?;
         self.reply(number, nowait, AMQPClass::Queue(ok));
         Ok(())

@@ -13,7 +13,7 @@ use super::session::Session;
 use crate::base::connections::registry::user_deleted_error;
 use crate::clients::auth;
 use crate::clients::auth::{
-    LoginError, LoginProtocol, ObjectKind, VhostAccess, shorten_user_name, vhost_access_refused,
+    LoginError, LoginProtocol, Place, VhostAccess, shorten_user_name, vhost_access_refused,
 };
 
 impl Session {
@@ -105,7 +105,7 @@ impl Session {
             let name =
                 self.context.shared.topology().queue_by_id(target.id).map(|queue| Arc::clone(&queue.name));
             let Some(name) = name else { continue };
-            if self.context.access.check_read(ObjectKind::Queue, &name).is_err() {
+            if self.context.access.check_messages(self.context.link.id, Place::Queue(&name)).is_err() {
                 self.end_consumer(id, target).await;
                 if self.connection.has_capability("consumer_cancel_notify") {
                     self.context.output.frames.cancel(number, &tag, true);

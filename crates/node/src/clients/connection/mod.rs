@@ -48,6 +48,8 @@ mod socket;
 mod tests;
 mod timeouts;
 
+pub(crate) use publisher::check_properties;
+
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;

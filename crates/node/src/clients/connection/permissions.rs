@@ -6,12 +6,13 @@ use std::sync::Arc;
 use amq_protocol::protocol::{exchange, queue};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use warren_core::broker::arguments::CHECK_QUEUE;
+use warren_core::broker::ids::ConnectionId;
 use warren_core::broker::rights::Right;
 use warren_core::broker::topology::{Command, Destination, without_line_breaks};
 use warren_core::protocol::error::AmqpError;
 
 use crate::base::shared::Shared;
-use crate::clients::auth::{Identity, ObjectKind, VhostAccess, access_refused};
+use crate::clients::auth::{Identity, ObjectKind, Place, Reader, VhostAccess, access_refused};
 
 /// Maximum number of cached permissions, as in RabbitMQ.
 const GRANTED_MAX: usize = 12;
@@ -70,15 +71,17 @@ impl UserAccess {
     /// Checks the permission to publish with a routing key, using the access found when the exchange was
     /// checked.
     pub(super) fn check_write_key(&self, exchange: &str, key: &str) -> Result<(), AmqpError> {
-        self.check_topic_key(Right::Write, exchange, key)
-    }
-
-    /// Checks the permission for a routing key if the exchange is a topic exchange.
-    fn check_topic_key(&self, right: Right, exchange: &str, key: &str) -> Result<(), AmqpError> {
         let Some(access) = self.access.as_ref().filter(|access| access.has_topic_restrictions()) else {
             return Ok(());
         };
-        access.check_key(&self.shared.topology(), right, &self.vhost, exchange, key, &self.identity.name)
+        access.check_key(
+            &self.shared.topology(),
+            Right::Write,
+            &self.vhost,
+            exchange,
+            key,
+            &self.identity.name,
+        )
     }
 
     fn is_granted(&mut self, right: Right, name: &str) -> bool {
@@ -97,7 +100,11 @@ impl UserAccess {
 
     /// Skips the check in cases that RabbitMQ rejects before it checks permissions. The topology rejects
     /// them.
-    pub(super) fn check_declare_exchange(&mut self, declare: &exchange::Declare) -> Result<(), AmqpError> {
+    pub(super) fn check_declare_exchange(
+        &mut self,
+        connection: ConnectionId,
+        declare: &exchange::Declare,
+    ) -> Result<(), AmqpError> {
         let name = without_line_breaks(declare.exchange.as_str());
         if name.is_empty() {
             return Ok(());
@@ -106,16 +113,18 @@ impl UserAccess {
             return self.check_any(ObjectKind::Exchange, &name);
         }
         self.check_configure(ObjectKind::Exchange, &name)?;
+        let messages = Place::new_exchange(&name, declare.kind.as_str(), &declare.arguments);
         if declare.arguments.contains_key(CHECK_QUEUE)
             && self.shared.topology().exchange(&self.vhost, &name).is_none()
         {
-            // Checks are published through the default exchange.
+            // Checks are copies of half messages, and are published through the default exchange.
+            self.check_messages(connection, messages)?;
             self.check_write(ObjectKind::Exchange, "")?;
         }
         if let Some(alternate_exchange) = exchange_argument(&declare.arguments, "alternate-exchange")
             && self.shared.topology().exchange(&self.vhost, &name).is_none()
         {
-            self.check_read(ObjectKind::Exchange, &name)?;
+            self.check_messages(connection, messages)?;
             self.check_write(ObjectKind::Exchange, &alternate_exchange)?;
         }
         Ok(())
@@ -154,7 +163,11 @@ impl UserAccess {
 
     /// Requires write permission on the destination, read permission on the source and, for topic exchanges,
     /// permission for the routing key. Commands other than those for bindings pass.
-    pub(super) fn check_binding(&mut self, command: &Command) -> Result<(), AmqpError> {
+    pub(super) fn check_binding(
+        &mut self,
+        connection: ConnectionId,
+        command: &Command,
+    ) -> Result<(), AmqpError> {
         let (Command::Bind { source, destination, routing_key, .. }
         | Command::Unbind { source, destination, routing_key, .. }) = command
         else {
@@ -166,9 +179,12 @@ impl UserAccess {
         };
         let source = without_line_breaks(source);
         self.check_write(kind, &without_line_breaks(destination.name()))?;
-        self.check_read(ObjectKind::Exchange, &source)?;
+        self.check_messages(connection, Place::Binding(&source, routing_key))
+    }
 
-        self.check_topic_key(Right::Read, &source, routing_key)
+    /// Checks that this connection may read the messages in a place.
+    pub(super) fn check_messages(&self, connection: ConnectionId, place: Place<'_>) -> Result<(), AmqpError> {
+        Reader::client(&self.identity, connection).check(&self.shared.topology(), &self.vhost, place)
     }
 
     pub(super) fn check_configure(&mut self, kind: ObjectKind, name: &str) -> Result<(), AmqpError> {
@@ -179,7 +195,7 @@ impl UserAccess {
         self.check_permission(Right::Write, kind, name)
     }
 
-    pub(super) fn check_read(&mut self, kind: ObjectKind, name: &str) -> Result<(), AmqpError> {
+    fn check_read(&mut self, kind: ObjectKind, name: &str) -> Result<(), AmqpError> {
         self.check_permission(Right::Read, kind, name)
     }
 

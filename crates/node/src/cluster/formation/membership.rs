@@ -12,7 +12,7 @@ use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
 use warren_core::broker::ids::{NODES_MAX, NodeId, RunNumber};
-use warren_machine::fs::{self, File};
+use warren_machine::fs::{self, Existing, File};
 
 const FILE: &str = "cluster.toml";
 const COPY: &str = "cluster.copy";
@@ -150,7 +150,7 @@ fn checksum(text: &str) -> String {
 
 fn write_atomically(file: &Path, text: &str) -> io::Result<()> {
     let draft = file.with_extension("toml.tmp");
-    let mut written = File::create(&draft)?;
+    let mut written = fs::open_private(&draft, Existing::Truncate)?;
     written.write_all(text.as_bytes())?;
     written.sync_all()?;
     fs::rename(&draft, file)?;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use warren_core::broker::advised_command::AdvisedCommand;
 use warren_core::broker::ids::{NODES_MAX, NodeId};
 use warren_core::broker::versions;
 
@@ -74,9 +75,9 @@ impl<E: Environment> MemberChanges<E> {
                 return Err(Rejection::permanent(format!(
                     "{} is down and has {queues} durable queues without replicas on other nodes. If its data \
                      directory is not mounted, mount it and start the node again. If its data is lost for \
-                     good, delete these queues with: warren cluster forget {}",
+                     good, delete these queues with: {}",
                     describe_node(*node, known),
-                    known.name
+                    AdvisedCommand::ForgetNode { node: &known.name }.line().unwrap_or_default()
                 )));
             }
         }
@@ -198,8 +199,8 @@ impl<E: Environment> MemberChanges<E> {
         let name = describe_node(node, &known);
         if self.local.is_up(node) {
             return Err(Rejection::permanent(format!(
-                "{name} is up; to remove it, use: warren cluster leave {}",
-                known.name
+                "{name} is up; to remove it, use: {}",
+                AdvisedCommand::RemoveNode { node: &known.name }.line().unwrap_or_default()
             )));
         }
         if !force {

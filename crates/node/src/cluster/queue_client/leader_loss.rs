@@ -150,7 +150,6 @@ impl QueueClient {
             pending.request.has_dead_letters() && queue.is_none_or(|queue| queue.home != Home::Node(node))
         };
         let lost = self.in_flight.take_if(is_lost);
-        drop(topology);
         lost.into_iter().for_each(|pending| self.fail(pending));
     }
 

@@ -53,8 +53,7 @@ impl Replica {
     fn apply(&mut self, index: u64, data: &[u8]) -> Vec<(MetadataEntry, EntryEffects)> {
         let (steps, changes) =
             self.state.apply(&mut self.topology, index, MetadataEntry::decode_all(data).unwrap(), |_| Ok(()));
-        let updates = self.topology.match_policies();
-        self.topology.apply_policies(updates);
+        self.topology.apply_policies();
         for change in changes {
             match change {
                 Change::Put(row) => drop(self.stored.insert(row.key().0, row.value())),

@@ -180,7 +180,9 @@ impl Shard {
             true => queue.check_commit(&part, now_ms, effects).map(|()| None),
             false => queue.reserve(part, forwards, now_ms, effects).map(Some),
         };
-        match self.run_on_queue(id, now_ms, decide).map(|(result, _)| result) {
+        let (decided, _) =
+            self.with_charges(id, PublishSource::Publisher, |shard| shard.run_on_queue(id, now_ms, decide));
+        match decided.map(|(result, _)| result) {
             Some(Ok(reserved)) => Ok(reserved),
             Some(Err(PartRefusal::Returned)) => Err(CommitRefusal::Returned(id)),
             Some(Err(PartRefusal::OutOfOrder)) => Err(CommitRefusal::OutOfOrder(id)),

@@ -36,6 +36,9 @@ const STEPS_PER_UNIT: usize = 64;
 /// Work for each transfer in addition to its copies.
 const TRANSFER_WORK: usize = 4;
 
+/// A message for more queues than this is not sent to a full shard.
+const TARGETS_WHILE_FULL_MAX: usize = 16;
+
 /// Messages being transferred to other queues.
 #[derive(Default)]
 pub(super) struct Transfers {
@@ -122,12 +125,14 @@ impl Shard {
     }
 
     /// Handles messages that a full queue has refused. It dead-letters them if its overflow mode asks for it.
-    /// Otherwise their publishers get a nack, and dead letters return to their sources.
+    /// Otherwise their publishers get a nack, and dead letters return to their sources. That is also so if its charges
+    /// have left no room, because the dead letters would use the storage that was refused.
     pub(super) fn refuse(
         &mut self,
         id: QueueId,
         runs: Vec<Bytes>,
         source: PublishSource,
+        has_no_room: bool,
         reply_to: ReplyTo,
         now_ms: u64,
     ) {
@@ -142,6 +147,7 @@ impl Shard {
             slot.entry.settings.overflow == Overflow::RejectPublishDlx
                 && slot.entry.settings.dead_letter_exchange.is_some()
                 && !source.is_operator()
+                && !has_no_room
         };
         let records = runs.into_iter().flat_map(batch::split_records);
         let Some(queue) =
@@ -290,6 +296,7 @@ impl Shard {
     /// become undeliverable.
     pub(super) fn forget_transfers(&mut self, slot: &Slot) {
         let (source, count) = (&slot.entry, slot.queue.dead_letter_count());
+        slot.share_dead_letters(self.shared.clock.steady_ms());
         self.transfers.blocked.remove(&source.id);
         self.transfers.sent_while_full.remove(&source.id);
         // The queue of an exchange is deleted on request, with all messages that wait in it.
@@ -349,6 +356,16 @@ impl Shard {
         };
         let count = targets.len() + transfer.delay_queues().len();
         self.transfers.round_work += TRANSFER_WORK + count * (1 + record.len() / BYTES_PER_UNIT);
+        // The allowance of each source is too much for wide fan-outs. With 8,000 queues that dead-letter to all of them, one
+        // message would put 64 million copies into the mailboxes, and the publishes of all vhosts behind them.
+        if count > TARGETS_WHILE_FULL_MAX
+            && seq.is_some()
+            && let Some(full) = targets.iter().copied().find(|target| self.is_local_and_full(*target))
+        {
+            self.transfers.targets = targets;
+            self.note_sent_while_full(source.id, full, BATCH_BYTES + 1);
+            return self.return_to_queue(pending);
+        }
         let bytes_for = |queues| copied_bytes(&self.shared, queues, record.len());
         let disk_bytes = (bytes_for(&targets) + bytes_for(transfer.delay_queues())).max(record.len() as u64);
         let blocked_by = || {
@@ -364,6 +381,9 @@ impl Shard {
             self.transfers.closing.contains(&source.id)
                 && self.shared.resources.disk_budget.has_room_for(record.len() as u64)
         };
+        // Queues that dead-letter to each other multiply messages without any publish. Far above the limit of its vhost, a
+        // message therefore waits as one at-least-once copy, which the broker retries until there is room.
+        let is_deferred = count > 1 && transfer.failure().is_none() && !self.may_copy(source.id);
         let copies = match seq.is_some().then(blocked_by).flatten() {
             Some(_) if may_give_up() => Err(Reason::SourceDeleted),
             Some(target) => {
@@ -371,6 +391,7 @@ impl Shard {
                 self.transfers.targets = targets;
                 return self.return_to_queue(pending);
             }
+            None if is_deferred => Err(Reason::TargetFull),
             None => self.copies_after(&pending, count, is_overloaded),
         };
         let ticket = ticket.clone().unwrap_or_else(|| {
@@ -380,7 +401,7 @@ impl Shard {
                 &self.mailbox,
                 origin,
                 Some(Arc::clone(source)),
-                transfer.is_at_least_once(source),
+                transfer.is_at_least_once(source) || is_deferred && seq.is_some(),
             )
         });
         match transfer.failure().map_or(copies, Err) {
@@ -507,9 +528,12 @@ impl Shard {
         ready.into_iter().for_each(|batch| self.send_transfer_batch(batch));
     }
 
+    fn is_local_and_full(&self, target: TargetQueue) -> bool {
+        self.shared.local_shards().get(usize::from(target.shard)).is_some_and(|shard| !shard.has_capacity())
+    }
+
     fn send_transfer_batch(&mut self, batch: TransferBatch) {
-        let local_shard = self.shared.local_shards().get(usize::from(batch.target().shard));
-        if local_shard.is_some_and(|shard| !shard.has_capacity()) {
+        if self.is_local_and_full(batch.target()) {
             batch
                 .source_queues()
                 .for_each(|(id, bytes)| self.note_sent_while_full(id, batch.target(), bytes));

@@ -8,10 +8,11 @@ use warren_core::broker::maps::Map;
 use warren_core::broker::topology::{QueueEntry, ReplayTarget};
 
 use super::dead_letters::Transfers;
-use super::transfer_routing;
+use super::{Slot, transfer_routing};
 use crate::base::inputs::ShardInput;
 use crate::base::mailbox::Mailbox;
 use crate::base::requests::{QueueResponse, ReplyTo};
+use crate::base::resources::storage_accounts::Account;
 use crate::base::shared::Shared;
 use crate::base::ticket::{Origin, Ticket};
 
@@ -24,6 +25,7 @@ pub(super) struct HistoryReplays {
 
 struct HistoryReplay {
     history: Arc<QueueEntry>,
+    account: Arc<Account>,
     target: ReplayTarget,
     is_repeated: bool,
     reply_to: ReplyTo,
@@ -35,7 +37,7 @@ impl HistoryReplays {
     /// Returns the number of the replay.
     pub(super) fn begin(
         &mut self,
-        history: &Arc<QueueEntry>,
+        history: &Slot,
         target: ReplayTarget,
         is_repeated: bool,
         reply_to: ReplyTo,
@@ -45,7 +47,14 @@ impl HistoryReplays {
         let ticket = Ticket::new(shard, Origin::HistoryReplay(self.last_number));
         self.replays.insert(
             self.last_number,
-            HistoryReplay { history: Arc::clone(history), target, is_repeated, reply_to, ticket },
+            HistoryReplay {
+                history: Arc::clone(&history.entry),
+                account: Arc::clone(&history.meter.account),
+                target,
+                is_repeated,
+                reply_to,
+                ticket,
+            },
         );
         self.last_number
     }
@@ -60,6 +69,10 @@ impl HistoryReplays {
         now_ms: u64,
     ) {
         let Some((replay, (message, _))) = self.replays.get(&number).zip(batch::read(record)) else { return };
+        // Each new binding copies the history, so a client could fill the disk without a publish.
+        if replay.account.room_bytes() == 0 {
+            return;
+        }
         let message = Message {
             enqueued_ms: now_ms,
             may_be_duplicate: message.may_be_duplicate || replay.is_repeated,

@@ -98,7 +98,10 @@ impl Shard {
             ShardInput::ReconfigureBarrier(reply) => {
                 self.reconfigurations.push_back(Reconfiguration::Notify(reply));
             }
-            ShardInput::Statistics(request) => statistics::reply(&self.slots, &self.shared.clock, *request),
+            ShardInput::Statistics(request) => {
+                self.forget_expired_ids(&request, now_ms);
+                statistics::reply(&mut self.slots, &self.shared.clock, *request);
+            }
             ShardInput::LogSynced(index) => self.log.synced(index),
             ShardInput::ChunkStored(id, first, is_spilled) => {
                 self.chunk_stored(id, first, is_spilled, now_ms);
@@ -206,8 +209,7 @@ impl Shard {
             }
             QueueRequest::ReplayHistory { target, is_repeated } => {
                 let Some(slot) = self.slots.get(&id) else { return };
-                let number =
-                    self.history_replays.begin(&slot.entry, target, is_repeated, reply_to, &self.mailbox);
+                let number = self.history_replays.begin(slot, target, is_repeated, reply_to, &self.mailbox);
                 self.apply(id, QueueCommand::ReplayHistory(number), now_ms);
                 return;
             }
@@ -300,7 +302,7 @@ impl Shard {
             PublishSource::Restore { first_offset } => QueueCommand::EnqueueRestored(batch, first_offset),
             PublishSource::Publisher => QueueCommand::Enqueue(batch),
         };
-        let applied = self.apply(id, command, now_ms);
+        let (applied, has_no_room) = self.with_charges(id, source, |shard| shard.apply(id, command, now_ms));
         if let Some(batch) = dead_letters.filter(|_| applied.is_none()) {
             return reply_to.refuse_dead_letters(id, &batch, &[(0, count)]);
         }
@@ -314,9 +316,13 @@ impl Shard {
         if !rejected.is_empty() {
             let (positions, records): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
             if source == PublishSource::Publisher {
-                self.count_rejected(id, positions.iter().map(|(_, count)| u64::from(*count)).sum());
+                self.count_rejected(
+                    id,
+                    positions.iter().map(|(_, count)| u64::from(*count)).sum(),
+                    has_no_room,
+                );
             }
-            self.refuse(id, records, source, reply_to.split_off(count, &positions), now_ms);
+            self.refuse(id, records, source, has_no_room, reply_to.split_off(count, &positions), now_ms);
         }
         if !source.is_final()
             && matches!(reply_to, ReplyTo::Tickets(_))
@@ -327,22 +333,12 @@ impl Shard {
         self.confirm(id, log_index, committed, reply_to);
     }
 
-    fn count_rejected(&self, id: QueueId, count: u64) {
-        let Some(entry) = self.slots.get(&id).map(|slot| &slot.entry) else { return };
-        let reason = if entry.delay_queue_of.is_some() {
-            RefusalReason::ExchangeRefused
-        } else {
-            RefusalReason::QueueFull
-        };
-        self.shared.count_refused(reason, &entry.vhost, Some(&entry.name), count);
-    }
-
     fn resolve(&mut self, id: QueueId, request: Batch, mut reply_to: ReplyTo, now_ms: u64) {
         self.memory.batch_received(request.records.len());
+        let resolve = |shard: &mut Self| shard.apply(id, QueueCommand::Resolve(request), now_ms);
+        let (applied, _) = self.with_charges(id, PublishSource::Publisher, resolve);
         // The exchange was deleted, so the request cannot be executed, and its publisher must not rely on it.
-        let Some(Applied { log_index, rejected, committed }) =
-            self.apply(id, QueueCommand::Resolve(request), now_ms)
-        else {
+        let Some(Applied { log_index, rejected, committed }) = applied else {
             self.shared.count_refused(RefusalReason::QueueDeleted, "", None, 1);
             return self.log.reject(reply_to);
         };

@@ -13,6 +13,7 @@
 //! - `pending_transfers`: messages that wait for their transfer
 //! - `undeliverable`: messages whose transfer has failed
 //! - `commits`: the shard's part of a `tx.commit`, and the messages that it forwards
+//! - `charges`: limits for the storage of a vhost, and for waiting dead letters
 //! - `exchange_dedup`: exchanges with deduplication
 //! - `message_ids`: memory limit for the IDs of deduplicated messages
 //! - `history_replay`: recent messages for new bindings
@@ -25,6 +26,7 @@
 //! - `record`: format of queue records in the log
 //! - `log`: records, and what waits until they are durable
 
+mod charges;
 mod commits;
 mod dead_letters;
 mod deletion;
@@ -91,6 +93,7 @@ struct Slot {
     /// Next time at which the queue needs a tick, as registered in the shard's timers.
     tick_at_ms: Option<u64>,
     id_bytes: usize,
+    meter: charges::Meter,
     /// Publishers wait for the queue.
     is_full: bool,
     pending_gets: VecDeque<ReplyTo>,
@@ -208,6 +211,7 @@ impl Shard {
             self.reconfigurations.push_back(Reconfiguration::Queue(Arc::clone(&entry)));
         }
         let mut slot = Slot {
+            meter: charges::Meter::new(self.shared.resources.storage.of(&entry.vhost)),
             entry,
             queue: TrackedQueue::new(queue),
             tick_at_ms: None,
@@ -460,6 +464,9 @@ impl Shard {
             slot.tick_at_ms = tick_at_ms;
         }
         self.memory.queues.update(id, &mut slot.queue);
+        if !slot.is_stopped {
+            slot.meter.update(&slot.queue);
+        }
         let id_bytes = if slot.is_stopped { 0 } else { slot.queue.id_bytes() };
         if id_bytes != slot.id_bytes {
             self.message_ids.queue_changed(slot.id_bytes, id_bytes);

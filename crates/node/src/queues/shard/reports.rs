@@ -1,6 +1,7 @@
 //! Reports for operators: trace entries, and the log lines and events for the notices of queues.
 
 use warren_core::broker::queue::{Effect, GetReply, Notice};
+use warren_core::broker::topology::EVENT_VHOST;
 use warren_core::broker::trace::{Entry, Event};
 use warren_core::broker::{batch, trace};
 
@@ -8,6 +9,9 @@ use super::Slot;
 use super::dead_letters::Transfers;
 use crate::base::events::emit::{EventFields, number, text};
 use crate::base::shared::Shared;
+
+/// The fields of events that are headers of messages.
+const MESSAGE_FIELDS: [&str; 2] = ["producer", "transaction_id"];
 
 impl Slot {
     /// Writes the trace entries for the effects of a command. A trace must not stop its queue, so entries are dropped
@@ -34,8 +38,10 @@ impl Slot {
         let at_ms = shared.clock.to_unix_ms(now_ms);
         let mut write = |event, seq, record: Option<&[u8]>| {
             let message = record.and_then(batch::read).map(|(message, _)| message);
+            // The entry of a private message has only its number. The queue may have left the topology already.
+            let message = message.filter(|it| self.entry.exclusive.is_none() || !it.exchange.is_empty());
             Entry::new(event, Some((queue, seq)), message, at_ms).send(now_ms, |entry| {
-                if shared.pass_alarm_for_node(entry.length()) {
+                if self.meter.account.room_bytes() > 0 && shared.pass_alarm_for_node(entry.length()) {
                     transfers.add(&[target], entry, 0, None);
                 }
             });
@@ -58,7 +64,10 @@ impl Slot {
 
     pub(super) fn report(&self, shared: &Shared, notice: Notice) {
         let (vhost, name) = (&*self.entry.vhost, &*self.entry.name);
-        let emit = |event, fields: EventFields| {
+        // The listeners of events are users of one vhost, so they get no parts of the messages of others.
+        let is_shown = vhost == EVENT_VHOST && self.entry.exclusive.is_none();
+        let emit = |event, mut fields: EventFields| {
+            fields.retain(|(field, _)| is_shown || !MESSAGE_FIELDS.contains(field));
             shared
                 .emit_event(event, || [vec![("vhost", text(vhost)), ("name", text(name))], fields].concat());
         };

@@ -13,9 +13,9 @@ use crate::base::shared::Shared;
 use crate::base::statistics::{QueueConsumers, QueueHead, QueueStats, TotalsByType, type_index};
 
 /// Sends statistics of the requested queues. Queues of other shards are omitted.
-pub(super) fn reply(slots: &Map<QueueId, Box<Slot>>, clock: &Clock, request: QueueStatsRequest) {
+pub(super) fn reply(all: &mut Map<QueueId, Box<Slot>>, clock: &Clock, request: QueueStatsRequest) {
     let now_ms = clock.now_ms();
-    let slots = request.queues.iter().filter_map(|id| slots.get(id));
+    let slots = request.queues.iter().filter_map(|id| all.get(id));
     match request.reply {
         QueueStatsReplyTo::PerQueue(reply) => {
             send_reply(reply, slots.map(|slot| slot.stats(clock, now_ms, request.with_consumers)).collect());
@@ -30,6 +30,11 @@ pub(super) fn reply(slots: &Map<QueueId, Box<Slot>>, clock: &Clock, request: Que
                 }
             }
             send_reply(reply, (totals, used));
+        }
+        QueueStatsReplyTo::StoredBytes(reply) => {
+            let measure =
+                |id: &QueueId| Some((*id, contain(|| all.get_mut(id).map(|slot| slot.measure())).ok()??));
+            send_reply(reply, request.queues.iter().filter_map(measure).collect());
         }
     }
 }

@@ -72,7 +72,7 @@ impl TestShard {
         for (name, value) in [("x-dead-letter-exchange", ""), ("x-dead-letter-routing-key", "q")] {
             arguments.insert(name.into(), AMQPValue::LongString(value.into()));
         }
-        let entry = self.shard.shared.topology_mut().apply(declare).unwrap().queue.unwrap();
+        let entry = self.shard.shared.change_topology(|it| it.apply(declare)).unwrap().queue.unwrap();
         let id = entry.id;
         let queue = Queue::new(queue_options(&entry), NOW_MS);
         self.shard.insert(entry, queue);
@@ -81,7 +81,7 @@ impl TestShard {
 
     fn add_durable(&mut self, deduplication: Option<Deduplication>) -> QueueId {
         let declare = topology::Command::declare_queue("/", "durable", true);
-        let entry = self.shard.shared.topology_mut().apply(declare).unwrap().queue.unwrap();
+        let entry = self.shard.shared.change_topology(|it| it.apply(declare)).unwrap().queue.unwrap();
         let id = entry.id;
         let queue = Queue::new(Options { deduplication, ..queue_options(&entry) }, NOW_MS);
         self.shard.insert(entry, queue);
@@ -260,7 +260,7 @@ fn a_dead_letter_from_another_node_returns_there_if_a_full_queue_cannot_pass_it_
     for (name, value) in [("x-overflow", "reject-publish-dlx"), ("x-dead-letter-exchange", "missing")] {
         arguments.insert(name.into(), AMQPValue::LongString(value.into()));
     }
-    let entry = test.shard.shared.topology_mut().apply(declare).unwrap().queue.unwrap();
+    let entry = test.shard.shared.change_topology(|it| it.apply(declare)).unwrap().queue.unwrap();
     let (id, queue) = (entry.id, Queue::new(queue_options(&entry), NOW_MS));
     test.shard.insert(entry, queue);
     let reports = Arc::new(Mailbox::new(usize::MAX));

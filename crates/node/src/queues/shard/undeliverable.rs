@@ -10,12 +10,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::sync::oneshot;
 use warren_core::broker::arguments::Overflow;
 use warren_core::broker::batch::{self, Message};
 use warren_core::broker::exit::Exit;
 use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::Options;
+use warren_core::broker::queue::{Options, Usage};
 use warren_core::broker::topology::{Command, QueueEntry, VhostQueue};
 use warren_core::broker::undeliverable::{ObjectName, Reason, SourceKind, Undeliverable};
 use warren_core::protocol::properties::Properties;
@@ -24,6 +25,7 @@ use super::Slot;
 use super::transfer_routing::routing_keys;
 use crate::base::inputs::MetadataInput;
 use crate::base::requests::PublishSource;
+use crate::base::resources::storage_accounts::charged_queue;
 use crate::base::shared::Shared;
 use crate::base::ticket::{MissingCopy, Origin, Refusal, Ticket};
 use crate::queues::transfer::TransferBatches;
@@ -41,7 +43,7 @@ pub(super) struct UndeliverableMessages {
 
 struct Unsent {
     vhost: Arc<str>,
-    messages: Vec<(Vec<u8>, Arc<Ticket>)>,
+    messages: Vec<(Bytes, Arc<Ticket>)>,
     bytes: usize,
     /// An attempt to send the messages has failed.
     is_stalled: bool,
@@ -106,10 +108,23 @@ impl UndeliverableMessages {
         ticket.mark_undeliverable(reason);
         shared.statistics.count_undeliverable(1, 0);
         self.reports.add(source.id, || Source::of(source), Event::Undeliverable { reason, is_kept: true }, 1);
-        self.keep(key, &source.vhost, wrap(), ticket);
+        self.keep(shared, key, &source.vhost, wrap(), ticket);
     }
 
-    fn keep(&mut self, key: (QueueId, bool), vhost: &Arc<str>, record: Vec<u8>, ticket: Arc<Ticket>) {
+    fn keep(
+        &mut self,
+        shared: &Shared,
+        key: (QueueId, bool),
+        vhost: &Arc<str>,
+        record: Vec<u8>,
+        ticket: Arc<Ticket>,
+    ) {
+        let (record, (_, is_at_least_once)) = (Bytes::from(record), key);
+        if is_at_least_once && let Some((description, original)) = Undeliverable::open(&record) {
+            let queue = charged_queue(&shared.topology(), vhost, &description.source_name());
+            let usage = Usage { messages: 1, bytes: batch::body_length(&original).into() };
+            shared.resources.storage.of(vhost).add_waiting(queue, usage, shared.clock.steady_ms());
+        }
         let unsent = self.unsent.entry(key).or_insert_with(|| Unsent {
             vhost: Arc::clone(vhost),
             messages: Vec::new(),
@@ -126,7 +141,9 @@ impl UndeliverableMessages {
         let Refusal { sender, ticket, target, record } = refusal;
         let (noted, queue) = (ticket.name_of(target), shared.topology().queue_by_id(target).cloned());
         // A shard deletes a queue a moment before the topology does.
-        let may_be_full = queue.as_ref().is_some_and(|queue| queue.settings.overflow != Overflow::DropHead);
+        let may_be_full = queue.as_ref().is_some_and(|queue| {
+            queue.settings.overflow != Overflow::DropHead || queue.settings.is_at_least_once
+        });
         let reason = if may_be_full { Reason::TargetFull } else { Reason::TargetDeleted };
         // The queue that forwards the messages of a transaction is not their source. Otherwise its readers could see
         // them, and a retry would send them to its dead-letter exchange.
@@ -177,7 +194,7 @@ impl UndeliverableMessages {
         let description =
             Undeliverable { is_routed: true, ..describe(shared, &source, reason, &message, now_ms) };
         let wrapped = description.wrap_for(&target_name, &message, now_ms);
-        self.keep((target, is_at_least_once), &vhost, wrapped, ticket);
+        self.keep(shared, (target, is_at_least_once), &vhost, wrapped, ticket);
     }
 
     /// Adds the messages to `batches` where that is possible, and writes the log lines that are due. Returns the
@@ -232,7 +249,6 @@ impl Unsent {
         let purpose = if is_at_least_once { VhostQueue::AtLeastOnce } else { VhostQueue::Undeliverable };
         let topology = shared.topology();
         let (has_vhost, queue) = (topology.has_vhost(vhost), topology.vhost_queue(vhost, purpose).cloned());
-        drop(topology);
         if !has_vhost {
             self.messages.iter().for_each(|(_, ticket)| ticket.target_done());
             return true;
@@ -385,8 +401,9 @@ fn write_line(source: &Source, event: Event, count: u64) {
     } else {
         "were dropped, because they are transient or keeping is turned off"
     };
-    let [source_queue, source_exchange] = [SourceKind::Queue, SourceKind::Exchange]
-        .map(|kind| (source.object.kind == kind).then_some(&*source.object.name));
+    let [source_queue, source_exchange] = [false, true].map(|is_exchange| {
+        (is_exchange == (source.object.kind == SourceKind::Exchange)).then_some(&*source.object.name)
+    });
     let remedy = reason.remedy();
     tracing::warn!(
         vhost,

@@ -11,11 +11,13 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::io::Write;
 use std::path::Path;
 
 use crc32c::crc32c;
+
+use warren_machine::private::{Existing, open_private};
 
 use super::salvage::{files, put_part};
 use super::{Rocks, blob_file};
@@ -86,8 +88,8 @@ impl PendingParts {
             bytes.extend(key.into_iter().chain(checksum.to_le_bytes()));
         }
         let path = dir.join(FILE);
-        let written =
-            File::create(&path).and_then(|mut file| file.write_all(&bytes).and_then(|()| file.sync_all()));
+        let written = open_private(&path, Existing::Truncate)
+            .and_then(|mut file| file.write_all(&bytes).and_then(|()| file.sync_all()));
         written.map_err(StorageError::io("write", &path))?;
         sync_dir(dir)
     }

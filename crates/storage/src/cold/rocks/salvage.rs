@@ -15,6 +15,8 @@ use std::{
 
 use rocksdb::DB;
 
+use warren_machine::private::{Existing, open_private};
+
 use super::options::BLOB_BYTES_MIN;
 use super::pending_parts::PendingParts;
 use super::{Rocks, blob_file, locations, manifest, rocksdb_error};
@@ -289,7 +291,9 @@ fn link_files(from: &Path, to: &Path, extension: &str) -> Result<(), StorageErro
         let Some(name) = path.file_name() else { continue };
         let target = to.join(name);
         if fs::hard_link(&path, &target).is_err() {
-            fs::copy(&path, &target).map_err(StorageError::io("copy", &path))?;
+            let copy =
+                || io::copy(&mut fs::File::open(&path)?, &mut open_private(&target, Existing::Truncate)?);
+            copy().map_err(StorageError::io("copy", &path))?;
         }
     }
     sync_dir(to)

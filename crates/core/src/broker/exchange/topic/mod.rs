@@ -1,110 +1,43 @@
 //! Topic exchanges (AMQP 0-9-1, section 3.1.3.3): in patterns `*` matches one word and `#` any number of
 //! words.
 //!
-//! - `words`: IDs for the words of all patterns
 //! - `node_set`: the trie nodes that match the first words of a key
 
 mod node_set;
-mod words;
 
-use super::{BindingRef, HopSet, Steps};
-use crate::broker::maps::Map;
+use std::sync::Arc;
+
+use super::{BindingRef, Hop, HopSet, Steps};
+use crate::broker::maps::PersistentMap;
 use node_set::NodeSet;
-use words::{WordId, WordTable};
 
-/// Index of a node; `NO_NODE` means none.
-type TrieNodeId = u32;
-
-const ROOT: TrieNodeId = 0;
-const NO_NODE: TrieNodeId = TrieNodeId::MAX;
-/// Number of unused nodes that never cause a compaction.
-const FREE_NODES_KEPT: usize = 16;
-
-/// The bindings of a topic exchange: a trie of the words in their patterns.
-///
-/// All nodes share one vector and all edges one map, so that a new pattern needs few allocations.
-#[derive(Debug)]
+/// The bindings of a topic exchange: a trie of the words in their patterns. Clones share their nodes. A pattern has at
+/// most 255 bytes, which limits the recursion through the trie.
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Topic {
-    words: WordTable,
-    nodes: Vec<TrieNode>,
-    free: Vec<TrieNodeId>,
-    edges: Map<Edge, TrieNodeId>,
+    root: Arc<TrieNode>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug, Default)]
 struct TrieNode {
     /// Child for `*`.
-    star_child: TrieNodeId,
+    star_child: Option<Arc<Self>>,
     /// Child for `#`.
-    hash_child: TrieNodeId,
-    /// Number of children for plain words.
-    word_children: u32,
+    hash_child: Option<Arc<Self>>,
+    /// Children for plain words; `None` instead of an empty map, which would need memory.
+    word_children: Option<PersistentMap<Box<str>, Self>>,
     /// The node was reached by `#`, so it also matches all following words.
     is_hash: bool,
     hops: HopSet,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Edge {
-    from: TrieNodeId,
-    word: WordId,
-}
-
-impl Default for Topic {
-    fn default() -> Self {
-        Self {
-            words: WordTable::default(),
-            nodes: vec![TrieNode::new(false)],
-            free: Vec::new(),
-            edges: Map::default(),
-        }
-    }
-}
-
 impl Topic {
     pub(crate) fn add(&mut self, binding: BindingRef<'_>) {
-        let end = split(binding.key).fold(ROOT, |node, word| self.child_or_new(node, word));
-        self.nodes[end as usize].hops.add(binding.hop);
+        split(binding.key).fold(Arc::make_mut(&mut self.root), TrieNode::child_or_new).hops.add(binding.hop);
     }
 
     pub(crate) fn remove(&mut self, binding: BindingRef<'_>) {
-        let mut path = Vec::new();
-        let mut node = ROOT;
-        for word in split(binding.key) {
-            let Some(child) = self.child(node, word) else { return };
-            path.push((node, word, child));
-            node = child;
-        }
-        self.nodes[node as usize].hops.remove(binding.hop);
-        for (parent, word, child) in path.into_iter().rev() {
-            if !self.nodes[child as usize].is_unused() {
-                break;
-            }
-            self.remove_child(parent, word, child);
-        }
-        if self.free.len() > 2 * (self.nodes.len() - self.free.len()) + FREE_NODES_KEPT {
-            self.compact();
-        }
-    }
-
-    /// Frees the memory of removed patterns, which no longer count against the memory of the vhost. The remaining
-    /// nodes and words get new IDs.
-    fn compact(&mut self) {
-        let mut ids = vec![ROOT; self.nodes.len()];
-        std::mem::take(&mut self.free).into_iter().for_each(|id| ids[id as usize] = NO_NODE);
-        ids.iter_mut().filter(|id| **id != NO_NODE).zip(ROOT..).for_each(|(id, new)| *id = new);
-        let new_id = |id: TrieNodeId| ids.get(id as usize).copied().unwrap_or(NO_NODE);
-        let mut new_ids = ids.iter();
-        self.nodes.retain_mut(|node| {
-            (node.star_child, node.hash_child) = (new_id(node.star_child), new_id(node.hash_child));
-            new_ids.next() != Some(&NO_NODE)
-        });
-        self.nodes.shrink_to_fit();
-        let new_word = self.words.compact();
-        let edges = self.edges.iter().map(|(edge, child)| {
-            (Edge { from: new_id(edge.from), word: new_word(edge.word) }, new_id(*child))
-        });
-        self.edges = edges.collect();
+        Arc::make_mut(&mut self.root).remove(&mut split(binding.key), binding.hop);
     }
 
     /// Calls `visitor` for the hops of every pattern that matches any of the keys, once for each pattern.
@@ -112,7 +45,7 @@ impl Topic {
         let matched = match keys {
             [key] => self.matching(key, steps),
             keys => {
-                let mut all = NodeSet::new();
+                let mut all = NodeSet::new(&self.root);
                 for key in keys.iter().take_while(|_| !steps.is_exceeded()) {
                     self.matching(key, steps).as_slice().iter().for_each(|&node| all.push(node));
                 }
@@ -120,131 +53,105 @@ impl Topic {
                 all
             }
         };
-        let hop_sets = matched.as_slice().iter().map(|&node| &self.nodes[node as usize].hops);
+        let hop_sets = matched.as_slice().iter().map(|node| &node.hops);
         hop_sets.filter(|hop_set| !hop_set.is_empty()).for_each(visitor);
     }
 
     /// Returns the last nodes of all patterns that match the key, among others. All patterns are matched at
     /// the same time, so the work is at most the number of words times the number of nodes. Patterns with many
     /// wildcards can come close to that, so it is limited.
-    fn matching(&self, key: &str, steps: &Steps) -> NodeSet {
-        let mut current = NodeSet::new();
-        let mut next = NodeSet::new();
-        self.add_with_hash_children(ROOT, &mut current);
+    fn matching(&self, key: &str, steps: &Steps) -> NodeSet<'_> {
+        let mut sets = (NodeSet::new(&self.root), NodeSet::new(&self.root));
+        let (mut current, mut next) = (&mut sets.0, &mut sets.1);
+        self.root.add_with_hash_children(current);
         for word in split(key) {
             if !steps.take(current.as_slice().len()) {
-                return NodeSet::new();
+                return NodeSet::new(&self.root);
             }
-            let number = self.words.find(word);
             next.clear();
-            for &node in current.as_slice() {
-                self.step(node, number, &mut next);
-            }
+            current.as_slice().iter().for_each(|node| node.step(word, next));
             next.deduplicate();
-            std::mem::swap(&mut current, &mut next);
+            (current, next) = (next, current);
             if current.as_slice().is_empty() {
                 break;
             }
         }
         steps.take(current.as_slice().len());
-        current
+        std::mem::replace(current, NodeSet::new(&self.root))
     }
 
+    /// Returns the hops of each node, also the empty sets.
     pub(crate) fn hop_sets(&self) -> impl Iterator<Item = &HopSet> {
-        self.nodes.iter().map(|node| &node.hops)
-    }
-
-    /// Adds the nodes that the next word leads to.
-    fn step(&self, node: TrieNodeId, word: Option<WordId>, next: &mut NodeSet) {
-        let trie_node = &self.nodes[node as usize];
-        if trie_node.is_hash {
-            // The node's `#` child is already in the set.
-            next.push(node);
-        }
-        if trie_node.star_child != NO_NODE {
-            self.add_with_hash_children(trie_node.star_child, next);
-        }
-        if trie_node.word_children == 0 {
-            return;
-        }
-        if let Some(&child) = word.and_then(|word| self.edges.get(&Edge { from: node, word })) {
-            self.add_with_hash_children(child, next);
-        }
-    }
-
-    /// Adds a node and its `#` children, because `#` also matches no word.
-    fn add_with_hash_children(&self, mut node: TrieNodeId, set: &mut NodeSet) {
-        while node != NO_NODE {
-            set.push(node);
-            node = self.nodes[node as usize].hash_child;
-        }
-    }
-
-    fn child(&self, node: TrieNodeId, word: &str) -> Option<TrieNodeId> {
-        let trie_node = &self.nodes[node as usize];
-        match word {
-            "*" => Some(trie_node.star_child).filter(|&child| child != NO_NODE),
-            "#" => Some(trie_node.hash_child).filter(|&child| child != NO_NODE),
-            word => {
-                self.words.find(word).and_then(|word| self.edges.get(&Edge { from: node, word }).copied())
-            }
-        }
-    }
-
-    fn child_or_new(&mut self, node: TrieNodeId, word: &str) -> TrieNodeId {
-        if let Some(child) = self.child(node, word) {
-            return child;
-        }
-        let child = self.new_node(word == "#");
-        let trie_node = &mut self.nodes[node as usize];
-        match word {
-            "*" => trie_node.star_child = child,
-            "#" => trie_node.hash_child = child,
-            word => {
-                trie_node.word_children += 1;
-                let word = self.words.acquire(word);
-                self.edges.insert(Edge { from: node, word }, child);
-            }
-        }
-        child
-    }
-
-    fn new_node(&mut self, is_hash: bool) -> TrieNodeId {
-        if let Some(id) = self.free.pop() {
-            self.nodes[id as usize] = TrieNode::new(is_hash);
-            return id;
-        }
-        let id = TrieNodeId::try_from(self.nodes.len()).expect("more nodes than fit into memory");
-        self.nodes.push(TrieNode::new(is_hash));
-        id
-    }
-
-    fn remove_child(&mut self, parent: TrieNodeId, word: &str, child: TrieNodeId) {
-        let trie_node = &mut self.nodes[parent as usize];
-        match word {
-            "*" => trie_node.star_child = NO_NODE,
-            "#" => trie_node.hash_child = NO_NODE,
-            word => {
-                trie_node.word_children -= 1;
-                if let Some(word) = self.words.release(word) {
-                    self.edges.remove(&Edge { from: parent, word });
-                }
-            }
-        }
-        self.free.push(child);
+        let mut pending = vec![&*self.root];
+        std::iter::from_fn(move || {
+            let node = pending.pop()?;
+            pending.extend(node.star_child.as_deref().into_iter().chain(node.hash_child.as_deref()));
+            pending.extend(node.word_children.iter().flat_map(PersistentMap::values));
+            Some(&node.hops)
+        })
     }
 }
 
 impl TrieNode {
-    fn new(is_hash: bool) -> Self {
-        Self { star_child: NO_NODE, hash_child: NO_NODE, word_children: 0, is_hash, hops: HopSet::default() }
+    /// Adds the nodes that the next word leads to.
+    fn step<'t>(&'t self, word: &str, next: &mut NodeSet<'t>) {
+        if self.is_hash {
+            // The node's `#` child is already in the set.
+            next.push(self);
+        }
+        if let Some(child) = &self.star_child {
+            child.add_with_hash_children(next);
+        }
+        if let Some(child) = self.word_children.as_ref().and_then(|children| children.get(word)) {
+            child.add_with_hash_children(next);
+        }
+    }
+
+    /// Adds a node and its `#` children, because `#` also matches no word.
+    fn add_with_hash_children<'t>(&'t self, set: &mut NodeSet<'t>) {
+        std::iter::successors(Some(self), |node| node.hash_child.as_deref()).for_each(|node| set.push(node));
+    }
+
+    fn child_or_new(&mut self, word: &str) -> &mut Self {
+        let new = || Self { is_hash: word == "#", ..Self::default() };
+        match word {
+            "*" => Arc::make_mut(self.star_child.get_or_insert_with(|| Arc::new(new()))),
+            "#" => Arc::make_mut(self.hash_child.get_or_insert_with(|| Arc::new(new()))),
+            word => {
+                let children = self.word_children.get_or_insert_default();
+                if !children.contains_key(word) {
+                    children.insert_mut(word.into(), new());
+                }
+                children.get_mut(word).expect("the child was inserted")
+            }
+        }
+    }
+
+    /// Removes a binding with the remaining `words` of its pattern, and the nodes that only it has needed.
+    fn remove<'w>(&mut self, words: &mut impl Iterator<Item = &'w str>, hop: Hop) {
+        let Some(word) = words.next() else { return self.hops.remove(hop) };
+        if self.is_unused() {
+            return;
+        }
+        let child = self.child_or_new(word);
+        child.remove(words, hop);
+        if !child.is_unused() {
+            return;
+        }
+        match word {
+            "*" => self.star_child = None,
+            "#" => self.hash_child = None,
+            word => {
+                drop(self.word_children.take_if(|children| children.remove_mut(word) && children.is_empty()));
+            }
+        }
     }
 
     fn is_unused(&self) -> bool {
         self.hops.is_empty()
-            && self.word_children == 0
-            && self.star_child == NO_NODE
-            && self.hash_child == NO_NODE
+            && self.word_children.is_none()
+            && self.star_child.is_none()
+            && self.hash_child.is_none()
     }
 }
 

@@ -27,10 +27,7 @@ fn matching(topic: &Topic, key: &str) -> Vec<u64> {
 fn matching_any(topic: &Topic, keys: &[&str]) -> Vec<u64> {
     let mut found = Vec::new();
     topic.visit(keys, &Steps::new(0), |hop_set| {
-        found.extend(hop_set.hops().map(|hop| match hop {
-            Hop::Queue(target) => target.id.0,
-            Hop::Exchange(_) => u64::MAX,
-        }));
+        hop_set.for_each(|hop| found.push(if let Hop::Queue(target) = hop { target.id.0 } else { u64::MAX }));
     });
     found.sort_unstable();
     found
@@ -71,9 +68,7 @@ fn removed_patterns_leave_nothing_behind() {
     let mut topic = Topic::default();
     patterns.iter().for_each(|pattern| topic.add(binding(pattern, 1)));
     patterns.iter().for_each(|pattern| topic.remove(binding(pattern, 1)));
-    assert_eq!(topic.free.len() + 1, topic.nodes.len());
-    assert_eq!((topic.edges.len(), topic.words.len()), (0, 0));
-    assert!(topic.nodes[ROOT as usize].is_unused());
+    assert!(topic.root.is_unused());
 }
 
 #[test]
@@ -86,7 +81,7 @@ fn the_memory_of_removed_patterns_is_freed() {
         added.for_each(|number| topic.add(binding(&pattern(number), number)));
         let removed = (0..3000).filter(|number| !is_kept(number));
         removed.for_each(|number| topic.remove(binding(&pattern(number), number)));
-        assert!(topic.nodes.capacity() < 300 && topic.edges.capacity() < 300, "{}", topic.nodes.capacity());
+        assert_eq!(topic.hop_sets().count(), 1 + 7 * 2 + 30 * 2);
         for number in 0..3000 {
             let expected = Vec::from_iter(Some(number).filter(is_kept));
             assert_eq!(matching(&topic, &format!("a{}.x.b{number}.y.z", number % 7)), expected);

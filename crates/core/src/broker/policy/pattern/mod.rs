@@ -57,6 +57,11 @@ impl Pattern {
         self.program.instructions().len() * INSTRUCTION_BYTES
     }
 
+    /// Returns about how many [`Steps`](crate::broker::exchange::Steps) a match with this name takes at most.
+    pub(in crate::broker) fn steps(&self, name: &str) -> usize {
+        1 + self.program.instructions().len() * name.len() / 8
+    }
+
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.text

@@ -10,7 +10,7 @@ use crate::broker::batch::{self, Batch};
 use crate::broker::exit::Exit;
 use crate::broker::queue::command::MESSAGES_PER_STEP;
 use crate::broker::queue::store::{Change, Segment, SegmentPosition};
-use crate::broker::queue::{DeliveryEntry, Effect, Options};
+use crate::broker::queue::{Charges, DeliveryEntry, Effect, Options};
 
 /// Limits of a queue and its usage.
 #[derive(Debug)]
@@ -22,11 +22,19 @@ pub(in crate::broker::queue) struct Limits {
     overflow: Overflow,
     /// Total body size of ready messages. Tracked only with a limit of bytes.
     pub(super) ready_bytes: u64,
+    /// Boxed, because most queues never have any.
+    charges: Option<Box<Charges>>,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { length: u64::MAX, bytes: u64::MAX, overflow: Overflow::DropHead, ready_bytes: 0 }
+        Self {
+            length: u64::MAX,
+            bytes: u64::MAX,
+            overflow: Overflow::DropHead,
+            ready_bytes: 0,
+            charges: None,
+        }
     }
 }
 
@@ -37,7 +45,13 @@ impl Limits {
             bytes: options.max_length_bytes.unwrap_or(u64::MAX),
             overflow: options.overflow,
             ready_bytes: 0,
+            charges: None,
         }
+    }
+
+    #[inline]
+    pub(in crate::broker::queue) fn charges(&self) -> Option<&Charges> {
+        self.charges.as_deref()
     }
 
     #[inline]
@@ -73,6 +87,10 @@ impl Limits {
 }
 
 impl MessageStates {
+    pub(in crate::broker::queue) fn charges_mut(&mut self) -> &mut Option<Box<Charges>> {
+        &mut self.limits.charges
+    }
+
     /// Sets the limits of a new or recovering queue.
     pub(in crate::broker::queue) fn set_limits(&mut self, options: &Options) {
         self.limits = Limits::new(options);

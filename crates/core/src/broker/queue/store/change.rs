@@ -157,6 +157,15 @@ impl Change {
         if let Self::Append { first, batch, .. } = self { Some((*first, batch)) } else { None }
     }
 
+    /// Returns the size of the messages that the change adds to the store.
+    pub(super) fn record_bytes(&self) -> u64 {
+        match self {
+            Self::Append { batch, .. } => batch.records.len() as u64,
+            Self::Forward(forward) => forward.records.len() as u64,
+            _ => 0,
+        }
+    }
+
     /// Whether applying the change a second time could undo a later one.
     #[inline]
     pub(super) fn needs_stamp(&self) -> bool {

@@ -17,7 +17,9 @@ use super::body_lengths::BodyLengths;
 use super::due_index::DueIndex;
 use super::names::{NameEntry, SegmentNames};
 use super::requeues::Requeues;
-use super::segment::{Extras, LARGE_SEGMENT_BYTES, Segment, SegmentData, StoreState, to_u32, to_usize};
+use super::segment::{
+    Extras, LARGE_SEGMENT_BYTES, Measured, Segment, SegmentData, StoreState, to_u32, to_usize,
+};
 use crate::broker::{batch, codec};
 
 /// Size of the parts of a chunk with due times. Each time that messages of a chunk are due soon, one or few
@@ -35,6 +37,8 @@ struct Descriptor<'s> {
     persistent: u32,
     first_enqueued_ms: u64,
     measured: (u32, u64),
+    /// See [`Segment::stored_bytes`].
+    stored_bytes: u32,
     settled: Cow<'s, BitSet>,
     transient: Cow<'s, BitSet>,
     body_lengths: Cow<'s, BodyLengths>,
@@ -197,6 +201,7 @@ impl Segment {
             persistent: self.persistent,
             first_enqueued_ms: self.first_enqueued_ms,
             measured: self.measure(),
+            stored_bytes: self.stored_bytes(),
             settled: Cow::Borrowed(&self.settled),
             transient: Cow::Borrowed(&self.transient),
             body_lengths: Cow::Borrowed(&self.body_lengths),
@@ -215,7 +220,7 @@ impl Segment {
         let (extent, names) = (descriptor.extent, descriptor.names.as_slice());
         let extras = (extent.is_some() || !names.is_empty())
             .then(|| Box::new(Extras { extent, names: SegmentNames::decode(names) }));
-        let Descriptor { span, persistent, first_enqueued_ms, measured, .. } = descriptor;
+        let Descriptor { span, persistent, first_enqueued_ms, measured, stored_bytes, .. } = descriptor;
         first.checked_add(u64::from(span))?;
         let (mut settled, transient) = (descriptor.settled.into_owned(), descriptor.transient.into_owned());
         let body_lengths = descriptor.body_lengths.into_owned();
@@ -236,7 +241,7 @@ impl Segment {
             has_due_times: due_index.is_some(),
             due_index: due_index.map(Box::new),
             first_enqueued_ms,
-            measured,
+            measured: Measured { bodies: measured, cold_bytes: stored_bytes },
             persistent,
             settled,
             transient,

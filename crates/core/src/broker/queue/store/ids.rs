@@ -42,6 +42,14 @@ impl Ids {
         self.memory_bytes
     }
 
+    /// Returns the memory without the oldest IDs whose time is over.
+    pub(crate) fn unexpired_bytes(&self, now_ms: u64) -> usize {
+        let is_over =
+            |id: &&Id| matches!(self.by_value[*id].lifetime, Lifetime::UntilMs(at_ms) if at_ms <= now_ms);
+        let expired = self.by_position.values().take_while(is_over);
+        self.memory_bytes - expired.map(|id| id.len() + ENTRY_BYTES).sum::<usize>()
+    }
+
     /// Returns the lifetime of an ID, which may have ended, and whether the ID survives a restart.
     pub(crate) fn get(&self, id: &[u8]) -> Option<(Lifetime, bool)> {
         self.by_value.get(id).map(|known| (known.lifetime, known.is_durable))

@@ -129,6 +129,7 @@ impl Store {
         let end = first + u64::from(batch.count);
         debug_assert_eq!(self.get(at).map(Segment::end), Some(end), "the count of the batch is wrong");
         self.count_alive(lane, batch.count);
+        self.appended_bytes += length as u64;
         let state = self.lanes.get_mut(lane);
         state.next_seq = state.next_seq.max(end);
         self.index_names(at, first, batch);

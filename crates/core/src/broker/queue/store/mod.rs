@@ -84,6 +84,8 @@ pub(super) struct Store {
     /// Number of unsettled messages.
     alive: u64,
     hot_bytes: usize,
+    /// Rises with the size of the records that are added or reserved.
+    appended_bytes: u64,
     /// Chunks and parts of chunks in the cold store whose messages are all settled.
     obsolete_chunks: Vec<u64>,
     /// Present if the queue has had messages that wait under an ID.
@@ -207,6 +209,7 @@ impl Store {
 
     /// Keeps the changes of a commit until [`Self::commit`] or [`Self::abort`]. Their message numbers are taken.
     pub(super) fn reserve(&mut self, stamp: u64, changes: Vec<Change>) {
+        self.appended_bytes += changes.iter().map(Change::record_bytes).sum::<u64>();
         self.reservations.push(Reservation { stamp, changes, is_logged: false });
     }
 
@@ -269,6 +272,18 @@ impl Store {
         let base = self.lanes.base_for(base);
         let reserved = self.reserved().filter(|range| self.lanes.base_for(range.start) == base);
         reserved.map(|range| range.end).fold(self.lanes.next_seq(base), u64::max)
+    }
+
+    #[inline]
+    pub(super) fn appended_bytes(&self) -> u64 {
+        self.appended_bytes
+    }
+
+    /// Returns the size of all records, including those that commits have reserved or keep for other queues.
+    pub(super) fn stored_bytes(&self) -> u64 {
+        let of_segments = self.segments().map(|segment| u64::from(segment.stored_bytes()));
+        let forwarded = self.tables().forwards().map(|forward| forward.records.len() as u64);
+        of_segments.chain(forwarded).chain(self.reserved_changes().map(Change::record_bytes)).sum()
     }
 
     /// Whether the queue has no messages, and no commit is about to add some.

@@ -58,6 +58,15 @@ pub(super) struct Extras {
     pub(super) names: SegmentNames,
 }
 
+/// The sizes of a segment when they were last measured. Settling does not update them.
+#[derive(Debug, Default)]
+pub(super) struct Measured {
+    /// Number and total body size of the unsettled messages.
+    pub(super) bodies: (u32, u64),
+    /// [`Segment::stored_bytes`] when the data left memory.
+    pub(super) cold_bytes: u32,
+}
+
 /// Messages `first..first + span`.
 #[derive(Debug, Default)]
 pub(crate) struct Segment {
@@ -77,8 +86,7 @@ pub(crate) struct Segment {
     /// Present if there are due times and the segment was written to the cold store.
     pub(super) due_index: Option<Box<DueIndex>>,
     pub(super) first_enqueued_ms: u64,
-    /// Number and total body size of the unsettled messages when they were last measured. Settling does not update it.
-    pub(super) measured: (u32, u64),
+    pub(super) measured: Measured,
     pub(super) persistent: u32,
     pub(super) settled: BitSet,
     /// Determined when the segment is written to the cold store.
@@ -158,7 +166,7 @@ impl Segment {
     /// Returns whether the size of the bodies is known exactly, and the memory for requeue counts.
     #[cfg(test)]
     pub(crate) fn accounting(&self) -> (bool, usize) {
-        (self.is_hot() || self.measured.0 == self.alive, self.requeues.bytes())
+        (self.is_hot() || self.measured.bodies.0 == self.alive, self.requeues.bytes())
     }
 
     pub(crate) fn settled(&self) -> &BitSet {
@@ -172,10 +180,23 @@ impl Segment {
     /// Returns the number and total body size of the unsettled messages, or the last such measurement if their lengths
     /// are only in the cold store.
     pub(crate) fn measure(&self) -> (u32, u64) {
-        if self.measured.0 != self.alive && self.knows_body_lengths() {
+        if self.measured.bodies.0 != self.alive && self.knows_body_lengths() {
             (self.alive, self.body_bytes())
         } else {
-            self.measured
+            self.measured.bodies
+        }
+    }
+
+    /// Returns the size of the unsettled records. In the cold store, settled ones count until the segment is loaded or empty.
+    pub(super) fn stored_bytes(&self) -> u32 {
+        if self.alive == 0 {
+            0
+        } else if !self.is_hot() {
+            self.measured.cold_bytes
+        } else if to_usize(self.alive) == self.offsets.len() {
+            to_u32(self.bytes().len())
+        } else {
+            self.alive_seqs().filter_map(|seq| self.locate(seq)).map(|(_, length)| length).sum()
         }
     }
 
@@ -243,8 +264,8 @@ impl Segment {
             self.offsets.push(to_u32(base + at));
             self.span += 1;
             self.alive += 1;
-            self.measured.0 += 1;
-            self.measured.1 += u64::from(batch::body_length(&records[at..]));
+            self.measured.bodies.0 += 1;
+            self.measured.bodies.1 += u64::from(batch::body_length(&records[at..]));
             at += record.length;
         }
     }
@@ -457,7 +478,7 @@ impl Segment {
 
     /// Drops the data, which the cold store has.
     pub(super) fn unload(&mut self) {
-        self.measured = self.measure();
+        self.measured = Measured { bodies: self.measure(), cold_bytes: self.stored_bytes() };
         debug_assert_eq!(self.store_state, StoreState::Stored, "only stored data may be dropped");
         let oldest = self.next_alive(self.first).and_then(|seq| self.message(seq));
         self.first_enqueued_ms = oldest.map_or(self.first_enqueued_ms, |message| message.enqueued_ms);

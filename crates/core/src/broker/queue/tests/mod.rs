@@ -8,6 +8,7 @@
 //! - `features`: streams, groups, tenants, producer sequences, named messages, and all of them together
 
 mod browse;
+mod charges;
 mod checks;
 mod cold;
 mod dead_letters;

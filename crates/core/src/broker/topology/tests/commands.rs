@@ -61,7 +61,11 @@ fn any_settings_command() -> impl Strategy<Value = Command> {
         (text(), any::<bool>()).prop_map(|(name, is_protected)| Command::ProtectVhost { name, is_protected }),
         (text(), any_limits()).prop_map(|(name, [max_connections, max_queues])| Command::SetVhostLimits {
             name,
-            limits: VhostLimits { max_connections, max_queues }
+            limits: VhostLimits {
+                max_connections,
+                max_queues,
+                max_stored_bytes: max_queues.map(|max| max << 20)
+            }
         }),
         (text(), any_limits()).prop_map(|(name, [max_connections, max_channels])| Command::SetUserLimits {
             name,

@@ -40,7 +40,7 @@ fn each_kind_of_object_is_limited_by_its_size() {
         count(&|key| bind("amq.topic", to_queue("q"), &format!("{key}{}", ".a".repeat(120)))),
         count(&|key| bind_with("amq.headers", to_queue("q"), key, large())),
     ];
-    assert_eq!(counts, [255, 5, 510, 5, 138, 3957, 65, 3]);
+    assert_eq!(counts, [255, 5, 510, 5, 138, 2665, 27, 3]);
 }
 
 #[test]

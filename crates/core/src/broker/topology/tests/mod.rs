@@ -53,6 +53,8 @@ impl TestTopology {
     }
 
     fn apply(&mut self, command: Command) -> Outcome {
+        // As in a node, where the previous version is in use until the command is applied.
+        let _previous = self.topology.clone();
         self.topology.apply(command).unwrap_or_else(|refusal| panic!("{refusal}"))
     }
 

@@ -197,7 +197,7 @@ fn the_number_of_queues_in_a_vhost_is_limited() {
     let mut fixture = TestTopology::new();
     let limit = |max_queues| Command::SetVhostLimits {
         name: "/".to_owned(),
-        limits: VhostLimits { max_queues, max_connections: None },
+        limits: VhostLimits { max_queues, ..VhostLimits::default() },
     };
     fixture.apply(limit(Some(1)));
     fixture.apply(queue("one"));
@@ -222,7 +222,7 @@ fn policies_defaults_and_limits_are_restored() {
     let mut fixture = TestTopology::new();
     let mut rows = BTreeMap::new();
     let user_limits = UserLimits { max_connections: Some(3), max_channels: None };
-    let vhost_limits = VhostLimits { max_connections: None, max_queues: Some(7) };
+    let vhost_limits = VhostLimits { max_connections: None, max_queues: Some(7), max_stored_bytes: Some(8) };
     let user = Command::PutUser { name: "u".to_owned(), password_hash: "h".to_owned(), tags: "t".to_owned() };
     let vhost = Change::Put(Row::Vhost { name: "/".to_owned() });
     keep(&mut rows, Outcome { changes: vec![vhost], ..Outcome::default() });
@@ -269,10 +269,9 @@ fn names_are_matched_without_changing_the_topology() {
     let TestTopology { topology } = &mut fixture;
     topology.apply_from(1, set("p", "^q", 0, &[("max-length", int(5))])).unwrap();
     assert!(topology.has_new_policies());
-    let updates = topology.match_policies();
     let max_length = |topology: &Topology| topology.queue("/", "q").unwrap().settings.max_length;
     assert_eq!(max_length(topology), None);
-    assert_eq!(topology.apply_policies(updates).len(), 1);
+    assert_eq!(topology.apply_policies().len(), 1);
     assert_eq!((max_length(topology), topology.has_new_policies()), (Some(5), false));
 }
 
@@ -370,7 +369,7 @@ proptest! {
             if !ends_entry {
                 continue;
             }
-            topology.apply_policies(topology.match_policies());
+            topology.apply_policies();
             for scope in [PolicyScope::User, PolicyScope::Operator] {
                 let (policies, objects) = topology.policy_matches("/", scope);
                 for object in objects {

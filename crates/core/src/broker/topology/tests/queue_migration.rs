@@ -31,8 +31,7 @@ fn migrated_topology(node: u16) -> Topology {
     let mut topology = topology_on(node);
     for command in migration_commands() {
         topology.apply_from(2, command).unwrap();
-        let updates = topology.match_policies();
-        topology.apply_policies(updates);
+        topology.apply_policies();
     }
     topology
 }

@@ -1,5 +1,7 @@
-//! Tests with many queues and bindings. Quadratic cost would take minutes here.
+//! Tests with many queues and bindings. Quadratic cost would take minutes here, as it has if a change copies more
+//! than its own part of the topology.
 
+use crate::broker::exchange::Steps;
 use crate::broker::ids::QueueId;
 
 use super::*;
@@ -41,4 +43,38 @@ fn many_bindings_of_one_queue_are_added_and_deleted() {
     assert!(fixture.targets("e", "device.77.up").is_empty());
     fixture.apply(Command::DeleteQueueById { id: QueueId(1) });
     assert!(!fixture.has_exchange("e"));
+}
+
+#[test]
+fn a_snapshot_keeps_its_objects_and_routes_while_the_topology_changes() {
+    let mut fixture = TestTopology::new();
+    let sources = ["amq.fanout", "amq.direct", "amq.topic", "amq.headers", "hash"];
+    fixture.apply(exchange("hash", "x-consistent-hash"));
+    for name in (0..100).map(|n| n.to_string()) {
+        fixture.apply(queue(&name));
+        sources.iter().for_each(|source| drop(fixture.apply(bind(source, to_queue(&name), "1"))));
+    }
+    let state = |fixture: &TestTopology| {
+        (fixture.topology.rows(), sources.map(|source| fixture.targets(source, "1")))
+    };
+    let (before, snapshot) = (state(&fixture), TestTopology { topology: fixture.topology.clone() });
+    (0..90).for_each(|n| drop(fixture.delete_queue(&n.to_string())));
+    fixture.apply(delete_exchange("hash", false));
+    assert_eq!(fixture.targets("amq.topic", "1").len(), 10);
+    assert_eq!(state(&snapshot), before);
+}
+
+#[test]
+fn searches_stop_when_their_steps_are_used_up_and_say_so() {
+    let mut fixture = TestTopology::new();
+    fixture.apply(queue("q"));
+    let long = "a.".repeat(61);
+    (0..200).for_each(|n| drop(fixture.apply(bind("amq.topic", to_queue("q"), &format!("{long}{n}")))));
+    let (topology, key) = (&fixture.topology, format!("a.{}c", "b.".repeat(61)));
+    let query = RouteQuery { vhost: "/", exchange: "amq.topic", keys: &[&key], ..RouteQuery::default() };
+    let path = topology.explain_route(&query, &Steps::new(1000), &Steps::new(100_000)).unwrap();
+    assert!(path.is_complete && path.steps[0].note.as_ref().unwrap().contains("was stopped"), "{path:?}");
+    assert!(!topology.explain_route(&query, &Steps::new(2), &Steps::new(0)).unwrap().is_complete);
+    assert_eq!(topology.reachable_queues("/", "amq.topic", None, &Steps::new(1000)).unwrap().len(), 1);
+    assert_eq!(topology.reachable_queues("/", "amq.topic", None, &Steps::new(100)), None);
 }

@@ -8,12 +8,17 @@ import { openDialog } from './dialog.js';
 import { table } from './table.js';
 import { attempt, done } from './toast.js';
 
-const NAMES = { 'max-connections': 'Maximum connections', 'max-channels': 'Maximum channels', 'max-queues': 'Maximum queues' };
+const NAMES = {
+    'max-connections': 'Maximum connections',
+    'max-channels': 'Maximum channels',
+    'max-queues': 'Maximum queues',
+    'max-stored-bytes': 'Maximum stored bytes',
+};
 
 /** `kind` is `user-limits` or `vhost-limits`, `limits` the response of the API for `name`. */
 export function limitTable({ kind, name, limits, changed }) {
     const values = limits?.[0]?.value ?? {};
-    const names = kind === 'user-limits' ? ['max-connections', 'max-channels'] : ['max-connections', 'max-queues'];
+    const names = ['max-connections', ...(kind === 'user-limits' ? ['max-channels'] : ['max-queues', 'max-stored-bytes'])];
     return card(
         'Limits',
         {},

@@ -77,7 +77,7 @@ export const featureWarnings = ({ missed_messages: missed, message_groups: group
     groups?.stalled &&
         notice(
             'stalled_group',
-            `The queue is stalled: it can park no more messages. Group ${groups.stalled_by} has most of them.`,
+            `The queue is stalled: it can park no more messages.${groups.stalled_by === undefined ? '' : ` Group ${groups.stalled_by} has most of them.`}`,
         ),
     producers?.missing > 0 &&
         notice(

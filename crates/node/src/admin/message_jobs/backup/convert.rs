@@ -6,7 +6,7 @@ use warren_core::broker::dead_letter::former_queues;
 use warren_core::broker::topology::QueueEntry;
 use warren_core::broker::undeliverable::Undeliverable;
 use warren_core::broker::{batch, named};
-use warren_core::protocol::properties;
+use warren_core::protocol::{properties, unframed};
 
 use super::saved_message::SavedMessage;
 use crate::admin::message_jobs::undeliverable::is_queue_for_them;
@@ -17,6 +17,11 @@ use crate::queues::transfer::{BATCH_BYTES, TaskTransfers};
 
 /// Above the highest `x-stream-initial-offset` plus all messages that a stream can ever get, and far from an overflow.
 const OFFSET_MAX: u64 = 3 << 61;
+/// Room above `limits.frame_max_bytes` for the headers that the broker has added, such as `x-death`. Without it, a publisher
+/// could make a message that is stored and backed up, but never restored.
+const OWN_HEADERS_BYTES: u32 = 32 << 10;
+/// The five names in the description of an undeliverable message. Its further keys come from one content header.
+const DESCRIPTION_NAMES_BYTES: usize = 5 * 256;
 
 /// Appends a record as a saved message. Returns `None` if the record is invalid.
 pub(crate) fn save(clock: &Clock, record: &Bytes, offset: Option<u64>, out: &mut Vec<u8>) -> Option<()> {
@@ -52,8 +57,16 @@ pub(crate) fn save(clock: &Clock, record: &Bytes, offset: Option<u64>, out: &mut
     Some(())
 }
 
-/// Prepares saved messages for a queue. Returns their transfers and the number of messages that are left out, because
-/// they are larger than this node allows.
+/// The messages of a block that a client could not have published.
+#[derive(Default)]
+pub(crate) struct LeftOut {
+    pub(crate) count: u64,
+    /// The reason for the first one.
+    pub(crate) reason: Option<String>,
+}
+
+/// Prepares saved messages for a queue. Returns their transfers, and those that are left out. One such message must
+/// not cost the others of its queue.
 ///
 /// # Errors
 /// If the bytes are no messages for this kind of queue.
@@ -62,17 +75,22 @@ pub(crate) fn prepare_restore(
     queue: &QueueEntry,
     messages: &[u8],
     restarts_ttl: bool,
-) -> Result<(TaskTransfers, u64), String> {
+) -> Result<(TaskTransfers, LeftOut), String> {
     let mut transfers = TaskTransfers::new(PublishSource::Restore { first_offset: None });
     let (clock, now_ms) = (&shared.clock, shared.clock.now_ms());
-    let (mut next_offset, mut batch_bytes, mut too_large) = (None, 0, 0);
+    let (mut next_offset, mut batch_bytes, mut left_out) = (None, 0, LeftOut::default());
+    let frame_max = shared.live_config.load().limits.frame_max_bytes;
     for saved in SavedMessage::decode_all(messages) {
-        let saved =
+        let mut saved =
             saved.filter(|saved| belongs_in(saved, queue)).ok_or("the body is no block of a backup")?;
-        if saved.body.len() as u64 > shared.config.limits.message_bytes_max {
-            too_large += 1;
+        if let Err(reason) = check(&saved, queue, shared.config.limits.message_bytes_max, frame_max) {
+            left_out.count += 1;
+            left_out.reason.get_or_insert(reason);
             continue;
         }
+        // With a time in the future, a message would outlive every time to live that an operator has set.
+        saved.arrived_ms = saved.arrived_ms.min(clock.to_unix_ms(now_ms));
+        saved.undeliverable.iter_mut().for_each(|it| it.at_ms = it.at_ms.min(clock.to_unix_ms(now_ms)));
         let mut message = to_message(clock, queue, &saved, restarts_ttl, now_ms);
         if is_delayed_at_least_once(shared, queue, &saved) {
             message.role = Role::AtLeastOnce;
@@ -85,7 +103,9 @@ pub(crate) fn prepare_restore(
         next_offset = saved.offset.map(|offset| offset + 1);
         batch_bytes += message.length();
         let Some(description) = &saved.undeliverable else {
-            transfers.add(&[queue.target()], &message, saved.copies);
+            // The record of a half message counts its checks there, which begin again.
+            let copies = if message.role == Role::Half { 0 } else { saved.copies };
+            transfers.add(&[queue.target()], &message, copies);
             continue;
         };
         let since_ms = if restarts_ttl { now_ms } else { clock.node_ms_of(description.at_ms) };
@@ -94,15 +114,32 @@ pub(crate) fn prepare_restore(
             Undeliverable { due_at_ms, ..Undeliverable::clone(description) }.wrap(&message, since_ms);
         batch::messages(&record).for_each(|wrapper| transfers.add(&[queue.target()], &wrapper, 0));
     }
-    Ok((transfers, too_large))
+    Ok((transfers, left_out))
 }
 
-/// Whether the queue and its consumers can rely on the message as on one that a client has published.
+/// Checks that the queue and its consumers can rely on the message as on one that a client has published.
+fn check(saved: &SavedMessage<'_>, queue: &QueueEntry, body_max: u64, frame_max: u32) -> Result<(), String> {
+    let frame_max = frame_max.saturating_add(OWN_HEADERS_BYTES);
+    unframed::check_size(&saved.as_publish(), body_max, frame_max).map_err(|error| error.text)?;
+    saved.check()?;
+    if saved.has_id {
+        let is_half = queue.settings.features().transactions.is_some();
+        named::check_waiting_id(properties::headers(saved.header), is_half)
+            .map_err(|it| format!("invalid header '{}': {}", String::from_utf8_lossy(it.name), it.reason))?;
+    }
+    let Some(description) = &saved.undeliverable else { return Ok(()) };
+    let Undeliverable { source, exchange, routing_keys, original_routing_key, queue, .. } = &**description;
+    let texts = [source, exchange, original_routing_key].into_iter().chain(queue).chain(routing_keys);
+    if texts.map(|text| 1 + text.len()).sum::<usize>() > frame_max as usize + DESCRIPTION_NAMES_BYTES {
+        return Err("the names and keys of an undeliverable message exceed limits.frame_max_bytes".to_owned());
+    }
+    Ok(())
+}
+
+/// Whether the message has the fields that this kind of queue needs, and no others.
 fn belongs_in(saved: &SavedMessage<'_>, queue: &QueueEntry) -> bool {
     let is_half = queue.settings.features().transactions.is_some();
-    saved.exchange.len().max(saved.routing_key.len()) <= usize::from(u8::MAX)
-        && properties::body_size(saved.header) == Some(saved.body.len() as u64)
-        && saved.offset.is_none_or(|offset| queue.settings.is_stream() && offset <= OFFSET_MAX)
+    saved.offset.is_none_or(|offset| queue.settings.is_stream() && offset <= OFFSET_MAX)
         && saved.undeliverable.is_some() == is_queue_for_them(queue)
         && match queue.delay_queue_of {
             None => !saved.has_id,

@@ -7,6 +7,10 @@
 use serde::{Deserialize, Serialize};
 use warren_core::broker::codec;
 use warren_core::broker::undeliverable::Undeliverable;
+use warren_core::protocol::inbound::Publish;
+use warren_core::protocol::unframed;
+
+use crate::clients::connection::check_properties;
 
 /// No valid sequence of saved messages in one request or block is longer: a page, or the largest message that can be
 /// configured with its properties.
@@ -48,6 +52,20 @@ struct Head {
 }
 
 impl<'a> SavedMessage<'a> {
+    /// Checks the message with the functions for a publish, as far as they need neither a node nor a queue.
+    ///
+    /// # Errors
+    /// The text that a publisher would get.
+    pub fn check(&self) -> Result<(), String> {
+        let properties = unframed::check_form(&self.as_publish());
+        properties.and_then(|properties| check_properties(&properties)).map_err(|error| error.text)
+    }
+
+    pub(super) fn as_publish(&self) -> Publish<'a> {
+        let Self { exchange, routing_key, header, body, .. } = *self;
+        Publish { channel: 0, exchange, routing_key, mandatory: false, immediate: false, header, body }
+    }
+
     /// Appends the message.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let Self { offset, arrived_ms, due_at_ms, priority, has_id, copies, automatic_deaths, .. } = *self;

@@ -31,11 +31,17 @@ const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Backups(pub(super) Messages);
 
 /// The result of restoring a block of messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(tag = "outcome", rename_all = "snake_case")]
 pub enum RestoreOutcome {
     /// The `stored` messages are on disk. The others were refused, or the queue has not confirmed them in time.
-    Done { stored: u64, refused: u64 },
+    Done {
+        stored: u64,
+        refused: u64,
+        /// Why the first message was refused that a client could not have published.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        reason: Option<String>,
+    },
     /// Nothing was stored because of a resource alarm, or because the disks lack the room. The request should be repeated.
     Blocked,
 }
@@ -54,7 +60,7 @@ impl Backups {
         }
         let mut plan = BackupPlan::default();
         vhosts.iter().for_each(|vhost| plan.add_vhost(&self.0.shared, vhost));
-        let is_forbidden = |source: &usize| self.authorize(Right::Read, &plan.sources[*source].name).is_err();
+        let is_forbidden = |source: &usize| self.check_messages(&plan.sources[*source].name).is_err();
         plan.forbidden = (0..plan.sources.len()).filter(is_forbidden).collect();
         Ok(plan)
     }
@@ -70,7 +76,7 @@ impl Backups {
     ) -> Result<(ReadPosition, Vec<u8>), ControlError> {
         self.check_up_to_date()?;
         let entry = self.find(name)?;
-        self.authorize(Right::Read, name)?;
+        self.check_messages(name)?;
         let position = position.unwrap_or_else(|| ReadPosition::start_of(entry.id));
         if position.queue() != entry.id {
             return Err(ControlError::NotFound(format!("{name} was replaced by a new one")));
@@ -149,7 +155,7 @@ impl Backups {
             self.0.control.apply(Command::CreateUndeliverableQueue { vhost, is_at_least_once }).await?;
         }
         let entry = self.0.source_of_messages(name)?;
-        let (transfers, too_large) = convert::prepare_restore(shared, &entry, messages, restarts_ttl)
+        let (transfers, left_out) = convert::prepare_restore(shared, &entry, messages, restarts_ttl)
             .map_err(ControlError::Invalid)?;
         let interrupted = async {
             tokio::select! {
@@ -160,7 +166,14 @@ impl Backups {
         };
         let outcomes = transfers.store(shared, interrupted, Duration::ZERO).await;
         let stored = outcomes.iter().filter(|is_stored| **is_stored).count() as u64;
-        Ok(RestoreOutcome::Done { stored, refused: outcomes.len() as u64 - stored + too_large })
+        let refused = outcomes.len() as u64 - stored + left_out.count;
+        Ok(RestoreOutcome::Done { stored, refused, reason: left_out.reason })
+    }
+
+    /// A backup has all messages of a source, so it is refused if the user may read only some.
+    fn check_messages(&self, name: &QueueName) -> Result<(), ControlError> {
+        let checked = self.0.control.check_messages(&name.vhost, name.place());
+        checked.map_err(|error| ControlError::Refused(error.to_string()))
     }
 
     fn authorize(&self, right: Right, name: &QueueName) -> Result<(), ControlError> {

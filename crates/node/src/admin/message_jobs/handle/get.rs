@@ -6,7 +6,6 @@ use tokio::sync::oneshot;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::queue::{BASIC_GET_CONSUMER, GetReply};
-use warren_core::broker::rights::Right;
 use warren_core::broker::topology::QueueEntry;
 use warren_core::broker::{batch, delivery_count};
 use warren_core::protocol::properties::Properties;
@@ -16,7 +15,7 @@ use super::{ControlError, Messages, control_error};
 use crate::admin::control::no_queue;
 use crate::base::requests::QueueRequest;
 use crate::base::shared::Shared;
-use crate::clients::auth::ObjectKind;
+use crate::clients::auth::Place;
 
 /// Limits of one request, because all fetched messages are held in memory.
 const GET_MESSAGES_MAX: usize = 10_000;
@@ -65,7 +64,7 @@ impl Messages {
         truncate: Option<usize>,
     ) -> Result<Vec<FetchedMessage>, ControlError> {
         let entry = self.queue_for_messages(vhost, queue)?;
-        self.control.authorize(Right::Read, ObjectKind::Queue, vhost, queue)?;
+        self.control.check_messages(vhost, Place::Queue(&entry.name))?;
         entry.check_not_stream("basic.get")?;
         self.get_detached(entry, count, mode, truncate).await
     }

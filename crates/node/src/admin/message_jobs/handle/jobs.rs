@@ -3,15 +3,17 @@
 use warren_core::broker::ids::NodeId;
 use warren_core::broker::maps::Set;
 use warren_core::broker::queue::{Operation, OperationResult};
-use warren_core::broker::rights::Right;
 use warren_core::broker::topology::QueueEntry;
 
 use super::{ControlError, Messages};
+use crate::admin::control::mask_quotes;
 use crate::admin::message_jobs;
+use crate::admin::message_jobs::filter::MessageFilter;
 use crate::admin::message_jobs::job_request::{
-    JobAction, JobRequest, JobResponse, JobSpec, JobStatus, QueueName,
+    JobAction, JobRequest, JobResponse, JobSpec, JobStatus, QueueName, TransferDestination,
 };
 use crate::admin::message_jobs::queue_access;
+use crate::clients::auth::Requester;
 
 impl Messages {
     /// Starts a job on the messages of a queue.
@@ -20,8 +22,8 @@ impl Messages {
     /// Fails if the queue or the destination does not exist, the filter is invalid, or too many jobs are
     /// running.
     pub async fn start_job(&self, mut spec: JobSpec) -> Result<JobStatus, ControlError> {
-        self.check_job(&spec)?;
-        self.restrict(&spec.name, &mut spec.filter);
+        self.check(|permissions| permissions.check_job(&spec))?;
+        spec.filter.requester = Some(Requester::of(&self.identity));
         let entry = match self.source_of_messages(&spec.name) {
             Err(_) if spec.name.source.is_undeliverable() => {
                 return message_jobs::finish_empty_job(&self.admin, spec).map_err(job_error);
@@ -37,17 +39,16 @@ impl Messages {
         }
     }
 
-    /// Executes an operation on the features of a queue or exchange, if the user has this right for it.
+    /// Executes an operation on the features of a queue or exchange, if the user has the permission for it.
     ///
     /// # Errors
     /// Fails if the queue does not exist or has no leader.
     pub async fn operate(
         &self,
         name: QueueName,
-        right: Option<Right>,
         operation: Operation,
     ) -> Result<OperationResult, ControlError> {
-        right.map_or(Ok(()), |right| self.check_source(&name, right))?;
+        self.check(|permissions| permissions.check_operation(&name, &operation))?;
         let entry = name.find(&self.shared.topology()).map_err(ControlError::NotFound)?;
         match self.send_to_leader(&entry, JobRequest::Operate(name, operation)).await? {
             JobResponse::Operated(result) => Ok(result),
@@ -67,7 +68,7 @@ impl Messages {
         // During a handover, two nodes have the job.
         let mut ids = Set::default();
         jobs.retain(|job| ids.insert(job.id.clone()));
-        jobs
+        jobs.into_iter().map(|job| self.redact(job)).collect()
     }
 
     /// Returns a job by its ID.
@@ -75,7 +76,7 @@ impl Messages {
     /// # Errors
     /// Fails if the job does not exist, or its node does not respond.
     pub async fn job(&self, id: &str) -> Result<JobStatus, ControlError> {
-        Ok(self.find_job(id).await?.1)
+        Ok(self.redact(self.find_job(id).await?.1))
     }
 
     /// Cancels a job. Messages it has already processed stay that way.
@@ -84,9 +85,26 @@ impl Messages {
     /// Fails if the job does not exist, or its node does not respond.
     pub async fn cancel_job(&self, id: &str) -> Result<JobStatus, ControlError> {
         match self.send_to_node(self.find_job(id).await?.0, JobRequest::Cancel(id.to_owned())).await? {
-            JobResponse::Job(job) => Ok(*job),
+            JobResponse::Job(job) => Ok(self.redact(*job)),
             other => Err(job_error(other)),
         }
+    }
+
+    /// Filters, routing keys and errors are about the content of messages, so other users must be allowed to read those.
+    fn redact(&self, mut job: JobStatus) -> JobStatus {
+        let spec = &mut job.spec;
+        let is_own = spec.filter.requester.as_ref().is_some_and(|requester| requester.is(&self.identity));
+        if is_own || self.control.may_read(&spec.name.vhost, spec.name.place()) {
+            return job;
+        }
+        spec.filter = MessageFilter::default();
+        if let JobAction::Move(to) | JobAction::Copy(to) = &mut spec.action
+            && let TransferDestination::Exchange(_, key) = to
+        {
+            *key = None;
+        }
+        job.reason.iter_mut().for_each(mask_quotes);
+        JobStatus { is_redacted: true, ..job }
     }
 
     /// Sends a request to the node that leads the queue.

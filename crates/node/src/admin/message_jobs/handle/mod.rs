@@ -3,27 +3,26 @@
 //! - `backup`: reads and restores the messages of a backup
 //! - `get`: fetches messages as `basic.get` does
 //! - `jobs`: deletes, moves and copies messages
-//! - `permissions`: checks for searches and jobs
 //! - `search`: browses and searches queues
 
 mod backup;
 mod get;
 mod jobs;
-mod permissions;
 mod search;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use warren_core::broker::topology::QueueEntry;
-use warren_core::protocol::error::{AmqpError, precondition_failed};
-use warren_core::protocol::frame;
+use warren_core::protocol::error::AmqpError;
 use warren_core::protocol::inbound::Publish;
 use warren_core::protocol::properties::{Properties, encode_header};
+use warren_core::protocol::unframed;
 
 use crate::admin::Admin;
 use crate::admin::control::{Control, ControlError, NO_CONNECTION, no_queue};
 use crate::admin::message_jobs::job_request::{MessageSource, QueueName};
+use crate::admin::message_jobs::permissions::Permissions;
 use crate::base::shared::Shared;
 use crate::clients::auth::Identity;
 use crate::clients::connection::internal_publisher;
@@ -70,22 +69,7 @@ impl Messages {
     /// Fails with the error that a client would get, or if a queue rejects the message.
     pub async fn publish(&self, publication: &Publication<'_>) -> Result<bool, ControlError> {
         let Publication { vhost, exchange, routing_key, properties, body } = publication;
-        super::transfers::check_name_lengths(exchange, routing_key).map_err(ControlError::Invalid)?;
-        let bytes_max = self.shared.config.limits.message_bytes_max;
-        if body.len() as u64 > bytes_max {
-            let text = format!("message size {} is larger than configured max size {bytes_max}", body.len());
-            return Err(control_error(&precondition_failed(text)));
-        }
         let header = checked_header(properties, body.len() as u64)?;
-        // A header cannot be split, so consumers would get a frame that they must refuse.
-        let frame_max = self.shared.live_config.load().limits.frame_max_bytes as usize;
-        if header.len() + frame::OVERHEAD > frame_max {
-            let text = format!(
-                "the properties need {} bytes, but limits.frame_max_bytes is {frame_max}",
-                header.len()
-            );
-            return Err(ControlError::Invalid(text));
-        }
         let message = Publish {
             channel: 0,
             exchange: exchange.as_bytes(),
@@ -95,6 +79,10 @@ impl Messages {
             header: &header,
             body,
         };
+        let frame_max = self.shared.live_config.load().limits.frame_max_bytes;
+        unframed::check_size(&message, self.shared.config.limits.message_bytes_max, frame_max)
+            .and_then(|()| unframed::check_form(&message))
+            .map_err(|error| control_error(&error))?;
         let peer = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let outcome =
             internal_publisher::publish(&self.admin.clients, peer, vhost, &self.identity, &message).await;
@@ -106,6 +94,14 @@ impl Messages {
                 Err(ControlError::Invalid(text.to_owned()))
             }
         }
+    }
+
+    /// Runs checks with this user's present permissions.
+    fn check(
+        &self,
+        checks: impl FnOnce(&Permissions<'_>) -> Result<(), ControlError>,
+    ) -> Result<(), ControlError> {
+        checks(&Permissions::of(&self.identity, &self.shared.topology()))
     }
 
     /// Returns a queue, unless it is exclusive to a connection.
@@ -128,18 +124,16 @@ impl Messages {
     }
 }
 
-/// Encodes a content header, and checks it like that of a client.
+/// Encodes a content header, unless that would cut a property short.
 fn checked_header(properties: &Properties<'_>, body_size: u64) -> Result<Vec<u8>, ControlError> {
     if properties.short_strings().iter().any(|(_, text)| text.is_some_and(|text| text.len() > 255)) {
         return Err(ControlError::Invalid("a property exceeds the 255 bytes of a short string".to_owned()));
     }
-    let header = encode_header(body_size, properties);
-    Properties::parse(&header).map_err(|error| ControlError::Invalid(error.to_amqp_error().to_string()))?;
-    Ok(header)
+    Ok(encode_header(body_size, properties))
 }
 
 /// Converts an error and keeps its reply code and name, as RabbitMQ's HTTP API does.
-fn control_error(error: &AmqpError) -> ControlError {
+pub(super) fn control_error(error: &AmqpError) -> ControlError {
     match ControlError::from(error.clone()) {
         ControlError::Invalid(_) => ControlError::Invalid(error.to_string()),
         ControlError::InvalidWithHint(_, hint) => ControlError::InvalidWithHint(error.to_string(), hint),

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::rights::Right;
 use warren_core::broker::topology::QueueEntry;
 
 use super::jobs::job_error;
@@ -13,7 +12,7 @@ use crate::admin::message_jobs::job_request::{
     JobRequest, JobResponse, MessageSearch, QueueName, SearchResult,
 };
 use crate::admin::message_jobs::undeliverable::{Groups, UndeliverableGroup};
-use crate::clients::auth::ObjectKind;
+use crate::clients::auth::Requester;
 
 /// Maximum duration of a search.
 const SEARCH_TIME_MAX_MS: u64 = 60_000;
@@ -44,7 +43,7 @@ impl Messages {
         name: &QueueName,
         search: MessageSearch,
     ) -> Result<SearchResult, ControlError> {
-        self.check_source(name, Right::Read)?;
+        self.check(|permissions| permissions.check_source(name))?;
         match self.source_of_messages(name) {
             Err(_) if name.source.is_undeliverable() => Ok(SearchResult::default()),
             entry => self.search_queue(name, &*entry?, search).await,
@@ -60,8 +59,8 @@ impl Messages {
         name: &QueueName,
     ) -> Result<Vec<UndeliverableGroup>, ControlError> {
         let Ok(entry) = self.source_of_messages(name) else { return Ok(Vec::new()) };
-        let mut filter = MessageFilter::default();
-        self.restrict(name, &mut filter);
+        let filter =
+            MessageFilter { requester: Some(Requester::of(&self.identity)), ..MessageFilter::default() };
         let until_ms = self.shared.clock.now_ms() + COUNT_TIME_MAX_MS;
         let (mut groups, mut next) = (Groups::default(), Some(0));
         while let Some(from) = next
@@ -120,12 +119,10 @@ impl Messages {
             .flat_map(|exchange| exchange.half_queue.iter().chain(&exchange.delay_queue))
             .cloned();
         let mut queues: Vec<_> = delay_queues.chain(topology.queues(vhost)).collect();
-        drop(topology);
         // Streams can be far larger than all queues together.
         queues.sort_by_key(|queue| queue.settings.is_stream());
         queues.retain(|queue| {
-            let kind = if queue.delay_queue_of.is_some() { ObjectKind::Exchange } else { ObjectKind::Queue };
-            queue.exclusive.is_none() && self.control.authorize(Right::Read, kind, vhost, &queue.name).is_ok()
+            self.check(|permissions| permissions.check_source(&QueueName::of(queue))).is_ok()
         });
         queues
     }
@@ -136,7 +133,7 @@ impl Messages {
         entry: &QueueEntry,
         mut search: MessageSearch,
     ) -> Result<SearchResult, ControlError> {
-        self.restrict(name, &mut search.filter);
+        search.filter.requester = Some(Requester::of(&self.identity));
         let until_ms = self.shared.clock.now_ms() + search.timeout_ms.min(SEARCH_TIME_MAX_MS);
         let mut result = SearchResult::default();
         loop {

@@ -3,12 +3,15 @@
 //!
 //! The tracing state is checked once per read. While tracing is on, routes are not cached, so that every
 //! publish passes through this module. While it is off, publishing has no extra cost.
+//!
+//! The copy of a private message, such as a reply, goes only to the exclusive queues of the connection that may see it.
 
 use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
 use warren_core::broker::batch::{self, Message};
 use warren_core::broker::channel::ChannelId;
-use warren_core::broker::ids::{QueueId, TargetQueue};
+use warren_core::broker::ids::{ConnectionId, QueueId, TargetQueue};
 use warren_core::broker::queue::Delivery;
+use warren_core::broker::rights::private_to;
 use warren_core::protocol::properties::{Properties, encode_header};
 use warren_core::protocol::wire::truncate;
 use warren_core::protocol::{properties, table};
@@ -62,15 +65,17 @@ impl Publisher {
         message: &Message<'_>,
         queues: &[TargetQueue],
     ) {
-        let names: Vec<_> = {
+        let entries: Vec<_> = {
             let topology = context.shared.topology();
-            let names = queues.iter().filter_map(|target| topology.queue_by_id(target.id));
-            names.map(|queue| long_string(queue.name.as_bytes())).collect()
+            queues.iter().filter_map(|target| topology.queue_by_id(target.id).cloned()).collect()
         };
+        let keys = entries.iter().map(|queue| queue.name.as_bytes());
+        let names: Vec<_> = keys.clone().map(long_string).collect();
+        let owner = owner_of(context, message, keys.chain([message.routing_key]));
         let mut fields = trace_fields(context, number, message);
         fields.push(("routed_queues", AMQPValue::FieldArray(FieldArray::from(names))));
         let suffix = String::from_utf8_lossy(message.exchange);
-        self.publish_trace(context, number, &format!("publish.{suffix}"), &fields, message.body);
+        self.publish_trace(context, number, &format!("publish.{suffix}"), &fields, message.body, owner);
     }
 
     /// Publishes copies of messages that were delivered to a consumer.
@@ -114,7 +119,8 @@ impl Publisher {
         let Some(name) = name else { return };
         let mut fields = trace_fields(context, number, message);
         fields.push(("redelivered", AMQPValue::LongInt(redelivered.into())));
-        self.publish_trace(context, number, &format!("deliver.{name}"), &fields, message.body);
+        let owner = owner_of(context, message, [name.as_bytes()]);
+        self.publish_trace(context, number, &format!("deliver.{name}"), &fields, message.body, owner);
     }
 
     fn publish_trace(
@@ -124,9 +130,16 @@ impl Publisher {
         key: &str,
         fields: &[(&str, AMQPValue)],
         body: &[u8],
+        owner: Option<ConnectionId>,
     ) {
         let key = truncate(key, KEY_BYTES_MAX);
-        let targets = context.shared.route_internal(context.access.vhost(), TRACE_EXCHANGE, key);
+        let mut targets = context.shared.route_internal(context.access.vhost(), TRACE_EXCHANGE, key);
+        if owner.is_some() {
+            let topology = context.shared.topology();
+            targets.retain(|target| {
+                topology.queue_by_id(target.id).is_some_and(|queue| queue.exclusive == owner)
+            });
+        }
         let Some(epoch) = context.channels.get(number).map(|channel| channel.epoch) else { return };
         if targets.is_empty() {
             return;
@@ -152,6 +165,18 @@ impl Publisher {
             self.outgoing.append(channel, target, false, None, |records| message.encode(records));
         }
     }
+}
+
+/// Returns the only connection that may see a message for these queues, if it is private.
+fn owner_of<'k>(
+    context: &Context,
+    message: &Message<'_>,
+    queues: impl IntoIterator<Item = &'k [u8]>,
+) -> Option<ConnectionId> {
+    let topology = context.shared.topology();
+    queues
+        .into_iter()
+        .find_map(|queue| private_to(&topology, context.access.vhost(), message.exchange, queue))
 }
 
 fn long_string(bytes: &[u8]) -> AMQPValue {

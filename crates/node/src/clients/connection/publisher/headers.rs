@@ -40,6 +40,12 @@ pub(super) fn routing_headers(headers: &[u8]) -> Result<RoutingHeaders<'_>, Amqp
     Ok(RoutingHeaders { keys, has_bcc: bcc.is_some(), has_action })
 }
 
+/// Checks the values in the properties of a message that reaches a queue without a publish.
+pub(crate) fn check_properties(properties: &Properties<'_>) -> Result<(), AmqpError> {
+    properties.headers.map(routing_headers).transpose()?;
+    due_at_ms(properties, 0).map(drop)
+}
+
 /// Returns a changed header if necessary: without `BCC`, which receivers must not see, and with the generated
 /// reply-to name.
 pub(super) fn rewrite_header(

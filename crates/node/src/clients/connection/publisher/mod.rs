@@ -37,6 +37,7 @@ use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::outgoing::{ClosedBatch, OutgoingBatches, PendingConfirms};
 use warren_core::broker::channel::routes::RouteCache;
 use warren_core::broker::ids::TargetQueue;
+use warren_core::broker::rights::private_to;
 use warren_core::broker::trace::{Entry, Event};
 use warren_core::protocol::error::{AmqpError, precondition_failed};
 use warren_core::protocol::frame_templates::FrameTemplate;
@@ -47,6 +48,7 @@ use warren_storage::shared_buffers::{SHARED_BYTES_MIN, share};
 
 use self::backpressure::{FullReceiver, FullReceivers};
 use self::cache::PublishCache;
+pub(crate) use self::headers::check_properties;
 use self::headers::{due_at_ms, rewrite_header, routing_headers};
 use self::large::PreparedPublish;
 use self::named::{MandatoryRequests, REQUEST_CHANNEL, Waiting};
@@ -333,7 +335,10 @@ impl Publisher {
 
     /// Writes the first entry of a message's trace.
     fn trace_published(&mut self, context: &Context, message: &Message<'_>) {
-        let Some(target) = context.shared.trace_stream(context.access.vhost()) else { return };
+        let (shared, vhost) = (&context.shared, context.access.vhost());
+        let is_private =
+            private_to(&shared.topology(), vhost, message.exchange, message.routing_key).is_some();
+        let Some(target) = shared.trace_stream(vhost).filter(|_| !is_private) else { return };
         let entry = Entry::new(
             Event::Published,
             None,

@@ -16,7 +16,7 @@ use super::routing::UncachedRoute;
 use super::{Publisher, RoutedPublish, reply_to};
 use crate::base::requests::PublishSource;
 use crate::clients::connection::context::Context;
-use crate::queues::routed_transfers::{Arrived, RoutedTransfers};
+use crate::queues::routed_transfers::{Arrived, Purpose, RoutedTransfers};
 
 /// Time for which the result of a message is awaited when the node stops. A shovel completes its messages in that time.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -47,7 +47,8 @@ impl Publisher {
         let channel = ChannelId { number: publish.channel, epoch: channel.epoch };
         // Earlier publishes must keep their place.
         self.send_batches(context);
-        let (shared, mut transfers) = (Arc::clone(&context.shared), RoutedTransfers::new(None));
+        let (shared, mut transfers) =
+            (Arc::clone(&context.shared), RoutedTransfers::new(Purpose::Publish, None));
         transfers.add(
             &shared,
             PublishSource::Publisher,

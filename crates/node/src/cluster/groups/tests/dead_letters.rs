@@ -19,11 +19,10 @@ fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
     let queue = cluster.declare_with("q", &arguments);
     let leader = cluster.leader();
     let shared = Arc::clone(&cluster.nodes[&leader].task.shared);
-    let target = {
-        let mut topology = shared.topology_mut();
+    let target = shared.change_topology(|topology| {
         topology.apply(Command::CreateVhost { name: "/".to_owned() }).unwrap();
         topology.apply(declare("target", &[])).unwrap().queue.unwrap().target()
-    };
+    });
     let handle = Arc::clone(shared.cluster.as_ref().unwrap());
     handle.set_dead_letter_backlog(target.shard, true);
     let mut session = Session::new(leader);

@@ -9,7 +9,7 @@ async fn a_node_with_an_empty_disk_does_not_replace_a_member_with_unreplicated_q
     cluster.state().unreplicated_queues = 2;
     let problem = cluster.join("node3", 33).await.unwrap_err();
     assert!(
-        problem.contains("2 durable queues") && problem.ends_with("warren cluster forget node3"),
+        problem.contains("2 durable queues") && problem.ends_with("warren cluster forget -- node3"),
         "{problem}"
     );
     assert!(cluster.state().members.contains_key(&3));

@@ -357,7 +357,7 @@ async fn only_nodes_that_are_down_can_be_forgotten() {
     let cluster = TestCluster::with_nodes(4).await;
     let forget = AdminRequest::Forget { node: "node4".to_owned(), force: false };
     let problem = cluster.command(1, forget.clone()).await.unwrap_err();
-    assert_eq!(problem, "node 4 (node4) is up; to remove it, use: warren cluster leave node4");
+    assert_eq!(problem, "node 4 (node4) is up; to remove it, use: warren cluster leave -- node4");
     cluster.stop(4);
     cluster.command(1, forget).await.unwrap();
     cluster.settle().await;

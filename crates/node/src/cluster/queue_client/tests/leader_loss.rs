@@ -198,8 +198,8 @@ fn dead_letters_wait_for_an_unreachable_home_node() {
 
 /// Declares a queue on node 2 and returns its ID.
 fn declared(test: &TestClient) -> QueueId {
-    let mut topology = test.shared.topology_mut();
-    topology.apply(Command::CreateVhost { name: "/".to_owned() }).unwrap();
+    let vhost = Command::CreateVhost { name: "/".to_owned() };
+    test.shared.change_topology(|topology| topology.apply(vhost)).unwrap();
     let queue = Command::DeclareQueue {
         vhost: "/".to_owned(),
         name: "q".to_owned(),
@@ -211,7 +211,7 @@ fn declared(test: &TestClient) -> QueueId {
         arguments: Default::default(),
         owner: 1,
     };
-    topology.apply_from(2, queue).unwrap().queue.unwrap().id
+    test.shared.change_topology(|topology| topology.apply_from(2, queue)).unwrap().queue.unwrap().id
 }
 
 #[test]
@@ -232,7 +232,7 @@ fn dead_letters_for_a_removed_node_are_returned() {
     ));
     test.round(5_000);
     assert!(source.is_empty(), "the node may return with its queue");
-    test.shared.topology_mut().apply(Command::ForgetNode { node: 2 }).unwrap();
+    test.shared.change_topology(|it| it.apply(Command::ForgetNode { node: 2 })).unwrap();
     test.round(5_000);
     let mut received = Vec::new();
     source.take(&mut received);

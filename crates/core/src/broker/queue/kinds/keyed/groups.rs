@@ -274,7 +274,7 @@ impl Groups {
     pub(in crate::broker::queue) fn wait_reason(&self) -> Option<WaitReason> {
         let largest = self.largest(1).pop()?;
         let group = String::from_utf8_lossy(&largest.name).into_owned();
-        Some(WaitReason::MessageGroups { group, parked: largest.waiting.into() })
+        Some(WaitReason::MessageGroups { group: Some(group), parked: largest.waiting.into() })
     }
 
     /// Returns the `count` groups with most waiting messages.

@@ -25,7 +25,7 @@ use crate::broker::queue::{DeathReason, Effect, OperationResult, Queue};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Refusal {
     Failed(Failure),
-    /// It is not known yet whether the message has left. The request should be repeated.
+    /// It is not known yet whether the message has left, or a replacement has no room. The request should be repeated.
     Undecided,
 }
 
@@ -103,6 +103,8 @@ impl Queue {
         let (is_reported, position) = (position.is_none(), position.unwrap_or(0));
         let result = match message.role {
             Role::Cancel => self.cancel_waiting(hash, is_reported),
+            // A replacement is stored even if no message has its ID, so it needs room like any other.
+            Role::Replacement if self.room_bytes() == 0 => Err(Refusal::Undecided),
             Role::Replacement => self
                 .removable(hash)
                 .map(|seqs| seqs.into_iter().for_each(|seq| self.states.discard_ready(seq, Exit::Replaced))),
@@ -123,6 +125,7 @@ impl Queue {
             records: Bytes::new(),
         }));
         if result.is_ok() && message.role == Role::Replacement {
+            self.use_room(request.records.len());
             self.enqueue(request, now_ms, effects);
         }
         // The confirm of a repeated request waits for the first one.

@@ -1,0 +1,205 @@
+//! Keeps an import inside the virtual host that its request names.
+//!
+//! The file may come from a tenant, while the user who imports it is an administrator. So the boundary is checked
+//! on the commands that the file has become, whichever section and fields they came from. A kind of command that is not
+//! listed here is refused, so a new kind of object stays outside until it gets a rule.
+
+use std::sync::Arc;
+
+use warren_core::broker::policy::{Policy, PolicyScope};
+use warren_core::broker::shovel::ShovelSettings;
+use warren_core::broker::topology::{Command, Topology, VhostLimits};
+
+use super::report::ImportOutcome;
+
+/// The only virtual host that an import may change.
+#[derive(Clone, Copy, Debug)]
+pub enum Boundary<'a> {
+    /// The objects move into this existing vhost, whichever they name. Users, permissions and vhosts are skipped.
+    Into(&'a str),
+    /// The objects must name this vhost. They may create it, and give existing users permissions in it.
+    Within(&'a str),
+}
+
+/// A boundary, with the restrictions that operators had set for its vhost before the import.
+pub(super) struct BoundaryCheck<'a> {
+    vhost: &'a str,
+    limits: VhostLimits,
+    operator_policies: Vec<Arc<Policy>>,
+}
+
+impl<'a> BoundaryCheck<'a> {
+    pub(super) fn new(boundary: Boundary<'a>, topology: &Topology) -> Self {
+        let (Boundary::Into(vhost) | Boundary::Within(vhost)) = boundary;
+        Self {
+            vhost,
+            limits: topology.vhost_settings(vhost).map(|settings| settings.limits).unwrap_or_default(),
+            operator_policies: topology.policies(vhost, PolicyScope::Operator),
+        }
+    }
+
+    /// Returns the outcome and its reason if a command must not be applied.
+    pub(super) fn refusal(&self, command: &Command) -> Option<(ImportOutcome, String)> {
+        let vhost = self.vhost;
+        if vhost_of(command) != Some(vhost) {
+            return Some((ImportOutcome::Failed, format!("it is outside vhost '{vhost}'")));
+        }
+        let kept = |what: &str| {
+            let reason =
+                format!("vhost '{vhost}' keeps its {what}: change them separately, or delete them first");
+            Some((ImportOutcome::Skipped, reason))
+        };
+        match command {
+            Command::PutShovel { spec: Some(spec), .. } => {
+                self.check_shovel(&spec.definition).err().map(|reason| (ImportOutcome::Failed, reason))
+            }
+            Command::SetVhostLimits { limits, .. }
+                if ![VhostLimits::default(), *limits].contains(&self.limits) =>
+            {
+                kept("limits")
+            }
+            // Only one operator policy applies to a queue, so a further one could lift the others by its priority.
+            Command::SetPolicy { scope: PolicyScope::Operator, name, spec, .. } => {
+                let policy = Policy::new(name, PolicyScope::Operator, spec.clone()).ok();
+                let is_known = self.operator_policies.iter().any(|known| policy.as_ref() == Some(&**known));
+                if is_known || self.operator_policies.is_empty() { None } else { kept("operator policies") }
+            }
+            _ => None,
+        }
+    }
+
+    /// The file chooses the owner of a shovel, so only its URIs confine it. Those with a host count too: any name may
+    /// lead back to this broker, where the connection would be a local one and could log in as `guest`.
+    fn check_shovel(&self, definition: &str) -> Result<(), String> {
+        let settings = ShovelSettings::parse(&serde_json::from_str(definition).unwrap_or_default())?;
+        for uri in settings.source.uris.iter().chain(&settings.destination.uris) {
+            let reason = if uri.vhost() != self.vhost {
+                format!("leads to vhost '{}'", uri.vhost())
+            } else if uri.option("keyfile").is_some() {
+                "uses a key file of the node".to_owned()
+            } else {
+                continue;
+            };
+            return Err(format!(
+                "it {reason}, but the import is limited to vhost '{}': if you trust it, create the shovel separately",
+                self.vhost
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Returns `None` for commands that concern the whole broker, or that no import needs.
+fn vhost_of(command: &Command) -> Option<&str> {
+    match command {
+        Command::CreateVhost { name: vhost }
+        | Command::UpdateVhostMetadata { name: vhost, .. }
+        | Command::ProtectVhost { name: vhost, .. }
+        | Command::SetVhostLimits { name: vhost, .. }
+        | Command::SetPermissions { vhost, .. }
+        | Command::SetTopicPermissions { vhost, .. }
+        | Command::SetPolicy { vhost, .. }
+        | Command::DeclareExchange { vhost, .. }
+        | Command::DeclareQueue { vhost, .. }
+        | Command::Bind { vhost, .. }
+        | Command::PutShovel { vhost, .. } => Some(vhost),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use warren_core::broker::ids::MailboxLayout;
+
+    use super::ImportOutcome::{Failed, Imported, Skipped};
+    use super::*;
+    use crate::definitions::{ReportedObject, dry_run};
+
+    /// Imports one object into a broker with the user `u`, the vhost `/`, and the restricted vhost `t`.
+    async fn import(section: &str, object: &Value, boundary: Option<Boundary<'_>>) -> ReportedObject {
+        let mut topology = Topology::new(MailboxLayout::single_node(1));
+        let existing = json!({
+            "users": [{"name": "u"}],
+            "vhosts": [{"name": "/"}, {"name": "t", "limits": {"max-queues": 5}}],
+            "parameters": [operator_policy("cap", 10)],
+        });
+        assert_eq!(dry_run(&mut topology, &existing, None).await.unwrap().counts.failed, 0);
+        dry_run(&mut topology, &json!({section: [object]}), boundary).await.unwrap().objects.remove(0)
+    }
+
+    fn parameter(component: &str, name: &str, value: &Value) -> Value {
+        json!({"vhost": "t", "component": component, "name": name, "value": value})
+    }
+
+    fn operator_policy(name: &str, length: u32) -> Value {
+        parameter("operator_policy", name, &json!({"pattern": "", "definition": {"max-length": length}}))
+    }
+
+    fn shovel(source: &Value) -> Value {
+        let value = json!({"src-uri": source, "src-queue": "a", "dest-uri": "amqp:///t", "dest-queue": "b"});
+        parameter("shovel", "s", &value)
+    }
+
+    #[tokio::test]
+    async fn a_file_for_one_vhost_neither_leaves_it_nor_lifts_its_restrictions() {
+        for (object, outcome) in [
+            (shovel(&json!("amqp:///t")), Imported),
+            (shovel(&json!("amqp://ann:secret@host/t")), Imported),
+            (shovel(&json!("amqp://")), Failed),
+            (shovel(&json!(["amqp:///t", "amqp:///%2F"])), Failed),
+            (shovel(&json!("amqp://guest:guest@/%2F")), Failed),
+            (shovel(&json!("amqp://localhost")), Failed),
+            (shovel(&json!("amqps://host/t?certfile=c&keyfile=k")), Failed),
+            (parameter("vhost-limits", "limits", &json!({"max-queues": 5})), Imported),
+            (parameter("vhost-limits", "limits", &json!({})), Skipped),
+            (operator_policy("cap", 10), Imported),
+            (operator_policy("cap", 99), Skipped),
+            (operator_policy("another", 99), Skipped),
+        ] {
+            for boundary in [Boundary::Into("t"), Boundary::Within("t")] {
+                assert_eq!(import("parameters", &object, Some(boundary)).await.outcome, outcome, "{object}");
+            }
+            let trusted = import("parameters", &object, None).await;
+            assert_eq!(trusted.outcome, Imported, "{object}");
+            assert!(!trusted.details.unwrap().contains("secret"));
+        }
+        let permission =
+            |vhost| json!({"user": "u", "vhost": vhost, "configure": "", "write": "", "read": ""});
+        for (section, object, outcome) in [
+            ("permissions", permission("t"), Imported),
+            ("permissions", permission("/"), Failed),
+            ("users", json!({"name": "u", "vhost": "t", "tags": "administrator"}), Failed),
+            ("global_parameters", json!({"name": "cluster_name", "vhost": "t", "value": "x"}), Failed),
+            ("vhosts", json!({"name": "other"}), Failed),
+            ("vhosts", json!({"name": "t", "limits": {"max-queues": 99}}), Skipped),
+            ("queues", json!({"name": "q", "vhost": "/"}), Failed),
+        ] {
+            assert_eq!(
+                import(section, &object, Some(Boundary::Within("t"))).await.outcome,
+                outcome,
+                "{object}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn names_that_no_client_can_create_are_refused() {
+        let queue = |name: &str| json!({"vhost": "t", "name": name});
+        assert_eq!(import("queues", &queue("amq.gen-a"), None).await.outcome, Imported);
+        let binding =
+            json!({"vhost": "t", "source": "amq.direct", "destination": "q", "routing_key": "k".repeat(256)});
+        for (section, object) in [
+            ("queues", queue("")),
+            ("queues", queue("amq.rabbitmq.reply-to")),
+            ("queues", queue("amq.undeliverable")),
+            ("bindings", binding),
+            ("users", json!({"name": ""})),
+            ("vhosts", json!({"name": "v".repeat(256)})),
+            ("policies", json!({"vhost": "t", "name": "", "pattern": "", "definition": {"max-length": 1}})),
+            ("parameters", parameter("vhost-limits", "other", &json!({}))),
+        ] {
+            assert_eq!(import(section, &object, None).await.outcome, Failed, "{object}");
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! Removes parts of messages from statistics, unless the user may read these messages.
+//!
+//! Nodes collect statistics and findings once for all users, and send them to each other complete. They are redacted where
+//! they leave the node's interface, so a new HTTP path or metric cannot show more than its user may read.
+
+use warren_core::broker::queue::WaitReason;
+use warren_core::broker::shovel::ShovelEnd;
+use warren_core::broker::topology::QueueEntry;
+use warren_core::broker::undeliverable::SourceKind;
+
+use super::Control;
+use crate::admin::findings::{Finding, FindingKind, ObjectType};
+use crate::base::statistics::{ExchangeStats, QueueStats};
+use crate::clients::auth::Place;
+use crate::shovels::status::ShovelStatus;
+
+impl Control {
+    /// Without `queue`, nothing may be read.
+    pub(super) fn redact_queue(&self, queue: Option<&QueueEntry>, stats: &mut QueueStats) {
+        let stalling = stats.features.as_mut().and_then(|it| it.groups.as_mut()).map(|it| &mut it.stalled_by);
+        let waiting = match stats.obstacles.as_mut().and_then(|it| it.waiting_for.as_mut()) {
+            Some(WaitReason::MessageGroups { group, .. }) => Some(group),
+            _ => None,
+        };
+        for group in stalling.into_iter().chain(waiting) {
+            group.take_if(|_| {
+                !queue.is_some_and(|queue| self.may_read(&queue.vhost, Place::Queue(&queue.name)))
+            });
+        }
+    }
+
+    pub(super) fn redact_exchange(&self, stats: &mut ExchangeStats) {
+        let ExchangeStats { vhost, name, unroutable_keys, .. } = stats;
+        unroutable_keys.retain(|key| self.may_read(vhost, Place::Exchange(name, Some(key))));
+    }
+
+    /// The errors of a destination quote the routing key or the property for which it refuses a message.
+    pub(super) fn redact_shovel(&self, mut status: ShovelStatus) -> ShovelStatus {
+        let ShovelStatus { vhost, name, problem, last_error, .. } = &mut status;
+        if (problem.is_some() || last_error.is_some()) && !self.may_read_shovel(vhost, name) {
+            problem.iter_mut().chain(last_error).for_each(mask_quotes);
+        }
+        status
+    }
+
+    /// The finding itself stays, because its counts are visible to the same users.
+    pub(super) fn redact_finding(&self, finding: &mut Finding) {
+        let Finding { kind, object, summary, evidence, command, .. } = finding;
+        let (vhost, name) = (object.vhost.as_deref().unwrap_or_default(), &*object.name);
+        // Without a default arm, so that each new kind must say whether it quotes messages.
+        let may_read = match kind {
+            FindingKind::Unroutable => self.may_read(vhost, Place::Exchange(name, None)),
+            FindingKind::StalledGroup => self.may_read(vhost, Place::Queue(name)),
+            FindingKind::Undeliverable => {
+                let is_queue = object.object_type == ObjectType::Queue;
+                let kind = if is_queue { SourceKind::Queue } else { SourceKind::Exchange };
+                self.may_read(vhost, Place::Undeliverable(kind, name, None))
+            }
+            FindingKind::StuckShovel => self.may_read_shovel(vhost, name),
+            FindingKind::ResourceAlarm
+            | FindingKind::NodeDown
+            | FindingKind::DamagedStorage
+            | FindingKind::StoppedPart
+            | FindingKind::TransactionsInDoubt
+            | FindingKind::StreamOverrun
+            | FindingKind::StuckConsumer
+            | FindingKind::RedeliveryLoop
+            | FindingKind::NoConsumers
+            | FindingKind::GrowingBacklog
+            | FindingKind::SequenceGap
+            | FindingKind::DeadEnd
+            | FindingKind::SlowReplica
+            | FindingKind::MissingReplicas
+            | FindingKind::ExpiringCertificate
+            | FindingKind::IneffectiveSetting
+            | FindingKind::ConnectionPerMessage
+            | FindingKind::UnexaminedVhost
+            | FindingKind::DeclarationPerMessage => true,
+        };
+        if !may_read {
+            mask_quotes(summary);
+            mask_quotes(evidence);
+            *command = None;
+        }
+    }
+
+    /// Returns whether the user may read the source of a shovel. Permissions say nothing about another broker, so its
+    /// messages count as those of the shovel's whole vhost.
+    fn may_read_shovel(&self, vhost: &str, name: &str) -> bool {
+        let Some(shovel) = self.shared.topology().shovel(vhost, name).cloned() else { return false };
+        let ShovelEnd { uris, queue, exchange, .. } = &shovel.settings().source;
+        let place = match (queue, exchange) {
+            (Some(queue), _) => Place::Queue(queue.as_str()),
+            (None, Some(exchange)) => Place::Exchange(exchange.as_str(), None),
+            (None, None) => Place::Anywhere,
+        };
+        uris.iter().all(|uri| match uri.address() {
+            None => self.may_read(uri.vhost(), place),
+            Some(_) => self.may_read(vhost, Place::Anywhere),
+        })
+    }
+}
+
+/// Removes everything between the first and the last quotation mark. A routing key may contain these marks itself, so the
+/// text between two quotations cannot be kept.
+pub(in crate::admin) fn mask_quotes(text: &mut String) {
+    if let (Some(first), Some(last)) = (text.find('\''), text.rfind('\'')) {
+        // Brokers cut long errors, possibly within a quotation.
+        let end = if first == last || text.contains("...") { text.len() } else { last + 1 };
+        text.replace_range(first..end, "(hidden without read permission)");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_part_of_a_quotation_remains() {
+        for (text, expected) in [
+            ("no quotation", "no quotation"),
+            ("the key 'a' b 'c' is lost", "the key # is lost"),
+            ("the key 'was cut", "the key #"),
+            ("'x' has the key 'was c...", "#"),
+        ] {
+            let mut text = text.to_owned();
+            mask_quotes(&mut text);
+            assert_eq!(text.replace("(hidden without read permission)", "#"), expected);
+        }
+    }
+}

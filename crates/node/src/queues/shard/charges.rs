@@ -1,0 +1,181 @@
+//! Charges each queue to the account of its vhost, and lets the account limit new messages.
+//!
+//! `base/resources/storage_accounts.rs` says what an account contains.
+
+use std::sync::Arc;
+
+use warren_core::broker::arguments::Overflow;
+use warren_core::broker::ids::QueueId;
+use warren_core::broker::queue::{Charges, Queue, QueueCommand, Usage};
+
+use super::{Shard, Slot};
+use crate::base::inputs::{QueueStatsReplyTo, QueueStatsRequest};
+use crate::base::refused_publishes::RefusalReason;
+use crate::base::requests::PublishSource;
+use crate::base::resources::storage_accounts::Account;
+
+/// A queue is measured again when its size or its length may have changed by one part in this number. So the work for
+/// each message does not grow with the queue.
+const MEASURED_PARTS: u64 = 16;
+
+/// The part of one queue in the account of its vhost. It ends when the queue is deleted or gets another leader.
+pub(super) struct Meter {
+    pub(super) account: Arc<Account>,
+    /// The last measurement, and all records that have arrived since then.
+    charged_bytes: u64,
+    measured_bytes: u64,
+    /// [`Queue::growth`] at the last measurement.
+    measured_growth: (u64, u64),
+}
+
+impl Meter {
+    pub(super) fn new(account: Arc<Account>) -> Self {
+        Self { account, charged_bytes: 0, measured_bytes: 0, measured_growth: (0, 0) }
+    }
+
+    #[inline]
+    pub(super) fn update(&mut self, queue: &Queue) {
+        if self.account.limit_bytes().is_none() {
+            return;
+        }
+        let ((count, appended_bytes), (count_then, appended_then)) = (queue.growth(), self.measured_growth);
+        let added_bytes = appended_bytes.saturating_sub(appended_then);
+        if added_bytes > self.measured_bytes / MEASURED_PARTS
+            || count.abs_diff(count_then) > count_then / MEASURED_PARTS
+        {
+            self.measure(queue);
+        } else {
+            self.charge(self.measured_bytes + added_bytes);
+        }
+    }
+
+    fn measure(&mut self, queue: &Queue) {
+        (self.measured_bytes, self.measured_growth) = (queue.stored_bytes(), queue.growth());
+        self.charge(self.measured_bytes);
+    }
+
+    fn charge(&mut self, bytes: u64) {
+        self.account.queue_changed(std::mem::replace(&mut self.charged_bytes, bytes), bytes);
+    }
+}
+
+impl Drop for Meter {
+    fn drop(&mut self) {
+        self.charge(0);
+    }
+}
+
+impl Slot {
+    /// Returns the stored bytes. A queue that has stopped keeps its last size.
+    pub(super) fn measure(&mut self) -> u64 {
+        if !self.is_stopped {
+            self.meter.measure(&self.queue);
+        }
+        self.meter.charged_bytes
+    }
+
+    /// Hands the waiting dead letters of a deleted queue to the shared ones. If that were left to the next count, each queue
+    /// that a tenant declares until then would get a new allowance.
+    pub(super) fn share_dead_letters(&self, steady_ms: u64) {
+        if self.entry.settings.is_at_least_once {
+            let own = self.meter.account.waiting(Some(&self.entry.name));
+            self.meter.account.add_waiting(None, own, steady_ms);
+        }
+    }
+
+    /// Whether waiting dead letters count against a limit of the queue.
+    #[inline]
+    fn limits_dead_letters(&self) -> bool {
+        let settings = &self.entry.settings;
+        settings.is_at_least_once && settings.max_length.or(settings.max_length_bytes).is_some()
+    }
+}
+
+impl Shard {
+    /// Runs `work`, which offers messages of this source to a queue, under the charges of the queue. Also returns whether
+    /// these have left no room.
+    #[inline]
+    pub(super) fn with_charges<T>(
+        &mut self,
+        id: QueueId,
+        source: PublishSource,
+        work: impl FnOnce(&mut Self) -> T,
+    ) -> (T, bool) {
+        let Some(charges) = self.charges(id, source) else { return (work(self), false) };
+        self.replace_charges(id, Some(charges));
+        let result = work(self);
+        (result, self.replace_charges(id, None).is_some_and(|left| left.room_bytes == 0))
+    }
+
+    fn replace_charges(&mut self, id: QueueId, charges: Option<Charges>) -> Option<Charges> {
+        self.slots.get_mut(&id)?.queue.replace_charges(charges)
+    }
+
+    /// Returns `None` if no account limits these messages.
+    #[inline]
+    fn charges(&self, id: QueueId, source: PublishSource) -> Option<Charges> {
+        let slot = self.slots.get(&id).filter(|slot| slot.takes_commands())?;
+        let account = &slot.meter.account;
+        let room_bytes = match source {
+            PublishSource::Publisher | PublishSource::Restore { .. } => account.room_bytes(),
+            // The vhost stores these already, and a refusal would only turn them into undeliverable messages.
+            PublishSource::DeadLetters | PublishSource::AtLeastOnce => u64::MAX,
+            // A job asks the account before it sends, because only it knows whether it adds copies (`routed_transfers.rs`).
+            // The other three were admitted earlier, and cannot be refused any more.
+            PublishSource::Transfer
+            | PublishSource::FanOut
+            | PublishSource::HalfMessage(_)
+            | PublishSource::Transaction(_)
+            | PublishSource::Migration { .. } => return None,
+        };
+        if !slot.limits_dead_letters() {
+            return (room_bytes != u64::MAX).then_some(Charges { room_bytes, dead_letters: None });
+        }
+        let waiting = account.waiting(Some(&slot.entry.name));
+        // With `drop-head`, each publish to a full queue causes a dead letter. That is no reason to refuse while they arrive.
+        let is_failing = waiting.messages > 0 || self.transfers.is_blocked(id);
+        let in_flight = if is_failing { slot.queue.dead_letters_in_flight() } else { Usage::default() };
+        let is_used_up = account.is_used_up(&slot.entry, waiting.combine(in_flight, u64::max));
+        Some(Charges { room_bytes: if is_used_up { 0 } else { room_bytes }, dead_letters: Some(waiting) })
+    }
+
+    /// Prepares a measurement of stored bytes. A vhost that IDs have filled takes no new ones, so nothing else would remove
+    /// the expired ones, and it would stay full.
+    pub(super) fn forget_expired_ids(&mut self, request: &QueueStatsRequest, now_ms: u64) {
+        if !matches!(request.reply, QueueStatsReplyTo::StoredBytes(_)) {
+            return;
+        }
+        for id in &request.queues {
+            let slot = self.slots.get(id).filter(|slot| slot.takes_commands());
+            if let Some(bytes_max) = slot.and_then(|slot| slot.queue.unexpired_id_bytes(now_ms)) {
+                self.for_queue(*id, |shard| {
+                    drop(shard.apply(*id, QueueCommand::ForgetIds(bytes_max), now_ms));
+                });
+            }
+        }
+    }
+
+    /// Counts and logs publishes that a queue has refused. `has_no_room` is the result of [`Self::with_charges`].
+    pub(super) fn count_rejected(&self, id: QueueId, count: u64, has_no_room: bool) {
+        let Some(slot) = self.slots.get(&id) else { return };
+        let (entry, account) = (&slot.entry, &slot.meter.account);
+        let own = || account.waiting(Some(&entry.name));
+        let rejects = entry.settings.overflow != Overflow::DropHead;
+        let has_waiting = slot.limits_dead_letters() && (has_no_room || rejects && own().messages > 0);
+        let reason = if has_no_room && (account.room_bytes() == 0 || !has_waiting) {
+            RefusalReason::VhostFull
+        } else if has_waiting {
+            RefusalReason::DeadLettersWaiting
+        } else if entry.delay_queue_of.is_some() {
+            RefusalReason::ExchangeRefused
+        } else {
+            RefusalReason::QueueFull
+        };
+        self.shared.count_refused(reason, &entry.vhost, Some(&entry.name), count);
+    }
+
+    /// Whether the vhost of a queue has room for more than one copy of a message that leaves it.
+    pub(super) fn may_copy(&self, id: QueueId) -> bool {
+        self.slots.get(&id).is_none_or(|slot| slot.meter.account.room_for_copies_bytes() > 0)
+    }
+}
