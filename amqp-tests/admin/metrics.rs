@@ -252,6 +252,15 @@ fn the_metrics_and_labels_of_the_alert_rules_exist() {
         include_str!("../../config/prometheus/alerts.yml").split("- alert: ").skip(1).collect();
     assert!(rules.len() > 10);
     for rule in rules {
+        // One text that YAML does not allow without quotes makes Prometheus refuse the whole file.
+        for (_, text) in rule
+            .lines()
+            .filter_map(|line| line.split_once("summary: ").or_else(|| line.split_once("description: ")))
+        {
+            let is_plain =
+                text.starts_with(char::is_alphanumeric) && !text.contains(": ") && !text.contains(" #");
+            assert!(is_plain || text.starts_with(['"', '\'', '>']), "{rule}");
+        }
         let words = || rule.split(|c: char| !(c.is_ascii_alphanumeric() || "_.=\"".contains(c)));
         // Prometheus adds the label `instance`.
         let labels =

@@ -140,7 +140,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Queue {{ $labels.queue }} in vhost {{ $labels.vhost }} can park no more messages
-          description: `warren why QUEUE` names the group with most of them. Repair its consumer, or move its messages.
+          description: The command `warren why QUEUE` names the group with most of them. Repair its consumer, or move its messages.
 
       - alert: WarrenStreamMessagesMissed
         expr: increase(warren_stream_missed_messages_total[15m]) > 0
