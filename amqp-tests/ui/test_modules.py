@@ -8,6 +8,10 @@ def call(screen, module, expression):
     return screen.driver.execute_async_script(script, f"/ui/{version}/{module}")
 
 
+def test_text_cannot_change_its_direction(fresh):
+    assert call(fresh, "core/view.js", r"m.build(m.h('b', {}, 'a\u202eb')).textContent") == r"a\u{202e}b"
+
+
 def test_ticks_are_round_and_reach_the_top(fresh):
     assert call(fresh, "core/ticks.js", "m.niceTicks(0)") == [0, 1]
     assert call(fresh, "core/ticks.js", "m.niceTicks(9)") == [0, 5, 10]

@@ -17,11 +17,16 @@ export function widget(make, properties, key) {
     return { make, key, properties, children: [] };
 }
 
+/** Characters that change the direction of text or are invisible. With them, one name could look like another. */
+const DECEPTIVE = /[\u061c\u200b\u200e\u200f\u202a-\u202e\u2060-\u206f\ufeff]/g;
+
+const visible = (text) => text.replace(DECEPTIVE, (found) => `\\u{${found.charCodeAt(0).toString(16)}}`);
+
 function flat(children) {
     const out = [];
     for (const child of children.flat(Infinity)) {
         if (child === null || child === undefined || child === false || child === true) continue;
-        out.push(typeof child === 'object' ? child : { text: String(child) });
+        out.push(typeof child === 'object' ? child : { text: visible(String(child)) });
     }
     return out;
 }
