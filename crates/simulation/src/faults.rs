@@ -93,6 +93,7 @@ impl Run {
                 self.serve(async {}).await;
                 self.model.forget_unsynced();
             }
+            Fault::Stop { node } => self.expect_end_of_connections(node),
             Fault::StallDisk { ms, .. } => self.model.fault_lasts(ms),
             Fault::DiskError { node, .. } | Fault::FillDisk { node, .. } => {
                 self.faults.bad_disks.insert(node);

@@ -102,6 +102,12 @@ impl Run {
         }
     }
 
+    /// A node that stops closes its connections, and its clients notice that only later.
+    pub(crate) fn expect_end_of_connections(&mut self, node: NodeId) {
+        let on_node = self.connections.iter().enumerate().filter(|(_, open)| open.node() == node);
+        on_node.for_each(|(number, _)| self.model.node_stops_under(number));
+    }
+
     /// The clients of a node give up.
     pub(crate) fn abandon(&mut self, node: NodeId) {
         let Self { connections, calls, model, .. } = self;

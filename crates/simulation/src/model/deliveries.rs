@@ -1,6 +1,6 @@
 //! The rules for each delivery.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::history::{WORK_MS, now};
@@ -36,6 +36,8 @@ pub(super) struct Seen {
     latest: BTreeMap<Lane, MessageId>,
     /// Messages that have arrived as dead letters, with the queue that they have left, and whether one had no flag.
     dead_letters: BTreeMap<(MessageId, Place, QueueId), bool>,
+    /// Connections whose node has begun to stop.
+    on_stopping_nodes: BTreeSet<usize>,
     offsets: BTreeMap<(QueueId, i64), MessageId>,
     last_offsets: BTreeMap<ConsumerId, i64>,
     /// Offsets between two deliveries to one consumer. No message may have them.
@@ -138,6 +140,10 @@ impl Model {
         self.check_order(delivery, queue)
     }
 
+    pub(crate) fn node_stops_under(&mut self, connection: usize) {
+        self.deliveries.on_stopping_nodes.insert(connection);
+    }
+
     /// Whether the broker may have requeued the message and given it to another consumer while this delivery was in
     /// flight, because its channel is ending, or its node has stopped for a while or has lost its link to the leader.
     /// docs/reference/clusters.md: "Its unacknowledged messages are delivered again, marked as redelivered."
@@ -146,6 +152,7 @@ impl Model {
             !copy.was_unmarked && !delivery.is_redelivered && !copy.receivers.contains(&delivery.connection)
         };
         let may_be_late = self.may_be_leaving(delivery.connection)
+            || self.deliveries.on_stopping_nodes.contains(&delivery.connection)
             || self.severity >= Severity::LinksBreak && self.messages[delivery.id].is_routed_at_once();
         let copy = self.messages[delivery.id].copies.get(&delivery.place);
         self.leaving.contains(&delivery.connection) || may_be_late && copy.is_some_and(is_late_first)
