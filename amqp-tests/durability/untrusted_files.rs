@@ -26,7 +26,7 @@ fn a_restore_stays_in_its_vhost_and_a_dry_run_lists_the_access_that_it_gives() {
     for text in [
         "user 'guest' (sets the password and the tags 'administrator')",
         "permission 'guest' in vhost 'tenant' (configure '.*'",
-        "'shovel outside' in vhost 'tenant' (from amqp:///%2F queue 'pay' to amqp:///tenant queue 'in')",
+        "'shovel outside' in vhost 'tenant' (from amqp:///%2F queue 'pay' to amqp:///tenant queue 'in', with all",
     ] {
         assert!(restored.contains(text) && imported.contains(text), "{restored}{imported}");
     }

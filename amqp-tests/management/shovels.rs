@@ -110,6 +110,20 @@ fn an_export_and_import_gives_a_shovel_no_more_permissions() {
 }
 
 #[test]
+fn only_the_shovels_of_administrators_log_in_as_guest_on_this_machine() {
+    let Some(broker) = Broker::own() else { return };
+    let http = Http::of(&broker);
+    let eve = http.user("eve", "policymaker");
+    let rights = json!({"configure": ".*", "write": ".*", "read": "^eve"});
+    assert_eq!(http.put("/permissions/%2F/eve", rights.to_string()).status, 204);
+    let uri = format!("amqp://{}", broker.address());
+    assert_eq!(put(&eve, "src-uri", &*uri).status, 201);
+    await_text(&http, STATUS, "reason", "security.loopback_users");
+    assert_eq!(put(&http, "src-uri", uri).status, 204);
+    await_text(&http, STATUS, "state", "running");
+}
+
+#[test]
 fn an_option_that_looks_like_a_password_is_refused() {
     let Some(mut broker) = Broker::own() else { return };
     let http = Http::of(&broker);

@@ -195,3 +195,26 @@ fn producers_are_charged_and_expired_message_ids_are_not() {
     eventually("an empty vhost", || (get(&broker, "/vhosts/%2F")["stored_bytes"] == 0).then_some(()));
     fill("", "x-producer-name");
 }
+
+#[test]
+fn checks_of_transactions_wait_far_above_the_limit_of_their_vhost() {
+    let Some(broker) = Broker::temporary() else { return };
+    let conn = broker.connect();
+    let ch = confirming(&conn, 1);
+    ch.queue_declare("kept").ok();
+    ch.queue_declare("checks")
+        .arg("x-max-length", 0)
+        .arg("x-dead-letter-exchange", "")
+        .arg("x-dead-letter-routing-key", "kept")
+        .ok();
+    let declare = ch.exchange_declare("halves", "fanout").arg("x-transaction-check-queue", "checks");
+    declare.arg("x-transaction-timeout", 1000).arg("x-transaction-check-interval", 1000).ok();
+    put(&broker, LIMIT, json!({"value": 15_000}));
+    let half = ch.publish("halves", "", "x".repeat(10_000)).header("x-transaction-id", "a");
+    acked(ch, half.header("x-transaction-action", "prepare"));
+    (0..10).for_each(|_| broker.advance(1000));
+    let kept = ch.counts("kept").0;
+    assert!((1..5).contains(&kept), "{kept}");
+    delete(&broker, LIMIT);
+    eventually("further checks", || (ch.counts("kept").0 > kept).then_some(()));
+}

@@ -127,6 +127,10 @@ impl TcpStream {
         Ok(near)
     }
 
+    pub fn peer_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.end.peer_address)
+    }
+
     pub fn set_nodelay(&self, _: bool) -> io::Result<()> {
         Ok(())
     }

@@ -7,10 +7,15 @@
 use std::sync::Arc;
 
 use warren_core::broker::policy::{Policy, PolicyScope};
-use warren_core::broker::shovel::ShovelSettings;
-use warren_core::broker::topology::{Command, Topology, VhostLimits};
+use warren_core::broker::shovel::{Shovel, ShovelSettings, hide_passwords};
+use warren_core::broker::topology::{
+    Command, EVENT_VHOST, LOG_EXCHANGE, Topology, VhostLimits, without_line_breaks,
+};
+use warren_core::protocol::uri::HIDDEN_PASSWORD;
 
 use super::report::ImportOutcome;
+
+const READS_LOG: &str = "reads the log, which is about all vhosts";
 
 /// The only virtual host that an import may change.
 #[derive(Clone, Copy, Debug)]
@@ -21,11 +26,12 @@ pub enum Boundary<'a> {
     Within(&'a str),
 }
 
-/// A boundary, with the restrictions that operators had set for its vhost before the import.
+/// A boundary, with what operators had set for its vhost before the import.
 pub(super) struct BoundaryCheck<'a> {
     vhost: &'a str,
     limits: VhostLimits,
     operator_policies: Vec<Arc<Policy>>,
+    before: Topology,
 }
 
 impl<'a> BoundaryCheck<'a> {
@@ -35,6 +41,7 @@ impl<'a> BoundaryCheck<'a> {
             vhost,
             limits: topology.vhost_settings(vhost).map(|settings| settings.limits).unwrap_or_default(),
             operator_policies: topology.policies(vhost, PolicyScope::Operator),
+            before: topology.clone(),
         }
     }
 
@@ -50,8 +57,11 @@ impl<'a> BoundaryCheck<'a> {
             Some((ImportOutcome::Skipped, reason))
         };
         match command {
-            Command::PutShovel { spec: Some(spec), .. } => {
-                self.check_shovel(&spec.definition).err().map(|reason| (ImportOutcome::Failed, reason))
+            Command::PutShovel { name, spec: Some(spec), .. } => {
+                self.check_shovel(name, &spec.definition).err().map(|reason| (ImportOutcome::Failed, reason))
+            }
+            Command::Bind { source, .. } if self.is_log(source) => {
+                Some((ImportOutcome::Failed, self.untrusted(READS_LOG)))
             }
             Command::SetVhostLimits { limits, .. }
                 if ![VhostLimits::default(), *limits].contains(&self.limits) =>
@@ -70,22 +80,38 @@ impl<'a> BoundaryCheck<'a> {
 
     /// The file chooses the owner of a shovel, so only its URIs confine it. Those with a host count too: any name may
     /// lead back to this broker, where the connection would be a local one and could log in as `guest`.
-    fn check_shovel(&self, definition: &str) -> Result<(), String> {
-        let settings = ShovelSettings::parse(&serde_json::from_str(definition).unwrap_or_default())?;
+    fn check_shovel(&self, name: &str, definition: &str) -> Result<(), String> {
+        let parsed = serde_json::from_str(definition).unwrap_or_default();
+        let settings = ShovelSettings::parse(&parsed)?;
         for uri in settings.source.uris.iter().chain(&settings.destination.uris) {
-            let reason = if uri.vhost() != self.vhost {
-                format!("leads to vhost '{}'", uri.vhost())
+            if uri.vhost() != self.vhost {
+                return Err(self.untrusted(&format!("leads to vhost '{}'", uri.vhost())));
             } else if uri.option("keyfile").is_some() {
-                "uses a key file of the node".to_owned()
-            } else {
-                continue;
-            };
-            return Err(format!(
-                "it {reason}, but the import is limited to vhost '{}': if you trust it, create the shovel separately",
-                self.vhost
-            ));
+                return Err(self.untrusted("uses a key file of the node"));
+            }
+        }
+        if settings.source.exchange.as_ref().is_some_and(|exchange| self.is_log(exchange.as_str())) {
+            return Err(self.untrusted(READS_LOG));
+        }
+        // A hidden password stands for the stored one, which must not serve for another queue.
+        let is_changed = |old: &Arc<Shovel>| hide_passwords(&old.spec().definition) != parsed;
+        if definition.contains(&format!(":{HIDDEN_PASSWORD}@"))
+            && self.before.shovel(self.vhost, name).is_some_and(is_changed)
+        {
+            return Err(self.untrusted("changes a shovel and keeps its password"));
         }
         Ok(())
+    }
+
+    fn is_log(&self, exchange: &str) -> bool {
+        self.vhost == EVENT_VHOST && without_line_breaks(exchange) == LOG_EXCHANGE
+    }
+
+    fn untrusted(&self, deed: &str) -> String {
+        format!(
+            "it {deed}, but the import is limited to vhost '{}': if you trust it, create it separately",
+            self.vhost
+        )
     }
 }
 
@@ -122,7 +148,7 @@ mod tests {
         let existing = json!({
             "users": [{"name": "u"}],
             "vhosts": [{"name": "/"}, {"name": "t", "limits": {"max-queues": 5}}],
-            "parameters": [operator_policy("cap", 10)],
+            "parameters": [operator_policy("cap", 10), shovel(&json!("amqp://ann:secret@host/t"))],
         });
         assert_eq!(dry_run(&mut topology, &existing, None).await.unwrap().counts.failed, 0);
         dry_run(&mut topology, &json!({section: [object]}), boundary).await.unwrap().objects.remove(0)
@@ -146,6 +172,8 @@ mod tests {
         for (object, outcome) in [
             (shovel(&json!("amqp:///t")), Imported),
             (shovel(&json!("amqp://ann:secret@host/t")), Imported),
+            (shovel(&json!("amqp://ann:****@host/t")), Imported),
+            (shovel(&json!("amqp://ann:****@host/t?heartbeat=5")), Failed),
             (shovel(&json!("amqp://")), Failed),
             (shovel(&json!(["amqp:///t", "amqp:///%2F"])), Failed),
             (shovel(&json!("amqp://guest:guest@/%2F")), Failed),
@@ -178,6 +206,24 @@ mod tests {
             assert_eq!(
                 import(section, &object, Some(Boundary::Within("t"))).await.outcome,
                 outcome,
+                "{object}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn a_file_for_the_default_vhost_does_not_get_the_log() {
+        let log = "amq.rabbitmq.\nlog";
+        let value =
+            json!({"src-uri": "amqp://", "src-exchange": log, "dest-uri": "amqp://", "dest-queue": "b"});
+        let shovel = json!({"vhost": "/", "component": "shovel", "name": "s", "value": value});
+        let binding =
+            json!({"vhost": "/", "source": log, "destination": "amq.topic", "destination_type": "exchange"});
+        for (section, object) in [("parameters", shovel), ("bindings", binding)] {
+            assert_eq!(import(section, &object, None).await.outcome, Imported, "{object}");
+            assert_eq!(
+                import(section, &object, Some(Boundary::Within("/"))).await.outcome,
+                Failed,
                 "{object}"
             );
         }

@@ -25,7 +25,15 @@ pub(super) fn describe(command: &Command) -> Option<String> {
         Command::PutParameter { .. } => "for the whole broker".to_owned(),
         Command::PutShovel { spec: Some(spec), .. } => {
             let settings = ShovelSettings::parse(&serde_json::from_str(&spec.definition).ok()?).ok()?;
-            format!("from {} to {}", describe_end(&settings.source), describe_end(&settings.destination))
+            let rights = spec
+                .owner
+                .as_ref()
+                .map_or_else(|| "all permissions".to_owned(), |user| format!("the permissions of '{user}'"));
+            format!(
+                "from {} to {}, with {rights}",
+                describe_end(&settings.source),
+                describe_end(&settings.destination)
+            )
         }
         _ => return None,
     })

@@ -123,9 +123,7 @@ fn global_parameter((name, value): (&str, &str)) -> Value {
 /// a forbidden queue, and wait for the next restore. Administrators can give themselves any permission, so their shovels
 /// need no owner, and also work on a broker without that user.
 fn show_shovel(topology: &Topology, shovel: &Shovel) -> Value {
-    let is_administrator = |name: &str| {
-        topology.user(name).is_some_and(|user| user.tag_list().any(|tag| tag == "administrator"))
-    };
+    let is_administrator = |name: &str| topology.user(name).is_some_and(|user| user.is_administrator());
     let mut parameter = shovel_parameter(shovel);
     if let Some(owner) = shovel.spec().owner.as_deref().filter(|owner| !is_administrator(owner)) {
         parameter["owner"] = json!(owner);

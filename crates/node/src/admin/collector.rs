@@ -140,7 +140,7 @@ pub(crate) fn declared_queues(
 pub(crate) fn connection_stats(shared: &Shared) -> Vec<(ConnectionDetails, ConnectionStats)> {
     let name = &shared.config.node.name;
     let has_alarm = shared.resources.alarms.any_active();
-    let all = shared.statistics.connections.iter();
+    let all = shared.statistics.connection_records().into_iter();
     all.map(|record| {
         let mut stats = record.stats();
         if has_alarm && stats.state == ConnectionState::Running {
@@ -156,7 +156,7 @@ pub(super) fn consumer_details(
     is_wanted: impl Fn(&ConsumerRecord) -> bool,
 ) -> Vec<ConsumerDetails> {
     let (name, now_ms) = (&shared.config.node.name, shared.clock.now_unix_ms());
-    let wanted = shared.statistics.consumers.iter().filter(|record| is_wanted(record));
+    let wanted = shared.statistics.consumer_records().into_iter().filter(|record| is_wanted(record));
     wanted.map(|record| record.details(name, now_ms)).collect()
 }
 
@@ -197,7 +197,7 @@ pub(crate) async fn node_stats_with(admin: &Admin, [classic, quorum, stream]: To
     let client_counts = statistics.client_counts();
     let message_rates = statistics.histories().node_rates();
     let (mut channels, mut publishers) = (0, 0);
-    for record in &statistics.connections {
+    for record in statistics.connection_records() {
         record.with_stats(|stats| {
             channels += stats.channels.len() as u64;
             let publishing = stats.channels.iter().filter(|channel| channel.counts.publish > 0);

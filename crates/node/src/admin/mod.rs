@@ -44,6 +44,7 @@ pub(crate) struct Admin {
     /// Jobs that move, copy or delete messages.
     pub(crate) message_jobs: MessageJobs,
     findings: findings::Monitor,
+    policy_turns: control::PolicyTurns,
     /// The last measurements of this node, for the other nodes.
     storage_report: std::sync::Mutex<storage::StorageReport>,
     /// Held while a test advances the clock or resets the broker.
@@ -60,6 +61,7 @@ impl Admin {
             logging: OnceLock::new(),
             message_jobs: MessageJobs::default(),
             findings: findings::Monitor::default(),
+            policy_turns: control::PolicyTurns::default(),
             storage_report: std::sync::Mutex::default(),
             test_request: Mutex::default(),
         }

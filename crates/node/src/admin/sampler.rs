@@ -37,7 +37,7 @@ async fn sample(admin: &Admin, client_slots: &mut ClientSlots) {
     let (totals, lengths) = sample_queues(shared).await;
     let now_ms = shared.clock.steady_ms();
     client_slots.start_round();
-    for record in &shared.statistics.connections {
+    for record in shared.statistics.connection_records() {
         record.sample(now_ms, client_slots);
     }
     sample_exchanges(shared, now_ms);

@@ -6,7 +6,7 @@
 //!
 //! | Panic in | Consequence | Code |
 //! |---|---|---|
-//! | a declaration | the topology is restored from its rows, and the command fails | `metadata/rollback.rs`, `metadata/refusals.rs` |
+//! | a declaration | the draft of the topology is dropped, and the command fails | `metadata/draft.rs`, `metadata/refusals.rs` |
 //! | a queue | the queue stops, and keeps its messages | `queues/shard/stopped.rs` |
 //! | a group, outside its queues | this node takes no more part in the group | `cluster/groups/stopped.rs` |
 //! | a task that holds no messages | the task ends | `start/tasks.rs` |

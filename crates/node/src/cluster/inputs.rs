@@ -131,4 +131,6 @@ pub(crate) enum MetadataGroupInput {
     Flushed(oneshot::Sender<u64>),
     /// The snapshot with this number is installed and durable.
     SnapshotInstalled(u64),
+    /// Work on another thread has a result.
+    JobDone,
 }

@@ -50,13 +50,15 @@ impl PeerMessage {
 pub(crate) enum MetadataProgress {
     /// The sender has applied the metadata log up to this index.
     Applied(u64),
-    /// Asks for the committed index. Contains the time of the request, which the leader returns.
+    /// Asks for a lease. Contains the time of the request, which the leader returns.
     Query(u64),
-    /// The time of the request and the committed index. When the receiver has applied the log up to there, it
-    /// is up to date for some time after its request.
+    /// The time of the request and an index, usually the committed one. When the receiver has applied the log up to
+    /// there, it is up to date for some time after its request.
     Committed(u64, u64),
     /// All nodes that may consider themselves up to date have applied the log up to this index.
     Known(u64),
+    /// Like `Query`, from a node that is busy with committed entries. Answers will wait for it, unless it is behind.
+    QueryWhileApplying(u64),
 }
 
 /// Part of a snapshot transfer, sent in order.

@@ -1,96 +1,163 @@
 //! Applies committed entries of the metadata group.
+//!
+//! A job executes the commands on copies of the state and the topology (`worker.rs`). The task then takes these copies
+//! over, logs their rows and runs their effects. Until then, it continues with the state before the entries.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_core::broker::ids::METADATA_GROUP;
-use warren_core::broker::topology::{Command, QueueEntry, Topology};
-use warren_replication::shard_of;
-use warren_storage::StorageError;
+use warren_core::broker::topology::{Command, Outcome, QueueEntry, Topology};
 
 use super::draft::{self, refusal};
 use super::group::MetadataGroup;
 use super::refusals::CommandPlace;
 use super::reply::CommandReplyTo;
+use super::row_log::EncodedChanges;
+use super::worker::Job;
 use crate::base::containment::contain;
 use crate::base::events::members::publish_member_changes;
-use crate::base::events::topology::{INTERNAL_USER, publish_deletions};
+use crate::base::events::topology::{INTERNAL_USER, has_many_deletions, publish_deletions};
 use crate::base::requests::PendingResponse;
 use crate::cluster::metadata_command::{MetadataCommand, MetadataEntry};
 use crate::cluster::upgrade;
-use crate::metadata::replicated_state::{AppliedEntry, EntryEffects, MetadataState};
+use crate::metadata::replicated_state::{EntryEffects, MetadataState};
+
+/// Maximum number of entries in one job. Each has its own copy of the state.
+const JOB_ENTRIES_MAX: usize = 64;
+/// After this time, a job begins no further entry. It also stops the timeouts of proposals, which wait for it and not
+/// for a majority.
+const LONG_JOB_MS: u64 = 500;
+/// After this time, nothing waits for a job any longer, and this node stops being up to date. The deletion of a vhost
+/// with some gigabytes of bindings can take minutes.
+const JOB_MS_MAX: u64 = if cfg!(test) { 40_000 } else { 600_000 };
+
+/// The job that executes the next entries. Only its last result can be a panic.
+pub(super) struct Execution {
+    job: Job<Vec<Result<ExecutedEntry, PanickedEntry>>>,
+    started_ms: u64,
+}
+
+impl Execution {
+    /// Returns until when the timeouts of proposals are stopped, if they are now.
+    pub(super) fn stops_timeouts_until_ms(&self, now_ms: u64) -> Option<u64> {
+        (now_ms >= self.started_ms + LONG_JOB_MS && !self.is_overdue(now_ms))
+            .then_some(self.started_ms + JOB_MS_MAX)
+    }
+
+    pub(super) fn is_overdue(&self, now_ms: u64) -> bool {
+        now_ms >= self.started_ms + JOB_MS_MAX
+    }
+}
+
+/// The copies after an entry, and what it has changed.
+struct ExecutedEntry {
+    state: MetadataState,
+    topology: Topology,
+    steps: Vec<(MetadataEntry, EntryEffects)>,
+    rows: EncodedChanges,
+    by_policies: Vec<Arc<QueueEntry>>,
+}
+
+struct PanickedEntry {
+    place: CommandPlace,
+    reason: String,
+}
+
+/// Executes the entry `index`, except for the commands at the `refused` positions.
+fn execute(
+    mut state: MetadataState,
+    mut topology: Topology,
+    (index, data, refused): (u64, Bytes, Vec<usize>),
+) -> Result<ExecutedEntry, PanickedEntry> {
+    tracing::debug!(index, "applying an entry of group 0");
+    let mut position = 0;
+    let executed = contain(|| {
+        // A malformed entry takes the way of a panic. When it is refused, it has no commands.
+        let entries = MetadataEntry::decode_all(&data).or_else(|error| match refused.as_slice() {
+            [] => Err(format!("the entry is malformed: {error}")),
+            _ => Ok(Vec::new()),
+        })?;
+        let (steps, changes) = state.apply(&mut topology, index, entries, |next| {
+            position = next;
+            if refused.contains(&next) { Err(refusal()) } else { Ok(()) }
+        });
+        let changes_policies = |step: &EntryEffects| step.outcomes.iter().any(|it| it.affects_policies);
+        position = steps.iter().rposition(|(_, step)| changes_policies(step)).unwrap_or(position);
+        let outcomes: Vec<_> = steps.iter().flat_map(|(_, step)| &step.outcomes).collect();
+        let by_policies = draft::apply_policies(&mut topology, &outcomes);
+        Ok(ExecutedEntry { state, topology, steps, rows: EncodedChanges::new(&changes), by_policies })
+    });
+    executed
+        .and_then(|executed| executed)
+        .map_err(|reason| PanickedEntry { place: (index, position), reason })
+}
 
 impl MetadataGroup {
     /// Applies the committed entries, as far as this node may (`refusals.rs`).
     pub(super) fn apply_committed(&mut self) {
-        while !self.raft.has_failed()
+        self.finish_execution();
+        while self.execution.is_none()
+            && !self.raft.has_failed()
             && !self.raft.group.is_restoring()
             && let Some((index, data)) = self.refusals.next_entry(self.state.members.nodes.len())
         {
             self.shared.stopped_parts.remove_group(METADATA_GROUP);
             if data.is_empty() {
                 self.state.skip(index);
-            } else if !self.try_entry(index, &data) {
-                continue;
+                self.refusals.entry_applied();
+            } else {
+                self.start_execution();
             }
-            self.refusals.entry_applied();
         }
         if let Some((index, position)) = self.refusals.reported_by(self.own_run.node) {
             self.proposals.withdraw(&MetadataCommand::Panicked { index, position });
         }
     }
 
-    /// Applies an entry, or undoes it and returns false.
-    fn try_entry(&mut self, index: u64, data: &Bytes) -> bool {
-        tracing::debug!(index, "applying an entry of group 0");
-        let (mut topology, refused) = (self.shared.current_topology.draft(), self.refusals.refused_in(index));
-        let (version, applied_index, mut position) = (topology.version(), self.state.applied_index(), 0);
-        let applied = contain(|| {
-            // A malformed entry takes the way of a panic. When it is refused, it has no commands.
-            let entries = MetadataEntry::decode_all(data).or_else(|error| match refused.as_slice() {
-                [] => Err(format!("the entry is malformed: {error}")),
-                _ => Ok(Vec::new()),
-            })?;
-            let (steps, changes) = self.state.apply(&mut topology, index, entries, |next| {
-                position = next;
-                if refused.contains(&next) { Err(refusal()) } else { Ok(()) }
-            });
-            let changes_policies = |step: &EntryEffects| step.outcomes.iter().any(|it| it.affects_policies);
-            position = steps.iter().rposition(|(_, step)| changes_policies(step)).unwrap_or(position);
-            let outcomes: Vec<_> = steps.iter().flat_map(|(_, step)| &step.outcomes).collect();
-            let by_policies = draft::apply_policies(&mut topology, &outcomes);
-            Ok(((steps, changes), by_policies))
-        });
-        match applied.and_then(|applied| applied) {
-            Ok((applied, by_policies)) => {
-                if !refused.is_empty() {
-                    tracing::warn!(
-                        index,
-                        "a majority has refused the command that has panicked, and group 0 continues"
-                    );
-                }
-                self.finish_entry(topology, version, index, applied, &by_policies);
-                true
+    fn start_execution(&mut self) {
+        let waiting = self.refusals.waiting().take(JOB_ENTRIES_MAX).take_while(|(_, data)| !data.is_empty());
+        let entries: Vec<_> =
+            waiting.map(|(index, data)| (*index, data.clone(), self.refusals.refused_in(*index))).collect();
+        let (shared, state) = (Arc::clone(&self.shared), self.state.clone());
+        let mut before = Some((state, self.shared.current_topology.draft()));
+        let job = self.worker.start(move || {
+            let (until_ms, mut entries, mut results) =
+                (shared.clock.now_ms() + LONG_JOB_MS, entries.into_iter(), Vec::new());
+            while let Some(((state, topology), entry)) = before.take().zip(entries.next()) {
+                let result = execute(state, topology, entry);
+                let continues = entries.len() > 0 && shared.clock.now_ms() < until_ms;
+                before = result
+                    .as_ref()
+                    .ok()
+                    .filter(|_| continues)
+                    .map(|it| (it.state.clone(), it.topology.clone()));
+                results.push(result);
             }
-            Err(reason) => {
-                self.undo(applied_index, (index, position), &reason);
-                false
+            results
+        });
+        self.execution = Some(Execution { job, started_ms: self.now_ms });
+    }
+
+    fn finish_execution(&mut self) {
+        let Some(execution) = &self.execution else { return };
+        let Some(results) = execution.job.take() else { return };
+        if execution.stops_timeouts_until_ms(self.now_ms).is_some() {
+            self.proposals.restart_timeouts(self.now_ms);
+        }
+        self.execution = None;
+        for result in results {
+            match result {
+                _ if self.raft.has_failed() || self.refusals.has_diverged() => break,
+                Ok(executed) => self.finish_entry(executed),
+                Err(panicked) => self.report_panic(panicked),
             }
         }
     }
 
-    /// Restores the state after the entry `applied_index`, and asks the other nodes whether they have panicked too.
-    fn undo(&mut self, applied_index: u64, place: CommandPlace, reason: &str) {
+    /// Asks the other nodes whether they have panicked too.
+    fn report_panic(&mut self, PanickedEntry { place, reason }: PanickedEntry) {
         let (index, position) = place;
-        let restored =
-            self.row_log.read_rows().map(|rows| MetadataState::from_rows(self.cluster.layout, rows));
-        let Some(Ok((state, _))) = restored else {
-            let reason = format!("{reason}; the metadata cannot be read to undo the entry");
-            return self.raft.fail(&StorageError::invalid_entry(shard_of(METADATA_GROUP), index, reason));
-        };
-        self.state = state;
-        // Empty entries are not in the rows.
-        self.state.skip(applied_index);
         let reason = format!(
             "{reason}, at entry 0:{index}, which is undone; its command is refused as soon as a majority of the nodes has \
              failed at it too"
@@ -125,21 +192,24 @@ impl MetadataGroup {
         }
     }
 
-    /// Logs the rows of an applied entry and runs its effects. `version` is that of the topology before it.
-    fn finish_entry(
-        &mut self,
-        topology: Topology,
-        version: u64,
-        index: u64,
-        (mut steps, changes): AppliedEntry,
-        by_policies: &[Arc<QueueEntry>],
-    ) {
+    /// Takes over the copies after an entry, logs its rows and runs its effects.
+    fn finish_entry(&mut self, executed: ExecutedEntry) {
+        let ExecutedEntry { state, topology, mut steps, rows, by_policies } = executed;
         if let Err(error) = upgrade::record_version(&self.shared, topology.cluster_version()) {
             return self.raft.fail(&error);
         }
-        self.row_log.append(&changes);
+        let (index, previous) = (state.applied_index(), self.shared.topology());
+        if !self.refusals.refused_in(index).is_empty() {
+            tracing::warn!(
+                index,
+                "a majority has refused the command that has panicked, and group 0 continues"
+            );
+        }
+        self.state = state;
+        self.refusals.entry_applied();
+        self.row_log.append_encoded(rows);
         self.index_in_rows = index;
-        if topology.version() != version
+        if topology.version() != previous.version()
             || steps.iter().any(|(_, step)| step.members_changed || step.topology_changed)
         {
             self.propagation.set_last_change(index);
@@ -152,18 +222,22 @@ impl MetadataGroup {
             }
             outcomes.extend(&mut step.outcomes);
         }
-        let mut replays = self.effects.run(topology, &mut outcomes, by_policies, Some(index)).into_iter();
-        for (entry, step) in steps {
+        let mut replays = self.effects.run(topology, &mut outcomes, &by_policies, Some(index)).into_iter();
+        for (entry, step) in &mut steps {
             let has_replay = step.outcomes.last().is_some_and(|outcome| outcome.history_replay.is_some());
             let replayed = if has_replay { replays.next() } else { None };
-            self.command_applied(&entry, step, replayed);
+            self.command_applied(entry, step, replayed);
+        }
+        if previous.has_been_large() {
+            // Freeing the deleted objects takes long too.
+            self.worker.run(move || drop((previous, steps)));
         }
     }
 
     fn command_applied(
         &mut self,
         entry: &MetadataEntry,
-        mut step: EntryEffects,
+        step: &mut EntryEffects,
         replayed: Option<PendingResponse>,
     ) {
         if step.members_changed {
@@ -176,20 +250,32 @@ impl MetadataGroup {
             );
             self.shared.stopped_parts.add_group(METADATA_GROUP, &reason);
         }
-        let has_own_outcome = step.result.as_ref().is_some_and(Result::is_ok)
+        let has_own_outcome = !step.outcomes.is_empty()
+            && step.result.as_ref().is_some_and(Result::is_ok)
             && matches!(entry.command, MetadataCommand::Topology(_));
-        let outcome = step.outcomes.pop_if(|_| has_own_outcome);
         if self.raft.group.is_leader() {
-            // No user requested these deletions. They are consequences of a node's removal.
-            step.outcomes.iter().for_each(|outcome| publish_deletions(&self.shared, INTERNAL_USER, outcome));
-            let deleted = step.outcomes.iter().flat_map(|outcome| &outcome.deleted_queues);
-            deleted.filter(|it| !it.durable && !it.is_history()).for_each(|queue| self.log_lost(queue));
+            // These deletions are consequences of a node's removal.
+            for outcome in step.outcomes.drain(..step.outcomes.len() - usize::from(has_own_outcome)) {
+                let lost = outcome.deleted_queues.iter().filter(|it| !it.durable && !it.is_history());
+                lost.for_each(|queue| self.log_lost(queue));
+                self.publish_unrequested(outcome);
+            }
         }
-        let Some(answer) = step.result.filter(|_| entry.node_run == self.own_run) else { return };
-        let outcome = outcome.unwrap_or_default();
+        let Some(answer) = step.result.take().filter(|_| entry.node_run == self.own_run) else { return };
+        let outcome = step.outcomes.pop_if(|_| has_own_outcome).unwrap_or_default();
         let is_new = outcome.created;
         if !self.complete_proposal(entry.number, answer, outcome, replayed) && is_new {
             self.drop_ownerless_queue(&entry.command);
+        }
+    }
+
+    /// Publishes the events of deletions that no user has requested. Only few are sure to precede those of the next entry.
+    pub(super) fn publish_unrequested(&self, outcome: Outcome) {
+        if has_many_deletions(&outcome) {
+            let shared = Arc::clone(&self.shared);
+            self.worker.run(move || publish_deletions(&shared, INTERNAL_USER, &outcome));
+        } else {
+            publish_deletions(&self.shared, INTERNAL_USER, &outcome);
         }
     }
 

@@ -18,6 +18,7 @@ use warren_replication::{GroupOptions, PersistentState, Role};
 use warren_storage::StorageError;
 use warren_storage::log::ReadableLog;
 
+use super::apply::Execution;
 use super::deletion::DeleteCheck;
 use super::effects::Effects;
 use super::node_monitor::NodeMonitor;
@@ -29,6 +30,7 @@ use super::refusals::Refusals;
 use super::reply::CommandReplyTo;
 use super::row_log::RowLog;
 use super::snapshot_transfer::Snapshots;
+use super::worker::{Spawn, Worker};
 use crate::base::inputs::MetadataInput;
 use crate::base::requests::PendingResponse;
 use crate::base::shared::Shared;
@@ -61,6 +63,7 @@ pub(crate) struct MetadataGroupParams {
     pub(crate) run: RunNumber,
     /// Index of the last metadata record in the log.
     pub(crate) index: u64,
+    pub(crate) spawn: Spawn,
     pub(crate) on_failure: OnFailure,
 }
 
@@ -78,6 +81,8 @@ pub(crate) struct MetadataGroup {
     checkpointed_index: u64,
     pub(super) proposals: Proposals,
     pub(super) refusals: Refusals,
+    pub(super) worker: Worker,
+    pub(super) execution: Option<Execution>,
     sender: ProposalSender,
     pub(super) queue_checks: QueueChecks,
     pub(super) effects: Effects,
@@ -95,7 +100,6 @@ impl MetadataGroup {
     /// Fails if the state is inconsistent.
     pub(crate) fn new(params: MetadataGroupParams, now_ms: u64) -> Result<Self, StorageError> {
         let own_run = NodeRun { node: params.cluster.own_node(), run: params.run };
-        let election_ms = params.options.election_ms();
         // A declaration waits until all nodes have applied it, so applying must not wait for a slow disk. This is
         // safe because the rows follow their entry in the node's log, and reach the cold store only after its sync:
         // a crash never leaves rows without the entry.
@@ -118,7 +122,9 @@ impl MetadataGroup {
         params.cluster.set_metadata_index(applied);
         let mut task = Self {
             sender: ProposalSender::new(Arc::clone(&params.cluster)),
-            propagation: Propagation::new(Arc::clone(&params.cluster), election_ms),
+            propagation: Propagation::new(Arc::clone(&params.cluster)),
+            worker: Worker::new(params.spawn, Arc::clone(&params.cluster)),
+            execution: None,
             effects: Effects::new(Arc::clone(&params.shared), Some(Arc::clone(&params.cluster))),
             shared: params.shared,
             cluster: params.cluster,
@@ -177,13 +183,17 @@ impl MetadataGroup {
         }
         let times = [
             self.next_tick_ms(),
-            self.proposals.next_due_ms(),
+            self.timeouts_stopped_until_ms().or_else(|| self.proposals.next_due_ms()),
             self.queue_checks.next_due_ms(),
             self.sender.paused_until_ms(self.now_ms).filter(|_| self.proposals.has_unsent()),
             self.node_monitor.next_due_ms(),
             self.propagation.next_due_ms(),
         ];
         times.into_iter().flatten().min()
+    }
+
+    fn timeouts_stopped_until_ms(&self) -> Option<u64> {
+        self.execution.as_ref()?.stops_timeouts_until_ms(self.now_ms)
     }
 
     /// A group with a single member needs no heartbeats.
@@ -214,14 +224,20 @@ impl MetadataGroup {
         self.raft.group.tick(self.now_ms);
         self.process_queue_checks();
         self.check_nodes();
-        self.proposals.check_timeouts(&self.shared.config.node.name, self.now_ms);
+        if self.timeouts_stopped_until_ms().is_none() {
+            self.proposals.check_timeouts(&self.shared.config.node.name, self.now_ms);
+        }
         self.sender.send(&mut self.proposals, &mut self.raft.group, self.now_ms);
+        self.apply_committed();
         self.process_work();
         self.continue_install();
         self.process_work();
+        self.continue_snapshots();
         self.effects.notify_groups(self.state.applied_index());
         let leader = self.leader();
-        self.propagation.round(&self.raft.group, &self.state, leader, self.now_ms);
+        let is_applying = self.execution.as_ref().is_some_and(|it| !it.is_overdue(self.now_ms));
+        self.cluster.state.set_applying(is_applying);
+        self.propagation.round(&self.raft.group, &self.state, leader, is_applying, self.now_ms);
         self.row_log.close_batch();
         self.row_log.store_synced();
         self.raft.release_log();
@@ -260,6 +276,7 @@ impl MetadataGroup {
                 self.raft.release_after(self.raft.last_append() + 1, reply);
             }
             MetadataGroupInput::SnapshotInstalled(number) => self.snapshot_stored(number),
+            MetadataGroupInput::JobDone => {}
         }
     }
 
@@ -351,7 +368,7 @@ impl MetadataGroup {
             if let Some(role) = work.role {
                 self.role_changed(role);
             }
-            work.needs_snapshot.drain(..).for_each(|node| self.start_snapshot(node));
+            self.snapshots.receivers.append(&mut work.needs_snapshot);
             if work.installed_snapshot.is_some() {
                 self.snapshot_installed();
             }
@@ -382,10 +399,10 @@ impl MetadataGroup {
         replayed: Option<PendingResponse>,
     ) -> bool {
         let Some(reply) = self.proposals.complete(number, self.now_ms) else { return false };
-        reply.publish_events(&self.shared, &outcome);
-        match replayed {
-            Some(done) => self.queue_checks.add_binding(done, reply, outcome, self.now_ms),
-            None => self.propagation.reply_when_known(reply, answer, outcome, self.now_ms),
+        match (reply, replayed) {
+            (CommandReplyTo::None, _) => self.publish_unrequested(outcome),
+            (reply, Some(done)) => self.queue_checks.add_binding(done, reply, outcome, self.now_ms),
+            (reply, None) => self.propagation.reply_when_known(reply, answer, outcome, self.now_ms),
         }
         true
     }

@@ -22,6 +22,7 @@
 //! - `refusals`: the nodes agree to refuse a command that panics
 //! - `requests`: requests of clients and shards
 //! - `snapshot_transfer`: snapshots for members that are too far behind
+//! - `worker`: runs the steps that can take long on another thread
 
 mod apply;
 mod deletion;
@@ -41,6 +42,7 @@ mod row_log;
 mod snapshot_transfer;
 #[cfg(test)]
 mod tests;
+mod worker;
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -56,6 +58,7 @@ use self::effects::{Effects, HISTORY_REPLAY_TIMEOUT_MS};
 use self::reply::CommandReplyTo;
 use self::row_log::RowLog;
 use crate::base::containment::{QueueStop, contain};
+use crate::base::events::topology::{INTERNAL_USER, publish_deletions};
 use crate::base::inputs::{AppliedCommand, MetadataInput};
 use crate::base::requests::QueueRequest;
 use crate::base::shared::Shared;
@@ -139,10 +142,10 @@ impl MetadataTask {
 
     async fn execute(&mut self, command: Command, reply: CommandReplyTo) {
         match self.apply(command).await {
-            Ok(applied) => {
-                reply.publish_events(&self.shared, &applied.outcome);
-                reply.send(Ok(MetadataReply::default()), applied);
+            Ok(applied) if matches!(reply, CommandReplyTo::None) => {
+                publish_deletions(&self.shared, INTERNAL_USER, &applied.outcome);
             }
+            Ok(applied) => reply.send(Ok(MetadataReply::default()), applied),
             Err(error) => reply.fail(error),
         }
     }

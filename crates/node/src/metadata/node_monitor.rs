@@ -46,12 +46,13 @@ impl NodeMonitor {
         cluster: &Cluster,
         now_ms: u64,
     ) -> Vec<MetadataCommand> {
-        let was_leader = std::mem::replace(&mut self.was_leader, is_leader);
+        self.was_leader = is_leader;
         if !is_leader {
             return Vec::new();
         }
         for (node, member) in members.nodes.iter().filter(|(node, _)| **node != cluster.own_node()) {
-            if !was_leader && member.is_up && !cluster.peers.is_up(*node) {
+            // The link may have failed before this node led, or before it applied the start of that node.
+            if member.is_up && !cluster.peers.is_up(*node) {
                 self.down_at_ms.entry(*node).or_insert(now_ms + DOWN_TIMEOUT_MS);
             }
         }

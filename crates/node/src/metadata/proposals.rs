@@ -11,7 +11,7 @@ use super::reply::CommandReplyTo;
 use crate::cluster::metadata_command::{MetadataCommand, MetadataEntry, NodeRun};
 
 /// Time after which a request fails if no majority has agreed.
-const PROPOSAL_TIMEOUT_MS: u64 = 10_000;
+pub(super) const PROPOSAL_TIMEOUT_MS: u64 = 10_000;
 /// Time without any answer after which all proposals are sent again.
 const RETRY_DELAY_MS: u64 = 1_000;
 /// Maximum size of a message with several commands.
@@ -109,6 +109,14 @@ impl Proposals {
         }
         self.retry_at_ms = now_ms + RETRY_DELAY_MS;
         (!out.is_empty()).then_some(out)
+    }
+
+    /// Gives all requests their whole time again.
+    pub(super) fn restart_timeouts(&mut self, now_ms: u64) {
+        self.deadlines.retain_mut(|(at_ms, number)| {
+            *at_ms = now_ms + PROPOSAL_TIMEOUT_MS;
+            self.pending.contains_key(number)
+        });
     }
 
     /// Fails requests that have timed out, and schedules lost proposals to be sent again.

@@ -77,6 +77,15 @@ impl Refusals {
         self.waiting.front().filter(|_| !self.has_diverged).cloned()
     }
 
+    /// Returns the committed entries that are not applied yet, with their indexes.
+    pub(super) fn waiting(&self) -> impl Iterator<Item = &(u64, Bytes)> {
+        self.waiting.iter()
+    }
+
+    pub(super) fn has_diverged(&self) -> bool {
+        self.has_diverged
+    }
+
     /// Returns the positions of the commands to refuse in an entry.
     pub(super) fn refused_in(&self, index: u64) -> Vec<usize> {
         let reported = self.reports.range((index, 0)..(index + 1, 0));

@@ -1,17 +1,14 @@
 //! Recipients of the results of commands.
 
 use tokio::sync::oneshot;
-use warren_core::broker::topology::Outcome;
 use warren_core::protocol::error::AmqpError;
 
-use crate::base::events::topology::{INTERNAL_USER, publish_deletions};
 use crate::base::inputs::AppliedCommand;
-use crate::base::shared::Shared;
 use crate::cluster::metadata_command::MetadataReply;
 
 #[derive(Debug)]
 pub(super) enum CommandReplyTo {
-    /// A command of the node itself.
+    /// A command of the node itself. The metadata task publishes its events, which is otherwise up to the requester.
     None,
     Applied(oneshot::Sender<Result<AppliedCommand, AmqpError>>),
     /// A deletion, with the number of ready messages the queue contained.
@@ -20,13 +17,6 @@ pub(super) enum CommandReplyTo {
 }
 
 impl CommandReplyTo {
-    /// Publishes the events of a command without a requester. Otherwise, the requester publishes them.
-    pub(super) fn publish_events(&self, shared: &Shared, outcome: &Outcome) {
-        if matches!(self, Self::None) {
-            publish_deletions(shared, INTERNAL_USER, outcome);
-        }
-    }
-
     /// The caller may have disappeared.
     pub(super) fn send(self, answer: Result<MetadataReply, AmqpError>, applied: AppliedCommand) {
         match self {

@@ -4,12 +4,14 @@
 //! the cold store, and takes effect when that is durable. Until then, a durable marker records that the
 //! group's log does not match the metadata.
 
+use bytes::Bytes;
 use warren_core::broker::ids::NodeId;
 use warren_core::broker::topology::{Change, Outcome, Row};
 use warren_replication::Damage;
 
 use super::group::MetadataGroup;
 use super::refusals::Refusals;
+use super::worker::Job;
 use crate::cluster::inputs::MetadataGroupInput;
 use crate::cluster::metadata_command::MetadataReply;
 use crate::cluster::peer::SnapshotPiece;
@@ -23,6 +25,10 @@ const ALARM_INTERVAL_MS: u64 = 60_000;
 #[derive(Default)]
 pub(super) struct Snapshots {
     pub(super) transfers: SnapshotTransfers<Vec<u8>>,
+    /// Members that need a snapshot which is not begun yet.
+    pub(super) receivers: Vec<NodeId>,
+    /// The job that encodes the state after an index, and the members that wait for it.
+    encoding: Option<(Job<Bytes>, u64, Vec<NodeId>)>,
     received: Option<ReceivedSnapshot>,
     /// When the next refusal of a snapshot is logged.
     next_alarm_ms: u64,
@@ -47,9 +53,25 @@ enum AwaitedStep {
 }
 
 impl MetadataGroup {
-    pub(super) fn start_snapshot(&mut self, to: NodeId) {
-        let open = |_| SnapshotSource::Memory(self.state.snapshot(&self.shared.topology()).into());
-        self.snapshots.transfers.start(&mut self.raft, to, self.state.applied_index(), open);
+    /// Sends an encoded snapshot, and begins to encode the next one if a member needs it.
+    pub(super) fn continue_snapshots(&mut self) {
+        let Snapshots { transfers, receivers, encoding, .. } = &mut self.snapshots;
+        if let Some(bytes) = encoding.as_ref().and_then(|(job, ..)| job.take())
+            && let Some((_, index, receivers)) = encoding.take()
+        {
+            for to in receivers {
+                if self.raft.group.is_leader() && self.cluster.peers.is_up(to) {
+                    transfers.start(&mut self.raft, to, index, |_| SnapshotSource::Memory(bytes.clone()));
+                } else {
+                    self.raft.group.snapshot_failed(to);
+                }
+            }
+        }
+        if encoding.is_none() && !receivers.is_empty() {
+            let (state, topology) = (self.state.clone(), self.shared.topology());
+            let job = self.worker.start(move || state.snapshot(&topology).into());
+            *encoding = Some((job, self.state.applied_index(), std::mem::take(receivers)));
+        }
     }
 
     pub(super) fn handle_snapshot_piece(&mut self, from: NodeId, piece: SnapshotPiece) {
@@ -76,6 +98,8 @@ impl MetadataGroup {
             }
             // Snapshots are installed one at a time.
             Ok(rows) if self.snapshots.received.is_none() && self.raft.group.begin_restore().is_ok() => {
+                // Its entries must not be applied on top of the snapshot. They are executed again if that fails.
+                self.execution = None;
                 self.snapshots.received = Some(ReceivedSnapshot { snapshot, awaits: AwaitedStep::Log(rows) });
             }
             Ok(_) | Err(_) => snapshot.finish(&self.raft, false),

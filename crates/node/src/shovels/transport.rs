@@ -8,6 +8,7 @@ use std::sync::Arc;
 use tokio::io::DuplexStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
+use warren_core::broker::topology::User;
 use warren_core::protocol::uri::AmqpUri;
 use warren_machine::net::TcpStream;
 use warren_machine::task;
@@ -36,6 +37,10 @@ pub(super) async fn open(
     };
     let socket = TcpStream::connect((host, port)).await?;
     socket.set_nodelay(true)?;
+    // The address decides and not the URI, because any name can lead to this machine.
+    if socket.peer_addr()?.ip().to_canonical().is_loopback() {
+        check_local_login(&clients.shared, uri.login().0, owner)?;
+    }
     if !uri.is_tls() {
         return Ok(Box::pin(socket));
     }
@@ -43,6 +48,20 @@ pub(super) async fn open(
     let uri = uri.clone();
     let config = task::spawn_blocking(move || tls::client_config(&uri)).await??;
     Ok(Box::pin(TlsConnector::from(Arc::new(config)).connect(name, socket).await?))
+}
+
+/// A user that works only from this machine, such as `guest`, must not be open to every policymaker through a shovel.
+fn check_local_login(shared: &Shared, user: &str, owner: Option<&str>) -> Result<(), String> {
+    let is_restricted = shared.live_config.load().security.loopback_users.iter().any(|name| name == user);
+    let is_trusted =
+        |owner: &str| owner == user || shared.topology().user(owner).is_some_and(User::is_administrator);
+    if !is_restricted || owner.is_none_or(is_trusted) {
+        return Ok(());
+    }
+    Err(format!(
+        "only the shovels of administrators may log in on this machine as '{user}' (security.loopback_users): name \
+         another user in the URI, or leave out its host"
+    ))
 }
 
 fn identity_of(shared: &Shared, owner: Option<&str>) -> Result<Identity, String> {

@@ -294,13 +294,16 @@ impl Node {
     /// timeout, because clients may only need queues of this node.
     async fn wait_until_up_to_date(&self) {
         let Some(cluster) = &self.shared.cluster else { return };
-        let until_ms = self.shared.clock.now_ms() + MAJORITY_TIMEOUT_MS;
+        let mut until_ms = self.shared.clock.now_ms() + MAJORITY_TIMEOUT_MS;
         loop {
             let now_ms = self.shared.clock.now_ms();
             if cluster.is_up_to_date(now_ms) || self.shared.is_stopping() {
                 return;
             }
-            if now_ms > until_ms {
+            if cluster.is_applying() {
+                // The node is catching up, and would confirm nothing yet.
+                until_ms = now_ms + MAJORITY_TIMEOUT_MS;
+            } else if now_ms > until_ms {
                 return tracing::warn!(
                     "no majority of the cluster found: accepting clients, but replicated queues are \
                      unavailable"

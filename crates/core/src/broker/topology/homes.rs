@@ -48,13 +48,16 @@ impl Topology {
     /// Executes a step of migrations, and lets the names of the queues refer to the resulting successors.
     pub(super) fn migrate(&mut self, step: impl FnOnce(&mut Queues) -> Outcome) -> Outcome {
         let outcome = step(&mut self.queues);
+        self.version += u64::from(outcome.created);
         let queues = outcome.new_queues.iter().chain(&outcome.changed_queues);
         for successor in queues.filter(|queue| queue.successor.is_none()) {
             if let Some(vhost) = self.vhosts.get_mut(&successor.vhost) {
                 vhost.replace_queue(successor);
+                if outcome.created {
+                    vhost.version = self.version;
+                }
             }
         }
-        self.version += u64::from(outcome.created);
         outcome
     }
 
@@ -72,7 +75,7 @@ impl Topology {
                 && vhost.queues.contains_key(&queue.name)
             {
                 vhost.remove_queue(&queue, &mut self.queues, &mut outcome);
-                self.version += 1;
+                vhost.raise_version(&mut self.version);
             }
         }
         outcome

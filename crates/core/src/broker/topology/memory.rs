@@ -6,6 +6,7 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use crate::broker::arguments::CHECK_QUEUE;
 use crate::broker::exchange::ExchangeKind;
 use crate::broker::ids::TargetQueue;
+use crate::broker::shovel::ShovelSpec;
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 use super::bindings::Binding;
@@ -17,6 +18,8 @@ const QUEUE_BYTES: usize = 4096;
 const EXCHANGE_BYTES: usize = 2048;
 const BINDING_BYTES: usize = 384;
 const CONSUMER_BYTES: usize = 1024;
+/// Memory for a shovel with its two connections, without messages.
+const SHOVEL_BYTES: usize = 64 << 10;
 /// Memory that a decoded table needs besides its fields, unless it is empty.
 const TABLE_BYTES: usize = 640;
 /// Memory that a decoded field needs besides its name and value.
@@ -28,6 +31,9 @@ const DESTINATION_BYTES: usize = 384;
 
 /// Refuses a command that would create an object in a vhost whose objects need more than `bytes_max`.
 pub(super) fn check(topology: &Topology, command: &Command, bytes_max: usize) -> Result<(), AmqpError> {
+    if let Command::PutShovel { vhost, name, spec: Some(spec), expected: None } = command {
+        return check_shovel(topology, vhost, name, spec, bytes_max);
+    }
     let Some((vhost, arguments)) = declaration_of(topology, command) else { return Ok(()) };
     if vhost.object_bytes + arguments_bytes(arguments) < bytes_max || vhost.has_object_of(command) {
         return Ok(());
@@ -36,6 +42,26 @@ pub(super) fn check(topology: &Topology, command: &Command, bytes_max: usize) ->
         "the queues, exchanges and bindings in vhost '{}' need more than {bytes_max} bytes: delete some, or raise \
          memory.vhost_bytes",
         vhost.name
+    )))
+}
+
+/// Refuses a new or larger shovel if those of its vhost would need more than `bytes_max`.
+fn check_shovel(
+    topology: &Topology,
+    vhost: &str,
+    name: &str,
+    spec: &ShovelSpec,
+    bytes_max: usize,
+) -> Result<(), AmqpError> {
+    let bytes_of = |spec: &ShovelSpec| SHOVEL_BYTES * (1 + 4 * spec.definition.len() / SHOVEL_BYTES);
+    let replaced = topology.shovels.get(vhost, name).map_or(0, |old| bytes_of(old.spec()));
+    let all: usize =
+        topology.shovels.iter().filter(|it| it.vhost() == vhost).map(|it| bytes_of(it.spec())).sum();
+    if bytes_of(spec) <= replaced || all - replaced + bytes_of(spec) <= bytes_max {
+        return Ok(());
+    }
+    Err(precondition_failed(format!(
+        "the shovels in vhost '{vhost}' need more than {bytes_max} bytes: delete some, or raise memory.vhost_bytes"
     )))
 }
 

@@ -99,6 +99,8 @@ pub struct Topology {
     vhosts_with_new_policies: BTreeSet<Arc<str>>,
     has_been_large: bool,
     version: u64,
+    /// The version after the last change that may concern every vhost.
+    common_version: u64,
 }
 
 impl Topology {
@@ -115,6 +117,7 @@ impl Topology {
             vhosts_with_new_policies: BTreeSet::new(),
             has_been_large: false,
             version: 0,
+            common_version: 0,
         }
     }
 
@@ -147,7 +150,7 @@ impl Topology {
             Command::CreateVhost { name } => Ok(self.create_vhost(&name)),
             Command::DeleteVhost { name } => self.delete_vhost(&name),
             Command::PutUser { name, password_hash, tags } => Ok(self.users.put(&name, password_hash, tags)),
-            Command::DeleteUser { name } => self.users.delete(&name).inspect(|_| self.version += 1),
+            Command::DeleteUser { name } => self.users.delete(&name).inspect(|_| self.raise_common_version()),
             Command::UpdateVhostMetadata { name, description, tags, default_queue_type } => {
                 default_queue_type.iter().try_for_each(|name| vhost::check_default_queue_type(name))?;
                 Ok(self.vhost_mut(&name)?.update_settings(|settings| {
@@ -275,10 +278,10 @@ impl Topology {
         if self.has_vhost(name) {
             return Outcome::default();
         }
-        let vhost = Vhost::new(name);
+        self.version += 1;
+        let vhost = Vhost { version: self.version, ..Vhost::new(name) };
         let outcome = Outcome::of_put(vhost.row(), true);
         self.vhosts.insert_mut(Arc::clone(&vhost.name), vhost);
-        self.version += 1;
         outcome
     }
 
@@ -313,7 +316,9 @@ impl Topology {
         let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| errors::no_vhost(vhost))?;
         let outcome = change(vhost, &mut self.queues)?;
         self.has_been_large |= vhost.object_bytes >= LARGE_VHOST_BYTES;
-        self.version += u64::from(outcome.created || outcome.has_deletions());
+        if outcome.created || outcome.has_deletions() {
+            vhost.raise_version(&mut self.version);
+        }
         Ok(outcome)
     }
 
@@ -325,7 +330,7 @@ impl Topology {
         change: impl FnOnce(&mut User, &Arc<str>) -> Result<Outcome, AmqpError>,
     ) -> Result<Outcome, AmqpError> {
         let vhost = Arc::clone(&self.vhost(vhost)?.name);
-        change(self.users.get_mut(user)?, &vhost).inspect(|_| self.version += 1)
+        change(self.users.get_mut(user)?, &vhost).inspect(|_| self.raise_common_version())
     }
 
     /// Changes policies. They take effect with the next [`Self::apply_policies`].
@@ -355,7 +360,9 @@ impl Topology {
             let (changed, routes_changed) = vhost.apply_policies(&mut self.queues);
             self.has_been_large |= vhost.policies.bytes() >= LARGE_VHOST_BYTES;
             all_changed.extend(changed);
-            self.version += u64::from(routes_changed);
+            if routes_changed {
+                vhost.raise_version(&mut self.version);
+            }
         }
         all_changed
     }
@@ -390,10 +397,23 @@ impl Topology {
         self.version
     }
 
+    /// Returns whether the routes and permissions in a vhost are still those of an earlier [`Self::version`]. The
+    /// declarations in other vhosts do not matter.
+    #[must_use]
+    pub fn is_unchanged_since(&self, vhost: &str, version: u64) -> bool {
+        self.vhosts.get(vhost).is_some_and(|vhost| vhost.version.max(self.common_version) <= version)
+    }
+
+    fn raise_common_version(&mut self) {
+        self.version += 1;
+        self.common_version = self.version;
+    }
+
     /// Continues the version numbers of the topology that this one replaces.
     pub fn supersede(&mut self, previous: &Self) {
         self.has_been_large |= previous.has_been_large;
-        self.version = self.version.max(previous.version) + 1;
+        self.version = self.version.max(previous.version);
+        self.raise_common_version();
     }
 
     fn vhost(&self, name: &str) -> Result<&Vhost, AmqpError> {

@@ -47,6 +47,11 @@ impl User {
         self.tags.split(',').map(str::trim).filter(|tag| !tag.is_empty())
     }
 
+    #[must_use]
+    pub fn is_administrator(&self) -> bool {
+        self.tag_list().any(|tag| tag == "administrator")
+    }
+
     /// Returns the user's permissions in a vhost; `None` means no access.
     #[must_use]
     pub fn permissions_in(&self, vhost: &str) -> Option<&Arc<VhostRights>> {

@@ -89,6 +89,8 @@ pub(super) struct Vhost {
     pub(super) settings: VhostSettings,
     /// Estimated memory for the queues, the bindings and the exchanges that are not predeclared.
     pub(super) object_bytes: usize,
+    /// The version of the topology after the last change of the routes in this vhost.
+    pub(super) version: u64,
 }
 
 impl Vhost {
@@ -103,6 +105,12 @@ impl Vhost {
             }
         }
         Self { name: name.into(), exchanges, own_queues: VhostQueues::new(name), ..Self::default() }
+    }
+
+    /// Raises the version of the topology because of a change in this vhost.
+    pub(super) fn raise_version(&mut self, version: &mut u64) {
+        *version += 1;
+        self.version = *version;
     }
 
     pub(super) fn row(&self) -> Row {

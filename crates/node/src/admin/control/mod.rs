@@ -27,6 +27,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use warren_core::broker::topology::{Command, Topology};
 use warren_core::protocol::error::AmqpError;
 use warren_core::protocol::reply_code::ReplyCode;
+use warren_machine::task;
 
 use super::logging::Logging;
 use super::message_jobs::handle::Messages;
@@ -40,6 +41,7 @@ use crate::clients::client_endpoint::ClientEndpoint;
 use crate::clients::connection::{self, Socket};
 pub(super) use cluster::ask_manager;
 pub use cluster::{ClusterAdmin, ClusterCommand};
+pub(super) use policies::PolicyTurns;
 pub(super) use queues::no_queue;
 pub use queues::{NO_CONNECTION, QueueSpec};
 pub(super) use redaction::mask_quotes;
@@ -188,10 +190,23 @@ impl Control {
         Ok(is_new)
     }
 
+    #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
     async fn apply_unchanged(&self, command: Command) -> Result<bool, ControlError> {
+        let turn = self.admin.policy_turns.wait(&command).await;
         policies::check_match_time(&self.shared, &command)?;
         let trace_stream = policies::missing_trace_stream(&command, &self.topology());
-        let mut applied = self.shared.apply(&self.identity.name, command).await?;
+        let mut applied = match turn {
+            None => self.shared.apply(&self.identity.name, command).await?,
+            // A client that disconnects must not pass on its turn while its command still waits.
+            Some(turn) => {
+                let (shared, user) = (Arc::clone(&self.shared), Arc::clone(&self.identity.name));
+                let apply = async move {
+                    let _turn = turn;
+                    shared.current_topology.run_aside(shared.apply(&user, command)).await
+                };
+                task::spawn(apply).await.map_err(|_| ControlError::Stopping)??
+            }
+        };
         if let Some(command) = trace_stream {
             applied.log_index =
                 applied.log_index.max(self.shared.apply(&self.identity.name, command).await?.log_index);

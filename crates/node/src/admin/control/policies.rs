@@ -1,8 +1,11 @@
 //! Checks and side effects of changes of policies.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use warren_core::broker::policy::{Policy, PolicyPreview, PolicyScope, PolicySpec};
 use warren_core::broker::topology::{Command, MatchedObject, Topology};
 use warren_core::broker::trace;
@@ -10,6 +13,7 @@ use warren_machine::time::thread_cpu_time;
 
 use super::{Control, ControlError, QueueSpec};
 use crate::base::shared::Shared;
+use crate::lock;
 
 /// Matches of a name with a pattern between two checks of the time.
 const MATCHES_PER_TIME_CHECK: usize = 256;
@@ -26,6 +30,28 @@ pub(super) fn missing_trace_stream(command: &Command, topology: &Topology) -> Op
     arguments.insert("x-max-length-bytes".into(), AMQPValue::LongLongInt(TRACE_BYTES));
     let spec = QueueSpec { durable: true, auto_delete: false, arguments };
     (is_traced && topology.queue(vhost, trace::STREAM).is_none()).then(|| spec.declare(vhost, trace::STREAM))
+}
+
+/// Lets the changes of policies in one vhost take turns. All declarations wait for each of them, so fifty at once would
+/// delay those of other vhosts fifty times as long.
+#[derive(Debug, Default)]
+pub(crate) struct PolicyTurns(std::sync::Mutex<BTreeMap<String, Weak<Mutex<()>>>>);
+
+impl PolicyTurns {
+    /// Returns `None` at once for other commands.
+    pub(super) async fn wait(&self, command: &Command) -> Option<OwnedMutexGuard<()>> {
+        let (Command::SetPolicy { vhost, .. } | Command::ClearPolicy { vhost, .. }) = command else {
+            return None;
+        };
+        let turn = {
+            let mut all = lock(&self.0);
+            all.retain(|_, turn| turn.strong_count() > 0);
+            let turn = all.get(vhost).and_then(Weak::upgrade).unwrap_or_default();
+            all.insert(vhost.clone(), Arc::downgrade(&turn));
+            turn
+        };
+        Some(turn.lock_owned().await)
+    }
 }
 
 /// Checks that the names in a vhost can be matched within `limits.policy_match_ms` for a change of a policy. The
@@ -117,5 +143,29 @@ impl Control {
         )?;
         let (policies, objects) = self.shared.topology().policy_matches(vhost, scope);
         Ok(PolicyPreview::new(policy, policies, objects))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_policies_of_the_same_vhost_wait_for_each_other() {
+        let clear = |vhost: &str| Command::ClearPolicy {
+            vhost: vhost.to_owned(),
+            scope: PolicyScope::User,
+            name: String::new(),
+        };
+        let (turns, command) = (PolicyTurns::default(), clear("a"));
+        let first = turns.wait(&command).await;
+        let mut second = pin!(turns.wait(&command));
+        assert!(second.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        assert!(turns.wait(&clear("b")).await.is_some());
+        drop(first);
+        assert!(second.await.is_some());
     }
 }

@@ -240,6 +240,10 @@ impl ClusterStatistics {
         all.messages.retain(|it| {
             self.control.may_read(&spec.vhost, Place::Exchange(&spec.exchange, Some(&it.routing_key)))
         });
+        // With a pattern of the user's choice, the number would show that messages with a forbidden key exist.
+        if !self.control.may_read(&spec.vhost, Place::Exchange(&spec.exchange, None)) {
+            all.skipped = 0;
+        }
         all.messages.sort_by_key(|message| message.at_ms);
         Some(all)
     }

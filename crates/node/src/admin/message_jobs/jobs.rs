@@ -9,7 +9,8 @@ use tokio::sync::SetOnce;
 use super::job_request::{JobSpec, JobState, JobStatus};
 use crate::lock;
 
-/// Maximum number of concurrent jobs, in total and of one user.
+/// Maximum number of concurrent jobs, in total and of one user. The first job of a vhost may exceed the total, so that
+/// slow jobs of one tenant cannot keep all others from working.
 const RUNNING_MAX: usize = 8;
 const RUNNING_PER_USER_MAX: usize = 4;
 /// Number of jobs that are kept, including finished ones.
@@ -42,8 +43,9 @@ impl MessageJobs {
                 "{of_user} jobs of user '{user}' are running: wait until one ends, or cancel it"
             ));
         }
+        let is_first = !running().any(|job| job.status().spec.name.vhost == spec.name.vhost);
         let running = running().count();
-        if running >= RUNNING_MAX {
+        if running >= RUNNING_MAX && !is_first {
             return Err(format!("{running} jobs are already running: wait until one ends, or cancel it"));
         }
         let number = self.last_number.fetch_add(1, Ordering::Relaxed) + 1;
@@ -190,5 +192,8 @@ mod tests {
         found.end(JobState::Cancelled, 7);
         assert_eq!(found.status().ended_ms, Some(7));
         assert!(jobs.begin(1, of_user("eve"), 0).is_ok());
+        let mut elsewhere = of_user("eve");
+        elsewhere.name.vhost = "other".to_owned();
+        assert!(jobs.begin(1, elsewhere.clone(), 0).is_ok() && jobs.begin(1, elsewhere, 0).is_err());
     }
 }

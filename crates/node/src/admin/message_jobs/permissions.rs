@@ -10,9 +10,6 @@ use super::job_request::{JobAction, JobSpec, MessageSource, QueueName, TransferD
 use crate::admin::control::ControlError;
 use crate::clients::auth::{Identity, ObjectKind, Place, Reader, VhostAccess, access_refused};
 
-/// Users with this tag can grant themselves all permissions, so they pass the stricter checks for destinations.
-const ADMINISTRATOR_TAG: &str = "administrator";
-
 impl QueueName {
     /// Returns the place of all messages of this source together.
     pub(super) fn place(&self) -> Place<'_> {
@@ -141,10 +138,10 @@ impl<'a> Permissions<'a> {
     }
 
     /// Requires access to all routing keys, because the messages keep theirs and these are not checked one by
-    /// one.
+    /// one. Administrators can grant themselves all permissions, so they pass this check and the next one.
     fn check_write_all_keys(&self, vhost: &str, exchange: &str) -> Result<(), ControlError> {
         if self.access(vhost).allows_every_key(self.topology, vhost, exchange)
-            || self.identity.has_tag(ADMINISTRATOR_TAG)
+            || self.identity.is_administrator(self.topology)
         {
             return Ok(());
         }
@@ -158,7 +155,7 @@ impl<'a> Permissions<'a> {
     /// Requires access to all exchanges, because the message headers name the destination and clients can
     /// forge them.
     fn check_write_all_exchanges(&self, vhost: &str) -> Result<(), ControlError> {
-        if self.access(vhost).allows_every_exchange() || self.identity.has_tag(ADMINISTRATOR_TAG) {
+        if self.access(vhost).allows_every_exchange() || self.identity.is_administrator(self.topology) {
             return Ok(());
         }
         Err(ControlError::Invalid(format!(

@@ -34,6 +34,7 @@ pub(crate) struct ClusterState {
     groups: Box<dyn LocalGroups>,
     /// Until this time, Unix milliseconds, this node knows all metadata whose declaration was confirmed.
     up_to_date_until_ms: AtomicU64,
+    is_applying: AtomicBool,
     members: ArcSwap<ClusterMembers>,
     /// For each remote mailbox, whether too many dead letters wait for its leader or home node. If so,
     /// further ones stay in their source queues.
@@ -55,6 +56,7 @@ impl ClusterState {
         Self {
             groups,
             up_to_date_until_ms: AtomicU64::new(0),
+            is_applying: AtomicBool::new(false),
             members: ArcSwap::default(),
             dead_letter_backlogs: (0..layout.mailbox_count()).map(|_| AtomicBool::new(false)).collect(),
             terms: (0..=layout.groups).map(|_| AtomicU64::new(0)).collect(),
@@ -107,6 +109,16 @@ impl ClusterState {
     /// Only the metadata task may call this.
     pub(crate) fn set_up_to_date_until_ms(&self, until_ms: u64) {
         self.up_to_date_until_ms.store(until_ms, Ordering::Release);
+    }
+
+    /// Returns whether this node is busy with committed changes of the metadata.
+    pub(crate) fn is_applying(&self) -> bool {
+        self.is_applying.load(Ordering::Relaxed)
+    }
+
+    /// Only the metadata task may call this.
+    pub(crate) fn set_applying(&self, is_applying: bool) {
+        self.is_applying.store(is_applying, Ordering::Relaxed);
     }
 
     /// Returns whether too many dead letters wait for the queues behind this mailbox. Further ones must stay

@@ -19,7 +19,8 @@ use warren_core::protocol::properties::Properties;
 use crate::base::shared::Shared;
 use crate::lock;
 
-/// Maximum number of taps on a node, and of those for one user.
+/// Maximum number of taps on a node, and of those for one user. The first tap of a vhost may exceed the total, so that
+/// one tenant cannot take all.
 const TAPS_MAX: usize = 64;
 const TAPS_PER_USER_MAX: usize = 8;
 /// A buffer is full with this number of messages, or with this size of their headers and bodies.
@@ -102,7 +103,7 @@ impl Taps {
             (tap.emptied_ms, tap.buffer_bytes) = (steady_ms, 0);
             return Some(std::mem::take(&mut tap.buffer));
         }
-        if all.len() >= TAPS_MAX
+        if all.len() >= TAPS_MAX && all.iter().any(|tap| tap.spec.vhost == spec.vhost)
             || all.iter().filter(|tap| tap.spec.user == spec.user).count() >= TAPS_PER_USER_MAX
         {
             return None;

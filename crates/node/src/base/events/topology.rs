@@ -5,6 +5,7 @@ use warren_core::broker::policy::{PolicyScope, PolicySpec};
 use warren_core::broker::shovel;
 use warren_core::broker::topology::{BindingEntry, Command, Outcome, QueueEntry, UserLimits, VhostLimits};
 use warren_core::protocol::json::value_from_json;
+use warren_machine::task;
 
 use super::emit::{EventFields, number, text};
 use crate::base::shared::Shared;
@@ -247,11 +248,21 @@ fn binding_fields(vhost: &str, entry: &BindingEntry) -> EventFields {
     ]
 }
 
+/// Returns whether the events of the deletions would take more than a few milliseconds.
+pub(crate) fn has_many_deletions(outcome: &Outcome) -> bool {
+    outcome.deleted_bindings.len() + outcome.deleted_exchanges.len() + outcome.deleted_queues.len() > 1000
+}
+
 /// Publishes events for deleted bindings, exchanges and queues. Internal queues of exchanges are omitted.
 pub(crate) fn publish_deletions(shared: &Shared, user: &str, outcome: &Outcome) {
-    if !shared.has_event_listeners() {
-        return;
+    match (shared.has_event_listeners(), has_many_deletions(outcome)) {
+        (false, _) => {}
+        (true, false) => emit_deletions(shared, user, outcome),
+        (true, true) => task::block_in_place(|| emit_deletions(shared, user, outcome)),
     }
+}
+
+fn emit_deletions(shared: &Shared, user: &str, outcome: &Outcome) {
     for (vhost, entry) in &outcome.deleted_bindings {
         publish_event_by(shared, user, "binding.deleted", binding_fields(vhost, entry));
     }

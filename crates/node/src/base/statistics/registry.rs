@@ -322,6 +322,16 @@ pub(crate) struct Statistics {
 }
 
 impl Statistics {
+    /// Clients choose how large the records are, so they are read outside the map, which new connections need.
+    pub(crate) fn connection_records(&self) -> Vec<Arc<ConnectionRecord>> {
+        self.connections.iter().map(|record| Arc::clone(&record)).collect()
+    }
+
+    /// Like [`Self::connection_records`], for consumers.
+    pub(crate) fn consumer_records(&self) -> Vec<Arc<ConsumerRecord>> {
+        self.consumers.iter().map(|record| Arc::clone(&record)).collect()
+    }
+
     /// Sets all counts of messages and clients to zero, and forgets their histories.
     pub(crate) fn clear(&self) {
         self.exchanges.clear();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use warren_core::broker::rights::Scopes;
-use warren_core::broker::topology::User;
+use warren_core::broker::topology::{Topology, User};
 
 /// An authenticated user.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,6 +71,14 @@ impl Identity {
     #[must_use]
     pub fn has_tag(&self, tag: &str) -> bool {
         self.tags.iter().any(|own| own == tag)
+    }
+
+    /// The tags of a user are looked up again, because a connection or a job may have outlasted them.
+    pub(crate) fn is_administrator(&self, topology: &Topology) -> bool {
+        if self.has_token() {
+            return self.has_tag("administrator") || self.is_unrestricted();
+        }
+        topology.user(&self.name).is_some_and(User::is_administrator)
     }
 }
 

@@ -70,7 +70,7 @@ impl<'a> Reader<'a> {
     /// The error for an AMQP client: 403 without the permission, and 405 for the exclusive queue of another connection.
     pub(crate) fn check(self, topology: &Topology, vhost: &str, place: Place<'_>) -> Result<(), AmqpError> {
         let (access, user) = (VhostAccess::of(self.identity, vhost, topology), &*self.identity.name);
-        let is_administrator = || self.is_administrator(topology);
+        let is_administrator = || self.identity.is_administrator(topology);
         let refused = |kind, name: &str| access_refused(Right::Read, kind, name, vhost, user);
         // Traces and the log have data about objects with other names. A pattern such as `^amq\.`, which clients need for
         // their reply queues, must not open them.
@@ -125,15 +125,6 @@ impl<'a> Reader<'a> {
                 check_name(ObjectKind::Queue, name)
             }
         }
-    }
-
-    /// The tags of a user are looked up again, because a connection or a job may have outlasted them.
-    fn is_administrator(self, topology: &Topology) -> bool {
-        const TAG: &str = "administrator";
-        if self.identity.has_token() {
-            return self.identity.has_tag(TAG) || self.identity.is_unrestricted();
-        }
-        topology.user(&self.identity.name).is_some_and(|user| user.tag_list().any(|tag| tag == TAG))
     }
 }
 

@@ -132,6 +132,9 @@ pub(crate) struct NodeReport {
     /// See [`NodeStatus::is_rescuing`].
     #[serde(default)]
     pub(crate) is_rescuing: bool,
+    /// The node may lack declarations, for instance because it has just restarted.
+    #[serde(default)]
+    pub(crate) is_behind: bool,
 }
 
 impl ClusterStatus {

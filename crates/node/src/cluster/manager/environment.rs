@@ -32,6 +32,8 @@ pub(crate) trait Environment: Send + Sync + 'static {
     fn now_ms(&self) -> u64;
     /// Returns how long the node's disk has recently delayed writes and syncs; 0 if it is fast or idle.
     fn disk_delay_ms(&self) -> u64;
+    /// Returns whether this node knows all confirmed declarations.
+    fn is_up_to_date(&self) -> bool;
     /// Returns whether there is a link to the node.
     fn is_linked(&self, node: NodeId) -> bool;
     /// Returns whether the node has recently sent something over its link.

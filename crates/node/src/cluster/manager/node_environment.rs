@@ -148,6 +148,10 @@ impl Environment for NodeEnvironment {
         self.shared.statistics.disk_delay_ms()
     }
 
+    fn is_up_to_date(&self) -> bool {
+        self.shared.is_up_to_date(self.shared.clock.now_ms())
+    }
+
     fn is_linked(&self, node: NodeId) -> bool {
         self.links.is_up(node)
     }

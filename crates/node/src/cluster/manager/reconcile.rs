@@ -138,7 +138,17 @@ impl<E: Environment> Manager<E> {
             };
             let syncs_in_time =
                 report.is_some_and(|report| report.disk_delay_ms < self.local.own.election_ms);
-            (node, NodeView { is_up: report.is_some(), intent, placement: known.placement, syncs_in_time })
+            let is_behind = report.is_some_and(|report| report.is_behind);
+            (
+                node,
+                NodeView {
+                    is_up: report.is_some(),
+                    intent,
+                    placement: known.placement,
+                    syncs_in_time,
+                    is_behind,
+                },
+            )
         });
         let groups = self.merged_groups(reports);
         ClusterView {

@@ -43,6 +43,7 @@ impl<E: Environment> Manager<E> {
             yields_leadership: self.handover.yields(),
             disk_delay_ms: self.local.environment.disk_delay_ms(),
             is_rescuing: self.local.environment.is_rescuing().await,
+            is_behind: !self.local.environment.is_up_to_date(),
         }
     }
 

@@ -13,4 +13,4 @@ mod state;
 mod tests;
 
 pub(crate) use rows::{applied_row, restoring_row};
-pub(crate) use state::{AppliedEntry, EntryEffects, MetadataState};
+pub(crate) use state::{EntryEffects, MetadataState};

@@ -65,7 +65,7 @@ impl EntryContext<'_> {
 }
 
 /// The effects of each command in a log entry, and the rows to write.
-pub(crate) type AppliedEntry = (Vec<(MetadataEntry, EntryEffects)>, Vec<Change>);
+type AppliedEntry = (Vec<(MetadataEntry, EntryEffects)>, Vec<Change>);
 
 impl MetadataState {
     /// Creates the state of a cluster with one node.

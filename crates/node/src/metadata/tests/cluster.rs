@@ -2,23 +2,22 @@
 //! manual clock. Shards are simulated by a set of queue IDs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 use tokio::sync::oneshot;
 use warren_config::Config;
-use warren_core::broker::ids::{Home, METADATA_GROUP, MailboxLayout, NodeId, QueueId, RunNumber};
+use warren_core::broker::ids::{Home, METADATA_GROUP, MailboxLayout, NodeId, QueueId};
 use warren_core::broker::policy::{PolicyScope, PolicySpec};
-use warren_core::broker::topology::{Change, Command, Row, Topology};
+use warren_core::broker::topology::{Command, Row, Topology};
 use warren_core::protocol::error::AmqpError;
-use warren_replication::{GroupOptions, PersistentState, PersistentStateBuilder, shard_of};
-use warren_storage::cold::MemoryFiles;
-use warren_storage::log::{ReadableLog, StoredRecord};
-use warren_storage::{Append, ColdStore, Entry, StorageError};
+use warren_replication::{GroupOptions, shard_of};
+use warren_storage::ColdStore;
+use warren_storage::log::ReadableLog;
 
 use super::super::group::{MetadataGroup, MetadataGroupParams};
+use super::disk::{Disk, rows_of, stored};
 use crate::base::clock::Clock;
 use crate::base::cluster::members::MemberNode;
 use crate::base::inputs::{AppliedCommand, DeleteQueue, MetadataInput, ShardInput};
@@ -40,6 +39,7 @@ const NODES_MAX: NodeId = 6;
 pub(super) const STEPS_PER_TICK: u32 = 6;
 
 type Wire = Arc<Mutex<VecDeque<(NodeId, NodeId, PeerMessage)>>>;
+type Jobs = Arc<Mutex<Vec<Box<dyn FnOnce() + Send>>>>;
 type ConnectedPairs = Arc<Mutex<BTreeSet<(NodeId, NodeId)>>>;
 
 #[derive(Debug)]
@@ -63,71 +63,13 @@ impl Peers for TestPeers {
     }
 }
 
-/// In-memory log that keeps synced records after a crash.
-#[derive(Debug, Default)]
-pub(super) struct MemoryLog(Mutex<Records>);
-
-#[derive(Debug, Default)]
-struct Records {
-    synced: Vec<(u16, StoredRecord)>,
-    waiting: Vec<(u16, StoredRecord)>,
-}
-
-impl MemoryLog {
-    /// Syncs all records and returns the last index of each shard.
-    fn sync(&self) -> BTreeMap<u16, u64> {
-        let mut records = self.0.lock().unwrap();
-        let waiting = std::mem::take(&mut records.waiting);
-        let last = waiting.iter().map(|(shard, record)| (*shard, record.index)).collect();
-        records.synced.extend(waiting);
-        last
-    }
-
-    fn release(&self, shard: u16, up_to: u64) {
-        self.0.lock().unwrap().synced.retain(|(of, record)| *of != shard || record.index > up_to);
-    }
-
-    pub(super) fn len(&self) -> usize {
-        self.0.lock().unwrap().synced.len()
-    }
-}
-
-impl ReadableLog for MemoryLog {
-    fn append(&self, appends: Vec<Append>) {
-        let record = |append: Append| {
-            let payload = [&append.head[..], &append.body].concat().into();
-            (append.shard, StoredRecord { index: append.index, kind: append.kind, payload })
-        };
-        self.0.lock().unwrap().waiting.extend(appends.into_iter().map(record));
-    }
-
-    fn read(
-        &self,
-        shard: u16,
-        indexes: RangeInclusive<u64>,
-        _: usize,
-    ) -> Result<Vec<StoredRecord>, StorageError> {
-        let records = self.0.lock().unwrap();
-        let found =
-            records.synced.iter().filter(|(of, record)| *of == shard && indexes.contains(&record.index));
-        Ok(found.map(|(_, record)| record.clone()).collect())
-    }
-}
-
-/// State that survives a crash.
-#[derive(Clone, Default)]
-pub(super) struct Disk {
-    pub(super) log: Arc<MemoryLog>,
-    files: Arc<MemoryFiles>,
-    run: RunNumber,
-}
-
 pub(super) struct MetadataNode {
     task: MetadataGroup,
     pub(super) shared: Arc<Shared>,
     pub(super) cluster: Arc<Cluster>,
     steps: SteppedColdThreads,
     _threads: ColdThreads,
+    jobs: Jobs,
     /// Queues in the node's shards.
     pub(super) queues: BTreeSet<QueueId>,
     /// Queues in the node's groups.
@@ -138,6 +80,14 @@ impl MetadataNode {
     /// Returns all metadata rows.
     pub(super) fn rows(&self) -> Vec<Row> {
         self.task.rows()
+    }
+
+    /// Runs the jobs that were started. Returns whether there were any.
+    pub(super) fn run_jobs(&self) -> bool {
+        let jobs = std::mem::take(&mut *self.jobs.lock().unwrap());
+        let has_any = !jobs.is_empty();
+        jobs.into_iter().for_each(|job| job());
+        has_any
     }
 
     pub(super) fn is_sole_voter(&self) -> bool {
@@ -187,6 +137,8 @@ pub(super) struct MetadataCluster {
     pub(super) delayed_node: Option<NodeId>,
     /// Node whose cold store writes nothing for now.
     pub(super) node_with_slow_store: Option<NodeId>,
+    /// Nodes whose jobs do not end for now.
+    pub(super) busy_nodes: BTreeSet<NodeId>,
     delayed_messages: Vec<(NodeId, NodeId, PeerMessage)>,
 }
 
@@ -204,6 +156,7 @@ impl MetadataCluster {
             snapshot_pieces: 0,
             delayed_node: None,
             node_with_slow_store: None,
+            busy_nodes: BTreeSet::new(),
             delayed_messages: Vec::new(),
         };
         cluster.start(1);
@@ -273,6 +226,8 @@ impl MetadataCluster {
         shared.use_ids_of_run(node, disk.run);
         let shared = Arc::new(shared);
         let (threads, steps) = SteppedColdThreads::new(store);
+        let jobs = Jobs::default();
+        let started = Arc::clone(&jobs);
         let params = MetadataGroupParams {
             shared: Arc::clone(&shared),
             cluster: Arc::clone(&cluster),
@@ -284,6 +239,7 @@ impl MetadataCluster {
             is_new_cluster,
             run: disk.run,
             index,
+            spawn: Box::new(move |job| started.lock().unwrap().push(job)),
             on_failure: Box::new(|error| panic!("{error}")),
         };
         let task = MetadataGroup::new(params, self.now_ms).unwrap();
@@ -301,6 +257,7 @@ impl MetadataCluster {
             cluster,
             steps,
             _threads: threads,
+            jobs,
             queues: local_queues,
             group_queues,
         };
@@ -342,7 +299,7 @@ impl MetadataCluster {
     pub(super) fn kill(&mut self, node: NodeId) {
         self.cut(node, LinkState::Dead);
         self.nodes.remove(&node);
-        self.disks[&node].log.0.lock().unwrap().waiting.clear();
+        self.disks[&node].log.crash();
         self.disks[&node].files.crash(0);
     }
 
@@ -426,6 +383,9 @@ impl MetadataCluster {
                 }
             }
             node.task.round(self.now_ms);
+            if !self.busy_nodes.contains(&number) && node.run_jobs() {
+                node.task.round(self.now_ms);
+            }
             self.process_shard_inputs(number);
         }
         let mut messages: Vec<_> = self.wire.lock().unwrap().drain(..).collect();
@@ -525,46 +485,6 @@ impl MetadataCluster {
             );
         }
     }
-}
-
-/// Returns the rows that a node recovers, and the index of their last log record.
-fn rows_of(store: &ColdStore, log: &MemoryLog) -> (Vec<Row>, u64) {
-    let applied = store.applied().unwrap().into_iter().find(|(shard, _)| *shard == METADATA_SHARD);
-    let mut last = applied.map_or(0, |(_, index)| index);
-    let from = last;
-    let mut rows = BTreeMap::new();
-    for row in store.metadata() {
-        let (key, value) = row.unwrap();
-        rows.insert(key.to_vec(), value.to_vec());
-    }
-    for (_, record) in log.0.lock().unwrap().synced.iter().filter(|(shard, _)| *shard == METADATA_SHARD) {
-        if record.index <= from {
-            continue;
-        }
-        last = record.index;
-        let mut payload = &record.payload[..];
-        while !payload.is_empty() {
-            match Change::decode(&mut payload).unwrap() {
-                Change::Put(row) => drop(rows.insert(row.key().0, row.value())),
-                Change::Delete(key) => drop(rows.remove(&key.0)),
-            }
-        }
-    }
-    (rows.iter().map(|(key, value)| Row::decode(key, value).unwrap()).collect(), last)
-}
-
-fn stored(log: &MemoryLog, state: &MetadataState, is_new_cluster: bool) -> PersistentState {
-    if is_new_cluster {
-        return PersistentState::bootstrap(&[1]);
-    }
-    let mut builder = PersistentStateBuilder::new(METADATA_GROUP);
-    for (shard, record) in log.0.lock().unwrap().synced.iter() {
-        if *shard == shard_of(METADATA_GROUP) {
-            let (shard, index, kind) = (*shard, record.index, record.kind);
-            builder.add(&Entry { shard, index, kind, payload: &record.payload, shared_body: None }).unwrap();
-        }
-    }
-    builder.finish(state.applied_index(), state.is_restoring()).unwrap()
 }
 
 /// Returns a queue declaration.

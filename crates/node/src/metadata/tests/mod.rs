@@ -1,6 +1,8 @@
 //! Metadata in a cluster: nodes that join late, restart or are disconnected end up with the same state.
 
 mod cluster;
+mod disk;
+mod long_entries;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;

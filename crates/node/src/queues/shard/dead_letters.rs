@@ -17,7 +17,7 @@ use warren_machine::sometimes;
 use super::log::take_up_to;
 use super::pending_transfers::{PendingTransfer, PendingTransfers};
 use super::undeliverable::UndeliverableMessages;
-use super::{Shard, Slot, half_messages, undeliverable};
+use super::{Shard, Slot, undeliverable};
 use crate::base::requests::{Leadership, PublishSource, ReplyTo};
 use crate::base::resources::disk_budget;
 use crate::base::resources::disk_budget::copied_bytes;
@@ -38,6 +38,8 @@ const TRANSFER_WORK: usize = 4;
 
 /// A message for more queues than this is not sent to a full shard.
 const TARGETS_WHILE_FULL_MAX: usize = 16;
+/// A source that has sent this much to a full shard pauses until the shard has room.
+const WHOLE_ALLOWANCE_BYTES: usize = BATCH_BYTES + 1;
 
 /// Messages being transferred to other queues.
 #[derive(Default)]
@@ -213,7 +215,7 @@ impl Shard {
 
     /// Whether the queue continues when a target has capacity again.
     fn is_waiting_for_target(&self, id: QueueId) -> bool {
-        let is_paused = |sent: &SentWhileFull| sent.bytes > BATCH_BYTES;
+        let is_paused = |sent: &SentWhileFull| sent.bytes >= WHOLE_ALLOWANCE_BYTES;
         self.transfers.is_blocked(id) || self.transfers.sent_while_full.get(&id).is_some_and(is_paused)
     }
 
@@ -283,7 +285,7 @@ impl Shard {
         }
         for (id, target) in std::mem::take(&mut self.transfers.paused_checks) {
             let Some(slot) = self.slots.get_mut(&id) else { continue };
-            if half_messages::is_full(&self.shared, target) {
+            if slot.must_pause_checks(&self.shared, target) {
                 self.transfers.paused_checks.insert(id, target);
             } else {
                 slot.queue.set_checks_paused(false);
@@ -363,7 +365,7 @@ impl Shard {
             && let Some(full) = targets.iter().copied().find(|target| self.is_local_and_full(*target))
         {
             self.transfers.targets = targets;
-            self.note_sent_while_full(source.id, full, BATCH_BYTES + 1);
+            self.note_sent_while_full(source.id, full, WHOLE_ALLOWANCE_BYTES);
             return self.return_to_queue(pending);
         }
         let bytes_for = |queues| copied_bytes(&self.shared, queues, record.len());
@@ -549,7 +551,7 @@ impl Shard {
         let sent = self.transfers.sent_while_full.entry(id).or_insert(SentWhileFull { target, bytes: 0 });
         sent.target = target;
         sent.bytes += bytes;
-        if sent.bytes > BATCH_BYTES {
+        if sent.bytes >= WHOLE_ALLOWANCE_BYTES {
             slot.queue.pause_dead_letters();
             self.update_slot(id);
         }

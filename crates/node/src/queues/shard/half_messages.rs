@@ -71,7 +71,7 @@ impl Slot {
             });
         }
         // Each check copies its message to the log and to the check queue, and no publisher sets the pace.
-        if !has_capacity || is_full(shared, target) {
+        if !has_capacity || self.must_pause_checks(shared, target) {
             self.queue.set_checks_paused(true);
             transfers.paused_checks.insert(self.entry.id, target);
         }
@@ -89,14 +89,15 @@ impl Slot {
         transfers.add(&[target?], &check, 0, None);
         Some(())
     }
-}
 
-/// Whether further checks must wait. No alarm stops them, because their answers free space. So they wait for room on the
-/// disks like dead letters; otherwise they would copy all half messages to a disk that is nearly full.
-pub(super) fn is_full(shared: &Shared, check_queue: Option<TargetQueue>) -> bool {
-    !shared.resources.disk_budget.has_room_for(1)
-        || check_queue.is_some_and(|target| match shared.local_shards().get(usize::from(target.shard)) {
-            Some(shard) => !shard.has_capacity(),
-            None => shared.has_dead_letter_backlog(target),
-        })
+    /// Whether further checks must wait. No alarm stops them, because their answers free space. So they wait for room like
+    /// dead letters; otherwise they would copy all half messages to a disk or a vhost that is full.
+    pub(super) fn must_pause_checks(&self, shared: &Shared, check_queue: Option<TargetQueue>) -> bool {
+        !shared.resources.disk_budget.has_room_for(1)
+            || self.meter.account.room_for_copies_bytes() == 0
+            || check_queue.is_some_and(|target| match shared.local_shards().get(usize::from(target.shard)) {
+                Some(shard) => !shard.has_capacity(),
+                None => shared.has_dead_letter_backlog(target),
+            })
+    }
 }

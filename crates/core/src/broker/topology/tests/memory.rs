@@ -92,3 +92,21 @@ fn the_memory_is_the_same_after_a_restart_and_free_after_deletions() {
     fixture.apply(delete_exchange("hash", false));
     assert_eq!(object_bytes(&fixture.topology), 0);
 }
+
+#[test]
+fn shovels_are_limited_but_can_be_replaced() {
+    let definition = r#"{"src-uri": "amqp://", "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b"}"#;
+    let put = |number: usize| Command::PutShovel {
+        vhost: "/".to_owned(),
+        name: number.to_string(),
+        spec: Some(crate::broker::shovel::ShovelSpec { definition: definition.to_owned(), owner: None }),
+        expected: None,
+    };
+    let mut topology = TestTopology::new().topology;
+    for number in 0..16 {
+        topology.check_request(&put(number), 1 << 20).unwrap();
+        topology.apply(put(number)).unwrap();
+    }
+    assert!(topology.check_request(&put(16), 1 << 20).unwrap_err().text.contains("memory.vhost_bytes"));
+    topology.check_request(&put(0), 1).unwrap();
+}

@@ -122,6 +122,7 @@ fn only_headers_make_a_route_uncacheable() {
 #[test]
 fn the_version_increases_with_every_change_of_routes() {
     let mut fixture = TestTopology::new();
+    fixture.apply(Command::CreateVhost { name: "other".to_owned() });
     let mut version = fixture.topology.version();
     let delete_queue = Command::DeleteQueueById { id: crate::broker::ids::QueueId(1) };
     let commands = [
@@ -135,6 +136,8 @@ fn the_version_increases_with_every_change_of_routes() {
     for command in commands {
         fixture.apply(command.clone());
         assert!(fixture.topology.version() > version, "{command:?}");
+        let is_unchanged = |vhost| fixture.topology.is_unchanged_since(vhost, version);
+        assert!(!is_unchanged("/") && is_unchanged("other"), "{command:?}");
         version = fixture.topology.version();
     }
     fixture.apply(delete_queue);

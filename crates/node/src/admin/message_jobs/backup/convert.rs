@@ -129,7 +129,12 @@ fn check(saved: &SavedMessage<'_>, queue: &QueueEntry, body_max: u64, frame_max:
     }
     let Some(description) = &saved.undeliverable else { return Ok(()) };
     let Undeliverable { source, exchange, routing_keys, original_routing_key, queue, .. } = &**description;
-    let texts = [source, exchange, original_routing_key].into_iter().chain(queue).chain(routing_keys);
+    let names = || [source, exchange, original_routing_key].into_iter().chain(queue);
+    // Invalid bytes in a key were replaced by longer characters, so these count and not the bytes.
+    if names().any(|name| name.chars().count() > 255) {
+        return Err("a name of an undeliverable message has more than 255 bytes".to_owned());
+    }
+    let texts = names().chain(routing_keys);
     if texts.map(|text| 1 + text.len()).sum::<usize>() > frame_max as usize + DESCRIPTION_NAMES_BYTES {
         return Err("the names and keys of an undeliverable message exceed limits.frame_max_bytes".to_owned());
     }

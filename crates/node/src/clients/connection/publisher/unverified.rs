@@ -1,8 +1,8 @@
 //! Publishes that were routed while this node was not up to date with the cluster's declarations, for instance
 //! after a pause of its process. A binding may have been missing.
 //!
-//! They are confirmed when the node is up to date again, if nothing was declared in the meantime. Otherwise they
-//! are rejected, and their publisher repeats them.
+//! They are confirmed when the node is up to date again, if nothing was declared in their vhost in the meantime.
+//! Otherwise they are rejected, and their publisher repeats them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,9 +97,10 @@ impl UnverifiedPublishes {
             }
         }
         // Read after the check: declarations that made this node up to date are included.
-        let version = is_up_to_date.then(|| context.shared.topology_version());
+        let topology = context.shared.topology();
         for range in std::mem::take(&mut self.ranges) {
-            let is_verified = version == Some(range.version);
+            let is_verified =
+                is_up_to_date && topology.is_unchanged_since(context.access.vhost(), range.version);
             context.on_confirmed(range.channel, &[(range.first, range.count)], is_verified);
         }
         self.alarm = None;
@@ -122,7 +123,7 @@ pub(super) async fn verify_transaction(context: &Context, version: u64) -> Resul
     loop {
         let now_ms = context.shared.clock.now_ms();
         let is_up_to_date = context.shared.is_up_to_date(now_ms);
-        if is_up_to_date && context.shared.topology_version() == version {
+        if is_up_to_date && context.shared.topology().is_unchanged_since(context.access.vhost(), version) {
             return Ok(());
         }
         if is_up_to_date || now_ms >= until_ms {

@@ -63,6 +63,8 @@ pub(crate) struct NodeView {
     /// Whether the node's disk can store a vote within an election timeout. If not, a transfer to this node would
     /// depose the leader, and the group might not be able to elect another one.
     pub(crate) syncs_in_time: bool,
+    /// Whether the node is still applying declarations. As a leader, it would hold back all requests until it has them.
+    pub(crate) is_behind: bool,
 }
 
 /// The role that a node or its operator requests.
@@ -166,7 +168,9 @@ impl ClusterView {
 
     /// Returns whether leadership may be transferred to a node without need.
     fn is_fit_to_lead(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|node| node.intent == NodeIntent::Active && node.syncs_in_time)
+        self.nodes
+            .get(&node)
+            .is_some_and(|node| node.intent == NodeIntent::Active && node.syncs_in_time && !node.is_behind)
     }
 
     /// Returns whether a node may host replicas: it is in the cluster and does not leave.

@@ -32,6 +32,10 @@ impl Environment for FakeEnvironment {
         state.sync_ms.get(&self.node).copied().filter(|_| !state.idle.contains(&self.node)).unwrap_or(0)
     }
 
+    fn is_up_to_date(&self) -> bool {
+        true
+    }
+
     fn is_linked(&self, node: NodeId) -> bool {
         let state = self.state();
         let link = (self.node.min(node), self.node.max(node));

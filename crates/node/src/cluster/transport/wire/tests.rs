@@ -338,6 +338,9 @@ fn messages() -> impl Strategy<Value = PeerMessage> {
             .prop_map(|index| PeerMessage::MetadataProgress(MetadataProgress::Applied(index)))
             .boxed(),
         any::<u64>().prop_map(|at_ms| PeerMessage::MetadataProgress(MetadataProgress::Query(at_ms))).boxed(),
+        any::<u64>()
+            .prop_map(|at_ms| PeerMessage::MetadataProgress(MetadataProgress::QueryWhileApplying(at_ms)))
+            .boxed(),
         any::<u64>().prop_map(|index| PeerMessage::MetadataProgress(MetadataProgress::Known(index))).boxed(),
         any::<(u64, u64)>()
             .prop_map(|(at_ms, index)| {

@@ -61,7 +61,13 @@ impl Model {
         let placement = Placement { zone: None, replicas: REPLICAS };
         self.nodes.insert(
             node,
-            NodeView { is_up: true, intent: NodeIntent::Active, placement, syncs_in_time: true },
+            NodeView {
+                is_up: true,
+                intent: NodeIntent::Active,
+                placement,
+                syncs_in_time: true,
+                is_behind: false,
+            },
         );
         self.next_node = self.next_node.max(node + 1);
     }
@@ -363,6 +369,17 @@ fn a_draining_node_hands_over_all_groups_at_once() {
     model.set_intent(2, NodeIntent::Active);
     model.settle();
     model.assert_at_rest();
+}
+
+#[test]
+fn a_node_that_is_behind_with_declarations_gets_no_leaders() {
+    let mut model = Model::of(3, 16);
+    model.set_intent(3, NodeIntent::Drain);
+    model.settle();
+    model.set_intent(3, NodeIntent::Active);
+    model.nodes.get_mut(&3).unwrap().is_behind = true;
+    model.settle();
+    assert_eq!(model.leaders(3), 0);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Tests of a shard with a cold store in memory.
 
+mod full_targets;
+
 use amq_protocol::types::AMQPValue;
 use warren_config::Config;
 use warren_core::broker::arguments::{Features, TransactionSettings};
@@ -67,9 +69,13 @@ impl TestShard {
 
     /// Adds a queue that dead-letters to the first queue.
     fn add_source(&mut self, name: &str) -> QueueId {
+        self.add_source_to(name, "")
+    }
+
+    fn add_source_to(&mut self, name: &str, exchange: &str) -> QueueId {
         let mut declare = topology::Command::declare_queue("/", name, false);
         let topology::Command::DeclareQueue { arguments, .. } = &mut declare else { panic!() };
-        for (name, value) in [("x-dead-letter-exchange", ""), ("x-dead-letter-routing-key", "q")] {
+        for (name, value) in [("x-dead-letter-exchange", exchange), ("x-dead-letter-routing-key", "q")] {
             arguments.insert(name.into(), AMQPValue::LongString(value.into()));
         }
         let entry = self.shard.shared.change_topology(|it| it.apply(declare)).unwrap().queue.unwrap();
@@ -272,79 +278,6 @@ fn a_dead_letter_from_another_node_returns_there_if_a_full_queue_cannot_pass_it_
     let mut inputs = Vec::new();
     reports.take(&mut inputs);
     assert!(matches!(inputs[..], [ShardInput::Transferred(_, TransferOutcome::Refused)]), "{inputs:?}");
-}
-
-/// The target is in the same shard as the source. A full shard must not wait for itself.
-#[test]
-fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
-    const COUNT: u64 = 128;
-    let (mut test, target) = TestShard::new();
-    let source = test.add_source("source");
-    test.shard.set_lease(LEADERSHIP, u64::MAX);
-    let due_at_ms = NOW_MS + 1000;
-    for _ in 0..COUNT {
-        test.enqueue(source, MIB / 4, due_at_ms);
-        test.round(NOW_MS);
-        test.write();
-    }
-    let mut most = 0;
-    for _ in 0..200 {
-        test.round(due_at_ms);
-        most = most.max(test.hot_bytes());
-    }
-    assert!(most < 16 * MIB, "{most} bytes are in memory");
-    assert!(test.shard.next_round_ms(due_at_ms) > Some(due_at_ms), "it waits");
-    for _ in 0..1000 {
-        test.write();
-        test.round(due_at_ms);
-    }
-    assert_eq!((test.counts(target), test.counts(source)), ((COUNT, 0), (0, 0)));
-}
-
-#[test]
-fn queue_with_few_dead_letters_does_not_wait_for_one_with_many() {
-    let (mut test, _) = TestShard::new();
-    let (few, many) = (test.add_source("few"), test.add_source("many"));
-    test.shard.set_lease(LEADERSHIP, u64::MAX);
-    let due_at_ms = NOW_MS + 1000;
-    for (id, length) in [(few, 1), (many, MIB / 4)] {
-        test.enqueue(id, length, due_at_ms);
-        test.enqueue(id, 1, due_at_ms + 1);
-    }
-    test.shard.mailbox.set_paused(true);
-    for now_ms in [due_at_ms, due_at_ms + 1] {
-        // The dead letters of both queues are in one batch.
-        test.shard.apply(few, QueueCommand::Tick, now_ms);
-        test.shard.apply(many, QueueCommand::Tick, now_ms);
-        test.shard.finish_round(now_ms);
-    }
-    assert_eq!((test.counts(few), test.counts(many)), ((0, 2), (1, 1)));
-}
-
-#[test]
-fn queues_with_many_dead_letters_take_turns() {
-    let (mut test, _) = TestShard::new();
-    let (many, few) = (test.add_source("many"), test.add_source("few"));
-    test.shard.set_lease(LEADERSHIP, u64::MAX);
-    let due_at_ms = NOW_MS + 1000;
-    (0..30).for_each(|_| test.enqueue(many, MIB / 10, due_at_ms));
-    test.enqueue(few, 1, due_at_ms);
-    test.round(due_at_ms);
-    let mut inputs = Vec::new();
-    test.shard.mailbox.take(&mut inputs);
-    let mut lengths = Vec::new();
-    for input in inputs {
-        let ShardInput::Request(_, QueueRequest::Publish { batch, .. }, _) = input else {
-            panic!("{input:?}")
-        };
-        let mut records = &batch.records[..];
-        while let Some((message, length)) = warren_core::broker::batch::read(records) {
-            lengths.push(message.body.len());
-            records = &records[length..];
-        }
-    }
-    assert!(lengths.contains(&1) && lengths.iter().sum::<usize>() < 2 * MIB, "{lengths:?} in one round");
-    assert_eq!(test.shard.next_round_ms(due_at_ms), Some(due_at_ms), "the next round follows at once");
 }
 
 impl TestShard {

@@ -1,0 +1,105 @@
+//! Dead letters for a shard that is full.
+
+use super::*;
+
+/// The target is in the same shard as the source. A full shard must not wait for itself.
+#[test]
+fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
+    const COUNT: u64 = 128;
+    let (mut test, target) = TestShard::new();
+    let source = test.add_source("source");
+    test.shard.set_lease(LEADERSHIP, u64::MAX);
+    let due_at_ms = NOW_MS + 1000;
+    for _ in 0..COUNT {
+        test.enqueue(source, MIB / 4, due_at_ms);
+        test.round(NOW_MS);
+        test.write();
+    }
+    let mut most = 0;
+    for _ in 0..200 {
+        test.round(due_at_ms);
+        most = most.max(test.hot_bytes());
+    }
+    assert!(most < 16 * MIB, "{most} bytes are in memory");
+    assert!(test.shard.next_round_ms(due_at_ms) > Some(due_at_ms), "it waits");
+    for _ in 0..1000 {
+        test.write();
+        test.round(due_at_ms);
+    }
+    assert_eq!((test.counts(target), test.counts(source)), ((COUNT, 0), (0, 0)));
+}
+
+#[test]
+fn queue_with_few_dead_letters_does_not_wait_for_one_with_many() {
+    let (mut test, _) = TestShard::new();
+    let (few, many) = (test.add_source("few"), test.add_source("many"));
+    test.shard.set_lease(LEADERSHIP, u64::MAX);
+    let due_at_ms = NOW_MS + 1000;
+    for (id, length) in [(few, 1), (many, MIB / 4)] {
+        test.enqueue(id, length, due_at_ms);
+        test.enqueue(id, 1, due_at_ms + 1);
+    }
+    test.shard.mailbox.set_paused(true);
+    for now_ms in [due_at_ms, due_at_ms + 1] {
+        // The dead letters of both queues are in one batch.
+        test.shard.apply(few, QueueCommand::Tick, now_ms);
+        test.shard.apply(many, QueueCommand::Tick, now_ms);
+        test.shard.finish_round(now_ms);
+    }
+    assert_eq!((test.counts(few), test.counts(many)), ((0, 2), (1, 1)));
+}
+
+#[test]
+fn a_dead_letter_for_many_queues_waits_for_room_in_their_shard() {
+    let (mut test, _) = TestShard::new();
+    test.shard.set_lease(LEADERSHIP, u64::MAX);
+    let sources: Vec<_> = (0..20).map(|at| test.add_source_to(&format!("s{at}"), "amq.fanout")).collect();
+    for at in 0..sources.len() {
+        let bind = topology::Command::Bind {
+            vhost: "/".to_owned(),
+            source: "amq.fanout".to_owned(),
+            destination: topology::Destination::Queue(format!("s{at}")),
+            routing_key: String::new(),
+            arguments: Default::default(),
+            owner: 1,
+        };
+        test.shard.shared.change_topology(|it| it.apply(bind)).unwrap();
+    }
+    let due_at_ms = NOW_MS + 1000;
+    test.enqueue(sources[0], 1, due_at_ms);
+    test.shard.mailbox.set_paused(true);
+    test.shard.apply(sources[0], QueueCommand::Tick, due_at_ms);
+    test.shard.finish_round(due_at_ms);
+    let mut inputs = Vec::new();
+    test.shard.mailbox.take(&mut inputs);
+    assert!(inputs.is_empty(), "{} copies were sent to a full shard", inputs.len());
+    test.shard.mailbox.set_paused(false);
+    (0..10).for_each(|_| test.round(due_at_ms));
+    assert_eq!(sources[1..].iter().filter(|id| test.counts(**id) == (1, 0)).count(), 19);
+}
+
+#[test]
+fn queues_with_many_dead_letters_take_turns() {
+    let (mut test, _) = TestShard::new();
+    let (many, few) = (test.add_source("many"), test.add_source("few"));
+    test.shard.set_lease(LEADERSHIP, u64::MAX);
+    let due_at_ms = NOW_MS + 1000;
+    (0..30).for_each(|_| test.enqueue(many, MIB / 10, due_at_ms));
+    test.enqueue(few, 1, due_at_ms);
+    test.round(due_at_ms);
+    let mut inputs = Vec::new();
+    test.shard.mailbox.take(&mut inputs);
+    let mut lengths = Vec::new();
+    for input in inputs {
+        let ShardInput::Request(_, QueueRequest::Publish { batch, .. }, _) = input else {
+            panic!("{input:?}")
+        };
+        let mut records = &batch.records[..];
+        while let Some((message, length)) = warren_core::broker::batch::read(records) {
+            lengths.push(message.body.len());
+            records = &records[length..];
+        }
+    }
+    assert!(lengths.contains(&1) && lengths.iter().sum::<usize>() < 2 * MIB, "{lengths:?} in one round");
+    assert_eq!(test.shard.next_round_ms(due_at_ms), Some(due_at_ms), "the next round follows at once");
+}
