@@ -59,8 +59,10 @@ impl MetadataGroup {
         if let Some(bytes) = encoding.as_ref().and_then(|(job, ..)| job.take())
             && let Some((_, index, receivers)) = encoding.take()
         {
+            // Not `is_leader`: a node that was elected may need these members to commit its first entry.
+            let is_elected = self.raft.group.leader() == Some(self.own_run.node);
             for to in receivers {
-                if self.raft.group.is_leader() && self.cluster.peers.is_up(to) {
+                if is_elected && self.cluster.peers.is_up(to) {
                     transfers.start(&mut self.raft, to, index, |_| SnapshotSource::Memory(bytes.clone()));
                 } else {
                     self.raft.group.snapshot_failed(to);

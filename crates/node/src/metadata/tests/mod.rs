@@ -269,6 +269,20 @@ fn a_late_node_receives_a_snapshot_and_continues() {
 }
 
 #[test]
+fn a_majority_forms_with_a_node_that_needs_a_snapshot() {
+    let mut cluster = MetadataCluster::with_nodes(3);
+    cluster.kill(3);
+    cluster.advance(5_000);
+    (0..30).for_each(|n| _ = cluster.declare(1, queue(&format!("q{n}"), true, false)));
+    (0..2).for_each(|_| cluster.checkpoint(1));
+    [1, 2].into_iter().for_each(|node| cluster.kill(node));
+    let before = cluster.snapshot_pieces;
+    [1, 3].into_iter().for_each(|node| cluster.start(node));
+    cluster.advance(5_000);
+    assert!(cluster.snapshot_pieces > before && cluster.nodes[&3].has("q29"));
+}
+
+#[test]
 fn a_node_that_was_down_for_long_replaces_its_metadata_by_a_snapshot() {
     let mut cluster = MetadataCluster::with_nodes(3);
     let away = (1..=3).find(|node| *node != cluster.leader()).unwrap();
