@@ -9,7 +9,7 @@ use std::{
 };
 
 use warren_machine::{
-    sync::Condvar,
+    sync::{Condvar, mpsc},
     thread::{self, JoinHandle},
     time::Instant,
 };
@@ -59,6 +59,20 @@ impl LogHandle {
     /// shard, or after [`APPEND_DELAY_MS`].
     pub fn append_later(&self, records: Vec<Append>) {
         self.running.queue.push_later(records);
+    }
+
+    /// Blocks until the records that were reported so far are on disk, whatever the sync policy, or until the log has ended.
+    pub fn wait_for_sync(&self) {
+        let (queue, (request, done)) = (&self.running.queue, mpsc::channel());
+        {
+            let mut state = lock(&queue.state);
+            if state.is_stopped {
+                return;
+            }
+            state.sync_requests.push(request);
+        }
+        queue.wake.notify_all();
+        let _ = done.recv();
     }
 
     /// Releases records that are no longer needed: for each shard, those up to and including the given index.
@@ -200,6 +214,8 @@ struct AppendQueueState {
     writer: WriterState,
     /// The writer must check whether its segment is damaged.
     has_damaged_segment: bool,
+    /// Dropped after the next sync, which ends [`LogHandle::wait_for_sync`].
+    sync_requests: Vec<mpsc::Sender<()>>,
     is_stopped: bool,
 }
 
@@ -225,6 +241,8 @@ pub(super) enum WakeReason {
     Appends,
     /// The deadline for a sync or for an update of the state file has passed.
     Due,
+    /// These wait for a sync, until they are dropped.
+    SyncRequests(Vec<mpsc::Sender<()>>),
     /// Damage was found in the segment that was being written.
     Damage,
     /// The log was stopped, and all records are written.
@@ -269,7 +287,7 @@ impl AppendQueue {
     pub(super) fn abandon(&self) {
         let mut state = lock(&self.state);
         (state.is_stopped, state.is_urgent) = (true, false);
-        let dropped = std::mem::take(&mut state.pending);
+        let dropped = (std::mem::take(&mut state.pending), std::mem::take(&mut state.sync_requests));
         drop(state);
         drop(dropped);
     }
@@ -290,6 +308,9 @@ impl AppendQueue {
         loop {
             if std::mem::take(&mut state.has_damaged_segment) {
                 return WakeReason::Damage;
+            }
+            if !state.sync_requests.is_empty() {
+                return WakeReason::SyncRequests(std::mem::take(&mut state.sync_requests));
             }
             if state.is_urgent || state.is_stopped && !state.pending.is_empty() {
                 state.take_pending(group);

@@ -189,6 +189,7 @@ impl LogWriter {
                 WakeReason::Appends => self.commit(&group, on_synced)?,
                 WakeReason::Due if sync_due.is_some() => self.sync()?,
                 WakeReason::Due => self.record_sync(),
+                WakeReason::SyncRequests(_requests) => self.sync()?,
                 WakeReason::Damage if self.table.record_index.is_damaged(self.active.header.number) => {
                     self.roll(0)?;
                 }
