@@ -1,5 +1,6 @@
 //! Lost and full disks.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::{Duration, Instant};
 
 use lapin::options::{
@@ -352,8 +353,14 @@ fn declarations_cannot_fill_a_disk() {
     std::fs::write(disk.path().join("filler"), filler).expect("a file");
     nodes.await_log(0, "disk alarm");
     let api = HttpApi::at(&nodes.management()[0]);
-    let body = json!({"durable": true, "arguments": {"note": "n".repeat(60_000)}});
-    let declare = |number: usize| api.request("PUT", &format!("/queues/%2F/q{number}"), &body).0;
+    // The cold store would compress a repetitive text, and each checkpoint would make room for more declarations.
+    let declare = |number: u64| {
+        let hash = |at| BuildHasherDefault::<DefaultHasher>::default().hash_one((number, at));
+        let symbols =
+            (0..7500).flat_map(|at: u64| hash(at).to_le_bytes()).map(|byte| char::from(b'0' + byte % 64));
+        let body = json!({"durable": true, "arguments": {"note": symbols.collect::<String>()}});
+        api.request("PUT", &format!("/queues/%2F/q{number}"), &body).0
+    };
     let refusal = (0..1000).map(declare).find(|status| *status != 201);
     assert_eq!(refusal, Some(503));
     assert_eq!(declare(0), 204, "a queue that exists needs no room");
