@@ -269,7 +269,8 @@ impl MetadataGroup {
         }
     }
 
-    /// Publishes the events of deletions that no user has requested. Only few are sure to precede those of the next entry.
+    /// Publishes the events of deletions that no user has requested. If they are many, another thread does that, and the
+    /// events of later entries may overtake them.
     pub(super) fn publish_unrequested(&self, outcome: Outcome) {
         if has_many_deletions(&outcome) {
             let shared = Arc::clone(&self.shared);

@@ -188,7 +188,8 @@ impl Propagation {
                     let is_applying = matches!(message, MetadataProgress::QueryWhileApplying(_));
                     let index = self.grant_lease(from, group, is_applying, now_ms);
                     self.send_progress(from, MetadataProgress::Committed(queried_at_ms, index));
-                    // Answers wait as long as their node has leases, so no announcement may stay lost.
+                    // Repeated, because a request does not time out while its node gets leases. It would hang after a
+                    // lost announcement.
                     self.send_progress(from, MetadataProgress::Known(self.known_index));
                 }
             }
@@ -210,7 +211,7 @@ impl Propagation {
     /// Returns an index that includes every change for which a client may have an answer. Only a leader knows one.
     fn index_for_lease(&self, node: NodeId, group: &Group, is_applying: bool) -> u64 {
         let announced = self.known_index.max(self.nodes.former_index);
-        // No answer must wait for a node that is still catching up.
+        // A lease for the announced index holds back all later answers, so a node that is still catching up gets none.
         let keeps_up =
             is_applying && self.nodes.term == group.term() && self.nodes.applied_by(node) >= announced;
         if keeps_up { announced } else { group.commit() }
@@ -297,7 +298,8 @@ impl Propagation {
             self.cluster.state.set_up_to_date_until_ms(now_ms + UP_TO_DATE_MS);
         }
         if is_leader && !has_own_lease && self.leader_answers.is_empty() {
-            // While clients declare, the committed index may always be ahead. So it needs a fixed one, like the others.
+            // While clients declare, the committed index may stay ahead of the leader, which would then confirm nothing.
+            // So the leader gives itself a lease for a fixed index, as it does for the other nodes.
             let index = self.grant_lease(self.cluster.own_node(), group, is_applying, now_ms);
             self.leader_answers.push((now_ms, index));
         } else if let Some(leader) = leader.filter(|_| !is_leader) {

@@ -130,7 +130,7 @@ fn check(saved: &SavedMessage<'_>, queue: &QueueEntry, body_max: u64, frame_max:
     let Some(description) = &saved.undeliverable else { return Ok(()) };
     let Undeliverable { source, exchange, routing_keys, original_routing_key, queue, .. } = &**description;
     let names = || [source, exchange, original_routing_key].into_iter().chain(queue);
-    // Invalid bytes in a key were replaced by longer characters, so these count and not the bytes.
+    // Characters are counted, because each invalid byte of a key was replaced by a character of three bytes.
     if names().any(|name| name.chars().count() > 255) {
         return Err("a name of an undeliverable message has more than 255 bytes".to_owned());
     }
