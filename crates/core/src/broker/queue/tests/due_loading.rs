@@ -121,6 +121,29 @@ fn loaded_messages_are_added_in_steps_between_which_the_queue_may_change() {
 }
 
 #[test]
+fn two_chunks_do_not_take_turns_in_being_loaded_and_released() {
+    let mut queue = delay_queue();
+    publish_delayed(&mut queue, &[20_000; 60]);
+    spill_all(&mut queue);
+    queue.advance(16_000);
+    assert_eq!(queue.due_loads.len(), 1);
+    // While the first chunk is loading, a message that fills the memory by itself becomes the next one due.
+    let due_at_ms = Some(queue.now_ms + 1000);
+    queue.publish(&[Message { due_at_ms, ..message(&[7; 5000], queue.now_ms) }]);
+    publish_delayed(&mut queue, &[3000; 4]);
+    spill_all(&mut queue);
+    spill_all(&mut queue);
+    for _ in 0..10 {
+        queue.load_due_messages();
+        queue.advance(0);
+        spill_all(&mut queue);
+    }
+    assert!(queue.due_loads.is_empty(), "the queue is still loading");
+    assert!(run(&mut queue, 5) <= 1000);
+    assert_eq!(queue.queue.counts().ready, 0);
+}
+
+#[test]
 fn messages_that_are_due_soon_stay_in_memory() {
     let mut queue = delay_queue();
     publish_delayed(&mut queue, &[500, 100_000].repeat(20));
