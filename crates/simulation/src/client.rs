@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use warren_machine::net::TcpStream;
 
 use crate::codec::{Decoder, Encoder, table};
-use crate::machines::{Port, USER, address};
+use crate::machines::{Port, USER, address, note_first_delivery};
 use crate::model::{ChangeId, CommitId, Delivery, MessageId, Model, Place, Sent};
 use crate::props::Props;
 use crate::scenario::{ClientSpec, NodeId, QueueType, Settlement, Violation};
@@ -429,6 +429,9 @@ impl Connection {
         };
         model.check(tag == self.last_tag + 1, || format!("the delivery tag {tag} follows {}", self.last_tag));
         self.last_tag = tag;
+        if !is_redelivered {
+            note_first_delivery();
+        }
         let no_ack = consumer.is_some_and(|consumer| self.consumers[consumer].removal.is_some());
         model.delivered(&Delivery {
             id,

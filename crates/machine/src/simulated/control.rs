@@ -149,6 +149,11 @@ pub fn hold_up(duration: Duration) {
     current().host.world.scheduler.hold_up_running_task(duration);
 }
 
+/// Reports a piece of useful work, whose steps then do not count as a busy loop.
+pub fn note_progress() {
+    current().host.world.scheduler.note_progress();
+}
+
 /// Whether a trap still waits for its mark.
 pub fn is_trap_set() -> bool {
     locked(&current().host.world.trap).is_some()

@@ -17,8 +17,10 @@ use super::{Process, World, locked, thread};
 
 /// A millisecond passes after this number of steps. Otherwise tasks that keep each other busy would stop the clock.
 const STEPS_PER_MS: u64 = 200;
-/// No work of a simulation needs this number of steps without ever waiting for a timer.
+/// No work of a simulation needs this number of steps without ever waiting for a timer, besides those for its progress.
 const BUSY_STEPS_MAX: u64 = 100_000;
+/// Without latency, a backlog that leaves one message at a time never waits for a timer. Each takes about 40 steps.
+const STEPS_PER_PROGRESS: u64 = 100;
 
 pub(super) type TaskId = u64;
 type BoxedFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -38,6 +40,8 @@ struct State {
     dead: Vec<Arc<Process>>,
     /// The task that is running will be held up for this time.
     hold_up: Option<Duration>,
+    /// Units of progress since all tasks last waited for a timer.
+    progress: u64,
     waker: Option<Waker>,
 }
 
@@ -99,6 +103,10 @@ impl Scheduler {
         locked(&self.0).hold_up = Some(duration);
     }
 
+    pub(super) fn note_progress(&self) {
+        locked(&self.0).progress += 1;
+    }
+
     /// Must be called after a pause has ended.
     pub(super) fn resume(&self) {
         self.change(|state| state.ready.extend(std::mem::take(&mut state.paused)));
@@ -136,8 +144,11 @@ impl Scheduler {
                 Poll::Pending
             })
             .await;
-            steps = if std::mem::replace(&mut now, Instant::now()) == now { steps + 1 } else { 0 };
-            if steps > BUSY_STEPS_MAX {
+            steps += 1;
+            if std::mem::replace(&mut now, Instant::now()) != now {
+                (steps, locked(&scheduler.0).progress) = (0, 0);
+            }
+            if steps > BUSY_STEPS_MAX && steps - BUSY_STEPS_MAX > scheduler.steps_for_progress() {
                 locked(&world.record).panics.push("tasks are busy without end".to_owned());
                 scheduler.processes().iter().for_each(|process| process.crash(super::Crash::Kill));
             }
@@ -146,6 +157,10 @@ impl Scheduler {
                 now = Instant::now();
             }
         }
+    }
+
+    fn steps_for_progress(&self) -> u64 {
+        locked(&self.0).progress * STEPS_PER_PROGRESS
     }
 
     fn step(&self, world: &World) {

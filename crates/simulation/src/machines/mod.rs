@@ -9,7 +9,7 @@ mod kind;
 
 use std::net::SocketAddr;
 
-pub(crate) use kind::{Machines, Report, SLOWNESS, address, run};
+pub(crate) use kind::{Machines, Report, SLOWNESS, address, note_first_delivery, run};
 use serde_json::{Value, json};
 
 use crate::scenario::{NodeId, Setup};

@@ -63,6 +63,9 @@ pub(crate) fn run<T>(_: &Setup, test: impl Future<Output = T>) -> Report<T> {
     Report { result: runtime.block_on(test), panics: Vec::new() }
 }
 
+/// Does nothing, because the steps of real processes are not counted.
+pub(crate) fn note_first_delivery() {}
+
 pub(crate) fn address(node: NodeId, port: Port) -> SocketAddr {
     ADDRESSES.with_borrow(|addresses| addresses[node][port as usize])
 }

@@ -71,6 +71,10 @@ fn host_address(node: NodeId) -> IpAddr {
     IpAddr::from([10, 0, 0, node as u8 + 1])
 }
 
+pub(crate) fn note_first_delivery() {
+    control::note_progress();
+}
+
 pub(crate) fn address(node: NodeId, port: Port) -> SocketAddr {
     SocketAddr::new(host_address(node), [5672, 15672, 25682][port as usize])
 }
