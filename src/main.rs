@@ -21,11 +21,12 @@ use arc_swap::ArcSwap;
 use clap::{CommandFactory, Parser, Subcommand};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::Notify;
 use warren_config::{Config, EffectiveConfig};
 use warren_core::broker::versions;
 use warren_management as management;
 use warren_node::{
-    DEMO_DEFINITIONS, FileLimits, HttpListener, HttpListeners, Logging, Node, StartError, start_demo_traffic,
+    DEMO_DEFINITIONS, FileLimits, HttpListeners, Logging, Node, StartError, start_demo_traffic,
 };
 
 use cli::{CliError, print_line, print_warning, rabbitmq, terminal};
@@ -230,14 +231,21 @@ async fn serve(
         false => exit_on_signal(starting, &mut terminate, &mut interrupt, &logging).await?,
     };
     let effective = Arc::new(ArcSwap::from_pointee(effective));
-    let serve_api = |listeners| {
-        management::start(node.control(), &config, Arc::clone(&effective), listeners, management_threads)
-    };
+    let stop_requested = Arc::new(Notify::new());
     // A server of its own, because it must end before the node unlocks the data directory.
-    let control_socket =
-        serve_api(Vec::from_iter(HttpListener::control_socket(&config.node.data_dir, file_limits)));
-    let management = serve_api(management.stop().await);
-    let metrics = management::metrics::start(node.control(), metrics.stop().await, management_threads);
+    let control_socket = management::start_local(
+        node.control(),
+        &config,
+        Arc::clone(&effective),
+        file_limits,
+        Arc::clone(&stop_requested),
+        management_threads,
+    );
+    let listeners = management.stop().await;
+    let management =
+        management::start(node.control(), &config, Arc::clone(&effective), listeners, management_threads);
+    let metrics =
+        management::metrics::start(node.control(), &config, metrics.stop().await, management_threads);
     tracing::info!(data_dir = %config.node.data_dir.display(), "started");
     if server.acts_as_rabbitmq {
         rabbitmq::announce_start(&node.control(), &config, import).await;
@@ -254,6 +262,7 @@ async fn serve(
             () = &mut input_closed => tracing::info!("standard input is closed: stopping"),
             _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
             _ = interrupt.recv() => tracing::info!("SIGINT: stopping"),
+            () = stop_requested.notified() => tracing::info!("requested through the control socket: stopping"),
             () = node.stopped() => *restarts = warren_node::is_repair_due(&config.node.data_dir),
             _ = hangup.recv() => {
                 if is_demo {
@@ -364,5 +373,6 @@ async fn print_web_ui(node: &Node, config: &Config) {
         true => format!("log in as {user} with the configured password"),
         false => "log in as a user with the tag management or administrator".to_owned(),
     };
-    print_line(&format!("the web UI is at {scheme}://{address} ({login})"));
+    let prefix = &config.management_path_prefix;
+    print_line(&format!("the web UI is at {scheme}://{address}{prefix} ({login})"));
 }

@@ -346,3 +346,20 @@ mod measurements {
         assert!(each < Duration::from_secs(10), "{each:?}");
     }
 }
+
+/// `rabbitmq-metrics.txt` has the names of RabbitMQ, and says which were left out.
+#[test]
+fn no_alert_on_a_metric_of_rabbitmq_falls_silent() {
+    let Some(broker) = own() else { return };
+    let conn = broker.connect();
+    let channel = conn.channel(1);
+    channel.consume(&channel.temp_queue(), "tag").ok();
+    assert_eq!(HttpApi::of(&broker).with_login("guest", "wrong").get("/whoami").0, 401);
+    let Scrape(samples) = eventually("the consumer", || {
+        Some(Scrape::of(&broker, "/metrics")).filter(|scrape| scrape.0["rabbitmq_channel_consumers"] == 1.0)
+    });
+    assert_eq!(samples[r#"rabbitmq_auth_attempts_failed_total{protocol="http"}"#], 1.0);
+    let names = include_str!("rabbitmq-metrics.txt").lines().filter(|line| !line.starts_with('#'));
+    let is_missing = |name: &&str| !samples.keys().any(|sample| sample.split('{').next() == Some(name));
+    assert_eq!(names.filter(is_missing).collect::<Vec<_>>(), [""; 0]);
+}

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio_rustls::rustls::{ClientConnection, version};
 
 use crate::support::certificates::{Authority, Folder, Signed, pair};
-use crate::support::program::run;
+use crate::support::program::{output_of, run};
 use crate::support::tunnel::Tunnel;
 use crate::support::wire::*;
 
@@ -98,6 +98,32 @@ fn required_client_certificates_are_verified() {
         let failure = with(certificate.as_ref()).failure().to_ascii_lowercase();
         assert!(failure.contains(expected_text) && !failure.is_empty(), "{failure}");
     }
+    for reason in ["has sent no certificate", "it has expired", "no authority in tls.ca has signed it"] {
+        broker.log_with(&["client certificate refused", reason, "remedy="]);
+    }
+}
+
+#[test]
+fn a_key_with_a_password_is_decrypted() {
+    let (authority, folder) = (Authority::new("ours"), Folder::new());
+    let server = authority.sign("localhost");
+    let encrypted = |arguments: &str| {
+        let mut openssl = std::process::Command::new("openssl");
+        let key =
+            output_of(openssl.args(arguments.split(' ')).args(["-passout", "pass:secret"]), &server.key);
+        folder.config(&Signed { key: key.expect_success().out, ..server.clone() })
+    };
+    let check = |config: String| {
+        run(&[], &["config", "check", &folder.put("warren.toml", &config).display().to_string()], "")
+    };
+    let password = "key_password = \"secret\"\n";
+    check(encrypted("pkcs8 -topk8 -v2 des3 -v2prf hmacWithSHA1") + password).expect_success();
+    assert!(check(encrypted("ec -aes256") + password).err.contains("openssl pkcs8 -topk8"));
+    let config = encrypted("pkey -aes256");
+    assert!(check(config.clone()).err.contains("set tls.key_password"));
+    assert!(check(config.clone() + "key_password = \"wrong\"").err.contains("does not decrypt"));
+    let Some(broker) = Broker::own_with(&(config + password)) else { return };
+    assert_works(&Tunnel::tls(broker.tls(), authority.client(), "localhost").open());
 }
 
 #[test]
@@ -199,7 +225,8 @@ fn a_key_that_does_not_match_the_certificate_prevents_startup() {
 #[test]
 fn connections_without_tls_on_the_tls_port_are_closed() {
     let (authority, folder) = (Authority::new("ours"), Folder::new());
-    let config = folder.config(&authority.sign("localhost")) + "[listener]\nhandshake_timeout_ms = 300\n";
+    // The proper client at the end has the same time, also on a busy machine.
+    let config = folder.config(&authority.sign("localhost")) + "[listener]\nhandshake_timeout_ms = 3000\n";
     let Some(broker) = Broker::own_with(&config) else { return };
     for said in [b"AMQP\x00\x00\x09\x01".as_slice(), b"\x16\x03", b""] {
         let mut socket = TcpStream::connect(broker.tls()).expect("the broker listens");

@@ -9,7 +9,7 @@ use warren_storage::SyncPolicy;
 use super::ConfigError;
 use super::cluster::ClusterConfig;
 use super::effective::EffectiveConfig;
-use super::network::{HttpConfig, IP_NETWORK, IpNetwork, TlsConfig};
+use super::network::{HttpConfig, IP_NETWORK, IpNetwork, PATH_PREFIX, TlsConfig};
 use super::oauth2::Oauth2;
 use super::overlay::Overlay;
 use super::recovery::Recovery;
@@ -43,7 +43,11 @@ pub struct Config {
     pub load_definitions: Option<PathBuf>,
     /// `management.requests_per_user`: maximum number of concurrent HTTP requests of one user.
     pub management_requests_per_user: usize,
+    /// `management.path_prefix`: empty, or a path such as `/mq`.
+    pub management_path_prefix: String,
     pub metrics: HttpConfig,
+    /// `metrics.per_object`: whether `/metrics` has the samples of each object instead of their sums.
+    pub has_metrics_per_object: bool,
     pub limits: Limits,
     pub memory: Memory,
     pub disk: Disk,
@@ -410,7 +414,9 @@ impl Config {
             management: HttpConfig::read(&management)?,
             load_definitions: management.optional_text("load_definitions"),
             management_requests_per_user: management.number("requests_per_user", 1..=10_000)?,
+            management_path_prefix: management.parse("path_prefix", &PATH_PREFIX)?,
             metrics: HttpConfig::read(&root.table("metrics"))?,
+            has_metrics_per_object: root.table("metrics").flag("per_object"),
             limits: Limits::read(&root.table("limits"))?,
             memory: Memory::read(&root.table("memory"))?,
             disk: Disk { free_bytes_min: root.table("disk").number("free_bytes_min", 0..=1 << 50)? },

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use super::ConfigError;
+use super::cluster::Secret;
 use super::section::{BIND_ADDRESS, Section, TextForm};
 
 const HOST_NAME: TextForm<String> = TextForm {
@@ -20,6 +21,23 @@ pub(super) const IP_NETWORK: TextForm<IpNetwork> = TextForm {
     parse: IpNetwork::parse,
 };
 
+/// The result has one slash before each segment, and none at its end. A prefix such as `/api` would hide the paths
+/// that have none.
+pub(super) const PATH_PREFIX: TextForm<String> = TextForm {
+    allowed: "a path such as \"/mq\" with letters, digits or . _ - ~, that does not begin with api, ui, healthz or readyz",
+    parse: |path| {
+        let segments: Vec<_> = path.split('/').filter(|segment| !segment.is_empty()).collect();
+        let is_plain = |segment: &&str| {
+            segment.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-~".contains(&byte))
+                && ![".", ".."].contains(segment)
+        };
+        let is_taken =
+            segments.first().is_some_and(|first| ["api", "ui", "healthz", "readyz"].contains(first));
+        (segments.iter().all(is_plain) && !is_taken)
+            .then(|| segments.iter().flat_map(|it| ["/", it]).collect())
+    },
+};
+
 /// TLS for clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsConfig {
@@ -29,6 +47,8 @@ pub struct TlsConfig {
     pub certificate: CertificateFiles,
     /// Certificates for specific host names.
     pub certificates: Vec<NamedCertificate>,
+    /// Decrypts those of the private keys that are encrypted.
+    pub key_password: Option<Secret>,
     /// The CAs of client certificates.
     pub ca: Option<PathBuf>,
     pub verify: Verify,
@@ -61,7 +81,8 @@ impl TlsConfig {
             );
         }
         let certificates = named.iter().map(NamedCertificate::read).collect::<Result<_, _>>()?;
-        Ok(Some(Self { bind, certificate, certificates, ca, verify, min_version }))
+        let key_password = tls.optional_text("key_password").map(Secret);
+        Ok(Some(Self { bind, certificate, certificates, key_password, ca, verify, min_version }))
     }
 }
 

@@ -81,6 +81,11 @@ fn an_error_contains_file_key_value_and_allowed_values() {
             "[management]\nbind = \"15672\"",
             "management.bind is \"15672\", allowed is an IP address and a port",
         ),
+        (
+            "[management]\npath_prefix = \"/api/mq\"",
+            "management.path_prefix is \"/api/mq\", allowed is a path",
+        ),
+        ("[management]\npath_prefix = \"/a b\"", "management.path_prefix is \"/a b\", allowed is a path"),
         ("[metrics]\nbind = \"15692\"", "metrics.bind is \"15692\", allowed is an IP address and a port"),
         (
             "[tls]\nbind = \"[::]:5671\"",

@@ -32,6 +32,7 @@ fn is_change(method: &Method, path: &str) -> bool {
             | ["queues", _, _, "get"]
             | ["queues", _, _, "messages", ..]
             | ["messages", "search"]
+            | ["local", _]
             | ["definitions" | "all-configuration" | "log-level" | "backup" | "restore", ..]
     );
     !has_own_log_line && ![Method::GET, Method::HEAD, Method::OPTIONS].contains(method)

@@ -5,7 +5,7 @@
 //! - `router`: all paths; `audit`: logs changes with the user's name
 //! - `api`: the handlers, one file for each type of object
 //! - `definitions`: export and import of definitions
-//! - `health`: probes without a login
+//! - `health`: probes without a login; `local`: the paths that only the control socket has
 //! - `metrics`: Prometheus metrics on separate listeners
 //! - `ui`: the web UI
 
@@ -14,6 +14,7 @@ mod audit;
 pub mod definitions;
 mod health;
 pub mod http;
+mod local;
 pub mod metrics;
 mod router;
 mod ui;
@@ -21,10 +22,12 @@ mod ui;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use axum::Router;
 use tokio::runtime::Handle;
+use tokio::sync::Notify;
 use warren_config::{Config, EffectiveConfig};
 pub use warren_core::protocol::json;
-use warren_node::{Control, HttpListener};
+use warren_node::{Control, FileLimits, HttpListener};
 
 pub use health::start_unavailable;
 pub use http::HttpServer;
@@ -41,5 +44,20 @@ pub fn start(
     threads: &Handle,
 ) -> HttpServer {
     let api = http::Api::new(control, config, effective);
-    HttpServer::start(router::router(api), listeners, threads)
+    HttpServer::start(router::router(api, Router::new()), listeners, threads)
+}
+
+/// Like [`start`], for the control socket. It has further paths; one of them notifies `stop`.
+#[must_use]
+pub fn start_local(
+    control: Control,
+    config: &Config,
+    effective: Arc<ArcSwap<EffectiveConfig>>,
+    file_limits: FileLimits,
+    stop: Arc<Notify>,
+    threads: &Handle,
+) -> HttpServer {
+    let listener = HttpListener::control_socket(&config.node.data_dir, file_limits);
+    let api = http::Api::new(control, config, effective);
+    HttpServer::start(router::router(api, local::routes(stop)), Vec::from_iter(listener), threads)
 }

@@ -11,12 +11,13 @@ use super::health;
 use super::http::{Api, ApiError, amqp_over_websocket, doubt_refusals, share_threads};
 use super::ui;
 
-/// Returns the router for all paths.
-pub(super) fn router(state: Api) -> Router {
+/// Returns the router for all paths, and those of `further`.
+pub(super) fn router(state: Api, further: Router<Api>) -> Router {
     let websocket = from_fn_with_state(state.clone(), amqp_over_websocket);
     let testing = api::testing::routes(&state.control);
     routes()
         .merge(testing)
+        .merge(further)
         .fallback(not_found)
         .layer(from_fn_with_state(state.control.clone(), share_threads))
         .layer(from_fn_with_state(state.clone(), doubt_refusals))

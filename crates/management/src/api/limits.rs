@@ -12,6 +12,10 @@ use super::policies::invalid;
 use super::vhosts;
 use crate::http::{Administrator, Api, ApiError, ApiResult, Body, ListQuery, ListScope, ObjectPath, reply};
 
+/// The limit that a negative number sets, and that is never reached. It is shown as -1, as in RabbitMQ: tools such as
+/// Ansible compare it with what they have set, and would otherwise report a change in each run.
+const UNLIMITED: u64 = u64::MAX;
+
 pub(super) fn routes() -> Router<Api> {
     Router::new()
         .route("/api/vhost-limits", get(list_vhost_limits))
@@ -27,8 +31,8 @@ type Limits<const N: usize> = [(&'static str, Option<u64>); N];
 
 /// Returns the limits that are set as a JSON object.
 pub(crate) fn limits_object<const N: usize>(limits: Limits<N>) -> Map<String, Value> {
-    let set = limits.into_iter().filter_map(|(name, value)| Some((name.to_owned(), Value::from(value?))));
-    set.collect()
+    let shown = |value| if value == UNLIMITED { Value::from(-1) } else { Value::from(value) };
+    limits.into_iter().filter_map(|(name, value)| Some((name.to_owned(), shown(value?)))).collect()
 }
 
 fn row<const N: usize>(kind: &str, name: &str, limits: Limits<N>) -> Option<Value> {
@@ -137,7 +141,8 @@ fn value(name: &str, body: &Body) -> Result<Option<u64>, ApiError> {
 /// Parses a limit; a negative number means no limit.
 fn parse_limit(name: &str, value: &Value) -> Result<Option<u64>, ApiError> {
     if value.as_i64().is_some_and(|value| value < 0) {
-        return Ok(None);
+        // Any limit of stored bytes makes the nodes count them.
+        return Ok((name != "max-stored-bytes").then_some(UNLIMITED));
     }
     let type_error = || invalid(&format!("{name} should be a number, actually was {}", erlang_term(value)));
     value.as_u64().map(Some).ok_or_else(type_error)

@@ -7,7 +7,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use hyper::header::{self, AUTHORIZATION, CACHE_CONTROL, HeaderValue, ORIGIN, VARY};
 use hyper::service::Service;
 use hyper::{Method, Request, StatusCode, Uri};
@@ -25,8 +25,12 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 const CONTENT_SECURITY_POLICY: &str = "default-src 'self'; connect-src 'self' ws: wss:; img-src 'self' data:; \
                       style-src 'self' 'unsafe-inline'; object-src 'none'; frame-ancestors 'none'";
 
-/// Handles a request.
-pub(crate) async fn handle_request(router: TowerToHyperService<Router>, request: Request<Body>) -> Response {
+/// Handles a request, whose path may begin with `path_prefix`.
+pub(crate) async fn handle_request(
+    router: TowerToHyperService<Router>,
+    path_prefix: &str,
+    request: Request<Body>,
+) -> Response {
     let method = request.method().clone();
     if !is_supported(&method) {
         return StatusCode::NOT_IMPLEMENTED.into_response();
@@ -37,7 +41,11 @@ pub(crate) async fn handle_request(router: TowerToHyperService<Router>, request:
         tracing::info!(?peer, ?origin, "rejected a request from a web page of another site");
         return ApiError::cross_site().into_response();
     }
-    let mut request = match normalize(request) {
+    // The web UI names its files relative to its page, so that address must end with a slash.
+    if !path_prefix.is_empty() && request.uri().path() == path_prefix {
+        return Redirect::temporary(&format!("{path_prefix}/")).into_response();
+    }
+    let mut request = match normalize(request, path_prefix) {
         Ok(request) => request,
         Err(StatusCode::NOT_FOUND) => return ApiError::object_not_found().into_response(),
         Err(status) => return status.into_response(),
@@ -85,14 +93,15 @@ fn is_supported(method: &Method) -> bool {
         .contains(method)
 }
 
-/// Removes trailing slashes from the path and checks its escape sequences.
-fn normalize(mut request: Request<Body>) -> Result<Request<Body>, StatusCode> {
+/// Removes the prefix and trailing slashes from the path, and checks its escape sequences.
+fn normalize(mut request: Request<Body>, prefix: &str) -> Result<Request<Body>, StatusCode> {
     let path = request.uri().path();
     if !is_utf8_path(path)? {
         return Err(StatusCode::NOT_FOUND);
     }
-    if path.len() > 1 && path.ends_with('/') {
-        let trimmed = path.trim_end_matches('/');
+    let below = path.strip_prefix(prefix).filter(|rest| rest.starts_with('/'));
+    let trimmed = below.unwrap_or(path).trim_end_matches('/');
+    if path.len() > 1 && trimmed != path {
         let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
         let uri = format!("{}{query}", if trimmed.is_empty() { "/" } else { trimmed });
         *request.uri_mut() = Uri::try_from(uri).map_err(|_| StatusCode::BAD_REQUEST)?;
@@ -128,7 +137,7 @@ mod tests {
 
     fn path_of(path: &str) -> Result<String, StatusCode> {
         let request = Request::builder().uri(path).body(Body::empty()).unwrap();
-        normalize(request).map(|request| request.uri().to_string())
+        normalize(request, "/mq").map(|request| request.uri().to_string())
     }
 
     #[test]
@@ -136,6 +145,15 @@ mod tests {
         assert_eq!(path_of("/api/queues/?a=b/"), Ok("/api/queues?a=b/".to_owned()));
         assert_eq!(path_of("/api/queues/%2F//"), Ok("/api/queues/%2F".to_owned()));
         assert_eq!(path_of("/"), Ok("/".to_owned()));
+    }
+
+    #[test]
+    fn the_prefix_is_optional_and_ends_at_a_slash() {
+        for (path, routed) in
+            [("/mq/api/queues?a=b", "/api/queues?a=b"), ("/mq/", "/"), ("/mqtt/x", "/mqtt/x")]
+        {
+            assert_eq!(path_of(path), Ok(routed.to_owned()));
+        }
     }
 
     #[test]

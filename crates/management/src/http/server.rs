@@ -74,7 +74,9 @@ async fn serve(
         tokio::select! {
             biased;
             () = wait_for_stop(&mut stopped) => break,
-            accepted = listener.accept() => serve_connection(accepted, router.clone(), stopped.clone()),
+            accepted = listener.accept() => {
+                serve_connection(accepted, listener.path_prefix(), router.clone(), stopped.clone());
+            }
         }
     }
     let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, listener.wait_until_closed()).await;
@@ -85,6 +87,7 @@ async fn serve(
 #[expect(clippy::disallowed_methods, reason = "one task per connection")]
 fn serve_connection(
     connection: HttpConnection,
+    path_prefix: Arc<str>,
     router: TowerToHyperService<Router>,
     mut stopped: StopSignal,
 ) {
@@ -103,11 +106,12 @@ fn serve_connection(
             }
         }
         request.extensions_mut().insert(Weak::clone(&request_slot));
-        let (router, slot) = (router.clone(), Weak::clone(&request_slot));
+        let (router, slot, path_prefix) =
+            (router.clone(), Weak::clone(&request_slot), Arc::clone(&path_prefix));
         async move {
             let request = request.map(RequestBody::new);
             let body = request.body().clone();
-            let mut response = handle_request(router, request.map(Body::new)).await;
+            let mut response = handle_request(router, &path_prefix, request.map(Body::new)).await;
             body.finish(&mut response).await;
             // The next request may never come.
             if let Some(slot) = slot.upgrade() {

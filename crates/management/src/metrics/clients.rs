@@ -14,6 +14,7 @@ const CONNECTIONS: &[ConnectionFamily] = &[
     ("connection_coarse_metrics", "connection_outgoing_bytes_total", Kind::Counter, "Bytes sent on a connection", |it| it.stats.traffic.send_oct),
     ("connection_metrics", "connection_incoming_packets_total", Kind::Counter, "Reads from a connection", |it| it.stats.traffic.recv_cnt),
     ("connection_metrics", "connection_outgoing_packets_total", Kind::Counter, "Writes to a connection", |it| it.stats.traffic.send_cnt),
+    ("connection_metrics", "connection_pending_packets", Kind::Gauge, "Bytes that wait to be sent on a connection", |it| it.stats.pending_bytes),
     ("connection_metrics", "connection_channels", Kind::Gauge, "Channels on a connection", |it| it.stats.channels.len() as u64),
 ];
 
@@ -39,10 +40,25 @@ const CHANNELS: &[ChannelFamily] = &[
     ("channel_queue_metrics", "channel_get_empty_total", Kind::Counter, "basic.get requests on an empty queue", |it| it.counts.get_empty),
 ];
 
-/// Returns whether a metric exists per connection or channel. The node then reports no sum with the same
+const EXCHANGE_PUBLISHES: &str = "exchange_messages_published_total";
+
+/// Returns whether a metric exists per connection, channel or exchange. The node then reports no sum with the same
 /// name.
 pub(super) fn has_family(name: &str) -> bool {
-    CONNECTIONS.iter().any(|family| family.1 == name) || CHANNELS.iter().any(|family| family.1 == name)
+    CONNECTIONS.iter().any(|family| family.1 == name)
+        || CHANNELS.iter().any(|family| family.1 == name)
+        || name == EXCHANGE_PUBLISHES
+}
+
+/// Writes the sums of the gauges. Those of counters would fall when a connection ends, so the node has its own.
+pub(super) fn write_sums(text: &mut Text, connections: &[ConnectionInfo]) {
+    for (_, name, kind, help, value) in CONNECTIONS.iter().filter(|family| family.2 == Kind::Gauge) {
+        text.one("rabbitmq_", name, *kind, help, to_f64(connections.iter().map(value).sum()));
+    }
+    for (_, name, kind, help, value) in CHANNELS.iter().filter(|family| family.2 == Kind::Gauge) {
+        let channels = connections.iter().flat_map(|connection| &connection.stats.channels);
+        text.one("rabbitmq_", name, *kind, help, to_f64(channels.map(value).sum()));
+    }
 }
 
 /// Writes the metrics of connections and their channels.
@@ -75,11 +91,16 @@ pub(super) fn write(
 /// Writes the metrics of exchanges.
 pub(super) fn write_exchanges(text: &mut Text, prefix: &str, exchanges: &[ExchangeStats]) {
     let families = [
-        ("exchange_messages_published_in_total", "Messages published to an exchange"),
-        ("exchange_messages_published_out_total", "Messages routed by an exchange, counted for each queue"),
-        ("exchange_messages_unroutable_total", "Messages published to an exchange that matched no queue"),
+        (EXCHANGE_PUBLISHES, 0, "Messages published to an exchange"),
+        ("exchange_messages_published_in_total", 0, "Messages published to an exchange"),
+        (
+            "exchange_messages_published_out_total",
+            1,
+            "Messages routed by an exchange, counted for each queue",
+        ),
+        ("exchange_messages_unroutable_total", 2, "Messages published to an exchange that matched no queue"),
     ];
-    for (at, (name, help)) in families.into_iter().enumerate() {
+    for (name, at, help) in families {
         text.family(prefix, name, Kind::Counter, help);
         for exchange in exchanges {
             let value = exchange.counts.to_array().get(at).copied().unwrap_or(0);

@@ -96,6 +96,9 @@ pub(super) async fn write(text: &mut Text, control: &Control, query: &ObjectQuer
             text.sample(&[("vhost", name.vhost.as_str()), ("queue", &name.queue)], value);
         }
     }
+    let streams = queues.iter().filter_map(|(_, stats)| stats.stream.as_ref());
+    let segments = to_f64(streams.map(|stream| stream.segments).sum());
+    text.one("rabbitmq_", "stream_segments", Kind::Gauge, "Segments of all streams", segments);
     let exchanges = |source| {
         queues.iter().filter(move |(name, _)| name.source == source).filter_map(|(name, stats)| {
             Some(([("vhost", name.vhost.as_str()), ("exchange", &name.queue)], stats.waiting.as_ref()?))

@@ -23,6 +23,7 @@ use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use percent_encoding::percent_decode_str;
 use tokio::runtime::Handle;
+use warren_config::Config;
 use warren_core::broker::topology::QueueEntry;
 use warren_node::statistics::QueueStats;
 use warren_node::{Control, HttpListener};
@@ -38,10 +39,15 @@ const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Serves metrics on these listeners until [`HttpServer::stop`]. Requests run on `threads`.
 #[must_use]
-pub fn start(control: Control, listeners: Vec<HttpListener>, threads: &Handle) -> HttpServer {
+pub fn start(
+    control: Control,
+    config: &Config,
+    listeners: Vec<HttpListener>,
+    threads: &Handle,
+) -> HttpServer {
     let router = Router::new()
         .route("/", get(index))
-        .route("/metrics", get(aggregated))
+        .route("/metrics", if config.has_metrics_per_object { get(per_object) } else { get(aggregated) })
         .route("/metrics/per-object", get(per_object))
         .route("/metrics/detailed", get(detailed))
         .layer(from_fn_with_state(control.clone(), share_threads))
@@ -64,7 +70,9 @@ async fn aggregated(State(control): State<Control>) -> Response {
     let mut text = Text::default();
     node::write_identity(&mut text, &node, &control.cluster_name(), "aggregated");
     node::write(&mut text, &node, |_| false);
+    node::write_logins_and_peers(&mut text, &control);
     queues::write_totals(&mut text, &node);
+    clients::write_sums(&mut text, &control.statistics().own_connections());
     node::write_warren_families(&mut text, &node);
     node::write_findings(&mut text, &control.statistics().own_findings());
     node::write_stored_bytes(&mut text, &control.statistics().stored_bytes());
@@ -79,6 +87,7 @@ async fn per_object(State(control): State<Control>) -> Response {
         let mut text = Text::default();
         node::write_identity(&mut text, &node, &control.cluster_name(), "per-object");
         node::write(&mut text, &node, clients::has_family);
+        node::write_logins_and_peers(&mut text, &control);
         node::write_warren_families(&mut text, &node);
         node::write_findings(&mut text, &control.statistics().own_findings());
         node::write_stored_bytes(&mut text, &control.statistics().stored_bytes());

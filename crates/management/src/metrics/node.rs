@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use warren_core::protocol::negotiation::COMPATIBLE_VERSION;
 use warren_node::statistics::{NodeStats, QueueTotals, SIZE_BOUNDS_BYTES, SYNC_BUCKETS_US};
-use warren_node::{Finding, FindingKind};
+use warren_node::{Control, Finding, FindingKind, LoginProtocol};
 
 use super::text::{Kind, Text, to_f64};
 
@@ -36,6 +36,9 @@ const NODE_FAMILIES: &[NodeFamily] = &[
     ("disk_space_available_limit_bytes", Kind::Gauge, "Free disk space in bytes below which publishers are blocked", |node| node.resources.disk_free_limit_bytes),
     ("erlang_uptime_seconds", Kind::Gauge, "Node uptime", uptime_s),
     ("io_write_bytes_total", Kind::Counter, "Bytes written to the log", |node| node.storage.log_written_bytes),
+    ("io_write_ops_total", Kind::Counter, "Synced writes to the log", |node| node.storage.log_syncs),
+    ("queue_disk_writes_total", Kind::Counter, "Synced writes to the log, which all queues share", |node| node.storage.log_syncs),
+    ("queue_disk_reads_total", Kind::Counter, "Times that queues have read messages from disk", |node| node.storage.cold_reads),
     ("io_sync_ops_total", Kind::Counter, "Syncs of the log", |node| node.storage.log_syncs),
     ("connections", Kind::Gauge, "Connections currently open", |node| node.clients.connections),
     ("channels", Kind::Gauge, "Channels currently open", |node| node.clients.channels),
@@ -56,11 +59,16 @@ const NODE_FAMILIES: &[NodeFamily] = &[
     ("channel_messages_redelivered_total", Kind::Counter, "Messages redelivered", |node| node.clients.messages.redeliver),
     ("channel_messages_acked_total", Kind::Counter, "Messages acknowledged by consumers", |node| node.clients.messages.ack),
     ("channel_get_empty_total", Kind::Counter, "basic.get requests on an empty queue", |node| node.clients.messages.get_empty),
+    ("exchange_messages_published_total", Kind::Counter, "Messages published to exchanges", |node| node.clients.messages.publish),
+    ("exchange_messages_confirmed_total", Kind::Counter, "Messages published to exchanges and confirmed", |node| node.clients.messages.confirm),
+    ("exchange_messages_unroutable_returned_total", Kind::Counter, "Mandatory messages returned as unroutable", |node| node.clients.messages.return_unroutable),
+    ("exchange_messages_unroutable_dropped_total", Kind::Counter, "Messages dropped as unroutable", |node| node.clients.messages.drop_unroutable),
     ("raft_term_total", Kind::Counter, "Sum of the terms of all Raft groups", |node| raft(node, |group| group.term)),
     ("raft_term", Kind::Counter, "Sum of the terms of all Raft groups", |node| raft(node, |group| group.term)),
     ("raft_log_snapshot_index", Kind::Gauge, "Sum of the applied log entries of all Raft groups", |node| raft(node, |group| group.applied)),
     ("raft_snapshot_index", Kind::Gauge, "Sum of the applied log entries of all Raft groups", |node| raft(node, |group| group.applied)),
     ("raft_log_last_applied_index", Kind::Gauge, "Sum of the applied log entries of all Raft groups", |node| raft(node, |group| group.applied)),
+    ("raft_last_applied", Kind::Gauge, "Sum of the applied log entries of all Raft groups", |node| raft(node, |group| group.applied)),
     ("raft_log_commit_index", Kind::Gauge, "Sum of the committed log entries of all Raft groups", |node| raft(node, |group| group.commit)),
     ("raft_commit_index", Kind::Gauge, "Sum of the committed log entries of all Raft groups", |node| raft(node, |group| group.commit)),
     ("raft_log_last_written_index", Kind::Gauge, "Sum of the written log entries of all Raft groups", |node| raft(node, |group| group.commit.max(group.applied))),
@@ -151,6 +159,10 @@ pub(super) fn write(text: &mut Text, node: &NodeStats, is_per_object: impl Fn(&s
     for (name, kind, help, value) in NODE_FAMILIES.iter().filter(|family| !is_per_object(family.0)) {
         text.one(PREFIX, name, *kind, help, to_f64(value(node)));
     }
+    let help = "Start of the node in Unix seconds";
+    text.one("", "process_start_time_seconds", Kind::Gauge, help, to_f64(node.started_ms / 1000));
+    let help = "No samples, because it is about consumers with RabbitMQ's stream protocol";
+    text.family(PREFIX, "stream_consumer_max_offset_lag", Kind::Gauge, help);
     let mean_s = mean_sync_s(node);
     for name in ["raft_entry_commit_latency_seconds", "raft_commit_latency_seconds"] {
         text.one(PREFIX, name, Kind::Gauge, "Mean duration of log syncs", mean_s);
@@ -182,6 +194,24 @@ pub(super) fn write(text: &mut Text, node: &NodeStats, is_per_object: impl Fn(&s
         .collect();
     let total = node.clients.sizes.last().copied().unwrap_or(0);
     text.histogram(&[PROTOCOL], &buckets, total, to_f64(node.clients.size_sum));
+}
+
+/// Writes the login attempts at this node, and the number of nodes that it cannot reach.
+pub(super) fn write_logins_and_peers(text: &mut Text, control: &Control) {
+    let families = [
+        ("auth_attempts_total", "Login attempts", [1, 1]),
+        ("auth_attempts_succeeded_total", "Successful logins", [1, 0]),
+        ("auth_attempts_failed_total", "Refused logins", [0, 1]),
+    ];
+    for (name, help, [per_success, per_failure]) in families {
+        text.family(PREFIX, name, Kind::Counter, help);
+        for (label, protocol) in [("amqp091", LoginProtocol::Amqp), ("http", LoginProtocol::Http)] {
+            let (succeeded, failed) = control.login_attempts().totals(protocol);
+            text.sample(&[("protocol", label)], to_f64(succeeded * per_success + failed * per_failure));
+        }
+    }
+    let (help, count) = ("Nodes that this one cannot reach", control.cluster().unreachable_nodes() as u64);
+    text.one(PREFIX, "unreachable_cluster_peers_count", Kind::Gauge, help, to_f64(count));
 }
 
 fn write_dead_letters(text: &mut Text, node: &NodeStats) {

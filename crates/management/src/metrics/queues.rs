@@ -19,8 +19,8 @@ pub(super) struct Family {
     kind: Kind,
     help: &'static str,
     each: fn(&QueueStats) -> f64,
-    /// The sum over all queues; `None` for metrics without a meaningful sum.
-    total: Option<fn(&QueueTotals) -> f64>,
+    /// The value for all queues of the node.
+    total: fn(&QueueTotals) -> f64,
 }
 
 const COARSE: &str = "queue_coarse_metrics";
@@ -41,7 +41,7 @@ macro_rules! family {
             kind: Kind::$kind,
             help: $help,
             each: |$queue| to_f64($each),
-            total: Some(|$totals| to_f64($total)),
+            total: |$totals| to_f64($total),
         }
     };
 }
@@ -60,9 +60,9 @@ pub(super) const FAMILIES: &[Family] = &[
         |queue| u64::from(queue.consumers.count), |totals| totals.consumers),
     Family { group: FINE, name: "queue_consumer_capacity", kind: Kind::Gauge,
         help: "Fraction of time in which consumers could receive messages immediately",
-        each: |queue| f64::from(queue.consumers.capacity), total: None },
+        each: |queue| f64::from(queue.consumers.capacity), total: |totals| totals.consumer_capacity },
     Family { group: FINE, name: "queue_consumer_utilisation", kind: Kind::Gauge, help: "Same as consumer capacity",
-        each: |queue| f64::from(queue.consumers.capacity), total: None },
+        each: |queue| f64::from(queue.consumers.capacity), total: |totals| totals.consumer_capacity },
     family!(FINE, "queue_process_memory_bytes", Gauge, "Memory used by queues and their messages",
         |queue| queue.memory_bytes, |totals| totals.in_memory_bytes),
     family!(FINE, "queue_messages_ram", Gauge, "Messages in memory", |queue| queue.in_memory),
@@ -86,7 +86,7 @@ pub(super) const FAMILIES: &[Family] = &[
         |queue| queue.bytes.saturating_sub(queue.in_memory_bytes)),
     Family { group: FINE, name: "queue_head_message_timestamp", kind: Kind::Gauge,
         help: "Timestamp property of the first message in the queue",
-        each: |queue| queue.head.timestamp_s.map_or(f64::NAN, to_f64), total: None },
+        each: |queue| queue.head.timestamp_s.map_or(f64::NAN, to_f64), total: |totals| totals.head_timestamp_s.map_or(f64::NAN, to_f64) },
     family!(DELIVERY, "queue_get_ack_total", Counter, "Messages fetched with basic.get and manual acknowledgement",
         |queue| queue.counts.get),
     family!(DELIVERY, "queue_get_total", Counter, "Messages fetched with basic.get and automatic acknowledgement",
@@ -103,6 +103,8 @@ pub(super) const FAMILIES: &[Family] = &[
         |queue| queue.counts.get_empty),
     family!(PUBLISHED, "queue_messages_published_total", Counter, "Messages published to queues",
         |queue| queue.counts.publish),
+    family!(PUBLISHED, "queue_exchange_messages_published_total", Counter, "Messages published to queues, through any exchange",
+        |queue| queue.counts.publish),
 ];
 
 /// Writes the sums over all queues of a node.
@@ -111,9 +113,7 @@ pub(super) fn write_totals(text: &mut Text, node: &NodeStats) {
     let help = "Committed transactions whose messages have not reached all their queues";
     text.one("warren_", "commits_pending", Kind::Gauge, help, to_f64(totals.pending_commits));
     for family in FAMILIES {
-        if let Some(total) = family.total {
-            text.one("rabbitmq_", family.name, family.kind, family.help, total(&totals));
-        }
+        text.one("rabbitmq_", family.name, family.kind, family.help, (family.total)(&totals));
     }
 }
 

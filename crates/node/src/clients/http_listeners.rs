@@ -43,6 +43,7 @@ pub struct HttpListener {
     socket: ListeningSocket,
     /// Address or path, for the log.
     address: String,
+    path_prefix: Arc<str>,
     slots: Arc<ConnectionSlots>,
 }
 
@@ -96,8 +97,8 @@ impl HttpListeners {
             (metrics.tls_bind, "metrics.tls_bind", tls),
         ];
         Ok(Self {
-            management: open_all(management_specs, limits.http_connections)?,
-            metrics: open_all(metrics_specs, limits.http_connections)?,
+            management: open_all(management_specs, &config.management_path_prefix, limits.http_connections)?,
+            metrics: open_all(metrics_specs, "", limits.http_connections)?,
         })
     }
 
@@ -118,7 +119,11 @@ impl HttpListeners {
 /// Configured address, name of its setting, and TLS certificates.
 type ListenerSpec<'a> = (Option<SocketAddr>, &'static str, Option<&'a Arc<Tls>>);
 
-fn open_all(specs: [ListenerSpec<'_>; 2], connections_max: usize) -> Result<Vec<HttpListener>, ListenError> {
+fn open_all(
+    specs: [ListenerSpec<'_>; 2],
+    path_prefix: &str,
+    connections_max: usize,
+) -> Result<Vec<HttpListener>, ListenError> {
     let mut listeners = Vec::new();
     for (bind, setting, tls) in specs {
         let Some(bind) = bind else { continue };
@@ -126,7 +131,12 @@ fn open_all(specs: [ListenerSpec<'_>; 2], connections_max: usize) -> Result<Vec<
         let (address, listener) = opened.map_err(|error| ListenError(bind, setting, error))?;
         let slots = ConnectionSlots::new(connections_max);
         let socket = ListeningSocket::Tcp(listener, tls.cloned());
-        listeners.push(HttpListener { socket, address: address.to_string(), slots });
+        listeners.push(HttpListener {
+            socket,
+            address: address.to_string(),
+            path_prefix: path_prefix.into(),
+            slots,
+        });
     }
     Ok(listeners)
 }
@@ -142,7 +152,18 @@ impl HttpListener {
             tracing::warn!(file = address, %error, "cannot create the control socket: commands must use --node");
         });
         let socket = ListeningSocket::Control(socket.ok()?);
-        Some(Self { socket, address, slots: ConnectionSlots::new(limits.http_connections) })
+        Some(Self {
+            socket,
+            address,
+            path_prefix: "".into(),
+            slots: ConnectionSlots::new(limits.http_connections),
+        })
+    }
+
+    /// Returns what clients may put before each path: nothing, or a path such as `/mq`.
+    #[must_use]
+    pub fn path_prefix(&self) -> Arc<str> {
+        Arc::clone(&self.path_prefix)
     }
 
     /// Waits until all connections are closed.

@@ -11,7 +11,7 @@ use warren_machine::task;
 use super::proxy;
 use crate::base::connections::slots::ConnectionSlot;
 use crate::base::shared::Shared;
-use crate::base::tls::{Tls, TlsSession};
+use crate::base::tls::{Tls, TlsSession, certificate_refusal};
 use crate::clients::client_endpoint::ClientEndpoint;
 use crate::clients::connection::Socket;
 use crate::clients::{Clients, connection};
@@ -104,8 +104,11 @@ async fn prepare(
         }
     }
     let Some(tls) = tls else { return Some((Socket::Plain(socket), endpoint)) };
-    let stream = tls.amqp().accept(socket).await.inspect_err(|error| {
-        tracing::info!(peer = %endpoint.peer, %error, "connection closed: the TLS handshake failed");
+    let stream = tls.amqp().accept(socket).await.inspect_err(|error| match certificate_refusal(error) {
+        Some((reason, remedy)) => {
+            tracing::warn!(peer = %endpoint.peer, reason, remedy, %error, "client certificate refused");
+        }
+        None => tracing::info!(peer = %endpoint.peer, %error, "connection closed: the TLS handshake failed"),
     });
     let stream = stream.ok()?;
     endpoint.tls = Some(Arc::new(TlsSession::of(stream.get_ref().1)));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use warren_core::broker::ids::GroupId;
+use warren_core::broker::ids::{GroupId, NodeId};
 
 use super::ControlError;
 use crate::admin::Admin;
@@ -52,6 +52,14 @@ impl ClusterAdmin {
     #[must_use]
     pub fn is_up_to_date(&self) -> bool {
         self.shared.is_up_to_date(self.shared.clock.now_ms())
+    }
+
+    /// Returns the number of other nodes that this one has no connection with. It asks none of them.
+    #[must_use]
+    pub fn unreachable_nodes(&self) -> usize {
+        let (Some(state), Some(cluster)) = (&self.shared.cluster, &self.admin.cluster) else { return 0 };
+        let is_unreachable = |node: &&NodeId| **node != cluster.own_node() && !cluster.peers.is_up(**node);
+        state.members().nodes.keys().filter(is_unreachable).count()
     }
 
     /// Returns the status of a single node in the form of a cluster with one member.

@@ -11,6 +11,7 @@
 //! - `queues`: asks the queues that this node leads
 //! - `recent_keys`: routing keys that matched no queue
 //! - `registry`: connections, consumers and counts reported by clients
+//! - `totals`: sums over several queues
 
 pub(crate) mod episodes;
 mod histories;
@@ -19,6 +20,7 @@ pub(crate) mod model;
 pub(crate) mod queues;
 mod recent_keys;
 pub(crate) mod registry;
+mod totals;
 
 pub use warren_storage::log::SYNC_BUCKETS_US;
 
@@ -26,11 +28,12 @@ pub use history::{HistoryOf, MetricDetails, Sample, Series, Span, Spans};
 pub use model::{
     ChannelStats, Churn, ClientStats, ConnectionDetails, ConnectionState, ConnectionStats, ConsumerDetails,
     ExchangeStats, GroupStats, HeldDeliveries, MemberStats, NodeStats, QueueConsumers, QueueHead, QueueStats,
-    QueueTotals, ResourceStats, SIZE_BOUNDS_BYTES, StoppedPart, StorageStats, TlsDetails, Traffic,
-    TrafficRates, VhostStats,
+    ResourceStats, SIZE_BOUNDS_BYTES, StoppedPart, StorageStats, TlsDetails, Traffic, TrafficRates,
+    VhostStats,
 };
 pub use recent_keys::RecentKeys;
 pub(crate) use registry::{
     ClientCounts, ClientSlots, ConnectionActivity, ConnectionRecord, ConsumerRecord, Statistics,
     TotalsByType, type_index,
 };
+pub use totals::QueueTotals;

@@ -10,7 +10,7 @@ use warren_core::broker::exit::MessageFlow;
 use warren_core::broker::ids::{ConnectionId, NodeId};
 use warren_core::broker::queue::{ConsumerId, FeatureStats, Obstacles};
 
-use super::RecentKeys;
+use super::{QueueTotals, RecentKeys};
 
 /// Properties of a connection that do not change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -165,6 +165,9 @@ pub struct ConnectionStats {
     /// Sorted by consumer. Known on the connection's node only.
     #[serde(skip)]
     pub held_deliveries: Vec<HeldDeliveries>,
+    /// Output that waits to be written. Known on the connection's node only.
+    #[serde(skip)]
+    pub pending_bytes: u64,
 }
 
 /// The unacknowledged deliveries of a consumer, or those of `basic.get` from one queue.
@@ -323,77 +326,6 @@ pub struct Churn {
     pub queue_deleted: u64,
 }
 
-/// Sums over several queues.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct QueueTotals {
-    pub queues: u64,
-    pub ready: u64,
-    /// Requeued messages in a retry delay.
-    pub delayed: u64,
-    pub unacked: u64,
-    /// Body bytes of all messages.
-    pub bytes: u64,
-    pub in_memory: u64,
-    /// Body bytes of messages in memory.
-    pub in_memory_bytes: u64,
-    pub persistent: u64,
-    /// Body bytes of persistent messages.
-    pub persistent_bytes: u64,
-    /// Body bytes of ready messages.
-    pub ready_bytes: u64,
-    pub consumers: u64,
-    /// Decided transactions whose messages have not reached all their queues.
-    pub pending_commits: u64,
-    /// Arrival time of the oldest ready message in Unix milliseconds.
-    pub oldest_ms: Option<u64>,
-    pub counts: MessageCounts,
-    pub flow: MessageFlow,
-}
-
-impl QueueTotals {
-    /// Returns the number of all messages.
-    #[must_use]
-    pub fn messages(&self) -> u64 {
-        self.ready + self.delayed + self.unacked
-    }
-
-    pub fn add(&mut self, queue: &QueueStats) {
-        self.queues += 1;
-        self.ready += queue.ready;
-        self.delayed += queue.delayed;
-        self.unacked += queue.unacked;
-        self.bytes += queue.bytes;
-        self.in_memory += queue.in_memory;
-        self.in_memory_bytes += queue.in_memory_bytes;
-        self.persistent += queue.persistent;
-        self.persistent_bytes += queue.persistent_bytes;
-        self.ready_bytes += queue.ready_bytes;
-        self.consumers += u64::from(queue.consumers.count);
-        self.pending_commits += queue.features.as_ref().map_or(0, |features| features.pending_commits);
-        self.oldest_ms = self.oldest_ms.into_iter().chain(queue.head.oldest_ms).min();
-        self.counts.add(&queue.counts);
-        self.flow.add(&queue.flow);
-    }
-
-    pub fn merge(&mut self, other: &Self) {
-        self.queues += other.queues;
-        self.ready += other.ready;
-        self.delayed += other.delayed;
-        self.unacked += other.unacked;
-        self.bytes += other.bytes;
-        self.in_memory += other.in_memory;
-        self.in_memory_bytes += other.in_memory_bytes;
-        self.persistent += other.persistent;
-        self.persistent_bytes += other.persistent_bytes;
-        self.ready_bytes += other.ready_bytes;
-        self.consumers += other.consumers;
-        self.pending_commits += other.pending_commits;
-        self.oldest_ms = self.oldest_ms.into_iter().chain(other.oldest_ms).min();
-        self.flow.add(&other.flow);
-        self.counts.add(&other.counts);
-    }
-}
-
 /// Upper bounds of the message size histogram.
 pub const SIZE_BOUNDS_BYTES: [u64; 8] =
     [100, 1_000, 10_000, 100_000, 1_000_000, 10_000_000, 50_000_000, 100_000_000];
@@ -511,6 +443,9 @@ pub struct StorageStats {
     /// Bytes of the log that are still needed.
     pub log_bytes: u64,
     pub cold_bytes: u64,
+    /// Requests of queues for messages in the cold store. Not sent to other nodes.
+    #[serde(skip)]
+    pub cold_reads: u64,
     pub log_syncs: u64,
     pub log_written_bytes: u64,
     /// Total duration of log syncs in microseconds.

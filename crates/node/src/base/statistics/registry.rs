@@ -15,13 +15,14 @@ use warren_core::broker::topology::QueueEntry;
 use warren_storage::DamageCount;
 use warren_storage::log::LogMetrics;
 
+use super::QueueTotals;
 use super::RecentKeys;
 use super::episodes::{ClientHabit, Episode, Habit, Habits, UNROUTABLE_MEMORY_MS};
 use super::histories::{HISTORIES_MAX, Histories};
 use super::history::{HistorySlots, ObjectHistory, Series, Spans};
 use super::model::{
-    Churn, ConnectionDetails, ConnectionStats, ConsumerDetails, QueueTotals, ResourceStats,
-    SIZE_BOUNDS_BYTES, StorageStats, TlsDetails, Traffic, TrafficRates, client_name,
+    Churn, ConnectionDetails, ConnectionStats, ConsumerDetails, ResourceStats, SIZE_BOUNDS_BYTES,
+    StorageStats, TlsDetails, Traffic, TrafficRates, client_name,
 };
 use crate::base::concurrent_map::ConcurrentMap;
 use crate::base::refused_publishes::RefusedPublishes;
@@ -317,6 +318,7 @@ pub(crate) struct Statistics {
     /// The latest measurements. The alarms are not set.
     resources: Mutex<ResourceStats>,
     cold_bytes: AtomicU64,
+    cold_reads: AtomicU64,
     damage: Mutex<DamageCount>,
     histories: Mutex<Histories>,
 }
@@ -391,6 +393,7 @@ impl Statistics {
             damaged_places_found: damage.found,
             log_bytes: log.live_bytes,
             cold_bytes: self.cold_bytes.load(Ordering::Relaxed),
+            cold_reads: self.cold_reads.load(Ordering::Relaxed),
             log_syncs: log.syncs,
             log_written_bytes: log.written_bytes,
             log_sync_us: log.sync_us,
@@ -535,6 +538,10 @@ impl Statistics {
 
     pub(crate) fn resources(&self) -> ResourceStats {
         lock(&self.resources).clone()
+    }
+
+    pub(crate) fn count_cold_read(&self) {
+        self.cold_reads.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn set_cold_bytes(&self, bytes: u64) {

@@ -7,9 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
+use pkcs8::EncryptedPrivateKeyInfoRef;
 use tokio_rustls::rustls::RootCertStore;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use warren_config::Secret;
+use x509_parser::pem::Pem;
 
 use super::ReloadOutcome;
 use crate::lock;
@@ -48,9 +51,44 @@ pub(crate) fn authorities(file: &Path) -> Result<RootCertStore, FileError> {
     Ok(roots)
 }
 
-/// Reads the private key of a file.
+/// Reads the private key of a file, which must not be encrypted.
 pub(crate) fn key(file: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
-    PrivateKeyDer::from_pem_file(file).map_err(|error| FileError::new(file, &error))
+    key_with_password(file, None)
+}
+
+/// Reads the private key of a file, and decrypts it if necessary (RFC 5958, section 3).
+pub(super) fn key_with_password(
+    file: &Path,
+    password: Option<&Secret>,
+) -> Result<PrivateKeyDer<'static>, FileError> {
+    let failed = |reason: &dyn fmt::Display| FileError::new(file, reason);
+    let text = fs::read(file).map_err(|error| failed(&error))?;
+    if memchr::memmem::find(&text, b"Proc-Type: 4,ENCRYPTED").is_some() {
+        return Err(failed(
+            &"the key is encrypted in OpenSSL's traditional format; convert it with `openssl pkcs8 -topk8 -in OLD -out NEW`",
+        ));
+    }
+    let mut sections = Pem::iter_from_buffer(&text).map_while(Result::ok);
+    let Some(section) = sections.find(|section| section.label == "ENCRYPTED PRIVATE KEY") else {
+        return PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
+            pem::Error::NoItemsFound => failed(&"it contains no private key in PEM format"),
+            error => failed(&error),
+        });
+    };
+    let Some(Secret(password)) = password else {
+        return Err(failed(
+            &"the key is encrypted; remove its password with `openssl pkey -in OLD -out NEW`, or for a key of [tls], set \
+              tls.key_password",
+        ));
+    };
+    let encrypted = EncryptedPrivateKeyInfoRef::try_from(section.contents.as_slice()).map_err(|error| {
+        failed(&format!(
+            "unknown encryption ({error}); convert the key with `openssl pkcs8 -topk8 -in OLD -out NEW`"
+        ))
+    })?;
+    let key =
+        encrypted.decrypt(password).map_err(|_| failed(&"tls.key_password does not decrypt this key"))?;
+    Ok(PrivateKeyDer::Pkcs8(key.as_bytes().to_vec().into()))
 }
 
 /// A value created from files and replaced when they change. If the new files are invalid, the old value

@@ -4,7 +4,7 @@
 //! - `expiry`: certificates that expire soon
 //! - `settings`: configuration of rustls
 //! - `server_names`: selects the certificate by server name
-//! - `peer`, `distinguished_name`: the certificate of a client
+//! - `peer`, `distinguished_name`: the certificate of a client; `refusal`: why it was refused
 //!
 //! `clients::certificates` regularly checks the files for changes. New certificates apply to new connections; if
 //! they are invalid, the old ones stay active.
@@ -13,6 +13,7 @@ mod distinguished_name;
 mod expiry;
 pub(crate) mod files;
 mod peer;
+mod refusal;
 mod server_names;
 mod settings;
 
@@ -27,6 +28,7 @@ use warren_config::TlsConfig;
 pub use expiry::{ExpiringCertificate, expiring_certificates};
 use files::ReloadableFiles;
 pub use peer::{PeerCertificate, TlsSession};
+pub(crate) use refusal::certificate_refusal;
 use settings::ServerConfigs;
 
 /// Chooses the cryptography for HTTPS requests of this process. Call it before creating a `ureq::Agent`, which has

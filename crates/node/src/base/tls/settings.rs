@@ -8,9 +8,9 @@ use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{ServerSessionMemoryCache, WebPkiClientVerifier};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{Error, InconsistentKeys, ServerConfig, version};
-use warren_config::{CertificateFiles, TlsConfig, TlsVersion, Verify};
+use warren_config::{CertificateFiles, Secret, TlsConfig, TlsVersion, Verify};
 
-use super::files::{FileError, authorities, certificates, key};
+use super::files::{FileError, authorities, certificates, key_with_password};
 use super::server_names::CertificateResolver;
 
 /// Stored tickets with which clients reconnect without a signature. A handshake of TLS 1.3 adds two.
@@ -54,9 +54,10 @@ fn load_certificates(
     config: &TlsConfig,
     provider: &CryptoProvider,
 ) -> Result<CertificateResolver, FileError> {
-    let mut names = CertificateResolver::new(Arc::new(load_certified_key(&config.certificate, provider)?));
+    let load = |files| load_certified_key(files, config.key_password.as_ref(), provider).map(Arc::new);
+    let mut names = CertificateResolver::new(load(&config.certificate)?);
     for named in &config.certificates {
-        let certificate = Arc::new(load_certified_key(&named.files, provider)?);
+        let certificate = load(&named.files)?;
         named.names.iter().for_each(|name| names.add(name, &certificate));
     }
     Ok(names)
@@ -65,9 +66,10 @@ fn load_certificates(
 /// Loads a certificate and checks that the key belongs to it.
 fn load_certified_key(
     files: &CertificateFiles,
+    password: Option<&Secret>,
     provider: &CryptoProvider,
 ) -> Result<CertifiedKey, FileError> {
-    let (chain, key) = (certificates(&files.certificate)?, key(&files.key)?);
+    let (chain, key) = (certificates(&files.certificate)?, key_with_password(&files.key, password)?);
     let invalid =
         |error| FileError::new(&files.certificate, &format!("with the key {}: {error}", files.key.display()));
     let certified = CertifiedKey::new(chain, provider.key_provider.load_private_key(key).map_err(invalid)?);

@@ -275,6 +275,7 @@ impl Context {
             traffic.send_oct += counts.traffic.send_oct;
             traffic.send_cnt += counts.traffic.send_cnt;
             stats.state = state;
+            stats.pending_bytes = self.output.queued_bytes() as u64;
             self.report_channels(stats, is_new);
         });
         forgets_exchanges

@@ -156,7 +156,7 @@ impl Output {
 
     /// Bytes that are queued and not yet written.
     #[inline]
-    fn queued_bytes(&self) -> usize {
+    pub(super) fn queued_bytes(&self) -> usize {
         self.frames.length() - self.written
     }
 

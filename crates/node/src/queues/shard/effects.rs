@@ -103,11 +103,17 @@ impl Shard {
                     self.send_transfers(now_ms);
                     self.history_replays.finish(number);
                 }
-                Effect::LoadChunk(first) => self.cold.load_chunk(id, first),
+                Effect::LoadChunk(first) => {
+                    self.shared.statistics.count_cold_read();
+                    self.cold.load_chunk(id, first);
+                }
                 Effect::DeleteChunk(first) => {
                     self.memory.delete_chunk_later(self.log.last_index(), id, first);
                 }
-                Effect::LoadDueMessages(request) => self.cold.load_due_messages(id, request),
+                Effect::LoadDueMessages(request) => {
+                    self.shared.statistics.count_cold_read();
+                    self.cold.load_due_messages(id, request);
+                }
                 Effect::AutoDelete => self.shared.metadata.push(MetadataInput::DropQueue(id, None)),
                 Effect::QueueExpired => self.shared.metadata.push(MetadataInput::DropQueue(id, Some(now_ms))),
             }
