@@ -19,6 +19,8 @@ RUN --mount=from=build,source=/packages,target=/packages \
     && apt-get update \
     && apt-get install -y /packages/*.deb \
     && rm -rf /var/lib/apt/lists/*
+# A published port does not reach the loopback address of its container.
+ENV WARREN_DEMO_HOST=0.0.0.0
 
 # Replaces RabbitMQ's image. It starts as root; rabbitmq-server then continues as the user 999, as in that image.
 FROM installed AS rabbitmq
@@ -28,7 +30,7 @@ RUN groupadd --system --gid 999 rabbitmq \
     && useradd --system --uid 999 --gid rabbitmq --home-dir /var/lib/rabbitmq rabbitmq \
     && install -d -o rabbitmq -g rabbitmq -m 1777 /var/lib/rabbitmq /var/log/rabbitmq /etc/rabbitmq /etc/rabbitmq/conf.d \
     && mkdir -p /opt/rabbitmq/plugins && ln -s /opt/rabbitmq/plugins /plugins \
-    && for name in rabbitmq-server rabbitmqctl rabbitmq-diagnostics rabbitmq-plugins; do \
+    && for name in rabbitmq-server rabbitmqctl rabbitmq-diagnostics rabbitmq-queues rabbitmq-upgrade rabbitmq-plugins; do \
            ln -s /usr/bin/warren "/usr/local/bin/$name"; \
        done
 # Many Dockerfiles download the plugin for delayed messages to this place. It is built in, so the file is not used.

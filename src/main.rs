@@ -18,7 +18,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
@@ -95,7 +95,8 @@ fn main() -> ExitCode {
     if let Some(program) = rabbitmq::Program::called() {
         return exit_code(program.run(|server| run(Command::Server(server))));
     }
-    let arguments = match Arguments::try_parse() {
+    let matches = cli::help::with_groups(Arguments::command()).try_get_matches();
+    let arguments = match matches.and_then(|matches| Arguments::from_arg_matches(&matches)) {
         Ok(arguments) => arguments,
         Err(error) => {
             terminal::print_usage(&error);

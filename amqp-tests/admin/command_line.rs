@@ -404,3 +404,30 @@ fn each_command_has_a_manual_page() {
         assert!(roff.contains(".SH SYNOPSIS") && roff.contains(text), "{page}: {roff}");
     }
 }
+
+#[test]
+fn contexts_keep_the_address_and_the_login_of_each_broker() {
+    let Some(broker) = Broker::own() else { return };
+    let folder = tempfile::tempdir().unwrap();
+    let home = ("XDG_CONFIG_HOME", folder.path().to_str().unwrap());
+    let warren = |variables: &[_], line: &str| {
+        run(&[&[home], variables].concat(), &line.split(' ').collect::<Vec<_>>(), "guest\n")
+    };
+    warren(&[], &format!("context add near --node {} --password-stdin", broker.management()))
+        .expect_success();
+    warren(&[], "context add far --node 127.0.0.1:1 -u ops -p hidden").expect_success();
+    warren(&[], "context select far").expect_success();
+    let listed = warren(&[], "context list -o tsv").out;
+    assert!(listed.contains("far\t127.0.0.1:1\tops\ttrue") && !listed.contains("hidden"), "{listed}");
+    assert_eq!(warren(&[], "status").code, 3);
+    assert!(warren(&[], &format!("status --node {}", broker.management())).err.contains("nothing was sent"));
+    warren(&[("WARREN_CONTEXT", "near"), ("WARREN_PASSWORD", "other")], "status").expect_success();
+    assert_eq!(warren(&[("WARREN_CONTEXT", "near"), ("WARREN_NODE", broker.management())], "status").code, 1);
+    warren(&[("WARREN_NODE", "127.0.0.1:1"), ("WARREN_PASSWORD", "other")], "status --context near")
+        .expect_success();
+    warren(&[], "context delete far").expect_success();
+    assert!(warren(&[], "status --context far").err.contains("no context 'far'"));
+    assert_eq!(warren(&[], "context add ../cli --node a").code, 1);
+    assert_eq!(warren(&[], "context add listed --node ann:secret@a").code, 1);
+    warren(&[("WARREN_NODE", broker.management())], "status").expect_success();
+}

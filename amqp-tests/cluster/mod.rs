@@ -52,6 +52,7 @@ mod passing_states;
 mod permissions;
 mod placement;
 mod queue_migration;
+mod rabbitmq_tools;
 mod reply_to;
 mod returns;
 mod shovels;

@@ -7,7 +7,10 @@
 //!
 //! RabbitMQ is needed only with the variable `WARREN_TEST_RABBITMQ`: `check` compares its answers with the
 //! recorded ones, `record` replaces them in all scripts, and `record:queue` only in `scripts/queue.txt`.
+//!
+//! `ctl` does the same for the output of `rabbitmqctl`.
 
+mod ctl;
 mod differences;
 mod literal;
 mod mask;

@@ -123,16 +123,14 @@ fn one_warning_lists_the_ignored_settings_and_one_names_each_missing_plugin() {
     container.put(CONF, "hipe_compile = false\ncluster_name = $(NOT_SET)\nlog.console.level = warning\n");
     container.put(
         "etc/rabbitmq/advanced.config",
-        "% {cluster_nodes, []}\n[{rabbit, [{auth_backends, [rabbit_auth_backend_internal]}]}].",
+        "% {cluster_nodes, []}\n[{rabbit, [{auth_backends, [rabbit_auth_backend_internal]}]}, {kernel, [{a, 1}]}].",
     );
     container.put("etc/rabbitmq/enabled_plugins", "[rabbitmq_management,\n rabbitmq_mqtt,rabbitmq_stomp].\n");
     container.set("RABBITMQ_ERLANG_COOKIE", "crumbs");
     container.set("RABBITMQ_NODENAME", "rabbit@one");
     container.start();
     let [warning] = &container.lines_with("are ignored")[..] else { panic!("several warnings") };
-    for name in
-        ["hipe_compile", "cluster_name", "advanced.config", "RABBITMQ_ERLANG_COOKIE", "RABBITMQ_NODENAME"]
-    {
+    for name in ["hipe_compile", "cluster_name", "kernel.a", "RABBITMQ_ERLANG_COOKIE", "RABBITMQ_NODENAME"] {
         assert!(warning.contains(name), "{name} is not in {warning}");
     }
     assert!(!warning.contains("listeners") && !warning.contains("crumbs"), "{warning}");
@@ -189,20 +187,17 @@ fn the_start_is_refused_where_ignoring_a_setting_would_weaken_security_or_split_
             "advanced.config",
             "operating.md",
         ),
-        (
-            "etc/rabbitmq/rabbitmq.config",
-            "[{rabbit, [{default_pass, <<\"x\">>}]}].",
-            "default_pass",
-            "containers.md",
-        ),
-        (advanced, r#"[{rabbit, [{loopback_users, [<<"guest">>]}]}]."#, "loopback_users", "containers.md"),
+        (CONF, "cluster_formation.peer_discovery_backend = k8s", "peer_discovery_backend", "clusters.md"),
+        (advanced, "[{rabbit, [{cluster_nodes, {[a@b], disc}}]}].", "classic_config.nodes.1", "clusters.md"),
+        (advanced, "[{rabbit, [{cluster_nodes, [a@localhost, b@localhost]}]}].", "nodes.1", "clusters.md"),
+        (advanced, "[{rabbit, [{default_pass, {encrypted, <<>>}}]}].", "default_pass", "containers.md"),
         (
             advanced,
-            r#"[{rabbit, [{tcp_listeners, [{"127.0.0.1", 5672}]}]}]."#,
-            "tcp_listeners",
-            "containers.md",
+            "[{rabbit, [{ssl_options, [{verify_fun, {fun m:f/3, []}}]}]}].",
+            "verify_fun",
+            "operating.md",
         ),
-        (advanced, "[{rabbit, [{auth_mechanisms, ['EXTERNAL']}]}].", "auth_mechanisms", "containers.md"),
+        (advanced, "[{rabbit, [{auth_mechanisms, ['EXTERNAL']}]}].", "auth_mechanisms", "operating.md"),
     ];
     for (file, text, key, document) in cases {
         let mut container = Container::new();
@@ -213,6 +208,31 @@ fn the_start_is_refused_where_ignoring_a_setting_would_weaken_security_or_split_
         assert!(crate::support::repository().join(named).exists(), "{named}");
         assert!(!container.path("var").exists());
     }
+}
+
+#[test]
+fn erlang_terms_win_over_rabbitmq_conf_and_a_list_of_only_this_node_means_no_cluster() {
+    let mut container = Container::new();
+    container.put(
+        CONF,
+        "consumer_timeout = 5\ncluster_formation.peer_discovery_backend = classic_config\n\
+         cluster_formation.classic_config.nodes.1 = rabbit@mq\nmanagement.path_prefix = /mq/\n\
+         prometheus.return_per_object_metrics = true",
+    );
+    container.set("RABBITMQ_NODENAME", "rabbit@mq");
+    let terms = r#"[{rabbit, [{consumer_timeout, undefined}, {default_user, <<"shop">>}, {default_pass, <<"50%">>}]}]."#;
+    container.put("etc/rabbitmq/advanced.config", terms);
+    container.start();
+    container.dial("shop", "50%", "/").open().channel(1).queue_declare("orders").durable().ok();
+    let address = container.address("HTTP, management");
+    let overview = HttpApi::at(&format!("{address}/mq")).with_login("shop", "50%").get("/overview").1;
+    assert_eq!(overview["limits"]["consumer_timeout"], 0);
+    let text = |url: String| ureq::get(url).call().unwrap().body_mut().read_to_string().unwrap();
+    let page = text(format!("http://{address}/mq"));
+    let script = page.split('"').find(|part| part.ends_with("main.js")).unwrap();
+    assert!(text(format!("http://{address}/mq/{script}")).contains("import "));
+    let metrics = text(format!("http://{}/metrics", container.address("HTTP, metrics")));
+    assert!(metrics.contains(r#"rabbitmq_queue_messages{vhost="/",queue="orders"} 0"#));
 }
 
 #[test]
@@ -436,6 +456,7 @@ fn rabbitmqctl_sets_up_users_vhosts_and_policies_with_the_arguments_of_rabbitmq(
     let file = container.put("defs.json", r#"{"queues": [{"vhost": "shop", "name": "a"}]}"#);
     for line in [
         "add_user ann first",
+        "set_user_tags guest administrator",
         "-q set_user_tags ann monitoring policymaker",
         "change_password -- ann -second",
         "add_vhost shop --description sales",
@@ -451,14 +472,12 @@ fn rabbitmqctl_sets_up_users_vhosts_and_policies_with_the_arguments_of_rabbitmq(
         .run_with_input("rabbitmqctl import_definitions", r#"{"vhosts": [{"name": "piped"}]}"#)
         .expect_success();
     for (line, code, text) in [
-        ("add_user ann replaced", 70, "already exists"),
-        ("change_password carl x", 67, "does not exist"),
-        ("set_user_tags carl administrator", 67, "does not exist"),
-        ("set_permissions -p nowhere ann a b c", 70, "nowhere"),
+        ("set_permissions -p nowhere ann a b c", 69, "Virtual host 'nowhere' does not exist"),
         ("set_permissions ann", 64, "USER CONFIGURE WRITE READ"),
-        ("list_queues name messages", 64, "run: warren list queues --data-dir /"),
-        ("list_queues --no-table-headers", 64, "run: warren list queues"),
-        ("stop_app", 64, "not RabbitMQ"),
+        ("change_password ann", 64, "no password was given"),
+        ("-n rabbit@elsewhere.example delete_user ann", 69, "not the node on this machine"),
+        ("force_boot", 64, "run: warren cluster continue-alone --data-dir /"),
+        ("eval halt().", 64, "not RabbitMQ"),
     ] {
         let output = container.run(&format!("rabbitmqctl {line}"));
         assert!(output.code == code && output.err.contains(text), "{line}: {} {}", output.code, output.err);
@@ -475,18 +494,6 @@ fn rabbitmqctl_sets_up_users_vhosts_and_policies_with_the_arguments_of_rabbitmq(
     let policy = http.get("/policies/shop/cap").1;
     assert_eq!((&policy["priority"], &policy["apply-to"]), (&json!(-3), &json!("queues")));
     assert_eq!(http.get("/queues/shop/a").1["policy"], "cap");
-}
-
-#[test]
-fn only_plugins_that_are_built_in_can_be_enabled() {
-    let container = Container::new();
-    container
-        .run("rabbitmq-plugins enable --offline rabbitmq_management rabbitmq_delayed_message_exchange")
-        .expect_success();
-    container.run("rabbitmq-plugins enable rabbitmq_shovel").expect_success();
-    let output = container.run("rabbitmq-plugins enable rabbitmq_mqtt rabbitmq_management rabbitmq_stomp");
-    assert!(output.code == 70 && output.err.contains(": rabbitmq_mqtt, rabbitmq_stomp."), "{}", output.err);
-    assert_eq!(container.run("rabbitmq-plugins disable rabbitmq_management").code, 64);
 }
 
 #[test]

@@ -3,5 +3,6 @@
 mod container;
 mod lapin_example;
 mod rabbitmq_conf;
+mod rabbitmq_tools;
 mod temporary_broker;
 mod test_clock;

@@ -100,8 +100,9 @@ fn errors_name_the_key_of_rabbitmq_and_its_line() {
         ("disk_free_limit.absolute = 2 parsecs", ["disk_free_limit.absolute (", "allowed is a size"]),
         ("loopback_users.guest = no", ["loopback_users.guest (", "true or false"]),
         ("default_pass = $(WARREN_TEST_NOT_SET)", ["default_pass (", "WARREN_TEST_NOT_SET is not set"]),
-        ("[{rabbit, []}].", ["line 1", "expected KEY = VALUE"]),
-        ("cluster_formation.k8s.host = k", ["cluster_formation.k8s.host (", "clusters.md"]),
+        ("heartbeat 5", ["line 1", "expected KEY = VALUE"]),
+        ("[{rabbit,\n []].", ["line 2", "expected a comma or }"]),
+        ("cluster_formation.peer_discovery_backend = dns", ["peer_discovery_backend (", "clusters.md"]),
     ] {
         let output = translate(conf);
         assert!(

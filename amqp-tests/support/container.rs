@@ -32,7 +32,9 @@ impl Container {
         let root = TempDir::with_prefix("warren-test-").expect("a temporary directory");
         // Started as root, the server continues as another user.
         fs::set_permissions(root.path(), Permissions::from_mode(0o755)).expect("our own directory");
-        for name in ["rabbitmq-server", "rabbitmqctl", "rabbitmq-diagnostics", "rabbitmq-plugins"] {
+        for name in
+            ["rabbitmq-server", "rabbitmqctl", "rabbitmq-diagnostics", "rabbitmq-plugins", "rabbitmq-queues"]
+        {
             symlink(program(), root.path().join(name)).expect("a link");
         }
         let container = Self { root, variables: Vec::new(), server: None };
@@ -63,6 +65,13 @@ impl Container {
     /// Returns the command for a program, with only the variables of the container.
     pub(crate) fn command(&self, name: &str) -> Command {
         self.with_variables(Command::new(self.path(name)))
+    }
+
+    /// Returns the command for a shell that finds the programs by their names.
+    pub(crate) fn shell(&self) -> Command {
+        let mut shell = self.with_variables(Command::new("sh"));
+        shell.env("PATH", format!("{}:/usr/bin:/bin", self.root.path().display()));
+        shell
     }
 
     pub(crate) fn with_variables(&self, mut command: Command) -> Command {

@@ -1,28 +1,35 @@
 //! The options that all commands share: node, login and output format. Options override environment
-//! variables, which override `~/.config/warren/cli.toml`. `login` decides which credentials an address gets.
+//! variables, which override the file of a context. `login` decides which credentials an address gets.
 
 use std::fmt::Display;
 use std::io::IsTerminal;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
-use serde::Deserialize;
 use ureq::tls::{Certificate, PemItem, parse_pem};
 use warren_config::Config;
 use warren_node::control_socket_path;
 
+use super::contexts::Context;
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment};
 use super::login::{self, Source};
+use super::rabbitmq;
 use super::terminal::print_question;
 use crate::server::settings;
+
+const PACKAGED_CONFIG: &str = "/etc/warren/warren.toml";
 
 /// Options that all commands share. No other argument may have the same field name, because clap identifies
 /// arguments by field name.
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Node and output")]
 pub(crate) struct Access {
-    /// HTTP address of the node [env: WARREN_NODE] [default: http://127.0.0.1:15672]
+    /// Address and login that `warren context add` has stored [env: WARREN_CONTEXT]
+    #[arg(long = "context", global = true, value_name = "NAME", conflicts_with_all = ["data_dir", "config_file"])]
+    context_name: Option<String>,
+    /// HTTP address of the node [env: WARREN_NODE] [default: the installed node, or http://127.0.0.1:15672]
     #[arg(long = "node", global = true, value_name = "URL")]
     node_url: Option<String>,
     /// Data directory of a node on this machine; replaces --node and needs no login
@@ -63,17 +70,6 @@ pub(crate) enum Output {
     Json,
     /// One line per object with tab-separated columns
     Tsv,
-}
-
-/// Content of `~/.config/warren/cli.toml`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct ConfigFile {
-    node: Option<String>,
-    user: Option<String>,
-    password: Option<String>,
-    token: Option<String>,
-    ca_cert: Option<String>,
 }
 
 /// The address of a node and the credentials to use.
@@ -185,7 +181,13 @@ impl Access {
 
     /// Returns the node and the credentials. Options come first, then the environment, then the user's file.
     pub(crate) fn target(&self) -> Result<Target, CliError> {
-        let ConfigFile { node, user, password, token, ca_cert } = read_config_file()?;
+        let Context { node, user, password, token, ca_cert } = Context::choose(self.context_name.as_deref())?;
+        // A variable that is left from earlier work must neither send `--context test` to the production broker, nor the
+        // password for that broker to the one for tests.
+        let is_context_complete =
+            (password.is_some() || token.is_some()) && variable("WARREN_NODE").is_none();
+        let ignores_variables = self.context_name.is_some() || is_context_complete && Context::is_in_use();
+        let variable = |name| variable(name).filter(|_| !ignores_variables);
         let ca_cert = self.ca_cert_file.clone().or_else(|| variable("WARREN_CA_CERT")).or(ca_cert);
         let authorities = ca_cert.as_deref().map(read_certificates).transpose()?;
         if let Some(path) = self.socket()? {
@@ -198,9 +200,24 @@ impl Access {
         let [node, user, password, token] =
             [&self.node_url, &self.as_user, &self.as_password, &self.as_token].map(Clone::clone);
         let options = Source { node, user, password, token };
+        if [&options, &environment, &file].into_iter().all(Source::is_empty)
+            && let Some(socket) = installed_socket()
+        {
+            return Ok(Target::of_socket(socket));
+        }
         let target = login::choose(&options, &environment, &file, self.send_stored_login)?;
         Ok(Target { authorities, ..target })
     }
+}
+
+/// Returns the control socket of the node that the package or one of the images runs on this machine, if this user may
+/// open it. Such a node usually has no user `guest`, and may have no HTTP port.
+fn installed_socket() -> Option<PathBuf> {
+    let packaged = || Some(settings::for_file(Some(Path::new(PACKAGED_CONFIG))).ok()?.node.data_dir);
+    let open = |data_dir: PathBuf| {
+        Some(control_socket_path(&data_dir)).filter(|path| UnixStream::connect(path).is_ok())
+    };
+    open(rabbitmq::data_dir()).or_else(|| open(packaged()?))
 }
 
 fn read_certificates(file: &str) -> Result<Vec<Certificate<'static>>, CliError> {
@@ -225,27 +242,4 @@ pub(super) fn config_dir() -> Option<PathBuf> {
     let config = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from);
     let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".config"));
     config.or_else(home).map(|config| config.join("warren"))
-}
-
-/// Reads the file named by `WARREN_CLI_CONFIG`, which must exist, or the user's default file, which may be
-/// missing.
-fn read_config_file() -> Result<ConfigFile, CliError> {
-    let named = std::env::var_os("WARREN_CLI_CONFIG").map(PathBuf::from);
-    let own = || config_dir().map(|dir| dir.join("cli.toml"));
-    let Some(path) = named.clone().or_else(own) else { return Ok(ConfigFile::default()) };
-    let text = match std::fs::read_to_string(&path) {
-        Ok(text) => text,
-        Err(_) if named.is_none() => return Ok(ConfigFile::default()),
-        Err(error) => return Err(CliError::usage(format!("{}: {error}", path.display()))),
-    };
-    toml::from_str(&text).map_err(|error: toml::de::Error| {
-        // The whole error would quote the line, which may have the password.
-        let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-        CliError::usage(format!(
-            "{}, line {}: {}. Allowed keys are node, user, password, token and ca_cert.",
-            path.display(),
-            before.matches('\n').count() + 1,
-            error.message()
-        ))
-    })
 }

@@ -438,7 +438,7 @@ fn split_pair(text: &str) -> Result<(&str, &str), String> {
     text.split_once('=').ok_or_else(|| "expected NAME=VALUE".to_owned())
 }
 
-fn read_password() -> Result<String, CliError> {
+pub(super) fn read_password() -> Result<String, CliError> {
     let mut line = String::new();
     std::io::stdin()
         .read_line(&mut line)

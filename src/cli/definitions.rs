@@ -1,7 +1,6 @@
 //! `warren export` and `warren import`: definitions as a file in RabbitMQ's format.
 
-use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use serde_json::Value;
@@ -87,13 +86,16 @@ pub(crate) fn export(export: &Export) -> Result<(), CliError> {
         print_json(&file);
         return Ok(());
     };
-    let text = serde_json::to_string_pretty(&file).unwrap_or_default();
-    PrivateFile::write(to, (text + "\n").as_bytes())
-        .map_err(|error| CliError::usage(format!("{}: {error}", to.display())))?;
+    write_file(to, &file)?;
     let sections = file.as_object().into_iter().flatten();
     let counts = sections.filter_map(|(name, value)| Some(format!("{} {name}", value.as_array()?.len())));
     print_line(&format!("{}: {}", to.display(), counts.collect::<Vec<_>>().join(", ")));
     Ok(())
+}
+
+pub(super) fn write_file(path: &Path, definitions: &Value) -> Result<(), CliError> {
+    PrivateFile::write(path, format!("{definitions:#}\n").as_bytes())
+        .map_err(|error| CliError::usage(format!("{}: {error}", path.display())))
 }
 
 /// Returns a warning about users with Warren's password hashes. RabbitMQ imports them without an error, but
@@ -169,18 +171,21 @@ fn refused_by_rabbitmq(file: &Value) -> Vec<String> {
     refused.map(|(rule, names)| format!("RabbitMQ accepts {rule}: {names}")).collect()
 }
 
-pub(crate) fn import(import: &Import) -> Result<(), CliError> {
-    let failed =
-        |error: &dyn std::fmt::Display| CliError::usage(format!("{}: {error}", import.file.display()));
-    let mut text = String::new();
-    if import.file.as_os_str() == "-" {
-        std::io::stdin().read_to_string(&mut text).map_err(|error| failed(&error))?;
+/// Reads definitions from a file, or from standard input for `-`.
+pub(super) fn read_file(path: &Path) -> Result<Value, CliError> {
+    let failed = |error: &dyn std::fmt::Display| CliError::usage(format!("{}: {error}", path.display()));
+    let text = if path.as_os_str() == "-" {
+        std::io::read_to_string(std::io::stdin())
     } else {
-        text = std::fs::read_to_string(&import.file).map_err(|error| failed(&error))?;
-    }
+        std::fs::read_to_string(path)
+    };
+    let text = text.map_err(|error| failed(&error))?;
     // Some editors start a file with a byte order mark.
-    let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
-    let file: Value = serde_json::from_str(text).map_err(|error| failed(&error))?;
+    serde_json::from_str(text.strip_prefix('\u{feff}').unwrap_or(&text)).map_err(|error| failed(&error))
+}
+
+pub(crate) fn import(import: &Import) -> Result<(), CliError> {
+    let file = read_file(&import.file)?;
     let node = import.access.client()?;
     let (report, result) =
         send_import(&node, &file, import.vhost.as_deref().map(Boundary::Into), import.dry_run)?;

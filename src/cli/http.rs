@@ -259,6 +259,12 @@ pub(crate) fn reason(body: &Value) -> String {
 /// Percent-encodes one segment of a path.
 pub(crate) fn encode_segment(text: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    // Paths such as `queues/detailed` would be taken for the object with that name. The router compares encoded paths.
+    if let ("detailed" | "without-permissions" | "bulk-delete" | "username", Some(first)) =
+        (text, text.bytes().next())
+    {
+        return format!("%{first:02X}{}", &text[1..]);
+    }
     utf8_percent_encode(text, ESCAPED).to_string()
 }
 
@@ -311,7 +317,7 @@ mod tests {
 
     #[test]
     fn any_name_can_be_encoded_as_one_path_segment() {
-        for name in ["/", "a b", "ä%2f", "x/y?z#", ""] {
+        for name in ["/", "a b", "ä%2f", "x/y?z#", "", "detailed"] {
             let encoded = encode_segment(name);
             assert!(encoded.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._~%".contains(&byte)));
             assert_eq!(decode_segment(&encoded), name);

@@ -10,7 +10,7 @@ use warren_core::broker::spelling::nearest_setting;
 use super::access::Access;
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment};
-use super::output::{cell_text, field, field_text, print_rows};
+use super::output::{cell_text, field, field_text, heading, print_rows};
 
 #[derive(Args, Debug)]
 pub(crate) struct List {
@@ -86,6 +86,11 @@ impl ObjectKind {
         }
     }
 
+    /// Returns the field that has this heading on a terminal. The name of a field stays as it is.
+    fn field_of(self, column: &str) -> &str {
+        self.default_columns().split(',').find(|field| heading(field) == column).unwrap_or(column)
+    }
+
     /// Fails for a column that objects of this type never have. Rows omit many fields that are not in use, so the
     /// description of the API decides about those that no row has.
     fn check_column(self, node: &ApiClient, rows: &[Value], column: &str) -> Result<(), CliError> {
@@ -142,26 +147,30 @@ impl ObjectKind {
 pub(crate) fn run(list: &List) -> Result<(), CliError> {
     let node = list.access.client()?;
     let mut rows = list.kind.fetch(&node, list.vhost.as_deref())?;
-    let sorted = list.sort.as_deref().map(|sort| sort.trim_start_matches('-'));
-    let filtered = list.filter.as_deref().and_then(|filter| Some(filter.split_once('=')?.0));
-    for column in list.columns.iter().map(String::as_str).chain(sorted).chain(filtered) {
+    let selected: Vec<_> = list.columns.iter().map(|column| list.kind.field_of(column)).collect();
+    let sorted = list
+        .sort
+        .as_deref()
+        .map(|sort| (list.kind.field_of(sort.trim_start_matches('-')), sort.starts_with('-')));
+    let filtered = list.filter.as_deref().and_then(|filter| filter.split_once('='));
+    let filtered = filtered.map(|(column, value)| (list.kind.field_of(column), value));
+    for column in selected.iter().copied().chain(sorted.map(|it| it.0)).chain(filtered.map(|it| it.0)) {
         list.kind.check_column(&node, &rows, column)?;
     }
-    if let Some(filter) = &list.filter {
-        rows.retain(row_filter(filter)?);
+    if let Some(filter) =
+        filtered.map(|(column, value)| format!("{column}={value}")).or_else(|| list.filter.clone())
+    {
+        rows.retain(row_filter(&filter)?);
     }
-    if let Some(sort) = &list.sort {
-        let (column, is_reversed) =
-            sort.strip_prefix('-').map_or((sort.as_str(), false), |name| (name, true));
+    if let Some((column, is_reversed)) = sorted {
         rows.sort_by(|one, other| {
             let order = compare(field(one, column), field(other, column));
             if is_reversed { order.reverse() } else { order }
         });
     }
     let is_selected = !list.columns.is_empty();
-    let selected = || list.columns.iter().map(String::as_str).collect();
     let columns: Vec<_> =
-        if is_selected { selected() } else { list.kind.default_columns().split(',').collect() };
+        if is_selected { selected } else { list.kind.default_columns().split(',').collect() };
     print_rows(&rows, &columns, is_selected, list.access.output);
     Ok(())
 }

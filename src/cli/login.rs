@@ -31,6 +31,10 @@ pub(super) struct Source {
 }
 
 impl Source {
+    pub(super) fn is_empty(&self) -> bool {
+        self.node.is_none() && self.user.is_none() && !self.has_secret()
+    }
+
     fn has_secret(&self) -> bool {
         self.password.is_some() || self.token.is_some()
     }

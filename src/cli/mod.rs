@@ -1,6 +1,7 @@
 //! The subcommands that are clients of the HTTP API of a running node.
 //!
 //! - `access`: options that all of them share; `login`: the credentials for an address; `error`: errors and exit codes
+//! - `contexts`: stored addresses and logins; `help`: the groups of `warren --help`
 //! - `http`: the API client; `control_socket`: its transport to a node on this machine
 //! - `output`: tables, JSON and tab-separated lines; `terminal`: writes all output, and escapes it
 //! - `private_file`: the files that commands write
@@ -15,12 +16,14 @@ mod access;
 mod backup;
 mod cluster;
 mod cluster_table;
+mod contexts;
 mod control_socket;
 mod declare;
 mod definitions;
 mod delete;
 mod diagnosis;
 mod error;
+pub(crate) mod help;
 mod http;
 mod list;
 mod log_level;
@@ -209,6 +212,15 @@ pub(crate) enum ClientCommand {
         warren migrate amqp://admin:secret@old --http http://old:15672\n  warren migrate --status\n  warren migrate --reverse"
     )]
     Migrate(migrate::Migrate),
+    /// Stores the addresses and logins of brokers under names
+    #[command(
+        after_help = "Examples:\n  warren context add prod --node https://mq.example.com -u ops --password-stdin\n  \
+        warren doctor --context prod\n  warren context select prod"
+    )]
+    Context {
+        #[command(subcommand)]
+        command: contexts::ContextCommand,
+    },
     /// Prints a completion script for a shell
     #[command(after_help = "Examples:\n  warren completions bash > /etc/bash_completion.d/warren\n  \
         warren completions zsh > ~/.zfunc/_warren\n  warren completions fish > ~/.config/fish/completions/warren.fish")]
@@ -260,6 +272,7 @@ pub(crate) fn run(command: ClientCommand, mut program: Command) -> Result<(), Cl
         ClientCommand::Backup(args) => backup::backup(&args),
         ClientCommand::Restore(args) => backup::restore(&args),
         ClientCommand::Migrate(args) => migrate::run(&args),
+        ClientCommand::Context { command } => contexts::run(command),
         ClientCommand::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut program, "warren", &mut script);

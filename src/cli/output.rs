@@ -24,6 +24,31 @@ const NAME_COLUMNS: [&str; 10] = [
     "transaction_id",
 ];
 
+/// Headings on a terminal for the fields whose names are much wider than their values. `--columns` accepts them too.
+const HEADINGS: [(&str, &str); 16] = [
+    ("user_provided_name", "client"),
+    ("connection_details.user_provided_name", "client"),
+    ("channel_details.user_provided_name", "client"),
+    ("channel_details.name", "channel"),
+    ("queue.vhost", "vhost"),
+    ("queue.name", "queue"),
+    ("messages_ready", "ready"),
+    ("messages_unacknowledged", "unacked"),
+    ("oldest_unacknowledged_age_ms", "oldest"),
+    ("prefetch_count", "prefetch"),
+    ("consumer_count", "consumers"),
+    ("consumer_tag", "tag"),
+    ("partition_index", "partition"),
+    ("ack_required", "acks"),
+    ("message_stats.unroutable", "unroutable"),
+    ("destination_type", "type"),
+];
+
+/// Returns the heading of a field on a terminal.
+pub(super) fn heading(field: &str) -> &str {
+    HEADINGS.iter().find(|(name, _)| *name == field).map_or(field, |(_, heading)| heading)
+}
+
 /// A table as text.
 #[derive(Debug)]
 pub(crate) struct TextTable {
@@ -50,9 +75,7 @@ pub(crate) fn print_rows(rows: &[Value], columns: &[&str], is_selected: bool, ou
             }
         }
         Output::Text => {
-            let cells = |row: &Value| columns.iter().map(|column| shown_text(row, column)).collect();
-            let rows: Vec<Vec<String>> = rows.iter().map(cells).collect();
-            let table = text_table(columns, &rows, terminal_width(), !is_selected);
+            let table = table_for_people(rows, columns, is_selected, terminal_width());
             table.lines.iter().for_each(|line| print_line(line));
             if !table.hidden.is_empty() {
                 let hidden = table.hidden.join(", ");
@@ -62,6 +85,18 @@ pub(crate) fn print_rows(rows: &[Value], columns: &[&str], is_selected: bool, ou
             }
         }
     }
+}
+
+/// On a terminal, default columns get short headings, and those without any value are left out.
+fn table_for_people(rows: &[Value], columns: &[&str], is_selected: bool, width: Option<usize>) -> TextTable {
+    let is_compact = width.is_some() && !is_selected;
+    let is_used =
+        |column: &&str| rows.is_empty() || rows.iter().any(|row| !field_text(row, column).is_empty());
+    let columns: Vec<_> = columns.iter().copied().filter(|column| !is_compact || is_used(column)).collect();
+    let cells = |row: &Value| columns.iter().map(|column| shown_text(row, column)).collect();
+    let headings: Vec<_> =
+        columns.iter().map(|column| if is_compact { heading(column) } else { column }).collect();
+    text_table(&headings, &rows.iter().map(cells).collect::<Vec<_>>(), width, !is_selected)
 }
 
 /// Prints a JSON list with fixed columns.
@@ -264,6 +299,16 @@ mod tests {
         assert_eq!(narrow.hidden, ["state", "messages"]);
         let tiny = table(&columns, &row, Some(10), true);
         assert_eq!(tiny.lines, ["name", &name]);
+    }
+
+    #[test]
+    fn on_a_terminal_headings_are_short_and_empty_columns_are_left_out() {
+        let rows = [json!({"queue": {"name": "a"}, "policy": null, "messages_unacknowledged": 3})];
+        let lines = |width| {
+            table_for_people(&rows, &["queue.name", "policy", "messages_unacknowledged"], false, width).lines
+        };
+        assert_eq!(lines(Some(80)), ["queue  unacked", "a      3"]);
+        assert_eq!(lines(None)[0], "queue.name  policy  messages_unacknowledged");
     }
 
     #[test]

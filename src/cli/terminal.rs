@@ -26,12 +26,22 @@ impl Line {
 
     /// Separates cells by tabs. Backslashes are doubled, so that a program can undo the escapes.
     pub(crate) fn cells(cells: &[impl AsRef<str>]) -> Self {
-        let cells = cells.iter().map(|cell| escape(&cell.as_ref().replace('\\', "\\\\")).into_owned());
-        Self(cells.collect::<Vec<_>>().join("\t"))
+        let cells: Vec<_> = cells.iter().map(|cell| cell.as_ref().replace('\\', "\\\\")).collect();
+        Self::cells_with_plain_backslashes(&cells)
+    }
+
+    /// Like [`Self::cells`], for programs that expect the patterns of policies as they were set.
+    pub(crate) fn cells_with_plain_backslashes(cells: &[String]) -> Self {
+        Self(cells.iter().map(|cell| escape(cell)).collect::<Vec<_>>().join("\t"))
     }
 
     pub(crate) fn json(value: &serde_json::Value) -> Self {
-        Self(escape_json(&value.to_string()).into_owned())
+        Self::json_text(&value.to_string())
+    }
+
+    /// Takes JSON, or a part of it, whose strings were written by `serde_json`.
+    pub(crate) fn json_text(json: &str) -> Self {
+        Self(escape_json(json).into_owned())
     }
 
     /// Fails if the reader has gone, as after `| head`.

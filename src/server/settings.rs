@@ -63,11 +63,15 @@ pub(crate) struct DemoArgs {
 
 impl From<DemoArgs> for ServerArgs {
     fn from(demo: DemoArgs) -> Self {
-        let if_free =
-            |address: &str| std::net::TcpListener::bind(address).is_ok().then(|| address.to_owned());
+        // The images set this: a published port does not reach the loopback address of its container.
+        let host = std::env::var_os("WARREN_DEMO_HOST").and_then(|host| host.into_string().ok());
+        let if_free = |port: u16| {
+            let address = format!("{}:{port}", host.as_deref().unwrap_or("127.0.0.1"));
+            std::net::TcpListener::bind(&address).is_ok().then_some(address)
+        };
         Self {
-            bind: demo.bind.or_else(|| if_free("127.0.0.1:5672")),
-            management_bind: demo.management_bind.or_else(|| if_free("127.0.0.1:15672")),
+            bind: demo.bind.or_else(|| if_free(5672)),
+            management_bind: demo.management_bind.or_else(|| if_free(15672)),
             log: Some("warn".to_owned()),
             temporary: true,
             is_demo: true,
@@ -144,6 +148,8 @@ pub(crate) fn for_server(server: &ServerArgs) -> Result<(Config, EffectiveConfig
         http("metrics", &server.metrics_bind),
         overlay("--log", "logging.filter", server.log.clone()),
         overlay("--log-format", "logging.format", server.log_format.clone()),
+        // A demo listens on another address than loopback only so that `guest` can log in through it.
+        overlay("warren demo", "security.loopback_users", server.is_demo.then(|| "[]".to_owned())),
     ];
     let translated = if server.acts_as_rabbitmq { rabbitmq::overlays()? } else { Vec::new() };
     let options: Vec<_> = options.into_iter().flatten().collect();

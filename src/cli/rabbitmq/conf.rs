@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use super::erlang_settings;
+
 /// A setting of RabbitMQ.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
@@ -16,8 +18,8 @@ pub(super) struct Entry {
 
 #[derive(Clone, Debug)]
 enum Origin {
-    /// The file and the number of the line, as a text.
-    Line(String),
+    /// The file, with the number of the line if that is known, or a variable with several settings.
+    Place(String),
     Variable(String),
 }
 
@@ -33,14 +35,14 @@ impl Entry {
     /// Returns the name under which the user has set it.
     pub(super) fn name(&self) -> &str {
         match &self.origin {
-            Origin::Line(_) => &self.key,
+            Origin::Place(_) => &self.key,
             Origin::Variable(name) => name,
         }
     }
 
     /// Names the key and the place where it is set.
     pub(super) fn describe(&self) -> String {
-        let (Origin::Line(place) | Origin::Variable(place)) = &self.origin;
+        let (Origin::Place(place) | Origin::Variable(place)) = &self.origin;
         format!("{} ({place})", self.key)
     }
 
@@ -60,8 +62,17 @@ impl Entry {
 pub(super) struct Entries(BTreeMap<String, Entry>);
 
 impl Entries {
+    /// Adds the settings of a file. As in RabbitMQ, its content tells whether it has Erlang terms.
     pub(super) fn add_file(&mut self, file: &Path) -> Result<(), String> {
-        for (number, line) in (1..).zip(read_text(file)?.lines().map(str::trim)) {
+        let text = read_text(file)?;
+        let lines = || text.lines().map(str::trim);
+        if lines()
+            .find(|line| !line.is_empty() && !line.starts_with('%'))
+            .is_some_and(|line| line.starts_with('['))
+        {
+            return erlang_settings::add_file(self, &file.display().to_string(), &text);
+        }
+        for (number, line) in (1..).zip(lines()) {
             // RabbitMQ refuses comments in the style of Erlang, but they do no harm.
             if line.is_empty() || line.starts_with(['#', '%']) {
                 continue;
@@ -78,16 +89,25 @@ impl Entries {
             let value =
                 quoted.map_or_else(|| value.split('#').next().unwrap_or_default().trim(), |(text, _)| text);
             let (value, missing_variable) = expand(value);
-            let entry = Entry { key: key.to_owned(), value, origin: Origin::Line(place), missing_variable };
+            let entry = Entry { key: key.to_owned(), value, origin: Origin::Place(place), missing_variable };
             self.0.insert(key.to_owned(), entry);
         }
         Ok(())
     }
 
+    /// Adds a setting from a file or variable that has several.
+    pub(super) fn add(&mut self, key: &str, value: &str, place: &str) {
+        self.insert(key, value, Origin::Place(place.to_owned()));
+    }
+
     /// Adds the value of an environment variable as the entry `key`.
     pub(super) fn add_variable(&mut self, name: &str, key: &str, value: &str) {
-        let (key, origin) = (key.to_owned(), Origin::Variable(name.to_owned()));
-        self.0.insert(key.clone(), Entry { key, value: value.to_owned(), origin, missing_variable: None });
+        self.insert(key, value, Origin::Variable(name.to_owned()));
+    }
+
+    fn insert(&mut self, key: &str, value: &str, origin: Origin) {
+        let entry = Entry { key: key.to_owned(), value: value.to_owned(), origin, missing_variable: None };
+        self.0.insert(key.to_owned(), entry);
     }
 
     pub(super) fn get(&self, key: &str) -> Option<&Entry> {

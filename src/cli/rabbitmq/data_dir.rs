@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 use super::env_file::EnvFile;
 use super::sources::system_path;
 use crate::cli::access::variable;
+use crate::cli::output::print_warning;
 
 /// User and group of the broker in RabbitMQ's image. Existing volumes and certificates belong to them.
-const RABBITMQ_ID: u32 = 999;
+pub(super) const RABBITMQ_ID: u32 = 999;
 
 /// The variables that name the folder of RabbitMQ's data.
 pub(super) const VARIABLES: [&str; 2] = ["RABBITMQ_MNESIA_BASE", "RABBITMQ_MNESIA_DIR"];
@@ -62,12 +63,28 @@ impl DataDir {
         if !rustix::process::geteuid().is_root() {
             return Ok(());
         }
+        if let Some(folder) = self.closed_folder() {
+            let folder = folder.display();
+            print_warning(&format!(
+                "running as root, because the data is in {folder}, which the user {RABBITMQ_ID} cannot enter"
+            ));
+            return Ok(());
+        }
         self.hand_over().and_then(|()| become_rabbitmq()).map_err(|error| {
             format!(
                 "cannot continue as the user {RABBITMQ_ID} with the data directory {path}: {error}. Start the container as \
                  a user who may write there, for instance with --user {RABBITMQ_ID}"
             )
         })
+    }
+
+    /// Returns a folder above the data that only root can enter, and that is not RabbitMQ's own. Test runners that run as root
+    /// choose such a place.
+    fn closed_folder(&self) -> Option<&Path> {
+        let home = system_path("var/lib/rabbitmq");
+        let is_closed = |found: fs::Metadata| (found.uid(), found.gid(), found.mode() & 0o001) == (0, 0, 0);
+        let mut foreign = self.path.ancestors().skip(1).filter(|folder| !folder.starts_with(&home));
+        foreign.find(|folder| fs::metadata(folder).is_ok_and(is_closed))
     }
 
     fn hand_over(&self) -> io::Result<()> {

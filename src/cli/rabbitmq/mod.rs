@@ -8,17 +8,22 @@
 //! The result is an ordinary configuration; the node knows nothing of this module.
 //!
 //! - `sources`: finds RabbitMQ's files and reads its variables; `conf`: the format of `rabbitmq.conf`
-//! - `env_file`: values of variables from `rabbitmq-env.conf`
+//! - `erlang`, `erlang_settings`: the format of `advanced.config`; `env_file`: values of variables from `rabbitmq-env.conf`
 //! - `translate`: Warren's settings for RabbitMQ's; `refusals`: the settings that must not be ignored
-//! - `data_dir`: the place of the data and its owner
-//! - `commands`: `rabbitmqctl` and `rabbitmq-diagnostics`; `equivalents`: hints for their other commands
+//! - `data_dir`: the place of the data and its owner; `node_name`: RabbitMQ's name for this node
+//! - `detached`: the server in the background
+//! - `ctl`: `rabbitmqctl` and the tools like it; `equivalents`: hints for their other commands
 //! - `plugins`: `rabbitmq-plugins` and `enabled_plugins`
 
-mod commands;
 mod conf;
+mod ctl;
 mod data_dir;
+mod detached;
 mod env_file;
 mod equivalents;
+mod erlang;
+mod erlang_settings;
+mod node_name;
 mod plugins;
 mod refusals;
 mod sources;
@@ -40,6 +45,8 @@ use translate::Translation;
 
 /// RabbitMQ's exit code for an unknown command or wrong arguments. Its codes are those of `sysexits.h`.
 const EXIT_USAGE: u8 = 64;
+/// RabbitMQ's exit code for wrong credentials, and for many objects that do not exist.
+const EXIT_BAD_DATA: u8 = 65;
 /// RabbitMQ's exit code for a user that does not exist.
 const EXIT_NO_USER: u8 = 67;
 /// RabbitMQ's exit code for a node that does not run or is not healthy.
@@ -49,12 +56,14 @@ const EXIT_FAILED: u8 = 70;
 
 /// The document for users, as errors and warnings name it.
 const GUIDE: &str = "docs/guides/containers.md";
+/// The document with all settings and commands.
+const REFERENCE: &str = "docs/reference/rabbitmq-image.md";
 
 /// A program of RabbitMQ.
 #[derive(Clone, Copy)]
 pub(crate) enum Program {
     Server,
-    /// `rabbitmqctl` and `rabbitmq-diagnostics`, which accept the same commands.
+    /// `rabbitmqctl` and the tools that accept the same commands.
     Control,
     Plugins,
 }
@@ -64,7 +73,9 @@ impl Program {
     pub(crate) fn called() -> Option<Self> {
         match Path::new(&std::env::args_os().next()?).file_name()?.to_str()? {
             "rabbitmq-server" => Some(Self::Server),
-            "rabbitmqctl" | "rabbitmq-diagnostics" => Some(Self::Control),
+            "rabbitmqctl" | "rabbitmq-diagnostics" | "rabbitmq-queues" | "rabbitmq-upgrade" => {
+                Some(Self::Control)
+            }
             "rabbitmq-plugins" => Some(Self::Plugins),
             _ => None,
         }
@@ -73,19 +84,20 @@ impl Program {
     /// Runs the program with the arguments of this process. `serve` runs a broker.
     pub(crate) fn run(self, serve: impl FnOnce(ServerArgs) -> Result<(), CliError>) -> Result<(), CliError> {
         match self {
+            Self::Server if std::env::args_os().any(|argument| argument == "-detached") => detached::start(),
             Self::Server => serve(prepare_server()?),
-            Self::Control => commands::run(&commands::Arguments::read()?),
-            Self::Plugins => plugins::run(&commands::Arguments::read()?),
+            Self::Control => ctl::run(),
+            Self::Plugins => plugins::run(),
         }
     }
 }
 
 /// Prepares the data directory and gives up the rights of root.
 fn prepare_server() -> Result<ServerArgs, CliError> {
-    if let Some(argument) = std::env::args_os().nth(1) {
+    // Many scripts pass `start`, which RabbitMQ ignores.
+    if let Some(argument) = std::env::args_os().skip(1).find(|argument| argument != "start") {
         let text = format!(
-            "rabbitmq-server has no option {}, because this is Warren. For the background, run `rabbitmq-server &` and \
-             `rabbitmqctl await_startup`. See {GUIDE}",
+            "rabbitmq-server has no option {}, because this is Warren; it accepts only -detached. See {GUIDE}",
             argument.display()
         );
         return Err(CliError::new(EXIT_USAGE, text));
@@ -97,6 +109,11 @@ fn prepare_server() -> Result<ServerArgs, CliError> {
     settings::for_server(&server).map_err(CliError::usage)?;
     DataDir::find().prepare().map_err(CliError::usage)?;
     Ok(server)
+}
+
+/// Returns the data directory that `rabbitmq-server` has on this machine.
+pub(super) fn data_dir() -> PathBuf {
+    DataDir::find().path().to_owned()
 }
 
 /// Returns the settings of `rabbitmq-server`, except those of `WARREN_*`.

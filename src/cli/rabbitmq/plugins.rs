@@ -1,8 +1,23 @@
-//! `rabbitmq-plugins` and the list of enabled plugins. Warren has no plugins: what it has built in is always on.
+//! `rabbitmq-plugins` and the list of enabled plugins.
+//!
+//! Warren has no plugins: what it has built in is always on. It keeps the list all the same, because tools compare it with
+//! the one that they want, and because it decides about the two HTTP ports.
 
-use super::commands::Arguments;
-use super::{EXIT_FAILED, EXIT_USAGE, GUIDE};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use clap::Parser;
+use serde_json::json;
+use warren_core::broker::policy::Pattern;
+use warren_core::protocol::negotiation::COMPATIBLE_VERSION;
+
+use super::conf::read_text;
+use super::env_file::EnvFile;
+use super::sources::{is_file, system_path};
+use super::{EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, REFERENCE};
 use crate::cli::error::CliError;
+use crate::cli::output::{print_line, print_warning};
+use crate::cli::terminal::Line;
 
 /// The plugins whose function Warren has built in, and those that they depend on.
 const BUILT_IN: [&str; 15] = [
@@ -23,40 +38,165 @@ const BUILT_IN: [&str; 15] = [
     "rabbitmq_web_dispatch",
 ];
 
+/// The list of the image `rabbitmq:management`.
+const DEFAULT_LIST: &str = "[rabbitmq_management,rabbitmq_prometheus].";
+
+/// The variables with the list, and with the name of its file.
+pub(super) const VARIABLES: [&str; 2] = ["RABBITMQ_ENABLED_PLUGINS", "RABBITMQ_ENABLED_PLUGINS_FILE"];
+
+/// Returns the place of `enabled_plugins`, which need not exist, and the enabled plugins. It reads no other settings,
+/// because these may name secrets that do not exist while an image is built.
+pub(super) fn read_list() -> Result<(PathBuf, Vec<String>), String> {
+    let mut env_file = EnvFile::read()?;
+    let (list, named) = (env_file.take(VARIABLES[0])?, env_file.take(VARIABLES[1])?);
+    let without_file = if named.is_some() { "" } else { DEFAULT_LIST };
+    let beside =
+        env_file.take("RABBITMQ_CONFIG_FILE")?.map(|main| Path::new(&main).with_file_name("enabled_plugins"));
+    let file = named.map(PathBuf::from).or_else(|| beside.filter(|path| path.exists()));
+    let file = file.unwrap_or_else(|| system_path("etc/rabbitmq/enabled_plugins"));
+    let list = match list {
+        Some(list) if list == "ALL" => BUILT_IN.join(","),
+        Some(list) => list,
+        None if is_file(&file)? => read_text(&file)?,
+        None => without_file.to_owned(),
+    };
+    Ok((file, names(&list)))
+}
+
 pub(super) fn is_built_in(plugin: &str) -> bool {
     BUILT_IN.contains(&plugin)
 }
 
 /// Returns the names in a list such as `[rabbitmq_management,rabbitmq_mqtt].`, each once.
-pub(super) fn names(list: &str) -> Vec<String> {
-    let words = list.split(|c: char| !c.is_alphanumeric() && c != '_');
+fn names(list: &str) -> Vec<String> {
+    let lines = list.lines().filter_map(|line| line.split('%').next());
+    let words = lines.flat_map(|line| line.split(|c: char| !c.is_alphanumeric() && c != '_'));
     let mut names: Vec<_> = words.filter(|word| !word.is_empty()).map(str::to_owned).collect();
     names.sort();
     names.dedup();
     names
 }
 
+/// Options with `_` are accepted without an effect.
+#[derive(Parser)]
+#[command(disable_help_flag = true, args_override_self = true)]
+struct Arguments {
+    words: Vec<String>,
+    #[arg(short = 'q', long = "quiet", short_alias = 's', alias = "silent")]
+    is_quiet: bool,
+    #[arg(short = 'E', long = "enabled")]
+    only_listed: bool,
+    #[arg(short = 'm', long = "minimal")]
+    is_minimal: bool,
+    #[arg(long, value_parser = ["json", "plugins"])]
+    formatter: Option<String>,
+    #[arg(short = 'n', long = "node", short_alias = 't', aliases = ["timeout", "erlang-cookie"])]
+    _value: Option<String>,
+    #[arg(short = 'e', long = "implicitly-enabled", short_aliases = ['l', 'v'],
+          aliases = ["longnames", "verbose", "offline", "online", "all"])]
+    _flag: bool,
+}
+
 /// Runs `rabbitmq-plugins`. It needs no node, because images are built with it.
-pub(super) fn run(arguments: &Arguments) -> Result<(), CliError> {
-    let words = arguments.words();
-    let ["enable", plugins @ ..] = words.as_slice() else { return Err(usage()) };
-    if plugins.is_empty() {
-        return Err(usage());
+pub(super) fn run() -> Result<(), CliError> {
+    let arguments = Arguments::try_parse().map_err(|_| usage())?;
+    let (file, before) = read_list().map_err(|error| CliError::new(EXIT_FAILED, error))?;
+    let (command, named) = arguments.words.split_first().ok_or_else(usage)?;
+    let missing: Vec<_> = named.iter().filter(|plugin| !is_built_in(plugin)).cloned().collect();
+    let lacks = |code| {
+        CliError::new(
+            code,
+            format!(
+                "this is Warren, which does not have these plugins: {}. See {REFERENCE}",
+                missing.join(", ")
+            ),
+        )
+    };
+    let mut listed = before.clone();
+    match (command.as_str(), named) {
+        ("list", []) => return list(&arguments, ".*", &listed),
+        ("list", [pattern]) => return list(&arguments, pattern, &listed),
+        ("is_enabled", [_, ..]) => {
+            return if missing.is_empty() { Ok(()) } else { Err(lacks(EXIT_UNAVAILABLE)) };
+        }
+        ("enable" | "set", _) if !missing.is_empty() => return Err(lacks(EXIT_FAILED)),
+        ("enable", _) => listed.extend_from_slice(named),
+        ("set", _) => listed = named.to_vec(),
+        ("disable", [_, ..]) => listed.retain(|plugin| !named.contains(plugin)),
+        _ => return Err(usage()),
     }
-    let missing: Vec<_> = plugins.iter().copied().filter(|plugin| !is_built_in(plugin)).collect();
-    if !missing.is_empty() {
-        let text =
-            format!("this is Warren, which does not have these plugins: {}. See {GUIDE}", missing.join(", "));
-        return Err(CliError::new(EXIT_FAILED, text));
+    let listed = names(&listed.join(","));
+    let is_changed =
+        |plugin: &str| before.iter().any(|it| it == plugin) != listed.iter().any(|it| it == plugin);
+    if before.iter().any(|plugin| is_built_in(plugin) && is_changed(plugin))
+        || names(DEFAULT_LIST).iter().any(|it| is_changed(it))
+    {
+        print_warning(&format!(
+            "what Warren has built in stays on; HTTP ports open or close at the next start ({REFERENCE})"
+        ));
     }
-    arguments.print(&format!("built into Warren and always enabled: {}", plugins.join(", ")));
+    // The file is often mounted read-only, and the plugins work without it.
+    if listed != before
+        && let Err(error) = write_list(&file, &listed)
+    {
+        print_warning(&format!("cannot write {}: {error}", file.display()));
+    }
+    if !arguments.is_quiet {
+        print_line(&format!("The following plugins have been configured: {}", listed.join(", ")));
+    }
+    Ok(())
+}
+
+/// The file is written by root while an image is built, and read by the server's user.
+fn write_list(file: &Path, plugins: &[String]) -> io::Result<()> {
+    if let Some(parent) = file.parent() {
+        fs::create_dir_all(parent)?;
+    }
+    fs::write(file, format!("[{}].\n", plugins.join(",")))
+}
+
+/// Shows the plugins of the list as explicitly enabled, and the others that are built in as implicitly enabled.
+fn list(arguments: &Arguments, pattern: &str, listed: &[String]) -> Result<(), CliError> {
+    let regex = Pattern::new(pattern.to_owned())
+        .map_err(|error| CliError::new(EXIT_USAGE, format!("{pattern}: {error}")))?;
+    let plugins = BUILT_IN.iter().map(|name| (*name, listed.iter().any(|plugin| plugin == name)));
+    let plugins: Vec<_> = plugins
+        .filter(|(name, is_listed)| regex.matches(name) && (*is_listed || !arguments.only_listed))
+        .collect();
+    if arguments.formatter.as_deref() == Some("json") {
+        let objects = plugins.iter().map(|(name, is_listed)| {
+            let (enabled, version) = (if *is_listed { "enabled" } else { "implicit" }, COMPATIBLE_VERSION);
+            json!({"name": name, "enabled": enabled, "running": true, "version": version, "running_version": version})
+        });
+        Line::json(&json!({"status": "running", "format": "normal", "plugins": objects.collect::<Vec<_>>()}))
+            .print();
+        return Ok(());
+    }
+    if !arguments.is_quiet {
+        print_line(&format!("Listing plugins with pattern \"{pattern}\" ..."));
+    }
+    if arguments.is_minimal {
+        plugins.iter().for_each(|(name, _)| print_line(name));
+        return Ok(());
+    }
+    if !arguments.is_quiet {
+        let legend = [
+            " Configured: E = explicitly enabled; e = implicitly enabled",
+            " | Status: * = built into Warren",
+            " |/",
+        ];
+        legend.into_iter().for_each(print_line);
+    }
+    let width = plugins.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
+    for (name, is_listed) in plugins {
+        print_line(&format!("[{}*] {name:width$} {COMPATIBLE_VERSION}", if is_listed { 'E' } else { 'e' }));
+    }
     Ok(())
 }
 
 fn usage() -> CliError {
     let text = format!(
-        "this is Warren, where rabbitmq-plugins only accepts `enable NAME...`. These are built in and always enabled: {}",
-        BUILT_IN.join(", ")
+        "this is Warren, where rabbitmq-plugins accepts list, is_enabled, enable, disable and set. See {REFERENCE}"
     );
     CliError::new(EXIT_USAGE, text)
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::conf::{Entries, read_text};
 use super::env_file::{self, EnvFile};
-use super::{data_dir, plugins, refusals};
+use super::{data_dir, erlang_settings, plugins};
 use crate::cli::access::variable;
 use crate::server::load_definitions::files_in;
 
@@ -37,18 +37,6 @@ const IMPLIED: [(&str, &str, &str); 4] = [
 const FILE_VARIABLES: [(&str, &str); 2] =
     [("RABBITMQ_DEFAULT_USER_FILE", "default_user"), ("RABBITMQ_DEFAULT_PASS_FILE", "default_pass")];
 
-/// Settings that Compose files often pass as arguments of Erlang, such as `-rabbit consumer_timeout 3600000`, with their keys.
-const ERLANG_ARGUMENTS: [(&str, &str); 8] = [
-    ("channel_max", "channel_max"),
-    ("consumer_timeout", "consumer_timeout"),
-    ("disk_free_limit", "disk_free_limit.absolute"),
-    ("frame_max", "frame_max"),
-    ("heartbeat", "heartbeat"),
-    ("load_definitions", "load_definitions"),
-    ("max_message_size", "max_message_size"),
-    ("vm_memory_high_watermark", "vm_memory_high_watermark.relative"),
-];
-
 /// Everything that is configured for RabbitMQ.
 pub(super) struct Sources {
     pub(super) entries: Entries,
@@ -71,6 +59,7 @@ impl Sources {
         sources.entries.add_variable("the default of the image", "loopback_users.guest", "false");
         sources.read_files()?;
         sources.read_variables()?;
+        sources.close_ports_without_plugin();
         sources.ignored.extend(sources.env_file.ignored());
         Ok(sources)
     }
@@ -92,11 +81,7 @@ impl Sources {
                 continue;
             }
             is_found = true;
-            if file.extension().is_some_and(|end| end == "config") {
-                self.read_erlang_file(&file)?;
-            } else {
-                self.entries.add_file(&file)?;
-            }
+            self.entries.add_file(&file)?;
         }
         let missing = named.filter(|_| !is_found);
         self.ignored.extend(missing.map(|name| format!("RABBITMQ_CONFIG_FILE ({name} is no file)")));
@@ -110,36 +95,36 @@ impl Sources {
         }
         let advanced = find(self.take_variable("RABBITMQ_ADVANCED_CONFIG_FILE")?, "advanced.config");
         if is_file(&advanced)? {
-            self.read_erlang_file(&advanced)?;
+            self.entries.add_file(&advanced)?;
         }
-        let plugins_file = find(self.take_variable("RABBITMQ_ENABLED_PLUGINS_FILE")?, "enabled_plugins");
-        self.plugins = match self.take_variable("RABBITMQ_ENABLED_PLUGINS")? {
-            Some(list) => plugins::names(&list),
-            None if is_file(&plugins_file)? => plugins::names(&without_comments(&read_text(&plugins_file)?)),
-            None => Vec::new(),
-        };
+        for name in plugins::VARIABLES {
+            self.take_variable(name)?;
+        }
+        self.plugins = plugins::read_list()?.1;
         Ok(())
     }
 
-    /// Takes only the path of the definitions from Erlang terms. Without their users, `guest` would be created.
-    fn read_erlang_file(&mut self, file: &Path) -> Result<(), String> {
-        let (name, terms) = (file.display().to_string(), without_comments(&read_text(file)?));
-        refusals::check_erlang(&name, &terms)?;
-        let value = terms.split_once("load_definitions").and_then(|(_, rest)| rest.split('}').next());
-        if let Some(path) = value.and_then(|value| value.split('"').nth(1)) {
-            self.entries.add_variable(&name, "load_definitions", path);
-            self.ignored.push(format!("{name} except load_definitions"));
-        } else {
-            self.ignored.push(name);
+    /// Closes the HTTP port of a plugin that is neither enabled nor configured. Test runners start several brokers without
+    /// plugins, and choose only the port for AMQP.
+    fn close_ports_without_plugin(&mut self) {
+        // Plugins such as `rabbitmq_shovel_management` enable `rabbitmq_management` too.
+        for (part, variable_prefix) in
+            [("management", "WARREN_MANAGEMENT__"), ("prometheus", "WARREN_METRICS__")]
+        {
+            let is_enabled = self.plugins.iter().any(|plugin| plugin.ends_with(&format!("_{part}")));
+            let has_variable =
+                std::env::vars_os().any(|(name, _)| name.to_string_lossy().starts_with(variable_prefix));
+            if !is_enabled && !has_variable && self.entries.below(part).next().is_none() {
+                self.entries.add_variable("enabled_plugins", &format!("{part}.enabled"), "false");
+            }
         }
-        Ok(())
     }
 
     fn read_variables(&mut self) -> Result<(), String> {
         for name in ["RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "RABBITMQ_SERVER_START_ARGS"] {
             let Some(arguments) = self.take_variable(name)? else { continue };
-            refusals::check_erlang(name, &arguments)?;
-            self.read_erlang_arguments(name, &arguments);
+            let has_others = erlang_settings::add_arguments(&mut self.entries, name, &arguments)?;
+            self.ignored.extend(has_others.then(|| format!("parts of {name}")));
         }
         let mut given = Vec::new();
         for (name, key) in VARIABLES {
@@ -168,28 +153,6 @@ impl Sources {
             self.entries.add_variable(name, "listeners.tcp.default", &address);
         }
         Ok(())
-    }
-
-    /// Reads the settings of [`ERLANG_ARGUMENTS`] that have a plain value. The variable counts as ignored if it
-    /// contains anything else.
-    fn read_erlang_arguments(&mut self, variable: &str, arguments: &str) {
-        let mut words = arguments.split_whitespace().peekable();
-        let (mut is_for_rabbitmq, mut has_others) = (false, false);
-        while let Some(word) = words.next() {
-            if word.starts_with(['-', '+']) {
-                is_for_rabbitmq = ["-rabbit", "-rabbitmq_management"].contains(&word);
-                has_others |= !is_for_rabbitmq;
-                continue;
-            }
-            let key = ERLANG_ARGUMENTS.iter().find(|(name, _)| is_for_rabbitmq && *name == word);
-            match key.and_then(|(_, key)| Some((key, words.next_if(|value| !value.contains(['{', '[']))?))) {
-                Some((key, value)) => {
-                    self.entries.add_variable(variable, key, value.trim_matches(['"', '\'', '\\']));
-                }
-                None => has_others = true,
-            }
-        }
-        self.ignored.extend(has_others.then(|| format!("parts of {variable}")));
     }
 }
 
@@ -233,8 +196,4 @@ fn additional_files(path: &Path) -> Result<Vec<PathBuf>, String> {
     let mut files = files_in(folder).map_err(|error| format!("cannot read {}: {error}", folder.display()))?;
     files.retain(|file| name_of(file).strip_prefix(start).is_some_and(|rest| rest.ends_with(end)));
     Ok(files)
-}
-
-fn without_comments(erlang: &str) -> String {
-    erlang.lines().filter_map(|line| line.split('%').next()).collect::<Vec<_>>().join("\n")
 }

@@ -12,12 +12,16 @@ use super::conf::{Entries, Entry};
 use super::refusals;
 
 /// Keys whose values need no change. Warren understands RabbitMQ's units of sizes.
-const SAME: [(&str, &str); 5] = [
+const SAME: [(&str, &str); 9] = [
     ("default_user", "security.default_user"),
     ("default_pass", "security.default_password"),
     ("default_vhost", "security.default_vhost"),
     ("default_queue_type", "node.default_queue_type"),
     ("heartbeat", "limits.heartbeat_s"),
+    ("management.enabled", "management.enabled"),
+    ("management.path_prefix", "management.path_prefix"),
+    ("prometheus.enabled", "metrics.enabled"),
+    ("prometheus.return_per_object_metrics", "metrics.per_object"),
 ];
 
 /// Warren's settings for those of RabbitMQ.
@@ -249,7 +253,9 @@ impl Translator {
         }
         // Warren has one certificate for all listeners.
         let prefixes = ["ssl_options", "management.ssl", "management.listener.ssl_opts", "prometheus.ssl"];
-        for (name, key) in [("certfile", "tls.certificate"), ("keyfile", "tls.key")] {
+        for (name, key) in
+            [("certfile", "tls.certificate"), ("keyfile", "tls.key"), ("password", "tls.key_password")]
+        {
             if let Some(entry) =
                 self.entries.take_first(&prefixes.map(|prefix| format!("{prefix}.{name}")))?
             {
@@ -308,17 +314,23 @@ impl Translator {
 
     fn log_level(&mut self) -> Result<(), String> {
         let Some(entry) = self.entries.take("log.console.level")? else { return Ok(()) };
-        let level = match entry.value() {
-            "debug" => "debug",
-            "info" | "notice" => "info",
-            "warning" | "warn" => "warn",
-            "error" | "critical" | "alert" | "emergency" => "error",
-            "none" => "off",
-            _ => return Err(entry.invalid("debug, info, warning, error, critical or none")),
-        };
+        let level = log_filter(entry.value());
+        let level = level.ok_or_else(|| entry.invalid("debug, info, warning, error, critical or none"))?;
         self.set("logging.filter", level, &entry);
         Ok(())
     }
+}
+
+/// Returns Warren's filter for a log level of RabbitMQ.
+pub(super) fn log_filter(level: &str) -> Option<&'static str> {
+    Some(match level {
+        "debug" => "debug",
+        "info" | "notice" => "info",
+        "warning" | "warn" => "warn",
+        "error" | "critical" | "alert" | "emergency" => "error",
+        "none" => "off",
+        _ => return None,
+    })
 }
 
 fn size_bytes(entry: &Entry) -> Result<u64, String> {

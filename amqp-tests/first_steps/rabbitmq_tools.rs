@@ -1,0 +1,151 @@
+//! RabbitMQ's tools where their output cannot be recorded: stopping, connections, the status and plugins. The other commands
+//! are in `differential/rabbitmqctl.txt`.
+
+use std::os::unix::fs::DirBuilderExt;
+
+use serde_json::json;
+
+use crate::support::container::Container;
+use crate::support::program::output_of;
+use crate::support::wire::*;
+
+#[test]
+fn a_script_starts_a_server_in_the_background_stops_it_and_starts_the_next() {
+    /// The container does not know the process of a detached server.
+    struct Stopper<'a>(&'a Container);
+    impl Drop for Stopper<'_> {
+        fn drop(&mut self) {
+            self.0.run("rabbitmqctl stop");
+        }
+    }
+    let container = Container::new();
+    let _stopper = Stopper(&container);
+    let script =
+        "rabbitmq-server -detached; rabbitmqctl await_startup; rabbitmqctl add_user ann pw; rabbitmqctl stop
+                  rabbitmq-server -detached; rabbitmqctl await_startup; rabbitmqctl authenticate_user ann pw";
+    output_of(container.shell().args(["-ec", script]), "").expect_success();
+    assert_eq!(container.run("rabbitmqctl -n rabbit@elsewhere.example stop").code, 69);
+    container.run("rabbitmqctl -n rabbit@localhost shutdown").expect_success();
+    let log = std::fs::read_to_string(container.path("var/log/rabbitmq/warren.log")).unwrap();
+    assert_eq!(log.lines().filter(|line| line.ends_with(" stopped")).count(), 2, "{log}");
+    assert_eq!(container.run("rabbitmqctl stop").code, 69);
+    container.run("rabbitmqctl stop --idempotent").expect_success();
+
+    container.put("etc/rabbitmq/rabbitmq.conf", "auth_backends.1 = ldap");
+    let refused = container.run("rabbitmq-server -detached");
+    assert!(refused.code != 0 && refused.err.contains("auth_backends.1"), "{}", refused.err);
+}
+
+#[test]
+fn stopping_and_testing_passwords_are_not_reachable_over_tcp() {
+    let mut container = Container::new();
+    container.start();
+    for path in ["/local/stop", "/local/authenticate"] {
+        assert_eq!(container.http().post(path, &json!({"user": "guest", "password": "guest"})).0, 404);
+    }
+}
+
+#[test]
+fn a_connection_is_listed_and_closed_by_its_pid() {
+    let mut container = Container::new();
+    container.start();
+    let conn = container.dial("guest", "guest", "/").open();
+    let channel = conn.channel(1);
+    channel.queue_declare("orders").durable().ok();
+    channel.consume("orders", "tag").ok();
+    let listed = |line: &str| {
+        let out = || container.run(&format!("rabbitmqctl -s {line}")).expect_success().out;
+        eventually("the object", || Some(out()).filter(|out| !out.is_empty()))
+    };
+    assert_eq!(listed("list_connections user peer_host protocol"), "guest\t127.0.0.1\t{0,9,1}\n");
+    let channel_pid = listed("list_channels pid");
+    assert_eq!(listed("list_consumers queue_name channel_pid"), format!("orders\t{channel_pid}"));
+    let pid = listed("list_connections pid");
+    assert_eq!(listed("list_channels connection"), pid);
+    container.run(&format!("rabbitmqctl close_connection {} upgrade", pid.trim())).expect_success();
+    assert_eq!(conn.next(0).method().close().text, "CONNECTION_FORCED - upgrade");
+}
+
+#[test]
+fn the_status_has_what_automation_reads() {
+    let mut container = Container::new();
+    container.start();
+    let version = container.run("rabbitmqctl version").expect_success().out;
+    assert!(container.run("rabbitmqctl -q status").out.contains(&format!("\nRabbitMQ version: {version}")));
+    let status = container.run("rabbitmq-diagnostics --formatter json status").json();
+    assert_eq!((&status["pid"], &status["is_under_maintenance"]), (&json!(container.pid()), &json!(false)));
+    let cluster = container.run("rabbitmqctl cluster_status --formatter=json").json();
+    assert_eq!((&cluster["running_nodes"], &cluster["alarms"]), (&cluster["disk_nodes"], &json!([])));
+    assert!(container.run("rabbitmqctl cluster_status").out.contains("Running Nodes\n\n"));
+    container.run("rabbitmq-queues check_if_node_is_quorum_critical").expect_success();
+    assert_eq!(container.run("rabbitmqctl export_definitions -").json()["users"][0]["name"], "guest");
+}
+
+#[test]
+fn names_keep_their_backslashes_but_cannot_forge_a_cell_or_choose_a_path() {
+    let mut container = Container::new();
+    container.start();
+    container
+        .dial("guest", "guest", "/")
+        .open()
+        .channel(1)
+        .queue_declare("a\\.{vhost}\t\u{1b}")
+        .durable()
+        .ok();
+    assert_eq!(container.run("rabbitmqctl -s list_queues name").out, "a\\.{vhost}\\t\\u{1b}\n");
+    container.run("rabbitmqctl add_vhost detailed").expect_success();
+    assert_eq!(container.run("rabbitmqctl -s list_queues -p detailed").expect_success().out, "");
+}
+
+#[test]
+fn a_vhost_is_a_boundary_for_definitions() {
+    let mut container = Container::new();
+    container.start();
+    container.run("rabbitmqctl add_vhost shop").expect_success();
+    let file = json!({"users": [{"name": "eve", "password": "x", "tags": "administrator"}], "queues": [{"name": "a"}]});
+    container.run_with_input("rabbitmqctl import_definitions -p shop", &file.to_string()).expect_success();
+    assert_eq!(container.run("rabbitmqctl -s list_users").out, "guest\t[administrator]\n");
+    let exported = container.run("rabbitmqctl export_definitions -p shop -").json();
+    assert!(exported["queues"][0]["name"] == "a" && exported.get("users").is_none(), "{exported}");
+}
+
+#[test]
+fn warren_finds_the_node_of_the_image_without_a_login() {
+    let mut container = Container::new();
+    container.set("RABBITMQ_DEFAULT_USER", "app");
+    container.start();
+    let mut warren = container.with_variables(std::process::Command::new(program()));
+    warren.env("XDG_CONFIG_HOME", "/nowhere").args(["list", "users", "--output", "json"]);
+    assert_eq!(output_of(&mut warren, "").json()[0]["name"], "app");
+}
+
+#[test]
+fn only_plugins_that_are_built_in_can_be_enabled() {
+    let container = Container::new();
+    let enabled = || container.run("rabbitmq-plugins list -E -m -q").expect_success().out;
+    assert_eq!(enabled(), "rabbitmq_management\nrabbitmq_prometheus\n");
+    container.run("rabbitmq-plugins enable --offline rabbitmq_management rabbitmq_shovel").expect_success();
+    let output =
+        container.run("rabbitmq-plugins enable rabbitmq_mqtt rabbitmq_event_exchange rabbitmq_stomp");
+    assert!(output.code == 70 && output.err.contains(": rabbitmq_mqtt, rabbitmq_stomp."), "{}", output.err);
+    assert!(
+        container
+            .run("rabbitmq-plugins disable rabbitmq_prometheus")
+            .expect_success()
+            .err
+            .contains("stays on")
+    );
+    assert_eq!(enabled(), "rabbitmq_management\nrabbitmq_shovel\n");
+    assert_eq!(container.run("rabbitmq-plugins is_enabled rabbitmq_mqtt").code, 69);
+}
+
+#[test]
+fn a_test_runner_gets_a_broker_in_its_private_folder_with_only_the_port_for_amqp() {
+    let mut container = Container::new();
+    container.put("etc/rabbitmq/conf.d/00-ports.conf", "listeners.tcp.default = 127.0.0.1:0");
+    std::fs::DirBuilder::new().mode(0o700).create(container.path("private")).unwrap();
+    container.set("RABBITMQ_MNESIA_BASE", &container.path("private/mnesia").display().to_string());
+    container.set("RABBITMQ_ENABLED_PLUGINS_FILE", &container.path("missing").display().to_string());
+    container.start();
+    assert_eq!(container.lines_with("is listening on").len(), 1);
+}

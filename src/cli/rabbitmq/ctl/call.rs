@@ -1,0 +1,208 @@
+//! A command with its arguments, and its requests to the node.
+
+use std::cell::Cell;
+use std::io::ErrorKind;
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::super::node_name::is_own_node;
+use super::arguments::{Arguments, CommandOptions, Formatter};
+use super::{Command, DataDir, EXIT_UNAVAILABLE, EXIT_USAGE, Outcome};
+use crate::cli::access::Target;
+use crate::cli::error::CliError;
+use crate::cli::http::{ApiClient, encode_segment};
+use crate::cli::output::{field_text, items, print_line};
+use crate::cli::terminal::Line;
+
+/// Time for which a request waits for its response, unless `--timeout` is given.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(super) struct Call<'a> {
+    command: &'static Command,
+    arguments: &'a Arguments,
+    data_dir: DataDir,
+    is_announced: Cell<bool>,
+}
+
+impl<'a> Call<'a> {
+    pub(super) fn new(command: &'static Command, arguments: &'a Arguments) -> Self {
+        Self { command, arguments, data_dir: DataDir::find(), is_announced: Cell::new(false) }
+    }
+
+    pub(super) fn arguments(&self) -> &'a Arguments {
+        self.arguments
+    }
+
+    pub(super) fn options(&self) -> &'a CommandOptions {
+        &self.arguments.options
+    }
+
+    /// Returns the arguments from the one with this name in the usage on.
+    pub(super) fn rest(&self, name: &str) -> &'a [String] {
+        let at = self.command.parameters().position(|it| it.trim_matches(['[', '.', ']']) == name);
+        at.and_then(|at| self.arguments.words.get(at + 1..)).unwrap_or_default()
+    }
+
+    pub(super) fn optional(&self, name: &str) -> Option<&'a str> {
+        self.rest(name).first().map(String::as_str)
+    }
+
+    pub(super) fn value(&self, name: &str) -> &'a str {
+        self.optional(name).unwrap_or_default()
+    }
+
+    pub(super) fn json(&self, name: &str) -> Result<Value, CliError> {
+        let invalid =
+            |error| CliError::new(EXIT_UNAVAILABLE, format!("Could not parse JSON document: {error}"));
+        serde_json::from_str(self.value(name)).map_err(invalid)
+    }
+
+    /// Replaces each `{NAME}` by the argument with that name, and `{vhost}`, `{priority}`, `{timeout}` and `{node}` by
+    /// what applies to this command. `{NAME...}` stands for all further arguments.
+    pub(super) fn text(&self, template: &str) -> String {
+        self.expand(template, str::to_owned)
+    }
+
+    /// Like [`Self::text`], for a path of the API.
+    pub(super) fn path(&self, template: &str) -> String {
+        self.expand(template, encode_segment)
+    }
+
+    fn expand(&self, mut template: &str, encode: fn(&str) -> String) -> String {
+        let mut expanded = String::new();
+        while let Some((before, rest)) = template.split_once('{')
+            && let Some((name, after)) = rest.split_once('}')
+        {
+            let value = match name {
+                "vhost" => {
+                    self.optional("VHOST").or(self.arguments.vhost.as_deref()).unwrap_or("/").to_owned()
+                }
+                "priority" => self.options().priority.to_string(),
+                "timeout" => self.timeout().as_secs().to_string(),
+                // Without a node, the command fails with its own request.
+                "node" => self.node_name().unwrap_or_default(),
+                _ => name
+                    .strip_suffix("...")
+                    .map_or_else(|| self.value(name).to_owned(), |it| self.rest(it).join(", ")),
+            };
+            expanded = expanded + before + &encode(&value);
+            template = after;
+        }
+        expanded + template
+    }
+
+    pub(super) fn node_name(&self) -> Result<String, CliError> {
+        Ok(field_text(&self.silent_client(self.timeout()).get("overview?columns=node")?, "node"))
+    }
+
+    /// Prints the first line, or `template` in its place. Only the first call does, and none is needed before a request.
+    pub(super) fn announce(&self, template: &str) {
+        if !self.is_announced.replace(true) && self.arguments.has_banner() {
+            template.lines().for_each(|line| print_line(&self.text(line)));
+        }
+    }
+
+    /// Prints a line that `--quiet` leaves out.
+    pub(super) fn remark(&self, line: &str) {
+        if self.arguments.has_banner() {
+            print_line(line);
+        }
+    }
+
+    /// Prints what a command has done.
+    pub(super) fn print_message(&self, message: &str) {
+        match self.arguments.formatter {
+            Formatter::Json => Line::json(&json!({"message": message})).print(),
+            _ => print_line(message),
+        }
+    }
+
+    /// In RabbitMQ, `-n` reaches any node. A script that means another broker must not change or stop this one.
+    pub(super) fn require_own_node(&self) -> Outcome {
+        let Some(name) = &self.arguments.node else { return Ok(()) };
+        let own = self.node_name()?;
+        let is_member = || {
+            let cluster = self.silent_client(self.timeout()).get("cluster")?;
+            Ok(items(&cluster["nodes"]).iter().any(|member| member["name"] == *name))
+        };
+        if *name == own || is_own_node(name) && !is_member()? {
+            return Ok(());
+        }
+        let text =
+            format!("{name} is not the node on this machine; run the command where it runs, or leave out -n");
+        Err(CliError::new(EXIT_UNAVAILABLE, text))
+    }
+
+    /// Returns whether the control socket is certainly closed, and not just forbidden or slow.
+    pub(super) fn is_node_absent(&self) -> bool {
+        let connected = UnixStream::connect(warren_node::control_socket_path(self.data_dir.path()));
+        connected
+            .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused))
+    }
+
+    /// Prints the result of a command that is no table.
+    pub(super) fn print_value(&self, value: &str) {
+        match self.arguments.formatter {
+            Formatter::Json => {
+                Line::json(&json!({"node": self.text("{node}"), "result": "ok", "value": value})).print();
+            }
+            _ => print_line(value),
+        }
+    }
+
+    fn timeout(&self) -> Duration {
+        self.arguments.timeout.unwrap_or(REQUEST_TIMEOUT)
+    }
+
+    pub(super) fn client(&self) -> ApiClient {
+        self.client_with_timeout(self.timeout())
+    }
+
+    pub(super) fn client_with_timeout(&self, timeout: Duration) -> ApiClient {
+        self.announce(self.command.banner);
+        self.silent_client(timeout)
+    }
+
+    fn silent_client(&self, timeout: Duration) -> ApiClient {
+        ApiClient::with_timeout(Target::local(self.data_dir.path()), timeout)
+    }
+
+    pub(super) fn get(&self, path: &str) -> Result<Value, CliError> {
+        self.client().get(&self.path(path))
+    }
+
+    pub(super) fn exists(&self, path: &str) -> Result<bool, CliError> {
+        match self.get(path) {
+            Err(error) if error.code == CliError::NOT_FOUND => Ok(false),
+            found => found.map(|_| true),
+        }
+    }
+
+    pub(super) fn send(&self, method: &str, path: &str, body: &Value) -> Outcome {
+        self.client().call(method, &self.path(path), Some(body).filter(|body| !body.is_null())).map(drop)
+    }
+
+    pub(super) fn put(&self, path: &str, body: &Value) -> Outcome {
+        self.send("PUT", path, body)
+    }
+
+    pub(super) fn delete(&self, path: &str) -> Outcome {
+        self.send("DELETE", path, &Value::Null)
+    }
+
+    /// Returns the argument `PASSWORD`, or else the first line of standard input.
+    pub(super) fn password(&self) -> Result<String, CliError> {
+        if let Some(password) = self.optional("PASSWORD") {
+            return Ok(password.to_owned());
+        }
+        // An empty variable in a script must not remove the password of a user.
+        let missing = || {
+            CliError::new(EXIT_USAGE, "no password was given, neither as an argument nor on standard input")
+        };
+        Some(crate::cli::declare::read_password()?)
+            .filter(|password| !password.is_empty())
+            .ok_or_else(missing)
+    }
+}
