@@ -51,9 +51,11 @@ def clean(channel):
             channel.queue_delete(queue)
         for queue in ["paid", "tickets", "mail.welcome", "offers", "offers.expired", "outgoing", "orders.backlog", "sms"]:
             channel.queue_delete(queue)
+        for queue in ["news.mail", "news.archive", "sales.billing", "sales.europe", "sales.audit", "square", "labels", "labels.failed"]:
+            channel.queue_delete(queue)
         for index in range(6):
             channel.queue_delete(f"parcels-{index}")
-        for exchange in ["kettle", "later", "shop", "expired", "parcels"]:
+        for exchange in ["kettle", "later", "shop", "expired", "parcels", "news", "sales"]:
             channel.exchange_delete(exchange)
 
     delete()
@@ -135,7 +137,7 @@ def test_messages_go_from_one_node_to_another():
 
 def shown(page, name):
     """Returns the output that a page shows below the command of an example."""
-    text = (ROOT / f"docs/guides/{page}.md").read_text()
+    text = (ROOT / "docs/guides" / f"{page}.md").read_text()
     return [line.strip() for line in re.search(rf"python/{name}\.py\n\n((?:    .+\n)+)", text)[1].splitlines()]
 
 
@@ -155,6 +157,10 @@ def test_a_named_consumer_continues_in_the_next_run(language):
         (python, "sequences", "producer-sequences"),
         (python, "outbox", "patterns"),
         (python, "peak", "patterns"),
+        (python, "dead_letters", "dead-letters"),
+        (python, "subscribe", "../tutorials/routing"),
+        (python, "topics", "../tutorials/routing"),
+        (python, "rpc", "../tutorials/routing"),
     ],
 )
 def test_the_output_is_as_in_the_guide(language, name, page):
@@ -260,6 +266,19 @@ def test_the_commands_of_a_guide_print_what_it_shows(page, clean_up):
             eventually(listing, expected.splitlines())
     finally:
         shell(clean_up)
+
+
+def test_celery_runs_a_task_as_in_its_guide(channel):
+    # The environment of the tests has the packages of the guide.
+    steps = [block.replace("/tmp/celery/bin", os.path.dirname(sys.executable)) for block in blocks("guides/celery", "Example")]
+    _, worker, call, expected = steps
+    worker = subprocess.Popen(worker.split(), cwd=ROOT, env=ENVIRONMENT, stdout=subprocess.DEVNULL, start_new_session=True)
+    try:
+        assert shell(call, ROOT, 2 * TIMEOUT_S) == expected.splitlines()
+    finally:
+        os.killpg(worker.pid, signal.SIGKILL)
+        worker.wait()
+        channel.queue_delete("celery")
 
 
 def test_the_policy_for_retries_delays_a_failed_message(channel, fetch):

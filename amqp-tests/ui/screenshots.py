@@ -11,8 +11,8 @@ from selenium import webdriver
 from conftest import browser_options
 from screen import Screen
 
-# The charts show the last minute.
-TRAFFIC_S = 68
+# The charts show the last minute, which should begin when the delays of the shop have filled their queues.
+TRAFFIC_S = 90
 
 program, folder = sys.argv[1:]
 demo = subprocess.Popen([program, "demo"], stdout=subprocess.PIPE, text=True)

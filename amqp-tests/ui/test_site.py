@@ -56,6 +56,16 @@ def test_all_diagrams_are_valid(site, browser):
     assert len(diagrams) > 10 and errors == []
 
 
-def test_the_search_finds_a_guide(site, browser):
-    browser.get((site / "index.html").as_uri() + "?search=outbox")
-    WebDriverWait(browser, 60).until(lambda _: browser.find_elements(By.CSS_SELECTOR, 'li a[href*="patterns.html?highlight"]'))
+@pytest.mark.parametrize(("words", "guide"), [("outbox", "patterns"), ("dead letter", "dead-letters")])
+def test_the_search_finds_the_guide_first(site, browser, words, guide):
+    browser.get((site / "index.html").as_uri() + f"?search={words}")
+    first = WebDriverWait(browser, 60).until(lambda _: browser.find_element(By.CSS_SELECTOR, 'li a[href*="?highlight"]'))
+    assert f"/guides/{guide}.html" in first.get_attribute("href")
+
+
+def test_a_page_has_no_script_error_and_unfolds_only_its_section(site, browser):
+    browser.get((site / "docs/tutorials/routing.html").as_uri())
+    WebDriverWait(browser, 60).until(lambda _: browser.find_elements(By.CSS_SELECTOR, ".mermaid svg .node"))
+    assert [entry for entry in browser.get_log("browser") if entry["source"] == "javascript"] == []
+    links = "return [...document.querySelectorAll('#mdbook-sidebar a[href]')].filter((link) => link.offsetParent).length"
+    assert 5 < browser.execute_script(links) < 20
