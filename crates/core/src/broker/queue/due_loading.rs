@@ -32,6 +32,8 @@ const LOAD_BYTES_UNDER_PRESSURE: usize = if crate::HAS_SMALL_LIMITS { 1024 } els
 /// Maximum number of loaded messages that the queue adds at once. Adding a whole response would take tens of
 /// milliseconds, in which no due message could leave.
 const ADDED_PER_STEP: usize = if crate::HAS_SMALL_LIMITS { 8 } else { 512 };
+/// Precedes all messages, so a request that follows it need not wait for any of them.
+const AT_ONCE: DueTime = (0, 0);
 
 /// State of the queue's requests for due messages.
 #[derive(Debug, Default)]
@@ -41,8 +43,8 @@ pub(super) struct DueLoading {
     is_loading: bool,
     /// The part of the last response that was not added yet.
     response: Option<Box<DueMessages>>,
-    /// The next request follows when the messages up to this one have left. Each request clears it.
-    reload_after: Option<DueTime>,
+    /// The next request follows when the messages up to this one have left. Each request resets it.
+    reload_after: DueTime,
 }
 
 #[cfg(test)]
@@ -75,7 +77,7 @@ struct DueChunk {
 pub struct DueMessages {
     /// In the order of the due times.
     advances: VecDeque<DueAdvance>,
-    reload_after: Option<DueTime>,
+    reload_after: DueTime,
     /// Chunks that are missing or damaged in the cold store.
     pub lost_chunks: Vec<u64>,
 }
@@ -231,7 +233,7 @@ impl<'r> DueSearch<'r> {
         }
         self.found.sort_unstable_by_key(|message| message.due);
         let middle = self.found.get(self.found.len() / 2).filter(|_| self.is_truncated);
-        let reload_after = middle.map(|message| message.due);
+        let reload_after = middle.map_or(AT_ONCE, |message| message.due);
         let bytes = Bytes::from(self.bytes);
         let ends = self.read_up_to.into_iter().zip(self.dropped).map(|(read, dropped)| read.min(dropped));
         let (chunks, mut next) = (&self.request.chunks, ends.collect::<Vec<_>>());
@@ -275,8 +277,8 @@ impl DueLoading {
             return Some(0);
         };
         let is_needed = |next: &DueTime| {
-            let is_used_up = |last| *next < last || states.due_times.first().is_none_or(|first| first > last);
-            !is_loading && reload_after.is_none_or(is_used_up)
+            !is_loading
+                && (*next < reload_after || states.due_times.first().is_none_or(|first| first > reload_after))
         };
         next.filter(is_needed).map(|(due_at_ms, _)| due_at_ms.saturating_sub(LOAD_AHEAD_MS))
     }
@@ -309,7 +311,7 @@ impl DueLoading {
         });
         let request =
             DueRequest { until_ms, bytes_max: load_bytes_max(memory_pressure), chunks: chunks.collect() };
-        (self.is_loading, self.reload_after) = (true, None);
+        (self.is_loading, self.reload_after) = (true, AT_ONCE);
         effects.push(Effect::LoadDueMessages(request));
     }
 
@@ -336,7 +338,9 @@ impl DueLoading {
             // A release during the request knows better than the response what fits into memory. Otherwise two chunks
             // take turns without end: the response for one causes a request for what was released of the other, and
             // is itself released before that request is answered.
-            *self = Self { reload_after: self.reload_after.or(response.reload_after), ..Self::default() };
+            let reload_after =
+                if self.reload_after == AT_ONCE { response.reload_after } else { self.reload_after };
+            *self = Self { reload_after, ..Self::default() };
             self.find_next_unloaded(states);
         } else {
             self.response = Some(response);
@@ -431,7 +435,7 @@ impl DueLoading {
         }
         let next = loaded.get(kept).map(|(due, _)| *due);
         self.next = self.next.into_iter().chain(next).min();
-        self.reload_after = loaded.get(kept / 2).map(|(due, _)| *due);
+        self.reload_after = loaded.get(kept / 2).map_or(AT_ONCE, |(due, _)| *due);
     }
 }
 
