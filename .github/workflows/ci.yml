@@ -5,13 +5,12 @@ on:
   push:
     branches: [main]
   pull_request:
-  workflow_call:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ci-${{ github.workflow }}-${{ github.ref }}
+  group: ci-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
@@ -21,25 +20,18 @@ jobs:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 90
+    container:
+      # A fixed version, because each new one has new lints, which would fail changes that have nothing to do with them.
+      image: rust:1.95.0-bookworm
+      # A skipped test fails CI, and those that mount disks or create network namespaces need root with all its rights.
+      options: --privileged --init --shm-size 2g
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      # A fixed version, because each new one has new lints, which would fail changes that have nothing to do with them.
-      - name: Install Rust
-        run: |
-          rustup toolchain install 1.95.0 --profile minimal --component clippy,rustfmt
-          rustup default 1.95.0
-      # With conda, the scripts download RocksDB instead of compiling it. Not all runners have it.
-      - name: Offer conda to the scripts
-        run: '[ -z "${CONDA:-}" ] || echo "$CONDA/condabin" >>"$GITHUB_PATH"'
-      - uses: actions/cache@v4
-        with:
-          path: |
-            ~/.cargo/registry
-            ~/.cache/warren
-          key: check-${{ matrix.runner }}-${{ hashFiles('Cargo.lock', '.github/workflows/ci.yml') }}
+      - uses: mamba-org/setup-micromamba@v2
+      - run: scripts/release tools
       - run: .ci/run
 
   dependencies:

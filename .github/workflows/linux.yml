@@ -1,0 +1,64 @@
+# Builds and tests everything of a release for Linux on one architecture. release.yml calls it for each.
+name: Linux
+
+on:
+  workflow_call:
+    inputs:
+      runner: { type: string, required: true }
+      architecture: { type: string, required: true }
+
+permissions:
+  contents: read
+
+env:
+  WARREN_COMMIT: ${{ github.sha }}
+
+jobs:
+  packages:
+    runs-on: ${{ inputs.runner }}
+    # The packages need the glibc of the system that builds them, and Debian 12 has an older one than the runners.
+    container: rust:1-bookworm
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: scripts/release linux dist
+      - uses: actions/upload-artifact@v4
+        with:
+          name: files-linux-${{ inputs.architecture }}
+          path: dist
+          if-no-files-found: error
+
+  # All tests, with the long ones, against the program that will be published.
+  long:
+    needs: packages
+    runs-on: ${{ inputs.runner }}
+    container:
+      image: rust:1-bookworm
+      options: --privileged --init --shm-size 2g
+    timeout-minutes: 150
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          name: files-linux-${{ inputs.architecture }}
+          path: /tmp/files
+      - uses: mamba-org/setup-micromamba@v2
+      - run: scripts/release tools
+      - run: scripts/release long /tmp/files
+
+  images:
+    runs-on: ${{ inputs.runner }}
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: scripts/release images images.tar
+      - uses: actions/upload-artifact@v4
+        with:
+          name: images-${{ inputs.architecture }}
+          path: images.tar
