@@ -4,6 +4,7 @@ name: warren-cluster
 
 x-node: &node
   build: ../..
+  image: warren
   stop_grace_period: 1m
   restart: unless-stopped
 

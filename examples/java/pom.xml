@@ -17,4 +17,17 @@
       <artifactId>spring-boot-starter-rabbitmq</artifactId>
     </dependency>
   </dependencies>
+
+  <profiles>
+    <!-- With -Pcompose, Spring Boot starts the broker of compose.yaml. -->
+    <profile>
+      <id>compose</id>
+      <dependencies>
+        <dependency>
+          <groupId>org.springframework.boot</groupId>
+          <artifactId>spring-boot-docker-compose</artifactId>
+        </dependency>
+      </dependencies>
+    </profile>
+  </profiles>
 </project>
