@@ -148,7 +148,7 @@ pub(crate) fn for_server(server: &ServerArgs) -> Result<(Config, EffectiveConfig
         http("metrics", &server.metrics_bind),
         overlay("--log", "logging.filter", server.log.clone()),
         overlay("--log-format", "logging.format", server.log_format.clone()),
-        // A demo listens on another address than loopback only so that `guest` can log in through it.
+        // In a container, visitors of the demo do not come from loopback, and `guest` would be refused.
         overlay("warren demo", "security.loopback_users", server.is_demo.then(|| "[]".to_owned())),
     ];
     let translated = if server.acts_as_rabbitmq { rabbitmq::overlays()? } else { Vec::new() };

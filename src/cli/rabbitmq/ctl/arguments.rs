@@ -8,7 +8,7 @@ use clap::{Args, Parser, ValueEnum};
 use super::{EXIT_USAGE, hint};
 use crate::cli::error::CliError;
 
-/// Longest timeout, which also stands for `infinity`.
+/// Longest timeout. `infinity` gets this value too.
 const TIMEOUT_S_MAX: u64 = 365 * 86_400;
 
 /// Options with `_` are accepted without an effect.

@@ -60,7 +60,7 @@ impl<'a> Call<'a> {
     }
 
     /// Replaces each `{NAME}` by the argument with that name, and `{vhost}`, `{priority}`, `{timeout}` and `{node}` by
-    /// what applies to this command. `{NAME...}` stands for all further arguments.
+    /// what applies to this command. `{NAME...}` becomes all further arguments.
     pub(super) fn text(&self, template: &str) -> String {
         self.expand(template, str::to_owned)
     }
@@ -97,7 +97,7 @@ impl<'a> Call<'a> {
         Ok(field_text(&self.silent_client(self.timeout()).get("overview?columns=node")?, "node"))
     }
 
-    /// Prints the first line, or `template` in its place. Only the first call does, and none is needed before a request.
+    /// Prints `template` as the banner, unless one has been printed already or the options suppress it.
     pub(super) fn announce(&self, template: &str) {
         if !self.is_announced.replace(true) && self.arguments.has_banner() {
             template.lines().for_each(|line| print_line(&self.text(line)));
