@@ -141,9 +141,14 @@ fn value(name: &str, body: &Body) -> Result<Option<u64>, ApiError> {
 /// Parses a limit; a negative number means no limit.
 fn parse_limit(name: &str, value: &Value) -> Result<Option<u64>, ApiError> {
     if value.as_i64().is_some_and(|value| value < 0) {
-        // Any limit of stored bytes makes the nodes count them.
-        return Ok((name != "max-stored-bytes").then_some(UNLIMITED));
+        return Ok(negative_limit(name));
     }
     let type_error = || invalid(&format!("{name} should be a number, actually was {}", erlang_term(value)));
     value.as_u64().map(Some).ok_or_else(type_error)
+}
+
+/// Returns what a negative number sets, in a request and in definitions. For stored bytes it removes the limit, because any
+/// such limit makes the nodes count them.
+pub(crate) fn negative_limit(name: &str) -> Option<u64> {
+    (name != "max-stored-bytes").then_some(UNLIMITED)
 }

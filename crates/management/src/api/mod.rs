@@ -33,7 +33,7 @@ use axum::Router;
 
 use super::http::Api;
 pub(super) use common::split_tags;
-pub(super) use limits::limits_object;
+pub(super) use limits::{limits_object, negative_limit};
 pub(super) use permissions::{PermissionRow, Row as VhostPermission, TopicRow as TopicPermission};
 
 /// Returns the routes of all paths below `/api`.

@@ -97,7 +97,21 @@ pub(super) fn limits<const N: usize>(value: &Value, names: [&str; N]) -> Result<
         let index = names.iter().position(|limit| *limit == name);
         let index = index.ok_or_else(|| format!("unknown limit '{name}'"))?;
         let number = value.as_i64().ok_or_else(|| format!("limit '{name}' is not an integer: {value}"))?;
-        limits[index] = u64::try_from(number).ok();
+        limits[index] = u64::try_from(number).ok().or_else(|| crate::api::negative_limit(name));
     }
     Ok(limits)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_negative_limit_is_exported_as_it_was_imported() {
+        let value = json!({"max-queues": -1});
+        let [limit] = limits(&value, ["max-queues"]).unwrap();
+        assert_eq!(Value::from(crate::api::limits_object([("max-queues", limit)])), value);
+    }
 }

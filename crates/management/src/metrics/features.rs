@@ -86,7 +86,8 @@ fn exchange_queues(topology: &Topology) -> Vec<Arc<QueueEntry>> {
     exchanges.flat_map(|exchange| exchange.half_queue.iter().chain(&exchange.delay_queue)).cloned().collect()
 }
 
-pub(super) async fn write(text: &mut Text, control: &Control, query: &ObjectQuery) {
+/// `prefix` is that of RabbitMQ's names on this path. Without it, a server that scrapes two paths would count streams twice.
+pub(super) async fn write(text: &mut Text, prefix: &str, control: &Control, query: &ObjectQuery) {
     write_shovels(text, control, query);
     let queues = fetch(control, query).await;
     for (family, kind, help, value) in OF_QUEUES {
@@ -98,7 +99,7 @@ pub(super) async fn write(text: &mut Text, control: &Control, query: &ObjectQuer
     }
     let streams = queues.iter().filter_map(|(_, stats)| stats.stream.as_ref());
     let segments = to_f64(streams.map(|stream| stream.segments).sum());
-    text.one("rabbitmq_", "stream_segments", Kind::Gauge, "Segments of all streams", segments);
+    text.one(prefix, "stream_segments", Kind::Gauge, "Segments of all streams", segments);
     let exchanges = |source| {
         queues.iter().filter(move |(name, _)| name.source == source).filter_map(|(name, stats)| {
             Some(([("vhost", name.vhost.as_str()), ("exchange", &name.queue)], stats.waiting.as_ref()?))

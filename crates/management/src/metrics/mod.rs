@@ -76,7 +76,7 @@ async fn aggregated(State(control): State<Control>) -> Response {
     node::write_warren_families(&mut text, &node);
     node::write_findings(&mut text, &control.statistics().own_findings());
     node::write_stored_bytes(&mut text, &control.statistics().stored_bytes());
-    features::write(&mut text, &control, &ObjectQuery::parse("")).await;
+    features::write(&mut text, "rabbitmq_", &control, &ObjectQuery::parse("")).await;
     ([("content-type", CONTENT_TYPE)], text.out).into_response()
 }
 
@@ -172,7 +172,7 @@ async fn write_objects(control: &Control, prefix: &str, query: &ObjectQuery, wri
             writer.write(&mut text).await?;
         }
         if query.wants("queue_metrics") {
-            features::write(&mut text, control, query).await;
+            features::write(&mut text, prefix, control, query).await;
             queues::write_wait_reasons(&mut text, &queues);
             queues::write_ages(&mut text, &queues, control.now_ms());
             let flows: Vec<_> =
