@@ -127,10 +127,10 @@ fn one_warning_lists_the_ignored_settings_and_one_names_each_missing_plugin() {
     );
     container.put("etc/rabbitmq/enabled_plugins", "[rabbitmq_management,\n rabbitmq_mqtt,rabbitmq_stomp].\n");
     container.set("RABBITMQ_ERLANG_COOKIE", "crumbs");
-    container.set("RABBITMQ_NODENAME", "rabbit@one");
+    container.set("RABBITMQ_DIST_PORT", "25673");
     container.start();
     let [warning] = &container.lines_with("are ignored")[..] else { panic!("several warnings") };
-    for name in ["hipe_compile", "cluster_name", "kernel.a", "RABBITMQ_ERLANG_COOKIE", "RABBITMQ_NODENAME"] {
+    for name in ["hipe_compile", "cluster_name", "kernel.a", "RABBITMQ_ERLANG_COOKIE", "RABBITMQ_DIST_PORT"] {
         assert!(warning.contains(name), "{name} is not in {warning}");
     }
     assert!(!warning.contains("listeners") && !warning.contains("crumbs"), "{warning}");
@@ -413,12 +413,21 @@ fn health_checks_succeed_only_while_the_node_accepts_clients() {
     assert!(waiting.iter_mut().all(|child| child.wait().unwrap().success()));
     assert_eq!((codes(&container, &HEALTH_CHECKS), codes(&container, &alarm_checks)), (vec![0], vec![0]));
     assert!(container.run("rabbitmqctl status").out.contains("Warren"));
-    assert_eq!(container.run("rabbitmq-diagnostics -n rabbit@one ping -s -t 30 -q").expect_success().out, "");
+    assert_eq!(
+        container.run("rabbitmq-diagnostics -n rabbit@localhost ping -s -t 30 -q").expect_success().out,
+        ""
+    );
 
     container.put(CONF, "disk_free_limit.absolute = 900TB\n");
     container.start();
     eventually("the alarm", || (codes(&container, &alarm_checks) == [69]).then_some(()));
     assert_eq!(codes(&container, &["ping"]), [0]);
+    assert!(
+        container
+            .run("rabbitmq-diagnostics -q alarms")
+            .out
+            .starts_with("Free disk space alarm on node rabbit@")
+    );
     let stopped = Command::new("sh").args(["-c", &format!("kill -STOP {}", container.pid())]).status();
     assert!(stopped.unwrap().success());
     assert_eq!(container.run("rabbitmqctl -t 1 ping").code, 69);

@@ -1,7 +1,8 @@
 //! RabbitMQ's tools where their output cannot be recorded: stopping, connections, the status and plugins. The other commands
 //! are in `differential/rabbitmqctl.txt`.
 
-use std::os::unix::fs::DirBuilderExt;
+use std::fs::Permissions;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 
 use serde_json::json;
 
@@ -18,15 +19,24 @@ fn a_script_starts_a_server_in_the_background_stops_it_and_starts_the_next() {
             self.0.run("rabbitmqctl stop");
         }
     }
-    let container = Container::new();
+    let mut container = Container::new();
+    container.set("RABBITMQ_NODENAME", "rabbit@mq");
     let _stopper = Stopper(&container);
     let script =
         "rabbitmq-server -detached; rabbitmqctl await_startup; rabbitmqctl add_user ann pw; rabbitmqctl stop
                   rabbitmq-server -detached; rabbitmqctl await_startup; rabbitmqctl authenticate_user ann pw";
     output_of(container.shell().args(["-ec", script]), "").expect_success();
-    assert_eq!(container.run("rabbitmqctl -n rabbit@elsewhere.example stop").code, 69);
+    assert!(container.run("rabbitmq-server -detached").expect_success().err.contains("runs already"));
+    let second =
+        output_of(container.command("rabbitmq-server").arg("-detached").env("RABBITMQ_NODENAME", "hare"), "");
+    assert!(second.code != 0 && second.err.contains("for a second node"), "{}", second.err);
+    for line in
+        ["-n hare stop", "-n rabbit@elsewhere.example ping", "-n hare await_startup", "-n hare list_users"]
+    {
+        assert_eq!(container.run(&format!("rabbitmqctl {line}")).code, 69, "{line}");
+    }
     container.run("rabbitmqctl -n rabbit@localhost shutdown").expect_success();
-    let log = std::fs::read_to_string(container.path("var/log/rabbitmq/warren.log")).unwrap();
+    let log = std::fs::read_to_string(container.path("var/log/rabbitmq/rabbit@mq.log")).unwrap();
     assert_eq!(log.lines().filter(|line| line.ends_with(" stopped")).count(), 2, "{log}");
     assert_eq!(container.run("rabbitmqctl stop").code, 69);
     container.run("rabbitmqctl stop --idempotent").expect_success();
@@ -34,6 +44,29 @@ fn a_script_starts_a_server_in_the_background_stops_it_and_starts_the_next() {
     container.put("etc/rabbitmq/rabbitmq.conf", "auth_backends.1 = ldap");
     let refused = container.run("rabbitmq-server -detached");
     assert!(refused.code != 0 && refused.err.contains("auth_backends.1"), "{}", refused.err);
+}
+
+#[test]
+fn scripts_find_the_files_that_rabbitmq_creates() {
+    let mut container = Container::new();
+    let pid_file = container.path("var/lib/rabbitmq/pid");
+    for folder in ["var/lib/rabbitmq", "var/log/rabbitmq"].map(|folder| container.path(folder)) {
+        std::fs::create_dir_all(&folder).unwrap();
+        std::fs::set_permissions(folder, Permissions::from_mode(0o1777)).unwrap();
+    }
+    container.set("RABBITMQ_PID_FILE", &pid_file.display().to_string());
+    container.set("RABBITMQ_NODENAME", "hare@mq");
+    container.start();
+    let cookie = || std::fs::read_to_string(container.path("var/lib/rabbitmq/.erlang.cookie")).unwrap();
+    assert!(cookie().len() >= 20 && container.path("var/lib/rabbitmq/mnesia").is_dir());
+    assert!(container.path("var/log/rabbitmq/hare@mq.log").is_file());
+    assert_eq!(std::fs::read_to_string(&pid_file).unwrap(), container.pid().to_string());
+    assert_eq!(
+        container.run("rabbitmqctl cluster_status --formatter json").json()["running_nodes"],
+        json!(["hare@mq"])
+    );
+    container.run("rabbitmqctl -n hare stop").expect_success();
+    assert!(!pid_file.exists());
 }
 
 #[test]
@@ -137,6 +170,13 @@ fn only_plugins_that_are_built_in_can_be_enabled() {
     );
     assert_eq!(enabled(), "rabbitmq_management\nrabbitmq_shovel\n");
     assert_eq!(container.run("rabbitmq-plugins is_enabled rabbitmq_mqtt").code, 69);
+    assert_eq!(container.run("rabbitmq-plugins is_enabled rabbitmq_prometheus").code, 69);
+    container.run("rabbitmq-plugins is_enabled rabbitmq_management rabbitmq_event_exchange").expect_success();
+    assert_eq!(container.run("rabbitmq-plugins enable").code, 64);
+    container.run("rabbitmq-plugins enable --all").expect_success();
+    assert!(enabled().contains("rabbitmq_prometheus"));
+    container.run("rabbitmq-plugins disable --all").expect_success();
+    assert_eq!(enabled(), "");
 }
 
 #[test]

@@ -233,7 +233,7 @@ fn read_certificates(file: &str) -> Result<Vec<Certificate<'static>>, CliError> 
 }
 
 /// Returns the value of an environment variable unless it is empty.
-pub(super) fn variable(name: &str) -> Option<String> {
+pub(crate) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 

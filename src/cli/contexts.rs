@@ -93,7 +93,7 @@ impl Context {
     }
 
     fn read(path: &Path) -> Result<Self, CliError> {
-        let text = std::fs::read_to_string(path).map_err(|error| file_error(path, &error))?;
+        let text = std::fs::read_to_string(path).map_err(|error| CliError::file(path, error))?;
         toml::from_str(&text).map_err(|error: toml::de::Error| {
             // The whole error would quote the line, which may have the password.
             let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
@@ -105,10 +105,6 @@ impl Context {
             ))
         })
     }
-}
-
-fn file_error(path: &Path, error: &dyn std::fmt::Display) -> CliError {
-    CliError::usage(format!("{}: {error}", path.display()))
 }
 
 fn folder() -> Result<PathBuf, CliError> {
@@ -144,7 +140,7 @@ fn selected() -> Option<String> {
 fn write(path: &Path, text: &str) -> Result<(), CliError> {
     let written = warren_machine::private::create_private_dirs(&folder()?)
         .and_then(|()| PrivateFile::write(path, text.as_bytes()));
-    written.map_err(|error| file_error(path, &error))
+    written.map_err(|error| CliError::file(path, error))
 }
 
 pub(super) fn run(command: ContextCommand) -> Result<(), CliError> {
@@ -162,10 +158,10 @@ pub(super) fn run(command: ContextCommand) -> Result<(), CliError> {
             // Later commands run in other folders.
             if let Some(file) = &mut context.ca_cert {
                 let absolute =
-                    std::path::absolute(&*file).map_err(|error| file_error(Path::new(file), &error))?;
+                    std::path::absolute(&*file).map_err(|error| CliError::file(Path::new(file), error))?;
                 *file = absolute.display().to_string();
             }
-            write(&path, &toml::to_string(&context).map_err(|error| file_error(&path, &error))?)?;
+            write(&path, &toml::to_string(&context).map_err(|error| CliError::file(&path, error))?)?;
             print_line(&format!(
                 "context '{name}' is stored; use it with --context, or with `warren context select`"
             ));
@@ -181,7 +177,7 @@ pub(super) fn run(command: ContextCommand) -> Result<(), CliError> {
         }
         ContextCommand::Delete { name } => {
             let path = existing_path(&name)?;
-            std::fs::remove_file(&path).map_err(|error| file_error(&path, &error))?;
+            std::fs::remove_file(&path).map_err(|error| CliError::file(&path, error))?;
             if selected().is_some_and(|selected| selected == name) {
                 write(&selection_path()?, "")?;
             }

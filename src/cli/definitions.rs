@@ -79,8 +79,7 @@ pub(crate) fn export(export: &Export) -> Result<(), CliError> {
         }
         warnings = refused_by_rabbitmq(&file);
     }
-    warnings.extend(hash_warning(&file));
-    warnings.extend(shovel_warning(&file));
+    warnings.extend(export_warnings(&file));
     warnings.iter().for_each(|warning| print_warning(warning));
     let Some(to) = export.file.as_ref().filter(|path| path.as_os_str() != "-") else {
         print_json(&file);
@@ -95,7 +94,12 @@ pub(crate) fn export(export: &Export) -> Result<(), CliError> {
 
 pub(super) fn write_file(path: &Path, definitions: &Value) -> Result<(), CliError> {
     PrivateFile::write(path, format!("{definitions:#}\n").as_bytes())
-        .map_err(|error| CliError::usage(format!("{}: {error}", path.display())))
+        .map_err(|error| CliError::file(path, error))
+}
+
+/// Returns warnings about the passwords in exported definitions that another broker cannot use.
+pub(super) fn export_warnings(file: &Value) -> impl Iterator<Item = String> {
+    hash_warning(file).into_iter().chain(shovel_warning(file))
 }
 
 /// Returns a warning about users with Warren's password hashes. RabbitMQ imports them without an error, but
@@ -173,15 +177,15 @@ fn refused_by_rabbitmq(file: &Value) -> Vec<String> {
 
 /// Reads definitions from a file, or from standard input for `-`.
 pub(super) fn read_file(path: &Path) -> Result<Value, CliError> {
-    let failed = |error: &dyn std::fmt::Display| CliError::usage(format!("{}: {error}", path.display()));
     let text = if path.as_os_str() == "-" {
         std::io::read_to_string(std::io::stdin())
     } else {
         std::fs::read_to_string(path)
     };
-    let text = text.map_err(|error| failed(&error))?;
+    let text = text.map_err(|error| CliError::file(path, error))?;
     // Some editors start a file with a byte order mark.
-    serde_json::from_str(text.strip_prefix('\u{feff}').unwrap_or(&text)).map_err(|error| failed(&error))
+    serde_json::from_str(text.strip_prefix('\u{feff}').unwrap_or(&text))
+        .map_err(|error| CliError::file(path, error))
 }
 
 pub(crate) fn import(import: &Import) -> Result<(), CliError> {

@@ -1,5 +1,8 @@
 //! Errors of the commands, and the exit codes of the program.
 
+use std::fmt::Display;
+use std::path::Path;
+
 /// Exit codes, as shown by `--help`.
 pub(crate) const EXIT_CODES: &str = "Exit codes: 0 success; 1 invalid usage or another error; 2 rejected by the node; \
      3 node unreachable; 4 object not found; 5 health check failed or data damaged; \
@@ -26,5 +29,10 @@ impl CliError {
 
     pub(crate) fn usage(text: impl Into<String>) -> Self {
         Self::new(Self::USAGE, text)
+    }
+
+    /// For a file that cannot be read, written or understood.
+    pub(crate) fn file(path: &Path, error: impl Display) -> Self {
+        Self::usage(format!("{}: {error}", path.display()))
     }
 }

@@ -163,9 +163,7 @@ pub(crate) fn publish(publish: Publish) -> Result<(), CliError> {
     let VhostAccess { vhost, access } = &scope;
     let bytes = match (payload, payload_file) {
         (Some(text), _) => text.into_bytes(),
-        (None, Some(file)) => {
-            std::fs::read(&file).map_err(|error| CliError::usage(format!("{}: {error}", file.display())))?
-        }
+        (None, Some(file)) => std::fs::read(&file).map_err(|error| CliError::file(&file, error))?,
         (None, None) => {
             let mut bytes = Vec::new();
             let read = std::io::stdin().read_to_end(&mut bytes);

@@ -45,6 +45,7 @@ use std::path::{Path, PathBuf};
 use clap::{Command, Subcommand};
 use clap_complete::Shell;
 
+pub(crate) use access::variable;
 use access::{Access, VhostCommand};
 pub(crate) use error::{CliError, EXIT_CODES};
 pub(crate) use output::{print_line, print_warning};

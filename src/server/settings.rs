@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use warren_config::{Config, EffectiveConfig, Overlay};
 use warren_node::Tls;
 
-use crate::cli::rabbitmq;
+use crate::cli::{rabbitmq, variable};
 use crate::server::temporary;
 
 /// Options of `warren server`. They override the configuration file.
@@ -64,7 +64,7 @@ pub(crate) struct DemoArgs {
 impl From<DemoArgs> for ServerArgs {
     fn from(demo: DemoArgs) -> Self {
         // The images set this: a published port does not reach the loopback address of its container.
-        let host = std::env::var_os("WARREN_DEMO_HOST").and_then(|host| host.into_string().ok());
+        let host = variable("WARREN_DEMO_HOST");
         let if_free = |port: u16| {
             let address = format!("{}:{port}", host.as_deref().unwrap_or("127.0.0.1"));
             std::net::TcpListener::bind(&address).is_ok().then_some(address)

@@ -74,7 +74,7 @@ type Targets = Vec<Option<Target>>;
 pub(crate) fn restore(restore: &Restore) -> Result<(), CliError> {
     let refused =
         |reason: String| CliError::usage(format!("{} is refused: {reason}", restore.file.display()));
-    let unreadable = |error: io::Error| CliError::usage(format!("{}: {error}", restore.file.display()));
+    let unreadable = |error: io::Error| CliError::file(&restore.file, error);
     let (mut checked, mut length) = (None, None);
     let input: Box<dyn Read> = if restore.file.as_os_str() == "-" {
         Box::new(io::stdin().lock())

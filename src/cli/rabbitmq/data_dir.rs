@@ -48,6 +48,10 @@ impl DataDir {
         &self.path
     }
 
+    pub(super) fn mnesia(&self) -> &Path {
+        &self.mnesia
+    }
+
     /// Refuses to start beside RabbitMQ's data. As root, creates the directory for the user 999 and becomes that user.
     /// The process must not have other threads yet.
     pub(super) fn prepare(&self) -> Result<(), String> {

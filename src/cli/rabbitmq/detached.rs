@@ -3,17 +3,18 @@
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use warren_machine::private::{Existing, open_private};
 
-use super::ctl::is_starting_or_stopped;
 use super::data_dir::{DataDir, RABBITMQ_ID};
-use super::sources::system_path;
-use crate::cli::access::variable;
+use super::{expected_files, node_name};
+use crate::cli::access::Target;
 use crate::cli::error::CliError;
+use crate::cli::http::ApiClient;
+use crate::cli::output::{field_text, print_warning};
 
 /// Time for which the command waits for the start. A long recovery, or the wait for other nodes, continues after it.
 const START_WAIT: Duration = Duration::from_secs(10);
@@ -22,8 +23,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Starts the server in the background. Unlike RabbitMQ, this waits for a quick start, so that the next line of a script
 /// finds the node, and a start that fails at once is an error.
 pub(super) fn start() -> Result<(), CliError> {
-    let folder = variable("RABBITMQ_LOG_BASE").map_or_else(|| system_path("var/log/rabbitmq"), PathBuf::from);
-    let path = folder.join("warren.log");
+    let data_dir = DataDir::find();
+    // The answer of an older server would count as the start of this one, which would fail unnoticed.
+    if let Some(running) = running_node(data_dir.path()) {
+        let event = format!("the node {running} runs already with the data in {}", data_dir.path().display());
+        if !node_name::means(&node_name::configured(), &running) {
+            return Err(CliError::usage(format!("{event}; set WARREN_NODE__DATA_DIR for a second node")));
+        }
+        print_warning(&format!("{event}, and stays as it is"));
+        return Ok(());
+    }
+    let path = expected_files::log_path();
     let log = open_log(&path).map_err(|error| {
         CliError::usage(format!(
             "cannot write {}: {error}; set RABBITMQ_LOG_BASE to another folder",
@@ -36,7 +46,7 @@ pub(super) fn start() -> Result<(), CliError> {
     // In a process group of its own, it does not end with Ctrl-C in the terminal.
     command.arg0("rabbitmq-server").process_group(0).stdin(Stdio::null());
     let mut server = command.stdout(log.try_clone().map_err(failed)?).stderr(log).spawn().map_err(failed)?;
-    let (data_dir, end) = (DataDir::find(), Instant::now() + START_WAIT);
+    let end = Instant::now() + START_WAIT;
     loop {
         std::thread::sleep(POLL_INTERVAL);
         if server.try_wait().map_err(failed)?.is_some() {
@@ -44,10 +54,16 @@ pub(super) fn start() -> Result<(), CliError> {
             let reason = log.lines().last().unwrap_or_default().trim_start_matches("warren: ");
             return Err(CliError::usage(format!("the server has ended: {reason} (see {})", path.display())));
         }
-        if !is_starting_or_stopped(data_dir.path()) || Instant::now() >= end {
+        if running_node(data_dir.path()).is_some() || Instant::now() >= end {
             return Ok(());
         }
     }
+}
+
+/// Returns the name of the node that answers on the control socket. That opens after the port for clients and the definitions.
+fn running_node(data_dir: &Path) -> Option<String> {
+    let overview = ApiClient::new(Target::local(data_dir)).get("overview?columns=node").ok()?;
+    Some(field_text(&overview, "node"))
 }
 
 fn open_log(path: &Path) -> io::Result<File> {

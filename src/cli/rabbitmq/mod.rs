@@ -11,7 +11,7 @@
 //! - `erlang`, `erlang_settings`: the format of `advanced.config`; `env_file`: values of variables from `rabbitmq-env.conf`
 //! - `translate`: Warren's settings for RabbitMQ's; `refusals`: the settings that must not be ignored
 //! - `data_dir`: the place of the data and its owner; `node_name`: RabbitMQ's name for this node
-//! - `detached`: the server in the background
+//! - `detached`: the server in the background; `expected_files`: files of RabbitMQ for which scripts look
 //! - `ctl`: `rabbitmqctl` and the tools like it; `equivalents`: hints for their other commands
 //! - `plugins`: `rabbitmq-plugins` and `enabled_plugins`
 
@@ -23,6 +23,7 @@ mod env_file;
 mod equivalents;
 mod erlang;
 mod erlang_settings;
+mod expected_files;
 mod node_name;
 mod plugins;
 mod refusals;
@@ -85,7 +86,11 @@ impl Program {
     pub(crate) fn run(self, serve: impl FnOnce(ServerArgs) -> Result<(), CliError>) -> Result<(), CliError> {
         match self {
             Self::Server if std::env::args_os().any(|argument| argument == "-detached") => detached::start(),
-            Self::Server => serve(prepare_server()?),
+            Self::Server => {
+                let server = prepare_server()?;
+                let _pid_file = expected_files::create(&DataDir::find());
+                serve(server)
+            }
             Self::Control => ctl::run(),
             Self::Plugins => plugins::run(),
         }
@@ -119,8 +124,10 @@ pub(super) fn data_dir() -> PathBuf {
 /// Returns the settings of `rabbitmq-server`, except those of `WARREN_*`.
 pub(crate) fn overlays() -> Result<Vec<Overlay>, String> {
     let mut overlays = Translation::of(Sources::read()?.entries)?.overlays;
-    let value = DataDir::find().path().display().to_string();
-    overlays.push(Overlay { setting: "rabbitmq-server".to_owned(), key: "node.data_dir".to_owned(), value });
+    let data_dir = DataDir::find().path().display().to_string();
+    for (key, value) in [("node.data_dir", data_dir), ("node.name", node_name::configured())] {
+        overlays.push(Overlay { setting: "rabbitmq-server".to_owned(), key: key.to_owned(), value });
+    }
     Ok(overlays)
 }
 

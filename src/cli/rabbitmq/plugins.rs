@@ -38,8 +38,8 @@ const BUILT_IN: [&str; 15] = [
     "rabbitmq_web_dispatch",
 ];
 
-/// The list of the image `rabbitmq:management`.
-const DEFAULT_LIST: &str = "[rabbitmq_management,rabbitmq_prometheus].";
+/// The plugins that open the two HTTP ports. They are also the list of the image `rabbitmq:management`.
+pub(super) const HTTP_PLUGINS: [&str; 2] = ["rabbitmq_management", "rabbitmq_prometheus"];
 
 /// The variables with the list, and with the name of its file.
 pub(super) const VARIABLES: [&str; 2] = ["RABBITMQ_ENABLED_PLUGINS", "RABBITMQ_ENABLED_PLUGINS_FILE"];
@@ -49,7 +49,7 @@ pub(super) const VARIABLES: [&str; 2] = ["RABBITMQ_ENABLED_PLUGINS", "RABBITMQ_E
 pub(super) fn read_list() -> Result<(PathBuf, Vec<String>), String> {
     let mut env_file = EnvFile::read()?;
     let (list, named) = (env_file.take(VARIABLES[0])?, env_file.take(VARIABLES[1])?);
-    let without_file = if named.is_some() { "" } else { DEFAULT_LIST };
+    let without_file = if named.is_some() { String::new() } else { HTTP_PLUGINS.join(",") };
     let beside =
         env_file.take("RABBITMQ_CONFIG_FILE")?.map(|main| Path::new(&main).with_file_name("enabled_plugins"));
     let file = named.map(PathBuf::from).or_else(|| beside.filter(|path| path.exists()));
@@ -58,13 +58,18 @@ pub(super) fn read_list() -> Result<(PathBuf, Vec<String>), String> {
         Some(list) if list == "ALL" => BUILT_IN.join(","),
         Some(list) => list,
         None if is_file(&file)? => read_text(&file)?,
-        None => without_file.to_owned(),
+        None => without_file,
     };
     Ok((file, names(&list)))
 }
 
 pub(super) fn is_built_in(plugin: &str) -> bool {
     BUILT_IN.contains(&plugin)
+}
+
+/// Returns whether the list enables one of [`HTTP_PLUGINS`], which plugins such as `rabbitmq_shovel_management` do too.
+pub(super) fn opens_port(listed: &[String], plugin: &str) -> bool {
+    listed.iter().any(|name| name.ends_with(plugin.trim_start_matches("rabbitmq")))
 }
 
 /// Returns the names in a list such as `[rabbitmq_management,rabbitmq_mqtt].`, each once.
@@ -88,12 +93,14 @@ struct Arguments {
     only_listed: bool,
     #[arg(short = 'm', long = "minimal")]
     is_minimal: bool,
+    #[arg(long = "all")]
+    means_all: bool,
     #[arg(long, value_parser = ["json", "plugins"])]
     formatter: Option<String>,
     #[arg(short = 'n', long = "node", short_alias = 't', aliases = ["timeout", "erlang-cookie"])]
     _value: Option<String>,
     #[arg(short = 'e', long = "implicitly-enabled", short_aliases = ['l', 'v'],
-          aliases = ["longnames", "verbose", "offline", "online", "all"])]
+          aliases = ["longnames", "verbose", "offline", "online"])]
     _flag: bool,
 }
 
@@ -116,30 +123,37 @@ pub(super) fn run() -> Result<(), CliError> {
     match (command.as_str(), named) {
         ("list", []) => return list(&arguments, ".*", &listed),
         ("list", [pattern]) => return list(&arguments, pattern, &listed),
+        ("is_enabled", [_, ..]) if !missing.is_empty() => return Err(lacks(EXIT_UNAVAILABLE)),
         ("is_enabled", [_, ..]) => {
-            return if missing.is_empty() { Ok(()) } else { Err(lacks(EXIT_UNAVAILABLE)) };
+            let is_off =
+                |plugin: &&String| HTTP_PLUGINS.contains(&plugin.as_str()) && !opens_port(&listed, plugin);
+            let off = |plugin| Err(CliError::new(EXIT_UNAVAILABLE, format!("{plugin} is not enabled")));
+            return named.iter().find(is_off).map_or(Ok(()), off);
         }
         ("enable" | "set", _) if !missing.is_empty() => return Err(lacks(EXIT_FAILED)),
-        ("enable", _) => listed.extend_from_slice(named),
+        ("enable", []) if arguments.means_all => listed.extend(BUILT_IN.map(str::to_owned)),
+        ("enable", [_, ..]) => listed.extend_from_slice(named),
         ("set", _) => listed = named.to_vec(),
+        ("disable", []) if arguments.means_all => listed.clear(),
         ("disable", [_, ..]) => listed.retain(|plugin| !named.contains(plugin)),
         _ => return Err(usage()),
     }
     let listed = names(&listed.join(","));
-    let is_changed =
-        |plugin: &str| before.iter().any(|it| it == plugin) != listed.iter().any(|it| it == plugin);
-    if before.iter().any(|plugin| is_built_in(plugin) && is_changed(plugin))
-        || names(DEFAULT_LIST).iter().any(|it| is_changed(it))
-    {
-        print_warning(&format!(
-            "what Warren has built in stays on; HTTP ports open or close at the next start ({REFERENCE})"
-        ));
-    }
-    // The file is often mounted read-only, and the plugins work without it.
+    let changes_port = HTTP_PLUGINS.iter().any(|it| opens_port(&before, it) != opens_port(&listed, it));
     if listed != before
         && let Err(error) = write_list(&file, &listed)
     {
-        print_warning(&format!("cannot write {}: {error}", file.display()));
+        let text = format!("cannot write {}: {error}", file.display());
+        if changes_port {
+            return Err(CliError::new(EXIT_FAILED, text));
+        }
+        // The file is often mounted read-only, and the other plugins work without it.
+        print_warning(&text);
+    }
+    if changes_port || before.iter().any(|plugin| is_built_in(plugin) && !listed.contains(plugin)) {
+        print_warning(&format!(
+            "what Warren has built in stays on; HTTP ports open or close at the next start ({REFERENCE})"
+        ));
     }
     if !arguments.is_quiet {
         print_line(&format!("The following plugins have been configured: {}", listed.join(", ")));

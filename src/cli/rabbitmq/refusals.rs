@@ -3,7 +3,7 @@
 
 use super::GUIDE;
 use super::conf::{Entries, Entry, is_below};
-use super::node_name::is_own_node;
+use super::node_name;
 
 const NODES: &str = "cluster_formation.classic_config.nodes";
 const USERS: &str = "docs/guides/operating.md";
@@ -38,7 +38,8 @@ fn reason(entry: &Entry, entries: &Entries) -> Option<(&'static str, &'static st
         }
         (_, node)
             if is(NODES)
-                && (!is_own_node(node) || entries.below(NODES).any(|other| other.value() != node)) =>
+                && (!node_name::means(node, &node_name::configured())
+                    || entries.below(NODES).any(|other| other.value() != node)) =>
         {
             CLUSTER
         }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::conf::{Entries, read_text};
 use super::env_file::{self, EnvFile};
-use super::{data_dir, erlang_settings, plugins};
+use super::{data_dir, erlang_settings, expected_files, node_name, plugins};
 use crate::cli::access::variable;
 use crate::server::load_definitions::files_in;
 
@@ -55,6 +55,12 @@ impl Sources {
         // Other modules use these. The image itself sets the last one, for Dockerfiles that download plugins.
         for name in data_dir::VARIABLES.into_iter().chain([env_file::VARIABLE, "RABBITMQ_HOME"]) {
             sources.take_variable(name)?;
+        }
+        // Nothing is at risk without these, so a value that only a shell could compute is ignored.
+        for name in expected_files::VARIABLES.into_iter().chain([node_name::VARIABLE]) {
+            if sources.take_variable(name).is_err() {
+                sources.ignored.push(format!("{name} in rabbitmq-env.conf"));
+            }
         }
         sources.entries.add_variable("the default of the image", "loopback_users.guest", "false");
         sources.read_files()?;
@@ -107,11 +113,11 @@ impl Sources {
     /// Closes the HTTP port of a plugin that is neither enabled nor configured. Test runners start several brokers without
     /// plugins, and choose only the port for AMQP.
     fn close_ports_without_plugin(&mut self) {
-        // Plugins such as `rabbitmq_shovel_management` enable `rabbitmq_management` too.
-        for (part, variable_prefix) in
-            [("management", "WARREN_MANAGEMENT__"), ("prometheus", "WARREN_METRICS__")]
+        for (plugin, variable_prefix) in
+            plugins::HTTP_PLUGINS.into_iter().zip(["WARREN_MANAGEMENT__", "WARREN_METRICS__"])
         {
-            let is_enabled = self.plugins.iter().any(|plugin| plugin.ends_with(&format!("_{part}")));
+            let (part, is_enabled) =
+                (plugin.trim_start_matches("rabbitmq_"), plugins::opens_port(&self.plugins, plugin));
             let has_variable =
                 std::env::vars_os().any(|(name, _)| name.to_string_lossy().starts_with(variable_prefix));
             if !is_enabled && !has_variable && self.entries.below(part).next().is_none() {

@@ -33,14 +33,14 @@ pub(super) struct Arguments {
     pub(super) timeout: Option<Duration>,
     #[arg(short = 'p', long, value_parser = NonEmptyStringValueParser::new())]
     pub(super) vhost: Option<String>,
-    /// All commands go to the node on this machine. Those that change anything check this name.
+    /// All commands go to the node on this machine. They fail if this is not its name.
     #[arg(short, long)]
     pub(super) node: Option<String>,
     #[command(flatten)]
     pub(super) options: CommandOptions,
     #[arg(short = 'P', long = "pid", aliases = ["erlang-cookie", "address"])]
     _process: Option<String>,
-    #[arg(short = 'l', long = "longnames", aliases = ["table-headers", "wait", "no-wait"])]
+    #[arg(short = 'l', long = "longnames", aliases = ["table-headers", "wait", "no-wait", "opt-in", "experimental"])]
     _flag: bool,
     #[arg(long = "format", value_parser = ["json"])]
     _format: Option<String>,

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::super::node_name::is_own_node;
+use super::super::node_name;
 use super::arguments::{Arguments, CommandOptions, Formatter};
 use super::{Command, DataDir, EXIT_UNAVAILABLE, EXIT_USAGE, Outcome};
 use crate::cli::access::Target;
 use crate::cli::error::CliError;
 use crate::cli::http::{ApiClient, encode_segment};
-use crate::cli::output::{field_text, items, print_line};
+use crate::cli::output::{field_text, print_line};
 use crate::cli::terminal::Line;
 
 /// Time for which a request waits for its response, unless `--timeout` is given.
@@ -54,6 +54,8 @@ impl<'a> Call<'a> {
     }
 
     pub(super) fn json(&self, name: &str) -> Result<Value, CliError> {
+        // RabbitMQ prints its first line before it reads the JSON.
+        self.announce(self.command.banner);
         let invalid =
             |error| CliError::new(EXIT_UNAVAILABLE, format!("Could not parse JSON document: {error}"));
         serde_json::from_str(self.value(name)).map_err(invalid)
@@ -119,19 +121,19 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// In RabbitMQ, `-n` reaches any node. A script that means another broker must not change or stop this one.
+    /// In RabbitMQ, `-n` reaches any node. A script that means another one must neither change this node nor take its health
+    /// for that of the other. Without a node, the command itself fails or waits.
     pub(super) fn require_own_node(&self) -> Outcome {
-        let Some(name) = &self.arguments.node else { return Ok(()) };
-        let own = self.node_name()?;
-        let is_member = || {
-            let cluster = self.silent_client(self.timeout()).get("cluster")?;
-            Ok(items(&cluster["nodes"]).iter().any(|member| member["name"] == *name))
+        let Some(name) = self.arguments.node.as_ref().filter(|_| !self.is_node_absent()) else {
+            return Ok(());
         };
-        if *name == own || is_own_node(name) && !is_member()? {
+        let own = self.node_name()?;
+        if node_name::means(name, &own) {
             return Ok(());
         }
-        let text =
-            format!("{name} is not the node on this machine; run the command where it runs, or leave out -n");
+        let text = format!(
+            "{name} is not the node on this machine, which is {own}; run the command where it runs, or leave out -n"
+        );
         Err(CliError::new(EXIT_UNAVAILABLE, text))
     }
 

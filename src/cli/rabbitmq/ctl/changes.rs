@@ -231,17 +231,16 @@ fn set_tracing(call: &Call<'_>, is_on: bool) -> Outcome {
 
 /// Sets a parameter to the JSON in the argument `name`.
 fn put_value(call: &Call<'_>, path: &str, name: &str) -> Outcome {
-    let client = call.client();
-    client.call("PUT", &call.path(path), Some(&json!({"value": call.json(name)?}))).map(drop)
+    call.put(path, &json!({"value": call.json(name)?}))
 }
 
 fn set_policy(call: &Call<'_>, path: &str) -> Outcome {
-    let (client, options) = (call.client(), call.options());
+    let options = call.options();
     let policy = json!({
         "pattern": call.value("PATTERN"), "definition": call.json("DEFINITION")?, "priority": options.priority,
         "apply-to": options.apply_to,
     });
-    client.call("PUT", &call.path(path), Some(&policy)).map(drop)
+    call.put(path, &policy)
 }
 
 fn delete_queue(call: &Call<'_>) -> Outcome {
@@ -305,7 +304,7 @@ fn export_definitions(call: &Call<'_>) -> Outcome {
     }
     let file =
         call.get(if call.arguments().vhost.is_some() { "definitions/{vhost}" } else { "definitions" })?;
-    definitions::shovel_warning(&file).inspect(|warning| print_warning(warning));
+    definitions::export_warnings(&file).for_each(|warning| print_warning(&warning));
     if path != "-" {
         return definitions::write_file(Path::new(path), &file);
     }

@@ -56,12 +56,13 @@ struct Columns<'a> {
     further: &'static str,
     /// Those that are not the API's field of the same name, or not in the plain style.
     special: &'a [Column],
-    /// RabbitMQ prints the rows of these objects as they arrive. Without rows, it then prints no empty line.
-    is_streamed: bool,
+    /// Whether a broker can have a million of these objects. RabbitMQ streams such a list, which changes how it prints an
+    /// empty one, and Warren asks only for the fields that it prints.
+    can_be_long: bool,
 }
 
 const fn fixed<'a>(default: &'static str, special: &'a [Column]) -> Columns<'a> {
-    Columns { default, further: "", special, is_streamed: false }
+    Columns { default, further: "", special, can_be_long: false }
 }
 
 const fn plain(name: &'static str, field: &'static str) -> Column {
@@ -90,14 +91,14 @@ const QUEUES: Columns<'_> = Columns {
         Column::new("owner_pid", "owner_pid_details.name", Style::Pid),
         Column::new("pid", "node", Style::Pid),
     ],
-    is_streamed: true,
+    can_be_long: true,
 };
 
 const EXCHANGES: Columns<'_> = Columns {
     default: "name type",
     further: "arguments auto_delete durable internal policy",
     special: &[ARGUMENTS],
-    is_streamed: true,
+    can_be_long: true,
 };
 
 const BINDINGS: Columns<'_> = Columns {
@@ -110,7 +111,7 @@ const BINDINGS: Columns<'_> = Columns {
         plain("destination_name", "destination"),
         plain("destination_kind", "destination_type"),
     ],
-    is_streamed: true,
+    can_be_long: true,
 };
 
 const CONNECTIONS: Columns<'_> = Columns {
@@ -125,7 +126,7 @@ const CONNECTIONS: Columns<'_> = Columns {
         styled("peer_host", Style::Address),
         styled("protocol", Style::Version),
     ],
-    is_streamed: true,
+    can_be_long: true,
 };
 
 const CHANNELS: Columns<'_> = Columns {
@@ -133,7 +134,7 @@ const CHANNELS: Columns<'_> = Columns {
     further: "acks_uncommitted confirm connection messages_uncommitted messages_unconfirmed name number prefetch_count \
               transactional vhost",
     special: &[PID, Column::new("connection", "connection_details.name", Style::Pid)],
-    is_streamed: true,
+    can_be_long: true,
 };
 
 const CONSUMERS: Columns<'_> = Columns {
@@ -144,7 +145,7 @@ const CONSUMERS: Columns<'_> = Columns {
         plain("queue_name", "queue.name"),
         Column::new("channel_pid", "channel_details.name", Style::Pid),
     ],
-    is_streamed: true,
+    can_be_long: true,
 };
 
 const VHOSTS: Columns<'_> = Columns {
@@ -195,7 +196,7 @@ impl Columns<'_> {
                 .copied()
                 .unwrap_or_else(|| plain(name, name)))
         };
-        Ok(Table::new(wanted.into_iter().map(column).collect::<Result<_, _>>()?, self.is_streamed))
+        Ok(Table::new(wanted.into_iter().map(column).collect::<Result<_, _>>()?, self.can_be_long))
     }
 
     fn print(&self, call: &Call<'_>, path: &str) -> Outcome {
@@ -211,8 +212,7 @@ impl Columns<'_> {
         is_shown: impl Fn(&Value) -> bool,
     ) -> Outcome {
         let table = self.table(call)?;
-        // These lists can have a million objects, each with many more fields.
-        let query = if self.is_streamed {
+        let query = if self.can_be_long {
             format!("?columns={}{fields}", table.fields().join(","))
         } else {
             String::new()

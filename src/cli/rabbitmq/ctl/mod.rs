@@ -21,7 +21,6 @@ use crate::cli::error::CliError;
 use crate::cli::output::print_line;
 use arguments::Arguments;
 use call::Call;
-pub(super) use node::is_starting_or_stopped;
 
 type Outcome = Result<(), CliError>;
 
@@ -111,6 +110,7 @@ pub(super) fn run() -> Outcome {
     let arguments = Arguments::read()?;
     let name = arguments.words.first().map_or("help", String::as_str);
     if name == "help" || arguments.wants_help {
+        print_line("Usage: rabbitmqctl [OPTIONS] COMMAND [ARGUMENTS]");
         print_line(&format!(
             "This is Warren. These commands of RabbitMQ's tools work; {REFERENCE} has their options."
         ));
@@ -120,9 +120,7 @@ pub(super) fn run() -> Outcome {
     let command = Command::named(name).filter(|command| command.accepts(arguments.words.len() - 1));
     let command = command.ok_or_else(|| CliError::new(EXIT_USAGE, hint([name].into_iter())))?;
     let call = Call::new(command, &arguments);
-    let is_change = changes::COMMANDS.iter().any(|change| change.usage == command.usage);
-    let allowed = if is_change { call.require_own_node() } else { Ok(()) };
-    allowed.and_then(|()| (command.run)(&call)).or_else(|error| command.explain(&call, error))
+    call.require_own_node().and_then(|()| (command.run)(&call)).or_else(|error| command.explain(&call, error))
 }
 
 /// Says what to run instead of a command line that is not accepted. Its command is one of `words`.

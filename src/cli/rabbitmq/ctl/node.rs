@@ -1,6 +1,5 @@
 //! The commands about the node itself: health checks, its status, and taking it out of service.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, test_kill_process};
@@ -10,7 +9,6 @@ use warren_core::protocol::negotiation::COMPATIBLE_VERSION;
 use super::arguments::Formatter;
 use super::call::Call;
 use super::{Command, EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, Outcome, command};
-use crate::cli::access::Target;
 use crate::cli::error::CliError;
 use crate::cli::http::{ApiClient, reason};
 use crate::cli::output::{field_text, items, print_line};
@@ -37,7 +35,7 @@ pub(super) const COMMANDS: &[Command] = &[
     command("check_protocol_listener PROTOCOL", "", |call| report(call, &["protocol-listener/{PROTOCOL}"])),
     command("check_if_node_is_quorum_critical", "", |call| report(call, &["node-is-quorum-critical"])),
     command("await_startup", "", |call| await_check(call, "is-in-service")),
-    // Warren writes no file with its process ID, and needs none to find the node.
+    // The control socket leads to the node, so the file with its process ID is not read.
     command("wait [FILE]", "", |call| await_check(call, "is-in-service")),
     command("await_online_nodes COUNT", "", await_online_nodes),
     command("await_online_quorum_plus_one", "", |call| await_check(call, "node-is-quorum-critical")),
@@ -47,6 +45,7 @@ pub(super) const COMMANDS: &[Command] = &[
     command("server_version", "Asking node {node} for its RabbitMQ version...",
         |call| call.get("overview").map(|overview| call.print_value(&field_text(&overview, "rabbitmq_version")))),
     command("listeners", "Asking node {node} to report its protocol listeners ...", print_listeners),
+    command("alarms", "Asking node {node} to report any known resource alarms ...", print_alarms),
     command("status", "Status of node {node} ...", status),
     command("cluster_status", "Cluster status of node {node} ...", cluster_status),
 
@@ -57,11 +56,6 @@ pub(super) const COMMANDS: &[Command] = &[
     command("stop [FILE]", "Stopping and halting node {node} ...", stop),
     command("shutdown", "Shutting down node {node} ...", stop),
 ];
-
-/// Returns whether no node answers on the control socket. That opens after the port for clients and the definitions.
-pub(in crate::cli::rabbitmq) fn is_starting_or_stopped(data_dir: &Path) -> bool {
-    ApiClient::new(Target::local(data_dir)).get("version").is_err()
-}
 
 fn check_with(call: &Call<'_>, client: &ApiClient, checks: &[&str]) -> Outcome {
     for check in checks {
@@ -98,8 +92,13 @@ fn wait_for(call: &Call<'_>, attempt: impl Fn(&ApiClient) -> Outcome) -> Outcome
     }
 }
 
+/// Like [`wait_for`], for a node that may not run yet, and whose name can therefore be checked only afterwards.
+fn await_node(call: &Call<'_>, attempt: impl Fn(&ApiClient) -> Outcome) -> Outcome {
+    wait_for(call, attempt).and_then(|()| call.require_own_node())
+}
+
 fn await_check(call: &Call<'_>, check: &str) -> Outcome {
-    wait_for(call, |client| check_with(call, client, &[check]))
+    await_node(call, |client| check_with(call, client, &[check]))
 }
 
 fn await_online_nodes(call: &Call<'_>) -> Outcome {
@@ -107,7 +106,7 @@ fn await_online_nodes(call: &Call<'_>) -> Outcome {
         .value("COUNT")
         .parse::<usize>()
         .map_err(|_| CliError::new(EXIT_USAGE, "COUNT must be a number"))?;
-    wait_for(call, |client| {
+    await_node(call, |client| {
         let online =
             items(&client.get("cluster")?["nodes"]).iter().filter(|node| node["is_up"] == true).count();
         let missing =
@@ -117,7 +116,6 @@ fn await_online_nodes(call: &Call<'_>) -> Outcome {
 }
 
 fn drain(call: &Call<'_>, is_on: bool) -> Outcome {
-    call.require_own_node()?;
     call.send("POST", "cluster/drain", &json!({"on": is_on}))
 }
 
@@ -126,7 +124,6 @@ fn stop(call: &Call<'_>) -> Outcome {
     if call.options().is_idempotent && call.is_node_absent() {
         return Ok(());
     }
-    call.require_own_node()?;
     let own = call.get("nodes/{node}")?;
     call.send("POST", "local/stop", &Value::Null)?;
     let Some(pid) = field_text(&own, "os_pid").parse().ok().and_then(Pid::from_raw) else { return Ok(()) };
@@ -183,6 +180,20 @@ fn alarms(node: &Value) -> Vec<Value> {
 fn describe_alarm(alarm: &Value) -> String {
     let resource = if alarm["resource"] == "disk" { "Free disk space" } else { "Memory" };
     format!("{resource} alarm on node {}", field_text(alarm, "node"))
+}
+
+fn print_alarms(call: &Call<'_>) -> Outcome {
+    let active: Vec<_> = items(&call.get("nodes")?).iter().flat_map(alarms).collect();
+    match call.arguments().formatter {
+        Formatter::Json => {
+            Line::json(&json!({"result": "ok", "node": call.node_name()?, "alarms": active})).print();
+        }
+        _ if active.is_empty() => {
+            print_line(&call.text("Node {node} reported no alarms, local or clusterwide"));
+        }
+        _ => active.iter().for_each(|alarm| print_line(&describe_alarm(alarm))),
+    }
+    Ok(())
 }
 
 /// Prints `whole` in the format `json`, and otherwise the sections with their titles.
