@@ -10,7 +10,7 @@ use super::history::{WORK_MS, now};
 use super::{Delivery, Fact, MessageId, Model, Place, Severity, Time};
 use crate::scenario::{Feature, QueueId};
 
-/// With this memory for messages, no lane has to wait for the disk.
+/// With this memory for messages, a lane waits for the disk only for messages from before a fault.
 const AMPLE_MEMORY_BYTES: usize = 4 << 20;
 
 /// The observations of one queue.
@@ -27,6 +27,8 @@ pub(super) struct Shares {
     consumers: BTreeMap<MessageId, ConsumerId>,
     /// The number of first deliveries by consumer and tenant.
     turns: BTreeMap<(ConsumerId, u8), u32>,
+    /// By tenant, the last delivery of a message from before a fault, which may have been read from disk.
+    recovered: BTreeMap<u8, Time>,
 }
 
 impl Shares {
@@ -62,6 +64,7 @@ impl Model {
             .consumers
             .extend((!self.leaving.contains(&delivery.connection)).then_some((delivery.id, consumer)));
         *shares.turns.entry((consumer, departure.1)).or_default() += u32::from(!delivery.is_redelivered);
+        shares.recovered.extend(self.history.is_disturbed(message.sent, now()).then(|| (departure.1, now())));
         // A queue that is declared again begins with a full bucket and without deliveries.
         if !self.history.is_certain(Fact::Exists(queue), 0, now()) {
             return Ok(());
@@ -144,6 +147,8 @@ impl Model {
     }
 
     /// docs/reference/fair-queues.md: "waits for at most one message of each other tenant"
+    ///
+    /// docs/reference/fair-queues.md: "If it has to be read from disk, the others continue meanwhile."
     fn check_turns(&self, delivery: &Delivery, queue: QueueId) -> Rule {
         let (this, consumer) = (&self.messages[delivery.id], (delivery.connection, delivery.consumer));
         let asked = self.readers[&(delivery.place, delivery.connection)];
@@ -162,8 +167,12 @@ impl Model {
         if may_wait || delivery.is_redelivered || self.messages.iter().enumerate().any(is_rival) {
             return Ok(());
         }
-        let mut turns = self.shares[&queue].turns.range((consumer, 0)..=(consumer, u8::MAX));
-        let ahead = turns.find(|(_, count)| **count > 1);
+        let shares = &self.shares[&queue];
+        // This message can share a lane with that of a third tenant, and wait with it while that is read.
+        let has_continued =
+            |tenant: u8| shares.recovered.iter().any(|(third, at)| *third != tenant && *at >= asked);
+        let mut turns = shares.turns.range((consumer, 0)..=(consumer, u8::MAX));
+        let ahead = turns.find(|((_, tenant), count)| **count > 1 && !has_continued(*tenant));
         require(ahead.is_none(), || format!("the first message of a tenant has waited for {ahead:?}"))
     }
 }
