@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// finds the node, and a start that fails at once is an error.
 pub(super) fn start() -> Result<(), CliError> {
     let data_dir = DataDir::find();
-    // The answer of an older server would count as the start of this one, which would fail unnoticed.
+    // Without this check, the loop below would take the answer of a running server for the start of the new one.
     if let Some(running) = running_node(data_dir.path()) {
         let event = format!("the node {running} runs already with the data in {}", data_dir.path().display());
         if !node_name::means(&node_name::configured(), &running) {

@@ -27,11 +27,11 @@ impl Drop for PidFile {
     }
 }
 
-/// Creates those that are missing.
+/// Creates the missing files, and replaces the PID file. Only that one is asked for by name, so only it gets a warning.
 pub(super) fn create(data_dir: &DataDir) -> PidFile {
     let _ = create_private_dirs(data_dir.mnesia());
     let _ = write(&log_path(), Existing::Refuse, "This is Warren, which writes its log to standard error.\n");
-    // It must be a secret, because RabbitMQ would use it after a return to RabbitMQ's image.
+    // The cookie must be random, because RabbitMQ would use it after a return to RabbitMQ's image.
     let mut cookie = [0; 16];
     if getrandom::fill(&mut cookie).is_ok() {
         let text = format!("{:032X}", u128::from_le_bytes(cookie));

@@ -22,7 +22,7 @@ pub(super) fn configured() -> String {
     name.chars().filter(|c| c.is_ascii_alphanumeric() || "._-@".contains(*c)).take(NAME_BYTES_MAX).collect()
 }
 
-/// Returns whether `name` means the node on this machine whose name is `own`. One with a name of Warren's kind, such as
+/// Returns whether `name` means the node on this machine whose name is `own`. A node whose name has no `@`, such as
 /// `node1`, also counts as `rabbit@node1`, and as `rabbit`, which tools pass by default.
 pub(super) fn means(name: &str, own: &str) -> bool {
     let (own_prefix, own_host) = own.split_once('@').unwrap_or((DEFAULT_PREFIX, own));

@@ -67,7 +67,8 @@ pub(super) fn is_built_in(plugin: &str) -> bool {
     BUILT_IN.contains(&plugin)
 }
 
-/// Returns whether the list enables one of [`HTTP_PLUGINS`], which plugins such as `rabbitmq_shovel_management` do too.
+/// Returns whether the list enables `plugin`, one of [`HTTP_PLUGINS`]. The ends of the names are compared, because
+/// plugins such as `rabbitmq_shovel_management` enable `rabbitmq_management` too.
 pub(super) fn opens_port(listed: &[String], plugin: &str) -> bool {
     listed.iter().any(|name| name.ends_with(plugin.trim_start_matches("rabbitmq")))
 }

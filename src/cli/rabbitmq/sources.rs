@@ -56,7 +56,7 @@ impl Sources {
         for name in data_dir::VARIABLES.into_iter().chain([env_file::VARIABLE, "RABBITMQ_HOME"]) {
             sources.take_variable(name)?;
         }
-        // Nothing is at risk without these, so a value that only a shell could compute is ignored.
+        // Data and logins do not depend on these variables, so a value that only a shell could compute is ignored.
         for name in expected_files::VARIABLES.into_iter().chain([node_name::VARIABLE]) {
             if sources.take_variable(name).is_err() {
                 sources.ignored.push(format!("{name} in rabbitmq-env.conf"));

@@ -62,7 +62,7 @@ impl<'a> Call<'a> {
     }
 
     /// Replaces each `{NAME}` by the argument with that name, and `{vhost}`, `{priority}`, `{timeout}` and `{node}` by
-    /// what applies to this command. `{NAME...}` becomes all further arguments.
+    /// their values for this command. `{NAME...}` becomes that argument and those after it.
     pub(super) fn text(&self, template: &str) -> String {
         self.expand(template, str::to_owned)
     }
