@@ -21,6 +21,7 @@ pub(crate) mod storage;
 pub(crate) mod testing;
 pub(crate) mod upgrade;
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::Mutex;
@@ -47,6 +48,8 @@ pub(crate) struct Admin {
     policy_turns: control::PolicyTurns,
     /// The last measurements of this node, for the other nodes.
     storage_report: std::sync::Mutex<storage::StorageReport>,
+    /// Whether an operator has drained this single node. In a cluster, the cluster manager knows that.
+    is_single_node_drained: AtomicBool,
     /// Held while a test advances the clock or resets the broker.
     test_request: Mutex<()>,
 }
@@ -63,6 +66,7 @@ impl Admin {
             findings: findings::Monitor::default(),
             policy_turns: control::PolicyTurns::default(),
             storage_report: std::sync::Mutex::default(),
+            is_single_node_drained: AtomicBool::new(false),
             test_request: Mutex::default(),
         }
     }

@@ -1,6 +1,7 @@
 //! Cluster status and administration.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -69,6 +70,7 @@ impl ClusterAdmin {
             name: self.shared.config.node.name.clone(),
             client_address: self.shared.config.listener.bind.to_string(),
             is_up: true,
+            is_draining: self.admin.is_single_node_drained.load(Ordering::Relaxed),
             cluster_versions: upgrade::own_versions(&self.shared),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             ..NodeStatus::default()
@@ -79,20 +81,35 @@ impl ClusterAdmin {
     /// Executes a cluster command and returns a line for the operator.
     ///
     /// # Errors
-    /// Fails if the node is not clustered, or the cluster rejects the command.
+    /// Fails if the command needs a cluster and the node has none, or if the cluster rejects it.
     pub async fn run(&self, command: ClusterCommand) -> Result<String, ControlError> {
         if self.shared.cluster.is_none() {
-            if command == ClusterCommand::FinalizeUpgrade {
-                let raise = |version| upgrade::raise(&self.shared, version);
-                return upgrade::finalize(&self.single_node_status(), raise)
-                    .await
-                    .map_err(ControlError::Invalid);
-            }
-            return Err(ControlError::Invalid("this node is not clustered".to_owned()));
+            return self.run_on_single_node(command).await.map_err(ControlError::Invalid);
         }
         match ask_manager(&self.admin, &command.into_request()).await? {
             AdminResponse::Done(text) => Ok(text),
             _ => Err(ControlError::Stopping),
+        }
+    }
+
+    /// Scripts for upgrades run the same steps on any number of nodes, so a single node accepts these steps too.
+    async fn run_on_single_node(&self, command: ClusterCommand) -> Result<String, String> {
+        let name = &self.shared.config.node.name;
+        match command {
+            ClusterCommand::FinalizeUpgrade => {
+                let raise = |version| upgrade::raise(&self.shared, version);
+                upgrade::finalize(&self.single_node_status(), raise).await
+            }
+            ClusterCommand::Drain { node, on } if node.as_ref().is_none_or(|node| node == name) => {
+                self.admin.is_single_node_drained.store(on, Ordering::Relaxed);
+                Ok(match on {
+                    true => format!(
+                        "{name} reports that it is out of service; as a single node, it keeps its queues"
+                    ),
+                    false => format!("{name} is in service"),
+                })
+            }
+            _ => Err("this node is not clustered".to_owned()),
         }
     }
 }
