@@ -158,10 +158,17 @@ impl Parser<'_> {
                 self.skip_space_and_comments();
                 if self.rest.starts_with(char::is_lowercase) { self.word() } else { Err("a plain value") }
             }
-            _ if word.starts_with(|c: char| c.is_ascii_digit()) => Ok(word.replace('_', "")),
+            _ if word.starts_with(|c: char| c.is_ascii_digit()) => in_decimal(word.replace('_', "")),
             _ => Ok(word.to_owned()),
         }
     }
+}
+
+/// Converts a number with a base, such as `16#ff`.
+fn in_decimal(number: String) -> Parsed<String> {
+    let Some((base, digits)) = number.split_once('#') else { return Ok(number) };
+    let base = base.parse().ok().filter(|base| (2..=36).contains(base)).ok_or("a base from 2 to 36")?;
+    u128::from_str_radix(digits, base).map(|value| value.to_string()).map_err(|_| "digits of the base")
 }
 
 #[cfg(test)]
@@ -181,6 +188,7 @@ mod tests {
     fn plain_terms_are_parsed() {
         for (text, expected) in [
             ("% nothing\n", "[]"),
+            ("[16#f_F, 2#10]", "[255|2]"),
             ("[{a, 0.4}, % first\n {'B c', -1_000}].\n%", "[(a|0.4)|(B c|-1_000)]"),
             (
                 r#"{<<"5%"/utf8>>, <<>>, "a\"" "b\\", 1_000, rabbit@mq.example}."#,
@@ -198,6 +206,7 @@ mod tests {
             ("[{a, 1}\n {b, 2}].", "line 2: expected a comma or ]"),
             ("[a,\n\n].", "line 3: expected a value"),
             ("[\"a].", "a closing quote"),
+            ("[99#1].", "a base"),
             ("[]. []", "the end"),
             ("[fun(X) -> X end].", "a plain value"),
             (&"[".repeat(100_000), "less nesting"),

@@ -179,7 +179,7 @@ fn host_or_port(term: &Term) -> String {
     match parts.len() {
         8 => {
             let hexadecimal = |number: &str| {
-                number.parse::<u16>().map_or_else(|_| number.replace("16#", ""), |it| format!("{it:x}"))
+                number.parse::<u16>().map_or_else(|_| number.to_owned(), |it| format!("{it:x}"))
             };
             numbers.map(hexadecimal).collect::<Vec<_>>().join(":")
         }
