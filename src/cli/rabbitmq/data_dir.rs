@@ -24,6 +24,8 @@ pub(super) struct DataDir {
     path: PathBuf,
     /// The folder in which RabbitMQ would keep its data.
     mnesia: PathBuf,
+    /// Whether `rabbitmq-env.conf` has chosen the place.
+    is_from_file: bool,
 }
 
 impl DataDir {
@@ -31,9 +33,15 @@ impl DataDir {
     pub(super) fn find() -> Self {
         // The server reads this file again with its other settings, and does not start if that fails.
         let mut env_file = EnvFile::read().unwrap_or_default();
-        let named = VARIABLES.iter().find_map(|name| env_file.take(name).ok()?).map(PathBuf::from);
+        let found = VARIABLES.iter().find_map(|name| Some((name, env_file.take(name).ok()??)));
+        let is_from_file = found.as_ref().is_some_and(|(name, _)| variable(name).is_none());
+        let named = found.map(|(_, folder)| PathBuf::from(folder));
         if let Some(path) = variable("WARREN_NODE__DATA_DIR").map(PathBuf::from) {
-            return Self { mnesia: named.unwrap_or_else(|| path.with_file_name("mnesia")), path };
+            return Self {
+                mnesia: named.unwrap_or_else(|| path.with_file_name("mnesia")),
+                path,
+                is_from_file: false,
+            };
         }
         let mnesia = named.unwrap_or_else(|| system_path("var/lib/rabbitmq/mnesia"));
         // Many Compose files mount their volume at `mnesia` or at `mnesia/rabbit@HOST`. A folder beside `mnesia` would be
@@ -41,7 +49,7 @@ impl DataDir {
         let mut places: Vec<_> = volumes_in(&mnesia).iter().map(|volume| volume.join(NAME)).collect();
         places.sort_by_key(|place| !place.exists());
         let path = places.into_iter().next().unwrap_or_else(|| mnesia.with_file_name(NAME));
-        Self { path, mnesia }
+        Self { path, mnesia, is_from_file }
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -69,6 +77,13 @@ impl DataDir {
         }
         if let Some(folder) = self.closed_folder() {
             let folder = folder.display();
+            // Any user of the image can create that file, and must not get a server with the rights of root in this way.
+            if self.is_from_file {
+                return Err(format!(
+                    "rabbitmq-env.conf puts the data in {folder}, which the user {RABBITMQ_ID} cannot enter; open that \
+                     folder, or choose another one"
+                ));
+            }
             print_warning(&format!(
                 "running as root, because the data is in {folder}, which the user {RABBITMQ_ID} cannot enter"
             ));

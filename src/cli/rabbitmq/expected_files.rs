@@ -14,6 +14,7 @@ use super::data_dir::DataDir;
 use super::env_file::EnvFile;
 use super::node_name;
 use super::sources::system_path;
+use crate::cli::access::variable;
 use crate::cli::output::print_warning;
 
 pub(super) const VARIABLES: [&str; 2] = ["RABBITMQ_PID_FILE", "RABBITMQ_LOG_BASE"];
@@ -29,6 +30,10 @@ impl Drop for PidFile {
 
 /// Creates the missing files, and replaces the PID file. Only that one is asked for by name, so only it gets a warning.
 pub(super) fn create(data_dir: &DataDir) -> PidFile {
+    // For a server that stays root, `rabbitmq-env.conf` must not choose a file to overwrite: other users may have written it.
+    if rustix::process::geteuid().is_root() {
+        return write_pid(variable(VARIABLES[0]).map(PathBuf::from));
+    }
     let _ = create_private_dirs(data_dir.mnesia());
     let _ = write(&log_path(), Existing::Refuse, "This is Warren, which writes its log to standard error.\n");
     // The cookie must be random, because RabbitMQ would use it after a return to RabbitMQ's image.
@@ -37,7 +42,11 @@ pub(super) fn create(data_dir: &DataDir) -> PidFile {
         let text = format!("{:032X}", u128::from_le_bytes(cookie));
         let _ = write(&system_path("var/lib/rabbitmq/.erlang.cookie"), Existing::Refuse, &text);
     }
-    PidFile(named(VARIABLES[0]).filter(|path| {
+    write_pid(named(VARIABLES[0]))
+}
+
+fn write_pid(path: Option<PathBuf>) -> PidFile {
+    PidFile(path.filter(|path| {
         let written = write(path, Existing::Truncate, &std::process::id().to_string());
         written
             .inspect_err(|error| print_warning(&format!("cannot write {}: {error}", path.display())))
@@ -51,8 +60,8 @@ pub(super) fn log_path() -> PathBuf {
     folder.join(format!("{}.log", node_name::configured()))
 }
 
-fn named(variable: &str) -> Option<PathBuf> {
-    EnvFile::read().ok()?.take(variable).ok()?.map(PathBuf::from)
+fn named(name: &str) -> Option<PathBuf> {
+    EnvFile::read().ok()?.take(name).ok()?.map(PathBuf::from)
 }
 
 fn write(path: &Path, existing: Existing, text: &str) -> io::Result<()> {
