@@ -21,10 +21,11 @@ use arc_swap::ArcSwap;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::Notify;
+use tokio::sync::mpsc;
 use warren_config::{Config, EffectiveConfig};
 use warren_core::broker::versions;
 use warren_management as management;
+use warren_management::ProcessRequest;
 use warren_node::{
     DEMO_DEFINITIONS, FileLimits, HttpListeners, Logging, Node, StartError, start_demo_traffic,
 };
@@ -232,14 +233,14 @@ async fn serve(
         false => exit_on_signal(starting, &mut terminate, &mut interrupt, &logging).await?,
     };
     let effective = Arc::new(ArcSwap::from_pointee(effective));
-    let stop_requested = Arc::new(Notify::new());
+    let (process, mut requests) = mpsc::channel(1);
     // A server of its own, because it must end before the node unlocks the data directory.
     let control_socket = management::start_local(
         node.control(),
         &config,
         Arc::clone(&effective),
         file_limits,
-        Arc::clone(&stop_requested),
+        process,
         management_threads,
     );
     let listeners = management.stop().await;
@@ -256,14 +257,20 @@ async fn serve(
     announce(&node, &config, is_demo).await?;
     let status = format!("accepting clients on {}", config.listener.bind);
     systemd::ready(&status);
-    let reload = Reload { server, effective, logging, tls };
+    let mut reload = Reload { server, effective, logging, tls };
     let mut input_closed = pin!(temporary::input_closed(is_temporary && !is_demo));
     loop {
         tokio::select! {
             () = &mut input_closed => tracing::info!("standard input is closed: stopping"),
             _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
             _ = interrupt.recv() => tracing::info!("SIGINT: stopping"),
-            () = stop_requested.notified() => tracing::info!("requested through the control socket: stopping"),
+            Some(request) = requests.recv() => match request {
+                ProcessRequest::Stop => tracing::info!("requested through the control socket: stopping"),
+                ProcessRequest::Override(overlay, result) => {
+                    let _ = result.send(reload.override_setting(&node, overlay));
+                    continue;
+                }
+            },
             () = node.stopped() => *restarts = warren_node::is_repair_due(&config.node.data_dir),
             _ = hangup.recv() => {
                 if is_demo {
@@ -282,6 +289,7 @@ async fn serve(
         }
         break;
     }
+    drop(requests);
     if *restarts {
         systemd::reloading();
     } else {

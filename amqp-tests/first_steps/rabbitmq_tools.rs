@@ -2,7 +2,7 @@
 //! are in `differential/rabbitmqctl.txt`.
 
 use std::fs::Permissions;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink};
 
 use serde_json::json;
 
@@ -23,7 +23,7 @@ fn a_script_starts_a_server_in_the_background_stops_it_and_starts_the_next() {
     container.set("RABBITMQ_NODENAME", "rabbit@mq");
     let _stopper = Stopper(&container);
     let script =
-        "rabbitmq-server -detached; rabbitmqctl await_startup; rabbitmqctl add_user ann pw; rabbitmqctl stop
+        "rabbitmq-server -detached --hostname mq; rabbitmqctl await_startup; rabbitmqctl add_user ann pw; rabbitmqctl stop
                   rabbitmq-server -detached; rabbitmqctl await_startup; rabbitmqctl authenticate_user ann pw";
     output_of(container.shell().args(["-ec", script]), "").expect_success();
     assert!(container.run("rabbitmq-server -detached").expect_success().err.contains("runs already"));
@@ -73,9 +73,10 @@ fn scripts_find_the_files_that_rabbitmq_creates() {
 fn stopping_and_testing_passwords_are_not_reachable_over_tcp() {
     let mut container = Container::new();
     container.start();
-    for path in ["/local/stop", "/local/authenticate"] {
+    for path in ["/local/stop", "/local/authenticate", "/local/override"] {
         assert_eq!(container.http().post(path, &json!({"user": "guest", "password": "guest"})).0, 404);
     }
+    assert_eq!(container.http().get("/local/shovels").0, 404);
 }
 
 #[test]
@@ -105,6 +106,19 @@ fn the_status_has_what_automation_reads() {
     container.start();
     let version = container.run("rabbitmqctl version").expect_success().out;
     assert!(container.run("rabbitmqctl -q status").out.contains(&format!("\nRabbitMQ version: {version}")));
+    assert_eq!(container.run("rabbitmqctl --version").out, version);
+    let text = container.run("rabbitmqctl status --unit mb").out;
+    for line in [
+        "\nTotal memory used: ",
+        "\n * rabbitmq_management\n",
+        "\n * rabbitmq_prometheus\n",
+        " mb\nFree disk space: ",
+    ] {
+        assert!(text.contains(line), "{line}: {text}");
+    }
+    container
+        .run("rabbitmq-diagnostics check_certificate_expiration --within 2 --unit days")
+        .expect_success();
     let status = container.run("rabbitmq-diagnostics --formatter json status").json();
     assert_eq!((&status["pid"], &status["is_under_maintenance"]), (&json!(container.pid()), &json!(false)));
     let cluster = container.run("rabbitmqctl cluster_status --formatter=json").json();
@@ -171,6 +185,11 @@ fn only_plugins_that_are_built_in_can_be_enabled() {
     assert_eq!(enabled(), "rabbitmq_management\nrabbitmq_shovel\n");
     assert_eq!(container.run("rabbitmq-plugins is_enabled rabbitmq_mqtt").code, 69);
     assert_eq!(container.run("rabbitmq-plugins is_enabled rabbitmq_prometheus").code, 69);
+    assert_eq!(
+        container.run("rabbitmq-plugins list -e -m -q prometheus|random").out,
+        "rabbitmq_random_exchange\n"
+    );
+    assert!(container.run("rabbitmq-plugins list").out.contains("[  ] rabbitmq_prometheus"));
     container.run("rabbitmq-plugins is_enabled rabbitmq_management rabbitmq_event_exchange").expect_success();
     assert_eq!(container.run("rabbitmq-plugins enable").code, 64);
     container.run("rabbitmq-plugins enable --all").expect_success();
@@ -188,4 +207,104 @@ fn a_test_runner_gets_a_broker_in_its_private_folder_with_only_the_port_for_amqp
     container.set("RABBITMQ_ENABLED_PLUGINS_FILE", &container.path("missing").display().to_string());
     container.start();
     assert_eq!(container.lines_with("is listening on").len(), 1);
+}
+
+#[test]
+fn files_that_any_user_can_create_do_not_make_root_overwrite_others() {
+    let mut container = Container::new();
+    if container.path("").metadata().unwrap().uid() != 0 {
+        return crate::support::skip::skip("this test needs root");
+    }
+    let secret = container.put("private/secret", "secret");
+    std::fs::set_permissions(container.path("private"), Permissions::from_mode(0o700)).unwrap();
+    let (list, mnesia) = (container.path("etc/rabbitmq/enabled_plugins"), container.path("private/mnesia"));
+    symlink(&secret, &list).unwrap();
+    assert_eq!(container.run("rabbitmq-plugins enable rabbitmq_management").code, 70);
+    std::fs::remove_file(list).unwrap();
+
+    container.put(
+        "etc/rabbitmq/rabbitmq-env.conf",
+        &format!("PID_FILE={secret}\nMNESIA_BASE={}", mnesia.display()),
+    );
+    assert!(container.refusal().contains("rabbitmq-env.conf puts the data in"));
+    container.set("RABBITMQ_MNESIA_BASE", &mnesia.display().to_string());
+    container.start();
+    assert_eq!(std::fs::read_to_string(secret).unwrap(), "secret");
+}
+
+#[test]
+fn a_single_node_is_drained_and_revived() {
+    let mut container = Container::new();
+    container.start();
+    for (command, is_drained, code) in [("drain", true, 69), ("revive", false, 0)] {
+        container.run(&format!("rabbitmqctl {command}")).expect_success();
+        assert_eq!(
+            container.run("rabbitmqctl status --formatter json").json()["is_under_maintenance"],
+            is_drained
+        );
+        assert_eq!(container.run("rabbitmq-diagnostics check_running").code, code);
+    }
+}
+
+#[test]
+fn thresholds_of_alarms_change_until_the_next_start() {
+    let mut container = Container::new();
+    container.put("etc/rabbitmq/rabbitmq.conf", "total_memory_available_override_value = 8GB");
+    container.start();
+    let await_check = |code| {
+        eventually("the alarm to change", || {
+            (container.run("rabbitmqctl check_alarms").code == code).then_some(())
+        });
+    };
+    container.run("rabbitmqctl set_vm_memory_high_watermark 0").expect_success();
+    await_check(69);
+    container.run("rabbitmqctl set_vm_memory_high_watermark 0.5").expect_success();
+    await_check(0);
+    assert_eq!(container.run("rabbitmqctl set_vm_memory_high_watermark absolute 9000GB").code, 69);
+    container.run("rabbitmqctl set_disk_free_limit 7MB").expect_success();
+    let settings = container.run("rabbitmqctl environment").out;
+    assert!(
+        settings.contains("limit_bytes = 4000000000\n") && settings.contains("min = 7000000\n"),
+        "{settings}"
+    );
+    container.kill();
+    container.start();
+    assert!(container.run("rabbitmqctl environment").out.contains("\nlimit_bytes = 0\n"));
+}
+
+#[test]
+fn a_new_node_starts_with_an_export_and_has_the_passwords_of_its_shovels() {
+    let mut container = Container::new();
+    container.start();
+    let shovel = json!({"src-uri": "amqp://ann:secret@127.0.0.1:1", "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b"});
+    container.run(&format!("rabbitmqctl set_parameter shovel far {shovel}")).expect_success();
+    assert_eq!(
+        container.run("rabbitmqctl export_definitions -p / -").json()["parameters"][0]["value"],
+        shovel
+    );
+    let file = container.path("etc/rabbitmq/definitions.json").display().to_string();
+    container.run(&format!("rabbitmqctl export_definitions {file}")).expect_success();
+
+    let mut next = Container::new();
+    next.put("etc/rabbitmq/rabbitmq.conf", &format!("load_definitions = {file}"));
+    next.start();
+    assert!(next.run("rabbitmqctl list_parameters").out.contains("ann:secret@"));
+}
+
+#[test]
+fn only_some_connections_are_closed_and_a_queue_in_use_is_kept() {
+    let mut container = Container::new();
+    container.start();
+    let connections = [(); 2].map(|()| container.dial("guest", "guest", "/").open());
+    let channel = connections[0].channel(1);
+    channel.queue_declare("orders").durable().ok();
+    channel.consume("orders", "tag").ok();
+    assert_eq!(container.run("rabbitmqctl delete_queue orders --if-unused").code, 69);
+    eventually("both connections", || {
+        (container.run("rabbitmqctl -s list_connections").out.lines().count() == 2).then_some(())
+    });
+    assert_eq!(
+        container.run("rabbitmqctl -q close_all_connections --limit 1 upgrade").out,
+        "Closed 1 connections\n"
+    );
 }

@@ -85,16 +85,11 @@ pub(crate) fn export(export: &Export) -> Result<(), CliError> {
         print_json(&file);
         return Ok(());
     };
-    write_file(to, &file)?;
+    PrivateFile::write(to, format!("{file:#}\n").as_bytes()).map_err(|error| CliError::file(to, error))?;
     let sections = file.as_object().into_iter().flatten();
     let counts = sections.filter_map(|(name, value)| Some(format!("{} {name}", value.as_array()?.len())));
     print_line(&format!("{}: {}", to.display(), counts.collect::<Vec<_>>().join(", ")));
     Ok(())
-}
-
-pub(super) fn write_file(path: &Path, definitions: &Value) -> Result<(), CliError> {
-    PrivateFile::write(path, format!("{definitions:#}\n").as_bytes())
-        .map_err(|error| CliError::file(path, error))
 }
 
 /// Returns warnings about the passwords in exported definitions that another broker cannot use.

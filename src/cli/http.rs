@@ -191,7 +191,9 @@ impl ApiClient {
     }
 
     fn unreachable(&self, reason: &str) -> CliError {
-        let remedy = if self.target.socket.is_some() {
+        let remedy = if self.target.socket.is_some() && reason.starts_with("timeout") {
+            "The node runs, and may still carry out the request. `warren cluster status` shows whether it has a majority."
+        } else if self.target.socket.is_some() {
             "Check that a node has started with this data directory, and that you are its user or root."
         } else if reason.contains("certificate") {
             "Name the authority of the node's certificate with --ca-cert or WARREN_CA_CERT."

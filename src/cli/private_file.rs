@@ -46,6 +46,13 @@ impl PrivateFile {
         self.file.try_clone()
     }
 
+    /// Makes this user the owner, if the process and the file system allow it. A device or a pipe keeps its owner.
+    pub(super) fn offer_to(&self, user: u32) {
+        if self.paths.is_some() {
+            let _ = std::os::unix::fs::fchown(&self.file, Some(user), None);
+        }
+    }
+
     pub(super) fn complete(self) -> io::Result<()> {
         let Some((partial, target)) = &self.paths else { return Ok(()) };
         self.file.sync_all()?;

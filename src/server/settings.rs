@@ -48,6 +48,9 @@ pub(crate) struct ServerArgs {
     /// Set by `warren demo`.
     #[arg(skip)]
     pub(crate) is_demo: bool,
+    /// Values that were set through the control socket. They win over all others.
+    #[arg(skip)]
+    pub(crate) overrides: Vec<Overlay>,
 }
 
 /// Options of `warren demo`.
@@ -152,7 +155,7 @@ pub(crate) fn for_server(server: &ServerArgs) -> Result<(Config, EffectiveConfig
         overlay("warren demo", "security.loopback_users", server.is_demo.then(|| "[]".to_owned())),
     ];
     let translated = if server.acts_as_rabbitmq { rabbitmq::overlays()? } else { Vec::new() };
-    let options: Vec<_> = options.into_iter().flatten().collect();
+    let options: Vec<_> = options.into_iter().flatten().chain(server.overrides.clone()).collect();
     let (config, effective) = read(server.config.as_deref(), translated.clone(), options.clone())?;
     if !server.temporary {
         return Ok((config, effective));

@@ -24,13 +24,14 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use axum::Router;
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
+use tokio::sync::mpsc;
 use warren_config::{Config, EffectiveConfig};
 pub use warren_core::protocol::json;
 use warren_node::{Control, FileLimits, HttpListener};
 
 pub use health::start_unavailable;
 pub use http::HttpServer;
+pub use local::ProcessRequest;
 
 /// Serves the HTTP API and the web UI on these listeners until [`HttpServer::stop`]. `effective` contains the
 /// effective settings, which change when the configuration is reloaded. HTTP requests run on `threads`, AMQP over
@@ -47,17 +48,17 @@ pub fn start(
     HttpServer::start(router::router(api, Router::new()), listeners, threads)
 }
 
-/// Like [`start`], for the control socket. It has further paths; one of them notifies `stop`.
+/// Like [`start`], for the control socket. It has further paths; some of them send a request to `process`.
 #[must_use]
 pub fn start_local(
     control: Control,
     config: &Config,
     effective: Arc<ArcSwap<EffectiveConfig>>,
     file_limits: FileLimits,
-    stop: Arc<Notify>,
+    process: mpsc::Sender<ProcessRequest>,
     threads: &Handle,
 ) -> HttpServer {
     let listener = HttpListener::control_socket(&config.node.data_dir, file_limits);
     let api = http::Api::new(control, config, effective);
-    HttpServer::start(router::router(api, local::routes(stop)), Vec::from_iter(listener), threads)
+    HttpServer::start(router::router(api, local::routes(process)), Vec::from_iter(listener), threads)
 }

@@ -1,23 +1,56 @@
 //! The paths that only the control socket has. The listeners for TCP get a router without them, so no login or tag can
-//! reach them: one would let a stolen password stop the node, the other would test passwords without any delay.
+//! reach them: a stolen password must not stop or reconfigure the node, test other passwords without any delay, or reveal
+//! those of shovels. A user with access to the socket can also read the data directory and signal the process.
 
-use std::sync::Arc;
+use axum::response::Response;
+use axum::routing::{get, post};
+use axum::{Extension, Router};
+use tokio::sync::{mpsc, oneshot};
+use warren_config::Overlay;
+use warren_node::ControlError;
 
-use axum::Router;
-use axum::routing::post;
-use tokio::sync::Notify;
+use crate::definitions::shovels_with_passwords;
+use crate::http::{Administrator, Api, ApiError, ApiResult, Body, reply};
 
-use crate::http::{Administrator, Api, ApiResult, Body, reply};
+/// A request on the control socket that only the process around the node can carry out.
+#[derive(Debug)]
+pub enum ProcessRequest {
+    /// Stops the node, as SIGTERM does.
+    Stop,
+    /// Reloads the configuration, as SIGHUP does, with a value that wins over all others until the process ends. An error in
+    /// the reply says why nothing has changed.
+    Override(Overlay, oneshot::Sender<Result<(), String>>),
+}
 
-/// Returns the routes. `stop` is notified when the node shall stop.
-pub(super) fn routes(stop: Arc<Notify>) -> Router<Api> {
-    let request_stop = move |_: Administrator| async move {
-        stop.notify_one();
-        reply::no_content()
-    };
+type Process = mpsc::Sender<ProcessRequest>;
+
+pub(super) fn routes(process: Process) -> Router<Api> {
     Router::new()
-        .route("/api/local/stop", post(request_stop))
+        .route("/api/local/stop", post(stop))
+        .route("/api/local/override", post(override_setting))
         .route("/api/local/authenticate", post(authenticate))
+        .route("/api/local/shovels", get(shovels))
+        .layer(Extension(process))
+}
+
+async fn stop(_: Administrator, Extension(process): Extension<Process>) -> Response {
+    // A process that takes no more requests is stopping already.
+    let _ = process.send(ProcessRequest::Stop).await;
+    reply::no_content()
+}
+
+/// The body has the three fields of an [`Overlay`].
+async fn override_setting(_: Administrator, Extension(process): Extension<Process>, body: Body) -> ApiResult {
+    let text = |name| body.text(name).map(|text| text.unwrap_or_default().to_owned());
+    let overlay = Overlay { setting: text("setting")?, key: text("key")?, value: text("value")? };
+    let (sender, result) = oneshot::channel();
+    process.send(ProcessRequest::Override(overlay, sender)).await.map_err(|_| ControlError::Stopping)?;
+    result.await.map_err(|_| ControlError::Stopping)?.map_err(ApiError::bad_request)?;
+    Ok(reply::no_content())
+}
+
+async fn shovels(caller: Administrator) -> Response {
+    reply::json(&shovels_with_passwords(&caller.control.topology()).collect::<Vec<_>>())
 }
 
 /// Answers `true` if the user exists and has the password, whatever its tags.

@@ -167,7 +167,7 @@ fn files_are_created_for_their_owner_alone() {
     /// Code that implements the private way, or writes neither messages nor passwords.
     const EXEMPT: [&str; 4] = ["crates/machine/", "crates/perf/", "/benches/", "tests"];
     /// Folders that other users must be able to read, and RabbitMQ's list of plugins.
-    const PUBLIC: [&str; 3] = ["ClientCommand::ManPages", "fs::create_dir_all(parent)?;", "plugins.join("];
+    const PUBLIC: [&str; 3] = ["ClientCommand::ManPages", "fs::create_dir_all(parent)?;", "list_options."];
     let mut problems = Vec::new();
     for file in source_files() {
         let path = file.strip_prefix(root()).unwrap().display().to_string();

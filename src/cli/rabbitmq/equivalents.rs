@@ -5,20 +5,16 @@ use std::path::Path;
 use warren_core::broker::advised_command::quote;
 
 /// Commands of RabbitMQ with the arguments of `warren` that do the same on a running node.
-const COMMANDS: [(&str, &str); 4] = [
-    ("check_certificate_expiration", "health certificate-expiration/NUMBER/UNIT"),
+const COMMANDS: [(&str, &str); 3] = [
     ("force_boot", "cluster continue-alone"),
     ("forget_cluster_node", "cluster forget NAME"),
     ("quorum_status", "cluster status --queues"),
 ];
 
 /// Commands of RabbitMQ for which Warren needs no node, or has a setting.
-const OTHERS: [(&str, &str); 6] = [
-    ("environment", "run: warren config show"),
+const OTHERS: [(&str, &str); 3] = [
     ("join_cluster", "start the node with cluster.seeds (docs/guides/clusters.md)"),
     ("reset", "stop the node and delete its data directory, with all messages"),
-    ("set_disk_free_limit", "set disk_free_limit.absolute in rabbitmq.conf"),
-    ("set_vm_memory_high_watermark", "set vm_memory_high_watermark.relative in rabbitmq.conf"),
     ("stop_app", "stop the whole node with `rabbitmqctl stop`, and start it again with `rabbitmq-server`"),
 ];
 

@@ -30,6 +30,7 @@ mod refusals;
 mod sources;
 mod translate;
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use tokio::task::JoinHandle;
@@ -99,8 +100,7 @@ impl Program {
 
 /// Prepares the data directory and gives up the rights of root.
 fn prepare_server() -> Result<ServerArgs, CliError> {
-    // Many scripts pass `start`, which RabbitMQ ignores.
-    if let Some(argument) = std::env::args_os().skip(1).find(|argument| argument != "start") {
+    if let Some(argument) = unknown_argument(std::env::args_os().skip(1)) {
         let text = format!(
             "rabbitmq-server has no option {}, because this is Warren; it accepts only -detached. See {GUIDE}",
             argument.display()
@@ -114,6 +114,18 @@ fn prepare_server() -> Result<ServerArgs, CliError> {
     settings::for_server(&server).map_err(CliError::usage)?;
     DataDir::find().prepare().map_err(CliError::usage)?;
     Ok(server)
+}
+
+/// Many scripts pass `start` or `--hostname NAME`, which RabbitMQ ignores. Other arguments may be settings, such as a login.
+fn unknown_argument(mut arguments: impl Iterator<Item = OsString>) -> Option<OsString> {
+    loop {
+        let argument = arguments.next()?;
+        if argument == "--hostname" {
+            arguments.next();
+        } else if argument != "start" {
+            return Some(argument);
+        }
+    }
 }
 
 /// Returns the data directory that `rabbitmq-server` has on this machine.

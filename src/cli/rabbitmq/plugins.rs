@@ -3,11 +3,14 @@
 //! Warren has no plugins: what it has built in is always on. It keeps the list all the same, because tools compare it with
 //! the one that they want, and because it decides about the two HTTP ports.
 
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use clap::Parser;
-use serde_json::json;
+use rustix::fs::OFlags;
+use serde_json::{Value, json};
 use warren_core::broker::policy::Pattern;
 use warren_core::protocol::negotiation::COMPATIBLE_VERSION;
 
@@ -73,6 +76,50 @@ pub(super) fn opens_port(listed: &[String], plugin: &str) -> bool {
     listed.iter().any(|name| name.ends_with(plugin.trim_start_matches("rabbitmq")))
 }
 
+/// Returns the plugins that work on a node with these listeners.
+pub(super) fn active(listeners: &[Value]) -> Vec<&'static str> {
+    let has = |protocols: [&str; 2]| {
+        listeners.iter().any(|it| protocols.iter().any(|name| it["protocol"] == *name))
+    };
+    let is_active = |plugin: &&str| match *plugin {
+        "rabbitmq_management" => has(["http", "https"]),
+        "rabbitmq_prometheus" => has(["http/prometheus", "https/prometheus"]),
+        _ => true,
+    };
+    BUILT_IN.into_iter().filter(is_active).collect()
+}
+
+/// The state of a built-in plugin according to the list.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Listed,
+    /// The plugin works although the list does not name it.
+    Implicit,
+    /// The list closes the plugin's port. Tools must see this, or they would never enable it.
+    Off,
+}
+
+impl State {
+    fn of(plugin: &str, listed: &[String]) -> Self {
+        if listed.iter().any(|name| name == plugin) {
+            Self::Listed
+        } else if HTTP_PLUGINS.contains(&plugin) && !opens_port(listed, plugin) {
+            Self::Off
+        } else {
+            Self::Implicit
+        }
+    }
+
+    /// Returns RabbitMQ's word for the state in JSON, and its mark in a table.
+    fn texts(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Listed => ("enabled", "E*"),
+            Self::Implicit => ("implicit", "e*"),
+            Self::Off => ("not_enabled", "  "),
+        }
+    }
+}
+
 /// Returns the names in a list such as `[rabbitmq_management,rabbitmq_mqtt].`, each once.
 fn names(list: &str) -> Vec<String> {
     let lines = list.lines().filter_map(|line| line.split('%').next());
@@ -92,6 +139,8 @@ struct Arguments {
     is_quiet: bool,
     #[arg(short = 'E', long = "enabled")]
     only_listed: bool,
+    #[arg(short = 'e', long = "implicitly-enabled")]
+    only_enabled: bool,
     #[arg(short = 'm', long = "minimal")]
     is_minimal: bool,
     #[arg(long = "all")]
@@ -100,8 +149,7 @@ struct Arguments {
     formatter: Option<String>,
     #[arg(short = 'n', long = "node", short_alias = 't', aliases = ["timeout", "erlang-cookie"])]
     _value: Option<String>,
-    #[arg(short = 'e', long = "implicitly-enabled", short_aliases = ['l', 'v'],
-          aliases = ["longnames", "verbose", "offline", "online"])]
+    #[arg(short = 'l', long = "longnames", short_alias = 'v', aliases = ["verbose", "offline", "online"])]
     _flag: bool,
 }
 
@@ -126,10 +174,8 @@ pub(super) fn run() -> Result<(), CliError> {
         ("list", [pattern]) => return list(&arguments, pattern, &listed),
         ("is_enabled", [_, ..]) if !missing.is_empty() => return Err(lacks(EXIT_UNAVAILABLE)),
         ("is_enabled", [_, ..]) => {
-            let is_off =
-                |plugin: &&String| HTTP_PLUGINS.contains(&plugin.as_str()) && !opens_port(&listed, plugin);
             let off = |plugin| Err(CliError::new(EXIT_UNAVAILABLE, format!("{plugin} is not enabled")));
-            return named.iter().find(is_off).map_or(Ok(()), off);
+            return named.iter().find(|plugin| State::of(plugin, &listed) == State::Off).map_or(Ok(()), off);
         }
         ("enable" | "set", _) if !missing.is_empty() => return Err(lacks(EXIT_FAILED)),
         ("enable", []) if arguments.means_all => listed.extend(BUILT_IN.map(str::to_owned)),
@@ -162,26 +208,32 @@ pub(super) fn run() -> Result<(), CliError> {
     Ok(())
 }
 
-/// The file is written by root while an image is built, and read by the server's user.
+/// The file is written by root while an image is built, and read by the server's user. Any user of the image can
+/// put a symbolic link in its place, which must not choose the file that root overwrites.
 fn write_list(file: &Path, plugins: &[String]) -> io::Result<()> {
     if let Some(parent) = file.parent() {
         fs::create_dir_all(parent)?;
     }
-    fs::write(file, format!("[{}].\n", plugins.join(",")))
+    let mut list_options = fs::File::options();
+    list_options.write(true).create(true).truncate(true).custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
+    list_options.open(file)?.write_all(format!("[{}].\n", plugins.join(",")).as_bytes())
 }
 
-/// Shows the plugins of the list as explicitly enabled, and the others that are built in as implicitly enabled.
+/// Shows the plugins of the list as explicitly enabled, and the others that work as implicitly enabled.
 fn list(arguments: &Arguments, pattern: &str, listed: &[String]) -> Result<(), CliError> {
     let regex = Pattern::new(pattern.to_owned())
         .map_err(|error| CliError::new(EXIT_USAGE, format!("{pattern}: {error}")))?;
-    let plugins = BUILT_IN.iter().map(|name| (*name, listed.iter().any(|plugin| plugin == name)));
-    let plugins: Vec<_> = plugins
-        .filter(|(name, is_listed)| regex.matches(name) && (*is_listed || !arguments.only_listed))
-        .collect();
+    let is_shown = |state| match state {
+        State::Listed => true,
+        State::Implicit => !arguments.only_listed,
+        State::Off => !arguments.only_listed && !arguments.only_enabled,
+    };
+    let plugins = BUILT_IN.iter().map(|name| (*name, State::of(name, listed)));
+    let plugins: Vec<_> = plugins.filter(|(name, state)| regex.matches(name) && is_shown(*state)).collect();
     if arguments.formatter.as_deref() == Some("json") {
-        let objects = plugins.iter().map(|(name, is_listed)| {
-            let (enabled, version) = (if *is_listed { "enabled" } else { "implicit" }, COMPATIBLE_VERSION);
-            json!({"name": name, "enabled": enabled, "running": true, "version": version, "running_version": version})
+        let objects = plugins.iter().map(|(name, state)| {
+            let (enabled, is_running, version) = (state.texts().0, *state != State::Off, COMPATIBLE_VERSION);
+            json!({"name": name, "enabled": enabled, "running": is_running, "version": version, "running_version": version})
         });
         Line::json(&json!({"status": "running", "format": "normal", "plugins": objects.collect::<Vec<_>>()}))
             .print();
@@ -197,14 +249,14 @@ fn list(arguments: &Arguments, pattern: &str, listed: &[String]) -> Result<(), C
     if !arguments.is_quiet {
         let legend = [
             " Configured: E = explicitly enabled; e = implicitly enabled",
-            " | Status: * = built into Warren",
+            " | Status: * = built into Warren, and on",
             " |/",
         ];
         legend.into_iter().for_each(print_line);
     }
     let width = plugins.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
-    for (name, is_listed) in plugins {
-        print_line(&format!("[{}*] {name:width$} {COMPATIBLE_VERSION}", if is_listed { 'E' } else { 'e' }));
+    for (name, state) in plugins {
+        print_line(&format!("[{}] {name:width$} {COMPATIBLE_VERSION}", state.texts().1));
     }
     Ok(())
 }

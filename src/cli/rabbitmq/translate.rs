@@ -11,6 +11,9 @@ use warren_config::{Config, Overlay, Unit};
 use super::conf::{Entries, Entry};
 use super::refusals;
 
+/// The key that replaces the size of the memory in relative thresholds.
+pub(super) const ASSUMED_MEMORY: &str = "total_memory_available_override_value";
+
 /// Keys whose values need no change. Warren understands RabbitMQ's units of sizes.
 const SAME: [(&str, &str); 9] = [
     ("default_user", "security.default_user"),
@@ -45,6 +48,16 @@ impl Translation {
         translator.definitions()?;
         translator.log_level()?;
         Ok(Self { ignored: translator.entries.iter().cloned().collect(), overlays: translator.overlays })
+    }
+
+    /// Translates entries that set the threshold of one alarm.
+    pub(super) fn of_threshold(entries: Entries) -> Result<Overlay, String> {
+        let mut translator = Translator { entries, overlays: Vec::new() };
+        translator.resources()?;
+        translator
+            .overlays
+            .pop()
+            .ok_or_else(|| "the size of the memory is unknown; set an absolute limit".to_owned())
     }
 
     /// Checks the settings and formats them as `warren.toml`.
@@ -149,7 +162,7 @@ impl Translator {
     /// Translates the thresholds of the alarms. As in RabbitMQ, an absolute one wins over a relative one, and both
     /// relative ones are shares of the memory.
     fn resources(&mut self) -> Result<(), String> {
-        let assumed = self.entries.take("total_memory_available_override_value")?;
+        let assumed = self.entries.take(ASSUMED_MEMORY)?;
         let memory_bytes = assumed.as_ref().map(size_bytes).transpose()?.or_else(warren_node::memory_bytes);
         // A watermark of 0 blocks all publishers in RabbitMQ, but selects the default in Warren.
         for (from, key, bytes_min) in [
@@ -342,6 +355,7 @@ fn size_bytes(entry: &Entry) -> Result<u64, String> {
 fn address(listener: &str) -> String {
     match listener.rsplit_once(':') {
         None => format!("0.0.0.0:{listener}"),
+        Some(("auto", port)) => address(port),
         Some((host, port)) if host.parse::<Ipv6Addr>().is_ok() => format!("[{host}]:{port}"),
         Some(_) => listener.to_owned(),
     }

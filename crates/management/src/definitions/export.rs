@@ -32,10 +32,17 @@ pub fn export_with_passwords(topology: &Topology) -> Value {
     let mut file = export(topology);
     let parameters = file["parameters"].as_array_mut().into_iter().flatten();
     let exported = parameters.filter(|parameter| parameter["component"] == shovel::COMPONENT);
-    for (parameter, shovel) in exported.zip(topology.shovels()) {
-        parameter["value"] = serde_json::from_str(&shovel.spec().definition).unwrap_or(Value::Null);
-    }
+    exported.zip(shovels_with_passwords(topology)).for_each(|(hidden, shown)| *hidden = shown);
     file
+}
+
+/// Formats all shovels as parameters, with their passwords. The result must not be sent over the network.
+pub(crate) fn shovels_with_passwords(topology: &Topology) -> impl Iterator<Item = Value> {
+    topology.shovels().map(|shovel| {
+        let mut parameter = show_shovel(topology, shovel);
+        parameter["value"] = serde_json::from_str(&shovel.spec().definition).unwrap_or(Value::Null);
+        parameter
+    })
 }
 
 /// Exports the definitions of one virtual host, without its name in each object; `None` if it does not exist.

@@ -25,6 +25,7 @@ mod users;
 mod vhosts;
 
 pub use boundary::Boundary;
+pub(crate) use export::shovels_with_passwords;
 pub use export::{export_with_passwords, limits_parameter, policy_parameter, shovel_parameter};
 pub use http::routes;
 pub use import::{Mode, dry_run, import, import_at_start, read};

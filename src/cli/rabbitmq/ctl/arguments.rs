@@ -13,12 +13,14 @@ const TIMEOUT_S_MAX: u64 = 365 * 86_400;
 
 /// Options with `_` are accepted without an effect.
 #[derive(Parser)]
-#[command(disable_help_flag = true, args_override_self = true)]
+#[command(disable_help_flag = true, args_override_self = true, allow_negative_numbers = true)]
 pub(super) struct Arguments {
     /// The command and its arguments.
     pub(super) words: Vec<String>,
     #[arg(short = '?', long = "help")]
     pub(super) wants_help: bool,
+    #[arg(long = "version", conflicts_with = "words")]
+    wants_version: bool,
     /// Leaves out the first line.
     #[arg(short = 'q', long = "quiet")]
     pub(super) is_quiet: bool,
@@ -77,6 +79,14 @@ pub(super) struct CommandOptions {
     pub(super) only_local: bool,
     #[arg(long = "idempotent")]
     pub(super) is_idempotent: bool,
+    /// The most connections to close; 0 means all.
+    #[arg(long, default_value = "0")]
+    pub(super) limit: usize,
+    #[arg(long, default_value = "4")]
+    pub(super) within: u32,
+    /// The unit of `--within`, or of the sizes in the status.
+    #[arg(long)]
+    pub(super) unit: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -103,13 +113,15 @@ fn timeout(text: &str) -> Result<Duration, &'static str> {
 impl Arguments {
     /// Parses the arguments of this process.
     pub(super) fn read() -> Result<Self, CliError> {
-        Self::try_parse().map_err(|error| {
+        let mut arguments = Self::try_parse().map_err(|error| {
             let words: Vec<_> =
                 std::env::args_os().skip(1).filter_map(|word| word.into_string().ok()).collect();
             let problem = error.to_string();
             let problem = problem.lines().next().unwrap_or_default().trim_start_matches("error: ");
             CliError::new(EXIT_USAGE, format!("{problem}; {}", hint(words.iter().map(String::as_str))))
-        })
+        })?;
+        arguments.words.extend(arguments.wants_version.then(|| "version".to_owned()));
+        Ok(arguments)
     }
 
     /// Whether the output is for people, and begins with a line that says what the command does.

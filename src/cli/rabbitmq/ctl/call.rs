@@ -1,11 +1,14 @@
 //! A command with its arguments, and its requests to the node.
 
 use std::cell::Cell;
+use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use warren_core::broker::shovel::hide_passwords;
 
 use super::super::node_name;
 use super::arguments::{Arguments, CommandOptions, Formatter};
@@ -13,7 +16,7 @@ use super::{Command, DataDir, EXIT_UNAVAILABLE, EXIT_USAGE, Outcome};
 use crate::cli::access::Target;
 use crate::cli::error::CliError;
 use crate::cli::http::{ApiClient, encode_segment};
-use crate::cli::output::{field_text, print_line};
+use crate::cli::output::{field_text, items, print_line};
 use crate::cli::terminal::Line;
 
 /// Time for which a request waits for its response, unless `--timeout` is given.
@@ -51,6 +54,14 @@ impl<'a> Call<'a> {
 
     pub(super) fn value(&self, name: &str) -> &'a str {
         self.optional(name).unwrap_or_default()
+    }
+
+    pub(super) fn usage_error(&self) -> CliError {
+        CliError::new(EXIT_USAGE, format!("use: {}", self.command.usage))
+    }
+
+    pub(super) fn data_dir(&self) -> &Path {
+        self.data_dir.path()
     }
 
     pub(super) fn json(&self, name: &str) -> Result<Value, CliError> {
@@ -173,6 +184,25 @@ impl<'a> Call<'a> {
 
     pub(super) fn get(&self, path: &str) -> Result<Value, CliError> {
         self.client().get(&self.path(path))
+    }
+
+    /// Puts the passwords into the shovels among these parameters. Ansible compares them with its own, and an export is a
+    /// backup only with them. A parameter that names no vhost belongs to that of the command.
+    pub(super) fn reveal_passwords(&self, parameters: &mut Value) -> Outcome {
+        let (shovels, own_vhost) = (self.get("local/shovels")?, json!(self.text("{vhost}")));
+        let key = |it: &Value| {
+            json!([it["component"], it.get("vhost").unwrap_or(&own_vhost), it["name"]]).to_string()
+        };
+        let by_key: HashMap<_, _> = items(&shovels).iter().map(|shovel| (key(shovel), shovel)).collect();
+        for parameter in parameters.as_array_mut().into_iter().flatten() {
+            // A shovel that has changed between the two requests keeps its first value, which matches the rest of the list.
+            if let Some(shovel) = by_key.get(&key(parameter))
+                && hide_passwords(&shovel["value"].to_string()) == parameter["value"]
+            {
+                parameter["value"] = shovel["value"].clone();
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn exists(&self, path: &str) -> Result<bool, CliError> {

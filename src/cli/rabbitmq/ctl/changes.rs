@@ -1,5 +1,7 @@
 //! The commands that create, change and delete objects.
 
+use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use serde_json::{Value, json};
@@ -13,6 +15,7 @@ use crate::cli::definitions;
 use crate::cli::error::CliError;
 use crate::cli::http::encode_segment;
 use crate::cli::output::{field_text, items, print_warning};
+use crate::cli::private_file::PrivateFile;
 use crate::cli::terminal::Line;
 
 #[rustfmt::skip]
@@ -108,7 +111,6 @@ pub(super) const COMMANDS: &[Command] = &[
     command("import_definitions [FILE]", r#"Importing definitions in JSON from a file at "{FILE}" ..."#, import_definitions),
     command("export_definitions FILE", r#"Exporting definitions in JSON to a file at "{FILE}" ..."#, export_definitions),
     command("enable_feature_flag NAME", r#"Enabling feature flag "{NAME}" ..."#, enable_feature_flag),
-    command("set_log_level LEVEL", r#"Setting log level to "{LEVEL}" ..."#, set_log_level),
     command("hash_password [PASSWORD]", "Will hash password {PASSWORD}", hash_password),
 ];
 
@@ -250,8 +252,7 @@ fn delete_queue(call: &Call<'_>) -> Outcome {
         conditions.into_iter().filter_map(|(is_set, text)| is_set.then_some(text)).collect();
     call.announce(&format!("Deleting queue '{{NAME}}' on vhost '{{vhost}}'{} ...", conditions.join(" and")));
     let ready = call.get("queues/{vhost}/{NAME}")?["messages_ready"].as_u64().unwrap_or_default();
-    call.delete(&format!("queues/{{vhost}}/{{NAME}}?if-empty={if_empty}&if-unused={if_unused}"))
-        .map_err(|error| if_rejected(error, EXIT_USAGE))?;
+    call.delete(&format!("queues/{{vhost}}/{{NAME}}?if-empty={if_empty}&if-unused={if_unused}"))?;
     call.print_message(&format!("Queue was successfully deleted with {ready} ready messages"));
     Ok(())
 }
@@ -270,9 +271,9 @@ fn close_all_connections(call: &Call<'_>) -> Outcome {
         ("vhost", call.text("{vhost}"))
     };
     let mut count = 0;
-    for connection in
-        items(&call.get("connections?columns=name,node,vhost")?).iter().filter(|it| it[field] == *wanted)
-    {
+    let limit = if call.options().limit == 0 { usize::MAX } else { call.options().limit };
+    let connections = call.get("connections?columns=name,node,vhost")?;
+    for connection in items(&connections).iter().filter(|it| it[field] == *wanted).take(limit) {
         match close_connection(call, &field_text(connection, "name")) {
             Err(error) if error.code == CliError::NOT_FOUND => {}
             closed => count += closed.map(|()| 1)?,
@@ -302,14 +303,25 @@ fn export_definitions(call: &Call<'_>) -> Outcome {
     if path == "-" {
         call.announce("");
     }
-    let file =
+    let mut file =
         call.get(if call.arguments().vhost.is_some() { "definitions/{vhost}" } else { "definitions" })?;
+    call.reveal_passwords(&mut file["parameters"])?;
     definitions::export_warnings(&file).for_each(|warning| print_warning(&warning));
     if path != "-" {
-        return definitions::write_file(Path::new(path), &file);
+        let path = Path::new(path);
+        return write_for_server(call, path, &file).map_err(|error| CliError::file(path, error));
     }
     Line::json(&file).print();
     Ok(())
+}
+
+/// Gives the file to the server's user. Scripts export as root to the file of `load_definitions`, and the next start would
+/// fail if only root could read it.
+fn write_for_server(call: &Call<'_>, path: &Path, definitions: &Value) -> io::Result<()> {
+    let file = PrivateFile::create(path)?;
+    file.writer()?.write_all(format!("{definitions:#}\n").as_bytes())?;
+    file.offer_to(call.data_dir().metadata()?.uid());
+    file.complete()
 }
 
 fn enable_feature_flag(call: &Call<'_>) -> Outcome {
@@ -317,13 +329,6 @@ fn enable_feature_flag(call: &Call<'_>) -> Outcome {
         call.announce("Enabling all feature flags ...");
     }
     call.put("feature-flags/{NAME}/enable", &Value::Null).map_err(|error| if_rejected(error, EXIT_USAGE))
-}
-
-fn set_log_level(call: &Call<'_>) -> Outcome {
-    let unknown =
-        call.text("level {LEVEL} is not supported. Try one of debug, info, warning, error, critical, none");
-    let filter = super::super::translate::log_filter(call.value("LEVEL"));
-    call.put("log-level", &json!({"filter": filter.ok_or_else(|| CliError::new(EXIT_UNAVAILABLE, unknown))?}))
 }
 
 /// Needs no node, because definitions are written with it.

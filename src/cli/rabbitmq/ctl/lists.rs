@@ -241,8 +241,11 @@ fn list_user_topic_permissions(call: &Call<'_>) -> Outcome {
 
 fn list_parameters(call: &Call<'_>) -> Outcome {
     call.get("vhosts/{vhost}")?;
-    let vhost = call.text("{vhost}");
-    fixed("component name value", &[VALUE]).print_matching(call, "parameters", "", |it| it["vhost"] == *vhost)
+    let (vhost, mut parameters) = (call.text("{vhost}"), call.get("parameters")?);
+    call.reveal_passwords(&mut parameters)?;
+    let table = fixed("component name value", &[VALUE]).table(call)?;
+    table.print(items(&parameters).iter().filter(|it| it["vhost"] == *vhost), call.arguments());
+    Ok(())
 }
 
 fn list_vhost_limits(call: &Call<'_>) -> Outcome {

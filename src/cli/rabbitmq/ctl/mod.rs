@@ -5,6 +5,7 @@
 //! prints for them.
 //!
 //! - `changes`: the commands that change objects; `lists`: those that list them; `node`: health, status and stopping
+//! - `settings`: the log level and the thresholds of the alarms
 //! - `arguments`: the command line; `call`: a command with its arguments, and its requests
 //! - `format`: tables, JSON and CSV as RabbitMQ writes them
 
@@ -14,6 +15,7 @@ mod changes;
 mod format;
 mod lists;
 mod node;
+mod settings;
 
 use super::data_dir::DataDir;
 use super::{EXIT_BAD_DATA, EXIT_FAILED, EXIT_NO_USER, EXIT_UNAVAILABLE, EXIT_USAGE, REFERENCE, equivalents};
@@ -52,7 +54,7 @@ const fn command(usage: &'static str, banner: &'static str, run: fn(&Call<'_>) -
 
 impl Command {
     fn all() -> impl Iterator<Item = &'static Self> {
-        changes::COMMANDS.iter().chain(lists::COMMANDS).chain(node::COMMANDS)
+        changes::COMMANDS.iter().chain(lists::COMMANDS).chain(node::COMMANDS).chain(settings::COMMANDS)
     }
 
     fn named(name: &str) -> Option<&'static Self> {
@@ -114,7 +116,10 @@ pub(super) fn run() -> Outcome {
         print_line(&format!(
             "This is Warren. These commands of RabbitMQ's tools work; {REFERENCE} has their options."
         ));
-        Command::all().for_each(|command| print_line(&format!("  {}", command.usage)));
+        let named = arguments.words.iter().find_map(|word| Command::named(word));
+        for command in Command::all().filter(|it| named.is_none_or(|named| named.usage == it.usage)) {
+            print_line(&format!("  {}", command.usage));
+        }
         return Ok(());
     }
     let command = Command::named(name).filter(|command| command.accepts(arguments.words.len() - 1));

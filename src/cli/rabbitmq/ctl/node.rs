@@ -6,12 +6,13 @@ use rustix::process::{Pid, test_kill_process};
 use serde_json::{Map, Value, json};
 use warren_core::protocol::negotiation::COMPATIBLE_VERSION;
 
+use super::super::plugins;
 use super::arguments::Formatter;
 use super::call::Call;
 use super::{Command, EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, Outcome, command};
 use crate::cli::error::CliError;
-use crate::cli::http::{ApiClient, reason};
-use crate::cli::output::{field_text, items, print_line};
+use crate::cli::http::{ApiClient, encode_segment, reason};
+use crate::cli::output::{cell_text, field_text, items, print_line};
 use crate::cli::terminal::Line;
 
 /// Time for which the commands that wait do so, unless `--timeout` is given. It is that of RabbitMQ's `await_startup`.
@@ -33,6 +34,7 @@ pub(super) const COMMANDS: &[Command] = &[
     command("check_alarms", "", |call| report(call, &["is-in-service", "alarms"])),
     command("check_port_listener PORT", "", |call| report(call, &["port-listener/{PORT}"])),
     command("check_protocol_listener PROTOCOL", "", |call| report(call, &["protocol-listener/{PROTOCOL}"])),
+    command("check_certificate_expiration", "", check_certificates),
     command("check_if_node_is_quorum_critical", "", |call| report(call, &["node-is-quorum-critical"])),
     command("await_startup", "", |call| await_check(call, "is-in-service")),
     // The control socket leads to the node, so the file with its process ID is not read.
@@ -77,6 +79,11 @@ fn report(call: &Call<'_>, checks: &[&str]) -> Outcome {
 
 fn check_running(call: &Call<'_>) -> Outcome {
     check(call, &["is-in-service"]).map(|()| call.remark(RUNNING))
+}
+
+fn check_certificates(call: &Call<'_>) -> Outcome {
+    let unit = encode_segment(call.options().unit.as_deref().unwrap_or("weeks"));
+    report(call, &[&format!("certificate-expiration/{}/{unit}", call.options().within)])
 }
 
 /// Repeats an attempt until it succeeds or the time is over.
@@ -207,6 +214,24 @@ fn print_status(call: &Call<'_>, whole: &Value, sections: &[(&str, Vec<String>)]
     }
 }
 
+/// Returns the name and the bytes of the unit for the sizes in the status.
+fn size_unit(call: &Call<'_>) -> Result<(String, f64), CliError> {
+    let name = call.options().unit.as_deref().unwrap_or("gb").to_lowercase();
+    let bytes = match name.as_str() {
+        "bytes" => 1.0,
+        "kb" | "kilobytes" => 1e3,
+        "mb" | "megabytes" => 1e6,
+        "gb" | "gigabytes" => 1e9,
+        _ => {
+            return Err(CliError::new(
+                EXIT_USAGE,
+                format!("unit '{name}' is not supported; use bytes, kb, mb or gb"),
+            ));
+        }
+    };
+    Ok((name, bytes))
+}
+
 fn status(call: &Call<'_>) -> Outcome {
     let (overview, node, cluster) = (call.get("overview")?, call.get("nodes/{node}")?, call.get("cluster")?);
     let is_draining = |member: &Value| member["name"] == node["name"] && member["is_draining"] == true;
@@ -217,7 +242,7 @@ fn status(call: &Call<'_>) -> Outcome {
         "rabbitmq_version": overview["rabbitmq_version"],
         "product_name": overview["product_name"],
         "product_version": overview["product_version"],
-        "active_plugins": node["enabled_plugins"],
+        "active_plugins": plugins::active(&listeners(&overview, &node["name"])),
         "data_directory": node["db_dir"],
         "alarms": alarms(&node),
         "memory": {"strategy": "rss", "total": {"rss": node["mem_used"]}},
@@ -244,8 +269,19 @@ fn status(call: &Call<'_>) -> Outcome {
         ("RabbitMQ version", "rabbitmq_version"),
     ]);
     runtime.push(format!("Node name: {}", field_text(&node, "name")));
-    let memory =
-        [("Bytes used", "memory.total.rss"), ("High watermark in bytes", "vm_memory_high_watermark_limit")];
+    let (unit, unit_bytes) = size_unit(call)?;
+    let size = |name: &str| {
+        format!("{} {unit}", (node[name].as_f64().unwrap_or_default() / unit_bytes * 1e4).round() / 1e4)
+    };
+    let memory = vec![
+        format!("Total memory used: {}", size("mem_used")),
+        "Calculation strategy: rss".to_owned(),
+        format!("Memory high watermark setting: {0}, computed to: {0}", size("mem_limit")),
+    ];
+    let disk = vec![
+        format!("Low free disk space watermark: {}", size("disk_free_limit")),
+        format!("Free disk space: {}", size("disk_free")),
+    ];
     let totals = [
         ("Connection count", "totals.connection_count"),
         ("Queue count", "totals.queue_count"),
@@ -255,13 +291,15 @@ fn status(call: &Call<'_>) -> Outcome {
         items(&status["listeners"]).iter().map(|it| format!("Interface: {}", describe_listener(it)));
     let sections = [
         ("Runtime", runtime),
+        (
+            "Plugins",
+            items(&status["active_plugins"]).iter().map(|it| format!(" * {}", cell_text(it))).collect(),
+        ),
         ("Data directory", lines(&[("Node data directory", "data_directory")])),
         ("Alarms", items(&status["alarms"]).iter().map(describe_alarm).collect()),
-        ("Memory", lines(&memory)),
-        (
-            "Free Disk Space",
-            lines(&[("Bytes free", "disk_free"), ("Low watermark in bytes", "disk_free_limit")]),
-        ),
+        ("Memory", memory),
+        ("File Descriptors", vec![format!("Total: {}, limit: {}", node["fd_used"], node["fd_total"])]),
+        ("Free Disk Space", disk),
         ("Totals", lines(&totals)),
         ("Listeners", listeners.collect()),
     ];
