@@ -12,7 +12,7 @@
 //! - `log_writer`: writes these records and waits for their sync
 //! - `emitter`: hands committed entries to the host
 //! - `invariants`: what must hold after each step
-//! - `wire`: messages between members
+//! - `wire`: messages between members; `probes`: avoids sending entries twice
 //! - `lease`: leader leases
 //! - `members`: membership changes; `removal`: nodes that were removed; `snapshot`: log compaction and
 //!   snapshots
@@ -38,6 +38,7 @@ mod log_writer;
 mod members;
 mod options;
 mod persistent_state;
+mod probes;
 mod raft_storage;
 pub mod record;
 mod removal;

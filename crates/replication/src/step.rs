@@ -9,6 +9,7 @@ use raft::{CAMPAIGN_TRANSFER, ProgressState, StateRole};
 use super::damage::Damage;
 use super::group::{Group, GroupError, LinkState};
 use super::lease::HeartbeatContext;
+use super::probes::Probes;
 use super::wire::{self, Note, ReceivedMessage};
 use warren_core::broker::ids::NodeId;
 
@@ -24,7 +25,7 @@ const DAMAGED_ELECTION_TIMEOUTS: usize = 5;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InvalidMessage;
 
-/// Signs of life from other nodes.
+/// Signs of life from other nodes, and the probes that wait for one.
 #[derive(Debug, Default)]
 pub(super) struct Contacts {
     last_message_ms: BTreeMap<NodeId, u64>,
@@ -32,6 +33,7 @@ pub(super) struct Contacts {
     dead_nodes: BTreeSet<NodeId>,
     /// When this member campaigns next because its leader is among them.
     campaign_at_ms: Option<u64>,
+    pub(super) probes: Probes,
 }
 
 impl Contacts {
@@ -41,6 +43,7 @@ impl Contacts {
     }
 
     fn link_changed(&mut self, node: NodeId, link: LinkState) {
+        self.probes.mark_lost(u64::from(node));
         match link {
             LinkState::Up => _ = self.dead_nodes.remove(&node),
             LinkState::Down => {}
@@ -177,6 +180,7 @@ impl Group {
             return Err(InvalidMessage);
         }
         self.contacts.message_received(from, self.now_ms);
+        self.contacts.probes.message_received(message);
         if received.is_removal_notice {
             self.on_removal_notice(message);
             return Ok(());

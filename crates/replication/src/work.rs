@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use raft::StateRole;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message, MessageType};
+use raft::{ProgressState, StateRole};
 
 use super::damage::Damage;
 use super::group::{Group, Role};
@@ -284,6 +284,9 @@ impl Group {
                 let context = HeartbeatContext { term: message.term, sent_ms: self.now_ms, promised_ms: 0 };
                 message.context = context.encode();
             }
+            MessageType::MsgAppend if self.is_probing(message.to) => {
+                self.contacts.probes.shorten_if_repeated(&mut message);
+            }
             MessageType::MsgTimeoutNow => self.lease.give_up(message.term),
             _ => {}
         }
@@ -303,6 +306,10 @@ impl Group {
             Ok(None) => {}
             Err(failure) => self.read_failed(failure, out),
         }
+    }
+
+    fn is_probing(&self, member: u64) -> bool {
+        self.raw.raft.prs().get(member).is_some_and(|progress| progress.state == ProgressState::Probe)
     }
 
     /// Returns what the leader must know about entries that this member has lost.

@@ -76,6 +76,8 @@ pub(super) struct Cluster {
     initial_voters: Vec<NodeId>,
     /// Whether no data is proposed.
     pub(super) quiet: bool,
+    /// A node that gets only the messages that overtake entries on a real link, and the others that were sent to it.
+    pub(super) withheld_appends: Option<(NodeId, Vec<Bytes>)>,
 }
 
 impl Cluster {
@@ -93,6 +95,7 @@ impl Cluster {
             proposals: 0,
             initial_voters: initial_voters.to_vec(),
             quiet: false,
+            withheld_appends: None,
         };
         for at in 0..usize::from(nodes) {
             cluster.start(at);
@@ -166,6 +169,13 @@ impl Cluster {
         let from = self.members[at].node;
         for (to, bytes) in outcome.messages {
             if usize::from(to) > self.members.len() {
+                continue;
+            }
+            if let Some((node, appends)) = &mut self.withheld_appends
+                && *node == to
+                && crate::has_entries(&bytes)
+            {
+                appends.push(bytes);
                 continue;
             }
             let copies = 1 + u64::from(self.rng.per_mille(faults.duplicate));

@@ -12,7 +12,7 @@ use super::disk::Disk;
 use super::member::{Bug, Member};
 use crate::lease::{HeartbeatContext, Lease, VotePromise};
 use crate::record::Membership;
-use crate::{Group, GroupError, GroupOptions, InvalidMessage, PersistentState, Role, Work, wire};
+use crate::{Group, GroupError, GroupOptions, InvalidMessage, LinkState, PersistentState, Role, Work, wire};
 use warren_core::broker::ids::NodeId;
 use warren_storage::log::ReadableLog;
 
@@ -468,4 +468,26 @@ fn a_member_that_rejoins_an_idle_group_is_in_sync_again() {
     let progress = first.member_progress();
     assert!(progress.iter().all(|member| member.lag_entries == 0), "{progress:?}");
     assert!(progress.iter().all(|member| member.is_in_sync), "{progress:?}");
+}
+
+#[test]
+fn a_probe_is_sent_again_only_if_it_was_lost() {
+    const QUIET: Faults = Faults { checkpoint: 0, ..Faults::NONE };
+    let mut cluster = three_members();
+    (0..20).for_each(|_| cluster.step(&QUIET));
+    let clock = cluster.members[0].clock(cluster.now);
+    let first = cluster.members[0].group.as_mut().unwrap();
+    first.on_link_change(3, LinkState::Down, clock);
+    first.on_link_change(3, LinkState::Up, clock);
+    cluster.members[0].propose(Bytes::from(vec![7; 100]), &mut cluster.checker);
+    cluster.withheld_appends = Some((3, Vec::new()));
+    (0..100).for_each(|_| cluster.step(&QUIET));
+    let (_, appends) = cluster.withheld_appends.take().unwrap();
+    let copies =
+        appends.iter().filter(|bytes| !wire::decode(bytes).unwrap().message.entries.is_empty()).count();
+    assert!(copies == 1 && appends.len() > 5, "{copies} of {} messages have entries", appends.len());
+
+    // The withheld messages never arrive.
+    (0..50).for_each(|_| cluster.step(&QUIET));
+    assert!(cluster.has_settled(&[1, 2, 3]));
 }
