@@ -11,6 +11,8 @@ use crate::cluster::queue_requests::QueueHome;
 
 /// Time to wait for an announcement before the first query, and between two queries.
 const QUERY_INTERVAL_MS: u64 = 200;
+/// Longest wait for the answer to a query. An announcement ends it at any time.
+const QUERY_TIMEOUT_MS_MAX: u64 = 6400;
 /// Initial timeout for the first response of a leader, which may be busy.
 const RESPONSE_TIMEOUT_MS: u64 = 2000;
 const RESPONSE_TIMEOUT_MS_MAX: u64 = 60_000;
@@ -31,6 +33,7 @@ pub(super) struct LeaderDiscovery {
     is_guess: bool,
     /// The last queried node.
     last_node: NodeId,
+    query_timeout_ms: u64,
     response_timeout_ms: u64,
 }
 
@@ -48,6 +51,7 @@ impl LeaderDiscovery {
             next_query_ms: Some(now_ms + QUERY_INTERVAL_MS),
             is_guess: false,
             last_node: 0,
+            query_timeout_ms: QUERY_INTERVAL_MS,
             response_timeout_ms: RESPONSE_TIMEOUT_MS,
         }
     }
@@ -106,11 +110,20 @@ impl LeaderDiscovery {
         self.restart(now_ms);
         let mut nodes = (self.last_node + 1..NODES_MAX).chain(1..=self.last_node);
         let Some(next) = nodes.find(|node| is_reachable(cluster, *node)) else { return false };
+        self.next_query_ms = Some(now_ms + self.query_timeout_ms);
         self.last_node = next;
         self.is_guess = true;
         self.leader = Some(next);
         self.is_connected = true;
         true
+    }
+
+    /// Notes that the server has not answered in time. An answer that arrives after the next query is ignored, so with a
+    /// fixed timeout, a leader behind a slow or busy link would never be found.
+    pub(super) fn timed_out(&mut self) {
+        if self.is_guess {
+            self.query_timeout_ms = (self.query_timeout_ms * 2).min(QUERY_TIMEOUT_MS_MAX);
+        }
     }
 
     pub(super) fn disconnect(&mut self, now_ms: u64) {
@@ -129,6 +142,7 @@ impl LeaderDiscovery {
     /// Ends the search. Returns whether the leader was found by a query.
     pub(super) fn leader_confirmed(&mut self) -> bool {
         self.next_query_ms = None;
+        self.query_timeout_ms = QUERY_INTERVAL_MS;
         self.response_timeout_ms = RESPONSE_TIMEOUT_MS;
         std::mem::take(&mut self.is_guess)
     }

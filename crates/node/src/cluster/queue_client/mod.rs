@@ -218,6 +218,7 @@ impl QueueClient {
             return;
         }
         if self.discovery.is_connected() {
+            self.discovery.timed_out();
             self.disconnect();
         }
         if self.discovery.guess_next(&self.cluster, self.now_ms) {

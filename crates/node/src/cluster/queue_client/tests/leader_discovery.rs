@@ -86,3 +86,18 @@ fn no_search_starts_while_the_leader_responds() {
     assert!(test.sent_batches(3).is_empty() && test.local_batches().is_empty());
     assert!(!test.shared.resources.alarms.any_active());
 }
+
+#[test]
+fn a_leader_that_needs_half_a_second_to_answer_is_found() {
+    let mut test = TestClient::new(QueueHome::Group(1), "");
+    test.publish(0..1);
+    let is_found = (0..50).any(|_| {
+        test.round(100);
+        let Some(hello) = test.sent_batches(3).pop() else { return false };
+        test.round(500);
+        test.answer(&hello, vec![Response::AcceptsMessages(true)]);
+        test.round(0);
+        test.sent_batches(3).iter().any(|batch| !batch.requests.is_empty())
+    });
+    assert!(is_found);
+}
