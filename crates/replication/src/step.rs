@@ -43,7 +43,7 @@ impl Contacts {
     }
 
     fn link_changed(&mut self, node: NodeId, link: LinkState) {
-        self.probes.mark_lost(u64::from(node));
+        self.probes.link_changed(u64::from(node));
         match link {
             LinkState::Up => _ = self.dead_nodes.remove(&node),
             LinkState::Down => {}

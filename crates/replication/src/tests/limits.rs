@@ -472,6 +472,11 @@ fn a_member_that_rejoins_an_idle_group_is_in_sync_again() {
 
 #[test]
 fn a_probe_is_sent_again_only_if_it_was_lost() {
+    // The second copy of a small entry also has the leader's next entry; a large one fills the message.
+    [100, 1000].into_iter().for_each(lose_a_probe_twice);
+}
+
+fn lose_a_probe_twice(entry_bytes: usize) {
     const QUIET: Faults = Faults { checkpoint: 0, ..Faults::NONE };
     let mut cluster = three_members();
     (0..20).for_each(|_| cluster.step(&QUIET));
@@ -479,15 +484,25 @@ fn a_probe_is_sent_again_only_if_it_was_lost() {
     let first = cluster.members[0].group.as_mut().unwrap();
     first.on_link_change(3, LinkState::Down, clock);
     first.on_link_change(3, LinkState::Up, clock);
-    cluster.members[0].propose(Bytes::from(vec![7; 100]), &mut cluster.checker);
+    cluster.members[0].propose(Bytes::from(vec![7; entry_bytes]), &mut cluster.checker);
     cluster.withheld_appends = Some((3, Vec::new()));
     (0..100).for_each(|_| cluster.step(&QUIET));
-    let (_, appends) = cluster.withheld_appends.take().unwrap();
-    let copies =
-        appends.iter().filter(|bytes| !wire::decode(bytes).unwrap().message.entries.is_empty()).count();
-    assert!(copies == 1 && appends.len() > 5, "{copies} of {} messages have entries", appends.len());
+    let copies = |appends: &[Bytes]| {
+        appends.iter().filter(|bytes| !wire::decode(bytes).unwrap().message.entries.is_empty()).count()
+    };
+    let (_, appends) = cluster.withheld_appends.replace((3, Vec::new())).unwrap();
+    assert!(appends.len() > 5);
+    assert_eq!(copies(&appends), 1);
 
-    // The withheld messages never arrive.
+    // The probe is lost, and its repetitions arrive late, with heartbeats between them.
+    for repetition in &appends[1..] {
+        let clock = cluster.members[2].clock(cluster.now);
+        cluster.members[2].group.as_mut().unwrap().step(1, repetition, clock).unwrap();
+        (0..10).for_each(|_| cluster.step(&QUIET));
+    }
+    assert_eq!(copies(&cluster.withheld_appends.take().unwrap().1), 1);
+
+    // The second copy is lost together with its repetitions.
     (0..50).for_each(|_| cluster.step(&QUIET));
     assert!(cluster.has_settled(&[1, 2, 3]));
 }
