@@ -221,6 +221,8 @@ fn files_that_any_user_can_create_do_not_make_root_overwrite_others() {
     symlink(&secret, &list).unwrap();
     assert_eq!(container.run("rabbitmq-plugins enable rabbitmq_management").code, 70);
     std::fs::remove_file(list).unwrap();
+    container.put("etc/rabbitmq/rabbitmq-env.conf", &format!("ENABLED_PLUGINS_FILE={secret}"));
+    assert_eq!(container.run("rabbitmq-plugins enable rabbitmq_management").code, 70);
 
     container.put(
         "etc/rabbitmq/rabbitmq-env.conf",

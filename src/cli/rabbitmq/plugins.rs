@@ -18,6 +18,7 @@ use super::conf::read_text;
 use super::env_file::EnvFile;
 use super::sources::{is_file, system_path};
 use super::{EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, REFERENCE};
+use crate::cli::access::variable;
 use crate::cli::error::CliError;
 use crate::cli::output::{print_line, print_warning};
 use crate::cli::terminal::Line;
@@ -211,6 +212,16 @@ pub(super) fn run() -> Result<(), CliError> {
 /// The file is written by root while an image is built, and read by the server's user. Any user of the image can
 /// put a symbolic link in its place, which must not choose the file that root overwrites.
 fn write_list(file: &Path, plugins: &[String]) -> io::Result<()> {
+    // Any user of the image can also create `rabbitmq-env.conf`, and name a file such as `/etc/passwd` there.
+    if rustix::process::geteuid().is_root()
+        && !file.ends_with("enabled_plugins")
+        && variable(VARIABLES[1]).is_none()
+    {
+        return Err(io::Error::other(format!(
+            "for root, name it enabled_plugins, or set the variable {}",
+            VARIABLES[1]
+        )));
+    }
     if let Some(parent) = file.parent() {
         fs::create_dir_all(parent)?;
     }
