@@ -122,10 +122,12 @@ fn a_reset_returns_to_the_state_after_the_start() {
             assert!(api.put(path, &body).0 < 300, "{path}");
         }
         assert_eq!(HttpApi::of(&broker).post("/vhosts/other/deletion/protection", &json!({})).0, 204);
+        assert_eq!(api.post("/cluster/drain", &json!({})).0, 200);
         broker.advance(1000 * HOUR_MS);
         assert!(now_ms() >= started_ms + 1000 * HOUR_MS);
         assert_eq!(api.post("/test/reset", &json!({})), (204, Json::Null));
         conn.expect_close_code(&[320]);
+        assert_eq!(api.get("/health/checks/is-in-service").0, 200);
         assert_eq!(api.get("/definitions").1, initial);
         assert_eq!(api.get("/connections").1, json!([]));
         assert_eq!(api.get("/overview").1["message_stats"]["publish"].as_u64().unwrap_or(0), 0);

@@ -7,7 +7,7 @@ use axum::routing::{post, put};
 use axum::{Extension, Router};
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use warren_node::{AdvanceError, Control, TestAlarm, TestControl};
+use warren_node::{AdvanceError, ClusterCommand, Control, TestAlarm, TestControl};
 
 use super::numbers::time_text;
 use crate::definitions::{self, Mode};
@@ -70,6 +70,7 @@ async fn reset(
     if let Some(object) = report.failed().next() {
         return Err(ApiError::unavailable(format!("the reset is incomplete, repeat it: {object}")));
     }
+    api.control.cluster().run(ClusterCommand::Drain { node: None, on: false }).await?;
     if let Some(logging) = api.control.logging() {
         let configured = &api.config.logging;
         logging
