@@ -467,7 +467,9 @@ impl Connection {
         let (code, text) = (fields.u16(), fields.short());
         model.closed_by_broker(self.number, code, &text);
         if !matches!(self.awaited, Some(Purpose::Violation)) {
-            model.refused(code, &text, matches!(self.awaited, Some(Purpose::Commit(..))));
+            let commit =
+                if let Some(Purpose::Commit(_, ids)) = &self.awaited { Some(&ids[..]) } else { None };
+            model.refused(code, &text, commit);
         }
         if let (406, Some(Purpose::Commit(_, ids))) = (code, &self.awaited) {
             model.commit_refused(ids);

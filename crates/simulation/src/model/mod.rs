@@ -372,13 +372,17 @@ impl Model {
         self.asks(Fact::Removal(queue), true)
     }
 
-    /// The broker has closed a channel or connection.
-    pub(crate) fn refused(&mut self, code: u16, text: &str, is_commit: bool) {
-        if !self.may_refuse_with(code, is_commit) {
+    /// The broker has closed a channel or connection. If that answers a commit, `commit` has its messages.
+    pub(crate) fn refused(&mut self, code: u16, text: &str, commit: Option<&[MessageId]>) {
+        if !self.may_refuse_with(code, commit.is_some()) {
             // No fault deletes a queue, and a missing leader or an outdated node is no reason for a final error.
             let is_true = code != 404 || ["home node", "has stopped"].iter().any(|part| text.contains(part));
             self.check(is_true, || format!("a passing state was answered with {code} {text}"));
-            self.expect_fault(|| format!("the broker has refused a request with {code} {text}"));
+            // A transaction is routed when it publishes, but learns only at its commit that the node was behind then.
+            // docs/internals/cluster.md: "Then it rejects messages that a new binding may have missed."
+            let first = commit.and_then(<[_]>::first).filter(|_| text.contains("missed declarations"));
+            let since = first.map_or_else(now, |id| self.messages[*id].sent);
+            self.expect_fault_since(since, || format!("the broker has refused a request with {code} {text}"));
         }
     }
 
