@@ -289,6 +289,7 @@ async fn serve(
         }
         break;
     }
+    // Otherwise the control socket would wait for handlers whose requests get no answer any more.
     drop(requests);
     if *restarts {
         systemd::reloading();

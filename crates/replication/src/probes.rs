@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 
 use raft::eraftpb::{Message, MessageType};
 
-/// Repetitions can be dropped too, and then get no rejection. This limits the heartbeats by which they delay the next copy.
+/// A dropped repetition is never rejected, so a later rejection is ignored in its place. Each ignored one delays the next
+/// copy by a heartbeat, and this limit bounds that delay.
 const STALE_REJECTIONS_MAX: u32 = 50;
 
 /// The last probe with entries for each member, since its link has last changed.

@@ -77,7 +77,7 @@ impl DataDir {
         }
         if let Some(folder) = self.closed_folder() {
             let folder = folder.display();
-            // Any user of the image can create that file, and must not get a server with the rights of root in this way.
+            // Any user of the image can create `rabbitmq-env.conf`, so that file must not keep the server running as root.
             if self.is_from_file {
                 return Err(format!(
                     "rabbitmq-env.conf puts the data in {folder}, which the user {RABBITMQ_ID} cannot enter; open that \

@@ -76,7 +76,7 @@ pub(super) struct Cluster {
     initial_voters: Vec<NodeId>,
     /// Whether no data is proposed.
     pub(super) quiet: bool,
-    /// A node that gets only the messages that overtake entries on a real link, and the others that were sent to it.
+    /// A node whose appends are collected here instead of delivered. Its heartbeats still arrive, as on a busy link.
     pub(super) withheld_appends: Option<(NodeId, Vec<Bytes>)>,
 }
 

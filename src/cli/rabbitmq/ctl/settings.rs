@@ -63,7 +63,7 @@ fn set_disk_limit(call: &Call<'_>) -> Outcome {
 /// Gives the node the threshold that `key = value` in `rabbitmq.conf` stands for.
 fn override_setting(call: &Call<'_>, key: &str, value: &str) -> Outcome {
     let mut entries = Entries::default();
-    // The files may name variables that only the server has, and a node that was started as `warren server` has no use for them.
+    // An error in RabbitMQ's files must not fail the command: they may name variables that only the server has.
     if let Ok(sources) = Sources::read()
         && let Some(memory) = sources.entries.get(ASSUMED_MEMORY)
     {
