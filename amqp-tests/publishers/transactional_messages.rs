@@ -476,6 +476,7 @@ mod measurements {
         let half = (count - first) / 2;
         let before = add(first..first + half);
         let message_bytes = add(first + half..count).saturating_sub(before) / half as u64;
+        println!("a half message takes {message_bytes} bytes");
         // At a tenth of the size, the buffers are still growing.
         assert!(
             !is_long() || message_bytes <= MESSAGE_BYTES_MAX,
