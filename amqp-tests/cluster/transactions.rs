@@ -169,6 +169,26 @@ fn a_commit_to_an_unavailable_queue_has_no_effect() {
     assert_eq!((ch.counts("results").0, ch.counts("away").0), (0, 0));
 }
 
+#[test]
+fn a_commit_with_a_job_of_an_unavailable_queue_returns_its_other_jobs() {
+    let mut nodes = Nodes::healthy(3);
+    // The queue in the middle is paired with both others, so that it would decide one of the commits.
+    for (node, queue) in [(1, "before"), (2, "away"), (1, "after")] {
+        let conn = nodes.connect(node);
+        let ch = conn.channel(1);
+        ch.confirm_select().ok();
+        ch.queue_declare(queue).durable().ok();
+        (0..2).for_each(|_| put_confirmed(ch, queue, "job"));
+    }
+    let connections = ["before", "after"].map(|queue| (queue, nodes.connect(0)));
+    let workers = connections.each_ref().map(|(queue, conn)| (*queue, acknowledging(conn, &[queue, "away"])));
+    nodes.kill(2);
+    for (queue, worker) in workers {
+        worker.tx_commit().send();
+        nodes.connect(1).channel(1).await_ready(queue, 2);
+    }
+}
+
 /// The disk of the node with the results stalls. That node passes the check, which writes nothing, but cannot store them.
 #[test]
 fn a_pending_commit_is_counted_and_holds_no_other_jobs() {

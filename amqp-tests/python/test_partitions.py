@@ -135,8 +135,6 @@ class Worker(threading.Thread):
 def test_keys_stay_in_order_while_workers_come_and_go(brokers, kind, ending):
     topic, processed, workers, choose = f"{kind}.{ending}", [], [], random.Random(1)
     brokers.run(f"warren declare partitions {topic} --count {PARTITIONS} --type {kind}")
-    # If a leader moved during the test, the workers of a stream would get messages twice.
-    eventually(brokers.check_leaders, 60)
     publisher, numbers = brokers.channel(), itertools.count()
     publisher.tx_select()
 
@@ -173,3 +171,42 @@ def test_keys_stay_in_order_while_workers_come_and_go(brokers, kind, ending):
         # After a kill, the next worker repeats what was not acknowledged, and skips nothing.
         assert number == last[key] + 1 or ending == "kill" and number <= last[key], (key, number, last[key])
         last[key] = max(last[key], number)
+
+
+def test_each_job_has_one_result_during_a_rolling_restart(tmp_path):
+    with Brokers(tmp_path, 3) as brokers:
+        brokers.run("warren declare partitions jobs --count 4 --type stream")
+        worker, jobs = brokers.channel(0), []
+        worker.queue_declare("results", durable=True, arguments={"x-queue-type": "quorum"})
+        worker.tx_select()
+        for number in range(100):
+            worker.basic_publish("", f"jobs-{number % 4}", str(number))
+        worker.tx_commit()
+        subscribe(worker, "jobs", "stream", 4, lambda _, method, __, body: jobs.append((method, body)))
+
+        def check_prefetch_is_full():
+            worker.connection.process_data_events(0.1)
+            assert len(jobs) == 20
+
+        def restart(node):
+            brokers.run(f"warren cluster drain node{node + 1}")
+            brokers.kill(node)
+            brokers.start(node)
+            eventually(lambda: brokers.run(f"warren cluster drain node{node + 1} --end"), 60)
+
+        # The worker holds five jobs of each partition during each step. Its own node only gives up its leaders.
+        for node in [1, 2, 0, None, None]:
+            eventually(check_prefetch_is_full)
+            if node == 0:
+                brokers.run("warren cluster drain node1")
+            elif node:
+                restart(node)
+            check_prefetch_is_full()
+            for method, body in jobs:
+                assert not method.redelivered
+                worker.basic_publish("", "results", body)
+                worker.basic_ack(method.delivery_tag)
+            jobs.clear()
+            worker.tx_commit()
+        results = iter(lambda: worker.basic_get("results", auto_ack=True)[2], None)
+        assert sorted(map(int, results)) == list(range(100))

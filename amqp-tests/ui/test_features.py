@@ -327,13 +327,13 @@ def test_a_topic_shows_its_partitions_with_their_workers_and_lag(screen, vhost, 
         parameters = pika.ConnectionParameters(AMQP_HOST, int(AMQP_PORT), vhost, client_properties={"connection_name": name})
         workers.append(pika.BlockingConnection(parameters).channel())
         workers[-1].basic_qos(prefetch_count=1)
-    # The second worker comes first to its partition, because nothing is acknowledged here.
+    # This topic begins at the second worker. Each comes first to its partition, because nothing is acknowledged here.
     for index in range(2):
-        for worker in workers[index:] + workers[:index]:
+        for worker in workers[1 - index], workers[index]:
             worker.basic_consume(f"orders-{index}", lambda *_: None, arguments={**group, "x-partition-index": index})
     screen.open("exchanges", vhost, "orders")
     script = "return [...document.querySelectorAll('[aria-label=Partitions] tbody tr')].map((row) => row.innerText.split(/\\s+/))"
-    expected = [("orders-0", True, False, "1", "3"), ("orders-1", False, True, "1", "4")]
+    expected = [("orders-0", False, True, "1", "3"), ("orders-1", True, False, "1", "4")]
     screen.until(lambda: [(row[0], "first" in row, "second" in row, *row[-2:]) for row in screen.run(script)] == expected)
     for worker in workers:
         worker.connection.close()

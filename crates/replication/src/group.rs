@@ -224,7 +224,7 @@ impl Group {
     }
 
     pub(super) fn learn_leaders(&mut self, leaders: &TermLeaders) {
-        if self.repair.leaders.learn(leaders, self.raw.store().entries.base().1) {
+        if self.repair.leaders.learn(leaders) {
             self.log_writer.request_state();
         }
     }
@@ -434,7 +434,9 @@ impl Group {
             self.incoming_data.push((raft.raft_log.last_index(), raft.term, Bytes::new()));
             // The seed alone could repeat, because a volume that was reset has also forgotten its later starts.
             let number = mix(self.options.seed ^ mix(self.now_ms ^ mix(self.own_id())));
-            self.learn_leaders(&TermLeaders::of_term(raft.term, number));
+            let index = raft.raft_log.last_index().saturating_sub(1);
+            let previous = (raft.raft_log.term(index).unwrap_or(0), index);
+            self.learn_leaders(&TermLeaders::of_term(raft.term, number, previous));
         }
     }
 

@@ -12,7 +12,7 @@ use warren_core::broker::ids::{GroupId, NodeId};
 use warren_storage::{Entry, StorageError};
 
 /// Index of the entry after which the log of a new group begins.
-const BOOTSTRAP_INDEX: u64 = 1;
+pub(super) const BOOTSTRAP_INDEX: u64 = 1;
 
 /// The persistent state of a group. The default is that of a node that has never been a member.
 #[derive(Clone, Debug, Default)]

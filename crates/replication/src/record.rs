@@ -131,12 +131,13 @@ impl Membership {
         Self { index: 0, state: ConfState { voters, ..ConfState::default() } }
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
-        codec::encode(VERSION, self)
+    /// Encodes the [context](super::SnapshotMeta::context) of a snapshot.
+    pub(super) fn encode_with(&self, leaders: &TermLeaders) -> Vec<u8> {
+        codec::encode(VERSION, &(self, leaders))
     }
 
-    pub(super) fn decode(payload: &[u8]) -> Option<Self> {
-        codec::decode(VERSION, payload).ok().filter(Self::is_valid)
+    pub(super) fn decode_with_leaders(payload: &[u8]) -> Option<(Self, TermLeaders)> {
+        codec::decode(VERSION, payload).ok().filter(|(members, _): &(Self, _)| members.is_valid())
     }
 
     fn is_valid(&self) -> bool {
@@ -221,7 +222,7 @@ mod tests {
             members: Membership { index: 12, state },
             damage: Damage::State,
             may_lack_records: true,
-            leaders: TermLeaders::of_term(13, 14),
+            leaders: TermLeaders::of_term(13, 14, (12, 15)),
             has_unhandled_loss: true,
         };
         warren_test_support::golden::check(

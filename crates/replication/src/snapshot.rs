@@ -14,7 +14,7 @@ use warren_core::broker::ids::NodeId;
 use super::damage::Damage;
 use super::entries::EntryPositions;
 use super::group::{Group, GroupError};
-use super::persistent_state::PersistentState;
+use super::persistent_state::{BOOTSTRAP_INDEX, PersistentState};
 use super::record::{Membership, StateRecord};
 
 /// Position and members of a snapshot.
@@ -24,8 +24,8 @@ pub struct SnapshotMeta {
     pub index: u64,
     /// The term of that entry.
     pub term: u64,
-    /// The members of the group, encoded.
-    pub members: Bytes,
+    /// The members of the group and the leaders of its past terms, encoded.
+    pub context: Bytes,
 }
 
 /// Snapshots in progress.
@@ -90,7 +90,7 @@ impl Group {
     pub fn snapshot_meta(&self, index: u64) -> Option<SnapshotMeta> {
         let storage = self.raw.store();
         let term = storage.entries.term(index).filter(|_| index <= self.emitted() && self.is_intact())?;
-        Some(SnapshotMeta { index, term, members: storage.members.encode().into() })
+        Some(SnapshotMeta { index, term, context: storage.members.encode_with(&self.repair.leaders).into() })
     }
 
     /// Records that a snapshot at `index` is being sent to a member. Later entries are kept for it (see
@@ -121,6 +121,27 @@ impl Group {
         let id = u64::from(from);
         if self.raw.raft.state == StateRole::Leader && self.raw.raft.prs().get(id).is_some() {
             self.raw.store().request_snapshot(id);
+        }
+    }
+
+    /// Reports [`Damage::Diverged`] unless an offered snapshot and the committed entries of this member are known to belong
+    /// to one history. The host calls this before [`Self::needs_snapshot`].
+    ///
+    /// Two members confirm messages while the third is down. Then one of them stops, the volume of the other is reset, and
+    /// it continues with the third. After their next checkpoint they have no entries left that could contradict those of the
+    /// first member, and their snapshot would replace the only copy of these messages.
+    pub fn check_snapshot(&mut self, meta: &SnapshotMeta) {
+        let Some((_, leaders)) = Membership::decode_with_leaders(&meta.context) else { return };
+        let commit = self.known_commit().min(self.last_index());
+        if commit <= BOOTSTRAP_INDEX || self.is_restoring() {
+            return;
+        }
+        let (own, offered) =
+            ((self.raw.raft.raft_log.term(commit).unwrap_or(0), commit), (meta.term, meta.index));
+        let is_one_history =
+            leaders.descends_from(offered, own) || self.repair.leaders.descends_from(own, offered);
+        if !is_one_history || self.disputes_leaders(&leaders) {
+            self.report_fork(offered);
         }
     }
 
@@ -157,10 +178,11 @@ impl Group {
     /// # Errors
     /// If no restore was begun, or the log of an intact member begins after the snapshot.
     pub fn install_snapshot(&mut self, meta: &SnapshotMeta) -> Result<(), GroupError> {
-        let members = Membership::decode(&meta.members).ok_or(GroupError::Invalid)?;
+        let (members, leaders) = Membership::decode_with_leaders(&meta.context).ok_or(GroupError::Invalid)?;
         if !self.restoring || meta.index == 0 {
             return Err(GroupError::Invalid);
         }
+        self.learn_leaders(&leaders);
         let damage = self.repair.damage;
         if damage >= Damage::State || (damage != Damage::None && meta.index + 1 < self.first_index()) {
             return self.replace_log(meta, members);
@@ -196,6 +218,7 @@ impl Group {
             base_index: index,
             base_term: meta.term,
             members: members.clone(),
+            leaders: self.repair.leaders.clone(),
             ..kept
         };
         let entries = EntryPositions::starting_after(index, meta.term);

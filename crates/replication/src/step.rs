@@ -10,6 +10,7 @@ use super::damage::Damage;
 use super::group::{Group, GroupError, LinkState};
 use super::lease::HeartbeatContext;
 use super::probes::Probes;
+use super::term_leaders::{Position, TermLeaders};
 use super::wire::{self, Note, ReceivedMessage};
 use warren_core::broker::ids::NodeId;
 
@@ -287,7 +288,7 @@ impl Group {
             return true;
         }
         let log = &self.raw.raft.raft_log;
-        let (commit, base) = (self.commit().max(self.repair.stored_commit), log.first_index() - 1);
+        let (commit, base) = (self.known_commit(), log.first_index() - 1);
         let contradicts = |(term, index): &(u64, u64)| match *index < base {
             true => log.term(base).is_ok_and(|base_term| *term > base_term),
             false => !log.match_term(*index, *term),
@@ -298,17 +299,31 @@ impl Group {
             [previous].into_iter().chain(message.entries.iter().map(|entry| (entry.term, entry.index)));
         let mut fork = positions.take_while(|(_, index)| *index <= commit).find(contradicts);
         if let Some(Note::Leaders(leaders)) = note.filter(|_| fork.is_none()) {
-            let has_entries = |term| log.find_conflict_by_term(log.last_index(), term).1 == Some(term);
-            if self.repair.leaders.disputed_terms(leaders).any(has_entries) {
+            if self.disputes_leaders(leaders) {
                 fork = Some(previous);
             } else {
                 self.learn_leaders(leaders);
             }
         }
-        let Some(position) = fork else { return true };
+        fork.inspect(|position| self.report_fork(*position)).is_none()
+    }
+
+    /// Returns the highest index that this member knows to be committed, also from before its start.
+    pub(super) fn known_commit(&self) -> u64 {
+        self.commit().max(self.repair.stored_commit)
+    }
+
+    /// Whether this member has entries of a term that has another leader in `leaders`.
+    pub(super) fn disputes_leaders(&self, leaders: &TermLeaders) -> bool {
+        let log = &self.raw.raft.raft_log;
+        let has_entries = |term| log.find_conflict_by_term(log.last_index(), term).1 == Some(term);
+        self.repair.leaders.disputed_terms(leaders).any(has_entries)
+    }
+
+    /// `position` is an entry of the leader that does not belong to the history of this member.
+    pub(super) fn report_fork(&mut self, position: Position) {
         self.removals.set_vote_floor(position);
         self.report_damage(Damage::Diverged);
-        false
     }
 
     /// As leader, handles what a response says about losses of its sender. Returns false if the response must not

@@ -1,4 +1,4 @@
-//! The leader of each term in a member's log.
+//! The leader of each term in a member's history, and the entry after which it began.
 //!
 //! Raft takes two entries with the same index and term for the same entry, because a term has one leader. Members
 //! that have lost data unnoticed break that rule: a node whose volume was reset to a snapshot can win a term for the
@@ -8,41 +8,72 @@
 //! The number of the current leader would not be enough. It may be replaced before the member with the first entries
 //! returns, and its successor would then continue that member's log as if it were its own. See the test
 //! `a_member_notices_that_the_others_continued_without_its_committed_entries`.
+//!
+//! These links outlast the entries, and travel with snapshots. So a member can tell whether a snapshot continues its own
+//! committed entries, although the sender has long deleted that part of its log:
+//!
+//! ```text
+//! term 2:  entries 2 ... 40 | 41 ... 90      the returning member has committed 90
+//! term 3:  after (2, 40)    | 41 ... 900     a snapshot at (3, 900) does not contain (2, 90)
+//! ```
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-/// For each term, the number of its leader. A term is missing if it is only known from a snapshot.
+/// Each state record has all remembered terms. A member that has missed more leaders cannot prove that a snapshot contains
+/// its history, and rescues its messages.
+const TERMS_MAX: usize = 1024;
+
+/// The term and the index of an entry.
+pub(super) type Position = (u64, u64);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct TermLeader {
+    number: u64,
+    /// The last entry in its log when it was elected.
+    previous: Position,
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct TermLeaders(BTreeMap<u64, u64>);
+pub(super) struct TermLeaders(BTreeMap<u64, TermLeader>);
 
 impl TermLeaders {
-    pub(super) fn of_term(term: u64, number: u64) -> Self {
-        Self(BTreeMap::from([(term, number)]))
+    pub(super) fn of_term(term: u64, number: u64, previous: Position) -> Self {
+        Self(BTreeMap::from([(term, TermLeader { number, previous })]))
+    }
+
+    /// Whether the history that ends with `last` is known to contain the entry `earlier`.
+    pub(super) fn descends_from(&self, mut last: Position, earlier: Position) -> bool {
+        for (term, leader) in self.0.iter().rev().take_while(|(term, _)| **term > earlier.0) {
+            if *term == last.0 {
+                last = leader.previous;
+            }
+        }
+        last.0 == earlier.0 && last.1 >= earlier.1
     }
 
     pub(super) fn within(&self, terms: RangeInclusive<u64>) -> Self {
-        let later = self.0.range(terms.start()..).map(|(term, number)| (*term, *number));
+        let later = self.0.range(terms.start()..).map(|(term, leader)| (*term, *leader));
         Self(later.take_while(|(term, _)| term <= terms.end()).collect())
     }
 
     /// Returns the terms for which `other` names another leader.
     pub(super) fn disputed_terms(&self, other: &Self) -> impl Iterator<Item = u64> {
-        let differs = |(term, number): &(&u64, &u64)| self.0.get(term).is_some_and(|known| known != *number);
+        let differs =
+            |(term, leader): &(&u64, &TermLeader)| self.0.get(term).is_some_and(|known| known != *leader);
         other.0.iter().filter(differs).map(|(term, _)| *term)
     }
 
-    /// Takes over the leaders in `other`, and forgets those before `first_term`, with which the log begins. Returns
-    /// whether there is a new one, which must be persisted before its entries.
-    pub(super) fn learn(&mut self, other: &Self, first_term: u64) -> bool {
+    /// Takes over the leaders in `other`. Returns whether there is a new one, which must be persisted before its entries.
+    pub(super) fn learn(&mut self, other: &Self) -> bool {
         let mut has_changed = false;
-        for (term, number) in other.0.range(first_term..) {
-            has_changed |= self.0.insert(*term, *number) != Some(*number);
+        for (term, leader) in &other.0 {
+            has_changed |= self.0.insert(*term, *leader) != Some(*leader);
         }
-        if has_changed {
-            self.0.retain(|term, _| *term >= first_term);
+        while self.0.len() > TERMS_MAX {
+            self.0.pop_first();
         }
         has_changed
     }

@@ -160,6 +160,16 @@ impl Connection {
         self.blocked_bytes.filter(|_| self.is_closed()).unwrap_or(0)
     }
 
+    /// Whether a consumer of this queue certainly has free prefetch. That is not tracked for transactions.
+    pub(crate) fn wants_messages(&self, place: Place) -> bool {
+        let held = |tag| self.unsettled.values().filter(|(.., holder, _)| *holder == Some(tag)).count();
+        let mut consumers =
+            self.consumers.iter().enumerate().filter(|(_, it)| it.place == place && it.is_active);
+        !self.is_closed()
+            && !self.spec.is_transactional
+            && consumers.any(|(tag, _)| held(tag) < self.spec.prefetch.into())
+    }
+
     /// Describes what the broker still has to answer.
     pub(crate) fn pending(&self) -> Option<String> {
         let unconfirmed = self.unconfirmed.values().next();

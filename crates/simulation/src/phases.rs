@@ -205,6 +205,9 @@ impl Run {
     /// Every request must get its answer. Then clients and shovels go, and open half messages are committed.
     async fn finish_clients(&mut self) -> Option<()> {
         self.await_answers().await?;
+        if !self.setup.is_rabbitmq {
+            self.await_none(Self::starved_consumer).await?;
+        }
         let number = self.connect(OBSERVER);
         resolve(&mut self.connections[number], &mut self.model, usize::MAX, true);
         self.connections
@@ -241,6 +244,18 @@ impl Run {
             );
         }
         self.is_ok()
+    }
+
+    /// Describes a consumer that has survived all faults, and gets nothing although its queue has ready messages. The drain
+    /// cannot show that, because it starts new consumers.
+    async fn starved_consumer(&mut self) -> Option<String> {
+        let queues = self.get("queues").await?;
+        (0..self.setup.queues.len()).filter(|queue| self.model.serves_everyone(*queue)).find_map(|queue| {
+            let shown = queues.as_array()?.iter().find(|it| it["name"] == wire::queue_name(queue))?;
+            let ready = shown["messages_ready"].as_u64().filter(|ready| *ready > 0)?;
+            let number = self.connections.iter().position(|it| it.wants_messages(Place::Queue(queue)))?;
+            Some(format!("a consumer gets no messages: connection {number}, with {ready} ready in q{queue}"))
+        })
     }
 
     /// Describes an auto-delete queue that has outlived its consumers.

@@ -127,7 +127,7 @@ pub(crate) enum Feature {
     Rate(i32, i32),
     TenantRate(i32, i32),
     MaxUnacked(i32),
-    /// Not an argument of the queue: its consumers have this `x-partition-index`.
+    /// Not an argument of the queue: its consumers have this `x-partition-index`, and on a stream also a name.
     Partition(i32),
     /// In a policy, migrates a classic queue to a replicated one. A queue with this feature is declared as not durable,
     /// and has such a policy from the start.
@@ -459,6 +459,11 @@ impl QueueSpec {
         self.features
             .iter()
             .find_map(|feature| if let Feature::Partition(index) = feature { Some(*index) } else { None })
+    }
+
+    /// Whether the queue is a stream whose consumers share one name, and so one position.
+    pub(crate) fn has_named_consumers(&self) -> bool {
+        self.kind == QueueType::Stream && self.partition_index().is_some()
     }
 
     pub(crate) fn dead_letter_target(&self) -> Option<QueueId> {

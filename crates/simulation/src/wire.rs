@@ -98,6 +98,8 @@ pub(crate) fn consume(name: &str, tag: &str, queue: &QueueSpec, no_ack: bool) ->
         (queue.kind == QueueType::Stream).then(|| ("x-stream-offset".to_owned(), "first".into())),
     );
     arguments.extend(queue.partition_index().map(|index| ("x-partition-index".to_owned(), index.into())));
+    arguments
+        .extend(queue.has_named_consumers().then(|| ("x-stream-consumer-name".to_owned(), "workers".into())));
     Encoder::method(60, 20).u16(0).short(name).short(tag).u8(u8::from(no_ack) << 1).table(&arguments)
 }
 

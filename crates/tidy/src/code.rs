@@ -40,7 +40,7 @@ const FIELDS_MAX: usize = 20;
 const STORE: &str = "crates/core/src/broker/queue/store";
 
 /// Structs that the store takes or returns by value. Their fields give no access to its state.
-const STORE_VALUES: [&str; 10] = [
+const STORE_VALUES: [&str; 12] = [
     "ChunkData",
     "ChunkWrite",
     "CommitKey",
@@ -49,8 +49,10 @@ const STORE_VALUES: [&str; 10] = [
     "Forward",
     "Layout",
     "LogRecord",
+    "Promise",
     "SegmentPosition",
     "StoredOffset",
+    "StoredReader",
 ];
 
 /// Cargo keeps the order of crates, as long as none names a later one. The first two layers share a crate.

@@ -10,6 +10,9 @@ pub struct QueueId(pub u64);
 /// [`connection_id_base`].
 pub type ConnectionId = u64;
 
+/// Identifies a consumer. Unique in the cluster.
+pub type ConsumerId = u64;
+
 /// A queue to which a message is routed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TargetQueue {

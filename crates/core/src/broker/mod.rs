@@ -5,7 +5,7 @@
 //! - [`policy`]: settings for queues and exchanges by name
 //! - [`rights`]: permissions of users
 //! - [`shovel`]: definitions of shovels, and their messages in transfer
-//! - [`queue`]: messages and consumers of one queue
+//! - [`queue`]: messages and consumers of one queue; `settlement`, `token_bucket`: values that it both uses and stores
 //! - [`dead_letter`], [`delay`], [`delivery_count`]: headers of dead-lettered, delayed and requeued messages
 //! - [`exit`]: why messages leave their queues; [`undeliverable`]: those that the broker could not place
 //! - [`deduplication`]: detection of repeated messages
@@ -40,8 +40,10 @@ pub mod readable;
 pub mod report_timer;
 pub mod rights;
 pub mod seq_set;
+mod settlement;
 pub mod shovel;
 pub mod spelling;
+mod token_bucket;
 pub mod topology;
 pub mod trace;
 pub mod undeliverable;

@@ -1,12 +1,28 @@
 //! A compact set of message numbers.
 
 use rangemap::RangeSet;
+use serde::{Deserialize, Serialize};
 
 use super::queue::SeqRange;
 
 /// A set of sequence numbers, stored as ranges. Unlike [`RangeSet`] it accepts empty ranges, which the network can send.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(from = "Vec<SeqRange>", into = "Vec<SeqRange>")]
 pub struct SeqSet(RangeSet<u64>);
+
+impl From<Vec<SeqRange>> for SeqSet {
+    fn from(ranges: Vec<SeqRange>) -> Self {
+        let mut set = Self::default();
+        set.insert_ranges(&ranges);
+        set
+    }
+}
+
+impl From<SeqSet> for Vec<SeqRange> {
+    fn from(set: SeqSet) -> Self {
+        set.ranges()
+    }
+}
 
 impl SeqSet {
     pub fn is_empty(&self) -> bool {
@@ -52,6 +68,22 @@ impl SeqSet {
             }
             self.0.remove(from..to);
         }
+    }
+
+    pub fn insert_ranges(&mut self, ranges: &[SeqRange]) {
+        ranges.iter().for_each(|(first, count)| self.insert(*first, first.saturating_add(*count)));
+    }
+
+    /// Passes the parts of `ranges` that were in the set to `each`. Returns how many numbers they have.
+    pub fn remove_ranges(&mut self, ranges: &[SeqRange], mut each: impl FnMut(SeqRange)) -> u64 {
+        let mut removed = 0;
+        for (first, count) in ranges {
+            self.remove(*first, first.saturating_add(*count), |range| {
+                removed += range.1;
+                each(range);
+            });
+        }
+        removed
     }
 
     pub fn ranges(&self) -> Vec<SeqRange> {

@@ -5,7 +5,7 @@ use warren_core::broker::arguments::describe_object;
 use warren_core::broker::batch::Batch;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{CommitPart, CommitSettlement};
+use warren_core::broker::queue::{CommitPart, CommitSettlement, ForwardedPart};
 use warren_core::broker::undeliverable::ObjectName;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
 
@@ -24,21 +24,12 @@ pub(crate) struct Commit {
     pub(crate) parts: Vec<(QueueId, CommitPart)>,
     /// The names of the queues in `parts` that get messages, for [`Self::forward_deleted`].
     pub(crate) names: Vec<(QueueId, ObjectName)>,
-    /// The messages for other places, if this one decides. The first queue of `parts` keeps them.
-    pub(crate) forwards: Vec<Forward>,
+    /// The parts for other places, if this one decides. The first queue of `parts` keeps them.
+    pub(crate) forwards: Vec<ForwardedPart>,
     /// Identifies the forwarded messages in [`QueueRequest::AwaitCommit`]; 0 if the client does not ask for them.
     pub(crate) token: u64,
     /// The place only says whether it would refuse the commit. It stores, settles and requeues nothing.
     pub(crate) is_check: bool,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Forward {
-    pub(crate) target: QueueId,
-    pub(crate) name: ObjectName,
-    /// `cluster::transport::wire` encodes it without a copy.
-    #[serde(skip)]
-    pub(crate) batch: Batch,
 }
 
 /// Reason why a place has not executed a commit.
@@ -109,7 +100,7 @@ impl Commit {
         let (_, CommitPart { batch, .. }) = self.parts.remove(at);
         if let Some((_, name)) = self.names.iter().find(|(queue, _)| *queue == id).filter(|_| batch.count > 0)
         {
-            self.forwards.push(Forward { target: id, name: name.clone(), batch });
+            self.forwards.push(ForwardedPart { target: id, name: name.clone(), has_promise: false, batch });
         }
         if self.token == 0 {
             let topology = shared.topology();

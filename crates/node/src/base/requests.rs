@@ -91,6 +91,13 @@ pub(crate) enum QueueRequest {
     },
     /// Asks for the size of all messages. Unlike [`Self::Counts`], this is no use of the queue.
     MessageBytes,
+    /// Tells a queue the outcome of a transaction to which it has promised messages. The response waits until it is logged.
+    EndPromise {
+        token: u64,
+        is_committed: bool,
+    },
+    /// Asks the deciding queue to give up the transaction with this token, unless it has decided it.
+    Abandon(u64),
     /// The prefetch that the consumers of a channel share has capacity again, or has changed.
     #[serde(skip)]
     Resume(ConsumerId),
@@ -171,6 +178,8 @@ impl QueueRequest {
                     | Self::ReplayHistory { .. }
                     | Self::Commit(_)
                     | Self::AwaitCommit(_)
+                    | Self::EndPromise { .. }
+                    | Self::Abandon(_)
                     | Self::Operator(_)
             )
     }
@@ -312,6 +321,8 @@ pub(crate) enum QueueResponse {
     Stopped,
     Commit(Result<(), CommitRefusal>),
     MessageBytes(u64),
+    /// The queue cannot abandon the transaction, and will send its outcome. Otherwise the response is [`Self::Done`].
+    Decided,
     /// The node stops, or cannot reach the queue. The request may have been executed.
     #[serde(skip)]
     Unavailable,

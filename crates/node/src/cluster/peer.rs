@@ -64,14 +64,14 @@ pub(crate) enum MetadataProgress {
 /// Part of a snapshot transfer, sent in order.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum SnapshotPiece {
-    /// Starts a transfer: ID of the snapshot, its log index and term, and the encoded members.
+    /// Starts a transfer: ID of the snapshot, its log index and term, and its `SnapshotMeta::context`.
     Begin {
         group: GroupId,
         id: u64,
         index: u64,
         term: u64,
         #[serde(skip)]
-        members: Bytes,
+        context: Bytes,
     },
     /// Rows of the cold store as (key, value), to be written unchanged.
     Rows {

@@ -5,7 +5,6 @@
 //! committed the previous one, and only then acknowledged in the predecessor. So after a crash, each message
 //! is in the predecessor, in the successor or in both, and the order is kept. The successor places
 //! transferred messages before its own and marks them as redelivered.
-
 //!
 //! The transfer continues while both queues exist, because a node that learns of the migration late may still
 //! publish to the predecessor.
@@ -42,6 +41,8 @@ const IDLE_BEFORE_COMPLETE: Duration = Duration::from_secs(1);
 /// Maximum number of idle periods to wait for unacknowledged messages. They are transferred when they are
 /// requeued.
 const IDLE_PERIODS_MAX: u32 = 5;
+/// A migration that has waited this long for a consumer says so in the log.
+const SLOW_CONSUMER_DELAY: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -154,14 +155,12 @@ impl Migration {
     /// Transfers messages until one of the queues is deleted or the node stops. Releases `permit` when the
     /// initial messages have been transferred.
     async fn run(&self, permit: OwnedSemaphorePermit) -> Option<()> {
-        self.consume().await?;
         let (mut permit, mut idle_periods) = (Some(permit), 0);
+        self.consume(&mut permit).await?;
         loop {
-            let successor = self.successor_entry()?;
-            if successor.migration.is_none_or(|migration| migration.is_complete) {
-                permit = None;
-            }
-            match self.next(permit.is_some()).await? {
+            let is_complete = self.successor_entry()?.migration.is_none_or(|migration| migration.is_complete);
+            permit.take_if(|_| is_complete);
+            match self.next(!is_complete).await? {
                 MigrationInput::Messages(deliveries) => {
                     self.transfer(&deliveries).await?;
                     idle_periods = 0;
@@ -185,11 +184,24 @@ impl Migration {
         self.shared.counts(&self.predecessor).await.ok()?
     }
 
-    /// Waits until all consumers have moved to the successor, which requeues their unacknowledged messages,
-    /// then starts to consume.
-    async fn consume(&self) -> Option<()> {
+    /// Waits until all consumers have moved to the successor, then starts to consume. They requeue their unacknowledged
+    /// messages, except for the worker of a partition, which settles them first.
+    /// That can last until its consumer timeout, so a long wait gives up the permit, and holds up no other migration.
+    async fn consume(&self, permit: &mut Option<OwnedSemaphorePermit>) -> Option<()> {
+        let may_be_partition = self.successor_entry()?.settings.single_active_consumer;
+        let is_in_use = |counts: QueueCounts| counts.consumers > 0 || may_be_partition && counts.unacked > 0;
+        let mut waited = Duration::ZERO;
         loop {
-            while self.counts().await?.consumers > 0 {
+            while is_in_use(self.counts().await?) {
+                waited += POLL_INTERVAL;
+                if waited > SLOW_CONSUMER_DELAY && permit.take().is_some() {
+                    tracing::warn!(
+                        vhost = %self.predecessor.vhost,
+                        queue = %self.predecessor.name,
+                        "the queue delivers nothing, because its migration waits for a consumer: let that one settle its \
+                         messages, or close its connection"
+                    );
+                }
                 sleep_unless_stopped(&self.shared, POLL_INTERVAL).await?;
             }
             let spec = ConsumerSpec {

@@ -90,7 +90,7 @@ impl<T: Default> SnapshotTransfers<T> {
         index: u64,
         open: impl FnOnce(u64) -> SnapshotSource,
     ) {
-        let Some(SnapshotMeta { index, term, members }) = raft.group.snapshot_meta(index) else {
+        let Some(SnapshotMeta { index, term, context }) = raft.group.snapshot_meta(index) else {
             return raft.group.snapshot_failed(to);
         };
         self.last_number += 1;
@@ -102,7 +102,7 @@ impl<T: Default> SnapshotTransfers<T> {
         // The receiver of a cold store first deletes its old replica.
         let is_receiver_ready = matches!(source, SnapshotSource::Memory(_));
         self.outgoing.insert(to, OutgoingSnapshot { id, source: Some(source), requested_pieces: 0 });
-        send(raft, to, SnapshotPiece::Begin { group, id, index, term, members });
+        send(raft, to, SnapshotPiece::Begin { group, id, index, term, context });
         if is_receiver_ready {
             self.request_pieces(raft, to, 0);
         }
@@ -156,9 +156,10 @@ impl<T: Default> SnapshotTransfers<T> {
         let received =
             self.incoming.as_ref().filter(|incoming| incoming.from == from).map(|incoming| incoming.id);
         match piece {
-            SnapshotPiece::Begin { id, index, term, members, .. } => {
+            SnapshotPiece::Begin { id, index, term, context, .. } => {
                 // Copied, so that the receive buffer can be freed.
-                let meta = SnapshotMeta { index, term, members: Bytes::copy_from_slice(&members) };
+                let meta = SnapshotMeta { index, term, context: Bytes::copy_from_slice(&context) };
+                raft.group.check_snapshot(&meta);
                 let new = IncomingSnapshot { from, id, meta, data: T::default(), stored_pieces: 0 };
                 // A delayed message of a former leader must not abort the current leader's snapshot.
                 let is_late = self.incoming.as_ref().is_some_and(|incoming| incoming.id > id);

@@ -4,11 +4,11 @@
 //! transaction as a whole, or refuses it and requeues the deliveries that it would have settled. Most transactions have
 //! one place, and need nothing more. With several, one of them decides:
 //!
-//! 1. The other places check their parts, so that a full queue refuses the commit before it has any effect.
+//! 1. The other places check their parts, so that a full queue refuses the commit before it has any effect. Those with jobs
+//!    also log a promise: they give these to no other worker until they know the outcome.
 //! 2. The deciding place logs its own part together with the messages for all others. That is the decision.
-//! 3. The other places settle their deliveries.
-//! 4. The deciding place transfers the messages, and repeats that after each failure until their targets have them.
-//!    The targets recognise a repetition. The client gets `commit-ok` when all have arrived.
+//! 3. The deciding place sends the outcome and the messages, and repeats that after each failure until their targets have
+//!    them. The targets recognise a repetition. The client gets `commit-ok` when all have arrived.
 //!
 //! A worker acknowledges a job in one group, and publishes its result to another. The job's group decides, so the
 //! acknowledgement and the result are in one Raft entry. If the worker's node sent each to its own place and failed in
@@ -17,20 +17,21 @@
 //! Messages for a deleted queue become undeliverable. Another queue of the transaction forwards them, so that they are
 //! in the record of the decision. If there is none, the commit has no other effect, and the client's node keeps them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use warren_core::broker::batch;
+use warren_core::broker::batch::{self, Batch};
 use warren_core::broker::channel::transaction::QueuePublishes;
 use warren_core::broker::channel::unacked::SettledDeliveries;
 use warren_core::broker::ids::{QueueId, TargetQueue};
-use warren_core::broker::queue::{CommitPart, CommitSettlement};
+use warren_core::broker::queue::{CommitPart, CommitSettlement, ForwardedPart, TransactionId};
 use warren_core::broker::undeliverable::ObjectName;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_machine::sometimes;
 
 use super::transfer::TaskTransfers;
-use crate::base::commit::{Commit, CommitRefusal, Forward};
+use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::inputs::{ShardInput, TransactionInput};
 use crate::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
 use crate::base::resources::disk_budget;
@@ -43,8 +44,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 const TARGETS_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum time for which a client of a cluster waits for the queue of undeliverable messages, which needs a majority.
 const UNDELIVERABLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Delay before a deciding place that was not reached is asked again.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Delay before a place that was not reached is asked again.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Place {
@@ -76,7 +77,7 @@ pub(crate) async fn commit(
         disk_budget::spend(shared, copied_bytes);
         check_settled_once(shared, &queues)?;
         while let Some((place, deciding)) = deciding_queue(&queues)? {
-            let id = match places.execute(shared, place, deciding).await? {
+            let id = match places.execute(shared, &queues, place, deciding).await? {
                 Attempt::Committed(arrival) => return Ok(arrival),
                 Attempt::Deleted(id) => id,
             };
@@ -106,6 +107,18 @@ struct QueuePart {
     name: Option<ObjectName>,
     place: Place,
     part: CommitPart,
+    is_stream: bool,
+}
+
+impl QueuePart {
+    /// Returns the settlements of messages that would otherwise be delivered again. An unnamed consumer of a stream has none.
+    fn jobs(&self) -> impl Iterator<Item = &CommitSettlement> {
+        self.part.settlements.iter().filter(|it| it.is_final() && (it.is_named || !self.is_stream))
+    }
+
+    fn has_jobs(&self) -> bool {
+        self.jobs().next().is_some()
+    }
 }
 
 /// The result of an attempt that no queue has refused.
@@ -147,7 +160,10 @@ fn by_queue(
     let mut parts = BTreeMap::<_, (_, _, CommitPart)>::new();
     for QueuePublishes { target, name, batch } in publishes {
         let name = (batch.count > 0).then_some(name);
-        parts.insert(target.id, (target, name, CommitPart { batch, settlements: Vec::new() }));
+        parts.insert(
+            target.id,
+            (target, name, CommitPart { batch, settlements: Vec::new(), promised_to: None }),
+        );
     }
     for SettledDeliveries { source, settlement: kind, ranges } in settled {
         let settlement =
@@ -159,10 +175,14 @@ fn by_queue(
             .settlements
             .push(settlement);
     }
-    parts
-        .into_values()
-        .map(|(target, name, part)| QueuePart { target, name, place: Place::of(shared, target), part })
-        .collect()
+    let topology = shared.topology();
+    let locate = |(target, name, part): (TargetQueue, _, _)| {
+        let entry = topology.queue_by_id(target.id);
+        let remote = Some(target.shard).filter(|shard| *shard >= shared.layout.shards);
+        let is_stream = entry.is_some_and(|entry| entry.settings.is_stream());
+        QueuePart { target, name, place: Place { remote, is_deleted: entry.is_none() }, part, is_stream }
+    };
+    parts.into_values().map(locate).collect()
 }
 
 /// Refuses a commit that settles two deliveries of one message.
@@ -171,14 +191,16 @@ fn by_queue(
 /// collects several jobs in a transaction then has the same job twice, with two results. The queue would see only that
 /// the consumer holds the message, and accept the commit.
 fn check_settled_once(shared: &Shared, queues: &[QueuePart]) -> Result<(), AmqpError> {
-    for QueuePart { target, part, .. } in queues {
-        let finals = part.settlements.iter().filter(|settlement| settlement.is_final());
-        let mut ranges: Vec<_> = finals.flat_map(|settlement| &settlement.ranges).collect();
+    for queue in queues {
+        // Each consumer of a stream gets every message, and a deleted queue may have been one.
+        let may_be_stream = queue.is_stream || queue.place.is_deleted;
+        let reader = |settlement: &CommitSettlement| settlement.consumer.filter(|_| may_be_stream);
+        let mut ranges: Vec<_> =
+            queue.jobs().flat_map(|it| it.ranges.iter().map(move |range| (reader(it), *range))).collect();
         ranges.sort_unstable();
-        // Each consumer of a stream gets every message.
-        let is_stream = || shared.topology().queue_by_id(target.id).is_some_and(|it| it.settings.is_stream());
-        if ranges.windows(2).any(|pair| pair[1].0 - pair[0].0 < pair[0].1) && !is_stream() {
-            return Err(CommitRefusal::Returned(target.id).into_error(shared));
+        let mut pairs = ranges.iter().zip(ranges.iter().skip(1));
+        if pairs.any(|((one, (first, count)), (other, (next, _)))| one == other && next - first < *count) {
+            return Err(CommitRefusal::Returned(queue.target.id).into_error(shared));
         }
     }
     Ok(())
@@ -186,12 +208,12 @@ fn check_settled_once(shared: &Shared, queues: &[QueuePart]) -> Result<(), AmqpE
 
 /// Returns the queue that keeps the messages for other places, if there are any. Returns `None` if all queues are deleted.
 ///
-/// Only the settlements in the deciding place are atomic with the publishes. The choice follows these rules, in order:
+/// The choice follows these rules, in order:
 ///
 /// 1. If the transaction both settles and publishes in a queue with deduplication, that queue's place decides. Otherwise
 ///    the copy could arrive first, and be dropped as a duplicate of the original, which is acknowledged afterwards.
 /// 2. The queue is durable. Any other would lose the messages that it keeps in a crash.
-/// 3. The queue has settlements, so that its jobs cannot be delivered again after their results are stored.
+/// 3. The queue has jobs, so that a transaction with jobs of one place needs no promise.
 fn deciding_queue(queues: &[QueuePart]) -> Result<Option<(Place, TargetQueue)>, AmqpError> {
     if queues.iter().all(|queue| queue.place == queues[0].place) {
         return Ok(queues
@@ -199,9 +221,8 @@ fn deciding_queue(queues: &[QueuePart]) -> Result<Option<(Place, TargetQueue)>, 
             .filter(|queue| !queue.place.is_deleted)
             .map(|queue| (queue.place, queue.target)));
     }
-    let settles = |queue: &QueuePart| queue.part.settlements.iter().any(CommitSettlement::is_final);
     let replaces =
-        |queue: &&QueuePart| queue.target.drops_duplicates && queue.part.batch.count > 0 && settles(queue);
+        |queue: &&QueuePart| queue.target.drops_duplicates && queue.part.batch.count > 0 && queue.has_jobs();
     let existing = || queues.iter().filter(|queue| !queue.place.is_deleted);
     let required = existing().find(replaces).map(|queue| queue.place);
     if existing().filter(replaces).any(|queue| Some(queue.place) != required) {
@@ -210,8 +231,8 @@ fn deciding_queue(queues: &[QueuePart]) -> Result<Option<(Place, TargetQueue)>, 
              are not stored together; use one transaction for each of them",
         ));
     }
-    let best =
-        existing().max_by_key(|queue| (Some(queue.place) == required, queue.target.durable, settles(queue)));
+    let best = existing()
+        .max_by_key(|queue| (Some(queue.place) == required, queue.target.durable, queue.has_jobs()));
     Ok(best.map(|queue| (queue.place, queue.target)))
 }
 
@@ -222,7 +243,7 @@ struct Places(BTreeMap<Place, Commit>);
 impl Places {
     fn of(queues: &[QueuePart]) -> Self {
         let mut places = Self::default();
-        for QueuePart { target, name, place, part } in queues {
+        for QueuePart { target, name, place, part, .. } in queues {
             let commit = places.0.entry(*place).or_default();
             commit.parts.push((target.id, part.clone()));
             commit.names.extend(name.clone().map(|name| (target.id, name)));
@@ -234,41 +255,79 @@ impl Places {
     async fn execute(
         &mut self,
         shared: &Shared,
+        queues: &[QueuePart],
         place: Place,
         deciding: TargetQueue,
     ) -> Result<Attempt, AmqpError> {
-        let others = self.0.iter().filter(|(other, _)| **other != place && !other.is_deleted);
-        Self(others.map(|(other, it)| (*other, Commit { is_check: true, ..it.clone() })).collect())
-            .send(shared)
-            .await?;
-        let mut decision = self.0.remove(&place).unwrap_or_default();
-        decision.parts.sort_by_key(|(queue, _)| *queue != deciding.id);
-        for other in self.0.values_mut() {
-            // Exactly the parts with messages have names, in the same order.
-            let parts = other.parts.iter_mut().filter(|(_, part)| part.batch.count > 0);
-            for ((target, part), (_, name)) in parts.zip(other.names.drain(..)) {
-                decision.forwards.push(Forward {
-                    target: *target,
-                    name,
-                    batch: std::mem::take(&mut part.batch),
-                });
+        let others = || queues.iter().filter(|queue| queue.place != place);
+        let with_jobs = others().filter(|it| it.has_jobs() && it.target.durable && !it.place.is_deleted);
+        let promising: BTreeSet<_> = with_jobs.map(|queue| queue.place).collect();
+        let has_promise = |it: &QueuePart| promising.contains(&it.place) && !it.part.settlements.is_empty();
+        let forwards = others().filter(|it| it.name.is_some() || has_promise(it)).map(|it| ForwardedPart {
+            target: it.target.id,
+            name: it.name.clone().unwrap_or_else(|| ObjectName::queue("")),
+            has_promise: has_promise(it),
+            batch: it.part.batch.clone(),
+        });
+        let forwards: Vec<_> = forwards.collect();
+        let token = if forwards.is_empty() { 0 } else { shared.next_id() };
+        // Without this request, the queues would keep their jobs until they ask the deciding one.
+        let end_promises = || {
+            for queue in others().filter(|it| has_promise(it)) {
+                shared.send(queue.target, QueueRequest::EndPromise { token, is_committed: false });
             }
-            other.parts.retain(|(_, part)| !part.settlements.is_empty());
+        };
+        let preparations =
+            self.take_preparations(place, &promising, TransactionId { deciding: deciding.id, token });
+        if let Err(failure) = preparations.send(shared).await {
+            end_promises();
+            return Err(failure.into_error(shared).await);
         }
-        let arrival = (!decision.forwards.is_empty()).then(|| Arrival { deciding, token: shared.next_id() });
-        decision.token = arrival.as_ref().map_or(0, |arrival| arrival.token);
-        if let Some(id) = Self([(place, decision)].into()).send(shared).await? {
-            return Ok(Attempt::Deleted(id));
+        if !promising.is_empty() {
+            sometimes!("jobs are promised to a transaction that is not decided");
         }
-        // The transaction has taken effect, so an error would mislead the client. A settlement that fails now only
-        // causes a redelivery.
+        let mut decision = Commit { forwards, token, ..self.0.remove(&place).unwrap_or_default() };
+        decision.parts.sort_by_key(|(queue, _)| *queue != deciding.id);
+        match Self([(place, decision)].into()).send(shared).await {
+            Ok(()) => {}
+            // Promises name the deciding queue, so no other one can take its place.
+            Err(Failure::Refused(CommitRefusal::Deleted(id))) if promising.is_empty() => {
+                return Ok(Attempt::Deleted(id));
+            }
+            Err(Failure::Refused(refusal)) => {
+                end_promises();
+                return Err(refusal.into_error(shared));
+            }
+            Err(unanswered) => return Err(unanswered.into_error(shared).await),
+        }
+        // Only settlements are left that need no promise, such as requeues. The transaction has taken effect, so an error
+        // would mislead the client.
+        for rest in self.0.values_mut() {
+            rest.parts.retain(|(_, part)| !part.settlements.is_empty());
+            rest.parts.iter_mut().for_each(|(_, part)| part.batch = Batch::default());
+        }
         let _ = std::mem::take(self).send(shared).await;
-        Ok(Attempt::Committed(arrival))
+        Ok(Attempt::Committed((token != 0).then_some(Arrival { deciding, token })))
     }
 
-    /// Sends all parts at once, and waits for all of them. Returns the first error, or a queue that its place has
-    /// reported as deleted.
-    async fn send(self, shared: &Shared) -> Result<Option<QueueId>, AmqpError> {
+    /// Returns the requests that precede the decision: a promise, which is the last request to its place, or else a check.
+    fn take_preparations(&mut self, deciding: Place, promising: &BTreeSet<Place>, id: TransactionId) -> Self {
+        let mut requests: BTreeMap<_, _> =
+            promising.iter().filter_map(|place| self.0.remove_entry(place)).collect();
+        requests.values_mut().flat_map(|it| &mut it.parts).for_each(|(_, part)| part.promised_to = Some(id));
+        let checked = self.0.iter().filter(|(place, _)| **place != deciding && !place.is_deleted);
+        requests.extend(checked.map(|(place, it)| (*place, Commit { is_check: true, ..it.clone() })));
+        // If the deciding place is down already, the commit must fail before its outcome is in doubt. Otherwise the promises
+        // would stop healthy partitions until that place is back.
+        if !promising.is_empty() {
+            let parts = vec![(id.deciding, CommitPart::default())];
+            requests.insert(deciding, Commit { parts, is_check: true, ..Commit::default() });
+        }
+        Self(requests)
+    }
+
+    /// Sends all parts at once, and waits for all of them. Returns the first failure.
+    async fn send(self, shared: &Shared) -> Result<(), Failure> {
         let mut sent = Vec::new();
         for (place, part) in self.0 {
             let Some(queue) = part.first_queue() else { continue };
@@ -276,16 +335,29 @@ impl Places {
             place.send(shared, queue, Box::new(part), reply_to);
             sent.push((queue, response));
         }
-        let (mut errors, mut deleted) = (Vec::new(), None);
+        let mut result = Ok(());
         for (queue, response) in sent {
-            match response.wait().await {
-                QueueResponse::Commit(Ok(())) => {}
-                QueueResponse::Commit(Err(CommitRefusal::Deleted(id))) => deleted = Some(id),
-                QueueResponse::Commit(Err(refusal)) => errors.push(refusal.into_error(shared)),
-                _ => errors.push(shared.unavailable_error_for(queue).await),
-            }
+            result = result.and(match response.wait().await {
+                QueueResponse::Commit(answer) => answer.map_err(Failure::Refused),
+                _ => Err(Failure::Unanswered(queue)),
+            });
         }
-        errors.into_iter().next().map_or(Ok(deleted), Err)
+        result
+    }
+}
+
+enum Failure {
+    Refused(CommitRefusal),
+    /// The place of this queue may have executed its part, or may still do so.
+    Unanswered(QueueId),
+}
+
+impl Failure {
+    async fn into_error(self, shared: &Shared) -> AmqpError {
+        match self {
+            Self::Refused(refusal) => refusal.into_error(shared),
+            Self::Unanswered(queue) => shared.unavailable_error_for(queue).await,
+        }
     }
 }
 
@@ -312,13 +384,6 @@ impl Arrival {
 }
 
 impl Place {
-    fn of(shared: &Shared, queue: TargetQueue) -> Self {
-        Self {
-            remote: Some(queue.shard).filter(|shard| *shard >= shared.layout.shards),
-            is_deleted: shared.topology().queue_by_id(queue.id).is_none(),
-        }
-    }
-
     fn send(self, shared: &Shared, queue: QueueId, part: Box<Commit>, reply_to: ReplyTo) {
         let Some(mailbox) = self.remote else {
             return shared.transactions.push(TransactionInput::Commit(part, reply_to));

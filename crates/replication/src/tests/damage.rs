@@ -187,3 +187,26 @@ fn a_member_notices_that_the_others_continued_without_its_committed_entries() {
     }
     assert_eq!(cases.len(), 4);
 }
+
+#[test]
+fn a_snapshot_of_another_history_does_not_replace_committed_entries() {
+    // The other history may be shorter or longer.
+    for (seed, later) in (0..6).flat_map(|seed| [(seed, 1), (seed, 20)]) {
+        let (mut cluster, [complete, reset, behind]) = three_members(seed);
+        let copy = cluster.members[reset].disk.copy();
+        cluster.crash(behind);
+        commit(&mut cluster, 10);
+        (0..3).for_each(|at| cluster.crash(at));
+        cluster.members[reset].disk.reset_to(copy);
+        [reset, behind].into_iter().for_each(|at| cluster.start(at));
+        run(&mut cluster);
+        commit(&mut cluster, later);
+        let sender = group(&mut cluster, reset);
+        let snapshot = sender.snapshot_meta(sender.emitted()).unwrap();
+        cluster.start(complete);
+        for (at, damage) in [(behind, Damage::None), (complete, Damage::Diverged)] {
+            group(&mut cluster, at).check_snapshot(&snapshot);
+            assert_eq!(group(&mut cluster, at).damage(), damage, "seed {seed}");
+        }
+    }
+}

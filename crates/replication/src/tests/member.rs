@@ -321,6 +321,7 @@ impl Member {
         content: BTreeMap<u64, EntryContent>,
     ) -> bool {
         let Some(group) = self.group.as_mut() else { return false };
+        group.check_snapshot(&meta);
         if self.removal_log_index.is_some()
             || !group.needs_snapshot(meta.index)
             || group.begin_restore().is_err()

@@ -21,7 +21,7 @@ fn the_format_is_unchanged() {
     let append =
         Message { entries: vec![Entry { index: 5, term: 3, ..Entry::default() }], ..message.clone() };
     let values = vec![
-        (append, vec![data], true, Some(Note::Leaders(TermLeaders::of_term(3, 6))), false),
+        (append, vec![data], true, Some(Note::Leaders(TermLeaders::of_term(3, 6, (2, 7)))), false),
         (message.clone(), Vec::new(), false, Some(Note::LogEnd { term: 7, index: 8 }), false),
         (message.clone(), Vec::new(), false, Some(Note::Question(9)), false),
         (message.clone(), Vec::new(), false, Some(Note::Answer { question: 9, index: 10 }), false),

@@ -20,13 +20,15 @@ const NODE_FAULTS: [&str; 12] = [
 const CLUSTER_FAULTS: [&str; 6] = ["cut", "isolate", "partition", "firewall", "reset", "move leader"];
 
 /// Each `sometimes!` in the code, with the switch that it needs and the request or fault that leads to it.
-const MARKS: [(&str, Option<&str>, &str); 17] = [
+const MARKS: [(&str, Option<&str>, &str); 19] = [
     ("a queue is asked before its deletion", Some("delete"), "delete"),
     ("a deleted queue still has its messages", Some("delete"), "delete"),
     ("moved messages are in both queues", Some("jobs"), "jobs"),
     ("a commit is synced but not applied", Some("tx"), "tx"),
     ("a request waits for the outcome of a commit", Some("tx"), "tx"),
     ("a decided transaction sends messages to another place", Some("tx"), "tx"),
+    ("jobs are promised to a transaction that is not decided", Some("collect"), "collect"),
+    ("a decided transaction has an open promise", Some("collect"), "collect"),
     ("dead letters or due messages leave their queue", Some("dead letters"), "reject"),
     ("dead letters or due messages leave their queue", Some("ttl"), "publish"),
     ("dead letters or due messages leave their queue", Some("delays"), "publish"),
@@ -244,7 +246,7 @@ impl Generator {
         };
         let trap = Op::Trap { mark: mark.to_owned(), passes: self.random.pick(&[0, 0, 0, 0, 0, 2]), effect };
         let mut causes = Vec::new();
-        for _ in 0..if matches!(cause, "delete" | "move leader") { 1 } else { 3 } {
+        for _ in 0..if matches!(cause, "delete" | "move leader" | "collect") { 1 } else { 3 } {
             causes.extend(if cause == "move leader" { self.fault(cause) } else { self.request(cause) });
             causes.extend(matches!(cause, "publish" | "backlog").then(|| self.round_trips(3)));
         }

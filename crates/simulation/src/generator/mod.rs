@@ -153,14 +153,16 @@ impl Generator {
         ];
         self.setup.exchanges =
             exchanges.into_iter().filter(|(name, _)| self.swarm.is_on(name)).map(|on| on.1).collect();
-        let needs_several =
-            ["dead letters", "jobs", "shovels", "partitions"].into_iter().any(|name| self.swarm.is_on(name));
+        let needs_several = ["dead letters", "jobs", "shovels", "partitions", "collect"]
+            .into_iter()
+            .any(|name| self.swarm.is_on(name));
         let queues = self.random.pick(if needs_several { &[2, 2, 3, 3, 4] } else { &[1, 1, 2, 2, 4] });
         self.setup.queues = (0..queues).map(|queue| self.queue_spec(queue, queues)).collect();
         for _ in 0..self.random.pick(&[1, 2, 3, 3, 4]) {
             let client = ClientSpec {
                 node: self.node(),
-                is_transactional: self.swarm.sometimes("tx", 4),
+                is_transactional: self.swarm.sometimes("tx", 4)
+                    || self.setup.clients.is_empty() && self.swarm.is_on("collect"),
                 prefetch: self.random.pick(&[1, 3, 20, 500, 500]),
             };
             self.setup.clients.push(client);
@@ -214,6 +216,8 @@ impl Generator {
                 let passes_on = kind == QueueType::Classic && self.random.one_in(3);
                 features.push(if passes_on { Feature::RejectPublishDlx } else { Feature::RejectPublish });
             }
+        } else if self.swarm.sometimes("partitions", 1) {
+            features.push(Feature::Partition(queue as i32));
         }
         if kind == QueueType::Classic {
             let is_keyed = features.contains(&Feature::Groups) || features.contains(&Feature::Tenants);

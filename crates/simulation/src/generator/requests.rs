@@ -13,7 +13,7 @@ const LISTS: [&str; 8] =
     ["overview", "queues", "exchanges", "connections", "channels", "consumers", "nodes", "definitions"];
 
 /// The switches of requests beyond publishing, consuming and acknowledging.
-pub(super) const CLIENT_REQUESTS: [&str; 18] = [
+pub(super) const CLIENT_REQUESTS: [&str; 19] = [
     "backlog",
     "requeue",
     "reject",
@@ -32,6 +32,7 @@ pub(super) const CLIENT_REQUESTS: [&str; 18] = [
     "peak",
     "workers",
     "quiet tenant",
+    "collect",
 ];
 pub(super) const ADMIN_REQUESTS: [&str; 11] = [
     "delete",
@@ -187,6 +188,7 @@ impl Generator {
             }
             "peak" => self.peak(),
             "workers" => self.workers(),
+            "collect" => self.collect_jobs(),
             "quiet tenant" => self.quiet_tenant(),
             "races" => self.race(),
             // A consumer is hardest to stop while messages arrive, and can only settle what it has.
@@ -339,6 +341,28 @@ impl Generator {
         }
         ops.push(Op::Wait { ms: WORK_MS });
         [ops, traffic(self), traffic(self)].concat()
+    }
+
+    /// The first client collects jobs of all queues, and commits them together with a result. Leaders may move before the
+    /// commit, or while it is in flight.
+    fn collect_jobs(&mut self) -> Vec<Op> {
+        let (client, mut ops) = (0, Vec::new());
+        let commit = Op::EndTransaction { client, commits: true };
+        for queue in 0..self.setup.queues.len() {
+            let jobs = Op::Publish(Publish { client, count: 2, ..self.direct_publish(queue) });
+            ops.extend([jobs, Op::Cancel { client, queue }, Op::Consume { client, queue, no_ack: false }]);
+            self.consumers.push((client, queue));
+        }
+        ops.extend([commit.clone(), Op::AwaitAnswers, Op::Wait { ms: 100 }]);
+        if self.setup.nodes > 1 && self.swarm.sometimes("move leader", 2) {
+            let to = self.node();
+            ops.extend(self.move_leaders(to));
+            ops.push(if self.random.one_in(2) { Op::Wait { ms: 500 } } else { self.round_trips(3) });
+        }
+        let queue = self.queue();
+        ops.extend(self.result_of_worker(client, queue));
+        ops.extend([Op::Settle { client, skip: 0, count: usize::MAX, how: Settlement::Ack }, commit]);
+        ops
     }
 
     /// A new tenant publishes behind the backlogs of others, and then a consumer starts.

@@ -57,12 +57,15 @@ const FAULT_SUBJECTS: [FaultSubject; 16] = [
 
 /// With the faults that their code has to handle. Half of the seeds take one of these, the others any. Requests are in an
 /// order in which each gives the next one something to work on.
-const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 19] = [
+const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 22] = [
     (
         &["rates", "tenants", "tenant rates", "max unacked", "peak", "catch up", "many consumers", "requeue"],
         &[NEW_LEADERS, FAILOVERS],
     ),
     (&["partitions", "workers", "cancel", "disconnect", "workers"], &[NONE, NEW_LEADERS]),
+    (&["partitions", "workers", "backlog", "migration"], &[NONE]),
+    (&["partitions", "streams", "collect", "workers"], &[NEW_LEADERS, FAILOVERS, CLUSTER_GAPS]),
+    (&["collect", "many consumers"], &[CLUSTER_GAPS, CLUSTER_GAPS, LINKS]),
     (&["tenants", "many tenants", "quiet tenant", "crowds", "requeue"], &[NONE, CRASHES, FAILOVERS]),
     (&["groups", "tenants", "slow consumers", "many consumers", "crowds", "requeue"], &[NEW_LEADERS]),
     (

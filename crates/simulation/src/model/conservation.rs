@@ -214,7 +214,8 @@ impl Model {
         next.into_iter().any(|(id, queue, way)| self.follow(id, queue, way, search))
     }
 
-    /// Whether a consumer has had the copy that has come this way. A stream must still have it at the end.
+    /// Whether a consumer has had the copy that has come this way. A stream without named consumers must still have it
+    /// at the end.
     fn is_consumed(&self, id: MessageId, queue: QueueId, way: Way) -> bool {
         let Some(copy) = self.messages[id].copies.get(&Place::Queue(queue)) else { return false };
         let is_this_copy = match way {
@@ -223,6 +224,9 @@ impl Model {
             Way::Twin | Way::Transfer(_) => true,
         };
         match self.setup.queues[queue].kind {
+            QueueType::Stream if self.setup.queues[queue].has_named_consumers() => {
+                is_this_copy && (copy.acknowledged.is_some() || copy.rejection.is_some())
+            }
             QueueType::Stream => is_this_copy && copy.last_delivered >= self.drain_began,
             QueueType::Classic | QueueType::Quorum => is_this_copy && copy.acknowledged.is_some(),
         }

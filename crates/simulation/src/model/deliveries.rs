@@ -70,9 +70,14 @@ impl Model {
                 .fail(format!("{problem} (message {id} from {place:?}: {:?})", self.messages.get(id)));
         }
         self.deliveries.late_ms = self.deliveries.late_ms.max(now().saturating_sub(self.due(delivery)));
+        let is_timely = !self.may_be_held_up(delivery);
         let copy = self.messages[id].copies.entry(place).or_default();
+        if is_timely {
+            copy.last_timely = (now(), connection, is_redelivered);
+        }
         copy.deliveries += 1;
         copy.was_unmarked |= !is_redelivered;
+        copy.was_fetched |= delivery.consumer.is_none();
         copy.last_delivered = now();
         let deaths = if delivery.props.has_header("x-death") { delivery.props.deaths() } else { Vec::new() };
         copy.died_in.extend(deaths.iter().map(|death| lookup(death, "queue").unwrap().text().to_owned()));
@@ -135,6 +140,8 @@ impl Model {
             self.check_delivery_count(delivery, queue)?;
             self.check_group(delivery, queue)?;
             self.check_group_order(delivery, queue)?;
+        } else if self.setup.queues[queue].has_named_consumers() && !self.may_have_lost_end() {
+            self.check_repetition(delivery, queue)?;
         }
         self.check_deduplication(delivery, queue)?;
         self.check_order(delivery, queue)
@@ -156,6 +163,20 @@ impl Model {
             || self.severity >= Severity::LinksBreak && self.messages[delivery.id].is_routed_at_once();
         let copy = self.messages[delivery.id].copies.get(&delivery.place);
         self.leaving.contains(&delivery.connection) || may_be_late && copy.is_some_and(is_late_first)
+    }
+
+    /// Whether this can be the delivery that another connection has got as a repetition, during a fault that has not ended. A
+    /// paused node still passes on what it had received.
+    ///
+    /// docs/reference/clusters.md: "Its unacknowledged messages are delivered again, marked as redelivered."
+    fn may_be_held_up(&self, delivery: &Delivery) -> bool {
+        let Some(copy) = self.messages[delivery.id].copies.get(&delivery.place) else { return false };
+        let (at, connection, was_repetition) = copy.last_timely;
+        was_repetition
+            && connection != delivery.connection
+            && self.setup.nodes > 1
+            && self.readers[&(delivery.place, delivery.connection)] <= at
+            && [at, now()].into_iter().all(|time| self.history.is_disturbed(time, time))
     }
 
     fn check_content(&self, delivery: &Delivery) -> Rule {
@@ -244,17 +265,25 @@ impl Model {
         })
     }
 
+    /// docs/reference/streams.md: "Only a power failure with a relaxed"
+    fn may_have_lost_end(&self) -> bool {
+        self.setup.limits.is_sync_relaxed && self.severity == Severity::NodesEnd
+    }
+
     /// docs/reference/streams.md: "An offset never refers to another message, not even after a crash."
     fn check_offset(&mut self, delivery: &Delivery, queue: QueueId) -> Rule {
         let headers = delivery.props.headers.as_ref().unwrap();
         let offset = lookup(headers, "x-stream-offset").map(Value::int).ok_or("it has no offset")?;
-        // docs/reference/streams.md: "Only a power failure with a relaxed"
-        let may_have_lost_end = self.setup.limits.is_sync_relaxed && self.severity == Severity::NodesEnd;
-        let is_same_stream = self.history.is_certain(Fact::Exists(queue), 0, now()) && !may_have_lost_end;
+        let is_same_stream =
+            self.history.is_certain(Fact::Exists(queue), 0, now()) && !self.may_have_lost_end();
         let known = *self.deliveries.offsets.entry((queue, offset)).or_insert(delivery.id);
         require(known == delivery.id || !is_same_stream, || {
             format!("the offset {offset} was that of message {known}")
         })?;
+        // Named consumers share the messages, so the rules for queues apply instead.
+        if self.setup.queues[queue].has_named_consumers() {
+            return Ok(());
+        }
         let last = self.deliveries.last_offsets.insert((delivery.connection, delivery.consumer), offset);
         let Seen { gaps, offsets, .. } = &mut self.deliveries;
         gaps.extend(
@@ -369,15 +398,21 @@ impl Model {
             !message.is_routed_at_once() || message.spec.to == Target::Exchange(Exchange::Deduplicating);
         // docs/reference/message-groups.md: "When a leader fails, a connection breaks or an acknowledgement times out, the old"
         // docs/reference/clusters.md: "Consumers first get the old messages, marked as redelivered"
+        // docs/reference/clusters.md: "keeps its messages, and the queue continues when it has settled them"
+        let is_kept = self.setup.queues[queue].partition_index().is_some() && !copy.was_fetched;
         let is_disturbed = |until| {
             (self.severity > Severity::LeadersMove || may_arrive_twice)
                 && self.history.is_disturbed(message.sent, until)
-                || self.is_migrated(queue)
+                || self.is_migrated(queue) && !(is_kept && self.severity <= Severity::LeadersMove)
         };
         require(self.holder_of(copy).is_none() || is_disturbed(now()), || {
             "two consumers have it".to_owned()
         })?;
         let Some((acknowledged, connection)) = copy.acknowledged else { return Ok(()) };
+        // docs/reference/streams.md: "and all messages after an unacknowledged one"
+        if self.setup.queues[queue].has_named_consumers() && self.may_follow_open_message(delivery, queue) {
+            return Ok(());
+        }
         // A refused commit returns the messages that it has acknowledged, and they can arrive before its refusal.
         let may_be_refused = self.asking.get(&connection) == Some(&true) && self.may_refuse_with(406, true);
         let is_unsent = self.unsent_since.get(&connection).is_some_and(|since| *since <= acknowledged);
@@ -387,6 +422,16 @@ impl Model {
         require(may_be_unread || is_disturbed(acknowledged + WORK_MS), || {
             "it is back after its acknowledgement".to_owned()
         })
+    }
+
+    /// Whether an earlier message of a stream was repeated after this one was acknowledged, so that a consumer may have
+    /// begun again at that one.
+    fn may_follow_open_message(&self, delivery: &Delivery, queue: QueueId) -> bool {
+        let copy_of = |id: &MessageId| self.messages[*id].copies.get(&delivery.place);
+        let since = copy_of(&delivery.id).and_then(|copy| copy.first_acknowledged).unwrap_or(0);
+        let all = self.deliveries.offsets.range((queue, 0)..=(queue, i64::MAX)).map(|(_, id)| id);
+        let mut earlier = all.take_while(|id| **id != delivery.id).filter_map(copy_of);
+        earlier.any(|copy| copy.deliveries > 1 && copy.last_delivered >= since)
     }
 
     /// docs/reference/message-groups.md: "unacknowledged messages per group, 1 to 65,535, all at one consumer"

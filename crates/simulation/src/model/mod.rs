@@ -97,11 +97,15 @@ struct Copy {
     deliveries: u32,
     /// One of them had no flag `redelivered`.
     was_unmarked: bool,
+    /// One of them was the answer to `basic.get`.
+    was_fetched: bool,
     /// One of them had no `x-death`.
     had_no_death: bool,
     /// The names of the queues in their `x-death`.
     died_in: BTreeSet<String>,
     last_delivered: Time,
+    /// The time, the connection and the flag `redelivered` of the last delivery that no fault can have held up.
+    last_timely: (Time, usize, bool),
     /// The connections whose consumers have had it.
     consumed_by: BTreeSet<usize>,
     /// When a consumer has last given it back.
@@ -388,10 +392,12 @@ impl Model {
 
     fn may_refuse_with(&self, code: u16, is_commit: bool) -> bool {
         // docs/reference/clusters.md: "A commit is refused with 406 if it settles a message that was returned to its queue"
-        let may_return = self.setup.nodes > 1 && self.severity > Severity::None;
+        let may_return = self.setup.nodes > 1 && self.severity > Severity::LeadersMove;
+        // docs/reference/clusters.md: "must acknowledge in order"
+        let may_fail = may_return || self.setup.queues.iter().any(QueueSpec::has_named_consumers);
         (0..self.setup.queues.len()).any(|queue| match code {
             404 => !self.history.is_certain(Fact::Exists(queue), 0, Time::MAX),
-            406 => is_commit && (may_return || self.may_refuse(queue) || self.is_migrated(queue)),
+            406 => is_commit && (may_fail || self.may_refuse(queue) || self.is_migrated(queue)),
             _ => false,
         })
     }
@@ -441,31 +447,6 @@ impl Model {
             && !self.setup.is_rabbitmq;
         self.messages.push(message);
         (self.messages.len() - 1, self.messages.last().unwrap())
-    }
-
-    /// Takes the publishes and the settlements of a transaction.
-    pub(crate) fn commit_sent(
-        &mut self,
-        ids: &[MessageId],
-        settlements: &[(MessageId, Place, Settlement)],
-    ) -> CommitId {
-        for id in ids {
-            let message = &mut self.messages[*id];
-            message.transaction = ids.first().copied();
-            message.released = (!message.is_half()).then(now);
-        }
-        self.commits.push(Commit {
-            sent: now(),
-            first: ids.first().copied(),
-            settlements: settlements.to_vec(),
-            settles_one_queue: settlements.windows(2).all(|pair| pair[0].1 == pair[1].1),
-            answered: None,
-        });
-        self.commits.len() - 1
-    }
-
-    pub(crate) fn committed(&mut self, commit: CommitId) {
-        self.commits[commit].answered = Some(now());
     }
 
     /// Chooses half messages to resolve, and notes the resolutions as sent. One without a confirm is repeated.

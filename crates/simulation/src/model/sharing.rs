@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::deliveries::{ConsumerId, Rule, require};
 use super::history::{WORK_MS, now};
 use super::{Delivery, Fact, MessageId, Model, Place, Severity, Time};
-use crate::scenario::{Feature, QueueId};
+use crate::scenario::{Feature, QueueId, QueueType};
 
 /// With this memory for messages, a lane waits for the disk only for messages from before a fault.
 const AMPLE_MEMORY_BYTES: usize = 4 << 20;
@@ -53,6 +53,13 @@ impl Model {
         (shares.changed, shares.owner) = (now(), None);
     }
 
+    /// Whether any consumer with free prefetch must get the ready messages of a queue, whatever the others hold.
+    pub(crate) fn serves_everyone(&self, queue: QueueId) -> bool {
+        let may_wait =
+            |it| matches!(it, Feature::SingleActiveConsumer | Feature::Groups | Feature::MaxUnacked(_));
+        self.setup.queues[queue].kind != QueueType::Stream && !self.features(queue, 0).any(may_wait)
+    }
+
     pub(super) fn check_sharing(&mut self, delivery: &Delivery, queue: QueueId) -> Rule {
         let (message, consumer) = (&self.messages[delivery.id], (delivery.connection, delivery.consumer));
         let departure =
@@ -74,17 +81,17 @@ impl Model {
         for feature in self.setup.queues[queue].features.clone() {
             match feature {
                 Feature::Rate(count, burst) => self.check_rate(queue, None, count, burst)?,
-                // A migration requeues all deliveries, and the tenants are new to the successor.
-                _ if self.is_migrated(queue) => {}
                 Feature::TenantRate(count, burst) => {
                     self.check_rate(queue, Some(departure.1), count, burst)?;
                 }
+                Feature::Partition(index) if is_stable && delivery.consumer.is_some() => {
+                    self.check_partition(delivery, queue, index)?;
+                }
+                // A migration requeues all other deliveries, and the tenants are new to the successor.
+                _ if self.is_migrated(queue) => {}
                 Feature::MaxUnacked(limit) if is_stable && !delivery.no_ack => {
                     let held = self.held_by_consumers(delivery, queue).count();
                     require(held < limit as usize, || format!("{held} other messages are unacknowledged"))?;
-                }
-                Feature::Partition(index) if is_stable && delivery.consumer.is_some() => {
-                    self.check_partition(delivery, queue, index)?;
                 }
                 Feature::Tenants => self.check_turns(delivery, queue)?,
                 _ => {}
@@ -115,14 +122,18 @@ impl Model {
         self.shares[&queue].consumers.iter().filter(is_held).map(|(_, consumer)| *consumer)
     }
 
-    /// docs/reference/partitions.md: "The one at position `index` modulo their number is active."
+    /// docs/reference/partitions.md: "each further partition goes to the next one"
     fn check_partition(&mut self, delivery: &Delivery, queue: QueueId, index: i32) -> Rule {
         let (consumer, shares) = ((delivery.connection, delivery.consumer), &self.shares[&queue]);
         let other =
             self.held_by_consumers(delivery, queue).find(|other| *other != consumer && other.1.is_some());
         require(other.is_none(), || format!("the worker {other:?} has not finished"))?;
         let certain = shares.changed + WORK_MS;
-        if self.messages[delivery.id].sent < certain || self.history.is_disturbed(shares.changed, certain) {
+        // In a migration the workers join the successor one after the other.
+        if self.is_migrated(queue)
+            || self.messages[delivery.id].sent < certain
+            || self.history.is_disturbed(shares.changed, certain)
+        {
             return Ok(());
         }
         require(shares.owner.is_none_or(|owner| owner == consumer), || "the partition has moved".to_owned())?;

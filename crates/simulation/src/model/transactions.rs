@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{ChangeId, Fact, Message, MessageId, Model, Origin, Place, Time, WORK_MS, Withdrawal};
+use super::{ChangeId, Fact, Message, MessageId, Model, Origin, Place, Time, WORK_MS, Withdrawal, now};
 use crate::scenario::{Exchange, QueueId, QueueType, Settlement, Target};
 
 pub(crate) type CommitId = usize;
@@ -12,12 +12,34 @@ pub(super) struct Commit {
     /// The first message that it publishes.
     pub(super) first: Option<MessageId>,
     pub(super) settlements: Vec<(MessageId, Place, Settlement)>,
-    /// All its settlements are of one queue, so they are atomic with its publishes in a cluster too.
-    pub(super) settles_one_queue: bool,
     pub(super) answered: Option<Time>,
 }
 
 impl Model {
+    /// Takes the publishes and the settlements of a transaction.
+    pub(crate) fn commit_sent(
+        &mut self,
+        ids: &[MessageId],
+        settlements: &[(MessageId, Place, Settlement)],
+    ) -> CommitId {
+        for id in ids {
+            let message = &mut self.messages[*id];
+            message.transaction = ids.first().copied();
+            message.released = (!message.is_half()).then(now);
+        }
+        self.commits.push(Commit {
+            sent: now(),
+            first: ids.first().copied(),
+            settlements: settlements.to_vec(),
+            answered: None,
+        });
+        self.commits.len() - 1
+    }
+
+    pub(crate) fn committed(&mut self, commit: CommitId) {
+        self.commits[commit].answered = Some(now());
+    }
+
     /// No acknowledged message has returned after a commit that has taken effect, and no other commit has acknowledged it.
     ///
     /// docs/reference/clusters.md: "So each job gives exactly one result, whichever node fails."
@@ -87,22 +109,22 @@ impl Model {
 
     /// Returns the acknowledged messages that would be delivered again without the commit, and whether they were.
     ///
-    /// docs/reference/clusters.md: "If it settles messages of several places, those of one place are atomic with it"
+    /// docs/reference/clusters.md: "A commit can settle jobs of several places"
     fn checked_acks<'m>(&'m self, commit: &'m Commit) -> impl Iterator<Item = (MessageId, Place, bool)> + 'm {
-        let is_atomic =
-            !self.setup.limits.is_sync_relaxed && (self.setup.nodes == 1 || commit.settles_one_queue);
+        let is_atomic = !self.setup.limits.is_sync_relaxed;
         let acks = commit.settlements.iter().filter(move |(.., how)| is_atomic && *how == Settlement::Ack);
         acks.filter_map(|(id, place, _)| {
             let (Place::Queue(queue), message) = (*place, &self.messages[*id]) else { return None };
             // docs/reference/clusters.md: "A job that is in its queue twice gives two results"
             let may_be_there_twice = self.setup.nodes > 1
                 && (self.is_migrated(queue) || message.spec.to == Target::Exchange(Exchange::Deduplicating));
-            let is_certain = self.setup.queues[queue].kind != QueueType::Stream
+            let spec = &self.setup.queues[queue];
+            let is_certain = (spec.kind != QueueType::Stream || spec.has_named_consumers())
                 && !may_be_there_twice
                 && message.is_routed_at_once()
                 && !self.may_get_moved_messages(queue)
                 && self.stays_until_acknowledged(*id, queue);
-            let delivered = message.copies[place].last_delivered;
+            let (delivered, ..) = message.copies[place].last_timely;
             // docs/reference/clusters.md: "A commit that a fault holds up can still succeed after its job was delivered again."
             let has_crossed = self.setup.nodes > 1
                 && commit.answered.is_some_and(|answered| delivered <= answered)

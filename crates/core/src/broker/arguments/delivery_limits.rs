@@ -30,7 +30,7 @@ pub struct DeliveryLimits {
 }
 
 /// `count` deliveries in `period_ms`, and up to `burst` at once after a pause. All three are at least 1.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Rate {
     pub count: u64,
     pub period_ms: u64,

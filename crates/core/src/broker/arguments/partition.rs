@@ -9,12 +9,16 @@
 //! 2 workers   A  B  A  B  A  B
 //! 3 workers   A  B  C  A  B  C
 //! ```
+//!
+//! Each topic begins at another worker, chosen by its name. Otherwise A and B would get all topics with two partitions,
+//! however many workers there are.
 
 use amq_protocol::types::FieldTable;
 use serde::{Deserialize, Serialize};
 
 use super::validate::{ArgumentCheck, invalid_argument};
 use super::value::number;
+use crate::broker::exchange::hash::hash;
 use crate::broker::ids::ConnectionId;
 use crate::protocol::error::AmqpError;
 
@@ -26,6 +30,8 @@ pub const PARTITION_INDEX: &str = "x-partition-index";
 pub struct Partition {
     /// The number of the partition that the consumer has subscribed to.
     pub index: u16,
+    /// The position of the worker that gets partition 0 of this topic, modulo the number of workers.
+    pub first_worker: u32,
     /// These two order the consumers.
     pub connection: ConnectionId,
     pub tag: String,
@@ -33,10 +39,21 @@ pub struct Partition {
 
 impl Partition {
     /// Returns `None` for a consumer without a valid index.
+    ///
+    /// The topic is the name of the queue without the index at its end. If the name does not end in the index, the
+    /// partitions of one topic could not agree on a worker, so they begin with the first.
     #[must_use]
-    pub fn read(arguments: &FieldTable, connection: ConnectionId, tag: &str) -> Option<Box<Self>> {
+    pub fn read(
+        arguments: &FieldTable,
+        queue: &str,
+        connection: ConnectionId,
+        tag: &str,
+    ) -> Option<Box<Self>> {
         let index = u16::try_from(number(arguments, PARTITION_INDEX)?).ok()?;
-        Some(Box::new(Self { index, connection, tag: tag.to_owned() }))
+        let topic = queue.trim_end_matches(|c: char| c.is_ascii_digit());
+        let has_topic = queue[topic.len()..].parse() == Ok(index);
+        let first_worker = if has_topic { (hash(topic.as_bytes()) >> 32) as u32 } else { 0 };
+        Some(Box::new(Self { index, first_worker, connection, tag: tag.to_owned() }))
     }
 
     /// Checks the argument of a consumer. `is_one_active` says whether only one of it and its peers gets messages.
@@ -69,7 +86,8 @@ impl Partition {
         let highest = consumers.iter().map(|(_, priority, _)| *priority).max()?;
         consumers.retain(|(_, priority, _)| *priority == highest);
         consumers.sort_by_key(|(.., claim)| (claim.connection, &claim.tag));
-        let position = usize::from(consumers.first()?.2.index) % consumers.len();
+        let Self { index, first_worker, .. } = *consumers.first()?.2;
+        let position = (first_worker as usize + usize::from(index)) % consumers.len();
         Some(consumers.swap_remove(position).0)
     }
 }

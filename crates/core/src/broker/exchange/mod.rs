@@ -8,7 +8,7 @@
 mod consistent_hash;
 mod destinations;
 mod direct;
-mod hash;
+pub(super) mod hash;
 mod headers;
 mod hop_set;
 mod steps;

@@ -60,6 +60,10 @@ pub enum QueueCommand {
     Abort(u64),
     /// The target has stored the messages of an [`Effect::Forward`] with this number, or they were undeliverable.
     Forwarded(u64, QueueId),
+    /// The attempt of an [`Effect::SendOutcome`] has ended. Unless the target has logged the outcome, it is repeated.
+    OutcomeSent { target: QueueId, token: u64, is_logged: bool },
+    /// The transaction with this token, to which the queue has promised messages, is committed or has failed.
+    EndPromise { token: u64, is_committed: bool },
     /// Acknowledge, reject or requeue deliveries. Requeued messages get their old positions.
     Settle(Settlement, ConsumerId, Vec<SeqRange>),
     /// Add a consumer. The caller has checked [`Queue::may_consume`].
@@ -180,8 +184,8 @@ impl Queue {
     #[inline]
     fn begin_command(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
         self.consumers.set_time(now_ms);
-        if std::mem::take(&mut self.is_starting) {
-            self.start(now_ms, effects);
+        if let Some(start) = self.pending_start.take() {
+            self.start(start, now_ms, effects);
         }
         if self.has_features() {
             self.before_command(now_ms);
@@ -262,15 +266,24 @@ impl Queue {
             Command::Forwarded(number, target) => {
                 self.states.store.record(&Change::Forwarded(number, target));
             }
-            Command::Settle(kind, consumer, ranges) => self.settle(kind, consumer, &ranges, now_ms, effects),
+            Command::OutcomeSent { target, token, is_logged } => {
+                self.outcome_sent(target, token, is_logged, effects);
+            }
+            Command::EndPromise { token, is_committed } => {
+                self.end_promise(token, is_committed, now_ms, effects);
+            }
+            Command::Settle(kind, consumer, ranges) => {
+                self.settle_unless_promised(kind, consumer, ranges, now_ms, effects);
+            }
             Command::Consume(spec) => self.add_consumer(spec, now_ms, effects),
             Command::Suspend(consumer) => self.consumers.suspend(consumer),
             Command::Cancel(consumer) => self.cancel_consumer(consumer, now_ms),
             Command::ConsumerLost(consumer) => self.lose_consumer(consumer, now_ms),
+            Command::RecoverDeliveries(..) if !self.are_deliveries_recovering => {}
             Command::RecoverDeliveries(consumer, ranges) => self.recover_deliveries(consumer, &ranges),
             Command::DeliveriesRecovered => {
-                self.skip_tokens_of_recovery(now_ms);
                 self.are_deliveries_recovering = false;
+                self.with_stream(|stream, queue| stream.elect_all(queue, now_ms));
             }
             Command::ConsumersRecovered => self.finish_consumer_recovery(now_ms),
             Command::Credit(consumer, bytes) => {
@@ -326,6 +339,7 @@ impl Queue {
     }
 
     fn add_consumer(&mut self, spec: ConsumerSpec, now_ms: u64, effects: &mut Vec<Effect>) {
+        let id = spec.id;
         self.pending_deletion = None;
         self.set_had_consumer(true);
         if self.options.is_stream() {
@@ -333,6 +347,7 @@ impl Queue {
         } else {
             self.consumers.add(spec);
         }
+        self.consumers.recover_unacked(id, self.promised_by(id));
     }
 
     pub(super) fn cancel_consumer(&mut self, id: ConsumerId, now_ms: u64) {
@@ -510,10 +525,8 @@ impl Queue {
     }
 
     /// Makes messages unacknowledged that the previous leader delivered to a consumer.
-    fn recover_deliveries(&mut self, consumer: ConsumerId, ranges: &[SeqRange]) {
-        let is_stream =
-            self.with_stream(|stream, queue| stream.recover_deliveries(queue, consumer, ranges)).is_some();
-        if is_stream || !self.are_deliveries_recovering {
+    pub(super) fn recover_deliveries(&mut self, consumer: ConsumerId, ranges: &[SeqRange]) {
+        if self.with_stream(|stream, queue| stream.recover_deliveries(queue, consumer, ranges)).is_some() {
             return;
         }
         for (first, length) in ranges {

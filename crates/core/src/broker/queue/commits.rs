@@ -12,10 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::admission::{Claims, Verdict, Way};
 use super::producers::TOO_MANY_PRODUCERS;
-use super::store::{Change, Forward, LARGE_SEGMENT_BYTES, SEGMENT_BYTES_MAX};
-use super::{
-    BASIC_GET_CONSUMER, Changes, CommitKey, ConsumerId, DeathReason, Effect, Queue, SeqRange, Settlement,
-};
+use super::store::{Change, Forward, LARGE_SEGMENT_BYTES, Promise, SEGMENT_BYTES_MAX};
+use super::{Changes, CommitKey, CommitSettlement, DeathReason, Effect, Queue, Settlement, TransactionId};
 use crate::broker::batch::{self, Batch};
 use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
@@ -23,6 +21,8 @@ use crate::broker::undeliverable::ObjectName;
 
 const NO_ROOM: &str = "has no room: its vhost has reached max-stored-bytes, or at-least-once dead letters use up its \
                        length limit";
+const ABANDONED: &str =
+    "has got the transaction too late, and its other queues have taken their messages back";
 
 /// Everything that a transaction does in one queue.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -31,33 +31,28 @@ pub struct CommitPart {
     #[serde(skip)]
     pub batch: Batch,
     pub settlements: Vec<CommitSettlement>,
+    /// Present if another place decides. The queue then only checks the messages, and promises the settlements.
+    pub promised_to: Option<TransactionId>,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct CommitSettlement {
-    /// `None` if the channel's consumer is known not to hold these messages, because they were delivered before a link
-    /// broke or the leader changed.
-    pub consumer: Option<ConsumerId>,
-    pub kind: Settlement,
-    pub ranges: Vec<SeqRange>,
-    /// The consumer reads a stream under a name, so its settlements move a stored offset.
-    pub is_named: bool,
-}
-
-impl CommitSettlement {
-    /// Whether the messages will not be delivered again.
-    #[must_use]
-    pub fn is_final(&self) -> bool {
-        matches!(self.kind, Settlement::Ack | Settlement::Reject)
-    }
-}
-
-/// The messages of a transaction for queues in other places, which the deciding queue sends on.
+/// The parts of a transaction for queues in other places, which the deciding queue sends on.
 #[derive(Clone, Debug, Default)]
 pub struct Forwards {
     /// See [`Queue::is_forwarding`].
     pub token: u64,
-    pub batches: Vec<(QueueId, ObjectName, Batch)>,
+    pub parts: Vec<ForwardedPart>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ForwardedPart {
+    pub target: QueueId,
+    /// The messages are kept under this name if the target is deleted before they arrive.
+    pub name: ObjectName,
+    /// The target has promised settlements, and waits for the outcome.
+    pub has_promise: bool,
+    /// May be empty if there is a promise. The encoding between nodes adds the messages without a copy.
+    #[serde(skip)]
+    pub batch: Batch,
 }
 
 /// Reason why a queue refuses its part.
@@ -135,21 +130,37 @@ impl Queue {
     ) -> Result<Reserved, PartRefusal> {
         debug_assert!(!self.must_wait(&part.batch), "the outcome of an earlier commit is needed first");
         self.answer(now_ms, effects, |queue, _| {
-            let part = CommitPart { batch: queue.adapt_batch(part.batch), ..part };
+            let (mut part, token) =
+                (CommitPart { batch: queue.adapt_batch(part.batch), ..part }, forwards.token);
+            if forwards.parts.iter().any(|it| it.has_promise)
+                && queue.states.store.tables().is_abandoned(token)
+            {
+                return Err(PartRefusal::Rule(ABANDONED.to_owned()));
+            }
             let (verdicts, claims) = queue.judge_part(&part, now_ms)?;
-            let mut changes = queue.settlement_changes(&part.settlements, now_ms);
-            queue.add_publish_changes(&part.batch, &verdicts, now_ms, &mut changes);
-            let (number, token) = (queue.states.store.issue_stamp(), forwards.token);
-            let forward = |(target, name, batch): (_, _, Batch)| Forward {
+            let mut changes = Vec::new();
+            if let Some(TransactionId { deciding, token }) = part.promised_to {
+                let settlements = std::mem::take(&mut part).settlements;
+                let promise = Box::new(Promise { deciding, settlements, since_ms: now_ms });
+                changes.extend(
+                    (!promise.settlements.is_empty()).then_some(Change::Promise(token, Some(promise))),
+                );
+            } else {
+                changes = queue.settlement_changes(&part.settlements, now_ms);
+                queue.add_publish_changes(&part.batch, &verdicts, now_ms, &mut changes);
+            }
+            let number = queue.states.store.issue_stamp();
+            let forward = |ForwardedPart { target, name, has_promise, batch }| Forward {
                 number,
                 target,
                 name,
                 token,
+                has_promise,
                 records: batch.records,
             };
-            changes.extend(forwards.batches.into_iter().map(forward).map(Box::new).map(Change::Forward));
+            changes.extend(forwards.parts.into_iter().map(forward).map(Box::new).map(Change::Forward));
             queue.states.store.reserve(number, changes);
-            let CommitPart { batch: Batch { count, publisher, .. }, settlements } = part;
+            let CommitPart { batch: Batch { count, publisher, .. }, settlements, .. } = part;
             queue.commits.push(PendingCommit {
                 number,
                 claims,
@@ -209,23 +220,20 @@ impl Queue {
     /// Whether the messages of a settlement still belong to its channel.
     ///
     /// After a change of the leader or a broken link, two workers can have the same job. If both could commit, the job
-    /// would have two results, so a message must still be unacknowledged. A commit that was in flight during the change
-    /// reaches the new leader before the report of its deliveries. These messages are ready then, and have not been
-    /// given to anyone else while the leader still waits for such reports.
+    /// would have two results, so a message must still be unacknowledged, and not promised to another transaction.
     fn may_settle(&self, settlement: &CommitSettlement) -> bool {
         let mut seqs =
             settlement.ranges.iter().flat_map(|(first, count)| *first..first.saturating_add(*count));
-        if let Some(stream) = self.kind.stream() {
-            !settlement.is_named || stream.holds(&self.states, settlement)
-        } else if settlement.consumer.is_some() {
-            seqs.all(|seq| self.states.is_unacked(seq))
-        } else {
-            self.are_deliveries_recovering && seqs.all(|seq| self.states.is_ready(seq))
+        let is_free =
+            settlement.consumer.is_some_and(|id| self.split_promised(id, &settlement.ranges).is_none());
+        match self.kind.stream() {
+            Some(stream) => !settlement.is_named || is_free && stream.holds(&self.states, settlement),
+            None => is_free && seqs.all(|seq| self.states.is_unacked(seq)),
         }
     }
 
     /// Returns what a restart must know about the settlements. It requeues all deliveries anyway.
-    fn settlement_changes(&self, settlements: &[CommitSettlement], now_ms: u64) -> Vec<Change> {
+    pub(super) fn settlement_changes(&self, settlements: &[CommitSettlement], now_ms: u64) -> Vec<Change> {
         if let Some(stream) = self.kind.stream() {
             return stream.offset_changes(settlements, now_ms);
         }
@@ -275,15 +283,7 @@ impl Queue {
         self.expire(now_ms, effects);
         let changes = self.states.store.commit(number);
         // The settlements precede the deliveries, so that a requeued message comes before a copy that follows it.
-        for settlement in commit.settlements {
-            // Messages that no consumer holds are in the queue already, and need no requeue.
-            if let Some(consumer) =
-                settlement.consumer.or_else(|| settlement.is_final().then_some(BASIC_GET_CONSUMER))
-            {
-                self.settle(settlement.kind, consumer, &settlement.ranges, now_ms, effects);
-            }
-        }
-
+        self.apply_settlements(&commit.settlements, now_ms, effects);
         let stored: u64 =
             changes.iter().filter_map(Change::appended).map(|(_, batch)| u64::from(batch.count)).sum();
         self.counters.messages.publish += commit.published;
@@ -292,6 +292,17 @@ impl Queue {
         self.on_added(&changes, true, effects);
         if changes.iter().any(|change| matches!(change, Change::Forward(_))) {
             self.send_forwards(|forward| forward.number == number, effects);
+        }
+    }
+
+    pub(super) fn apply_settlements(
+        &mut self,
+        settlements: &[CommitSettlement],
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        for CommitSettlement { consumer, kind, ranges, .. } in settlements {
+            consumer.iter().for_each(|id| self.settle(*kind, *id, ranges, now_ms, effects));
         }
     }
 
@@ -308,18 +319,35 @@ impl Queue {
     }
 
     fn send_forwards(&self, is_sent: impl Fn(&Forward) -> bool, effects: &mut Vec<Effect>) {
-        let completed_below = self.states.store.commits_completed_below();
-        for Forward { number, target, name, records, .. } in
-            self.states.store.tables().forwards().filter(|it| is_sent(it))
-        {
-            let batch = Box::new(Batch::parse(records.clone()).unwrap_or_default());
-            effects.push(Effect::Forward {
-                target: *target,
-                name: name.clone(),
-                number: *number,
-                completed_below,
-                batch,
-            });
+        let forwards = self.states.store.tables().forwards().filter(|it| is_sent(it));
+        effects.extend(forwards.map(|it| match it.has_promise {
+            true => Effect::SendOutcome { target: it.target, token: it.token },
+            false => self.forward_messages(it),
+        }));
+    }
+
+    fn forward_messages(&self, forward: &Forward) -> Effect {
+        let Forward { number, target, name, records, .. } = forward.clone();
+        let (completed_below, batch) =
+            (self.states.store.commits_completed_below(), Batch::parse(records).unwrap_or_default());
+        Effect::Forward { target, name, number, completed_below, batch: Box::new(batch) }
+    }
+
+    /// Continues with the messages for a target that has learned the outcome.
+    pub(super) fn outcome_sent(
+        &mut self,
+        target: QueueId,
+        token: u64,
+        is_logged: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        let forward =
+            self.states.store.tables().forwards().find(|it| (it.target, it.token) == (target, token));
+        match forward {
+            None => {}
+            Some(_) if !is_logged => effects.push(Effect::SendOutcome { target, token }),
+            Some(forward) if !forward.records.is_empty() => effects.push(self.forward_messages(forward)),
+            Some(&Forward { number, .. }) => self.states.store.record(&Change::Forwarded(number, target)),
         }
     }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::consumers::ConsumerId;
+use super::ConsumerId;
 use super::due_loading::DueRequest;
 use super::store::Changes;
 use crate::broker::batch::Batch;
@@ -147,6 +147,15 @@ pub enum Effect {
         /// Boxed, so that the frequent effects stay small.
         batch: Box<Batch>,
     },
+    /// Send [`super::QueueCommand::EndPromise`] to a queue in another place, as soon as everything logged so far is safe.
+    /// Then send [`super::QueueCommand::OutcomeSent`].
+    SendOutcome {
+        target: QueueId,
+        token: u64,
+    },
+    /// Call [`super::Queue::abandon`] on the deciding queue. If the transaction has failed, or that queue is deleted, send
+    /// [`super::QueueCommand::EndPromise`]. The effect is repeated while the promise lasts.
+    AskForOutcome(super::TransactionId),
     /// Publish a message to the dead-letter exchange, then send [`super::QueueCommand::DeadLettered`].
     DeadLetter {
         /// Message number in this queue.

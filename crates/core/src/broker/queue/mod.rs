@@ -19,7 +19,7 @@
 //!
 //! - `states`: which are ready, unacknowledged or withheld; length limits
 //! - `consumers`, `turns`, `prefetch`: consumer capacity and order; `throttle`: rate limits
-//! - `settling`: what follows a delivery
+//! - `settling`: what follows a delivery; `promises`: settlements that another place decides
 //! - `due_times`, `due_loading`: expiry, and loading from the cold store before it
 //! - `dead_letters`: sends dead letters in order; `pending_deletion`: an automatic deletion that waits for them
 //! - `grace_period`: the time for which a replicated auto-delete queue waits for lost consumers
@@ -57,6 +57,7 @@ mod poison;
 mod prefetch;
 mod priorities;
 mod producers;
+mod promises;
 mod publishing;
 mod recovery;
 mod settling;
@@ -70,6 +71,8 @@ mod turns;
 
 use serde::{Deserialize, Serialize};
 
+pub use super::ids::ConsumerId;
+pub use super::settlement::{CommitSettlement, Settlement};
 pub use browse::{
     BrowsePage, BrowseRequest, BrowsedMessage, MessageState, RecordLocation, first_before_ends,
     is_before_ends,
@@ -77,8 +80,8 @@ pub use browse::{
 pub use charges::{Charges, Usage};
 pub use cold_storage::{MemoryPressure, SPILL_BYTES_MIN};
 pub use command::QueueCommand;
-pub use commits::{CommitPart, CommitSettlement, Forwards, PartRefusal, Reserved};
-pub use consumers::{ConsumerId, ConsumerSpec};
+pub use commits::{CommitPart, ForwardedPart, Forwards, PartRefusal, Reserved};
+pub use consumers::ConsumerSpec;
 pub use due_loading::{DueMessages, DueRequest};
 pub use effect::{DeathReason, Delivery, DeliveryEntry, Effect, GetReply, Notice};
 pub use kinds::{
@@ -92,7 +95,7 @@ pub use poison::{LOOP_REQUEUES_MIN, POISON_REQUEUES_MIN};
 pub use prefetch::SharedPrefetch;
 pub use priorities::Priorities;
 pub use producers::{ProducerInfo, ProducerStats};
-pub use settling::Settlement;
+pub use promises::TransactionId;
 pub use sizes::Sizes;
 pub use store::{
     Changes, ChunkData, ChunkWrite, CommitKey, Digest, SeqRange, chunk_fits, join_parts, part_count, record,
@@ -110,6 +113,7 @@ use history_replay::HistoryReplays;
 use kinds::Kind;
 use pending_deletion::PendingDeletion;
 use producers::ProducerWatch;
+use recovery::Start;
 use states::MessageStates;
 use store::Store;
 
@@ -148,7 +152,7 @@ pub struct Queue {
     /// known, nothing is delivered, expired or dropped.
     are_deliveries_recovering: bool,
     /// No command has run yet. The first one completes the start, because only a command can log.
-    is_starting: bool,
+    pending_start: Option<Start>,
     /// The options ask for a layout that must wait until the queue is empty.
     is_layout_waiting: bool,
 }
@@ -178,12 +182,10 @@ impl Queue {
     fn lead(mut store: Store, options: Options, delivered_below: Option<&[u64]>, now_ms: u64) -> Self {
         store.begin_leading(options.durable, now_ms);
         let states = MessageStates::new(store, &options, delivered_below, now_ms);
-        let mut queue = Self { states, last_used_ms: now_ms, is_starting: true, ..Self::default() };
+        let are_tokens_in_doubt = options.migration != MigrationState::None && !states.store.has_tables();
+        let pending_start = Some(Start { are_tokens_in_doubt });
+        let mut queue = Self { states, last_used_ms: now_ms, pending_start, ..Self::default() };
         queue.consumers.set_single_active(options.single_active_consumer, options.is_quorum);
-        // In a cluster, a new queue also begins with an election.
-        let is_used = queue.states.lanes().iter().any(|lane| lane.next_seq() > lane.base())
-            || options.migration != MigrationState::None;
-        queue.consumers.throttle.configure(options.settings().limits, is_used, now_ms);
         queue.store_options(options);
         queue.due_loading.reset(&mut queue.states);
         if !queue.states.chunks_without_lengths().is_empty() {
@@ -205,9 +207,8 @@ impl Queue {
             self.pending_deletion.take_if(|deletion| deletion.effect == Effect::QueueExpired);
         }
         self.states.change_limits(&options);
-        self.skip_tokens_of_recovery(now_ms);
-        self.consumers.throttle.configure(options.settings().limits, false, now_ms);
         self.store_options(options);
+        self.configure_throttle(now_ms);
         self.configure_kind(now_ms);
         self.configure_producers(now_ms);
     }

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Effect, MessageState, Queue, SeqRange};
+use super::{BASIC_GET_CONSUMER, Effect, MessageState, Queue, SeqRange};
 use crate::broker::exit::Exit;
 
 /// A message that was returned this often can be claimed while it is delivered or in a retry delay.
@@ -28,7 +28,10 @@ impl Queue {
         let is_circling = |seq: &u64| states.is_unacked(*seq) || states.retries().contains(*seq);
         let poison = seqs.iter().copied().filter(is_circling);
         let poison = poison.filter(|seq| states.store.requeues(*seq) >= POISON_REQUEUES_MIN);
-        poison.filter(|seq| self.poison.get_or_insert_default().claimed.insert(*seq)).collect()
+        // A worker has finished a promised message, and a moved copy would get a second result.
+        let poison: Vec<_> =
+            poison.filter(|seq| self.split_promised(BASIC_GET_CONSUMER, &[(*seq, 1)]).is_none()).collect();
+        poison.into_iter().filter(|seq| self.poison.get_or_insert_default().claimed.insert(*seq)).collect()
     }
 
     pub(super) fn settle_claimed(&mut self, seqs: &[u64], exit: Exit) {

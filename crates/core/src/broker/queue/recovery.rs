@@ -14,6 +14,13 @@ use super::store::{Change, Lane, Segment};
 use super::{Changes, Digest, Effect, Queue};
 use crate::broker::seq_set::SeqSet;
 
+/// The knowledge that a leader keeps for its first command.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Start {
+    /// See [`Queue::take_tokens_in_doubt`].
+    pub(super) are_tokens_in_doubt: bool,
+}
+
 impl Queue {
     /// Returns the memory usage of the messages.
     #[must_use]
@@ -127,23 +134,28 @@ impl Queue {
         self.dead_letters.set_recovered(now_ms, self.states.store.issue_stamp());
         if !self.options.replicated && !self.options.is_stream() {
             self.states.skip_used_seqs(now_ms);
-            // The store has no trace of transient messages, so even an unused one may have delivered some.
-            self.consumers.throttle = super::throttle::Throttle::default();
-            self.consumers.throttle.configure(self.options.settings().limits, true, now_ms);
+            self.pending_start = Some(Start { are_tokens_in_doubt: delivered_below.is_none() });
         }
         self.drop_idle_lanes();
     }
 
     /// Does the part of a leader's start that changes the store or has effects.
     #[cold]
-    pub(super) fn start(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+    pub(super) fn start(&mut self, start: Start, now_ms: u64, effects: &mut Vec<Effect>) {
         // Transient messages are gone after a restart, and others after a salvage, without a settlement in the log.
         let store = &mut self.states.store;
         let lost: Vec<_> = store.tables().messages().filter(|seq| !store.is_alive(*seq)).collect();
         lost.into_iter().for_each(|seq| store.record(&Change::Settle((seq, 1))));
         self.resume_commits(effects);
+        if start.are_tokens_in_doubt {
+            self.take_tokens_in_doubt(now_ms);
+        }
+        self.configure_throttle(now_ms);
         self.configure_kind(now_ms);
         self.configure_producers(now_ms);
+        self.with_stream(|stream, queue| stream.restore_readers(&queue.states));
+        self.restore_promises();
+        self.with_stream(|stream, queue| stream.elect_all(queue, now_ms));
     }
 
     /// Returns the numbers of the unsettled, persistent messages of a chunk with this descriptor.
@@ -181,14 +193,6 @@ impl Queue {
     /// Starts the recovery of deliveries, which ends with [`super::QueueCommand::DeliveriesRecovered`].
     pub fn begin_delivery_recovery(&mut self) {
         self.are_deliveries_recovering = true;
-    }
-
-    /// Keeps the time of the recovery of deliveries from earning tokens, because the former leader may still spend it.
-    pub(super) fn skip_tokens_of_recovery(&mut self, now_ms: u64) {
-        if self.are_deliveries_recovering {
-            self.consumers.throttle.skip_to(now_ms);
-            self.kind.tenants_mut().into_iter().for_each(|tenants| tenants.limits.skip_to(now_ms));
-        }
     }
 
     /// Starts the recovery of consumers, which ends with [`super::QueueCommand::ConsumersRecovered`].

@@ -1,35 +1,10 @@
 //! Settlement of deliveries: acknowledgements, requeues and rejections.
 
-use serde::{Deserialize, Serialize};
-
 use super::store::Change;
-use super::{ConsumerId, DeathReason, Effect, Queue, SeqRange};
+use super::{ConsumerId, DeathReason, Effect, Queue, SeqRange, Settlement};
 use crate::broker::arguments::RequeueCause;
 use crate::broker::exit::Exit;
 use crate::broker::trace::Event;
-
-/// How a delivery is settled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Settlement {
-    Ack,
-    /// Returned to the queue by the client.
-    Requeue,
-    /// Returned to the queue because the consumer failed.
-    Fail,
-    /// Dead-lettered or dropped.
-    Reject,
-    /// Taken back after a consumer timeout. The retry delay applies, but this does not count towards the delivery
-    /// limit: a worker that holds messages for later, or has merely prefetched them, has not failed to process them.
-    TimeOut,
-    /// Taken back for a reason of the broker or of an operator, such as a broken link, a refused commit or a shutdown.
-    /// The message is ready again at once, and is only marked as redelivered.
-    ///
-    /// Such reasons repeat without regard to the message. If they counted as failures, an unstable link or a full queue
-    /// of results would use up the delivery limit of all prefetched messages within seconds.
-    Withdraw,
-    /// Stored by the replicated successor of the queue. Never sent to another node.
-    Migrate,
-}
 
 impl Queue {
     /// Settles deliveries of a queue that is no stream. Returns the number of messages that count as acknowledged.

@@ -1,69 +1,16 @@
 //! Limits for the deliveries of a whole queue: a rate, and a number of unacknowledged messages.
 //!
 //! The rate is a token bucket, and each delivery takes a token. A queue that has run out asks for a tick at the time of
-//! its next token, and only while it has messages and a free consumer. Tokens are not logged. A leader that does not know
-//! the latest deliveries begins with none, so a restart or failover never allows a second burst.
+//! its next token, and only while it has messages and a free consumer.
+//!
+//! A command that spends tokens logs what is left, with the time, and the next leader refills the bucket from that time. With
+//! a full bucket it would allow a second burst. With an empty one, a queue with one delivery per day would deliver nothing
+//! while its node is restarted daily.
 
-use super::WaitReason;
+use super::store::{Change, Store};
+use super::{Queue, WaitReason};
 use crate::broker::arguments::{DeliveryLimits, Rate};
-
-/// A tick may be this late without lowering the rate.
-const LATENESS_MS: u64 = 10;
-
-/// Tokens are counted in parts of `1 / period_ms`, so that each millisecond adds exactly `count` of them.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Bucket {
-    parts: u64,
-    at_ms: u64,
-}
-
-impl Bucket {
-    pub(super) fn empty(now_ms: u64) -> Self {
-        Self { parts: 0, at_ms: now_ms }
-    }
-
-    pub(super) fn full(rate: Rate, now_ms: u64) -> Self {
-        Self { parts: rate.burst * rate.period_ms, at_ms: now_ms }
-    }
-
-    /// Adds the tokens since the last call.
-    ///
-    /// The bucket holds a fraction of a token more than the burst. With 100 deliveries per second and a burst of 1, each
-    /// tick would otherwise lose the millisecond by which it is late, and the queue would deliver 91.
-    pub(super) fn refill(&mut self, rate: Rate, now_ms: u64) {
-        let parts_max = rate.burst * rate.period_ms + (rate.count * LATENESS_MS).min(rate.period_ms - 1);
-        let added = now_ms.saturating_sub(self.at_ms).saturating_mul(rate.count);
-        *self =
-            Self { parts: self.parts.saturating_add(added).min(parts_max), at_ms: now_ms.max(self.at_ms) };
-    }
-
-    /// Lets the time since the last call pass without adding tokens.
-    pub(super) fn skip_to(&mut self, now_ms: u64) {
-        self.at_ms = now_ms.max(self.at_ms);
-    }
-
-    pub(super) fn tokens(self, rate: Rate) -> u64 {
-        self.parts / rate.period_ms
-    }
-
-    pub(super) fn take(&mut self, rate: Rate, count: u64) {
-        self.parts = self.parts.saturating_sub(count * rate.period_ms);
-    }
-
-    /// Returns the time of the next token, or `None` if there is one.
-    pub(super) fn next_token_ms(self, rate: Rate) -> Option<u64> {
-        let missing = rate.period_ms.checked_sub(self.parts).filter(|missing| *missing > 0)?;
-        Some(self.at_ms + missing.div_ceil(rate.count))
-    }
-
-    /// Keeps the tokens under another rate, as far as its burst allows.
-    pub(super) fn convert(&mut self, old: Rate, new: Rate, now_ms: u64) {
-        self.refill(old, now_ms);
-        let parts = u128::from(self.parts) * u128::from(new.period_ms) / u128::from(old.period_ms);
-        self.parts = u64::try_from(parts).unwrap_or(u64::MAX);
-        self.refill(new, now_ms);
-    }
-}
+use crate::broker::token_bucket::{Bucket, BucketKey};
 
 /// Empty in a queue without limits, which pays one branch for each question.
 #[derive(Debug, Default)]
@@ -75,32 +22,58 @@ struct Limited {
     unacked_max: Option<u64>,
     /// The unacknowledged messages of the queue, including those of the current round.
     unacked: u64,
+    /// The current command has spent tokens or changed the rate.
+    is_unlogged: bool,
 }
 
-impl Throttle {
-    /// Follows the settings. `may_have_delivered` is set for a leader that does not know its queue's latest deliveries.
-    pub(super) fn configure(&mut self, limits: DeliveryLimits, may_have_delivered: bool, now_ms: u64) {
-        let before = self.0.take().and_then(|limited| limited.rate);
-        let with_bucket = |rate| match before {
-            Some((old, mut bucket)) => {
-                bucket.convert(old, rate, now_ms);
-                (rate, bucket)
+impl Queue {
+    /// Takes the tokens that deliveries may have spent without a trace in the store.
+    ///
+    /// A replicated queue delivers only after the commit of its record. Any other does not wait for the sync, so a crash can
+    /// lose the last records. The successor in a migration has no record of its predecessor.
+    pub(super) fn take_tokens_in_doubt(&mut self, now_ms: u64) {
+        let DeliveryLimits { rate, tenant_rate, .. } = self.options.settings().limits;
+        let mut buckets = self.states.store.tables().buckets().clone();
+        for (key, rate) in [(BucketKey::Queue, rate), (BucketKey::OtherTenants, tenant_rate)] {
+            if let Some(rate) = rate {
+                buckets.entry(key).or_insert_with(|| (rate, Bucket::full(rate, now_ms)));
             }
-            None if may_have_delivered => (rate, Bucket::empty(now_ms)),
-            None => (rate, Bucket::full(rate, now_ms)),
-        };
-        let DeliveryLimits { rate, unacked_max, .. } = limits;
-        if rate.is_some() || unacked_max.is_some() {
-            self.0 = Some(Box::new(Limited { rate: rate.map(with_bucket), unacked_max, unacked: 0 }));
+        }
+        for (key, (rate, mut bucket)) in buckets {
+            bucket.refill(rate, now_ms);
+            bucket.take_all(rate);
+            self.states.store.record(&Change::Tokens(key, Some((rate, bucket))));
         }
     }
 
-    /// See [`Bucket::skip_to`].
-    pub(super) fn skip_to(&mut self, now_ms: u64) {
-        self.0
-            .iter_mut()
-            .flat_map(|limited| &mut limited.rate)
-            .for_each(|(_, bucket)| bucket.skip_to(now_ms));
+    /// Makes the limits follow the options, and forgets the buckets of rates that no longer apply.
+    pub(super) fn configure_throttle(&mut self, now_ms: u64) {
+        let DeliveryLimits { rate, tenant_rate, unacked_max } = self.options.settings().limits;
+        let store = &mut self.states.store;
+        let has_no_rate =
+            |key: &BucketKey| if *key == BucketKey::Queue { rate } else { tenant_rate }.is_none();
+        for key in store.tables().buckets().keys().copied().filter(has_no_rate).collect::<Vec<_>>() {
+            store.record(&Change::Tokens(key, None));
+        }
+        let with_bucket = |rate| match store.tables().buckets().get(&BucketKey::Queue) {
+            Some(logged) => (rate, Bucket::restore(*logged, rate, now_ms)),
+            None => (rate, Bucket::full(rate, now_ms)),
+        };
+        let limited = Limited { rate: rate.map(with_bucket), unacked_max, unacked: 0, is_unlogged: true };
+        self.consumers.throttle =
+            Throttle((rate.is_some() || unacked_max.is_some()).then(|| Box::new(limited)));
+    }
+}
+
+impl Throttle {
+    /// Adds the bucket to the log record of the current command, if that has changed it.
+    pub(super) fn log(&mut self, store: &mut Store) {
+        if let Some(limited) = &mut self.0
+            && std::mem::take(&mut limited.is_unlogged)
+            && limited.rate.is_some()
+        {
+            store.record(&Change::Tokens(BucketKey::Queue, limited.rate));
+        }
     }
 
     #[inline]
@@ -126,6 +99,7 @@ impl Throttle {
     pub(super) fn count(&mut self, deliveries: u64, no_ack: bool) {
         if let Some(limited) = &mut self.0 {
             limited.unacked += if no_ack { 0 } else { deliveries };
+            limited.is_unlogged |= deliveries > 0;
             limited.rate.iter_mut().for_each(|(rate, bucket)| bucket.take(*rate, deliveries));
         }
     }

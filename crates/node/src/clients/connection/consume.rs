@@ -109,12 +109,13 @@ impl Session {
         let spec = self.consumer_spec(number, &consume, &tag, &entry)?;
         let (id, window_bytes) = (spec.id, spec.window_bytes);
         let is_named = spec.stream.as_ref().is_some_and(|stream| stream.name.is_some());
+        let has_partition = spec.partition.is_some();
         if is_named {
             self.context.shared.admit_to_disk(bytes, "the offset of a named consumer")?;
         }
         let initial_timeout_ms = ack_timeout_ms(
             &self.context.shared,
-            &DeliverySource { target: entry.target(), consumer: id, timeout_ms, is_named },
+            &DeliverySource { target: entry.target(), consumer: id, timeout_ms, is_named, has_partition },
         );
         let consumer_spec = Box::new(spec.clone());
         self.context.output.unmark_deliveries();
@@ -132,6 +133,7 @@ impl Session {
             no_ack: consume.no_ack,
             is_stream: spec.stream.is_some(),
             is_named,
+            has_partition,
             ignores_recover: spec.stream.as_ref().is_some_and(|stream| stream.name.is_none()),
             uncredited_bytes: 0,
             window_bytes,
@@ -178,7 +180,7 @@ impl Session {
             was_active: false,
             may_return: self.connection.has_capability(UNCOUNTED_REQUEUES),
             stream,
-            partition: Partition::read(&consume.arguments, connection, tag),
+            partition: Partition::read(&consume.arguments, &entry.name, connection, tag),
         })
     }
 
@@ -326,8 +328,13 @@ impl Session {
         let Some((message, _)) = batch::read(&record) else {
             return Err(AmqpError::connection(ReplyCode::InternalError, "a stored message cannot be read"));
         };
-        let source =
-            DeliverySource { target, consumer: BASIC_GET_CONSUMER, timeout_ms: None, is_named: false };
+        let source = DeliverySource {
+            target,
+            consumer: BASIC_GET_CONSUMER,
+            timeout_ms: None,
+            is_named: false,
+            has_partition: false,
+        };
         if !no_ack {
             self.ack_timeouts.schedule_check(
                 queue_ack_timeout_ms(&self.context.shared, &entry, None),

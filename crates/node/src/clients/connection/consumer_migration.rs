@@ -38,6 +38,9 @@ impl Session {
 
     /// Requeues unacknowledged messages first; the successor delivers them again. Late acknowledgements are
     /// ignored.
+    ///
+    /// The worker of a partition keeps its messages, and the migration waits until it has settled them. Otherwise the
+    /// successor could give them to another worker while this one is still busy with them.
     async fn migrate_queue(&mut self, number: u16, queue: QueueId, successor: &Arc<QueueEntry>) {
         let Some(channel) = self.context.channels.get(number) else { return };
         let of_queue = channel.consumers.iter().filter(|consumer| consumer.target.id == queue);
@@ -45,7 +48,9 @@ impl Session {
         // Oldest first, so that a single active consumer stays active.
         consumers.sort_unstable_by_key(|(id, _)| *id);
         self.suspend_consumers(&consumers).await;
-        self.context.requeue_from(number, Settlement::Withdraw, |source| source.target.id == queue);
+        self.context.requeue_from(number, Settlement::Withdraw, |source| {
+            source.target.id == queue && !source.has_partition
+        });
         for (id, target) in consumers {
             self.context.shared.request(target, QueueRequest::Cancel(id)).wait().await;
             self.drain_mailbox();
@@ -77,6 +82,7 @@ impl Session {
             stream: None,
             partition: Partition::read(
                 &record.arguments,
+                &successor.name,
                 self.context.link.id,
                 &String::from_utf8_lossy(&record.tag),
             ),

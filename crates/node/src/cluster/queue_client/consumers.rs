@@ -26,6 +26,8 @@ pub(super) struct AttachedConsumer {
     unsent_bytes: u64,
     /// The consumer has received messages.
     was_active: bool,
+    /// The number after the highest one that the client has received. A requeued message does not lower it.
+    received_below: u64,
     is_confirmed: bool,
     pub(super) state: ConsumerState,
     /// Deliveries that the client cannot receive yet: the consumer is not confirmed, or the channel's shared
@@ -83,7 +85,8 @@ impl AttachedConsumer {
         let (consumer, entries) = (delivery.consumer, delivery.entries.split_off(allowed));
         let rest = (!entries.is_empty()).then(|| Delivery { consumer, data: delivery.data.clone(), entries });
         if let Some(last) = delivery.entries.last() {
-            self.continue_at(last.seq.saturating_add(1));
+            self.received_below = self.received_below.max(last.seq.saturating_add(1));
+            self.continue_at(self.received_below);
             self.count_bytes(&delivery);
             self.client.mailbox.push(ClientInput::Deliver(delivery));
         }
@@ -197,6 +200,7 @@ impl AttachedConsumers {
             own_prefetch: spec.prefetch,
             unsent_bytes: 0,
             was_active: false,
+            received_below: 0,
             is_confirmed: false,
             state: ConsumerState::Requested,
             withheld: VecDeque::new(),

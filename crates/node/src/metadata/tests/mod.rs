@@ -316,8 +316,8 @@ fn a_delayed_snapshot_of_a_former_leader_does_not_abort_the_current_one() {
     let to = (1..=3).find(|node| *node != leader).unwrap();
     let earlier = 6 - leader - to;
     let before = cluster.snapshot_pieces;
-    let (group, members) = (METADATA_GROUP, Bytes::new());
-    let begin = |id| SnapshotPiece::Begin { group, id, index: 1, term: 1, members: members.clone() };
+    let (group, context) = (METADATA_GROUP, Bytes::new());
+    let begin = |id| SnapshotPiece::Begin { group, id, index: 1, term: 1, context: context.clone() };
     let rows = SnapshotPiece::Rows { group, id: 2, rows: Bytes::from_static(b"rows") };
     for (from, piece) in [(leader, begin(2)), (earlier, begin(1)), (leader, rows)] {
         cluster.nodes[&to]

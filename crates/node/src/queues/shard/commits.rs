@@ -12,13 +12,14 @@ use std::sync::Arc;
 use warren_core::broker::batch;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{
-    CommitKey, CommitPart, Forwards, PartRefusal, Queue, QueueCommand, Reserved,
+    CommitKey, CommitPart, ForwardedPart, Forwards, PartRefusal, Queue, QueueCommand, Reserved,
 };
 use warren_core::broker::topology::QueueEntry;
 use warren_machine::sometimes;
 
 use super::Shard;
-use crate::base::commit::{Commit, CommitRefusal, DELETED, Forward};
+use super::deletion::WaitingDeletions;
+use crate::base::commit::{Commit, CommitRefusal, DELETED};
 use crate::base::inputs::{ReservationRequest, ShardInput, TransactionInput};
 use crate::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
 use crate::base::ticket::{Origin, Ticket};
@@ -35,9 +36,10 @@ pub(super) struct Commits {
     /// waits for older ones. Otherwise two of them could each wait in one shard for the other's reservation.
     is_reservation_blocked: bool,
     /// Messages of decided transactions: the queue that has them, and their key.
-    unsent_forwards: Vec<(Arc<QueueEntry>, CommitKey, Forward)>,
+    unsent_forwards: Vec<(Arc<QueueEntry>, CommitKey, ForwardedPart)>,
     /// Requests of [`QueueRequest::AwaitCommit`]: the deciding queue and the token.
     awaited: Vec<(QueueId, u64, ReplyTo)>,
+    pub(super) deletions: WaitingDeletions,
 }
 
 impl Commits {
@@ -132,7 +134,11 @@ impl Shard {
     /// queue, because no other worker can get the messages of a deleted one.
     fn deleted_target(&self, commit: &Commit) -> Option<QueueId> {
         let deciding = commit.first_queue().filter(|_| !commit.forwards.is_empty());
-        let targets = commit.parts.iter().filter(|(_, part)| part.batch.count > 0).map(|(id, _)| *id);
+        let targets = commit
+            .parts
+            .iter()
+            .filter(|(_, part)| part.batch.count > 0 && part.promised_to.is_none())
+            .map(|(id, _)| *id);
         deciding.into_iter().chain(targets).filter(|_| !commit.is_check).find(|id| self.is_deleted(*id))
     }
 
@@ -153,8 +159,8 @@ impl Shard {
     /// Reserves the parts of all queues, or of none. A commit that is only checked reserves nothing.
     fn reserve(&mut self, commit: Commit, now_ms: u64) -> Result<Vec<(QueueId, Reserved)>, CommitRefusal> {
         let Commit { parts, forwards, token, is_check, .. } = commit;
-        let batches = forwards.into_iter().map(|it| (it.target, it.name, it.batch)).collect();
-        let (mut forwards, mut all) = (Forwards { token, batches }, Vec::<(QueueId, Reserved)>::new());
+        let (mut forwards, mut all) =
+            (Forwards { token, parts: forwards }, Vec::<(QueueId, Reserved)>::new());
         for (id, part) in parts {
             match self.reserve_part(id, part, std::mem::take(&mut forwards), is_check, now_ms) {
                 Ok(reserved) => all.extend(reserved.map(|reserved| (id, reserved))),
@@ -176,6 +182,9 @@ impl Shard {
         is_check: bool,
         now_ms: u64,
     ) -> Result<Option<Reserved>, CommitRefusal> {
+        if self.commits.deletions.contains(id) && forwards.parts.iter().any(|it| it.has_promise) {
+            return Err(CommitRefusal::Target(id, "is being deleted".to_owned()));
+        }
         let decide = |queue: &mut Queue, effects: &mut _| match is_check {
             true => queue.check_commit(&part, now_ms, effects).map(|()| None),
             false => queue.reserve(part, forwards, now_ms, effects).map(Some),
@@ -208,7 +217,7 @@ impl Shard {
     }
 
     /// Notes messages of a decided transaction, which [`Self::continue_commits`] sends.
-    pub(super) fn forward(&mut self, key: CommitKey, forward: Forward) {
+    pub(super) fn forward(&mut self, key: CommitKey, forward: ForwardedPart) {
         let source = self.slots.get(&key.source).map(|slot| Arc::clone(&slot.entry));
         self.commits.unsent_forwards.extend(source.map(|source| (source, key, forward)));
     }
@@ -229,7 +238,7 @@ impl Shard {
             sometimes!("a decided transaction sends messages to another place");
             let origin = Origin::Forward { source: key.source, number: key.number, target: id };
             let ticket = Ticket::with_sender(&self.mailbox, origin, Some(source), false);
-            let Forward { name, batch, .. } = forward;
+            let ForwardedPart { name, batch, .. } = forward;
             ticket.name_targets([(id, name)]);
             ticket.split_target(batch.count as usize);
             match target {
@@ -252,5 +261,6 @@ impl Shard {
             };
             reply_to.respond(QueueResponse::Commit(result));
         }
+        self.continue_deletions(now_ms);
     }
 }

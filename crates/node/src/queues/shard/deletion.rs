@@ -14,11 +14,27 @@ use warren_core::broker::queue::{Queue, QueueCommand};
 use super::inputs::bytes_on_disk;
 use super::log::ShardLog;
 use super::{Shard, Slot};
-use crate::base::inputs::{ClientInput, MetadataInput};
+use crate::base::inputs::{ClientInput, MetadataInput, ShardInput};
 use crate::base::requests::{
     ConsumeError, DeleteCondition, DeleteError, OperatorRequest, QueueRequest, QueueResponse, ReplyTo,
 };
 use crate::queues::spill::TrackedQueue;
+
+/// A deletion fails if its queue still owes an outcome after this time.
+const OUTCOMES_TIMEOUT_MS: u64 = 1000;
+
+/// Deletions that wait until their queues have sent all outcomes, with the time of the request.
+///
+/// A closed queue sends nothing more. If it had just decided a transaction, the other queues would take that for failed, and
+/// deliver jobs again whose results are stored. The queue decides no further such transactions meanwhile.
+#[derive(Default)]
+pub(super) struct WaitingDeletions(Vec<(QueueId, DeleteCondition, ReplyTo, u64)>);
+
+impl WaitingDeletions {
+    pub(super) fn contains(&self, id: QueueId) -> bool {
+        self.0.iter().any(|(queue, ..)| *queue == id)
+    }
+}
 
 /// Answers a request for a closed queue. Returns it if the usual way is right, on which commands have no effect.
 pub(super) fn answer_for_closed_queue(
@@ -44,6 +60,9 @@ impl Shard {
     /// Deletes or closes a queue if it fulfils the condition, and responds with its number of ready messages.
     pub(super) fn delete(&mut self, id: QueueId, condition: DeleteCondition, reply_to: ReplyTo, now_ms: u64) {
         let result = self.check_delete(id, condition);
+        if result.is_ok() && condition.only_closes && self.owes_outcome(id) {
+            return self.commits.deletions.0.push((id, condition, reply_to, now_ms));
+        }
         if let Some(slot) = self.slots.get(&id).filter(|slot| result.is_ok() && slot.takes_commands()) {
             // Without a requester, the declaration has gone first: with the queue's connection, or with its node.
             let is_temporary = !slot.entry.survives_restart();
@@ -62,6 +81,23 @@ impl Shard {
             self.remove(id);
         }
         reply_to.respond(QueueResponse::Delete(result));
+    }
+
+    fn owes_outcome(&self, id: QueueId) -> bool {
+        self.slots.get(&id).is_some_and(|slot| slot.takes_commands() && slot.queue.owes_outcome())
+    }
+
+    /// Needs no timer, because each attempt to send an outcome ends with an input.
+    pub(super) fn continue_deletions(&mut self, now_ms: u64) {
+        for (id, condition, reply_to, since_ms) in std::mem::take(&mut self.commits.deletions.0) {
+            if now_ms >= since_ms + OUTCOMES_TIMEOUT_MS {
+                reply_to.respond(QueueResponse::Delete(Err(DeleteError::InUse)));
+            } else if self.owes_outcome(id) {
+                self.commits.deletions.0.push((id, condition, reply_to, since_ms));
+            } else {
+                self.handle_input(ShardInput::Request(id, QueueRequest::Delete(condition), reply_to), now_ms);
+            }
+        }
     }
 
     /// Lets a queue whose store is closed take no more commands, and has this node finish its deletion.

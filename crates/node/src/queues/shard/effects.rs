@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::record::LogRecord;
-use warren_core::broker::queue::{CommitKey, ConsumerId, Effect, GetReply, QueueCommand, record};
+use warren_core::broker::queue::{
+    CommitKey, ConsumerId, Effect, ForwardedPart, GetReply, QueueCommand, record,
+};
 
 use super::Shard;
-use crate::base::commit::Forward;
 use crate::base::inputs::{ClientInput, MetadataInput, ShardInput};
 use crate::base::requests::QueueResponse;
 
@@ -74,9 +75,11 @@ impl Shard {
                 Effect::Forward { target, name, number, completed_below, batch } => {
                     self.forward(
                         CommitKey { source: id, number, completed_below },
-                        Forward { target, name, batch: *batch },
+                        ForwardedPart { target, name, has_promise: false, batch: *batch },
                     );
                 }
+                Effect::SendOutcome { target, token } => self.send_outcome(id, target, token),
+                Effect::AskForOutcome(transaction) => self.ask_for_outcome(id, transaction),
                 // A duplicate logs nothing, but its confirm must wait for the first copy, whose record is among those
                 // logged so far. Otherwise a publisher that repeats an unconfirmed message would get a confirm at once,
                 // and a crash before the sync would lose the only copy.

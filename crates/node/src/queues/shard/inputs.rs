@@ -160,7 +160,14 @@ impl Shard {
             }
             QueueRequest::Consume(spec) => {
                 let ReplyTo::Consumer(client, _) = &reply_to else { return };
-                QueueResponse::Consume(self.consume(id, *spec, Arc::clone(client), now_ms))
+                let is_named = spec.stream.as_ref().is_some_and(|stream| stream.name.is_some());
+                let response = QueueResponse::Consume(self.consume(id, *spec, Arc::clone(client), now_ms));
+                // Without the record of its consumer, a stream would not mark its repetitions after a crash. The responses
+                // of a group wait anyway.
+                if is_named && !self.log.is_group() {
+                    return self.log.respond_when_synced(reply_to, response);
+                }
+                response
             }
             QueueRequest::Cancel(consumer) => {
                 let response = apply(QueueCommand::Cancel(consumer));
@@ -219,6 +226,10 @@ impl Shard {
             QueueRequest::GiveUpDeadLetters => return self.give_up_dead_letters(id, now_ms),
             QueueRequest::Commit(commit) => QueueResponse::Commit(self.commit_in_group(*commit, now_ms)),
             QueueRequest::AwaitCommit(token) => return self.commits.await_forwards(id, token, reply_to),
+            QueueRequest::EndPromise { token, is_committed } => {
+                return self.end_promise(id, token, is_committed, reply_to, now_ms);
+            }
+            QueueRequest::Abandon(token) => return self.abandon(id, token, reply_to, now_ms),
             QueueRequest::Noop => return,
         };
         reply_to.respond(response);

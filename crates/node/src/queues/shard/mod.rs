@@ -13,6 +13,7 @@
 //! - `pending_transfers`: messages that wait for their transfer
 //! - `undeliverable`: messages whose transfer has failed
 //! - `commits`: the shard's part of a `tx.commit`, and the messages that it forwards
+//! - `promises`: the outcome of a transaction that settles messages in several places
 //! - `charges`: limits for the storage of a vhost, and for waiting dead letters
 //! - `exchange_dedup`: exchanges with deduplication
 //! - `message_ids`: memory limit for the IDs of deduplicated messages
@@ -40,6 +41,7 @@ mod memory;
 mod message_ids;
 mod options;
 mod pending_transfers;
+mod promises;
 pub(crate) mod record;
 mod reports;
 mod statistics;

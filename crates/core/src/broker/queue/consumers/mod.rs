@@ -20,10 +20,8 @@ use super::throttle::Throttle;
 use super::turns::Turns;
 use super::{Options, WaitReason};
 use crate::broker::arguments::{Partition, StreamConsumer};
+use crate::broker::ids::ConsumerId;
 use crate::broker::maps::Map;
-
-/// Unique in the cluster.
-pub type ConsumerId = u64;
 
 /// Maximum number of entries for which memory is reserved at once.
 const RESERVED_ENTRIES_MAX: u64 = 1024;

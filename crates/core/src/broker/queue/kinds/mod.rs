@@ -212,6 +212,11 @@ impl Queue {
         if let Some(watch) = &mut self.producers {
             watch.report(self.states.store.tables().producers(), now_ms, effects);
         }
+        self.consumers.throttle.log(&mut self.states.store);
+        if let Some(tenants) = self.kind.tenants_mut() {
+            tenants.limits.log(&mut self.states.store);
+        }
+        self.ask_about_promises(now_ms, effects);
         self.forget_ids(usize::MAX);
         self.check_grace_period(now_ms);
     }
@@ -224,13 +229,17 @@ impl Queue {
         }
         let has_keyed_work =
             self.kind.keyed().is_some_and(KeyedDelivery::has_more) && !self.has_overdue_messages;
-        if self.is_starting || has_keyed_work || self.is_layout_waiting && self.states.store.is_empty() {
+        if self.pending_start.is_some()
+            || has_keyed_work
+            || self.is_layout_waiting && self.states.store.is_empty()
+        {
             return Some(0);
         }
         let stream_ms = self.kind.stream().map(|stream| stream.due_at_ms(self.may_deliver()));
         stream_ms
             .into_iter()
             .chain(self.next_token_ms())
+            .chain(self.next_question_ms())
             .chain(self.consumers.grace_ends_at_ms)
             .chain(self.producers.as_ref().and_then(|watch| watch.due_at_ms()))
             .min()

@@ -3,14 +3,19 @@
 //! To add durable state, add a field to [`super::Tables`], a variant here, and its arm in [`Store::apply`]. Logging,
 //! replay, checkpoints and the comparison of replicas follow from that.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::names::NameEntry;
-use super::{CommitKey, Forward, Layout, SeqRange, Store, StoredOffset};
+use super::{CommitKey, Forward, Layout, Promise, SeqRange, Store, StoredOffset, StoredReader};
+use crate::broker::arguments::Rate;
 use crate::broker::batch::Batch;
 use crate::broker::codec;
 use crate::broker::deduplication::{Id, Lifetime};
-use crate::broker::ids::QueueId;
+use crate::broker::ids::{ConsumerId, QueueId};
+use crate::broker::seq_set::SeqSet;
+use crate::broker::token_bucket::{Bucket, BucketKey};
 
 /// Times are Unix milliseconds. The order of the variants is part of the log's format, so new ones go to the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,6 +97,16 @@ pub(crate) enum Change {
     Closed,
     /// Says whether a replicated auto-delete queue has had a consumer, so that a new leader deletes it if none returns.
     HadConsumer(bool),
+    /// Sets the tokens of a rate limit, or forgets a bucket that is full or no longer needed.
+    Tokens(BucketKey, Option<(Rate, Bucket)>),
+    /// A name of a stream has another active consumer, or none; see [`StoredReader`].
+    Reader { name: String, consumer: Option<ConsumerId>, delivered_below: u64 },
+    /// The active consumer of a name needs these offsets no more, so the next leader does not repeat them.
+    Passed(String, Vec<SeqRange>),
+    /// Makes or ends the promise to the transaction with this token.
+    Promise(u64, Option<Box<Promise>>),
+    /// Another place has learned that the transaction with this token has failed, so it must never succeed.
+    Abandon(u64),
 }
 
 /// The changes of one command, which become one log record.
@@ -241,14 +256,11 @@ impl Store {
             }
             Change::ForgetProducer(name) => self.tables_mut().producers.forget(name),
             Change::ForgetProducers => self.tables_mut().producers = super::Producers::default(),
-            Change::TenantLane(name, Some(lane)) => {
-                _ = self.tables_mut().tenant_lanes.insert(name.clone(), *lane);
+            Change::TenantLane(name, lane) => set(&mut self.tables_mut().tenant_lanes, name, *lane),
+            Change::SetOffset(name, offset) => {
+                set(&mut self.tables_mut().offsets, name, *offset);
+                self.tables_mut().readers.remove(name);
             }
-            Change::TenantLane(name, None) => _ = self.tables_mut().tenant_lanes.remove(name),
-            Change::SetOffset(name, Some(offset)) => {
-                _ = self.tables_mut().offsets.insert(name.clone(), *offset);
-            }
-            Change::SetOffset(name, None) => drop(self.tables_mut().offsets.remove(name)),
             Change::AdvanceOffset(name, new) => {
                 let stored = self.tables_mut().offsets.entry(name.clone()).or_insert(*new);
                 *stored = (*stored).max(*new);
@@ -266,17 +278,49 @@ impl Store {
             Change::Arrived(key, at_ms) => self.tables_mut().add_arrival(*key, *at_ms),
             Change::Closed => self.tables_mut().is_closed = true,
             Change::HadConsumer(had_consumer) => self.tables_mut().had_consumer = *had_consumer,
+            Change::Tokens(key, bucket) => set(&mut self.tables_mut().buckets, key, *bucket),
+            &Change::Reader { ref name, consumer, delivered_below } => {
+                let reader = StoredReader { consumer, delivered_below, passed: SeqSet::default() };
+                self.tables_mut().readers.insert(name.clone(), reader);
+            }
+            Change::Passed(name, ranges) => {
+                self.tables_mut()
+                    .readers
+                    .get_mut(name)
+                    .into_iter()
+                    .for_each(|it| it.passed.insert_ranges(ranges));
+            }
+            Change::Promise(token, promise) => {
+                set(&mut self.tables_mut().promises, token, promise.as_deref().cloned());
+            }
+            Change::Abandon(token) => self.tables_mut().abandon(*token),
         }
         !change.is_transient()
     }
+}
+
+/// Sets or deletes an entry of a table.
+fn set<K: Clone + Ord, V>(table: &mut BTreeMap<K, V>, key: &K, value: Option<V>) {
+    match value {
+        Some(value) => table.insert(key.clone(), value),
+        None => table.remove(key),
+    };
 }
 
 /// Returns one change of each kind, for the tests of the formats.
 #[cfg(test)]
 pub(super) fn examples() -> Vec<Change> {
     use crate::broker::arguments::{KeySettings, MessageKey};
+    use crate::broker::settlement::{CommitSettlement, Settlement};
     use crate::broker::undeliverable::ObjectName;
     let tenants = Some(KeySettings { key: MessageKey::Header("t".into()), unacked_max: 2 });
+    let rate = Rate { count: 32, period_ms: 33, burst: 34 };
+    let settlements = vec![CommitSettlement {
+        consumer: Some(35),
+        kind: Settlement::Ack,
+        ranges: vec![(36, 1)],
+        is_named: false,
+    }];
     let offset = StoredOffset { offset: 1, used_ms: 2 };
     vec![
         Change::Settle((1, 2)),
@@ -309,12 +353,18 @@ pub(super) fn examples() -> Vec<Change> {
             target: QueueId(23),
             name: ObjectName::queue("q"),
             token: 24,
+            has_promise: true,
             records: vec![25].into(),
         })),
         Change::Forwarded(26, QueueId(27)),
         Change::Arrived(CommitKey { source: QueueId(28), number: 30, completed_below: 29 }, 31_000),
         Change::Closed,
         Change::HadConsumer(true),
+        Change::Tokens(BucketKey::Tenant(37), Some((rate, Bucket::full(rate, 38)))),
+        Change::Reader { name: "name".to_owned(), consumer: Some(39), delivered_below: 40 },
+        Change::Passed("name".to_owned(), vec![(41, 2)]),
+        Change::Promise(42, Some(Box::new(Promise { deciding: QueueId(43), settlements, since_ms: 44 }))),
+        Change::Abandon(45),
     ]
 }
 

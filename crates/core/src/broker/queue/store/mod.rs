@@ -67,7 +67,7 @@ pub(super) use segment::{
     to_usize,
 };
 pub use tables::CommitKey;
-pub(super) use tables::{Forward, Layout, StoredOffset, Tables};
+pub(super) use tables::{Forward, Layout, Promise, StoredOffset, StoredReader, Tables};
 
 use crate::broker::batch;
 use names::NameIndex;

@@ -1,6 +1,6 @@
 //! The durable state of a queue besides its messages. A checkpoint saves all of it in the queue's row.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -9,16 +9,21 @@ use serde::{Deserialize, Serialize};
 use super::ids::Ids;
 use super::outcomes::Outcomes;
 use super::{NameHash, Producers};
-use crate::broker::arguments::KeySettings;
+use crate::broker::arguments::{KeySettings, Rate};
 use crate::broker::batch::Role;
 use crate::broker::codec;
-use crate::broker::ids::QueueId;
+use crate::broker::ids::{ConsumerId, QueueId};
+use crate::broker::seq_set::SeqSet;
+use crate::broker::settlement::CommitSettlement;
+use crate::broker::token_bucket::{Bucket, BucketKey};
 use crate::broker::undeliverable::ObjectName;
 
 /// A queue recognises repeated commits of this many other queues, those that have sent one most recently.
 const COMMIT_SOURCES_MAX: usize = 4096;
 /// Limits the commits of one source that are remembered while an older one waits for an unavailable target.
 const COMMITS_PER_SOURCE_MAX: usize = 100_000;
+/// A queue remembers this many transactions that it has given up. A failure leaves at most one for each connection.
+const ABANDONED_MAX: usize = 16_384;
 
 /// The way in which new messages are sorted into lanes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +48,26 @@ pub(crate) struct StoredOffset {
     pub(crate) used_ms: u64,
 }
 
+/// The deliveries of a stream under one name, beyond its stored offset.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct StoredReader {
+    /// The active consumer, which may have got any message.
+    pub(crate) consumer: Option<ConsumerId>,
+    /// Earlier consumers have got no message from this offset on.
+    pub(crate) delivered_below: u64,
+    /// The offsets that the active consumer has settled or does not want. Only a replicated stream logs them.
+    pub(crate) passed: SeqSet,
+}
+
+/// Settlements that wait for the decision of another place; see the module `promises`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Promise {
+    pub(crate) deciding: QueueId,
+    pub(crate) settlements: Vec<CommitSettlement>,
+    /// When the promise was made, or the deciding queue was last asked about it.
+    pub(crate) since_ms: u64,
+}
+
 /// Identifies committed messages that one queue sends to another: a half message, or a part of a transaction.
 ///
 /// The source repeats them after each failure until it has logged their arrival. The target must store them only once,
@@ -57,7 +82,7 @@ pub struct CommitKey {
     pub completed_below: u64,
 }
 
-/// The messages of a decided transaction for one queue in another place.
+/// All that a decided transaction still has to do in one queue of another place.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Forward {
     /// See [`CommitKey::number`].
@@ -67,6 +92,8 @@ pub(crate) struct Forward {
     pub(crate) name: ObjectName,
     /// The number by which the client's node asks whether the commit is complete.
     pub(crate) token: u64,
+    /// The target has made a promise to the transaction, and learns the outcome before it gets any messages.
+    pub(crate) has_promise: bool,
     #[serde(with = "codec::bytes")]
     pub(crate) records: Bytes,
 }
@@ -98,6 +125,12 @@ pub(crate) struct Tables {
     pub(super) is_closed: bool,
     /// Only set in replicated auto-delete queues.
     pub(super) had_consumer: bool,
+    pub(super) buckets: BTreeMap<BucketKey, (Rate, Bucket)>,
+    pub(super) readers: BTreeMap<String, StoredReader>,
+    /// By the token of the transaction.
+    pub(super) promises: BTreeMap<u64, Promise>,
+    /// The tokens of transactions that this queue must refuse to decide, the oldest first.
+    abandoned: VecDeque<u64>,
 }
 
 impl Tables {
@@ -123,6 +156,31 @@ impl Tables {
 
     pub(crate) fn offsets(&self) -> &BTreeMap<String, StoredOffset> {
         &self.offsets
+    }
+
+    pub(crate) fn buckets(&self) -> &BTreeMap<BucketKey, (Rate, Bucket)> {
+        &self.buckets
+    }
+
+    pub(crate) fn readers(&self) -> &BTreeMap<String, StoredReader> {
+        &self.readers
+    }
+
+    pub(crate) fn promises(&self) -> &BTreeMap<u64, Promise> {
+        &self.promises
+    }
+
+    pub(crate) fn is_abandoned(&self, token: u64) -> bool {
+        self.abandoned.contains(&token)
+    }
+
+    pub(super) fn abandon(&mut self, token: u64) {
+        if !self.is_abandoned(token) {
+            self.abandoned.push_back(token);
+        }
+        if self.abandoned.len() > ABANDONED_MAX {
+            self.abandoned.pop_front();
+        }
     }
 
     pub(crate) fn stored_offset(&self, name: &str) -> Option<StoredOffset> {

@@ -78,7 +78,7 @@ impl TestQueue {
         let was_at_rest = !self.queue.is_enforcing_limits && !self.queue.has_overdue_messages;
         let (batch, mut effects) = (Batch::parse(records).unwrap(), Vec::new());
         let before = self.queue.states.store.reserved_changes().count();
-        let part = CommitPart { batch, settlements: Vec::new() };
+        let part = CommitPart { batch, settlements: Vec::new(), promised_to: None };
         let reserved = self.queue.reserve(part, Forwards::default(), self.now_ms, &mut effects).ok();
         let appended = self.queue.states.store.reserved_changes().skip(before).filter_map(|it| it.appended());
         let batches = appended.map(|(first, batch)| (first, batch.clone())).collect();

@@ -58,7 +58,7 @@ fn a_delayed_snapshot_of_a_former_leader_does_not_abort_the_current_one() {
         cluster.step();
         cluster.now_ms += 1;
     }
-    let delayed = SnapshotPiece::Begin { group: GROUP, id: 1, index: 2, term: 1, members: Bytes::new() };
+    let delayed = SnapshotPiece::Begin { group: GROUP, id: 1, index: 2, term: 1, context: Bytes::new() };
     cluster.send_input(others[0], GroupInput::Snapshot(others[1], delayed));
     cluster.advance(3000);
     assert_eq!(message_count(&mut cluster, queue), 1);

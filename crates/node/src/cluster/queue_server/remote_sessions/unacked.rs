@@ -16,15 +16,12 @@ impl UnackedDeliveries {
     }
 
     pub(super) fn add_ranges(&mut self, queue: QueueId, consumer: ConsumerId, ranges: &[SeqRange]) {
-        let numbers = self.0.entry((queue, consumer)).or_default();
-        ranges.iter().for_each(|(first, count)| numbers.insert(*first, first.saturating_add(*count)));
+        self.0.entry((queue, consumer)).or_default().insert_ranges(ranges);
     }
 
     pub(crate) fn discard(&mut self, queue: QueueId, consumer: ConsumerId, ranges: &[SeqRange]) {
         let Some(numbers) = self.0.get_mut(&(queue, consumer)) else { return };
-        for (first, count) in ranges {
-            numbers.remove(*first, first.saturating_add(*count), |_| {});
-        }
+        numbers.remove_ranges(ranges, drop);
         if numbers.is_empty() {
             self.0.remove(&(queue, consumer));
         }
@@ -39,9 +36,7 @@ impl UnackedDeliveries {
     ) -> (Vec<SeqRange>, Vec<SeqRange>) {
         let Some(numbers) = self.0.get_mut(&(queue, consumer)) else { return (Vec::new(), ranges) };
         let mut held = Vec::with_capacity(ranges.len());
-        for (first, count) in ranges.iter().copied() {
-            numbers.remove(first, first.saturating_add(count), |range| held.push(range));
-        }
+        numbers.remove_ranges(&ranges, |range| held.push(range));
         if numbers.is_empty() {
             self.0.remove(&(queue, consumer));
         }
@@ -49,9 +44,8 @@ impl UnackedDeliveries {
         if lengths(&held) == lengths(&ranges) {
             return (held, Vec::new());
         }
-        let mut others = SeqSet::default();
-        ranges.iter().for_each(|(first, count)| others.insert(*first, first.saturating_add(*count)));
-        held.iter().for_each(|(first, count)| others.remove(*first, first + count, |_| {}));
+        let mut others = SeqSet::from(ranges);
+        others.remove_ranges(&held, drop);
         (held, others.ranges())
     }
 

@@ -35,7 +35,7 @@ fn encode_content(message: Option<&PeerMessage>, out: &mut FrameBuffer) {
         Some(PeerMessage::Responses(batch)) => encode_responses(out, &batch.responses),
         Some(
             PeerMessage::Snapshot(
-                SnapshotPiece::Begin { members: bytes, .. } | SnapshotPiece::Rows { rows: bytes, .. },
+                SnapshotPiece::Begin { context: bytes, .. } | SnapshotPiece::Rows { rows: bytes, .. },
             )
             | PeerMessage::Propose(_, bytes)
             | PeerMessage::AdminRequest(_, bytes)
@@ -62,7 +62,7 @@ pub(crate) fn decode(frame: &Bytes, backing: usize) -> Result<Option<PeerMessage
         Some(PeerMessage::Responses(batch)) => batch.responses = decode_responses(&mut from)?,
         Some(
             PeerMessage::Snapshot(
-                SnapshotPiece::Begin { members: bytes, .. } | SnapshotPiece::Rows { rows: bytes, .. },
+                SnapshotPiece::Begin { context: bytes, .. } | SnapshotPiece::Rows { rows: bytes, .. },
             )
             | PeerMessage::Propose(_, bytes)
             | PeerMessage::AdminRequest(_, bytes)

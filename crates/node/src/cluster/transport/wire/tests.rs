@@ -13,13 +13,14 @@ use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::codec::DecodeError;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{
-    CommitKey, CommitPart, CommitSettlement, ConsumerSpec, Delivery, DeliveryEntry, GetReply, QueueCounts,
+    CommitKey, CommitPart, CommitSettlement, ConsumerSpec, Delivery, DeliveryEntry, ForwardedPart, GetReply,
+    QueueCounts, TransactionId,
 };
 use warren_core::broker::topology::ReplayTarget;
 use warren_core::broker::undeliverable::ObjectName;
 
 use super::*;
-use crate::base::commit::{Commit, CommitRefusal, Forward};
+use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::connections::replies::RemoteReply;
 use crate::base::requests::{
     ConsumeError, DedupRequest, DeleteCondition, DeleteError, Leadership, PublishSource, QueueRequest,
@@ -164,12 +165,24 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
             let settlements =
                 vec![CommitSettlement { consumer, kind, ranges: vec![(5, 2)], is_named: is_check }];
             let part = |bodies: &Vec<usize>| {
-                (queue, CommitPart { batch: batch(bodies), settlements: settlements.clone() })
+                (
+                    queue,
+                    CommitPart {
+                        batch: batch(bodies),
+                        settlements: settlements.clone(),
+                        promised_to: consumer.map(|token| TransactionId { deciding: queue, token }),
+                    },
+                )
             };
             let forwards = batches
                 .iter()
                 .skip(1)
-                .map(|bodies| Forward { target: queue, name: ObjectName::queue("q"), batch: batch(bodies) })
+                .map(|bodies| ForwardedPart {
+                    target: queue,
+                    name: ObjectName::queue("q"),
+                    has_promise: false,
+                    batch: batch(bodies),
+                })
                 .collect();
             QueueRequest::Commit(Box::new(Commit {
                 parts: batches.iter().map(part).collect(),
@@ -198,6 +211,8 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
         Just(QueueRequest::Purge),
         Just(QueueRequest::Counts),
         Just(QueueRequest::MessageBytes),
+        Just(QueueRequest::EndPromise { token: 9, is_committed: true }),
+        Just(QueueRequest::Abandon(9)),
         Just(QueueRequest::Noop),
     ]
 }
@@ -277,7 +292,7 @@ fn pieces() -> impl Strategy<Value = PeerMessage> {
     let piece =
         (any::<(u16, u64, u64, u64)>(), some_bytes(), 0..7).prop_map(|((group, id, a, b), bytes, kind)| {
             match kind {
-                0 => SnapshotPiece::Begin { group, id, index: a, term: b, members: bytes },
+                0 => SnapshotPiece::Begin { group, id, index: a, term: b, context: bytes },
                 1 => SnapshotPiece::Rows { group, id, rows: bytes },
                 2 => SnapshotPiece::End { group, id },
                 3 => SnapshotPiece::Received { group, id, pieces: a },

@@ -9,7 +9,7 @@ use warren_core::broker::batch::{Batch, Message, Role};
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::deduplication::Deduplication;
 use warren_core::broker::ids::MailboxLayout;
-use warren_core::broker::queue::{BASIC_GET_CONSUMER, CommitPart, CommitSettlement, Options};
+use warren_core::broker::queue::{BASIC_GET_CONSUMER, CommitPart, CommitSettlement, ForwardedPart, Options};
 use warren_core::broker::topology::{self, Topology};
 use warren_core::broker::undeliverable::ObjectName;
 use warren_core::protocol::properties::{Properties, encode_header};
@@ -18,7 +18,7 @@ use warren_storage::{ColdStore, Log, LogOptions};
 
 use super::*;
 use crate::base::clock::Clock;
-use crate::base::commit::{Commit, CommitRefusal, Forward};
+use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::inputs::{MetadataInput, ReservationRequest, TransactionInput};
 use crate::base::requests::{DeleteCondition, Leadership, PublishSource, QueueRequest};
 use crate::base::ticket::{Origin, Ticket, TransferOutcome};
@@ -437,7 +437,7 @@ fn a_queue_is_not_deleted_before_it_has_sent_the_messages_of_its_reserved_commit
     let (mut test, target) = TestShard::new();
     let id = test.add_durable(None);
     let batch = Batch::of([Message { header: &[0; 14], persistent: true, ..Message::default() }]);
-    let forward = Forward { target, name: ObjectName::queue("q"), batch };
+    let forward = ForwardedPart { target, name: ObjectName::queue("q"), has_promise: false, batch };
     let (parts, forwards) = (vec![(id, Default::default())], vec![forward]);
     let commit = Commit { parts, forwards, ..Commit::default() };
     let request = ReservationRequest { transaction: 1, shard: 0, commit };
@@ -467,7 +467,7 @@ fn assert_commit_keeps_messages(condition: DeleteCondition) {
         let batch = Batch::of([Message { header: &[0; 14], persistent: true, ..Message::default() }]);
         let consumer = Some(BASIC_GET_CONSUMER);
         let ack = CommitSettlement { consumer, kind: Settlement::Ack, ranges: Vec::new(), is_named: false };
-        let part = CommitPart { batch, settlements: vec![ack] };
+        let part = CommitPart { batch, settlements: vec![ack], promised_to: None };
         Commit {
             parts: queues.iter().map(|id| (*id, part.clone())).collect(),
             names: queues.iter().map(|id| (*id, ObjectName::queue("name"))).collect(),
@@ -516,4 +516,27 @@ fn a_node_finishes_the_deletion_of_a_closed_queue_only_when_the_closing_is_durab
     let mut inputs = Vec::new();
     test.shard.shared.metadata.take(&mut inputs);
     assert!(matches!(inputs[..], [MetadataInput::QueueClosed(closed)] if closed == id));
+}
+
+#[tokio::test]
+async fn a_queue_closes_only_when_it_has_sent_the_outcomes_of_its_transactions() {
+    let (mut test, target) = TestShard::new();
+    let id = test.add_durable(None);
+    let forward =
+        ForwardedPart { target, name: ObjectName::queue("q"), has_promise: true, batch: Batch::default() };
+    let commit = Commit {
+        parts: vec![(id, Default::default())],
+        forwards: vec![forward],
+        token: 1,
+        ..Commit::default()
+    };
+    assert_eq!(test.shard.commit_in_group(commit.clone(), NOW_MS), Ok(()));
+    let close = QueueRequest::Delete(DeleteCondition { only_closes: true, ..DeleteCondition::default() });
+    test.shard.handle(ShardInput::Request(id, close, ReplyTo::None), NOW_MS);
+    test.round(NOW_MS);
+    assert!(!test.shard.is_deleted(id));
+    assert!(test.shard.commit_in_group(Commit { token: 2, ..commit }, NOW_MS).is_err());
+    test.shard.apply(id, QueueCommand::OutcomeSent { target, token: 1, is_logged: true }, NOW_MS);
+    test.round(NOW_MS);
+    assert!(test.shard.is_deleted(id));
 }

@@ -116,7 +116,13 @@ impl Stream {
         if !matches!(arguments.start, StreamStart::TimeMs(_)) {
             effects.push(Effect::StreamPosition(id, offset));
         }
-        self.readers.insert(id, Reader::new(id, *arguments, offset));
+        if let Some((reader, name)) = self.readers.get_mut(&id).zip(name.as_deref()) {
+            // The node of a consumer that has got messages asks for the offset after them.
+            let received_below = if spec.was_active { offset } else { 0 };
+            reader.resume(*arguments, received_below.max(names::delivered_below(&queue.states, name)));
+        } else {
+            self.readers.insert(id, Reader::new(id, *arguments, offset));
+        }
         if let Some(name) = &name {
             self.names.join(name, &spec);
         }
@@ -138,6 +144,7 @@ impl Stream {
         let requeues = !matches!(settlement, Settlement::Ack | Settlement::Reject);
         let Some(reader) = self.readers.get_mut(&id) else { return };
         let count = reader.settle(ranges, requeues);
+        reader.log_passed(queue);
         queue.consumers.release(id, count);
         queue.counters.messages.ack += if requeues { 0 } else { count };
         if let Some(name) = reader.name().filter(|_| reader.is_paused()).map(str::to_owned) {

@@ -1,10 +1,21 @@
 //! Named consumers of a stream. One consumer of a name is active, and its offset is stored.
+//!
+//! The active consumer keeps its deliveries when the leader changes, like the consumer of a queue. The log says which consumer
+//! that is, and what it has settled. The new leader takes all other messages after the stored offset for requeued, until the
+//! consumer's node reports which of them the client holds, and how far it has come:
+//!
+//! ```text
+//! offset      3       4         5          6       7 ...
+//! the log             settled
+//! the node    held                         held    not received
+//! result      kept    done      repeated   kept    delivered as new
+//! ```
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Stream, offset_of, retained_offsets};
+use super::{Reader, Stream, offset_of, retained_offsets};
 use crate::broker::arguments::{Partition, StreamStart};
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Change, StoredOffset, Tables};
@@ -38,7 +49,7 @@ struct Name {
 struct Member {
     id: ConsumerId,
     priority: i32,
-    /// The consumer received messages from the previous leader.
+    /// The consumer was the active one under the previous leader.
     was_active: bool,
 }
 
@@ -58,9 +69,8 @@ pub struct OffsetInfo {
 impl Names {
     pub(super) fn join(&mut self, name: &str, spec: &ConsumerSpec) {
         let ConsumerSpec { id, priority, .. } = *spec;
-        // A partition may have moved since its consumer was last active.
-        let was_active = spec.was_active && spec.partition.is_none();
-        let members = &mut self.in_use.entry(name.to_owned()).or_default().members;
+        let Name { active, members } = self.in_use.entry(name.to_owned()).or_default();
+        let was_active = *active == Some(id);
         let at =
             members.partition_point(|other| (other.priority, other.was_active) >= (priority, was_active));
         members.insert(at, Member { id, priority, was_active });
@@ -78,9 +88,21 @@ impl Names {
 }
 
 impl Stream {
+    /// Gives each name the reader that was active before the restart or the change of the leader. It counts as cancelled
+    /// until its consumer returns.
+    pub(in crate::broker::queue) fn restore_readers(&mut self, states: &MessageStates) {
+        let (tables, end) = (states.store.tables(), retained_offsets(states).end);
+        for (name, stored) in tables.readers() {
+            if let Some((id, from)) = stored.consumer.zip(tables.stored_offset(name)) {
+                self.readers.insert(id, Reader::restore(id, name, stored, from.offset..end));
+                self.names.in_use.entry(name.clone()).or_default().active = Some(id);
+            }
+        }
+    }
+
     /// Whether a named consumer still has the messages that its transaction settles, and no other one has committed them.
     ///
-    /// A new leader, or the next consumer of the name, begins again at the stored offset. If a worker could still commit
+    /// The next consumer of the name begins again at the stored offset. If a worker could still commit
     /// its earlier deliveries, these messages would get a second result.
     pub(in crate::broker::queue) fn holds(
         &self,
@@ -159,7 +181,9 @@ impl Stream {
     /// Activates the first consumer of a name, or the one that the partition belongs to. The previous one first settles
     /// its deliveries, if it is still there.
     pub(super) fn elect(&mut self, queue: &mut Queue, name: &str, now_ms: u64) {
-        let Some(state) = self.names.in_use.get(name) else { return };
+        let Some(state) = self.names.in_use.get(name).filter(|_| !queue.are_deliveries_recovering) else {
+            return;
+        };
         let may_start = |member: &&Member| member.was_active || !queue.consumers.are_recovering();
         let mut candidates = state.members.iter().filter(may_start);
         let claim =
@@ -171,9 +195,17 @@ impl Stream {
             let Some(reader) = self.readers.get_mut(&id) else { return };
             reader.set_paused(true);
             // A worker that leaves still settles its messages, and the next one of a partition must not repeat them.
-            if reader.has_unacked() && !(is_cancelled && new.is_some() && of_partition.is_none()) {
+            let may_repeat =
+                is_cancelled && new.is_some() && of_partition.is_none() && queue.promised_by(id) == 0;
+            if reader.has_unacked() && !may_repeat {
                 return;
             }
+            let delivered_below = reader.cursor();
+            queue.states.store.record(&Change::Reader {
+                name: name.to_owned(),
+                consumer: None,
+                delivered_below,
+            });
             self.store_offset(queue, name, id, now_ms);
             if is_cancelled {
                 self.remove_reader(id);
@@ -181,8 +213,16 @@ impl Stream {
         }
         if let Some((id, reader)) = new.and_then(|id| Some((id, self.readers.get_mut(&id)?))) {
             reader.set_paused(false);
-            if let Some(stored) = queue.states.store.tables().stored_offset(name).filter(|_| old != new) {
-                reader.move_to(stored.offset);
+            if old != new {
+                let delivered_below = delivered_below(&queue.states, name);
+                if let Some(stored) = queue.states.store.tables().stored_offset(name) {
+                    reader.move_to(stored.offset, delivered_below);
+                }
+                queue.states.store.record(&Change::Reader {
+                    name: name.to_owned(),
+                    consumer: new,
+                    delivered_below,
+                });
             }
             self.store_offset(queue, name, id, now_ms);
             self.wake(id);
@@ -271,6 +311,13 @@ impl Stream {
         queue.states.store.record(&Change::SetOffset(name, stored));
         OperationResult::Done(1)
     }
+}
+
+/// Returns the offset from which no former consumer of this name has got a message. It is at least the stored one.
+pub(super) fn delivered_below(states: &MessageStates, name: &str) -> u64 {
+    let tables = states.store.tables();
+    let delivered = tables.readers().get(name).map_or(0, |stored| stored.delivered_below);
+    delivered.min(retained_offsets(states).end).max(tables.stored_offset(name).map_or(0, |it| it.offset))
 }
 
 /// Whether the stream can store an offset under this name.

@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::retained_offsets;
 use crate::broker::arguments::{StreamConsumer, StreamStart};
 use crate::broker::queue::consumers::{MessageSource, take_plain_run};
-use crate::broker::queue::store::{Segment, SegmentPosition};
+use crate::broker::queue::store::{Change, Segment, SegmentPosition, StoredReader};
 use crate::broker::queue::{ConsumerId, Delivery, DeliveryEntry, Effect, Notice, Queue, SeqRange};
 use crate::broker::seq_set::SeqSet;
 
@@ -20,6 +20,8 @@ pub(super) struct Reader {
     unacked: SeqSet,
     /// Messages that a named consumer receives again.
     requeued: SeqSet,
+    /// Offsets that a named consumer has settled or skipped, and that are not logged yet; see [`Self::log_passed`].
+    passed: SeqSet,
     /// A named consumer that is on standby, is being replaced, or was cancelled.
     is_paused: bool,
     is_in_turns: bool,
@@ -47,9 +49,37 @@ impl Reader {
             start_ms,
             unacked,
             requeued,
+            passed: SeqSet::default(),
             is_paused,
             is_in_turns: false,
             is_waiting: false,
+        }
+    }
+
+    /// Returns the reader of a consumer that was active under the previous leader, and may have got any message in `open`.
+    pub(super) fn restore(id: ConsumerId, name: &str, stored: &StoredReader, open: Range<u64>) -> Self {
+        let (name, start) = (Some(name.to_owned()), StreamStart::Offset(open.start));
+        let arguments = StreamConsumer { name, start, filter: Default::default(), matches_unfiltered: false };
+        let mut reader = Self::new(id, arguments, open.start);
+        reader.move_to(open.start, open.end);
+        reader.requeued.remove_ranges(&stored.passed.ranges(), drop);
+        reader
+    }
+
+    /// Continues for a consumer that has returned. No consumer of its name has got a message from `delivered_below` on.
+    pub(super) fn resume(&mut self, arguments: StreamConsumer, delivered_below: u64) {
+        (self.arguments, self.cursor) = (arguments, self.cursor.min(delivered_below));
+        self.requeued.remove(self.cursor, u64::MAX, drop);
+    }
+
+    /// Logs the offsets that a named consumer needs no more, if the stream can get another leader under it.
+    ///
+    /// This must precede each delivery. If a filter had skipped message 4 without a record, the next leader would take it
+    /// for open, and refuse the commit of message 5 as out of order.
+    pub(super) fn log_passed(&mut self, queue: &mut Queue) {
+        let passed = std::mem::take(&mut self.passed);
+        if let Some(name) = self.name().filter(|_| queue.options.replicated && !passed.is_empty()) {
+            queue.states.store.record(&Change::Passed(name.to_owned(), passed.ranges()));
         }
     }
 
@@ -82,8 +112,11 @@ impl Reader {
         self.is_waiting = false;
     }
 
-    pub(super) fn move_to(&mut self, offset: u64) {
-        (self.cursor, self.start_ms, self.requeued) = (offset, 0, SeqSet::default());
+    /// Continues at `offset`. Messages below `delivered_below` are marked as redelivered.
+    pub(super) fn move_to(&mut self, offset: u64, delivered_below: u64) {
+        (self.cursor, self.start_ms) = (offset.max(delivered_below), 0);
+        (self.requeued, self.passed) = Default::default();
+        self.requeued.insert(offset, delivered_below);
     }
 
     pub(super) fn has_delivered(&self, (first, count): SeqRange) -> bool {
@@ -93,34 +126,28 @@ impl Reader {
     /// Returns the lowest offset that is not acknowledged, if these messages are.
     pub(super) fn offset_after(&self, acknowledged: &[SeqRange]) -> u64 {
         let mut unacked = self.unacked.clone();
-        acknowledged
-            .iter()
-            .for_each(|(first, count)| unacked.remove(*first, first.saturating_add(*count), drop));
+        unacked.remove_ranges(acknowledged, drop);
         let open = unacked.first().into_iter().chain(self.requeued.first());
         open.map(|range| range.start).fold(self.cursor, u64::min)
     }
 
     /// Returns how many of the messages were unacknowledged.
     pub(super) fn settle(&mut self, ranges: &[SeqRange], requeues: bool) -> u64 {
-        let mut settled = 0;
-        for (first, count) in ranges {
-            self.unacked.remove(*first, first.saturating_add(*count), |(first, count)| {
-                settled += count;
-                if requeues && self.arguments.name.is_some() {
-                    self.requeued.insert(first, first + count);
-                }
-            });
-        }
-        settled
+        let into = if requeues { &mut self.requeued } else { &mut self.passed };
+        self.unacked.remove_ranges(ranges, |range| {
+            if self.arguments.name.is_some() {
+                into.insert_ranges(&[range]);
+            }
+        })
     }
 
-    /// Adds deliveries of the previous leader, and returns their number. A named consumer receives them again
-    /// instead, because only its stored offset says what it had requeued.
+    /// Adds deliveries of the previous leader, and returns their number. A named consumer keeps only those that are still
+    /// its own: it may have lost them with its link, and another consumer may have taken over.
     pub(super) fn recover(&mut self, ranges: &[SeqRange]) -> u64 {
         if self.name().is_some() {
-            return 0;
+            return self.requeued.remove_ranges(ranges, |range| self.unacked.insert_ranges(&[range]));
         }
-        ranges.iter().for_each(|(first, count)| self.unacked.insert(*first, first.saturating_add(*count)));
+        self.unacked.insert_ranges(ranges);
         ranges.iter().map(|(_, count)| count).sum()
     }
 
@@ -134,6 +161,11 @@ impl Reader {
         let requeued = self.requeued.first();
         let range = requeued.clone().unwrap_or(self.cursor..end);
         let next = queue.states.lanes().get(0).next_alive(range.start).filter(|(_, seq)| *seq < range.end);
+        if next.is_none() && requeued.is_some() {
+            // The stream has left these offsets unused.
+            self.requeued.remove(range.start, range.end, |unused| self.passed.insert_ranges(&[unused]));
+            return Turn { examined: 1, missed, begins_waiting: false };
+        }
         let at = next.map(|(index, _)| SegmentPosition { lane: 0, index });
         let Some(at) = at.filter(|at| queue.states.ensure_hot(*at, effects)) else {
             return Turn {
@@ -162,6 +194,8 @@ impl Reader {
         self.requeued.remove(0, first, |(_, removed)| count += removed);
         let Some(name) = self.name().filter(|_| count > 0) else { return 0 };
         effects.push(Effect::Notify(Box::new(Notice::MissedMessages { consumer: name.to_owned(), count })));
+        self.passed.insert(0, first);
+        self.passed.remove_ranges(&self.unacked.ranges(), drop);
         count
     }
 
@@ -187,6 +221,10 @@ impl Reader {
         source.seek(next);
         let mut entries = queue.consumers.serve_only(self.id, &mut source);
         let reached = source.next;
+        if self.name().is_some() && (entries.len() as u64) < reached - range.start {
+            self.passed.insert(range.start, reached);
+            entries.iter().for_each(|entry| self.passed.remove(entry.seq, entry.seq + 1, drop));
+        }
         let last = entries.last().and_then(|entry| segment.locate(entry.seq));
         if let (Some(from), Some((offset, length))) = (entries.first().map(|entry| entry.offset), last) {
             entries.iter_mut().for_each(|entry| entry.offset -= from);
@@ -195,6 +233,7 @@ impl Reader {
             queue.counters.messages.redeliver += if redelivered { entries.len() as u64 } else { 0 };
             let data = segment.share(from, offset + length);
             effects.push(Effect::DeliverCopies(Delivery { consumer: self.id, data, entries }));
+            self.log_passed(queue);
         }
         reached
     }

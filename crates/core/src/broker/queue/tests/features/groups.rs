@@ -248,7 +248,7 @@ fn a_new_leader_keeps_the_order_of_groups_that_are_stalled_behind_a_higher_prior
         stored.publish((2001..2001 + new).chain([3000]).map(message));
         // Only the last message is still delivered.
         let seq = stored.queue.states.lanes().iter().last().unwrap().next_seq() - 1;
-        stored.received.push_back(Received { consumer: 1, seq, number: 3000 });
+        stored.received.push_back(Received { consumer: 1, seq, number: 3000, is_redelivered: false });
         stored.fail_over(1);
         let mut numbers = stored.drain();
         numbers.sort_by_key(|number| number / 1000);
@@ -265,7 +265,7 @@ fn a_new_leader_blocks_a_group_whose_delivery_belongs_to_another_tenant() {
         let message = |tenant| Numbered::new(tenant).with_text("group", 7).with_text("tenant", tenant);
         stored.publish([0, 1].map(message));
         let seq = stored.queue.states.store.segments().nth(delivered).unwrap().first();
-        stored.received.push_back(Received { consumer: 1, seq, number: 9 });
+        stored.received.push_back(Received { consumer: 1, seq, number: 9, is_redelivered: false });
         stored.undergo(incident);
         stored.fail_over(1);
         stored.wait(0);
@@ -281,7 +281,7 @@ fn a_new_leader_gives_a_returned_message_to_no_second_consumer() {
     let mut stored = StoredQueue::new(Options { replicated: true, ..options });
     stored.publish([10, 11].map(message));
     // The first message was returned, and the consumer still has the second one.
-    stored.received.push_back(Received { consumer: 2, seq: 1, number: 11 });
+    stored.received.push_back(Received { consumer: 2, seq: 1, number: 11, is_redelivered: false });
     stored.fail_over(2);
     stored.consume(1, 0, None);
     assert_eq!(received(&stored), [11]);

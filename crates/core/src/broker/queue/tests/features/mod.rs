@@ -6,6 +6,7 @@ mod groups;
 mod named;
 mod partitions;
 mod producers;
+mod promises;
 mod rates;
 mod stored_queue;
 mod streams;

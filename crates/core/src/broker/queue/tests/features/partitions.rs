@@ -1,20 +1,21 @@
 //! Consumers with `x-partition-index`.
 
+use amq_protocol::types::{AMQPValue, FieldTable};
 use proptest::prelude::*;
 
-use super::stored_queue::{Incident, StoredQueue};
+use super::stored_queue::StoredQueue;
 use super::{Numbered, options};
 use crate::broker::arguments::{Features, Partition, StreamConsumer, StreamSettings, StreamStart};
 use crate::broker::queue::tests::test_queue::consumer;
 use crate::broker::queue::{ConsumerSpec, Options, QueueCommand};
 
-fn partition(is_stream: bool) -> StoredQueue {
+pub(super) fn partition(is_stream: bool) -> StoredQueue {
     let features = Features { stream: is_stream.then(StreamSettings::default), ..Features::default() };
     StoredQueue::new(Options { single_active_consumer: !is_stream, replicated: true, ..options(features) })
 }
 
 /// The worker's connection and its consumer have the same ID.
-fn worker(stored: &StoredQueue, id: u64, index: u16) -> ConsumerSpec {
+pub(super) fn worker(stored: &StoredQueue, id: u64, index: u16) -> ConsumerSpec {
     let reader = StreamConsumer {
         name: Some("group".to_owned()),
         start: StreamStart::Offset(0),
@@ -22,13 +23,13 @@ fn worker(stored: &StoredQueue, id: u64, index: u16) -> ConsumerSpec {
         matches_unfiltered: false,
     };
     ConsumerSpec {
-        partition: Some(Box::new(Partition { index, connection: id, tag: String::new() })),
+        partition: Some(Box::new(Partition { index, first_worker: 0, connection: id, tag: String::new() })),
         stream: stored.queue.options.is_stream().then(|| Box::new(reader)),
         ..consumer(id, 2)
     }
 }
 
-fn join(stored: &mut StoredQueue, id: u64, index: u16) {
+pub(super) fn join(stored: &mut StoredQueue, id: u64, index: u16) {
     stored.apply(QueueCommand::Consume(worker(stored, id, index)));
 }
 
@@ -67,16 +68,17 @@ proptest! {
 
 #[test]
 fn a_new_leader_waits_for_the_deliveries_of_a_worker_that_has_lost_its_partition() {
-    for order in [[1, 2], [2, 1]] {
-        let mut stored = partition(false);
+    for (order, is_stream) in [([1, 2], false), ([2, 1], false), ([1, 2], true), ([2, 1], true)] {
+        let mut stored = partition(is_stream);
         stored.publish((0..4).map(Numbered::new));
+        stored.wait(0);
         (1..=2).for_each(|id| join(&mut stored, id, 1));
         let held = stored.received.clone();
-        stored.undergo(Incident::Crash);
-        stored.queue.begin_delivery_recovery();
+        stored.change_leader();
         stored.queue.begin_consumer_recovery();
         for id in order {
-            let spec = ConsumerSpec { is_recovered: true, was_active: true, ..worker(&stored, id, 1) };
+            let mut spec = ConsumerSpec { is_recovered: true, was_active: true, ..worker(&stored, id, 1) };
+            spec.stream.iter_mut().for_each(|it| it.start = StreamStart::Offset(2));
             stored.apply(QueueCommand::Consume(spec));
             let ranges = held.iter().filter(|held| held.consumer == id).map(|held| (held.seq, 1));
             stored.apply(QueueCommand::RecoverDeliveries(id, ranges.collect()));
@@ -90,4 +92,22 @@ fn a_new_leader_waits_for_the_deliveries_of_a_worker_that_has_lost_its_partition
             [(2, 2), (2, 3)]
         );
     }
+}
+
+#[test]
+fn small_topics_begin_at_different_workers() {
+    let owner = |queue: &str, index| {
+        let mut arguments = FieldTable::default();
+        arguments.insert("x-partition-index".into(), AMQPValue::LongInt(index));
+        let claims: Vec<_> = (0..6).filter_map(|id| Partition::read(&arguments, queue, id, "")).collect();
+        Partition::choose(claims.iter().map(|claim| (claim.connection, 0, &**claim))).unwrap()
+    };
+    let mut first_partitions = [0; 6];
+    for topic in 0..600 {
+        let [first, second] = [0, 1].map(|index| owner(&format!("topic{topic}-0{index}"), index));
+        assert_eq!(second, (first + 1) % 6);
+        first_partitions[usize::try_from(first).unwrap()] += 1;
+    }
+    assert!(first_partitions.iter().all(|count| *count > 70), "{first_partitions:?}");
+    assert_eq!([owner("north", 0), owner("south-7", 1)], [0, 1]);
 }

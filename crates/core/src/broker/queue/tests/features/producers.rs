@@ -177,7 +177,10 @@ fn commits_of_two_connections_show_that_a_name_is_shared() {
         // The second connection only repeats a commit at first.
         for (publisher, number, connections) in [(7, 0, 1), (7, 2, 1), (8, 2, 1), (8, 4, 2)] {
             let batch = Batch { publisher, ..stored.batch([number, number + 1].map(message)) };
-            let reserved = stored.reserve(CommitPart { batch, settlements: Vec::new() }, Forwards::default());
+            let reserved = stored.reserve(
+                CommitPart { batch, settlements: Vec::new(), promised_to: None },
+                Forwards::default(),
+            );
             stored.finish_commit(reserved.unwrap());
             assert_eq!(only_producer(&mut stored).connections, connections);
         }
@@ -195,7 +198,11 @@ fn a_refused_transaction_gives_its_reason_to_the_client_and_once_a_minute_to_the
     stored.publish([message(1)]);
     for (wait_ms, is_logged) in [(0, true), (59_000, false), (1000, true)] {
         stored.wait(wait_ms);
-        let part = CommitPart { batch: stored.batch([2, 7001].map(message)), settlements: Vec::new() };
+        let part = CommitPart {
+            batch: stored.batch([2, 7001].map(message)),
+            settlements: Vec::new(),
+            promised_to: None,
+        };
         let refused = stored.reserve(part, Forwards::default());
         assert_eq!(refused.err(), Some(PartRefusal::Rule(format!("refuses a producer: {reason}"))));
         let notice = Effect::Notify(Box::new(Notice::ProducerRefused("7".to_owned(), reason)));

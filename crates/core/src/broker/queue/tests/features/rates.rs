@@ -6,7 +6,7 @@ use super::stored_queue::{Incident, StoredQueue, incident};
 use super::{Numbered, by_header, options};
 use crate::broker::arguments::{DeliveryLimits, Features, Rate};
 use crate::broker::queue::tests::test_queue::consumer;
-use crate::broker::queue::{ConsumerSpec, Options, QueueCommand, Settlement};
+use crate::broker::queue::{ConsumerSpec, MigrationState, Options, QueueCommand, Settlement};
 
 const TENANTS: u64 = 3;
 
@@ -55,6 +55,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (0..4u16, prop::bool::weighted(0.2)).prop_map(|(prefetch, no_ack)| Step::Join { prefetch, no_ack }),
         1 => rate().prop_map(Step::Policy),
         8 => incident().prop_map(Step::Incident),
+        1 => (0..4usize).prop_map(|lost| Step::Incident(Incident::PowerFailure(lost))),
     ]
 }
 
@@ -92,9 +93,10 @@ proptest! {
                 Step::Policy(new) => {
                     rate = new;
                     stored.apply(QueueCommand::SetOptions(Box::new(options_of(rate))));
+                    stored.undergo(Incident::Checkpoint);
                 }
                 Step::Incident(incident) => {
-                    held.retain(|_| incident != Incident::Crash);
+                    held.retain(|_| !matches!(incident, Incident::Crash | Incident::PowerFailure(_)));
                     stored.undergo(incident);
                 }
             }
@@ -142,21 +144,37 @@ fn a_limited_queue_needs_a_timer_only_while_a_message_and_a_consumer_wait() {
     assert_eq!(stored.queue.next_due_at_ms(), idle);
 }
 
+fn of_queue_and_of_tenants(rate: Option<Rate>) -> [Options; 2] {
+    [
+        DeliveryLimits { rate, ..DeliveryLimits::NONE },
+        DeliveryLimits { tenant_rate: rate, ..DeliveryLimits::NONE },
+    ]
+    .map(limited)
+}
+
 #[test]
-fn a_new_leader_earns_no_tokens_while_the_former_one_may_deliver() {
-    let rate = per_second(10, 5);
-    let of_queue = DeliveryLimits { rate, ..DeliveryLimits::NONE };
-    for limits in [of_queue, DeliveryLimits { tenant_rate: rate, ..DeliveryLimits::NONE }] {
-        let mut stored = StoredQueue::new(limited(limits));
+fn a_rate_is_reached_although_leaders_change_more_often_than_its_period() {
+    for (options, replicated) in
+        of_queue_and_of_tenants(per_second(1, 2)).iter().flat_map(|it| [(it, false), (it, true)])
+    {
+        let (mut stored, mut count) = (StoredQueue::new(Options { replicated, ..options.clone() }), 0);
         stored.publish([1; 20].map(of_tenant));
-        stored.undergo(Incident::Crash);
-        stored.queue.begin_delivery_recovery();
+        for _ in 0..35 {
+            stored.consume(1, 0, None);
+            count += run(&mut stored, 1, 300).concat().len();
+            stored.undergo(Incident::Crash);
+        }
+        assert_eq!(count, 2 + 10);
+    }
+}
+
+#[test]
+fn the_successor_in_a_migration_allows_no_second_burst() {
+    for options in of_queue_and_of_tenants(per_second(10, 5)) {
+        let mut stored =
+            StoredQueue::new(Options { migration: MigrationState::InProgress, replicated: true, ..options });
+        stored.apply(QueueCommand::EnqueueMigrated(stored.batch([1; 20].map(of_tenant)), 0));
         stored.consume(1, 0, None);
-        stored.wait(1000);
-        stored.apply(QueueCommand::SetOptions(Box::new(limited(limits))));
-        stored.wait(1000);
-        stored.apply(QueueCommand::DeliveriesRecovered);
-        assert_eq!(run(&mut stored, 1, 0), [[0; 0]]);
         assert_eq!(run(&mut stored, 2, 100), [[1], [1]]);
     }
 }

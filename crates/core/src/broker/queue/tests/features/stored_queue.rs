@@ -44,6 +44,7 @@ pub(super) struct Received {
     pub(super) consumer: ConsumerId,
     pub(super) seq: u64,
     pub(super) number: u64,
+    pub(super) is_redelivered: bool,
 }
 
 #[derive(Default)]
@@ -113,6 +114,7 @@ impl StoredQueue {
                 self.received.extend(delivery.entries.iter().map(|entry| Received {
                     consumer: delivery.consumer,
                     seq: entry.seq,
+                    is_redelivered: entry.redelivered,
                     number: number_of(&delivery.data[entry.offset as usize..]),
                 }));
             }
@@ -150,7 +152,7 @@ impl StoredQueue {
 
     /// Commits a transaction with these messages. Returns whether the queue accepts it.
     pub(super) fn commit(&mut self, messages: impl IntoIterator<Item = Numbered>) -> bool {
-        let part = CommitPart { batch: self.batch(messages), settlements: Vec::new() };
+        let part = CommitPart { batch: self.batch(messages), settlements: Vec::new(), promised_to: None };
         self.reserve(part, Forwards::default()).map(|reserved| self.finish_commit(reserved)).is_ok()
     }
 
@@ -159,6 +161,13 @@ impl StoredQueue {
         let reserved = self.queue.reserve(part, forwards, self.now_ms, &mut effects);
         self.finish_command(effects);
         reserved
+    }
+
+    pub(super) fn abandon(&mut self, token: u64) -> bool {
+        let mut effects = Vec::new();
+        let has_failed = self.queue.abandon(token, self.now_ms, &mut effects);
+        self.finish_command(effects);
+        has_failed
     }
 
     pub(super) fn finish_commit(&mut self, reserved: Reserved) {
@@ -270,15 +279,25 @@ impl StoredQueue {
     /// A new leader takes over, and the consumer keeps its deliveries.
     pub(super) fn fail_over(&mut self, id: ConsumerId) {
         let held = std::mem::take(&mut self.received);
-        self.crash();
-        self.queue.begin_delivery_recovery();
+        self.change_leader();
         self.consume(id, 0, None);
         self.apply(QueueCommand::RecoverDeliveries(id, held.iter().map(|held| (held.seq, 1)).collect()));
         self.received = held;
         self.apply(QueueCommand::DeliveriesRecovered);
     }
 
+    /// A new leader takes over, and waits for the reports of the deliveries.
+    pub(super) fn change_leader(&mut self) {
+        self.restore();
+        self.queue.begin_delivery_recovery();
+    }
+
     fn crash(&mut self) {
+        self.restore();
+        self.apply(QueueCommand::Tick);
+    }
+
+    fn restore(&mut self) {
         let recover = || {
             let mut queue = disk::restore(self.row.as_deref(), &self.chunks);
             self.log.iter().for_each(|changes| disk::replay(&mut queue, changes));
@@ -294,6 +313,5 @@ impl StoredQueue {
         self.queue.finish_recovery(None, self.now_ms);
         self.requests.clear();
         self.received.clear();
-        self.apply(QueueCommand::Tick);
     }
 }

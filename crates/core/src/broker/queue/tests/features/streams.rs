@@ -5,11 +5,14 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
+use super::partitions::partition;
 use super::stored_queue::{Incident, StoredQueue, incident};
+use super::together::settling;
 use super::{Numbered, options};
 use crate::broker::arguments::{Features, StreamConsumer, StreamSettings, StreamStart};
+use crate::broker::queue::tests::test_queue::consumer;
 use crate::broker::queue::{
-    CommitPart, Effect, Forwards, Operation, OperationResult, QueueCommand, Settlement,
+    CommitPart, ConsumerSpec, Effect, Forwards, Operation, OperationResult, QueueCommand, Settlement,
 };
 
 fn stream(age_max_ms: Option<u64>, bytes_max: Option<u64>) -> StoredQueue {
@@ -17,7 +20,7 @@ fn stream(age_max_ms: Option<u64>, bytes_max: Option<u64>) -> StoredQueue {
     StoredQueue::new(options(Features { stream, ..Features::default() }))
 }
 
-fn from(start: StreamStart) -> StreamConsumer {
+pub(super) fn from(start: StreamStart) -> StreamConsumer {
     StreamConsumer { start, name: None, filter: BTreeSet::new(), matches_unfiltered: false }
 }
 
@@ -119,7 +122,8 @@ fn messages_on_disk_are_deleted_by_age_and_a_slow_consumer_is_reported() {
 fn the_newest_chunk_stays_after_a_failed_transaction() {
     let mut stored = stream(Some(60_000), None);
     stored.publish([Numbered::new(1)]);
-    let part = CommitPart { batch: stored.batch([Numbered::new(2)]), settlements: Vec::new() };
+    let part =
+        CommitPart { batch: stored.batch([Numbered::new(2)]), settlements: Vec::new(), promised_to: None };
     let reserved = stored.reserve(part, Forwards::default()).unwrap();
     stored.apply(QueueCommand::Abort(reserved.number));
     stored.wait(80_000);
@@ -204,4 +208,51 @@ fn a_publish_hurries_the_log_if_a_consumer_waits_for_it() {
     stored.consume(1, 10, Some(from(StreamStart::Offset(0))));
     stored.publish([Numbered::new(1)]);
     assert!(stored.other_effects.contains(&Effect::SyncNow));
+}
+
+fn flags(stored: &mut StoredQueue) -> Vec<(u64, bool)> {
+    stored.wait(0);
+    stored.received.drain(..).map(|it| (it.number, it.is_redelivered)).collect()
+}
+
+#[test]
+fn a_new_leader_repeats_only_what_a_named_consumer_has_returned() {
+    let mut stored = partition(true);
+    stored
+        .publish((0..12).map(|number| Numbered::new(number).with_text("x-stream-filter-value", number % 2)));
+    let odd = StreamConsumer { filter: [b"1".to_vec()].into(), ..named() };
+    stored.consume(1, 4, Some(odd.clone()));
+    stored.wait(0);
+    // Of 1, 3, 5 and 7, the client keeps 3. Its commit of 1, its requeue of 7 and the delivery of 9 are in flight.
+    let held = stored.received.clone();
+    stored.ack(held[2]);
+    stored.change_leader();
+    stored.apply(QueueCommand::RecoverDeliveries(1, vec![(1, 1)]));
+    let part =
+        CommitPart { settlements: vec![settling(held[0], Settlement::Ack, true)], ..CommitPart::default() };
+    let reserved = stored.reserve(part, Forwards::default()).unwrap();
+    stored.finish_commit(reserved);
+    let stream = Some(Box::new(StreamConsumer { start: StreamStart::Offset(8), ..odd }));
+    stored.apply(QueueCommand::Consume(ConsumerSpec { stream, was_active: true, ..consumer(1, 3) }));
+    stored.apply(QueueCommand::RecoverDeliveries(1, vec![(3, 1)]));
+    stored.apply(QueueCommand::DeliveriesRecovered);
+    assert_eq!(flags(&mut stored), [(7, true), (9, false)]);
+}
+
+#[test]
+fn the_next_consumer_of_a_name_gets_repeated_messages_as_redelivered() {
+    for is_cancelled in [false, true] {
+        let mut stored = stream(None, None);
+        stored.publish((0..2).map(Numbered::new));
+        stored.consume(1, 1, Some(named()));
+        assert_eq!(flags(&mut stored), [(0, false)]);
+        if is_cancelled {
+            stored.apply(QueueCommand::Cancel(1));
+            stored.apply(QueueCommand::Settle(Settlement::Requeue, 1, vec![(0, 1)]));
+        }
+        stored.undergo(Incident::Crash);
+        stored.publish([Numbered::new(2)]);
+        stored.consume(2, 9, Some(named()));
+        assert_eq!(flags(&mut stored), [(0, true), (1, !is_cancelled), (2, false)]);
+    }
 }

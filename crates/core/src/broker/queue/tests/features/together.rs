@@ -10,11 +10,12 @@ use crate::broker::arguments::{
     Features, Overflow, ProducerSettings, RetrySettings, RetryType, SequenceMode, StreamConsumer,
     StreamSettings, StreamStart,
 };
+use crate::broker::batch::Batch;
 use crate::broker::deduplication::{DEFAULT_HEADER, Deduplication};
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{
-    CommitKey, CommitPart, CommitSettlement, Effect, Forwards, Options, PartRefusal, Priorities,
-    QueueCommand, Reserved, Settlement,
+    CommitKey, CommitPart, CommitSettlement, Effect, ForwardedPart, Forwards, Options, PartRefusal,
+    Priorities, QueueCommand, Reserved, Settlement,
 };
 use crate::broker::undeliverable::ObjectName;
 
@@ -95,7 +96,13 @@ fn consume(stored: &mut StoredQueue) {
     stored.consume(7, 3, stored.queue.options.is_stream().then_some(reader));
 }
 
-fn settling(received: Received, kind: Settlement, is_named: bool) -> CommitSettlement {
+/// Returns the part for queue 2 of the transaction with the token 5.
+pub(super) fn forwards(batch: Batch, has_promise: bool) -> Forwards {
+    let part = ForwardedPart { target: QueueId(2), name: ObjectName::queue("q"), has_promise, batch };
+    Forwards { token: 5, parts: vec![part] }
+}
+
+pub(super) fn settling(received: Received, kind: Settlement, is_named: bool) -> CommitSettlement {
     CommitSettlement { consumer: Some(received.consumer), kind, ranges: vec![(received.seq, 1)], is_named }
 }
 
@@ -118,13 +125,9 @@ fn run(declaration: [bool; 3], policy: [bool; 10], steps: Vec<Step>) {
             Step::Reserve(_, kind, has_forward) => {
                 let settled =
                     kind.and_then(|kind| Some(settling(stored.received.pop_front()?, kind, is_stream)));
-                let forwards = Forwards {
-                    token: 1,
-                    batches: Vec::from_iter(
-                        has_forward.then(|| (QueueId(2), ObjectName::queue("q"), batch.clone())),
-                    ),
-                };
-                let part = CommitPart { batch, settlements: settled.into_iter().collect() };
+                let forwards = if has_forward { forwards(batch.clone(), false) } else { Forwards::default() };
+                let part =
+                    CommitPart { batch, settlements: settled.into_iter().collect(), promised_to: None };
                 match stored.reserve(part, forwards) {
                     Ok(reserved) if is_replicated => stored.finish_commit(reserved),
                     reserved => open.extend(reserved),
@@ -181,7 +184,7 @@ fn deduplicating_queue() -> StoredQueue {
 }
 
 fn reserve(stored: &mut StoredQueue, message: Numbered, settlements: Vec<CommitSettlement>) -> Reserved {
-    let part = CommitPart { batch: stored.batch([message]), settlements };
+    let part = CommitPart { batch: stored.batch([message]), settlements, promised_to: None };
     stored.reserve(part, Forwards::default()).unwrap()
 }
 
@@ -226,8 +229,7 @@ fn a_message_that_a_commit_has_rejected_is_dead_lettered_after_a_crash() {
 #[test]
 fn forwarded_messages_are_sent_until_they_have_arrived_and_are_stored_once() {
     let [mut source, mut target] = [(); 2].map(|()| StoredQueue::new(options(Features::default())));
-    let batches = vec![(QueueId(2), ObjectName::queue("q"), source.batch([Numbered::new(1)]))];
-    let forwards = Forwards { token: 5, batches };
+    let forwards = forwards(source.batch([Numbered::new(1)]), false);
     let reserved = source.reserve(CommitPart::default(), forwards).unwrap();
     let first_number = reserved.number;
     source.finish_commit(reserved);

@@ -76,6 +76,32 @@ impl SessionConsumers {
         self.unacked.add_ranges(queue, consumer, ranges);
     }
 
+    /// Takes the messages that a request settles as deliveries of the previous leader.
+    ///
+    /// A settlement that was in flight when the leader changed is repeated before the report of the deliveries, and its
+    /// messages are not in that report. Without this step a commit would be refused, a stream would repeat acknowledged
+    /// messages, and a requeued one would skip its retry delay.
+    pub(super) fn recover_settled(&mut self, queue: QueueId, request: &QueueRequest, send: ToShard<'_>) {
+        let mut recover = |queue, consumer, settled: &[SeqRange]| {
+            let (_, ranges) = self.unacked.remove(queue, consumer, settled.to_vec());
+            self.unacked.add_ranges(queue, consumer, settled);
+            send(ShardInput::Request(
+                queue,
+                QueueRequest::RecoverDeliveries { consumer, ranges },
+                ReplyTo::None,
+            ));
+        };
+        match request {
+            QueueRequest::Settle { consumer, ranges, .. } => recover(queue, *consumer, ranges),
+            QueueRequest::Commit(commit) => {
+                for (queue, settlement) in commit.settlements() {
+                    settlement.consumer.into_iter().for_each(|id| recover(queue, id, &settlement.ranges));
+                }
+            }
+            _ => {}
+        }
+    }
+
     /// Settles the deliveries that the consumer holds, and returns the others.
     pub(super) fn settle(
         &mut self,

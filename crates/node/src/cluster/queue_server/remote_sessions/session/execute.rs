@@ -23,6 +23,9 @@ impl RemoteSession {
         send: ToShard<'_>,
     ) {
         let ForwardedRequest { queue, operation: mut request } = request;
+        if server.recovers_deliveries {
+            self.consumers.recover_settled(queue, &request, send);
+        }
         if let QueueRequest::Commit(commit) = &mut request {
             self.consumers.find_holders(commit);
             if !commit.is_check {

@@ -7,22 +7,23 @@
 //! further one when the message before it is gone.
 
 use std::collections::BTreeSet;
-use std::hash::BuildHasher;
+
+use sha2::{Digest, Sha256};
 
 use super::TENANTS_MAX;
 use crate::broker::arguments::Rate;
-use crate::broker::maps::{HashState, Map, Set};
+use crate::broker::maps::{Map, Set};
 use crate::broker::queue::WaitReason;
 use crate::broker::queue::kinds::keyed::PARKED_MAX;
 use crate::broker::queue::states::MessageStates;
-use crate::broker::queue::throttle::Bucket;
+use crate::broker::queue::store::{Change, Store};
+use crate::broker::token_bucket::{Bucket, BucketKey};
 
 /// Full buckets are forgotten at most this often.
 const CLEANUP_INTERVAL_MS: u64 = 1000;
-/// Tenants above [`TENANTS_MAX`] share the bucket with this ID.
-const OVERFLOW: TenantId = 0;
 
-/// A hash of the name. Tenants with the same one would only share their limits.
+/// A hash of the name, equal on all nodes. It is cryptographic, so that no tenant can choose a name that shares the limits
+/// of another.
 pub(in crate::broker::queue) type TenantId = u64;
 
 /// The decision about the next message of a lane.
@@ -63,12 +64,13 @@ impl Parked {
 
 #[derive(Debug, Default)]
 pub(in crate::broker::queue) struct TenantLimits {
-    hasher: HashState,
     rate: Option<Rate>,
     /// 0 means no limit.
     unacked_max: u32,
-    /// A tenant without an entry has a full bucket.
-    buckets: Map<TenantId, Bucket>,
+    /// Full buckets are left out. Tenants above [`TENANTS_MAX`] share [`BucketKey::OtherTenants`].
+    buckets: Map<BucketKey, Bucket>,
+    /// The buckets that the current command has changed or forgotten.
+    unlogged: BTreeSet<BucketKey>,
     unacked: Map<TenantId, u32>,
     /// The tenant of each unacknowledged message in a shared lane, so that a settlement need not read the message.
     holders: Map<u64, TenantId>,
@@ -81,28 +83,26 @@ pub(in crate::broker::queue) struct TenantLimits {
 }
 
 impl TenantLimits {
-    pub(super) fn id(&self, name: &[u8]) -> TenantId {
-        self.hasher.hash_one(name)
+    pub(super) fn id(name: &[u8]) -> TenantId {
+        u64::from_le_bytes(Sha256::digest(name).first_chunk().copied().unwrap_or_default())
     }
 
-    /// The caller must make all parked messages candidates.
-    pub(super) fn configure(&mut self, rate: Option<Rate>, unacked_max: u32, now_ms: u64) {
-        self.parked = Parked::default();
-        match self.rate.zip(rate) {
-            Some((old, new)) => self.buckets.values_mut().for_each(|bucket| bucket.convert(old, new, now_ms)),
-            None => self.buckets = Map::default(),
-        }
+    /// Follows the settings, and continues the logged buckets. The caller must make all parked messages candidates.
+    pub(super) fn configure(&mut self, store: &Store, rate: Option<Rate>, unacked_max: u32, now_ms: u64) {
+        (self.parked, self.buckets) = Default::default();
         (self.rate, self.unacked_max, self.now_ms) = (rate, unacked_max, now_ms);
+        let Some(rate) = rate else { return };
+        for (key, logged) in store.tables().buckets().range(BucketKey::OtherTenants..) {
+            self.buckets.insert(*key, Bucket::restore(*logged, rate, now_ms));
+            self.unlogged.extend((logged.0 != rate).then_some(*key));
+        }
     }
 
-    /// Takes the tokens of a tenant that the previous leader may have served.
-    pub(super) fn empty_bucket(&mut self, tenant: TenantId) {
-        self.buckets.extend(self.rate.map(|_| (tenant, Bucket::empty(self.now_ms))));
-    }
-
-    /// See [`Bucket::skip_to`].
-    pub(in crate::broker::queue) fn skip_to(&mut self, now_ms: u64) {
-        self.buckets.values_mut().for_each(|bucket| bucket.skip_to(now_ms));
+    /// Adds the buckets that the current command has changed to its log record.
+    pub(in crate::broker::queue) fn log(&mut self, store: &mut Store) {
+        while let Some(key) = self.unlogged.pop_first() {
+            store.record(&Change::Tokens(key, self.rate.zip(self.buckets.get(&key).copied())));
+        }
     }
 
     pub(in crate::broker::queue) fn begin_round(&mut self, states: &mut MessageStates, now_ms: u64) {
@@ -118,20 +118,21 @@ impl TenantLimits {
         (self.now_ms, self.next_token_ms, self.has_reached_unacked_max) = (now_ms, None, false);
         if let Some(rate) = self.rate.filter(|_| now_ms >= self.cleaned_ms + CLEANUP_INTERVAL_MS) {
             self.cleaned_ms = now_ms;
-            self.buckets.retain(|_, bucket| {
+            let full = self.buckets.extract_if(|_, bucket| {
                 bucket.refill(rate, now_ms);
-                bucket.tokens(rate) < rate.burst
+                bucket.tokens(rate) >= rate.burst
             });
+            self.unlogged.extend(full.map(|(key, _)| key));
         }
     }
 
-    fn bucket(&mut self, tenant: TenantId) -> Option<(Rate, &mut Bucket)> {
+    fn bucket(&self, tenant: TenantId) -> Option<(Rate, Bucket)> {
         let rate = self.rate?;
-        let has_room = self.buckets.len() < TENANTS_MAX || self.buckets.contains_key(&tenant);
-        let bucket = self
+        let known = self
             .buckets
-            .entry(if has_room { tenant } else { OVERFLOW })
-            .or_insert_with(|| Bucket::full(rate, self.now_ms));
+            .get(&BucketKey::Tenant(tenant))
+            .or_else(|| self.buckets.get(&BucketKey::OtherTenants));
+        let mut bucket = known.copied().unwrap_or_else(|| Bucket::full(rate, self.now_ms));
         bucket.refill(rate, self.now_ms);
         Some((rate, bucket))
     }
@@ -192,7 +193,13 @@ impl TenantLimits {
     }
 
     pub(super) fn take_token(&mut self, tenant: TenantId) {
-        self.bucket(tenant).into_iter().for_each(|(rate, bucket)| bucket.take(rate, 1));
+        let Some((rate, mut bucket)) = self.bucket(tenant) else { return };
+        let own = BucketKey::Tenant(tenant);
+        let has_room = self.buckets.len() < TENANTS_MAX || self.buckets.contains_key(&own);
+        let key = if has_room { own } else { BucketKey::OtherTenants };
+        bucket.take(rate, 1);
+        self.buckets.insert(key, bucket);
+        self.unlogged.insert(key);
     }
 
     /// `shared_seq` is the number of the message if its lane does not tell its tenant.

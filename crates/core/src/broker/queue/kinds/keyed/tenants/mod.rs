@@ -131,7 +131,7 @@ impl Tenants {
         now_ms: u64,
     ) -> Self {
         if let Some(mut old) = old.filter(|old| old.settings.key == settings.key) {
-            old.limits.configure(rate, settings.unacked_max, now_ms);
+            old.limits.configure(&states.store, rate, settings.unacked_max, now_ms);
             return Self { settings, ..old };
         }
         let mut tenants = Self {
@@ -144,7 +144,7 @@ impl Tenants {
             limits: TenantLimits::default(),
             settings,
         };
-        tenants.limits.configure(rate, tenants.settings.unacked_max, now_ms);
+        tenants.limits.configure(&states.store, rate, tenants.settings.unacked_max, now_ms);
         states
             .store
             .tables()
@@ -156,7 +156,7 @@ impl Tenants {
 
     /// Adds a tenant from the tables. Any message in the levels down to its last one may belong to it.
     fn restore(&mut self, states: &MessageStates, name: &[u8], lane: u8) {
-        let id = self.limits.id(name);
+        let id = TenantLimits::id(name);
         let levels = (lane..=*LEVELS.end()).rev().filter(|_| LEVELS.contains(&lane));
         let span = |level| Span {
             seqs: base_of(level)..states.store.next_seq(base_of(level)),
@@ -167,7 +167,6 @@ impl Tenants {
             name.into(),
             Tenant { lane, spans: levels.map(span).collect(), recorded_lane: Some(lane) },
         );
-        self.limits.empty_bucket(id);
     }
 
     fn owner(&self, seq: u64) -> Option<TenantId> {
@@ -199,7 +198,7 @@ impl Tenants {
     #[inline]
     pub(super) fn tenant_of(&self, states: &MessageStates, seq: u64) -> Option<TenantId> {
         let read =
-            || Some(self.limits.id(&self.settings.key.name(&states.store.segment_of(seq)?.message(seq)?)));
+            || Some(TenantLimits::id(&self.settings.key.name(&states.store.segment_of(seq)?.message(seq)?)));
         self.owner(seq).or_else(read)
     }
 
@@ -346,7 +345,7 @@ impl Tenants {
             .filter_map(|(name, tenant)| Some((&**name, tenant, self.backlog(states, tenant)?)));
         let describe = |(name, tenant, ready): (&[u8], &Tenant, u64)| {
             let (id, [publish_rate, deliver_rate]) =
-                (self.limits.id(name), self.usage[usize::from(tenant.lane)].rates);
+                (TenantLimits::id(name), self.usage[usize::from(tenant.lane)].rates);
             TenantInfo {
                 tenant: String::from_utf8_lossy(name).into_owned(),
                 ready,

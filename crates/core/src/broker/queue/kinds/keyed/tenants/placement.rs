@@ -153,7 +153,7 @@ impl Tenants {
     fn take_lane(&mut self, states: &mut MessageStates, lane: u8, name: &[u8]) {
         if OWN_LANES.contains(&lane) {
             self.last_taken = lane;
-            let owner = (self.limits.id(name), name.into());
+            let owner = (super::TenantLimits::id(name), name.into());
             if let Some((_, previous)) = self.usage[usize::from(lane)].owner.replace(owner)
                 && self.by_name.remove(&previous).is_some_and(|tenant| tenant.recorded_lane.is_some())
             {
@@ -171,7 +171,8 @@ impl Tenants {
         if lanes.0[usize::from(OVERFLOW_LANE)].load == 0 {
             self.overflowed = BitSet::default();
         }
-        let bit = u32::try_from(self.limits.id(name) >> (u64::BITS - OVERFLOW_HASH_BITS)).unwrap_or(0);
+        let bit =
+            u32::try_from(super::TenantLimits::id(name) >> (u64::BITS - OVERFLOW_HASH_BITS)).unwrap_or(0);
         let overflows = self.by_name.len() >= TENANTS_MAX || self.overflowed.get(bit);
         if overflows {
             self.overflowed.set_range(bit, bit + 1);

@@ -1,0 +1,49 @@
+//! The ways in which a delivery ends. Channels choose them, queues carry them out, and promises store them.
+
+use serde::{Deserialize, Serialize};
+
+use super::ids::ConsumerId;
+use super::queue::SeqRange;
+
+/// How a delivery is settled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Settlement {
+    Ack,
+    /// Returned to the queue by the client.
+    Requeue,
+    /// Returned to the queue because the consumer failed.
+    Fail,
+    /// Dead-lettered or dropped.
+    Reject,
+    /// Taken back after a consumer timeout. The retry delay applies, but this does not count towards the delivery
+    /// limit: a worker that holds messages for later, or has merely prefetched them, has not failed to process them.
+    TimeOut,
+    /// Taken back for a reason of the broker or of an operator, such as a broken link, a refused commit or a shutdown.
+    /// The message is ready again at once, and is only marked as redelivered.
+    ///
+    /// Such reasons repeat without regard to the message. If they counted as failures, an unstable link or a full queue
+    /// of results would use up the delivery limit of all prefetched messages within seconds.
+    Withdraw,
+    /// Stored by the replicated successor of the queue. Never sent to another node.
+    Migrate,
+}
+
+/// Deliveries that a transaction settles in the same way.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommitSettlement {
+    /// `None` if the channel's consumer is known not to hold these messages, because they were delivered before a link
+    /// broke or the leader changed.
+    pub consumer: Option<ConsumerId>,
+    pub kind: Settlement,
+    pub ranges: Vec<SeqRange>,
+    /// The consumer reads a stream under a name, so its settlements move a stored offset.
+    pub is_named: bool,
+}
+
+impl CommitSettlement {
+    /// Whether the messages will not be delivered again.
+    #[must_use]
+    pub fn is_final(&self) -> bool {
+        matches!(self.kind, Settlement::Ack | Settlement::Reject)
+    }
+}
