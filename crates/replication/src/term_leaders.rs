@@ -9,7 +9,7 @@
 //! returns, and its successor would then continue that member's log as if it were its own. See the test
 //! `a_member_notices_that_the_others_continued_without_its_committed_entries`.
 //!
-//! These links outlast the entries, and travel with snapshots. So a member can tell whether a snapshot continues its own
+//! Each term also names the entry before it. That outlasts the log, so a member can tell whether a snapshot continues its own
 //! committed entries, although the sender has long deleted that part of its log:
 //!
 //! ```text

@@ -47,7 +47,7 @@ impl Bucket {
             Self { parts: self.parts.saturating_add(added).min(parts_max), at_ms: now_ms.max(self.at_ms) };
     }
 
-    /// Takes all whole tokens. The progress towards the next one is known only if the bucket has never run over.
+    /// Takes all whole tokens. A full bucket also loses its fraction, because it may have been emptied just now.
     pub(super) fn take_all(&mut self, rate: Rate) {
         self.parts = if self.tokens(rate) < rate.burst { self.parts % rate.period_ms } else { 0 };
     }

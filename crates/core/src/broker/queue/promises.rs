@@ -15,7 +15,7 @@
 //! ```
 //!
 //! No timer ends a promise; it only causes the question. The deciding queue forgets a transaction when all promises have
-//! ended, so it can take any that it does not know for one that has failed.
+//! ended, so a promise to a transaction that it does not know can only belong to one that was never decided.
 
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +37,7 @@ pub struct TransactionId {
 }
 
 impl Queue {
-    /// Makes sure that this queue never decides a transaction, unless it has done so. Returns whether it has failed.
+    /// Gives up a transaction for good, unless this queue has decided it already. Returns whether it is given up.
     ///
     /// The answer is valid only when the record of this command is durable. There is one even for a repeated question,
     /// because only its commit proves that no other leader has taken over.
@@ -87,7 +87,7 @@ impl Queue {
         self.states.store.tables().forwards().any(|forward| forward.has_promise)
     }
 
-    /// Leaves out the unnamed consumers of a stream, whose deliveries end with them.
+    /// Returns the promised settlements, except those of unnamed stream consumers, whose deliveries end with the consumer.
     fn promised(&self) -> impl Iterator<Item = &CommitSettlement> {
         let all = self.states.store.tables().promises().values().flat_map(|promise| &promise.settlements);
         all.filter(|it| it.is_named || !self.options.is_stream())
@@ -105,6 +105,7 @@ impl Queue {
     /// If some of these deliveries are promised, returns their number and the others.
     ///
     /// A worker that has lost a job with its link may still report it to the next leader, and then return or commit it.
+    /// Either would give a promised job a second result.
     #[inline]
     pub(super) fn split_promised(&self, id: ConsumerId, ranges: &[SeqRange]) -> Option<(u64, Vec<SeqRange>)> {
         if !self.states.store.has_tables() || self.promised().next().is_none() {

@@ -153,6 +153,8 @@ impl Queue {
         self.configure_throttle(now_ms);
         self.configure_kind(now_ms);
         self.configure_producers(now_ms);
+        // Promises come between the readers and the election, which removes a reader without unacknowledged messages. Its
+        // promised jobs would then go to the next consumer.
         self.with_stream(|stream, queue| stream.restore_readers(&queue.states));
         self.restore_promises();
         self.with_stream(|stream, queue| stream.elect_all(queue, now_ms));

@@ -6,8 +6,8 @@
 //! that another one is processing. Their timeout is shorter, because no client receives anything before.
 //!
 //! The recovery also lasts until the leader has a lease. A firewall can make the others elect a new leader while the former
-//! one still delivers. If the queues began to work then, both leaders would spend the same time of a rate limit, and the
-//! deliveries that waited for the lease would reach the clients on top of those of the former leader.
+//! one still delivers. If the queues began to work then, deliveries would pile up until the lease, and reach the clients as one
+//! burst above their rate limit.
 
 use std::collections::BTreeSet;
 

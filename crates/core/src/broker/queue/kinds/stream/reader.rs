@@ -72,10 +72,10 @@ impl Reader {
         self.requeued.remove(self.cursor, u64::MAX, drop);
     }
 
-    /// Logs the offsets that a named consumer needs no more, if the stream can get another leader under it.
+    /// Logs the offsets that a named consumer needs no more, if the stream is replicated.
     ///
-    /// This must precede each delivery. If a filter had skipped message 4 without a record, the next leader would take it
-    /// for open, and refuse the commit of message 5 as out of order.
+    /// Each command that delivers must call this. If a filter had skipped message 4 without a record, the next leader would
+    /// count it as unsettled, and refuse the commit of message 5 as out of order.
     pub(super) fn log_passed(&mut self, queue: &mut Queue) {
         let passed = std::mem::take(&mut self.passed);
         if let Some(name) = self.name().filter(|_| queue.options.replicated && !passed.is_empty()) {
