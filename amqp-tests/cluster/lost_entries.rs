@@ -125,3 +125,39 @@ fn rescued_delayed_messages_with_an_id_wait_for_an_operator() {
     std::fs::rename(&held, held.with_extension("waiting")).expect("a file");
     await_delayed(6);
 }
+
+/// For the node, a message without a confirm looks like one whose confirm it had no time to record.
+#[test]
+fn messages_that_a_new_leader_replaces_are_kept_without_an_alarm() {
+    let mut nodes = Nodes::healthy(3);
+    let conn = connect(&nodes, 0);
+    conn.channel(1).queue_declare("q").durable().arg("x-queue-type", "quorum").ok();
+    store(&conn, "q", "first");
+    // All followers are paused, so that only the leader stores the next message.
+    let api = HttpApi::at(&nodes.management()[0]);
+    let leader = eventually("a leader", || {
+        let name = api.get("/queues/%2F/q").1["leader"].as_str()?.to_owned();
+        (0..3).find(|index| name.ends_with(&format!("node{}", index + 1)))
+    });
+    let (conn, followers) = (connect(&nodes, leader), [(leader + 1) % 3, (leader + 2) % 3]);
+    let ch = confirming(&conn, 1);
+    followers.into_iter().for_each(|index| nodes.signal(index, "STOP"));
+    ch.publish("", "q", "the last message").persistent().send();
+    eventually("the entry", || {
+        let mut files = std::fs::read_dir(nodes.data_dir(leader).join("log")).ok()?.flatten();
+        files.find_map(|file| memchr::memmem::find(&std::fs::read(file.path()).ok()?, b"the last message"))
+    });
+    (0..3).for_each(|index| nodes.kill(index));
+    followers.into_iter().for_each(|index| nodes.start_node(index));
+    store(&connect(&nodes, followers[0]), "q", "new");
+    nodes.start_node(leader);
+    nodes.await_log(leader, "kept messages that the new leader lacks");
+    nodes.await_healthy();
+    assert_eq!(HttpApi::at(&nodes.management()[leader]).get("/health/checks/storage").0, 200);
+    let (conn, folder) = (connect(&nodes, leader), nodes.data_dir(leader));
+    let ch = conn.channel(1);
+    let bodies: BTreeSet<_> = std::iter::from_fn(|| ch.pull("q").map(|got| got.text())).collect();
+    assert_eq!(Vec::from_iter(bodies), ["first", "new"]);
+    std::fs::rename(folder.join("replaced"), folder.join("rescued")).expect("a folder");
+    assert_eq!(eventually("the message", || ch.pull("q")).text(), "the last message");
+}

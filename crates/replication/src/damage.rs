@@ -23,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::record::StateRecord;
+use super::replaced::Replaced;
 use super::term_leaders::TermLeaders;
 use super::wire::Note;
 use warren_core::broker::ids::NodeId;
@@ -55,6 +56,7 @@ pub(super) struct Repair {
     pub(super) leaders: TermLeaders,
     /// The highest commit index that the entries in the log named at the start.
     pub(super) stored_commit: u64,
+    pub(super) replaced: Option<Replaced>,
     /// As leader: when an empty entry must record the commit of the last proposal, unless another one follows.
     pub(super) commit_record_due_ms: Option<u64>,
     /// See [`Group::has_unhandled_loss`](super::Group::has_unhandled_loss).
@@ -73,6 +75,7 @@ impl Repair {
             has_accepted_loss: false,
             leaders: state.leaders.clone(),
             stored_commit: 0,
+            replaced: None,
             commit_record_due_ms: None,
             has_unhandled_loss: state.has_unhandled_loss,
             answers: BTreeMap::new(),

@@ -17,6 +17,7 @@
 //! - `members`: membership changes; `removal`: nodes that were removed; `snapshot`: log compaction and
 //!   snapshots
 //! - `damage`: members whose data is unreadable, and their repair
+//! - `replaced`: the last entries of a member are saved before another leader replaces them
 //!
 //! Safety relies on six rules:
 //! 1. A message that promises that something is persisted is sent only after the node's log has synced it.
@@ -42,6 +43,7 @@ mod probes;
 mod raft_storage;
 pub mod record;
 mod removal;
+mod replaced;
 mod snapshot;
 mod step;
 mod term_leaders;

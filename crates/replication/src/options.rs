@@ -22,6 +22,8 @@ pub struct GroupOptions {
     /// Whether committed entries are emitted before this member's own log has synced them. A majority has them on
     /// disk already. The host must ensure that their effects do not become durable before the entries do.
     pub emits_before_sync: bool,
+    /// Whether entries are passed to the host in [`Work::replaced`](crate::Work::replaced) before a leader replaces them.
+    pub saves_replaced_entries: bool,
     /// Maximum size of the entries in one message. A message contains at least one entry.
     pub message_bytes_max: u64,
     /// Maximum number of messages with entries in flight to a member.
@@ -57,6 +59,7 @@ impl GroupOptions {
             // leader answers.
             broadcasts_commits: group == METADATA_GROUP,
             emits_before_sync: false,
+            saves_replaced_entries: group != METADATA_GROUP,
             message_bytes_max: 256 << 10,
             inflight_messages_max: 128,
             inflight_bytes_max: 8 << 20,

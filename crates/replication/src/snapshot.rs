@@ -145,6 +145,15 @@ impl Group {
         }
     }
 
+    /// Returns whether a snapshot may replace the log now. If it lacks the last entries, the host must save them first.
+    pub fn may_install(&mut self, meta: &SnapshotMeta) -> bool {
+        let Some((_, leaders)) = Membership::decode_with_leaders(&meta.context) else { return true };
+        self.is_restoring()
+            || self.raw.raft.raft_log.match_term(meta.index, meta.term)
+            || leaders.descends_from((meta.term, meta.index), self.log_end())
+            || self.may_replace(self.known_commit() + 1)
+    }
+
     /// Returns whether a snapshot at `index` is of use. Others must not be installed, because the member
     /// would be unavailable in the meantime. The transfer counts as done.
     #[must_use]

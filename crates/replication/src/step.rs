@@ -253,6 +253,7 @@ impl Group {
                 !self.is_restoring()
                     && self.repair.question.is_none()
                     && self.check_history(message, received.note.as_ref())
+                    && self.first_conflict(message).is_none_or(|first| self.may_replace(first))
             }
             MessageType::MsgHeartbeat => {
                 // A leader that overestimates this node's log must not cause a panic. After a loss, the log may end
@@ -306,6 +307,16 @@ impl Group {
             }
         }
         fork.inspect(|position| self.report_fork(*position)).is_none()
+    }
+
+    /// Returns the index of the first entry that the leader's entries would replace.
+    fn first_conflict(&self, message: &Message) -> Option<u64> {
+        let log = &self.raw.raft.raft_log;
+        let mut known = message.entries.iter().take_while(|entry| entry.index <= log.last_index());
+        let conflict =
+            known.find(|entry| entry.index > log.committed && !log.match_term(entry.index, entry.term))?;
+        (message.term >= self.term() && log.match_term(message.index, message.log_term))
+            .then_some(conflict.index)
     }
 
     /// Returns the highest index that this member knows to be committed, also from before its start.

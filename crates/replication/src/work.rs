@@ -36,6 +36,8 @@ pub struct Work {
     /// Whether this node was removed from the group and must delete its data
     /// ([`Group::reset_after_removal`]). Repeated until the host begins to do so.
     pub removed: bool,
+    /// The data of entries that the leader lacks. The host saves them, and calls [`Group::replaced_entries_saved`].
+    pub replaced: Vec<Bytes>,
     /// Damage that was found when entries were read back. The member waits for a snapshot.
     pub damage: Option<StorageError>,
     /// A failure of the node's log, after which the group stops.
@@ -60,6 +62,7 @@ impl Work {
         self.messages.clear();
         self.committed.clear();
         self.needs_snapshot.clear();
+        self.replaced.clear();
         (self.has_more, self.role, self.installed_snapshot, self.failure) = (false, None, None, None);
         (self.removed, self.damage) = (false, None);
     }
@@ -71,6 +74,7 @@ impl Work {
             && self.messages.is_empty()
             && self.committed.is_empty()
             && self.needs_snapshot.is_empty()
+            && self.replaced.is_empty()
             && self.role.is_none()
             && self.installed_snapshot.is_none()
             && self.failure.is_none()
@@ -102,6 +106,9 @@ impl Group {
             self.take_ready(out);
         }
         self.incoming_data.clear();
+        if self.failure.is_none() {
+            self.report_replaced(out);
+        }
         if self.log_writer.is_state_due() {
             self.write_state(out);
         }
@@ -143,7 +150,7 @@ impl Group {
     }
 
     /// Handles entries that cannot be read back. No other member can repair the only voter, so it stops.
-    fn read_failed(&mut self, failure: StorageError, out: &mut Work) {
+    pub(super) fn read_failed(&mut self, failure: StorageError, out: &mut Work) {
         if matches!(failure, StorageError::Corrupt { .. } | StorageError::MissingSegment { .. })
             && !self.is_sole_voter()
         {

@@ -15,7 +15,12 @@
 //!
 //! The alarm lasts until an operator deletes the files, because only an operator can find the cause. A note among them
 //! keeps the alarm on if only declarations or settlements were lost.
+//!
+//! A member cannot know whether its very last entries were committed. If a leader replaces only these, their messages go to
+//! the folder `replaced`, without an alarm, and are not published. After an ordinary failover their clients have repeated
+//! them, and a job would get a second result. An operator that has reset a volume moves the files to `rescued`.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,7 +29,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use warren_core::broker::batch::Role;
-use warren_core::broker::ids::QueueId;
+use warren_core::broker::ids::{GroupId, QueueId};
 use warren_core::broker::queue::{BrowseRequest, Queue, RecordLocation, records_in_chunk};
 use warren_core::broker::topology::QueueEntry;
 use warren_core::broker::{batch, codec};
@@ -39,6 +44,10 @@ use crate::queues::cold::read_chunk;
 use crate::queues::transfer::{BATCH_BYTES, TaskTransfers};
 
 const FOLDER: &str = "rescued";
+const REPLACED_FOLDER: &str = "replaced";
+/// Limits for that folder. The names of its files begin with their time, in Unix milliseconds.
+const REPLACED_AGE_MS_MAX: u64 = 7 * 24 * 3_600_000;
+const REPLACED_BYTES_MAX: u64 = 256 << 20;
 const NOTE: &str = "diverged.txt";
 const NOTE_TEXT: &str = "Other nodes had lost entries that this node knew to be committed. See \"Older copies of a disk\" in \
                          the guide to clusters. The alarm ends when this folder is empty.\n";
@@ -53,6 +62,7 @@ const VERSION: u8 = 1;
 
 const PAGE_MESSAGES: usize = 1000;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const CHECKS_PER_ALARM: u64 = 60;
 
 /// The first part of a file: number, vhost and name of the queue. The records of its messages follow.
@@ -118,6 +128,65 @@ pub(crate) fn save(
         }
     }
     [&folder, data_dir].into_iter().try_for_each(|dir| File::open(dir)?.sync_all()).map_err(failed)
+}
+
+/// Writes the messages of entries that a leader replaces, and calls `done` when they are durable.
+#[expect(clippy::disallowed_methods, reason = "a group must not wait for the disk")]
+pub(crate) fn save_replaced(
+    shared: &Shared,
+    group: GroupId,
+    messages: BTreeMap<QueueId, Vec<Bytes>>,
+    done: impl FnOnce() + Send + 'static,
+) {
+    let (topology, now_ms) = (shared.topology(), shared.clock.now_ms());
+    let folder = shared.config.node.data_dir.join(REPLACED_FOLDER);
+    task::spawn(async move {
+        for (id, records) in messages {
+            let names = topology.queue_by_id(id).map(|it| (it.vhost.to_string(), it.name.to_string()));
+            let (vhost, queue) = names.unwrap_or_default();
+            let path = folder.join(format!("{now_ms}-group-{group}-queue-{}.{WAITING}", id.0));
+            let (file, header, count) = (path.clone(), (id, vhost.clone(), queue.clone()), records.len());
+            let write = move || write_file(&file, &header, &records);
+            // A node must be able to start on a full disk, so this failure does not stop it.
+            while let Err(error) = in_background(write.clone()).await {
+                tracing::warn!(group, path = %path.display(), %error, "the replica waits until it can write this file: free disk space");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+            tracing::warn!(
+                vhost,
+                queue,
+                messages = count,
+                path = %path.display(),
+                "kept messages that the new leader lacks; that is normal after a failover, because they had no confirm. \
+                 Only if a volume was reset to a snapshot, move the file to the folder `rescued` to publish them"
+            );
+        }
+        done();
+    });
+}
+
+fn write_file(path: &Path, header: &Header, records: &[Bytes]) -> io::Result<()> {
+    let draft = path.with_extension(DRAFT);
+    fs::create_private_dirs(path.parent().unwrap_or(path))?;
+    let mut file = BufWriter::new(fs::open_private(&draft, Existing::Truncate)?);
+    write_part(&mut file, &codec::encode(VERSION, header))?;
+    records.iter().try_for_each(|record| write_part(&mut file, record))?;
+    finish_file(file, &draft, WAITING)?;
+    path.ancestors().skip(1).take(2).try_for_each(|dir| File::open(dir)?.sync_all())
+}
+
+/// Deletes those of the sorted files that exceed the limits for replaced messages, the oldest first.
+fn delete_old(files: &[PathBuf], now_ms: u64) -> io::Result<()> {
+    let time_of = |path: &Path| path.file_name()?.to_str()?.split_once('-')?.0.parse::<u64>().ok();
+    let mut newer_bytes = 0;
+    for (path, at_ms) in files.iter().rev().filter_map(|path| Some((path, time_of(path)?))) {
+        if newer_bytes >= REPLACED_BYTES_MAX || now_ms.saturating_sub(at_ms) > REPLACED_AGE_MS_MAX {
+            fs::remove_file(path)?;
+        } else {
+            newer_bytes += fs::metadata(path)?.len();
+        }
+    }
+    Ok(())
 }
 
 fn may_be_cancelled(record: &[u8]) -> bool {
@@ -238,6 +307,12 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
                  was reset, and decide about files that end in .held or .refused; then empty the folder"
             );
         }
+        if check.is_multiple_of(CHECKS_PER_ALARM) {
+            let (replaced, now_ms) =
+                (list(folder.with_file_name(REPLACED_FOLDER)).await, shared.clock.now_ms());
+            // The next check tries again.
+            let _ = in_background(move || delete_old(&replaced, now_ms)).await;
+        }
         for path in files.iter().filter(|path| is_waiting(path)) {
             // Until then the queue's number may mean another queue to the leader.
             if cluster.state.is_up_to_date(shared.clock.now_ms())
@@ -328,4 +403,24 @@ async fn in_background<T: Send + 'static>(
     job: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     task::spawn_blocking(job).await.map_err(io::Error::other)?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replaced_messages_are_limited_in_age_and_size() {
+        let folder = tempfile::tempdir().unwrap();
+        let files =
+            [("1-a", 1), ("2-b", REPLACED_BYTES_MAX), ("3-c", 1), ("notes", 1)].map(|(name, bytes)| {
+                let path = folder.path().join(name);
+                File::create(&path).unwrap().set_len(bytes).unwrap();
+                path
+            });
+        delete_old(&files, 3).unwrap();
+        assert_eq!(files.each_ref().map(fs::is_present), [false, true, true, true]);
+        delete_old(&files[1..], REPLACED_AGE_MS_MAX + 3).unwrap();
+        assert_eq!(files.each_ref().map(fs::is_present), [false, false, true, true]);
+    }
 }

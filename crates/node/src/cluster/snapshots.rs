@@ -164,7 +164,7 @@ impl<T: Default> SnapshotTransfers<T> {
                 // A delayed message of a former leader must not abort the current leader's snapshot.
                 let is_late = self.incoming.as_ref().is_some_and(|incoming| incoming.id > id);
                 let is_needed = raft.group.needs_snapshot(index);
-                if is_needed && !is_late {
+                if is_needed && !is_late && raft.group.may_install(&new.meta) {
                     return Some(Received::Begin(new));
                 }
                 new.finish(raft, !is_needed);

@@ -24,7 +24,7 @@ use std::time::Duration;
 use warren_core::broker::batch::{self, Batch};
 use warren_core::broker::channel::transaction::QueuePublishes;
 use warren_core::broker::channel::unacked::SettledDeliveries;
-use warren_core::broker::ids::{QueueId, TargetQueue};
+use warren_core::broker::ids::{Home, QueueId, TargetQueue};
 use warren_core::broker::queue::{CommitPart, CommitSettlement, ForwardedPart, TransactionId};
 use warren_core::broker::undeliverable::ObjectName;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
@@ -271,6 +271,8 @@ impl Places {
         });
         let forwards: Vec<_> = forwards.collect();
         let token = if forwards.is_empty() { 0 } else { shared.next_id() };
+        let entry = (token != 0).then(|| shared.topology().queue_by_id(deciding.id).cloned()).flatten();
+        let durable_home = entry.filter(|it| it.survives_restart()).map(|it| it.home);
         // Without this request, the queues would keep their jobs until they ask the deciding one.
         let end_promises = || {
             for queue in others().filter(|it| has_promise(it)) {
@@ -307,7 +309,7 @@ impl Places {
             rest.parts.iter_mut().for_each(|(_, part)| part.batch = Batch::default());
         }
         let _ = std::mem::take(self).send(shared).await;
-        Ok(Attempt::Committed((token != 0).then_some(Arrival { deciding, token })))
+        Ok(Attempt::Committed((token != 0).then_some(Arrival { deciding, durable_home, token })))
     }
 
     /// Returns the requests that precede the decision: a promise, which is the last request to its place, or else a check.
@@ -365,6 +367,8 @@ impl Failure {
 pub(crate) struct Arrival {
     deciding: TargetQueue,
     token: u64,
+    /// The home of the deciding queue, unless that can end with a connection or a process.
+    durable_home: Option<Home>,
 }
 
 impl Arrival {
@@ -373,11 +377,16 @@ impl Arrival {
         let arrival = async {
             while shared.topology().queue_by_id(self.deciding.id).is_some() {
                 match shared.request(self.deciding, QueueRequest::AwaitCommit(self.token)).wait().await {
-                    QueueResponse::Commit(result) => return result.is_ok(),
+                    QueueResponse::Commit(Ok(())) => return true,
+                    QueueResponse::Commit(Err(CommitRefusal::Stopped(_))) => return false,
                     _ => tokio::time::sleep(RETRY_DELAY).await,
                 }
             }
-            false
+            // A queue agrees to its deletion only when the messages have arrived. One of a forgotten node is not asked.
+            match (self.durable_home, &shared.cluster) {
+                (Some(Home::Node(node)), Some(cluster)) => cluster.members().name(node).is_some(),
+                (home, _) => home.is_some(),
+            }
         };
         tokio::time::timeout(TARGETS_TIMEOUT, arrival).await == Ok(true)
     }

@@ -210,3 +210,25 @@ fn a_snapshot_of_another_history_does_not_replace_committed_entries() {
         }
     }
 }
+
+#[test]
+fn the_last_confirmed_entry_is_saved_before_entries_or_a_snapshot_replace_it() {
+    for (seed, has_checkpoint) in (0..6).flat_map(|seed| [(seed, false), (seed, true)]) {
+        let (mut cluster, [complete, reset, behind]) = three_members(seed);
+        let copy = cluster.members[reset].disk.copy();
+        cluster.crash(behind);
+        commit(&mut cluster, 1);
+        (0..3).for_each(|at| cluster.crash(at));
+        cluster.members[reset].disk.reset_to(copy);
+        [reset, behind].into_iter().for_each(|at| cluster.start(at));
+        run(&mut cluster);
+        commit(&mut cluster, 3);
+        if has_checkpoint {
+            (0..600).for_each(|_| cluster.step(&Faults { checkpoint: 100, ..QUIET }));
+        }
+        cluster.start(complete);
+        run(&mut cluster);
+        assert_eq!(cluster.members[complete].replaced, [Bytes::from_static(&[0, 0])], "seed {seed}");
+        assert!(cluster.has_settled(&VOTERS), "seed {seed}");
+    }
+}

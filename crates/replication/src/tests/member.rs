@@ -61,6 +61,8 @@ pub(super) struct Member {
     pub(super) is_paused: bool,
     /// Whether other members have lost data unnoticed.
     pub(super) may_diverge: bool,
+    /// The data of the entries that it has saved before a leader replaced them.
+    pub(super) replaced: Vec<Bytes>,
     bug: Bug,
     work: Work,
 }
@@ -93,6 +95,7 @@ impl Member {
             election_ticks: 8,
             is_paused: false,
             may_diverge: false,
+            replaced: Vec::new(),
             bug,
             work: Work::default(),
         }
@@ -241,6 +244,10 @@ impl Member {
         }
         self.disk.append(std::mem::take(&mut work.appends));
         outcome.messages.append(&mut work.messages);
+        if !work.replaced.is_empty() {
+            self.replaced.append(&mut work.replaced);
+            group.replaced_entries_saved();
+        }
         outcome.needs_snapshot.append(&mut work.needs_snapshot);
         for entry in work.committed.drain(..) {
             self.apply(entry.index, (entry.term, entry.data.to_vec()), checker);
@@ -324,6 +331,7 @@ impl Member {
         group.check_snapshot(&meta);
         if self.removal_log_index.is_some()
             || !group.needs_snapshot(meta.index)
+            || !group.may_install(&meta)
             || group.begin_restore().is_err()
         {
             return false;

@@ -280,10 +280,12 @@ impl Queue {
     /// Applies a reserved part, whose changes are in the log or will be logged with this command.
     pub(super) fn commit(&mut self, number: u64, now_ms: u64, effects: &mut Vec<Effect>) {
         let Some(commit) = self.take_commit(number) else { return };
+        // A requeued message comes before a copy that follows it, unless it has expired. New messages are added after the
+        // expiry, because with a time to live of 0 they may still be delivered at once.
+        self.apply_settlements(commit.settlements.iter().filter(|it| !it.is_final()), now_ms, effects);
         self.expire(now_ms, effects);
         let changes = self.states.store.commit(number);
-        // The settlements precede the deliveries, so that a requeued message comes before a copy that follows it.
-        self.apply_settlements(&commit.settlements, now_ms, effects);
+        self.apply_settlements(commit.settlements.iter().filter(|it| it.is_final()), now_ms, effects);
         let stored: u64 =
             changes.iter().filter_map(Change::appended).map(|(_, batch)| u64::from(batch.count)).sum();
         self.counters.messages.publish += commit.published;
@@ -295,9 +297,9 @@ impl Queue {
         }
     }
 
-    pub(super) fn apply_settlements(
+    pub(super) fn apply_settlements<'s>(
         &mut self,
-        settlements: &[CommitSettlement],
+        settlements: impl IntoIterator<Item = &'s CommitSettlement>,
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) {
@@ -357,11 +359,17 @@ impl Queue {
         self.send_forwards(|_| true, effects);
         let tables = self.states.store.tables();
         let released = tables.released().keys().map(|seq| (*seq, DeathReason::Expired));
+        let reason = |seq| match self.options.delivery_limit {
+            Some(limit) if u64::from(self.states.store.requeues(seq)) > limit => DeathReason::DeliveryLimit,
+            _ => DeathReason::Rejected,
+        };
         let leaving: Vec<_> =
-            released.chain(tables.rejected().iter().map(|seq| (*seq, DeathReason::Rejected))).collect();
+            released.chain(tables.rejected().iter().map(|seq| (*seq, reason(*seq)))).collect();
         for (seq, reason) in leaving {
             if self.states.is_ready(seq) {
                 self.dead_letters.send_later(&mut self.states, seq, reason);
+            } else if reason != DeathReason::Expired && self.states.cancel_retry(seq) {
+                self.dead_letters.send(&self.states, seq, reason, effects);
             }
         }
     }

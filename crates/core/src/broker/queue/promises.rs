@@ -81,12 +81,6 @@ impl Queue {
         self.apply_settlements(&settlements, now_ms, effects);
     }
 
-    /// Whether another queue may still need the outcome of a transaction that this one has decided.
-    #[must_use]
-    pub fn owes_outcome(&self) -> bool {
-        self.states.store.tables().forwards().any(|forward| forward.has_promise)
-    }
-
     /// Returns the promised settlements, except those of unnamed stream consumers, whose deliveries end with the consumer.
     fn promised(&self) -> impl Iterator<Item = &CommitSettlement> {
         let all = self.states.store.tables().promises().values().flat_map(|promise| &promise.settlements);

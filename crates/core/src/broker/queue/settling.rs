@@ -107,8 +107,11 @@ impl Queue {
     fn count_requeue(&mut self, seq: u64, limit: u64, now_ms: u64) -> bool {
         let count = self.states.store.requeues(seq).saturating_add(1);
         let is_allowed = u64::from(count) <= limit;
-        if is_allowed {
+        // A count above the limit tells the next leader why the message is leaving.
+        if is_allowed || self.options.replicated {
             self.states.store.record(&Change::Requeued((seq, 1), count));
+        }
+        if is_allowed {
             self.note_requeue(seq, count, now_ms);
         }
         is_allowed
@@ -117,8 +120,17 @@ impl Queue {
     /// Dead-letters an unacknowledged message. Without a dead-letter exchange it leaves in the same way, as an
     /// undeliverable message.
     fn remove_delivery(&mut self, seq: u64, reason: DeathReason, effects: &mut Vec<Effect>) {
+        self.log_rejection(seq);
         self.states.withhold_delivery(seq);
         self.dead_letters.send(&self.states, seq, reason, effects);
+    }
+
+    /// A dead letter stays until its target has it, but the consumer's node forgets its rejection as soon as that is executed.
+    /// Without this record, a new leader would deliver the message again, although it may be in its target too.
+    fn log_rejection(&mut self, seq: u64) {
+        if self.options.replicated {
+            self.states.store.record(&Change::Rejected(seq));
+        }
     }
 
     fn dead_letter(&mut self, ranges: &[SeqRange], effects: &mut Vec<Effect>) -> u64 {
@@ -157,10 +169,12 @@ impl Queue {
         for (first, length) in ranges {
             let end = first.saturating_add(*length);
             for seq in self.states.ready_in(*first, end) {
+                self.log_rejection(seq);
                 self.dead_letters.remove_ready(&mut self.states, seq, DeathReason::Rejected, effects);
             }
             for seq in self.states.withheld().range(*first..end).copied().collect::<Vec<_>>() {
                 if self.states.cancel_retry(seq) {
+                    self.log_rejection(seq);
                     self.dead_letters.send(&self.states, seq, DeathReason::Rejected, effects);
                 }
             }

@@ -266,7 +266,7 @@ fn found_message(
 fn start_job(admin: &Arc<Admin>, queue: QueueAccess, mut spec: JobSpec) -> Result<JobResponse, JobResponse> {
     let shared = &admin.shared;
     prepare_filter(&mut spec.filter, &queue).map_err(JobResponse::Rejected)?;
-    transfers::check_destination(shared, &spec).map_err(JobResponse::NotFound)?;
+    transfers::check_destination(shared, &spec)?;
     let job = admin.message_jobs.begin(shared.own_node(), spec, shared.clock.now_ms());
     let job = job.map_err(JobResponse::Rejected)?;
     let position = JobPosition::start_of(queue.entry.id);
@@ -277,7 +277,7 @@ fn start_job(admin: &Arc<Admin>, queue: QueueAccess, mut spec: JobSpec) -> Resul
 fn finish_empty_job(admin: &Admin, mut spec: JobSpec) -> Result<JobStatus, JobResponse> {
     let shared = &admin.shared;
     spec.filter.prepare().map_err(JobResponse::Rejected)?;
-    transfers::check_destination(shared, &spec).map_err(JobResponse::NotFound)?;
+    transfers::check_destination(shared, &spec)?;
     let now_ms = shared.clock.now_ms();
     let job = admin.message_jobs.begin(shared.own_node(), spec, now_ms).map_err(JobResponse::Rejected)?;
     job.end(JobState::Finished, now_ms);

@@ -10,7 +10,7 @@ use warren_core::broker::undeliverable::ObjectName;
 use warren_core::protocol::properties::Properties;
 use warren_core::protocol::table;
 
-use crate::admin::message_jobs::job_request::{JobSpec, TransferDestination};
+use crate::admin::message_jobs::job_request::{JobResponse, JobSpec, TransferDestination};
 use crate::base::requests::PublishSource;
 use crate::base::shared::Shared;
 use crate::queues::routed_transfers::RoutedTransfers;
@@ -25,14 +25,18 @@ pub(super) fn check_name_lengths(exchange: &str, key: &str) -> Result<(), String
 }
 
 /// Checks that a job's destination exists.
-pub(super) fn check_destination(shared: &Shared, spec: &JobSpec) -> Result<(), String> {
+pub(super) fn check_destination(shared: &Shared, spec: &JobSpec) -> Result<(), JobResponse> {
     let vhost = &spec.name.vhost;
     match spec.action.destination() {
-        Some(TransferDestination::Queue(name)) => queue(shared, vhost, name).map(drop),
+        Some(TransferDestination::Queue(name)) => {
+            queue(shared, vhost, name).map(drop).map_err(JobResponse::NotFound)
+        }
         Some(TransferDestination::Exchange(name, key)) => match shared.topology().exchange(vhost, name) {
-            None => Err(format!("no exchange '{name}' in vhost '{vhost}'")),
-            Some(exchange) if exchange.internal => Err(internal_exchange(vhost, name)),
-            Some(_) => check_name_lengths(name, key.as_deref().unwrap_or_default()),
+            None => Err(JobResponse::NotFound(format!("no exchange '{name}' in vhost '{vhost}'"))),
+            Some(exchange) if exchange.internal => Err(JobResponse::NotFound(internal_exchange(vhost, name))),
+            Some(_) => {
+                check_name_lengths(name, key.as_deref().unwrap_or_default()).map_err(JobResponse::Rejected)
+            }
         },
         _ => Ok(()),
     }

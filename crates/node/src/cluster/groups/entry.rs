@@ -6,8 +6,15 @@
 //!   it could not distinguish new queues from deleted ones.
 //! - records: kind u8, head length u32, body length u32, head, body
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
+use warren_core::broker::ids::QueueId;
+use warren_core::broker::{batch, queue};
 use warren_storage::Append;
+
+use crate::queues::replay::batches_in;
+use crate::queues::shard::record;
 
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 9;
@@ -48,6 +55,26 @@ pub(super) fn take_record(rest: &mut Bytes) -> Option<(u8, Bytes)> {
     let payload = rest.slice(RECORD_HEADER_BYTES..end);
     *rest = rest.slice(end..);
     Some((kind, payload))
+}
+
+/// Returns the records of the messages that these entries add to each queue.
+pub(super) fn messages_in(entries: &[Bytes]) -> BTreeMap<QueueId, Vec<Bytes>> {
+    let mut messages = BTreeMap::<_, Vec<_>>::new();
+    let records = entries
+        .iter()
+        .filter_map(decode)
+        .flat_map(|(_, mut rest)| std::iter::from_fn(move || take_record(&mut rest)));
+    for (kind, payload) in records.filter(|(kind, _)| [record::ENQUEUE, record::CHANGES].contains(kind)) {
+        for (id, changes) in
+            queue::record::decode(kind, &payload, &batches_in(&payload)).into_iter().flatten()
+        {
+            let all = changes.appended().map(|(_, batch)| (id, &batch.records)).chain(changes.forwarded());
+            for (target, records) in all.filter(|(_, records)| !records.is_empty()) {
+                messages.entry(target).or_default().extend(batch::split_records(records.clone()));
+            }
+        }
+    }
+    messages
 }
 
 /// Records of a shard are far smaller than 4 GiB.

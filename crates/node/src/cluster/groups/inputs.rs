@@ -122,14 +122,12 @@ impl GroupTask {
                 // The sender may have gone away.
                 let _ = reply.send(has_data);
             }
-            control => {
-                if let (GroupControl::TransferLeadership(_), Stage::Leader(leader)) =
-                    (&control, &mut self.stage)
-                {
-                    leader.prepare_transfer(&mut self.raft.group, self.metadata_index);
+            control => match (control, &mut self.stage) {
+                (GroupControl::TransferLeadership(to), Stage::Leader(leader)) => {
+                    leader.hand_over(&mut self.raft.group, to, self.metadata_index);
                 }
-                self.raft.apply_control(control);
-            }
+                (control, _) => self.raft.apply_control(control),
+            },
         }
     }
 
@@ -146,9 +144,7 @@ impl GroupTask {
                     .max_by_key(|member| member.matched)
                 {
                     Some(best) => {
-                        leader.prepare_transfer(&mut self.raft.group, self.metadata_index);
-                        // Fails if the transfer is already in progress.
-                        let _ = self.raft.group.transfer_leadership(best.node);
+                        leader.hand_over(&mut self.raft.group, best.node, self.metadata_index);
                         false
                     }
                     None => leader.is_all_committed(),

@@ -55,6 +55,9 @@ pub(super) struct Leader {
     /// Index of the shard record that must be committed before anything is delivered; `None` while another
     /// member is about to take over.
     delivers_from: Option<u64>,
+    /// The member that takes over when the proposed entries are committed, and the index of the last shard record whose
+    /// responses are sent until then.
+    successor: Option<(NodeId, u64)>,
     /// Replies to operators, with the index of the shard record that must be committed first.
     pending_operator_replies: VecDeque<(u64, OperatorReply)>,
     inputs: Vec<ShardInput>,
@@ -101,6 +104,7 @@ impl Leader {
             shard,
             sessions: RemoteSessions::new(QueueHome::Group(group), row.table.clone()),
             delivers_from,
+            successor: None,
             consumer_recovery: Some(recovery),
             has_had_lease: false,
             disconnected_nodes: DisconnectedNodes::default(),
@@ -169,7 +173,12 @@ impl Leader {
         } else {
             self.pending_responses.set_lease(false);
         }
-        if self.delivers_from.is_none() && !group.is_transferring() {
+        if let Some((to, _)) = self.successor.filter(|_| self.proposed.is_empty()) {
+            self.release(lease_until_ms, now_ms, out);
+            self.successor = None;
+            self.transfer(group, to);
+        }
+        if self.delivers_from.is_none() && self.successor.is_none() && !group.is_transferring() {
             // The transfer has failed.
             self.delivers_from = Some(self.shard.log().append(record::STARTED, Vec::new(), Bytes::new()));
         }
@@ -323,6 +332,8 @@ impl Leader {
             for reply in take_up_to(&mut self.pending_operator_replies, self.committed_index) {
                 reply.reply_to.respond(reply.response);
             }
+        } else if let Some((_, last_index)) = self.successor.filter(|_| now_ms < lease_until_ms) {
+            self.pending_responses.release(self.committed_index.min(last_index), out);
         }
     }
 
@@ -341,7 +352,7 @@ impl Leader {
         if let Some(last) = appends.last() {
             self.backlog.push_back((entry::encode(metadata_index, &appends), last.index));
         }
-        while let Some((entry, shard_index)) = self.backlog.front() {
+        while let Some((entry, shard_index)) = self.backlog.front().filter(|_| self.successor.is_none()) {
             match group.propose(entry.clone()) {
                 Ok(index) => {
                     self.row.applied = index;
@@ -427,6 +438,31 @@ impl Leader {
         }
     }
 
+    /// Transfers the leadership, after sending the deliveries that wait for their commit.
+    ///
+    /// A delivery with `no_ack` is logged as settled before it is sent. If the transfer began at once, the lease would end,
+    /// the next leader would commit that settlement, and the message would never be sent. Later records are not proposed
+    /// meanwhile, so they end with this leadership. See the scenario `moved-leader-has-deliveries-without-ack`.
+    pub(super) fn hand_over(&mut self, group: &mut Group, to: NodeId, metadata_index: u64) {
+        let is_delivering = self.delivers_from.is_some();
+        self.prepare_transfer(group, metadata_index);
+        match self
+            .pending_responses
+            .last_index()
+            .filter(|_| is_delivering && self.pending_responses.has_lease())
+        {
+            Some(last_index) => self.successor = Some((to, last_index)),
+            None if self.successor.is_none() => self.transfer(group, to),
+            None => {}
+        }
+    }
+
+    fn transfer(&self, group: &mut Group, to: NodeId) {
+        if let Err(reason) = group.transfer_leadership(to) {
+            tracing::debug!(group = self.group, to, ?reason, "leadership transfer rejected");
+        }
+    }
+
     /// Prepares the transfer of the leadership: records which messages were never delivered, so that the next
     /// leader does not mark them as redelivered. Nothing is delivered after that.
     pub(super) fn prepare_transfer(&mut self, group: &mut Group, metadata_index: u64) {
@@ -445,7 +481,8 @@ impl Leader {
     /// Returns when the next round is due without inputs, in Unix milliseconds. It may be in the past.
     pub(super) fn next_due_ms(&mut self, now_ms: u64) -> Option<u64> {
         let may_propose = self.shard.log().flushed_bytes().is_some() && !self.waits_for_commit();
-        if may_propose || self.sessions.wants_round() {
+        let may_transfer = self.successor.is_some() && self.proposed.is_empty();
+        if may_propose || may_transfer || self.sessions.wants_round() {
             return Some(now_ms);
         }
         let recovery =

@@ -17,7 +17,7 @@ use warren_storage::{ColdBatch, SnapshotScope};
 use super::chunk_check::{CheckProgress, ChunkCheck};
 use super::replica_removal::RemovalStep;
 use super::row::{GroupRow, RESTORING_ROW, STATE_ROW};
-use super::{GroupTask, Stage};
+use super::{GroupTask, Stage, entry};
 use crate::base::resources::disk_budget::margin_bytes;
 use crate::cluster::inputs::GroupInput;
 use crate::cluster::peer::SnapshotPiece;
@@ -76,6 +76,8 @@ pub(crate) enum SnapshotEvent {
     Checked(CheckProgress),
     /// The messages of this node's diverged replica are saved.
     Rescued,
+    /// The messages of the entries that the leader replaces are saved.
+    ReplacedSaved,
 }
 
 impl Snapshots {
@@ -97,6 +99,12 @@ impl GroupTask {
     /// Handles snapshot requests and results in the group's work. A candidate may already need snapshots for
     /// its majority; those are made from the replica.
     pub(super) fn process_snapshot_work(&mut self, work: &mut Work) {
+        if !work.replaced.is_empty() {
+            let (messages, report) = (entry::messages_in(&work.replaced), self.reporter());
+            rescue::save_replaced(&self.shared, self.raft.number(), messages, move || {
+                report(SnapshotEvent::ReplacedSaved);
+            });
+        }
         for to in work.needs_snapshot.drain(..) {
             if self.snapshots.postponed.get(&to).is_some_and(|until_ms| self.now_ms < *until_ms) {
                 self.raft.group.snapshot_failed(to);
@@ -362,6 +370,7 @@ impl GroupTask {
             }
             SnapshotEvent::Removal(step) => self.removal_step_done(step),
             SnapshotEvent::Checked(progress) => self.continue_check(progress),
+            SnapshotEvent::ReplacedSaved => self.raft.group.replaced_entries_saved(),
             SnapshotEvent::Rescued => {
                 (self.snapshots.is_rescued, self.stage) = (true, Stage::AwaitsMetadata(0));
             }

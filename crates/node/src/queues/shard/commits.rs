@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use warren_core::broker::batch;
-use warren_core::broker::ids::QueueId;
+use warren_core::broker::ids::{Home, QueueId};
 use warren_core::broker::queue::{
     CommitKey, CommitPart, ForwardedPart, Forwards, PartRefusal, Queue, QueueCommand, Reserved,
 };
@@ -19,7 +19,7 @@ use warren_machine::sometimes;
 
 use super::Shard;
 use super::deletion::WaitingDeletions;
-use crate::base::commit::{Commit, CommitRefusal, DELETED};
+use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::inputs::{ReservationRequest, ShardInput, TransactionInput};
 use crate::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
 use crate::base::ticket::{Origin, Ticket};
@@ -182,7 +182,7 @@ impl Shard {
         is_check: bool,
         now_ms: u64,
     ) -> Result<Option<Reserved>, CommitRefusal> {
-        if self.commits.deletions.contains(id) && forwards.parts.iter().any(|it| it.has_promise) {
+        if self.commits.deletions.contains(id) && !forwards.parts.is_empty() {
             return Err(CommitRefusal::Target(id, "is being deleted".to_owned()));
         }
         let decide = |queue: &mut Queue, effects: &mut _| match is_check {
@@ -214,6 +214,21 @@ impl Shard {
             self.handle(input, now_ms);
             self.current_queue = outer;
         }
+    }
+
+    /// Marks committed messages as redelivered if an earlier run of this node may have delivered them.
+    ///
+    /// A queue without replicas delivers before its sync. A power failure then takes the messages together with the key of their
+    /// commit, so that the queue cannot recognise them when their source repeats them.
+    pub(super) fn mark_if_in_doubt(&self, id: QueueId, mut committed: batch::Batch) -> batch::Batch {
+        let is_older =
+            |(message, _): (batch::Message<'_>, _)| message.enqueued_ms < self.shared.clock.started_ms();
+        if batch::read(&committed.records).is_some_and(is_older)
+            && self.slots.get(&id).is_some_and(|slot| matches!(slot.entry.home, Home::Node(_)))
+        {
+            committed.records = batch::mark_as_duplicates(&committed.records);
+        }
+        committed
     }
 
     /// Notes messages of a decided transaction, which [`Self::continue_commits`] sends.
@@ -257,7 +272,7 @@ impl Shard {
                     continue;
                 }
                 Some(_) => Ok(()),
-                None => Err(CommitRefusal::Target(id, DELETED.to_owned())),
+                None => Err(CommitRefusal::Deleted(id)),
             };
             reply_to.respond(QueueResponse::Commit(result));
         }

@@ -224,7 +224,8 @@ impl Shard {
         let is_waiting = !self.transfers.blocked.is_empty()
             || !self.transfers.sent_while_full.is_empty()
             || !self.transfers.paused_checks.is_empty()
-            || self.commits.has_unsent_forwards();
+            || self.commits.has_unsent_forwards()
+            || !self.commits.deletions.is_empty();
         let is_waiting = is_waiting || self.transfers.undeliverable.is_waiting();
         is_waiting
             .then_some(now_ms + RETRY_DELAY_MS)

@@ -20,17 +20,22 @@ use crate::base::requests::{
 };
 use crate::queues::spill::TrackedQueue;
 
-/// A deletion fails if its queue still owes an outcome after this time.
-const OUTCOMES_TIMEOUT_MS: u64 = 1000;
+/// A deletion fails if its queue still has unfinished transactions after this time.
+const COMMITS_TIMEOUT_MS: u64 = 1000;
 
-/// Deletions that wait until their queues have sent all outcomes, with the time of the request.
+/// Deletions that wait until their queues have sent the outcomes and messages of their transactions, with the time of the
+/// request. The queue decides no further transactions for other places meanwhile.
 ///
 /// A closed queue sends nothing more. If it had just decided a transaction, the other queues would take that for failed, and
-/// deliver jobs again whose results are stored. The queue decides no further such transactions meanwhile.
+/// deliver jobs again whose results are stored. Results in flight would have no durable copy.
 #[derive(Default)]
 pub(super) struct WaitingDeletions(Vec<(QueueId, DeleteCondition, ReplyTo, u64)>);
 
 impl WaitingDeletions {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn contains(&self, id: QueueId) -> bool {
         self.0.iter().any(|(queue, ..)| *queue == id)
     }
@@ -60,7 +65,8 @@ impl Shard {
     /// Deletes or closes a queue if it fulfils the condition, and responds with its number of ready messages.
     pub(super) fn delete(&mut self, id: QueueId, condition: DeleteCondition, reply_to: ReplyTo, now_ms: u64) {
         let result = self.check_delete(id, condition);
-        if result.is_ok() && condition.only_closes && self.owes_outcome(id) {
+        let is_still_declared = condition.only_closes || !matches!(reply_to, ReplyTo::None);
+        if result.is_ok() && is_still_declared && self.has_pending_commits(id) {
             return self.commits.deletions.0.push((id, condition, reply_to, now_ms));
         }
         if let Some(slot) = self.slots.get(&id).filter(|slot| result.is_ok() && slot.takes_commands()) {
@@ -83,16 +89,15 @@ impl Shard {
         reply_to.respond(QueueResponse::Delete(result));
     }
 
-    fn owes_outcome(&self, id: QueueId) -> bool {
-        self.slots.get(&id).is_some_and(|slot| slot.takes_commands() && slot.queue.owes_outcome())
+    fn has_pending_commits(&self, id: QueueId) -> bool {
+        self.slots.get(&id).is_some_and(|slot| slot.takes_commands() && slot.queue.pending_commits() > 0)
     }
 
-    /// Needs no timer, because each attempt to send an outcome ends with an input.
     pub(super) fn continue_deletions(&mut self, now_ms: u64) {
         for (id, condition, reply_to, since_ms) in std::mem::take(&mut self.commits.deletions.0) {
-            if now_ms >= since_ms + OUTCOMES_TIMEOUT_MS {
+            if now_ms >= since_ms + COMMITS_TIMEOUT_MS {
                 reply_to.respond(QueueResponse::Delete(Err(DeleteError::InUse)));
-            } else if self.owes_outcome(id) {
+            } else if self.has_pending_commits(id) {
                 self.commits.deletions.0.push((id, condition, reply_to, since_ms));
             } else {
                 self.handle_input(ShardInput::Request(id, QueueRequest::Delete(condition), reply_to), now_ms);

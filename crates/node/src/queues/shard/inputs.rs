@@ -299,8 +299,12 @@ impl Shard {
             PublishSource::DeadLetters | PublishSource::AtLeastOnce => {
                 QueueCommand::EnqueueDeadLetters(batch)
             }
-            PublishSource::HalfMessage(key) => QueueCommand::EnqueueHalfMessage(batch, key),
-            PublishSource::Transaction(key) => QueueCommand::EnqueueForwarded(batch, key),
+            PublishSource::HalfMessage(key) => {
+                QueueCommand::EnqueueHalfMessage(self.mark_if_in_doubt(id, batch), key)
+            }
+            PublishSource::Transaction(key) => {
+                QueueCommand::EnqueueForwarded(self.mark_if_in_doubt(id, batch), key)
+            }
             PublishSource::Migration { requeues } => QueueCommand::EnqueueMigrated(batch, requeues),
             // The history of an exchange has only copies, and always makes room for the latest.
             PublishSource::Transfer if self.slots.get(&id).is_some_and(|slot| slot.entry.is_history()) => {

@@ -81,8 +81,8 @@ pub(crate) enum Change {
     ForgetOutcomes(u64),
     /// The half message `seq` must be sent to its targets as the commit `number`, also after a failure.
     Release { seq: u64, number: u64 },
-    /// A commit has rejected this message, which stays until it has been dead-lettered or dropped. Without this change a crash in
-    /// between would deliver it again, although the commit's publishes are stored.
+    /// A commit, or any consumer of a replicated queue, has given up this message. It stays until it has been dead-lettered or
+    /// dropped. Without this change a failure in between would deliver it again, even if the commit's publishes are stored.
     Rejected(u64),
     /// Keeps messages of a commit for a queue in another place. They are in the record that decides the commit, so no
     /// failure can leave its settlements without them.
@@ -131,6 +131,14 @@ impl Changes {
     /// Returns the new messages, with the number of the first one in each batch.
     pub fn appended(&self) -> impl Iterator<Item = (u64, &Batch)> {
         self.list.iter().filter_map(Change::appended)
+    }
+
+    /// Returns the records of the messages that a commit keeps for queues in other places.
+    pub fn forwarded(&self) -> impl Iterator<Item = (QueueId, &bytes::Bytes)> {
+        self.list.iter().filter_map(|change| match change {
+            Change::Forward(forward) => Some((forward.target, &forward.records)),
+            _ => None,
+        })
     }
 
     #[cfg(test)]

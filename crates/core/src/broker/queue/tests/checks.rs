@@ -98,7 +98,8 @@ impl TestQueue {
         for segment in self.queue.states.store.segments() {
             for seq in segment.alive_seqs() {
                 let (expected, requeues) = (&self.model[&seq], segment.requeues(seq));
-                let limit = self.options.delivery_limit.unwrap_or(u64::MAX);
+                let limit =
+                    self.options.delivery_limit.filter(|_| !self.options.replicated).unwrap_or(u64::MAX);
                 assert_eq!(
                     u64::from(requeues),
                     limit.min(expected.requeues.into()),

@@ -99,16 +99,14 @@ impl Follower {
                 None if is_delayed => expected.state,
                 None => ExpectedState::Ready,
             };
-            // The last requeue of a message that exceeded the delivery limit is not counted.
-            let requeues = if expected.state == ExpectedState::Withheld {
-                queue.queue.states.store.requeues(*seq)
-            } else {
-                expected.requeues
-            };
-            queue
-                .model
-                .insert(*seq, ExpectedMessage { state, requeues, was_delivered: true, ..expected.clone() });
+            let is_rejected = leader.queue.states.store.tables().rejected().contains(seq);
+            let state = if is_rejected { expected.state } else { state };
+            queue.model.insert(*seq, ExpectedMessage { state, was_delivered: true, ..expected.clone() });
         }
+        // The first command would do this, but the checks begin before it.
+        let mut effects = Vec::new();
+        queue.queue.resume_commits(&mut effects);
+        effects.into_iter().for_each(|effect| queue.carry_out(effect));
         queue
     }
 

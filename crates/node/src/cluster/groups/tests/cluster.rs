@@ -228,7 +228,7 @@ impl TestCluster {
         let params = GroupTaskParams {
             shared: Arc::new(shared),
             cluster: Arc::clone(&cluster),
-            options: GroupOptions::new(GROUP, number, 7),
+            options: GroupOptions { saves_replaced_entries: false, ..GroupOptions::new(GROUP, number, 7) },
             stored,
             log: Arc::clone(&disk.log) as Arc<dyn ReadableLog>,
             cold: threads.link(Arc::new(Mailbox::new(usize::MAX))),

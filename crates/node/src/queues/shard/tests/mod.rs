@@ -433,7 +433,7 @@ fn a_purge_is_answered_only_after_its_record_is_synced() {
 }
 
 #[test]
-fn a_queue_is_not_deleted_before_it_has_sent_the_messages_of_its_reserved_commit() {
+fn a_queue_is_not_deleted_before_the_messages_of_its_reserved_commit_have_arrived() {
     let (mut test, target) = TestShard::new();
     let id = test.add_durable(None);
     let batch = Batch::of([Message { header: &[0; 14], persistent: true, ..Message::default() }]);
@@ -442,14 +442,17 @@ fn a_queue_is_not_deleted_before_it_has_sent_the_messages_of_its_reserved_commit
     let commit = Commit { parts, forwards, ..Commit::default() };
     let request = ReservationRequest { transaction: 1, shard: 0, commit };
     test.shard.handle(ShardInput::Reserve(Box::new(request)), NOW_MS);
-    test.shard
-        .handle(ShardInput::Request(id, QueueRequest::Delete(Default::default()), ReplyTo::None), NOW_MS);
+    let (reply_to, mut response) = ReplyTo::requester();
+    test.shard.handle(ShardInput::Request(id, QueueRequest::Delete(Default::default()), reply_to), NOW_MS);
     let mut inputs = Vec::new();
     test.shard.shared.transactions.take(&mut inputs);
     let [TransactionInput::Reserved(_, _, Ok(reserved))] = &inputs[..] else { panic!("{inputs:?}") };
     test.shard
         .handle(ShardInput::FinishCommit(vec![(id, QueueCommand::Commit(reserved[0].1.number))]), NOW_MS);
-    assert!(test.shard.commits.has_unsent_forwards() && !test.shard.has_queue(id));
+    assert!(test.shard.commits.has_unsent_forwards() && response.get().is_none());
+    // The messages never arrive, so the deletion fails.
+    test.shard.continue_deletions(NOW_MS + 1000);
+    assert!(matches!(response.get(), Some(QueueResponse::Delete(Err(_)))) && test.shard.has_queue(id));
 }
 
 #[test]
