@@ -2,13 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::time::Duration;
 
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
-use crate::client::Connection;
-use crate::http::Request;
+use crate::client::{Channel, Connection};
+use crate::http::{self, Request};
 use crate::machines::{ALARM_BUDGET_BYTES, name};
-use crate::model::Severity;
+use crate::model::{Harm, Nodes, Rule, WORK_MS};
 use crate::run::Run;
 use crate::scenario::{Fault, NodeId, TrapEffect};
 
@@ -24,6 +26,8 @@ pub(crate) struct Faults {
     has_damage: bool,
     /// The last node has lost its disk, and the cluster does not know that yet.
     is_disk_lost: bool,
+    /// The last node gets new replicas, and the cluster has not been calm since.
+    is_rebuilding: bool,
     /// The last node stays off.
     is_node_given_up: bool,
     /// Number of nodes, from the first on, that have the next release.
@@ -36,6 +40,53 @@ impl Run {
     /// Returns the nodes that run when there is no fault.
     pub(crate) fn expected_nodes(&self) -> Range<NodeId> {
         0..self.setup.nodes - usize::from(self.faults.is_node_given_up)
+    }
+
+    /// Tells the model of the faults whose moment the nodes choose: a trap springs, or a process ends.
+    pub(crate) fn notice_faults(&mut self) {
+        // While a replica is rebuilt, the next fault may take the majority of its group, which delays the new replica again.
+        self.faults.is_rebuilding &= !self.model.is_calm();
+        if let Some((node, effect)) = self.machines.take_sprung_trap() {
+            match effect {
+                TrapEffect::HoldUp { ms } if ms <= HARMLESS_MS => {}
+                TrapEffect::HoldUp { ms } => self.model.suffers(Harm::Separation, 1 << node, ms),
+                TrapEffect::StallDisk { ms } => self.model.suffers(Harm::Refusals, 1 << node, ms),
+                TrapEffect::Pause | TrapEffect::Isolate => self.model.suffers(Harm::Separation, 1 << node, 0),
+                TrapEffect::Crash { .. } => self.model.suffers(Harm::End, 1 << node, 0),
+            }
+        }
+        for node in self.expected_nodes().filter(|node| self.machines.is_ending(*node)) {
+            self.model.suffers(Harm::End, 1 << node, 0);
+        }
+    }
+
+    /// Returns what a fault does to which nodes.
+    fn harm_of(&self, fault: Fault) -> (Harm, Nodes) {
+        let (all, last): (Nodes, _) = ((1 << self.setup.nodes) - 1, self.setup.nodes - 1);
+        match fault {
+            Fault::MoveLeader { .. } => (Harm::Delay, 0),
+            // An alarm blocks the publishers of all nodes.
+            Fault::MemoryAlarm { .. } | Fault::FillDisk { .. } => (Harm::Refusals, all),
+            Fault::StallDisk { node, .. } => (Harm::Refusals, 1 << node),
+            Fault::Damage { .. } => (Harm::Refusals, 1 << last),
+            Fault::Pause { node, .. } | Fault::Isolate { node } => (Harm::Separation, 1 << node),
+            Fault::Cut { from, to } | Fault::ResetLink { from, to } => {
+                (Harm::Separation, (1 << from) | (1 << to))
+            }
+            // With five nodes, either side may have the majority of a group.
+            Fault::Partition { side } => (
+                Harm::Separation,
+                [side, all & !side].into_iter().find(|it| it.count_ones() <= 1).unwrap_or(all),
+            ),
+            // It resets a link of every node, and the leader at the other end may stay in office.
+            Fault::Firewall { .. } => (Harm::Separation, all),
+            Fault::Stop { node }
+            | Fault::Crash { node, .. }
+            | Fault::CrashAtChange { node, .. }
+            | Fault::DiskError { node, .. } => (Harm::End, 1 << node),
+            Fault::ReplaceDisk => (Harm::End, 1 << last),
+            Fault::Outage { .. } => (Harm::End, all),
+        }
     }
 
     /// A node ends by itself, or reports a loss, only if something has happened to a disk.
@@ -51,11 +102,11 @@ impl Run {
             }
             let has_bad_disk = needs_new_disk || self.faults.bad_disks.contains(&node);
             self.model.check(has_bad_disk, || format!("a node has ended: {failure} (n{node})"));
-            self.model.fault_begins();
+            self.model.suffers(Harm::End, 1 << node, 0);
         }
-        let has_reason = self.faults.has_damage || !self.faults.bad_disks.is_empty();
-        for line in self.machines.take_logged() {
-            self.model.logged(&line, has_reason);
+        for (node, line) in self.machines.take_logged() {
+            let is_damaged = self.faults.has_damage && node + 1 == self.setup.nodes;
+            self.model.logged(node, &line, is_damaged || self.faults.bad_disks.contains(&node));
             let is_alarm = line.contains("memory alarm") && line.contains("publishers are blocked");
             self.faults.memory_alarms += usize::from(is_alarm);
         }
@@ -68,22 +119,18 @@ impl Run {
         if alarms == 0 {
             return;
         }
-        let bytes: usize = self.connections.iter().map(Connection::bytes_past_alarm).sum();
-        self.model.check(bytes <= alarms * ALARM_BUDGET_BYTES, || {
+        let bytes: usize = self.channels().map(Channel::bytes_past_alarm).sum();
+        self.model.require(Rule::AlarmBudget, bytes <= alarms * ALARM_BUDGET_BYTES, || {
             format!("{bytes} bytes have passed {alarms} memory alarms")
         });
     }
 
     pub(crate) async fn inject(&mut self, fault: Fault) {
-        self.model.suffers(match fault {
-            Fault::MoveLeader { .. } => Severity::LeadersMove,
-            Fault::Cut { .. }
-            | Fault::Isolate { .. }
-            | Fault::Partition { .. }
-            | Fault::Firewall { .. }
-            | Fault::ResetLink { .. } => Severity::LinksBreak,
-            _ => Severity::NodesEnd,
-        });
+        if self.faults.is_rebuilding {
+            self.model.suffers(Harm::Refusals, 1 << (self.setup.nodes - 1), 0);
+        }
+        let (harm, nodes) = self.harm_of(fault);
+        self.model.suffers(harm, nodes, if let Fault::StallDisk { ms, .. } = fault { ms } else { 0 });
         self.machines.inject(fault);
         match fault {
             Fault::Crash { loses_power: true, .. } | Fault::Outage { loses_power: true, .. }
@@ -93,8 +140,6 @@ impl Run {
                 self.serve(async {}).await;
                 self.model.forget_unsynced();
             }
-            Fault::Stop { node } => self.expect_end_of_connections(node),
-            Fault::StallDisk { ms, .. } => self.model.fault_lasts(ms),
             Fault::DiskError { node, .. } | Fault::FillDisk { node, .. } => {
                 self.faults.bad_disks.insert(node);
             }
@@ -118,18 +163,15 @@ impl Run {
 
     fn disk_is_lost(&mut self) {
         self.faults.is_disk_lost = true;
+        self.faults.is_rebuilding = true;
         // The others may finalize an upgrade without this node.
         self.machines.upgrade(self.setup.nodes - 1);
     }
 
     pub(crate) fn set_trap(&mut self, mark: &str, passes: u64, effect: TrapEffect) {
-        self.model.suffers(match effect {
-            TrapEffect::HoldUp { ms } if ms <= HARMLESS_MS => Severity::None,
-            TrapEffect::HoldUp { .. } | TrapEffect::Isolate => Severity::LinksBreak,
-            _ => Severity::NodesEnd,
-        });
-        if let TrapEffect::StallDisk { ms } | TrapEffect::HoldUp { ms } = effect {
-            self.model.fault_lasts(ms);
+        // The model learns of the trap's effect a little late, and must not count on the time in between.
+        if !matches!(effect, TrapEffect::HoldUp { ms } if ms <= HARMLESS_MS) {
+            self.model.suffers(Harm::Delay, 0, 0);
         }
         self.machines.set_trap(mark, passes, effect);
     }
@@ -173,7 +215,7 @@ impl Run {
     /// Starts nodes that were still stopping when the faults ended.
     pub(crate) async fn restart_stopped_nodes(&mut self) {
         if self.expected_nodes().any(|node| !self.machines.is_running(node)) {
-            self.model.fault_begins();
+            self.notice_faults();
             self.start_all().await;
         }
         self.model.healed();
@@ -232,14 +274,21 @@ impl Run {
         Ok(())
     }
 
+    /// Returns the groups for which no node that answers knows a leader. A single node may merely be cut off from it.
     async fn groups_without_leader(&mut self) -> Vec<u64> {
-        let status =
-            self.ask(Request { node: 0, method: "GET", path: "cluster".to_owned(), body: Value::Null }).await;
-        let groups = status.and_then(|(_, status)| status["groups"].as_array().cloned()).unwrap_or_default();
-        groups
-            .iter()
-            .filter(|group| group["leader"] == 0)
-            .filter_map(|group| group["group"].as_u64())
-            .collect()
+        let mut without: Vec<_> = (0..=self.setup.limits.groups.into()).collect();
+        for node in 0..self.setup.nodes - 1 {
+            let request =
+                http::send(Request { node, method: "GET", path: "cluster".to_owned(), body: Value::Null });
+            let status =
+                self.serve(timeout(Duration::from_millis(2 * WORK_MS), request)).await.ok().flatten();
+            let groups =
+                status.and_then(|(_, status)| status["groups"].as_array().cloned()).unwrap_or_default();
+            without.retain(|number| !groups.iter().any(|it| it["group"] == *number && it["leader"] != 0));
+            if without.is_empty() {
+                break;
+            }
+        }
+        without
     }
 }

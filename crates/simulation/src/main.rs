@@ -4,7 +4,7 @@
 //!
 //! - `scenario`: a run as data; `generator`: makes one from a seed; `shrink`: shortens one that fails
 //! - `phases`: start, operations and end of a run; `run`, `faults`: execute the operations
-//! - `machines`: run the nodes; `client`, `http`, `wire`: talk to them
+//! - `machines`: run the nodes; `client`, `dialogues`, `http`, `wire`: talk to them
 //! - `model`: decides whether what the clients observe is allowed
 //! - `../found/`: scenarios of faults that the simulation has found; `../mutants/`: faults that it must find
 //!
@@ -25,6 +25,7 @@
 )]
 
 mod client;
+mod dialogues;
 mod faults;
 mod generator;
 mod http;
@@ -62,7 +63,8 @@ fn random_scenarios_pass() {
         );
     }
     let (first, count) = (number("FIRST", 1), number("SEEDS", 100));
-    let (mut confirmed, mut deliveries, mut marks, mut failed) = (0, 0, BTreeSet::new(), 0);
+    let (mut confirmed, mut deliveries, mut failed) = (0, 0, 0);
+    let mut tally = std::collections::BTreeMap::<_, u64>::new();
     for seed in first..first + count {
         let scenario = generate(seed);
         if variable("TRACE").is_some() {
@@ -73,7 +75,8 @@ fn random_scenarios_pass() {
         drop(watchdog);
         (confirmed, deliveries) =
             (confirmed + report.result.confirmed, deliveries + report.result.deliveries);
-        marks.extend(report.marks);
+        let marks = report.marks.iter().map(|mark| (format!("mark {mark}"), 1));
+        marks.chain(report.result.tally).for_each(|(name, count)| *tally.entry(name).or_default() += count);
         let Some(problem) = report.result.problem else { continue };
         println!("seed {seed} with {} nodes fails: {problem}", scenario.setup.nodes);
         failed += 1;
@@ -89,9 +92,8 @@ fn random_scenarios_pass() {
             );
         }
     }
-    println!(
-        "{count} seeds: {confirmed} confirmed messages, {deliveries} deliveries, marks reached: {marks:?}"
-    );
+    println!("{count} seeds: {confirmed} confirmed messages, {deliveries} deliveries");
+    tally.iter().for_each(|(name, count)| println!("tally\t{name}\t{count}"));
     assert_eq!(failed, 0, "seeds have failed");
 }
 
@@ -180,9 +182,11 @@ fn scenarios_pass_with_real_processes() {
     let run = |seed| {
         let scenario =
             if is_rabbitmq { for_rabbitmq(generate(seed)) } else { for_the_program(generate(seed)) };
-        let phases::Outcome { problem, confirmed, deliveries, late_ms } = phases::run(&scenario).result;
+        let phases::Outcome { problem, confirmed, deliveries, late_ms, tally } =
+            phases::run(&scenario).result;
+        let rules = tally.iter().filter(|(name, count)| name.starts_with("rule") && *count > 0).count();
         println!(
-            "seed {seed}: {confirmed} confirmed messages, {deliveries} deliveries, waits of up to {late_ms} ms"
+            "seed {seed}: {confirmed} confirmed messages, {deliveries} deliveries, {rules} rules, waits of up to {late_ms} ms"
         );
         Some(format!("seed {seed} with {} nodes fails: {}", scenario.setup.nodes, problem?))
     };

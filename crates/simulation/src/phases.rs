@@ -5,13 +5,14 @@ use std::panic::AssertUnwindSafe;
 use futures_util::FutureExt;
 use serde_json::{Value, json};
 
+use crate::client::Channel;
 use crate::http::Request;
 use crate::machines::{FROM_FILE, Report, USER};
-use crate::model::{Place, WORK_MS, now};
-use crate::run::{Run, resolve};
-use crate::scenario::{ClientSpec, Fault, Feature, Op, QueueSpec, QueueType, Scenario};
+use crate::model::{Demand, Harm, Nodes, Place, Rule, WORK_MS, now};
+use crate::run::{Run, resolve, send_messages};
+use crate::scenario::{ClientSpec, Fault, Feature, Op, Publish, QueueId, QueueSpec, QueueType, Scenario};
 use crate::wire::{CHECKS, FOUND};
-use crate::{machines, wire};
+use crate::{dialogues, machines, wire};
 
 /// A healthy broker that does not finish something in this time is stuck.
 const PATIENCE_MS: u64 = 120_000;
@@ -21,9 +22,11 @@ const WAIT_MS_MAX: u64 = 10_000;
 const QUIET_MS: u64 = 1_000;
 /// Time that a large message may need on slow links. Meanwhile the statistics of other nodes may not count it yet.
 const TRANSFER_MS: u64 = 20_000;
+/// Time after which the statistics of all nodes show a change.
+const REPORT_MS: u64 = 1_200;
 /// The grace period of replicated auto-delete queues, and time for the changes of leaders that restart it.
 const GRACE_MS: u64 = 45_000;
-const OBSERVER: ClientSpec = ClientSpec { node: 0, is_transactional: false, prefetch: 100 };
+const OBSERVER: ClientSpec = ClientSpec::plain(0);
 
 #[derive(Debug)]
 pub(crate) struct Outcome {
@@ -32,6 +35,8 @@ pub(crate) struct Outcome {
     pub(crate) deliveries: u64,
     /// The longest wait of a message that was ready. It shows late timers if consumers have always been waiting.
     pub(crate) late_ms: u64,
+    /// The numbers that a campaign adds up, by their names.
+    pub(crate) tally: Vec<(String, u64)>,
 }
 
 pub(crate) fn run(scenario: &Scenario) -> Report<Outcome> {
@@ -48,12 +53,19 @@ pub(crate) fn run(scenario: &Scenario) -> Report<Outcome> {
             confirmed,
             deliveries,
             late_ms: run.model.late_ms(),
+            tally: run.model.into_tally(),
         }
     });
     if let Some(panic) = report.panics.first() {
         report.result.problem = Some(format!("panic: {panic}"));
     }
     report
+}
+
+/// Whether the drain empties this queue of the HTTP API's list.
+fn is_drained(queue: &Value) -> bool {
+    let name = queue["name"].as_str().unwrap_or_default();
+    queue["type"] != "stream" && name != CHECKS && !name.starts_with(dialogues::PREFIX)
 }
 
 /// The methods return `None` as soon as there is a problem.
@@ -83,13 +95,39 @@ impl Run {
         self.wait(2_500).await;
         self.restart(1, None).await?;
         let queues = self.get("queues").await?;
-        let is_empty =
-            |queue: &&Value| queue["type"] == "stream" || queue["name"] == CHECKS || queue["messages"] == 0;
+        let is_empty = |queue: &&Value| !is_drained(queue) || queue["messages"] == 0;
         let refilled = queues.as_array()?.iter().find(|queue| !is_empty(queue));
         self.model.check(refilled.is_none(), || {
             format!("a restart has filled a queue again: {}", refilled.unwrap())
         });
-        Some(())
+        self.time_failover(queues.as_array()?.iter().find(|queue| queue["name"] == FOUND)?).await
+    }
+
+    /// Lets the leader of a queue fail in a healthy cluster.
+    async fn time_failover(&mut self, queue: &Value) -> Option<()> {
+        let nodes = self.setup.nodes;
+        let node = (0..nodes).find(|node| {
+            nodes > 1 && queue["leader"].as_str().is_some_and(|it| it.ends_with(&machines::name(*node)))
+        })?;
+        let client =
+            self.hold("a consumer cannot start", dialogues::before_failover((node + 1) % nodes)).await?;
+        let faults = [
+            Fault::Stop { node },
+            Fault::Crash { node, loses_power: false },
+            Fault::Crash { node, loses_power: true },
+            Fault::Pause { node, is_paused: true },
+        ];
+        self.inject(faults[self.setup.seed as usize % faults.len()]).await;
+        self.hold("a failover is slow", dialogues::failover(client)).await
+    }
+
+    /// Waits for a dialogue that no fault may interrupt.
+    async fn hold<T>(
+        &mut self,
+        problem: &str,
+        dialogue: impl Future<Output = dialogues::Outcome<T>>,
+    ) -> Option<T> {
+        self.serve(dialogue).await.map_err(|failure| self.model.fail(format!("{problem}: {failure:?}"))).ok()
     }
 
     fn is_ok(&self) -> Option<()> {
@@ -97,12 +135,13 @@ impl Run {
     }
 
     async fn begin(&mut self) -> Option<()> {
-        self.model.fault_begins();
+        self.model.suffers(Harm::End, Nodes::MAX, 0);
         if let Some((node, ms)) = self.setup.head_start {
             self.start(node);
             self.wait(ms).await;
         }
         self.recover(None).await?;
+        self.model.has_started();
         if self.setup.is_rabbitmq {
             let all = json!({"configure": ".*", "write": ".*", "read": ".*"});
             let (vhost, permissions) = ("vhosts/%2F".to_owned(), format!("permissions/%2F/{USER}"));
@@ -206,13 +245,11 @@ impl Run {
     async fn finish_clients(&mut self) -> Option<()> {
         self.await_answers().await?;
         if !self.setup.is_rabbitmq {
-            self.await_none(Self::starved_consumer).await?;
+            self.check_progress().await?;
         }
-        let number = self.connect(OBSERVER);
-        resolve(&mut self.connections[number], &mut self.model, usize::MAX, true);
-        self.connections
-            .iter_mut()
-            .for_each(|connection| connection.cancel_consumers_without_ack(&mut self.model));
+        let (channel, model) = self.connect(OBSERVER);
+        resolve(channel, model, usize::MAX, true);
+        self.each_usable_channel(Channel::cancel_consumers_without_ack);
         self.await_answers().await?;
         self.close_all().await?;
         if !self.setup.is_rabbitmq {
@@ -224,8 +261,8 @@ impl Run {
         self.await_answers().await?;
         if self.model.may_have_grace_periods() {
             self.wait(GRACE_MS).await;
-            self.await_none(Self::abandoned_queue).await?;
         }
+        self.await_none(Self::abandoned_queue).await?;
         self.model.end_grace_periods();
         if self.setup.queues.iter().any(|spec| spec.has(Feature::AutoDelete)) {
             self.wait(WORK_MS + 1).await;
@@ -241,20 +278,61 @@ impl Run {
             let counts = nodes.as_array()?.iter().filter_map(|node| node["publishes_refused"].as_object());
             self.model.check_refused_count(
                 counts.flat_map(|counts| counts.values()).filter_map(Value::as_u64).sum(),
+                self.dialogue_count,
             );
         }
         self.is_ok()
     }
 
-    /// Describes a consumer that has survived all faults, and gets nothing although its queue has ready messages. The drain
-    /// cannot show that, because it starts new consumers.
+    /// The consumers that have survived get new messages, half messages get checks, and exclusive queues have gone.
+    async fn check_progress(&mut self) -> Option<()> {
+        // A publish wakes a queue, and would hide that it has stopped.
+        self.await_progress().await?;
+        // Before a restart, the messages rather stay unacknowledged.
+        if !self.setup.restarts_at_end {
+            self.each_usable_channel(Channel::finish_work);
+        }
+        for queue in 0..self.setup.queues.len() {
+            if !self.demand(queue).free.is_empty() {
+                let (channel, model) = self.connect(OBSERVER);
+                send_messages(channel, model, Publish::plain(0, queue, 3));
+            }
+        }
+        self.await_answers().await?;
+        self.wait(REPORT_MS).await;
+        self.await_progress().await?;
+        let unresolved = self.model.unresolved();
+        if !unresolved.is_empty() {
+            self.hold("a half message is forgotten", dialogues::checks(unresolved)).await?;
+        }
+        self.await_none(async |run| run.open_dialogue()).await?;
+        self.await_none(async |run| {
+            (run.dialogue_count > 0).then_some(())?;
+            let queues = run.get("queues").await?;
+            let left = queues.as_array()?.iter().find(|queue| queue["exclusive"] == true)?;
+            Some(format!("an exclusive queue outlives its connection: {}", left["name"]))
+        })
+        .await
+    }
+
+    pub(crate) async fn await_progress(&mut self) -> Option<()> {
+        self.await_answers().await?;
+        self.await_none(Self::starved_consumer).await
+    }
+
+    fn demand(&self, queue: QueueId) -> Demand {
+        let mut demand = Demand::default();
+        self.channels()
+            .filter(|it| it.is_usable())
+            .for_each(|it| it.add_demand(Place::Queue(queue), &mut demand));
+        demand
+    }
+
     async fn starved_consumer(&mut self) -> Option<String> {
         let queues = self.get("queues").await?;
-        (0..self.setup.queues.len()).filter(|queue| self.model.serves_everyone(*queue)).find_map(|queue| {
+        (0..self.setup.queues.len()).find_map(|queue| {
             let shown = queues.as_array()?.iter().find(|it| it["name"] == wire::queue_name(queue))?;
-            let ready = shown["messages_ready"].as_u64().filter(|ready| *ready > 0)?;
-            let number = self.connections.iter().position(|it| it.wants_messages(Place::Queue(queue)))?;
-            Some(format!("a consumer gets no messages: connection {number}, with {ready} ready in q{queue}"))
+            self.model.starved_consumer(queue, &self.demand(queue), shown["messages_ready"].as_u64()?)
         })
     }
 
@@ -263,7 +341,9 @@ impl Run {
         let queues = self.get("queues").await?;
         let mut abandoned = (0..self.setup.queues.len()).filter(|queue| self.model.is_abandoned(*queue));
         let queues = queues.as_array()?;
-        let queue = abandoned.find(|queue| queues.iter().any(|it| it["name"] == wire::queue_name(*queue)))?;
+        let queue = abandoned.find(|queue| {
+            Rule::AutoDelete.is_broken(queues.iter().any(|it| it["name"] == wire::queue_name(*queue)))
+        })?;
         Some(format!("an auto-delete queue is not deleted: q{queue}"))
     }
 
@@ -271,7 +351,8 @@ impl Run {
     async fn unfinished_transfer(&mut self) -> Option<String> {
         for (from, to) in self.shovels.clone() {
             if self.model.must_shovel(from, to)
-                && self.get(&format!("queues/%2F/q{from}")).await?["messages"] != 0
+                && Rule::ShovelsFinish
+                    .is_broken(self.get(&format!("queues/%2F/q{from}")).await?["messages"] != 0)
             {
                 return Some(format!("a shovel does not empty its source: q{from}"));
             }
@@ -284,8 +365,7 @@ impl Run {
     }
 
     async fn close_all(&mut self) -> Option<()> {
-        let open = self.connections.iter_mut().filter(|connection| !connection.is_closed());
-        open.for_each(|connection| connection.close(&mut self.model));
+        self.each_usable_channel(Channel::close);
         self.await_answers().await
     }
 
@@ -314,13 +394,15 @@ impl Run {
 
     /// Consumes all queues and the undeliverable messages, until nothing is left anywhere.
     async fn drain(&mut self) -> Option<()> {
-        self.wait(1).await;
+        // Until then, the requeues of the last clients would excuse any order.
+        self.wait(if self.setup.restarts_at_end { 1 } else { WORK_MS + 1 }).await;
         self.model.drain_begins();
-        let number = self.connect(OBSERVER);
-        for place in (0..self.setup.queues.len()).map(Place::Queue).chain([Place::Undeliverable]) {
-            self.connections[number].consume(place, false, &mut self.model);
+        let queues = 0..self.setup.queues.len();
+        let (channel, model) = self.connect(OBSERVER);
+        for place in queues.map(Place::Queue).chain([Place::Undeliverable]) {
+            channel.consume(place, false, model);
         }
-        self.connections[number].acknowledge_everything();
+        channel.acknowledge_everything();
         self.wait(self.model.longest_wait_ms()).await;
         let began = now();
         self.await_none(async |run| {
@@ -348,7 +430,7 @@ impl Run {
             return Some(format!("undeliverable messages cannot be moved: {group}"));
         }
         let mut holders = self.get("queues").await?.as_array()?.clone();
-        holders.retain(|queue| queue["type"] != "stream" && queue["name"] != CHECKS);
+        holders.retain(is_drained);
         if self.setup.exchanges.contains(&crate::scenario::Exchange::Delayed) {
             holders.push(self.get("exchanges/%2F/delayed").await?);
         }

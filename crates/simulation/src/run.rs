@@ -9,14 +9,16 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::client::Connection;
+use crate::client::{Channel, Connection};
 use crate::codec::Encoder;
+use crate::dialogues::{self, Failure, Outcome};
 use crate::faults::Faults;
 use crate::http::Request;
 use crate::machines::Machines;
-use crate::model::{ChangeId, Fact, Model, Origin, Place, Sent};
+use crate::model::{ChangeId, ChannelId, Fact, Harm, Model, Origin, Place, Sent};
 use crate::scenario::{
-    ClientId, ClientSpec, Exchange, Feature, JobAction, NodeId, Op, Publish, QueueId, Setup, Target,
+    ClientId, ClientSpec, Exchange, Feature, JobAction, NodeId, Op, Publish, QueueId, Setup, Subject, Target,
+    Violation,
 };
 use crate::wire::queue_name;
 use crate::{http, wire};
@@ -32,10 +34,19 @@ pub(crate) struct Run {
     pub(crate) machines: Machines,
     pub(crate) faults: Faults,
     pub(crate) connections: Vec<Connection>,
-    /// The number of each client's current connection.
-    clients: Vec<Option<usize>>,
+    /// The current channel of each client.
+    clients: Vec<Option<ChannelId>>,
+    dialogues: Vec<Dialogue>,
+    /// Number of dialogues that have begun.
+    pub(crate) dialogue_count: u64,
     calls: Vec<Call>,
     pub(crate) shovels: BTreeSet<(QueueId, QueueId)>,
+}
+
+struct Dialogue {
+    subject: Subject,
+    began_ms: u64,
+    outcome: Pin<Box<dyn Future<Output = Outcome>>>,
 }
 
 pub(crate) struct Call {
@@ -57,6 +68,8 @@ impl Run {
             faults: Faults::default(),
             connections: Vec::new(),
             clients: vec![None; setup.clients.len()],
+            dialogues: Vec::new(),
+            dialogue_count: 0,
             calls: Vec::new(),
             shovels: BTreeSet::new(),
         }
@@ -68,13 +81,25 @@ impl Run {
 
     /// Lets clients and requests proceed until `until` is ready.
     pub(crate) async fn serve<T>(&mut self, until: impl Future<Output = T>) -> T {
-        let (mut until, expected) = (pin!(until), self.expected_nodes());
+        let mut until = pin!(until);
         let result = poll_fn(|context| {
-            let Self { connections, calls, model, machines, .. } = self;
-            // A node may still have been stopping when the faults ended.
-            if expected.clone().any(|node| machines.is_ending(node)) {
-                model.fault_begins();
-            }
+            self.notice_faults();
+            let Self { connections, dialogues, calls, model, .. } = self;
+            dialogues.retain_mut(|Dialogue { subject, began_ms, outcome }| {
+                match outcome.as_mut().poll(context) {
+                    Poll::Pending => return true,
+                    Poll::Ready(Ok(())) => {}
+                    Poll::Ready(Err(Failure::Wrong(problem))) => {
+                        model.fail(format!("{subject:?}: {problem}"));
+                    }
+                    Poll::Ready(Err(Failure::Interrupted(problem))) => {
+                        model.expect_fault_since(Harm::Refusals, *began_ms, || {
+                            format!("{subject:?}: {problem}")
+                        });
+                    }
+                }
+                false
+            });
             connections.iter_mut().for_each(|connection| connection.poll(context, model));
             calls.retain_mut(|call| match call.response.as_mut().poll(context) {
                 Poll::Ready(response) => {
@@ -102,12 +127,6 @@ impl Run {
         }
     }
 
-    /// A node that stops closes its connections, and its clients notice that only later.
-    pub(crate) fn expect_end_of_connections(&mut self, node: NodeId) {
-        let on_node = self.connections.iter().enumerate().filter(|(_, open)| open.node() == node);
-        on_node.for_each(|(number, _)| self.model.node_stops_under(number));
-    }
-
     /// The clients of a node give up.
     pub(crate) fn abandon(&mut self, node: NodeId) {
         let Self { connections, calls, model, .. } = self;
@@ -118,36 +137,65 @@ impl Run {
     /// Describes an answer that the broker still owes.
     pub(crate) fn pending(&self) -> Option<String> {
         let call = self.calls.first().map(|call| format!("no response to {:?}", call.request));
-        call.or_else(|| self.connections.iter().find_map(Connection::pending))
+        call.or_else(|| self.channels().find_map(Channel::pending))
     }
 
-    /// Opens a connection, and returns its number.
-    pub(crate) fn connect(&mut self, spec: ClientSpec) -> usize {
-        self.connections.push(Connection::open(self.connections.len(), spec));
-        self.connections.len() - 1
+    pub(crate) fn open_dialogue(&self) -> Option<String> {
+        self.dialogues.first().map(|it| format!("a dialogue does not end: {:?}", it.subject))
     }
 
-    /// Returns the connection of a client, which connects again if necessary.
-    fn client(&mut self, client: ClientId) -> (&mut Connection, &mut Model) {
-        let number = match self.clients[client].filter(|number| !self.connections[*number].is_closed()) {
-            Some(number) => number,
-            None => self.connect(self.setup.clients[client]),
-        };
-        self.clients[client] = Some(number);
-        (&mut self.connections[number], &mut self.model)
+    pub(crate) fn channels(&self) -> impl Iterator<Item = &Channel> {
+        self.connections.iter().flat_map(Connection::channels)
+    }
+
+    pub(crate) fn each_usable_channel(&mut self, mut act: impl FnMut(&mut Channel, &mut Model)) {
+        let channels = self.connections.iter_mut().flat_map(Connection::channels_mut);
+        channels.filter(|it| it.is_usable()).for_each(|channel| act(channel, &mut self.model));
+    }
+
+    fn connection_of(&mut self, id: ChannelId) -> (&mut Connection, &mut Model) {
+        let has_it = |it: &&mut Connection| it.channels().iter().any(|channel| channel.id() == id);
+        (self.connections.iter_mut().rfind(has_it).unwrap(), &mut self.model)
+    }
+
+    fn channel(&mut self, id: ChannelId) -> (&mut Channel, &mut Model) {
+        let (connection, model) = self.connection_of(id);
+        (connection.channels_mut().iter_mut().find(|it| it.id() == id).unwrap(), model)
+    }
+
+    /// Opens a channel, and a connection for it unless it can share one.
+    pub(crate) fn connect(&mut self, spec: ClientSpec) -> (&mut Channel, &mut Model) {
+        let at = self.connections.iter().position(|it| it.has_room_for(spec)).unwrap_or_else(|| {
+            self.connections.push(Connection::open(spec));
+            self.connections.len() - 1
+        });
+        let id = self.connections[at].open_channel(spec, &mut self.model);
+        tracing::debug!(target: "client", channel = id, connection = at, "opens on n{}", spec.node);
+        self.channel(id)
+    }
+
+    fn usable_channel(&mut self, client: ClientId) -> Option<ChannelId> {
+        self.clients[client].filter(|id| self.channel(*id).0.is_usable())
+    }
+
+    /// Returns the channel of a client, which connects again if necessary.
+    fn client(&mut self, client: ClientId) -> (&mut Channel, &mut Model) {
+        let id =
+            self.usable_channel(client).unwrap_or_else(|| self.connect(self.setup.clients[client]).0.id());
+        self.clients[client] = Some(id);
+        self.channel(id)
     }
 
     /// Sends requests on a connection of their own.
     pub(crate) fn administer(&mut self, node: NodeId, requests: Vec<(Encoder, Option<(Fact, bool)>)>) {
-        let number = self.connect(ClientSpec { node, is_transactional: false, prefetch: 1 });
-        let Self { connections, model, .. } = self;
+        let (channel, model) = self.connect(ClientSpec::plain(node));
         for (method, change) in requests {
             match change {
-                Some((fact, is_true)) => connections[number].change(&method, model.asks(fact, is_true)),
-                None => connections[number].call(&method),
+                Some((fact, is_true)) => channel.change(&method, model.asks(fact, is_true)),
+                None => channel.call(&method),
             }
         }
-        connections[number].close(model);
+        channel.close(model);
     }
 
     pub(crate) fn call(
@@ -178,6 +226,7 @@ impl Run {
         match *op {
             Op::Wait { ms } => self.wait(ms).await,
             Op::AwaitAnswers => self.wait_while(|run| run.pending().is_some()).await,
+            Op::AwaitProgress if self.model.is_calm() => _ = self.await_progress().await,
             Op::Fault(fault) => self.inject(fault).await,
             Op::Trap { ref mark, passes, effect } => self.set_trap(mark, passes, effect),
             Op::AwaitTrap => self.wait_while(|run| run.machines.is_trap_set()).await,
@@ -186,6 +235,11 @@ impl Run {
             Op::Start { node } => self.start(node),
             Op::Heal => self.heal().await,
             Op::MoveToBoth { node, from, to } => self.move_to_both(node, from, to).await,
+            Op::Dialogue { subject, nodes } => {
+                self.dialogue_count += 1;
+                let outcome = Box::pin(dialogues::hold(subject, nodes, self.dialogue_count));
+                self.dialogues.push(Dialogue { subject, began_ms: crate::model::now(), outcome });
+            }
             _ => self.execute_request(op),
         }
     }
@@ -206,12 +260,8 @@ impl Run {
             Op::Publish(Publish { client, to: Target::Exchange(Exchange::Deduplicating), .. })
                 if self.setup.clients[client].is_transactional => {}
             Op::Publish(publish) => {
-                let (connection, model) = self.client(publish.client);
-                for number in 0..u64::from(publish.count) {
-                    let spec = Publish { identity: publish.identity.map(|first| first + number), ..publish };
-                    let (id, message) = model.publishes(spec, connection.number());
-                    connection.publish(wire::publish(id, message), Sent::Message(id));
-                }
+                let (channel, model) = self.client(publish.client);
+                send_messages(channel, model, publish);
             }
             Op::RepeatUnconfirmed => {
                 for spec in self.model.take_unconfirmed() {
@@ -219,53 +269,59 @@ impl Run {
                 }
             }
             Op::EndTransaction { client, commits } if self.setup.clients[client].is_transactional => {
-                let (connection, model) = self.client(client);
-                connection.end_transaction(commits, model);
+                let (channel, model) = self.client(client);
+                channel.end_transaction(commits, model);
             }
             // Resolutions and cancellations are refused in a transaction.
             Op::Resolve { client, count, commits } if !self.setup.clients[client].is_transactional => {
-                let (connection, model) = self.client(client);
-                resolve(connection, model, count, commits);
+                let (channel, model) = self.client(client);
+                resolve(channel, model, count, commits);
             }
             Op::CancelDelayed { client, count } if !self.setup.clients[client].is_transactional => {
-                let (connection, model) = self.client(client);
+                let (channel, model) = self.client(client);
                 for id in model.cancels(count) {
-                    connection.publish(wire::cancellation(id), Sent::Withdrawal(id));
+                    channel.publish(wire::cancellation(id), Sent::Withdrawal(id));
                 }
             }
             Op::Consume { client, queue, no_ack } => {
-                let is_auto_delete = self.setup.queues[queue].has(Feature::AutoDelete);
-                let (connection, model) = self.client(client);
-                connection.consume(Place::Queue(queue), no_ack, model);
-                if is_auto_delete {
-                    connection.may_cause(model.deletes(queue, Origin::LastConsumer));
-                }
+                let (channel, model) = self.client(client);
+                channel.consume(Place::Queue(queue), no_ack, model);
             }
             Op::DeleteOwn { client, queue } => {
-                let (connection, model) = self.client(client);
-                let change = model.deletes(queue, Origin::Connection(connection.number()));
-                connection.change(&wire::delete_queue(queue), change);
+                let (channel, model) = self.client(client);
+                let change = model.deletes(queue, Origin::Channel(channel.id()));
+                channel.change(&wire::delete_queue(queue), change);
             }
             Op::Violate { client, how } => {
-                let (connection, model) = self.client(client);
-                connection.violate(how, model);
-                self.clients[client] = None;
+                let (channel, model) = self.client(client);
+                channel.violate(how, model);
+                if how != Violation::UnknownTag {
+                    let id = channel.id();
+                    let (connection, model) = self.connection_of(id);
+                    connection.expect_refusal(model);
+                }
             }
             Op::Cancel { client, queue } => {
-                let (connection, model) = self.client(client);
-                connection.cancel(Place::Queue(queue), model);
+                let (channel, model) = self.client(client);
+                channel.cancel(Place::Queue(queue), model);
             }
             Op::Get { client, queue } if self.setup.queues[queue].supports_get() => {
-                let (connection, model) = self.client(client);
-                connection.get(Place::Queue(queue), model);
+                let (channel, model) = self.client(client);
+                channel.get(Place::Queue(queue), model);
             }
             Op::Settle { client, skip, count, how } => {
-                let (connection, model) = self.client(client);
-                connection.settle(skip, count, how, model);
+                let (channel, model) = self.client(client);
+                channel.settle(skip, count, how, model);
             }
-            Op::Disconnect { client, is_orderly } => match self.clients[client].take() {
-                Some(number) if is_orderly => self.connections[number].close(&mut self.model),
-                Some(number) => self.connections[number].abort(&mut self.model),
+            Op::Disconnect { client, is_orderly } => match self.usable_channel(client) {
+                Some(id) if is_orderly => {
+                    let (channel, model) = self.channel(id);
+                    channel.close(model);
+                }
+                Some(id) => {
+                    let (connection, model) = self.connection_of(id);
+                    connection.abort(model);
+                }
                 None => {}
             },
             _ => self.execute_change(op),
@@ -298,7 +354,7 @@ impl Run {
             }
             Op::Purge { node, queue } => {
                 let purge = Encoder::method(50, 30).u16(0).short(queue_name(queue)).u8(0);
-                self.administer(node, vec![(purge, Some((Fact::Removal(queue), true)))]);
+                self.administer(node, vec![(purge, Some((Fact::Purge(queue), true)))]);
             }
             Op::Bind { node, queue, exchange, is_bound } => {
                 let change = Some((Fact::Bound(queue, exchange), is_bound));
@@ -379,9 +435,17 @@ impl Run {
     }
 }
 
-pub(crate) fn resolve(connection: &mut Connection, model: &mut Model, count: usize, commits: bool) {
+pub(crate) fn send_messages(channel: &mut Channel, model: &mut Model, publish: Publish) {
+    for number in 0..u64::from(publish.count) {
+        let spec = Publish { identity: publish.identity.map(|first| first + number), ..publish };
+        let (id, message) = model.publishes(spec, channel.id());
+        channel.publish(wire::publish(id, message), Sent::Message(id));
+    }
+}
+
+pub(crate) fn resolve(channel: &mut Channel, model: &mut Model, count: usize, commits: bool) {
     for id in model.resolves(count, commits) {
-        connection.publish(
+        channel.publish(
             wire::resolution(id, commits),
             if commits { Sent::Commit(id) } else { Sent::Withdrawal(id) },
         );
@@ -441,12 +505,22 @@ impl Call {
         model.check(!(is_passing && matches!(status, 400 | 404)), || {
             format!("a passing state was answered with {response:?} for {:?}", self.request)
         });
-        // 404 is for objects that an earlier operation has removed, 409 and 429 for too many jobs.
-        if !(matches!(status, 200..300 | 404 | 409 | 429)
-            || has_moved
-            || status == 400 && (self.may_be_invalid || says("are running")))
-        {
-            model.expect_fault_since(self.sent_ms, || {
+        let Request { method, path, body, .. } = &self.request;
+        let is_job = path.contains("/messages/") || path.starts_with("undeliverable/");
+        let has_reason = match status {
+            200..300 => true,
+            400 => self.may_be_invalid || says("are running"),
+            404 => {
+                *method == "DELETE" || model.mentions_missing_queue(&format!("{path} {body}"), self.sent_ms)
+            }
+            // There are too many jobs.
+            409 | 429 => is_job,
+            _ => has_moved,
+        };
+        if !has_reason {
+            // docs/reference/clusters.md: "The HTTP API does not wait, but answers 503 in all these cases"
+            let harm = if status == 503 || path == "cluster/transfer" { Harm::Delay } else { Harm::Refusals };
+            model.expect_fault_since(harm, self.sent_ms, || {
                 format!("a request has failed: {response:?} for {:?}", self.request)
             });
         }

@@ -42,6 +42,9 @@ pub(crate) struct Setup {
     /// A fault of the last node that begins with the end of the operations. The others must empty the queues without it.
     #[serde(default)]
     pub(crate) lasting_fault: Option<Fault>,
+    /// Nothing in the scenario may remove or repeat a message, so no loss has an excuse.
+    #[serde(default)]
+    pub(crate) is_strict: bool,
     /// The broker cannot be restarted, and has no undeliverable messages and no counts of exits.
     #[serde(default)]
     pub(crate) is_rabbitmq: bool,
@@ -140,9 +143,12 @@ pub(crate) struct ClientSpec {
     /// Uses `tx` instead of confirms.
     pub(crate) is_transactional: bool,
     pub(crate) prefetch: u16,
+    /// Opens its channel on the connection of another such client, if its node has one.
+    #[serde(default)]
+    pub(crate) shares_connection: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Target {
     Queue(QueueId),
     Exchange(Exchange),
@@ -193,6 +199,17 @@ pub(crate) enum JobAction {
     Copy,
 }
 
+/// The subject of a [dialogue](crate::dialogues).
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Subject {
+    ExclusiveQueue,
+    Permissions,
+    GlobalPrefetch,
+    Heartbeats,
+    ConsumerTimeout,
+    SlowRate,
+}
+
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Op {
     Wait {
@@ -200,6 +217,8 @@ pub(crate) enum Op {
     },
     /// Waits until all requests have their answers and all jobs have ended, for at most a few seconds.
     AwaitAnswers,
+    /// Unless there is a fault, waits until each consumer has all the messages that it must get.
+    AwaitProgress,
 
     Publish(Publish),
     /// Publishes again what has an identity and was not confirmed before its connection ended.
@@ -240,7 +259,7 @@ pub(crate) enum Op {
         count: usize,
         how: Settlement,
     },
-    /// Closes the connection: with `connection.close`, or just its socket.
+    /// Closes the connection or channel in order, or just the socket.
     Disconnect {
         client: ClientId,
         is_orderly: bool,
@@ -313,6 +332,11 @@ pub(crate) enum Op {
         node: NodeId,
         path: String,
         body: serde_json::Value,
+    },
+    /// Starts a dialogue with the first node. If it needs a second client or an operator, these use the other one.
+    Dialogue {
+        subject: Subject,
+        nodes: [NodeId; 2],
     },
 
     Fault(Fault),
@@ -426,6 +450,39 @@ pub(crate) enum Fault {
     },
     /// The last node loses its disk, is forgotten, and joins again.
     ReplaceDisk,
+}
+
+impl Feature {
+    pub(crate) fn ttl_ms(self) -> Option<u64> {
+        if let Self::TtlMs(ms) = self { Some(ms as u64) } else { None }
+    }
+}
+
+impl Publish {
+    /// Returns small persistent messages that go straight to a queue.
+    pub(crate) fn plain(client: ClientId, queue: QueueId, count: u32) -> Self {
+        let (is_transient, expiration_ms, delay_ms, key, tenant, identity) = Default::default();
+        let to = Target::Queue(queue);
+        Self {
+            client,
+            to,
+            count,
+            body_bytes: 16,
+            is_transient,
+            expiration_ms,
+            delay_ms,
+            key,
+            tenant,
+            identity,
+        }
+    }
+}
+
+impl ClientSpec {
+    /// Returns a client with confirms and a connection of its own.
+    pub(crate) const fn plain(node: NodeId) -> Self {
+        Self { node, is_transactional: false, prefetch: 100, shares_connection: false }
+    }
 }
 
 impl QueueSpec {

@@ -2,12 +2,14 @@
 
 use serde_json::json;
 
-use crate::codec::{Encoder, Table, Value, table};
+use crate::codec::{Decoder, Encoder, Table, Value, table};
+use crate::machines::USER;
 use crate::model::{Message, MessageId};
 use crate::props::Props;
 use crate::scenario::{Exchange, Feature, QueueId, QueueSpec, QueueType, Target, Violation};
 
 const FRAME_BYTES_MAX: usize = 131_072;
+const CHANNELS_MAX: u16 = 2047;
 /// The routing key of all bindings.
 pub(crate) const KEY: &str = "a.b";
 /// The queue into which the undeliverable messages are moved at the end.
@@ -33,6 +35,18 @@ pub(crate) fn frame(kind: u8, channel: u16, payload: &[u8]) -> Vec<u8> {
 /// Methods of the class `connection` go to channel 0, all others to channel 1.
 pub(crate) fn method(method: &Encoder) -> Vec<u8> {
     frame(1, u16::from(!method.0.starts_with(&[0, 10])), &method.0)
+}
+
+/// Moves the frames of channel 1 to another one.
+pub(crate) fn on_channel(number: u16, mut frames: Vec<u8>) -> Vec<u8> {
+    let mut at = 0;
+    while number > 1 && at < frames.len() {
+        if frames[at + 1..at + 3] == [0, 1] {
+            frames[at + 1..at + 3].copy_from_slice(&number.to_be_bytes());
+        }
+        at += 8 + Decoder(&frames[at + 3..]).u32() as usize;
+    }
+    frames
 }
 
 pub(crate) fn declare_exchange(exchange: Exchange) -> Encoder {
@@ -66,7 +80,7 @@ pub(crate) fn delete_queue(queue: QueueId) -> Encoder {
 pub(crate) fn violation(how: Violation) -> Vec<u8> {
     match how {
         Violation::UnknownTag => method(&Encoder::method(60, 80).u64(1 << 40).u8(0)),
-        Violation::UnopenedChannel => frame(1, 2, &Encoder::method(90, 10).0),
+        Violation::UnopenedChannel => frame(1, CHANNELS_MAX, &Encoder::method(90, 10).0),
         Violation::BodyWithoutHeader => frame(3, 1, b"body"),
         Violation::UnknownMethod => method(&Encoder::method(60, 999)),
     }
@@ -242,6 +256,10 @@ fn content(to: Target, is_mandatory: bool, props: &Props, body: &[u8]) -> Vec<u8
         Target::Queue(queue) => (String::new(), queue_name(queue)),
         Target::Exchange(exchange) => (exchange_name(exchange), KEY.to_owned()),
     };
+    message(&exchange, &key, is_mandatory, props, body)
+}
+
+pub(crate) fn message(exchange: &str, key: &str, is_mandatory: bool, props: &Props, body: &[u8]) -> Vec<u8> {
     let mut frames =
         method(&Encoder::method(60, 40).u16(0).short(exchange).short(key).u8(is_mandatory.into()));
     frames.extend(frame(2, 1, &props.encode(60, body.len() as u64)));
@@ -249,7 +267,16 @@ fn content(to: Target, is_mandatory: bool, props: &Props, body: &[u8]) -> Vec<u8
     frames
 }
 
-pub(crate) fn tune_ok() -> Encoder {
-    // No heartbeats: a pause of a node or an outage must not look like a fault of the client.
-    Encoder::method(10, 31).u16(1).u32(FRAME_BYTES_MAX as u32).u16(0)
+/// Returns the steps that open a connection, each of which has one answer. All users have the password [`USER`].
+///
+/// Most clients ask for no heartbeats, so that a pause of a node or an outage does not look like their own fault.
+pub(crate) fn handshake(user: &str, heartbeat_s: u16) -> [Vec<u8>; 3] {
+    let capabilities = table([("consumer_cancel_notify", true.into()), ("connection.blocked", true.into())]);
+    let start_ok = Encoder::method(10, 11).table(&table([("capabilities", capabilities.into())]));
+    let tune_ok = Encoder::method(10, 31).u16(CHANNELS_MAX).u32(FRAME_BYTES_MAX as u32).u16(heartbeat_s);
+    [
+        b"AMQP\0\0\x09\x01".to_vec(),
+        method(&start_ok.short("PLAIN").long(format!("\0{user}\0{USER}")).short("en_US")),
+        [method(&tune_ok), method(&Encoder::method(10, 40).short("/").short("").u8(0))].concat(),
+    ]
 }

@@ -1,9 +1,10 @@
 //! Faults, and what clients do while they last.
 
 use super::Generator;
-use crate::scenario::{DAY_MS, Fault, NodeId, Op, Publish, Settlement, TrapEffect};
+use crate::scenario::{DAY_MS, Fault, NodeId, Op, Publish, Settlement, Target, TrapEffect};
 
-const NODE_FAULTS: [&str; 12] = [
+const NODE_FAULTS: [&str; 13] = [
+    "lost writes",
     "stop",
     "crash",
     "crash at a change",
@@ -17,7 +18,10 @@ const NODE_FAULTS: [&str; 12] = [
     "memory alarm",
     "upgrade",
 ];
-const CLUSTER_FAULTS: [&str; 6] = ["cut", "isolate", "partition", "firewall", "reset", "move leader"];
+const CLUSTER_FAULTS: [&str; 7] =
+    ["late binding", "cut", "isolate", "partition", "firewall", "reset", "move leader"];
+
+pub(super) const CHECKPOINT_FLUSHED: &str = "a checkpoint is flushed but the log is not released";
 
 /// Each `sometimes!` in the code, with the switch that it needs and the request or fault that leads to it.
 const MARKS: [(&str, Option<&str>, &str); 19] = [
@@ -35,7 +39,7 @@ const MARKS: [(&str, Option<&str>, &str); 19] = [
     ("migrated messages are in both queues", Some("migration"), "migration"),
     ("the cold store has flushed by itself", Some("little memory"), "backlog"),
     ("a checkpoint is written but not flushed", None, "publish"),
-    ("a checkpoint is flushed but the log is not released", None, "publish"),
+    (CHECKPOINT_FLUSHED, None, "publish"),
     ("a snapshot is received but not finished", Some("replace disk"), "publish"),
     ("a new leader is not announced yet", Some("move leader"), "move leader"),
     ("a node has noticed a change of the leader", Some("move leader"), "move leader"),
@@ -145,6 +149,8 @@ impl Generator {
             "memory alarm" if self.random.one_in(2) => return self.leave_during_alarm(node),
             "memory alarm" => Fault::MemoryAlarm { node },
             "upgrade" => return vec![Op::Upgrade],
+            "late binding" => return self.late_binding(),
+            "lost writes" => return self.lose_writes(),
             "cut" => Fault::Cut { from: node, to },
             "isolate" => Fault::Isolate { node },
             "partition" => Fault::Partition { side: self.random.below(1 << self.setup.nodes) as u8 },
@@ -160,6 +166,34 @@ impl Generator {
             _ => unreachable!("no fault is called {name}"),
         };
         vec![Op::Fault(fault)]
+    }
+
+    /// A disk stalls under traffic, and then the power fails. Whatever was promised in between must not depend on that disk.
+    fn lose_writes(&mut self) -> Vec<Op> {
+        let queue = self.index(self.setup.queues.len());
+        let node = self.setup.queues[queue].node;
+        let mut ops = vec![Op::AwaitAnswers, Op::Fault(Fault::StallDisk { node, ms: 1000 })];
+        ops.extend([self.request("crowds"), self.traffic(), self.any_request()].concat());
+        ops.extend([Op::Wait { ms: 300 }, Op::Fault(Fault::Crash { node, loses_power: true })]);
+        ops
+    }
+
+    /// A queue is bound while the node of a publisher is cut off. That node must not confirm what the queue does not get.
+    fn late_binding(&mut self) -> Vec<Op> {
+        let Some(&exchange) = self.setup.exchanges.first() else { return Vec::new() };
+        let (queue, publish) = (self.queue(), self.publish());
+        let (client, node) = (publish.client, self.setup.clients[publish.client].node);
+        let bind = |is_bound| Op::Bind { node: (node + 1) % self.setup.nodes, queue, exchange, is_bound };
+        vec![
+            bind(false),
+            Op::AwaitAnswers,
+            Op::Fault(Fault::Isolate { node }),
+            bind(true),
+            Op::AwaitAnswers,
+            Op::Wait { ms: 2 },
+            Op::Publish(Publish { to: Target::Exchange(exchange), ..publish }),
+            Op::EndTransaction { client, commits: true },
+        ]
     }
 
     /// Returns a memory alarm during which the clients of its node are blocked, publish more, and leave.

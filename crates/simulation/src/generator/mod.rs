@@ -38,7 +38,7 @@ struct Generator {
 }
 
 pub(crate) fn generate(seed: u64) -> Scenario {
-    let mut generator = new_generator(seed, usize::MAX);
+    let mut generator = new_generator(seed, usize::MAX, seed.is_multiple_of(3));
     let ops = generator.all_ops();
     Scenario { setup: generator.setup, ops }
 }
@@ -48,7 +48,7 @@ pub(crate) fn generate(seed: u64) -> Scenario {
 #[cfg(feature = "simulation")]
 pub(crate) fn from_bytes(input: &[u8]) -> Scenario {
     let (seed, requests) = input.split_first_chunk().unwrap_or((&[0; 2], &[]));
-    let (mut generator, mut ops) = (new_generator(u16::from_le_bytes(*seed).into(), 1), Vec::new());
+    let (mut generator, mut ops) = (new_generator(u16::from_le_bytes(*seed).into(), 1, false), Vec::new());
     let others = ["publish", "publish", "consume", "ack", "wait", "wait", "await"];
     let names = [&others[..], &requests::CLIENT_REQUESTS, &requests::ADMIN_REQUESTS].concat();
     for [name, values @ ..] in requests.as_chunks::<3>().0.iter().take(40) {
@@ -62,9 +62,9 @@ pub(crate) fn from_bytes(input: &[u8]) -> Scenario {
     Scenario { setup: generator.setup, ops }
 }
 
-fn new_generator(seed: u64, nodes_max: usize) -> Generator {
+fn new_generator(seed: u64, nodes_max: usize, is_strict: bool) -> Generator {
     let mut random = Random::new(seed);
-    let mut swarm = Swarm::new(Random::new(random.number()));
+    let mut swarm = Swarm::new(Random::new(random.number()), seed, is_strict);
     let nodes = swarm.nodes().min(nodes_max);
     let setup = Setup {
         seed: random.number(),
@@ -101,6 +101,7 @@ fn new_generator(seed: u64, nodes_max: usize) -> Generator {
         head_start: (nodes > 1 && random.one_in(4))
             .then(|| (random.below(nodes as u64) as NodeId, random.pick(&[10, 1000, 12_000]))),
         lasting_fault: None,
+        is_strict,
         is_rabbitmq: false,
     };
     let is_replicated =
@@ -153,16 +154,23 @@ impl Generator {
         ];
         self.setup.exchanges =
             exchanges.into_iter().filter(|(name, _)| self.swarm.is_on(name)).map(|on| on.1).collect();
-        let needs_several = ["dead letters", "jobs", "shovels", "partitions", "collect"]
+        let needs_several = ["dead letters", "jobs", "shovels", "partitions", "collect", "commits"]
             .into_iter()
             .any(|name| self.swarm.is_on(name));
         let queues = self.random.pick(if needs_several { &[2, 2, 3, 3, 4] } else { &[1, 1, 2, 2, 4] });
         self.setup.queues = (0..queues).map(|queue| self.queue_spec(queue, queues)).collect();
-        for _ in 0..self.random.pick(&[1, 2, 3, 3, 4]) {
+        let has_large_commits = self.swarm.is_on("large commits");
+        for _ in 0..self.random.pick(&[1, 2, 3, 3, 4]).max(if has_large_commits { 3 } else { 1 }) {
+            let shares_connection = self.swarm.sometimes("channels", 2);
+            let first = self.setup.clients.iter().copied().find(|it| it.shares_connection);
             let client = ClientSpec {
-                node: self.node(),
-                is_transactional: self.swarm.sometimes("tx", 4)
-                    || self.setup.clients.is_empty() && self.swarm.is_on("collect"),
+                node: first.filter(|_| shares_connection).map_or_else(|| self.node(), |first| first.node),
+                shares_connection,
+                // Plain publishes pass an open commit.
+                is_transactional: has_large_commits && self.setup.clients.len() < 2
+                    || self.swarm.sometimes("tx", 4)
+                    || self.setup.clients.is_empty()
+                        && (self.swarm.is_on("collect") || self.swarm.is_on("commits")),
                 prefetch: self.random.pick(&[1, 3, 20, 500, 500]),
             };
             self.setup.clients.push(client);
@@ -172,7 +180,8 @@ impl Generator {
 
     fn queue_spec(&mut self, queue: QueueId, queues: usize) -> QueueSpec {
         let needs_classic = ["migration", "auto-delete"].into_iter().any(|name| self.swarm.is_on(name));
-        let quorum_of_4 = if self.setup.nodes > 1 && !needs_classic { 3 } else { 1 };
+        let quorum_of_4 =
+            if self.setup.nodes > 1 && !needs_classic && !self.swarm.is_on("classic queues") { 3 } else { 1 };
         let is_quorum = self.is_replicated || self.random.below(4) < quorum_of_4;
         let kind = match (self.swarm.sometimes("streams", 2), is_quorum) {
             (true, _) => QueueType::Stream,
@@ -186,7 +195,9 @@ impl Generator {
         }
         features.extend(self.swarm.sometimes("sequences", 2).then_some(Feature::Sequences));
         if kind != QueueType::Stream {
-            features.extend(self.changeable_features());
+            if !self.swarm.focus().contains(&"only policies") {
+                features.extend(self.changeable_features());
+            }
             // The last number is a queue that does not exist.
             let is_chain = self.swarm.is_on("chain");
             let is_forward = is_chain || !self.random.one_in(4);
@@ -212,6 +223,8 @@ impl Generator {
             }
             if kind == QueueType::Quorum && has_target && self.swarm.sometimes("at least once", 3) {
                 features.extend([Feature::AtLeastOnce, Feature::RejectPublish]);
+            } else if queue + 1 == queues && features.is_empty() && self.swarm.is_on("full target") {
+                features.extend([Feature::MaxLength(5), Feature::RejectPublish]);
             } else if self.swarm.sometimes("reject-publish", 2) {
                 let passes_on = kind == QueueType::Classic && self.random.one_in(3);
                 features.push(if passes_on { Feature::RejectPublishDlx } else { Feature::RejectPublish });
@@ -223,12 +236,16 @@ impl Generator {
             let is_keyed = features.contains(&Feature::Groups) || features.contains(&Feature::Tenants);
             features
                 .extend((!is_keyed && self.swarm.sometimes("priorities", 3)).then_some(Feature::Priorities));
-            features.extend(self.swarm.sometimes("auto-delete", 6).then_some(Feature::AutoDelete));
+            let one_in = if self.swarm.is_on("mirrors") { 1 } else { 6 };
+            features.extend(self.swarm.sometimes("auto-delete", one_in).then_some(Feature::AutoDelete));
         }
         let bound_to = self.setup.exchanges.clone().into_iter().filter(|_| !self.random.one_in(3)).collect();
         let mut spec = QueueSpec { kind, node: self.node(), features, bound_to };
         let may_be_mirrored = needs_classic && self.setup.nodes > 1 && kind == QueueType::Classic;
-        if may_be_mirrored && !spec.drops_duplicates() && self.random.one_in(3) {
+        if may_be_mirrored
+            && !spec.drops_duplicates()
+            && (self.random.one_in(3) || self.swarm.is_on("mirrors"))
+        {
             spec.features.push(Feature::Replicated);
         }
         spec
@@ -261,7 +278,14 @@ impl Generator {
                     Op::Publish(self.publish()),
                     Op::Publish(self.direct_publish(queue)),
                     Op::AwaitAnswers,
+                    Op::Wait { ms: 1 },
                 ]);
+            }
+        }
+        // The model can count the messages of these only in queues that nothing else has touched.
+        for (switch, name) in [("job meets deletion", "job meets deletion"), ("copies", "jobs")] {
+            if self.swarm.is_on(switch) && self.swarm.is_on(name) {
+                ops.extend(self.request(name));
             }
         }
         // The subjects come first, before other requests have emptied the queues or have given the model reasons to

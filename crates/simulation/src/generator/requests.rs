@@ -1,10 +1,11 @@
 //! The requests of clients and operators.
 
+use super::faults::CHECKPOINT_FLUSHED;
 use super::{Generator, edges};
 use crate::model::WORK_MS;
 use crate::scenario::{
-    ClientId, DAY_MS, Fault, Feature, JobAction, Op, Publish, QueueId, QueueType, Settlement, Target,
-    Violation,
+    ClientId, DAY_MS, Fault, Feature, JobAction, Op, Publish, QueueId, QueueType, Settlement, Subject,
+    Target, TrapEffect, Violation,
 };
 
 /// Limit for the bodies of one operation together, which keeps a run short.
@@ -13,7 +14,7 @@ const LISTS: [&str; 8] =
     ["overview", "queues", "exchanges", "connections", "channels", "consumers", "nodes", "definitions"];
 
 /// The switches of requests beyond publishing, consuming and acknowledging.
-pub(super) const CLIENT_REQUESTS: [&str; 19] = [
+pub(super) const CLIENT_REQUESTS: [&str; 23] = [
     "backlog",
     "requeue",
     "reject",
@@ -33,8 +34,12 @@ pub(super) const CLIENT_REQUESTS: [&str; 19] = [
     "workers",
     "quiet tenant",
     "collect",
+    "commits",
+    "poison",
+    "large commits",
+    "dialogues",
 ];
-pub(super) const ADMIN_REQUESTS: [&str; 11] = [
+pub(super) const ADMIN_REQUESTS: [&str; 12] = [
     "delete",
     "purge",
     "bind",
@@ -46,6 +51,7 @@ pub(super) const ADMIN_REQUESTS: [&str; 11] = [
     "shovels",
     "lists",
     "edges",
+    "job meets deletion",
 ];
 
 impl Generator {
@@ -89,6 +95,9 @@ impl Generator {
             if let Op::Job { from: queue, .. } | Op::Purge { queue, .. } = ops[0] {
                 ops.push(Op::Get { client: 0, queue });
             }
+        }
+        if matches!(ops.last(), Some(Op::Consume { .. } | Op::Settle { .. })) && self.random.one_in(3) {
+            ops.push(Op::AwaitProgress);
         }
         if !self.random.one_in(4) {
             ops.push(self.wait());
@@ -156,6 +165,7 @@ impl Generator {
             let publish = self.publish();
             ops.extend([
                 Op::Publish(Publish { client, count: publish.count.min(3), ..publish }),
+                Op::EndTransaction { client, commits: true },
                 self.round_trips(1),
             ]);
         }
@@ -164,7 +174,17 @@ impl Generator {
 
     /// Returns the operations for a switch; none if they do not fit the scenario.
     pub(super) fn request(&mut self, name: &'static str) -> Vec<Op> {
-        if ["purge", "delete", "jobs", "retry undeliverable", "consumers leave"].contains(&name) {
+        if [
+            "purge",
+            "delete",
+            "jobs",
+            "retry undeliverable",
+            "consumers leave",
+            "large commits",
+            "job meets deletion",
+        ]
+        .contains(&name)
+        {
             self.swarm.spend(name);
         }
         match name {
@@ -187,6 +207,10 @@ impl Generator {
                 ops
             }
             "peak" => self.peak(),
+            "commits" => self.traffic(),
+            "large commits" => self.large_commits(),
+            "poison" => self.poison(),
+            "dialogues" => self.dialogue(),
             "workers" => self.workers(),
             "collect" => self.collect_jobs(),
             "quiet tenant" => self.quiet_tenant(),
@@ -291,6 +315,56 @@ impl Generator {
         })
     }
 
+    /// Overlapping commits fill the log, so that a checkpoint begins while some are open. The nodes may crash before the next one.
+    fn large_commits(&mut self) -> Vec<Op> {
+        let (ms, mut ops) = (4 + self.setup.hardware.sync_ms_max / 6, Vec::new());
+        for client in (0..self.setup.clients.len()).cycle().take((300 / ms) as usize) {
+            let part = |queue| Op::Publish(Publish { body_bytes: 2000, ..Publish::plain(client, queue, 1) });
+            ops.extend((0..self.setup.queues.len().min(2)).map(part));
+            ops.extend([Op::EndTransaction { client, commits: true }, Op::Wait { ms }]);
+        }
+        if self.swarm.is_on("trap") {
+            let (mark, effect) = (CHECKPOINT_FLUSHED.to_owned(), TrapEffect::Crash { loses_power: false });
+            ops.insert(0, Op::Trap { mark, passes: 0, effect });
+            ops.extend([Op::AwaitTrap, Op::Heal, Op::Wait { ms: 200 }]);
+        }
+        ops
+    }
+
+    /// A consumer fails at the same messages again and again.
+    fn poison(&mut self) -> Vec<Op> {
+        let (queue, client) = (self.queue(), self.index(self.setup.clients.len()));
+        let mut ops =
+            vec![Op::Publish(Publish::plain(client, queue, 2)), Op::Consume { client, queue, no_ack: false }];
+        for _ in 0..4 {
+            ops.extend([
+                Op::Wait { ms: 250 },
+                Op::Settle { client, skip: 0, count: 2, how: Settlement::Fail },
+            ]);
+        }
+        ops
+    }
+
+    fn dialogue(&mut self) -> Vec<Op> {
+        use Subject::{ConsumerTimeout, ExclusiveQueue, GlobalPrefetch, Heartbeats, Permissions, SlowRate};
+        let subject = self.random.pick(&[
+            ExclusiveQueue,
+            Permissions,
+            GlobalPrefetch,
+            Heartbeats,
+            ConsumerTimeout,
+            SlowRate,
+        ]);
+        let mut ops = vec![Op::Dialogue { subject, nodes: [self.node(), self.node()] }];
+        if subject == SlowRate && self.setup.nodes > 1 && self.swarm.is_on("move leader") {
+            for to in (0..self.setup.nodes).cycle().take(6) {
+                ops.push(Op::Wait { ms: 700 });
+                ops.extend(self.move_leaders(to));
+            }
+        }
+        ops
+    }
+
     /// Publishes a backlog, and starts a consumer with the largest prefetch on it.
     pub(super) fn take_backlog(&mut self) -> (ClientId, QueueId, Vec<Op>) {
         let client =
@@ -299,6 +373,7 @@ impl Generator {
         let backlog = Op::Publish(self.backlog());
         let mut ops = vec![backlog, Op::AwaitAnswers, Op::Consume { client, queue, no_ack: false }];
         ops.extend([Op::AwaitAnswers, Op::Wait { ms: self.random.pick(&[5, 200, 200]) }]);
+        ops.extend(self.random.one_in(2).then_some(Op::AwaitProgress));
         (client, queue, ops)
     }
 
@@ -375,7 +450,12 @@ impl Generator {
             Op::Publish(Publish { tenant, count, body_bytes: 16, ..self.direct_publish(queue) })
         };
         let mut ops: Vec<_> = tenants.map(publish).collect();
-        ops.extend([Op::AwaitAnswers, Op::Wait { ms: 2 }, Op::Consume { client, queue, no_ack: false }]);
+        ops.extend([
+            Op::AwaitAnswers,
+            Op::Disconnect { client, is_orderly: true },
+            Op::Wait { ms: 2 },
+            Op::Consume { client, queue, no_ack: false },
+        ]);
         self.consumers.push((client, queue));
         ops
     }
@@ -442,6 +522,18 @@ impl Generator {
                 return vec![Op::Delete { node, queue }, self.wait(), Op::Declare { queue }];
             }
             "delete" => return vec![Op::Delete { node, queue }, Op::AwaitAnswers, Op::Declare { queue }],
+            "job meets deletion" if queue != other && !is_other_stream => {
+                let job = Op::Job { node, action: JobAction::Move, from: other, to: queue, key_bytes: 1 };
+                let (deletion, pause) = (Op::Delete { node, queue }, self.round_trips(4));
+                return vec![
+                    deletion,
+                    pause,
+                    job,
+                    Op::AwaitAnswers,
+                    Op::Wait { ms: 1 },
+                    Op::Declare { queue },
+                ];
+            }
             "purge" if !is_stream => Op::Purge { node, queue },
             "bind" if !self.setup.exchanges.is_empty() => {
                 Op::Bind { node, queue, exchange: self.random.pick(&self.setup.exchanges), is_bound: is_on }
@@ -451,7 +543,9 @@ impl Generator {
                 if self.setup.has_inlets && self.random.one_in(2) {
                     features.push(Feature::DeadLetterKeyBytes(self.random.pick(&edges::NAME_BYTES)));
                 }
-                Op::Policy { node, queue, features }
+                // The model expects an effect only on what comes after the answer.
+                let ops = [Op::Policy { node, queue, features }, Op::AwaitAnswers, Op::Wait { ms: 1 }];
+                return ops[..self.random.pick(&[1, 3, 3])].to_vec();
             }
             "tenants later" if !is_stream => Op::Policy { node, queue, features: vec![Feature::Tenants] },
             "migration" if self.setup.nodes > 1 => {
@@ -467,7 +561,7 @@ impl Generator {
                 let (from, to, is_source_stream) =
                     self.random.pick(&[(queue, other, is_stream), (other, queue, is_other_stream)]);
                 // Each copy may double the number of messages.
-                let copies = is_source_stream || self.random.one_in(4);
+                let copies = is_source_stream || self.random.one_in(4) || self.swarm.is_on("copies");
                 self.copies += u32::from(copies);
                 if copies && self.copies > 3 {
                     return Vec::new();
@@ -477,10 +571,13 @@ impl Generator {
             }
             "retry undeliverable" => Op::RetryUndeliverable { node },
             // Shovels in a circle would never rest. Workers of a partition are refused beside a shovel, which has no index.
-            "shovels"
-                if queue < other && !is_stream && self.setup.queues[queue].partition_index().is_none() =>
-            {
-                Op::Shovel { node, from: queue, to: other, is_on }
+            "shovels" => {
+                let (from, to) = (queue.min(other), queue.max(other));
+                let source = &self.setup.queues[from];
+                if from == to || source.kind == QueueType::Stream || source.partition_index().is_some() {
+                    return Vec::new();
+                }
+                Op::Shovel { node, from, to, is_on }
             }
             "lists" => Op::Look { node, path: self.random.pick(&LISTS).to_owned() },
             "edges" => {

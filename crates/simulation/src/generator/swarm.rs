@@ -4,6 +4,8 @@
 //! other: purges keep queues short, crashes leave no time for a checkpoint, and the model must excuse more with each
 //! feature. But if all were drawn independently, four features that meet in the same code would rarely meet in a seed.
 //! So most seeds have a subject among the features and one among the faults, whose switches are likely and frequent.
+//!
+//! Every third seed is *strict*: it can have any fault, but nothing that would excuse a missing or a second copy.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +22,8 @@ const CRASHES: FaultSubject =
     (&["crash", "crash at a change", "trap", "crash after an answer"], &[1, 1, 1, 3]);
 const GAPS: FaultSubject = (&["trap"], &[1]);
 const CLUSTER_GAPS: FaultSubject = (&["trap"], &[3]);
+const LOST_WRITES: FaultSubject = (&["lost writes"], &[1, 3]);
+const CLUSTER_LOST_WRITES: FaultSubject = (&["lost writes", "classic queues"], &[3]);
 const LAST_WORDS: FaultSubject = (&["crash after an answer"], &[1, 1, 3]);
 const POWER: FaultSubject = (&["outage", "crash", "relaxed sync", "crash after an answer"], &[1]);
 const DISKS: FaultSubject = (&["stall", "disk error", "full disk", "memory alarm", "weak disk"], &[1, 1, 3]);
@@ -36,7 +40,9 @@ const MEMBERS: FaultSubject = (
     &["weak disk", "replace disk", "crash", "definitions file", "long faults", "overlapping faults"],
     &[3, 5, 5],
 );
-const FAULT_SUBJECTS: [FaultSubject; 16] = [
+const FAULT_SUBJECTS: [FaultSubject; 18] = [
+    LOST_WRITES,
+    CLUSTER_LOST_WRITES,
     GAPS,
     CLUSTER_GAPS,
     LAST_WORDS,
@@ -57,7 +63,7 @@ const FAULT_SUBJECTS: [FaultSubject; 16] = [
 
 /// With the faults that their code has to handle. Half of the seeds take one of these, the others any. Requests are in an
 /// order in which each gives the next one something to work on.
-const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 22] = [
+const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 31] = [
     (
         &["rates", "tenants", "tenant rates", "max unacked", "peak", "catch up", "many consumers", "requeue"],
         &[NEW_LEADERS, FAILOVERS],
@@ -66,7 +72,7 @@ const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 22] = [
     (&["partitions", "workers", "backlog", "migration"], &[NONE]),
     (&["partitions", "streams", "collect", "workers"], &[NEW_LEADERS, FAILOVERS, CLUSTER_GAPS]),
     (&["collect", "many consumers"], &[CLUSTER_GAPS, CLUSTER_GAPS, LINKS]),
-    (&["tenants", "many tenants", "quiet tenant", "crowds", "requeue"], &[NONE, CRASHES, FAILOVERS]),
+    (&["tenants", "many tenants", "quiet tenant", "crowds", "requeue"], &[NONE, NONE, CRASHES, FAILOVERS]),
     (&["groups", "tenants", "slow consumers", "many consumers", "crowds", "requeue"], &[NEW_LEADERS]),
     (
         &[
@@ -84,30 +90,88 @@ const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 22] = [
     ),
     (
         &["dead letters", "chain", "ttl", "no consumers", "jobs", "retry undeliverable"],
-        &[LAST_WORDS, CLUSTER_GAPS],
+        &[LAST_WORDS, CLUSTER_GAPS, CLUSTER_LOST_WRITES],
     ),
     (&["dead letters", "at least once", "ttl", "many consumers", "reject"], &[CLUSTER_GAPS]),
     (
-        &["delivery limit", "retry delay", "slow consumers", "many consumers", "requeue", "get"],
-        &[LINKS, FAILOVERS],
+        &["delivery limit", "retry delay", "slow consumers", "poison", "many consumers", "requeue", "get"],
+        &[LINKS, FAILOVERS, NEW_LEADERS],
     ),
     (&["dead letters", "auto-delete", "little memory", "no consumers", "consumers leave"], &[NONE]),
-    (&["deduplication", "little memory", "repeats"], &[GAPS, GAPS, FAILOVERS]),
+    (&["deduplication", "little memory", "repeats"], &[GAPS, GAPS, FAILOVERS, LOST_WRITES, LOST_WRITES]),
     (&["backlog", "migration", "purge", "repeats"], &[NONE, SLOW_LEADERS]),
     (&["tx", "many consumers", "fanout", "length"], &[FAILOVERS, CLUSTER_GAPS, LINKS]),
     (&["delays", "half messages", "fanout", "tx"], &[RESTARTS, CLUSTER_GAPS]),
     (&["large bodies", "little memory", "catch up", "bursts", "crowds"], &[POWER, FAILOVERS]),
-    (&["no consumers", "full queues", "jobs", "delete", "races"], &[SLOW_TASKS, LAST_WORDS]),
+    (
+        &["no consumers", "full queues", "job meets deletion", "jobs", "delete", "races"],
+        &[SLOW_TASKS, LAST_WORDS],
+    ),
     (&["inlets", "dead letters", "length", "edges", "policies", "jobs"], &[CRASHES, RESTARTS]),
     (&["bursts", "no_ack", "many consumers", "tx", "violations", "disconnect"], &[NONE, LINKS]),
     (
-        &["streams", "full queues", "shovels", "jobs", "deduplication", "many consumers"],
+        &["streams", "full queues", "jobs", "shovels", "deduplication", "many consumers"],
         &[FAILOVERS, CRASHES],
     ),
     (
         &["deduplicating exchange", "sequences", "transient", "expiration", "tx", "repeats"],
-        &[CRASHES, CLUSTER_GAPS],
+        &[CRASHES, CLUSTER_GAPS, LOST_WRITES],
     ),
+    (&["dead letters", "chain", "backlog", "many consumers", "reject", "reject"], &[NONE, NEW_LEADERS]),
+    (&["full queues", "full target", "shovels", "no consumers"], &[NONE, LINKS]),
+    (&["dead letters", "chain", "ttl", "expiration", "no consumers"], &[CLUSTER_LOST_WRITES]),
+    (&["auto-delete", "mirrors", "catch up"], &[FAILOVERS, LINKS]),
+    (&["tx", "commits", "consumers leave", "consumers leave"], &[NONE, SLOW_TASKS]),
+    (&["only policies", "policies", "length", "ttl", "max unacked", "catch up", "get"], &[NONE, NEW_LEADERS]),
+    (
+        &["dialogues", "channels", "single active", "many consumers", "priorities"],
+        &[NONE, NEW_LEADERS, FAILOVERS],
+    ),
+    (&["dialogues", "dialogues", "fanout", "late binding", "get"], &[NONE, LINKS]),
+    (&["no consumers", "full queues", "jobs", "copies"], &[LAST_WORDS, FAILOVERS]),
+];
+
+/// The subjects of strict seeds.
+const STRICT_SUBJECTS: [(Switches, &[FaultSubject]); 8] = [
+    (&["no consumers", "bursts", "crowds", "backlog", "little memory"], &[CRASHES, FAILOVERS]),
+    (&["no consumers", "tx", "commits", "fanout"], &[FAILOVERS, NEW_LEADERS, LINKS]),
+    (&["no consumers", "fanout", "commits", "large commits"], &[CRASHES, GAPS, GAPS]),
+    (&["streams", "many consumers", "tx", "commits"], &[FAILOVERS, LINKS]),
+    (&["partitions", "streams", "collect", "workers"], &[FAILOVERS, CLUSTER_GAPS]),
+    (&["many consumers", "slow consumers", "channels", "groups", "max unacked"], &[FAILOVERS, NETWORK]),
+    (&["large bodies", "catch up", "many consumers", "priorities"], &[CRASHES, FAILOVERS]),
+    (&["fanout", "late binding", "single active", "many consumers"], &[NETWORK, CHAOS]),
+];
+
+/// The switches that may remove or repeat a message. A strict seed has none of them.
+const LENIENT: Switches = &[
+    "auto-delete",
+    "chain",
+    "consumers leave",
+    "dead letters",
+    "deduplicating exchange",
+    "deduplication",
+    "delays",
+    "delete",
+    "delivery limit",
+    "expiration",
+    "full target",
+    "half messages",
+    "jobs",
+    "job meets deletion",
+    "poison",
+    "length",
+    "migration",
+    "no_ack",
+    "peak",
+    "purge",
+    "reject",
+    "relaxed sync",
+    "retry undeliverable",
+    "sequences",
+    "shovels",
+    "transient",
+    "ttl",
 ];
 
 pub(super) struct Swarm {
@@ -123,18 +187,25 @@ pub(super) struct Swarm {
 }
 
 impl Swarm {
-    pub(super) fn new(mut random: Random) -> Self {
-        let (features, fitting) =
-            if random.one_in(10) { (&[][..], &FAULT_SUBJECTS[..]) } else { random.pick(&FEATURE_SUBJECTS) };
+    /// The seeds take the subjects in turns, so that a few hundred of them leave none out.
+    pub(super) fn new(mut random: Random, seed: u64, is_strict: bool) -> Self {
+        let subjects: &[_] = if is_strict { &STRICT_SUBJECTS } else { &FEATURE_SUBJECTS };
+        let turn = if is_strict { seed / 3 } else { seed - seed / 3 };
+        let (features, fitting) = if random.one_in(10) {
+            (&[][..], &FAULT_SUBJECTS[..])
+        } else {
+            subjects[turn as usize % subjects.len()]
+        };
+        let forbidden = if is_strict { LENIENT } else { &[] };
         let choice = if random.one_in(2) { fitting } else { &FAULT_SUBJECTS };
         let (faults, nodes) = random.pick(choice);
         let others_percent = if features.is_empty() { 35 } else { random.pick(&[0, 0, 3, 8, 20]) };
         let nodes = random.pick(nodes).max(if features.contains(&"migration") { 3 } else { 1 });
         Self {
             random,
-            focus: [features, faults].concat(),
+            focus: features.iter().chain(faults).copied().filter(|name| !forbidden.contains(name)).collect(),
             others_percent,
-            switches: BTreeMap::new(),
+            switches: forbidden.iter().map(|name| (*name, false)).collect(),
             budgets: BTreeMap::new(),
             nodes,
         }

@@ -151,12 +151,16 @@ impl Machines {
     }
 
     /// Returns the new warnings and errors of all nodes. Each begins with its level.
-    pub(crate) fn take_logged(&mut self) -> Vec<String> {
-        let mut text = String::new();
-        self.nodes.iter_mut().for_each(|node| _ = node.log.read_to_string(&mut text));
-        text.lines()
-            .filter_map(|line| Some(line[line.find("ERROR").or_else(|| line.find("WARN"))?..].to_owned()))
-            .collect()
+    pub(crate) fn take_logged(&mut self) -> Vec<(NodeId, String)> {
+        let mut logged = Vec::new();
+        for (number, node) in self.nodes.iter_mut().enumerate() {
+            let mut text = String::new();
+            _ = node.log.read_to_string(&mut text);
+            let lines =
+                text.lines().filter_map(|line| line.get(line.find("ERROR").or_else(|| line.find("WARN"))?..));
+            logged.extend(lines.map(|line| (number, line.to_owned())));
+        }
+        logged
     }
 
     pub(crate) fn has_panicked(&self) -> bool {
@@ -165,6 +169,10 @@ impl Machines {
 
     /// The program has no marks.
     pub(crate) fn set_trap(&self, _: &str, _: u64, _: TrapEffect) {}
+
+    pub(crate) fn take_sprung_trap(&self) -> Option<(NodeId, TrapEffect)> {
+        None
+    }
 
     pub(crate) fn is_trap_set(&self) -> bool {
         false

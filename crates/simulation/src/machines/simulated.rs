@@ -30,11 +30,12 @@ const DATA_DIR: &str = "/data";
 const MEMORY_LIMIT_BYTES: u64 = 1 << 30;
 
 /// Warnings and errors that the nodes of the current run have logged.
-static LOGGED: Mutex<Vec<String>> = Mutex::new(Vec::new());
+static LOGGED: Mutex<Vec<(NodeId, String)>> = Mutex::new(Vec::new());
 
 pub(crate) struct Machines {
     setup: Setup,
     nodes: Vec<SimulatedNode>,
+    sprung_trap: Arc<Mutex<Option<(NodeId, TrapEffect)>>>,
 }
 
 struct SimulatedNode {
@@ -90,7 +91,7 @@ impl Machines {
             let (starts, stop, failure) = Default::default();
             SimulatedNode { host, config: config(setup, node), starts, stop, failure }
         };
-        Self { setup: setup.clone(), nodes: (0..setup.nodes).map(new).collect() }
+        Self { setup: setup.clone(), nodes: (0..setup.nodes).map(new).collect(), sprung_trap: Arc::default() }
     }
 
     /// Starts the process unless it is running.
@@ -137,7 +138,7 @@ impl Machines {
     }
 
     /// Returns the new warnings and errors of all nodes. Each begins with its level.
-    pub(crate) fn take_logged(&self) -> Vec<String> {
+    pub(crate) fn take_logged(&self) -> Vec<(NodeId, String)> {
         std::mem::take(&mut LOGGED.lock().unwrap())
     }
 
@@ -147,7 +148,10 @@ impl Machines {
 
     pub(crate) fn set_trap(&self, mark: &str, passes: u64, effect: TrapEffect) {
         let (nodes, crash) = (self.nodes.len(), self.crash_at_any_time());
+        let sprung = Arc::clone(&self.sprung_trap);
         control::set_trap(mark, passes, move |host| {
+            *sprung.lock().unwrap() =
+                (0..nodes).find(|node| host_address(*node) == host.address()).zip(Some(effect));
             tracing::info!(target: "client", "the trap springs");
             match effect {
                 TrapEffect::Crash { loses_power } => host.crash(crash(loses_power)),
@@ -159,6 +163,10 @@ impl Machines {
                 }
             }
         });
+    }
+
+    pub(crate) fn take_sprung_trap(&self) -> Option<(NodeId, TrapEffect)> {
+        self.sprung_trap.lock().unwrap().take()
     }
 
     pub(crate) fn is_trap_set(&self) -> bool {
@@ -315,6 +323,6 @@ impl<S: tracing::Subscriber> Layer<S> for Collector {
         event.record(&mut |_: &tracing::field::Field, value: &dyn std::fmt::Debug| {
             _ = write!(line, " {value:?}");
         });
-        LOGGED.lock().unwrap().push(format!("{line} ({host})"));
+        LOGGED.lock().unwrap().extend(host[1..].parse().ok().map(|node| (node, line)));
     }
 }

@@ -1,6 +1,6 @@
-//! A replicated auto-delete queue is deleted when its consumers are gone, whatever has ended them.
+//! An auto-delete queue is deleted when its consumers are gone: a replicated one also if a fault has ended them.
 
-use super::{Fact, Model, Place, now};
+use super::{ChangeId, Fact, Model, Place, now};
 use crate::scenario::{Feature, QueueId};
 
 impl Model {
@@ -12,6 +12,13 @@ impl Model {
         self.history.grace_ended = now();
     }
 
+    /// An idle channel still has the consumer whose end may cause this deletion. Without a fault, it would know otherwise.
+    pub(crate) fn keeps_queue(&mut self, deletion: ChangeId) {
+        if self.is_calm() {
+            self.history.postpone(deletion);
+        }
+    }
+
     /// Whether a queue must be deleted once all clients have gone: it has had a consumer since its last declaration.
     ///
     /// docs/reference/clusters.md: "it is deleted with its messages unless a consumer comes within 30 seconds"
@@ -20,13 +27,14 @@ impl Model {
         // docs/reference/differences.md: "cancels this deletion"
         let may_be_cancelled = spec.dead_letter_target().is_some()
             || self.setup.clients.iter().any(|client| client.is_transactional);
-        let is_after_declarations = |connection: &usize| {
-            let since = self.readers.get(&(place, *connection));
+        let is_after_declarations = |channel: &usize| {
+            let since = self.readers.get(&(place, *channel));
             since.is_some_and(|since| !self.history.may_have_happened(Fact::Exists(queue), true, *since))
         };
         let copies = self.messages.iter().filter_map(|message| message.copies.get(&place));
         spec.has(Feature::AutoDelete)
-            && spec.has(Feature::Replicated)
+            && (spec.has(Feature::Replicated)
+                || !self.history.is_disturbed(0, now()) && !self.is_migrated(queue))
             && !may_be_cancelled
             && copies.flat_map(|copy| &copy.consumed_by).any(is_after_declarations)
     }

@@ -5,9 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use super::{Fact, MessageId, Model, Place, Time, WORK_MS, Withdrawal};
+use super::routes::Reasons;
+use super::{Excuse, Fact, MessageId, Model, Place, Rule, Time, WORK_MS, Withdrawal};
 use crate::scenario::{Exchange, Feature, JobAction, QueueId, QueueType, Target};
 use crate::wire::queue_name;
+
+/// Number of messages of a run with which the sensitivity is measured.
+const SAMPLES: usize = 8;
 
 /// How a copy of a message has come to a queue.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,23 +35,43 @@ struct Search<'s> {
 impl Model {
     /// Describes a confirmed message that is not accounted for.
     pub(crate) fn missing_message(&self) -> Option<String> {
-        self.messages.iter().enumerate().find_map(|(id, message)| {
-            let is_lost = |queue: &QueueId| {
-                self.is_owed(id, *queue) && !self.is_accounted_for(id, *queue, Way::Publish, &[])
-            };
-            match (0..self.setup.queues.len()).find(is_lost) {
-                Some(queue) => Some(format!("a message is lost (message {id} for q{queue}: {message:?})")),
-                None if self.has_ended_its_wait(id) => None,
-                None => Some(format!("a waiting message is lost (message {id}: {message:?})")),
-            }
-        })
+        (0..self.messages.len()).find_map(|id| self.loss_of(id))
+    }
+
+    fn loss_of(&self, id: MessageId) -> Option<String> {
+        let message = &self.messages[id];
+        let rule = if message.confirmed.is_some() { Rule::Conservation } else { Rule::CommitIsAtomic };
+        let is_lost = |queue: &QueueId| {
+            self.is_owed(id, *queue) && rule.is_broken(!self.is_accounted_for(id, *queue, Way::Publish, &[]))
+        };
+        match (0..self.setup.queues.len()).find(is_lost) {
+            Some(queue) => Some(format!("a message is lost (message {id} for q{queue}: {message:?})")),
+            None if self.has_ended_its_wait(id) => None,
+            None => Some(format!("a waiting message is lost (message {id}: {message:?})")),
+        }
+    }
+
+    /// Erases, one at a time, all observations of some confirmed persistent messages that have arrived. Returns their number,
+    /// and how many of them the model then misses.
+    pub(super) fn measure_sensitivity(&mut self) -> (u64, u64) {
+        let has_arrived =
+            |it: &super::Message| it.confirmed.is_some() && !it.spec.is_transient && !it.copies.is_empty();
+        let all: Vec<_> = (0..self.messages.len()).filter(|id| has_arrived(&self.messages[*id])).collect();
+        let (count, mut missed) = (all.len().min(SAMPLES), 0);
+        // These refer to observations, and matter only for messages without a confirm.
+        self.commits.clear();
+        for id in (0..count).map(|n| all[(2 * n + 1) * all.len() / (2 * count)]) {
+            let copies = std::mem::take(&mut self.messages[id].copies);
+            missed += u64::from(self.loss_of(id).or_else(|| self.uncounted_removals()).is_some());
+            self.messages[id].copies = copies;
+        }
+        (count as u64, missed)
     }
 
     pub(crate) fn check_conservation(&mut self) {
-        if let Some(problem) = self.missing_message() {
+        if let Some(problem) = self.missing_message().or_else(|| self.uncounted_removals()) {
             return self.fail(problem);
         }
-        self.check_removed_count();
         self.check_jobs_into_deleted_queues();
         self.check_committed_acks();
         self.check_deleted_targets();
@@ -85,8 +109,12 @@ impl Model {
                 && self.reasons_to_leave(id, from).is_empty()
                 && !self.may_be_removed(id, from)
                 && !self.is_migrated(from)
-                && self.history.transfers(message.sent).filter(|(_, source, _)| *source == from).count() == 1;
-            was_ready && !self.is_accounted_for(id, to, Way::Transfer(from), &[])
+                && self
+                    .history
+                    .transfers(message.sent)
+                    .all(|(action, source, _)| source != from || action == JobAction::Copy);
+            was_ready
+                && Rule::CopyIsComplete.is_broken(!self.is_accounted_for(id, to, Way::Transfer(from), &[]))
         };
         let lost = self
             .history
@@ -97,10 +125,11 @@ impl Model {
 
     /// Purges and deletions excuse only as many messages as their answers have counted. Otherwise any loss in a queue
     /// that is purged later would look like the user's wish.
-    fn check_removed_count(&mut self) {
+    fn uncounted_removals(&self) -> Option<String> {
         let queues = 0..self.setup.queues.len();
         let (exact, counts): (Vec<_>, Vec<_>) =
             queues.clone().filter_map(|queue| Some((queue, self.exactly_removed_from(queue)?))).unzip();
+        exact.iter().find(|queue| self.history.may_have_emptied(**queue, 0, Time::MAX))?;
         let was_removed = |id: &MessageId| {
             let message = &self.messages[*id];
             let is_unexplained =
@@ -110,9 +139,9 @@ impl Model {
                 && queues.clone().any(is_unexplained)
         };
         let (missing, counted) = ((0..self.messages.len()).filter(was_removed).count(), counts.iter().sum());
-        self.check(missing <= counted, || {
+        Rule::RemovalsAreCounted.is_broken(missing > counted).then(|| {
             format!("messages are lost: {missing} are missing, but purges and deletions of {exact:?} have counted {counted}")
-        });
+        })
     }
 
     /// The same for a single deletion, which later ones cannot hide: it has counted all that a job has stored meanwhile.
@@ -124,15 +153,14 @@ impl Model {
                 && self.messages.iter().all(|message| message.spec.expiration_ms.is_none())
                 && !self.has_readers(queue, until)
         };
-        let lost = self
-            .history
-            .jobs_into_deleted_queues()
-            .find(|(queue, until, stored, deleted)| stored > deleted && is_exact(*queue, *until));
+        let lost = self.history.jobs_into_deleted_queues().find(|(queue, until, stored, deleted)| {
+            is_exact(*queue, *until) && Rule::JobAvoidsDeletedQueue.is_broken(stored > deleted)
+        });
         self.check(lost.is_none(), || format!("a job has stored messages in a deleted queue: {lost:?}"));
     }
 
     pub(super) fn has_readers(&self, queue: QueueId, until: Time) -> bool {
-        self.readers.iter().any(|((place, _), since)| *place == Place::Queue(queue) && *since <= until)
+        self.readers_of(queue, until).next().is_some()
     }
 
     /// Returns the sum of the answers to the purges and deletions of a queue, if they have counted all that they removed.
@@ -175,43 +203,81 @@ impl Model {
         if !search.visited.insert((id, queue, way)) {
             return false;
         }
-        let (message, spec) = (&self.messages[id], &self.setup.queues[queue]);
+        let message = &self.messages[id];
         let was_refused =
             matches!(way, Way::Publish | Way::Twin) && !message.is_routed_at_once() && self.may_refuse(queue);
         let may_be_undeliverable = was_refused || self.may_be_unplaceable_from(id, queue);
         if self.is_consumed(id, queue, way) || may_be_undeliverable && self.is_found_undeliverable(id) {
             return true;
         }
-        // docs/reference/undeliverable-messages.md: "`expired`, `rejected` and `drop_head` without a dead-letter exchange; `purged`, `queue_deleted`"
-        let is_dropped = spec.dead_letter_target().is_none()
-            && self.reasons_to_leave(id, queue).iter().any(|reason| *reason != "delivery_limit");
-        let is_removed = self.may_be_removed(id, queue)
-            && !search.unexcused.contains(&queue)
-            && !self.is_certainly_rejected(id, queue);
-        if is_dropped || is_removed || self.may_lose_transient(id, queue) {
-            return true;
+        if self.setup.is_strict {
+            return false;
         }
         let moves = self
             .history
             .transfers(message.sent)
             .filter(|(action, from, _)| *action == JobAction::Move && *from == queue);
         let mut next: Vec<_> = moves.map(|(.., to)| (id, to, Way::Transfer(queue))).collect();
-        next.extend(self.dead_letter_queue(id, queue).map(|to| (id, to, Way::DeadLetter(queue))));
+        let left_by = (way == Way::Publish).then(|| self.passed_at(id, queue)).flatten().unwrap_or(Time::MAX);
+        let target =
+            self.dead_letter_queue(id, queue).filter(|_| !self.reasons_before(id, queue, left_by).is_empty());
+        next.extend(target.map(|to| (id, to, Way::DeadLetter(queue))));
         // docs/reference/queues-and-exchanges.md: "Dead letters, delayed messages and redeliveries never count as duplicates."
         let is_checked = match way {
             Way::Publish | Way::Twin => message.is_routed_at_once(),
             Way::DeadLetter(_) => false,
             Way::Transfer(from) => self.history.may_have_happened(Fact::Shovel(from, queue), true, 0),
         };
-        next.extend(self.twins(id, queue).filter(|_| is_checked).map(|twin| (twin, queue, Way::Twin)));
-        for twin in self.twins_in_exchange(id, queue).filter(|_| way == Way::Publish) {
+        // A publish is the duplicate of a message that was sent before its confirm. A shovel publishes at any time.
+        let stored = message.confirmed.filter(|_| way == Way::Publish).unwrap_or(Time::MAX);
+        let may_be_first = |twin: &MessageId| self.messages[*twin].sent <= stored;
+        next.extend(
+            self.twins(id, queue)
+                .filter(|_| is_checked)
+                .filter(may_be_first)
+                .map(|twin| (twin, queue, Way::Twin)),
+        );
+        for twin in self.twins_in_exchange(id, queue).filter(|_| way == Way::Publish).filter(may_be_first) {
             // The first copy went to the queues that were bound at its time.
             if !self.is_certainly_routed(twin, queue, self.messages[twin].confirmed.unwrap_or(Time::MAX)) {
                 return true;
             }
             next.push((twin, queue, Way::Twin));
         }
-        next.into_iter().any(|(id, queue, way)| self.follow(id, queue, way, search))
+        next.into_iter().any(|(id, queue, way)| {
+            self.follow(id, queue, way, search) && (way != Way::Twin || Excuse::Duplicate.covers(true))
+        }) || self.may_be_dropped(id, queue, left_by, search)
+            || Excuse::Transient.covers(self.may_lose_transient(id, queue, may_be_undeliverable))
+    }
+
+    /// Returns the reasons for which a message may have left a queue before a time.
+    fn reasons_before(&self, id: MessageId, queue: QueueId, until: Time) -> Reasons {
+        let (message, mut reasons) = (&self.messages[id], self.reasons_to_leave(id, queue));
+        let mut limits =
+            self.features(queue, message.sent).filter_map(Feature::ttl_ms).chain(message.spec.expiration_ms);
+        let may_expire =
+            limits.any(|ms| message.sent + ms <= until.saturating_add(self.history.clock_error_ms()));
+        reasons.retain(|reason| *reason != "expired" || may_expire);
+        reasons
+    }
+
+    /// Whether a message may have been removed as the user asked, before the time `left_by`.
+    ///
+    /// docs/reference/undeliverable-messages.md: "`expired`, `rejected` and `drop_head` without a dead-letter exchange; `purged`, `queue_deleted`"
+    fn may_be_dropped(&self, id: MessageId, queue: QueueId, left_by: Time, search: &Search<'_>) -> bool {
+        let (sent, reasons) = (self.messages[id].sent, self.reasons_before(id, queue, left_by));
+        let is_dropped =
+            |reason| self.setup.queues[queue].dead_letter_target().is_none() && reasons.contains(&reason);
+        let may_be_emptied =
+            !search.unexcused.contains(&queue) && self.history.may_have_emptied(queue, sent, left_by);
+        let may_be_in_flight =
+            left_by == Time::MAX && self.history.may_have_happened(Fact::NoAck(queue), true, sent);
+        is_dropped("rejected")
+            || Excuse::Expired.covers(is_dropped("expired"))
+            || Excuse::PushedOut.covers(is_dropped("maxlen"))
+            || !self.is_certainly_rejected(id, queue)
+                && (Excuse::PurgedOrDeleted.covers(may_be_emptied)
+                    || Excuse::NoAckInFlight.covers(may_be_in_flight))
     }
 
     /// Whether a consumer has had the copy that has come this way. A stream without named consumers must still have it
@@ -225,10 +291,10 @@ impl Model {
         };
         match self.setup.queues[queue].kind {
             QueueType::Stream if self.setup.queues[queue].has_named_consumers() => {
-                is_this_copy && (copy.acknowledged.is_some() || copy.rejection.is_some())
+                is_this_copy && copy.finished.is_some()
             }
             QueueType::Stream => is_this_copy && copy.last_delivered >= self.drain_began,
-            QueueType::Classic | QueueType::Quorum => is_this_copy && copy.acknowledged.is_some(),
+            QueueType::Classic | QueueType::Quorum => is_this_copy && copy.first_acknowledged.is_some(),
         }
     }
 
@@ -236,13 +302,14 @@ impl Model {
     fn is_found_undeliverable(&self, id: MessageId) -> bool {
         let message = &self.messages[id];
         message.copies.contains_key(&Place::Undeliverable)
-            || message.spec.expiration_ms.is_some() && !message.is_routed_at_once()
+            || Excuse::ExpiredAsUndeliverable
+                .covers(message.spec.expiration_ms.is_some() && !message.is_routed_at_once())
     }
 
     pub(super) fn may_be_removed(&self, id: MessageId, queue: QueueId) -> bool {
         let sent = self.messages[id].sent;
-        self.history.may_have_happened(Fact::Removal(queue), true, sent)
-            || self.history.may_have_happened(Fact::Exists(queue), false, sent)
+        self.history.may_have_emptied(queue, sent, Time::MAX)
+            || self.history.may_have_happened(Fact::NoAck(queue), true, sent)
     }
 
     /// Whether a message has left its queue by a rejection, so that no later deletion of that queue excuses its loss.
@@ -252,7 +319,7 @@ impl Model {
         // A stream keeps a rejected message until its deletion.
         let is_stream = self.setup.queues[queue].kind == QueueType::Stream;
         copy.rejection.filter(|_| !is_stream).is_some_and(|rejection| {
-            (self.ended.get(&rejection.connection) == Some(&true)
+            (self.channels[rejection.channel].has_ended_in_order()
                 || self.history.is_answered_after(rejection))
                 && !self.history.is_disturbed(message.sent, rejection.sent + WORK_MS)
                 && !self.has_transfers(queue)
@@ -263,16 +330,12 @@ impl Model {
 
     /// ARCHITECTURE.md: "A confirmed persistent message in a durable queue survives"
     /// docs/reference/undeliverable-messages.md: "Transient messages of classic queues are only counted and logged."
-    fn may_lose_transient(&self, id: MessageId, queue: QueueId) -> bool {
+    /// docs/reference/clusters.md: "A replicated queue stores all its messages on disk"
+    fn may_lose_transient(&self, id: MessageId, queue: QueueId, may_be_undeliverable: bool) -> bool {
         let message = &self.messages[id];
-        // docs/reference/clusters.md: "A replicated queue stores all its messages on disk"
-        let spec = &self.setup.queues[queue];
-        let is_in_memory = spec.kind == QueueType::Classic && !spec.has(Feature::Replicated);
-        let may_move =
-            message.delay_ms() > 0 || message.is_half() || !self.reasons_to_leave(id, queue).is_empty();
+        let may_end = |node| self.history.faults.may_have_ended(node, message.sent, Time::MAX);
         message.spec.is_transient
-            && is_in_memory
-            && (may_move || self.history.is_disturbed(message.sent, Time::MAX))
+            && self.home_of(queue).is_some_and(|node| may_be_undeliverable || may_end(node))
     }
 
     /// Returns the messages as whose duplicate a queue may have dropped this one.
@@ -296,12 +359,10 @@ impl Model {
     fn is_as_safe(&self, twin: MessageId, id: MessageId, queue: QueueId) -> bool {
         let spec = &self.setup.queues[queue];
         // docs/reference/producer-sequences.md: "stores all messages as persistent"
-        let stores_all =
-            spec.kind != QueueType::Classic || spec.has(Feature::Sequences) || self.is_migrated(queue);
+        let stores_all = spec.has(Feature::Sequences) || self.may_be_replicated(queue);
         // A replicated queue makes its messages persistent, and they stay so as dead letters.
         let is_source = |source: &QueueId| {
-            (self.setup.queues[*source].kind == QueueType::Quorum || self.is_migrated(*source))
-                && self.dead_letter_queue(twin, *source) == Some(queue)
+            self.may_be_replicated(*source) && self.dead_letter_queue(twin, *source) == Some(queue)
         };
         let may_be_made_persistent = || self.reachable_queues(twin).iter().any(is_source);
         !self.messages[twin].spec.is_transient
@@ -315,13 +376,16 @@ impl Model {
         let (message, spec) = (&self.messages[id], &self.setup.queues[queue]);
         let Some(stored) = message.confirmed.filter(|_| message.is_routed_at_once()) else { return false };
         // docs/reference/queues-and-exchanges.md: "Purging a queue forgets all IDs."
-        let is_purged = self.history.has_happened_between(Fact::Removal(queue), true, stored, at)
+        let is_purged = self.history.has_happened_between(Fact::Purge(queue), true, stored, at)
             && (message.copies.is_empty() || spec.has(Feature::Deduplication));
         // docs/reference/queues-and-exchanges.md: "remembers an ID while the message is in the queue"
-        let acknowledged = message.copies.get(&Place::Queue(queue)).and_then(|copy| copy.acknowledged);
-        let has_left = acknowledged.is_some_and(|(sent, connection)| {
+        let acknowledged = message
+            .copies
+            .get(&Place::Queue(queue))
+            .and_then(|copy| copy.first_acknowledged.and(copy.finished));
+        let has_left = acknowledged.is_some_and(|super::Settled { sent, channel, .. }| {
             sent + WORK_MS < at
-                && self.ended.get(&connection) == Some(&true)
+                && self.channels[channel].has_ended_in_order()
                 && !self.history.is_disturbed(message.sent, at)
                 && spec.has(Feature::DeduplicationWhileQueued)
                 && !self.is_migrated(queue)

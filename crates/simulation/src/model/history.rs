@@ -1,16 +1,14 @@
-//! The requests that change the broker, each with the time in which it may have taken effect, and the times of faults.
+//! The requests that change the broker, each with the time in which it may have taken effect.
 //!
 //! A request takes effect between the moment it is sent and its answer. One without an answer may wait in a paused node
 //! or in a log without a majority, so it can take effect until the faults have ended and the nodes have recovered. It
 //! cannot take effect later: an unanswered purge does not excuse the loss of a message that is published afterwards.
 
 use super::Time;
+use super::disturbances::{Disturbances, Harm};
 use crate::machines::SLOWNESS;
 use crate::scenario::{Exchange, Feature, JobAction, QueueId};
 
-/// Time in which a node, or a cluster, must have recovered from all faults.
-const RECOVERY_MS: u64 = 3_000 * SLOWNESS;
-const CLUSTER_RECOVERY_MS: u64 = 15_000;
 /// Time in which a healthy broker finishes what it has received.
 pub(crate) const WORK_MS: u64 = 2_000 * SLOWNESS;
 
@@ -21,8 +19,9 @@ pub(crate) enum Fact {
     Exists(QueueId),
     Bound(QueueId, Exchange),
     Policy(QueueId, Vec<Feature>),
-    /// A purge, or a consumer with `no_ack`.
-    Removal(QueueId),
+    Purge(QueueId),
+    /// A consumer with `no_ack`, which may lose the messages in flight.
+    NoAck(QueueId),
     /// A shovel was asked for. For how long it holds messages is unknown.
     Shovel(QueueId, QueueId),
     /// The definition of a shovel exists.
@@ -43,7 +42,7 @@ pub(crate) enum Fact {
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Origin {
     Other,
-    Connection(usize),
+    Channel(usize),
     /// An auto-delete queue has lost its last consumer.
     LastConsumer,
     /// An auto-delete queue has lost its last consumer, which was the shovel from the first queue to the second.
@@ -54,7 +53,7 @@ pub(crate) enum Origin {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rejection {
     pub(super) sent: Time,
-    pub(super) connection: usize,
+    pub(super) channel: usize,
     /// The first change that was asked for afterwards.
     pub(super) next_change: ChangeId,
     /// The client has had a consumer on the queue ever since the delivery. After a break, its new consumer may belong
@@ -77,10 +76,7 @@ struct Change {
 pub(super) struct History {
     is_cluster: bool,
     changes: Vec<Change>,
-    /// From the first fault until the recovery from the last one.
-    disturbances: Vec<(Time, Time)>,
-    /// For how long the current faults may continue after their repair.
-    aftermath_ms: u64,
+    pub(super) faults: Disturbances,
     /// From this time on, no queue is in a grace period.
     pub(super) grace_ended: Time,
 }
@@ -94,8 +90,7 @@ impl History {
         Self {
             is_cluster,
             changes: Vec::new(),
-            disturbances: Vec::new(),
-            aftermath_ms: 0,
+            faults: Disturbances::new(is_cluster),
             grace_ended: Time::MAX,
         }
     }
@@ -105,37 +100,9 @@ impl History {
         if self.is_cluster { 300 } else { SLOWNESS }
     }
 
-    fn recovery_ms(&self) -> u64 {
-        if self.is_cluster { CLUSTER_RECOVERY_MS } else { RECOVERY_MS }
-    }
-
-    pub(super) fn disturb(&mut self) {
-        let recovery_ms = self.recovery_ms();
-        match self.disturbances.last_mut().filter(|(_, end)| *end >= now()) {
-            Some((_, Time::MAX)) => {}
-            Some((_, end)) => {
-                // A disk may still be stalled.
-                let left_ms = (std::mem::replace(end, Time::MAX) - now()).saturating_sub(recovery_ms);
-                self.aftermath_ms = self.aftermath_ms.max(left_ms);
-            }
-            None => self.disturbances.push((now(), Time::MAX)),
-        }
-    }
-
-    pub(super) fn disturb_for(&mut self, ms: u64) {
-        self.aftermath_ms = self.aftermath_ms.max(ms);
-    }
-
-    pub(super) fn heal(&mut self) {
-        let recovery_ms = self.recovery_ms();
-        if let Some((_, end @ Time::MAX)) = self.disturbances.last_mut() {
-            *end = now() + std::mem::take(&mut self.aftermath_ms) + recovery_ms;
-        }
-    }
-
     /// Takes back the answers that a power failure may have undone, and returns the time of the first.
     pub(super) fn forget_unsynced(&mut self) -> Time {
-        let since = self.disturbances.last().map_or(0, |(start, _)| start.saturating_sub(WORK_MS));
+        let since = self.faults.unbroken_since().saturating_sub(WORK_MS);
         for change in
             self.changes.iter_mut().filter(|change| change.ended.is_some_and(|ended| ended >= since))
         {
@@ -145,7 +112,7 @@ impl History {
     }
 
     pub(super) fn is_disturbed(&self, from: Time, to: Time) -> bool {
-        self.disturbances.iter().any(|(start, end)| *start <= to && from <= *end)
+        self.faults.any(Harm::Delay, from, to)
     }
 
     pub(super) fn begin(&mut self, fact: Fact, is_true: bool, origin: Origin) -> ChangeId {
@@ -165,11 +132,18 @@ impl History {
         (self.changes[change].ended, self.changes[change].is_answered) = (Some(now()), is_answered);
     }
 
-    /// Takes back a request that has excused something, unless there was a fault in its time.
+    /// Takes back a request that has certainly had no effect.
     pub(super) fn withdraw(&mut self, change: ChangeId) {
-        if !self.is_disturbed(self.changes[change].sent, now()) {
-            self.changes[change].fact = Fact::Nothing;
-        }
+        self.changes[change].fact = Fact::Nothing;
+    }
+
+    pub(super) fn sent(&self, change: ChangeId) -> Time {
+        self.changes[change].sent
+    }
+
+    /// Notes that a change has certainly not happened yet.
+    pub(super) fn postpone(&mut self, change: ChangeId) {
+        self.changes[change].sent = now();
     }
 
     pub(super) fn count_removed(&mut self, change: ChangeId, count: u32) {
@@ -180,7 +154,7 @@ impl History {
     /// `None` if one of them has not reported, may have been repeated because of a fault, or may have missed messages
     /// that a job or a shovel held or added.
     pub(super) fn removed_from(&self, queue: QueueId) -> Option<(usize, Time)> {
-        let (purge, exists) = (Fact::Removal(queue), Fact::Exists(queue));
+        let (purge, exists) = (Fact::Purge(queue), Fact::Exists(queue));
         let mut removals = self.changes_of(&purge, true).chain(self.changes_of(&exists, false));
         removals.try_fold((0, 0), |(sum, last), change| {
             let ended = change.ended.filter(|ended| !self.is_disturbed(change.sent, *ended))?;
@@ -205,7 +179,7 @@ impl History {
                 return None;
             };
             let concerns_it = |other: &&Change| match other.fact {
-                Fact::Exists(of) | Fact::Removal(of) | Fact::Job(_, of, _) | Fact::Shovel(of, _) => {
+                Fact::Exists(of) | Fact::Purge(of) | Fact::Job(_, of, _) | Fact::Shovel(of, _) => {
                     of == *queue
                 }
                 _ => false,
@@ -231,14 +205,7 @@ impl History {
             None => Time::MAX,
             Some(ended) if change.is_answered => ended,
             Some(_) if self.may_have_grace(change) => self.grace_ended,
-            Some(ended) => {
-                let overlaps = |(start, end): &&(Time, Time)| *start <= ended + WORK_MS && ended <= *end;
-                self.disturbances
-                    .iter()
-                    .filter(overlaps)
-                    .map(|(_, end)| *end)
-                    .fold(ended + WORK_MS, Time::max)
-            }
+            Some(ended) => self.faults.done_by(ended),
         }
     }
 
@@ -319,20 +286,35 @@ impl History {
         self.changes_of(&fact, is_true).any(|change| self.latest(change) >= from)
     }
 
+    /// Whether a purge or a deletion of the queue may have taken effect in a span.
+    pub(super) fn may_have_emptied(&self, queue: QueueId, from: Time, to: Time) -> bool {
+        let (purge, exists) = (Fact::Purge(queue), Fact::Exists(queue));
+        let mut removals = self.changes_of(&purge, true).chain(self.changes_of(&exists, false));
+        removals.any(|change| change.sent <= to && self.latest(change) >= from)
+    }
+
+    /// Whether a policy that asks for replicas may have reached the queue at some time since `from`.
+    pub(super) fn may_have_got_replicas(&self, queue: QueueId, from: Time) -> bool {
+        self.changes.iter().any(|change| {
+            matches!(&change.fact, Fact::Policy(of, features) if *of == queue && features.contains(&Feature::Replicated))
+                && self.faults.done_by(self.latest(change)) >= from
+        })
+    }
+
     /// Whether a client has asked to delete any queue, and that may be happening now.
     pub(super) fn has_requested_deletion(&self) -> bool {
         self.changes.iter().any(|change| {
             let is_deletion = matches!(change.fact, Fact::Exists(_)) && !change.is_true;
             is_deletion
                 && !matches!(change.origin, Origin::LastConsumer | Origin::Shovel(..))
-                && self.latest(change).saturating_add(self.recovery_ms()) >= now()
+                && self.latest(change).saturating_add(self.faults.recovery_ms()) >= now()
         })
     }
 
     /// Whether the broker has answered a request that a client has sent after a rejection.
     pub(super) fn is_answered_after(&self, rejection: Rejection) -> bool {
         let mut later = self.changes[rejection.next_change..].iter();
-        later.any(|change| change.origin == Origin::Connection(rejection.connection) && change.is_answered)
+        later.any(|change| change.origin == Origin::Channel(rejection.channel) && change.is_answered)
     }
 
     pub(super) fn next_change(&self) -> ChangeId {
@@ -344,7 +326,7 @@ impl History {
         self.changes.iter().enumerate().all(|(id, change)| {
             let is_after = match change.origin {
                 Origin::LastConsumer | Origin::Shovel(..) => rejection.was_consuming,
-                origin => origin == Origin::Connection(rejection.connection) && id >= rejection.next_change,
+                origin => origin == Origin::Channel(rejection.channel) && id >= rejection.next_change,
             };
             let is_deletion = change.fact == Fact::Exists(queue) && !change.is_true;
             !is_deletion || self.latest(change) < from || is_after || change.sent > rejection.sent + WORK_MS
@@ -354,7 +336,7 @@ impl History {
     /// Returns the answer to the first purge, deletion or move of all messages that was sent after a time.
     pub(super) fn emptied_after(&self, queue: QueueId, after: Time) -> Option<Time> {
         let empties = |change: &&Change| match change.fact {
-            Fact::Removal(of) | Fact::Emptied(of) => of == queue,
+            Fact::Purge(of) | Fact::Emptied(of) => of == queue,
             Fact::Exists(of) => of == queue && !change.is_true,
             _ => false,
         };
@@ -390,14 +372,17 @@ impl History {
         })
     }
 
-    /// Returns the features of the policy that a queue must have now, if that is certain.
-    pub(super) fn certain_policy(&self, queue: QueueId) -> Option<&[Feature]> {
+    /// Returns the features of the policy that a queue has certainly had from a time until now.
+    pub(super) fn certain_policy(&self, queue: QueueId, since: Time) -> Option<&[Feature]> {
         let mut policies = self.changes.iter().filter_map(|change| match &change.fact {
             Fact::Policy(of, features) if *of == queue => Some((change, features.as_slice())),
             _ => None,
         });
         let (last, features) = policies.next_back()?;
-        (last.is_answered && policies.all(|(other, _)| self.latest(other) < last.sent)).then_some(features)
+        (last.is_answered
+            && self.latest(last) < since
+            && policies.all(|(other, _)| self.latest(other) < last.sent))
+        .then_some(features)
     }
 
     /// Returns the features of all policies that a queue may have had since `from`.

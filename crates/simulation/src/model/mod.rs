@@ -1,35 +1,56 @@
 //! The model: a ledger of what the clients have asked for and observed, and the rules that the documents give for it.
 //! It uses no code of the broker, and does not predict what the broker will do. It only knows what is still possible.
 //!
-//! - `history`: what may have been true when: queues, bindings, policies, faults
-//! - `routes`: the queues that a message may or must have reached
-//! - `deliveries`: rules for each delivery: content, place, time, order, duplicates
-//! - `sharing`: rates, the workers of partitions, and the turns of tenants
-//! - `auto_delete`: a replicated queue ends with its consumers, also after a fault
-//! - `transactions`: a commit takes effect as a whole
-//! - `accounts`: each publish is stored, returned, or counted
-//! - `conservation`: at the end, each confirmed message is consumed, or gone for a reason that the documents name
+//! The ledger says what may be true:
 //!
-//! Each exception quotes the sentence that allows it, and a test checks that the documents still contain it.
+//! - `history`: queues, bindings and policies over time; `disturbances`: the faults, with their nodes and times
+//! - `channels`: whether a delivery or a settlement may have been undone
+//! - `routes`: the queues that a message may or must have reached
+//!
+//! The rules say what must be true. `tally` has their names, and those of the excuses.
+//!
+//! - for each delivery: `deliveries` (content, place, time), `repetitions`, `order`, `limits`, and `sharing` (rates, active
+//!   consumers, turns of tenants)
+//! - for each answer: `refusals`, and `accounts` (each publish is stored, returned, or counted)
+//! - at the end: `progress`, `auto_delete`, `transactions`, and `conservation` (no confirmed message is lost)
+//!
+//! Each excuse quotes the sentence that allows it, and a test checks that the documents still contain it.
 
 mod accounts;
 mod auto_delete;
+mod channels;
 mod conservation;
 mod deliveries;
+mod disturbances;
 mod history;
+mod limits;
+mod order;
+mod progress;
+mod refusals;
+mod repetitions;
 mod routes;
 mod sharing;
+mod tally;
 mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use channels::{Channel, Settled};
+pub(crate) use channels::{ChannelId, Request};
 pub(crate) use deliveries::Delivery;
+use disturbances::Disturbances;
+pub(crate) use disturbances::{Harm, Nodes};
 pub(crate) use history::{ChangeId, Fact, Origin, WORK_MS, now};
 use history::{History, Rejection};
+pub(crate) use progress::Demand;
+pub(crate) use tally::Rule;
+use tally::{Excuse, Verdict};
 use transactions::Commit;
 pub(crate) use transactions::CommitId;
 
-use crate::scenario::{Exchange, Feature, Publish, QueueId, QueueSpec, Settlement, Setup, Target};
+use crate::scenario::{
+    Exchange, Feature, NodeId, Publish, QueueId, QueueSpec, QueueType, Settlement, Setup, Target,
+};
 use crate::wire;
 
 /// Index into the list of all published messages.
@@ -41,18 +62,6 @@ type Time = u64;
 pub(crate) enum Place {
     Queue(QueueId),
     Undeliverable,
-}
-
-/// The effect of a fault on a consumer that does not notice it.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Severity {
-    None,
-    /// It keeps its messages.
-    LeadersMove,
-    /// Its messages return to their queue.
-    LinksBreak,
-    /// Its connection ends, so that its deliveries may have failed.
-    NodesEnd,
 }
 
 /// Something that the broker confirms.
@@ -70,7 +79,7 @@ pub(crate) struct Message {
     pub(crate) is_mandatory: bool,
     /// It has got a nack, or was rolled back.
     is_refused: bool,
-    connection: usize,
+    channel: usize,
     sent: Time,
     /// Since when it may be routed: not before the commit of its transaction or half message was sent.
     released: Option<Time>,
@@ -103,24 +112,25 @@ struct Copy {
     had_no_death: bool,
     /// The names of the queues in their `x-death`.
     died_in: BTreeSet<String>,
+    first_delivered: Time,
     last_delivered: Time,
-    /// The time, the connection and the flag `redelivered` of the last delivery that no fault can have held up.
+    /// The time, the channel and the flag `redelivered` of the last delivery that no fault can have held up.
     last_timely: (Time, usize, bool),
-    /// The connections whose consumers have had it.
+    /// The channels whose consumers have had it.
     consumed_by: BTreeSet<usize>,
-    /// When a consumer has last given it back.
-    returned: Option<Time>,
-    /// Number of times that a consumer has given it back.
-    returns: usize,
-    /// The connection that has not settled it.
+    /// Each time that a consumer has given it back.
+    returns: Vec<Settled>,
+    /// The channel that has not settled it.
     holder: Option<usize>,
-    /// All connections that have had it.
+    /// All channels that have had it.
     receivers: BTreeSet<usize>,
-    /// When which connection has sent an acknowledgement.
-    acknowledged: Option<(Time, usize)>,
+    /// The last acknowledgement or rejection.
+    finished: Option<Settled>,
     /// Even if the message is delivered again, the first acknowledgement may have removed it.
     first_acknowledged: Option<Time>,
     rejection: Option<Rejection>,
+    /// Its first offset in a stream.
+    offset: Option<i64>,
 }
 
 pub(crate) struct Model {
@@ -128,28 +138,19 @@ pub(crate) struct Model {
     history: History,
     messages: Vec<Message>,
     commits: Vec<Commit>,
-    /// Messages of open transactions whose own connection has then deleted their queue, with that deletion.
+    /// Messages of open transactions whose own channel has then deleted their queue, with that deletion.
     deleted_targets: Vec<(MessageId, QueueId, ChangeId)>,
     /// Earlier messages are not published again.
     repeated_below: MessageId,
     deliveries: deliveries::Seen,
     shares: BTreeMap<QueueId, sharing::Shares>,
-    /// Whether connections have ended in order, so that the broker has read all that they have sent.
-    ended: BTreeMap<usize, bool>,
-    /// When a connection has first asked for messages of a queue.
+    order: order::Seen,
+    limits: limits::Seen,
+    channels: Vec<Channel>,
+    /// When a channel has first asked for messages of a queue.
     readers: BTreeMap<(Place, usize), Time>,
-    /// Connections that have ended or are ending.
-    leaving: BTreeSet<usize>,
-    /// Connections that the broker has closed for a reason of its own, so that their deliveries have not failed.
-    excused: BTreeSet<usize>,
-    /// Connections that await the answer to a request, and whether it is a commit.
-    asking: BTreeMap<usize, bool>,
-    /// Since when the settlements of such a connection wait behind its request. A refusal means that they are never sent.
-    unsent_since: BTreeMap<usize, Time>,
     /// When the observer has begun to read all queues, and each stream from its beginning.
     drain_began: Time,
-    /// The worst fault so far.
-    severity: Severity,
     problem: Option<String>,
 }
 
@@ -178,24 +179,21 @@ impl Message {
 
 impl Model {
     pub(crate) fn new(setup: &Setup) -> Self {
-        let (messages, deliveries, ended, readers, leaving, problem) = Default::default();
+        let (messages, deliveries, order, limits, readers, problem) = Default::default();
         Self {
             setup: setup.clone(),
             history: History::new(setup.nodes > 1),
             messages,
             deliveries,
-            ended,
+            order,
+            limits,
             readers,
-            leaving,
             shares: BTreeMap::new(),
-            excused: BTreeSet::new(),
-            asking: BTreeMap::new(),
-            unsent_since: BTreeMap::new(),
+            channels: Vec::new(),
             commits: Vec::new(),
             deleted_targets: Vec::new(),
             repeated_below: 0,
             drain_began: Time::MAX,
-            severity: Severity::None,
             problem,
         }
     }
@@ -219,28 +217,35 @@ impl Model {
         }
     }
 
-    /// Fails unless there is a fault, or one has just ended.
-    pub(crate) fn expect_fault(&mut self, problem: impl FnOnce() -> String) {
-        self.expect_fault_since(now(), problem);
+    /// Like [`Self::check`], for a rule that does not apply in every run.
+    pub(crate) fn require(&mut self, rule: Rule, holds: bool, problem: impl FnOnce() -> String) {
+        self.check(!rule.is_broken(!holds), problem);
     }
 
-    /// For the end of a connection, which a client may notice long after its cause.
-    pub(crate) fn expect_fault_since(&mut self, since: Time, problem: impl FnOnce() -> String) {
-        self.check(self.history.is_disturbed(since, now()), || problem() + ", without a fault");
+    /// Returns what a campaign adds up: the rules and excuses that have applied, and the sensitivity. Ends the run.
+    pub(crate) fn into_tally(mut self) -> Vec<(String, u64)> {
+        let mut counts = tally::take();
+        if self.problem.is_none() && self.drain_began < Time::MAX {
+            let (erased, missed) = self.measure_sensitivity();
+            counts.extend([("messages erased".to_owned(), erased), ("messages missed".to_owned(), missed)]);
+            tally::take();
+        }
+        counts
     }
 
-    pub(crate) fn fault_begins(&mut self) {
-        self.history.disturb();
-    }
-
-    /// For a stalled disk: a sync that has begun does not return when the faults end.
-    pub(crate) fn fault_lasts(&mut self, ms: u64) {
-        self.history.disturb_for(ms);
+    /// A fault begins. It may continue for `aftermath_ms` after its repair.
+    pub(crate) fn suffers(&mut self, harm: Harm, nodes: Nodes, aftermath_ms: u64) {
+        self.history.faults.begin(harm, nodes, aftermath_ms);
     }
 
     /// All faults have ended, and all nodes are starting.
     pub(crate) fn healed(&mut self) {
-        self.history.heal();
+        self.history.faults.repair();
+    }
+
+    /// The nodes have had their time for the first start, which excuses nothing from now on.
+    pub(crate) fn has_started(&mut self) {
+        self.history.faults = Disturbances::new(self.setup.nodes > 1);
     }
 
     pub(crate) fn is_calm(&self) -> bool {
@@ -267,18 +272,6 @@ impl Model {
         }
     }
 
-    pub(crate) fn reads(&mut self, place: Place, connection: usize) {
-        self.readers.entry((place, connection)).or_insert_with(now);
-    }
-
-    /// Like [`Self::fault_begins`], for a new fault.
-    pub(crate) fn suffers(&mut self, severity: Severity) {
-        if severity > Severity::None {
-            self.fault_begins();
-        }
-        self.severity = self.severity.max(severity);
-    }
-
     /// The power has failed, with a relaxed sync. Nothing that was confirmed shortly before or during the current faults
     /// is certain any more.
     ///
@@ -297,18 +290,20 @@ impl Model {
     /// A node with a sound disk logs nothing alarming.
     ///
     /// docs/internals/testing.md: "a stalled disk, and a `STATE` file that is missing after a crash of a new log, may be logged"
-    pub(crate) fn logged(&mut self, line: &str, has_bad_disk: bool) {
+    pub(crate) fn logged(&mut self, node: NodeId, line: &str, has_bad_disk: bool) {
         let is_error = line.starts_with("ERROR") && !line.contains("disk stalled");
         // docs/reference/differences.md: "only after the dead letters that it has at that moment have arrived"
         // In a cluster, further messages can become dead letters while the request for the deletion is in flight.
         let may_race = self.setup.nodes > 1 || self.history.has_requested_deletion();
         let is_expected = line.contains("queue deleted before") && may_race
             // A new log has its first segment before its state is synced.
-            || line.contains("STATE' was missing") && self.severity == Severity::NodesEnd;
+            || line.contains("STATE' was missing") && self.history.faults.may_have_ended(node, 0, now());
         let is_alarming = is_error || ["be lost", "damaged"].iter().any(|word| line.contains(word));
-        self.check(has_bad_disk || is_expected || !is_alarming, || {
-            format!("a node with a sound disk has logged: {line}")
-        });
+        self.require(
+            Rule::QuietLog,
+            !is_alarming || is_expected || Excuse::BadDisk.covers(has_bad_disk),
+            || format!("a node with a sound disk has logged: {line} (n{node})"),
+        );
     }
 
     /// Takes the groups without a leader before and after the cluster has forgotten a node.
@@ -316,7 +311,7 @@ impl Model {
     /// docs/guides/clusters.md: "A node is neither replaced nor forgotten while a group has no leader"
     pub(crate) fn check_forgotten_node(&mut self, before: &[u64], after: &[u64]) {
         let group = before.iter().find(|group| after.contains(group));
-        self.check(group.is_none(), || {
+        self.require(Rule::ForgettingNeedsLeaders, group.is_none(), || {
             format!("a node was forgotten although a group has no leader: {group:?}")
         });
     }
@@ -335,100 +330,37 @@ impl Model {
         self.history.end(change, false);
     }
 
-    /// A request was refused, or a consumer with `no_ack` has read everything that was sent to it.
+    /// A request was refused. During a fault, it may have had an effect all the same.
     pub(crate) fn withdraw(&mut self, change: ChangeId) {
-        self.history.withdraw(change);
+        if !self.history.is_disturbed(self.history.sent(change), now()) {
+            self.history.withdraw(change);
+        }
     }
 
     pub(crate) fn drain_begins(&mut self) {
         self.drain_began = now();
     }
 
-    /// Whether a shovel must empty its source once no client holds messages.
-    pub(crate) fn must_shovel(&self, from: QueueId, to: QueueId) -> bool {
-        let facts = [Fact::ShovelIsOn(from, to), Fact::Exists(from), Fact::Exists(to)];
-        // docs/reference/shovels.md: "So the shovel keeps its deliveries"
-        // That also holds for another shovel from this source, whose destination is missing or full.
-        let is_stalled = |other: QueueId| {
-            self.history.is_possible(Fact::ShovelIsOn(from, other), now())
-                && (self.may_refuse(other) || !self.history.is_certain(Fact::Exists(other), now(), now()))
-        };
-        // Dead letters could return to the source, so that it never becomes empty.
-        facts.into_iter().all(|fact| self.history.is_certain(fact, now(), now()))
-            && !(0..self.setup.queues.len()).any(is_stalled)
-            && !self.setup.queues[from].has(Feature::AutoDelete)
-            && !self.gets_dead_letters(from)
-    }
-
     /// Takes the list `policies` of the exported definitions.
     pub(crate) fn check_policies(&mut self, policies: &[serde_json::Value]) {
         for queue in 0..self.setup.queues.len() {
-            let Some(features) = self.history.certain_policy(queue) else { continue };
+            let Some(features) = self.history.certain_policy(queue, now()) else { continue };
             let wanted = (!features.is_empty()).then(|| wire::policy(queue, features)["definition"].take());
             let found = policies.iter().find(|policy| policy["name"] == format!("p{queue}"));
             let found = found.map(|policy| policy["definition"].clone());
-            self.check(found == wanted, || format!("a policy is {found:?} instead of {wanted:?}"));
+            self.require(Rule::PolicyIsStored, found == wanted, || {
+                format!("a policy is {found:?} instead of {wanted:?}")
+            });
         }
     }
 
-    pub(crate) fn consumes_without_ack(&mut self, place: Place) -> ChangeId {
-        let Place::Queue(queue) = place else { unreachable!("undeliverable messages are acknowledged") };
-        self.asks(Fact::Removal(queue), true)
-    }
-
-    /// The broker has closed a channel or connection. If that answers a commit, `commit` has its messages.
-    pub(crate) fn refused(&mut self, code: u16, text: &str, commit: Option<&[MessageId]>) {
-        if !self.may_refuse_with(code, commit.is_some()) {
-            // No fault deletes a queue, and a missing leader or an outdated node is no reason for a final error.
-            let is_true = code != 404 || ["home node", "has stopped"].iter().any(|part| text.contains(part));
-            self.check(is_true, || format!("a passing state was answered with {code} {text}"));
-            // A transaction is routed when it publishes, but learns only at its commit that the node was behind then.
-            // docs/internals/cluster.md: "Then it rejects messages that a new binding may have missed."
-            let first = commit.and_then(<[_]>::first).filter(|_| text.contains("missed declarations"));
-            let since = first.map_or_else(now, |id| self.messages[*id].sent);
-            self.expect_fault_since(since, || format!("the broker has refused a request with {code} {text}"));
-        }
-    }
-
-    fn may_refuse_with(&self, code: u16, is_commit: bool) -> bool {
-        // docs/reference/clusters.md: "A commit is refused with 406 if it settles a message that was returned to its queue"
-        let may_return = self.setup.nodes > 1 && self.severity > Severity::LeadersMove;
-        // docs/reference/clusters.md: "must acknowledge in order"
-        let may_fail = may_return || self.setup.queues.iter().any(QueueSpec::has_named_consumers);
-        (0..self.setup.queues.len()).any(|queue| match code {
-            404 => !self.history.is_certain(Fact::Exists(queue), 0, Time::MAX),
-            406 => is_commit && (may_fail || self.may_refuse(queue) || self.is_migrated(queue)),
-            _ => false,
-        })
-    }
-
-    /// Notes whether a connection awaits an answer, and if so, whether to a commit.
-    pub(crate) fn awaits(&mut self, connection: usize, is_commit: Option<bool>) {
-        self.asking.remove(&connection);
-        self.asking.extend(is_commit.map(|is_commit| (connection, is_commit)));
-        if is_commit.is_none() {
-            self.unsent_since.remove(&connection);
-        }
-    }
-
-    pub(crate) fn settles_behind_request(&mut self, connection: usize) {
-        self.unsent_since.entry(connection).or_insert_with(now);
-    }
-
-    /// The broker requeues the messages of a channel before it closes it, so others may get them first.
-    fn may_be_leaving(&self, connection: usize) -> bool {
-        let may_be_refused =
-            |is_commit: &bool| [404, 406].iter().any(|code| self.may_refuse_with(*code, *is_commit));
-        self.leaving.contains(&connection) || self.asking.get(&connection).is_some_and(may_be_refused)
-    }
-
-    pub(crate) fn publishes(&mut self, spec: Publish, connection: usize) -> (MessageId, &Message) {
+    pub(crate) fn publishes(&mut self, spec: Publish, channel: usize) -> (MessageId, &Message) {
         let sent = now();
         let mut message = Message {
             spec,
             is_mandatory: false,
             is_refused: false,
-            connection,
+            channel,
             sent,
             released: None,
             stored: None,
@@ -438,7 +370,7 @@ impl Model {
             copies: BTreeMap::new(),
         };
         message.released =
-            (!message.is_half() && !self.setup.clients[spec.client].is_transactional).then_some(sent);
+            (!message.is_half() && !self.channels[channel].spec.is_transactional).then_some(sent);
         // RabbitMQ does not keep the order of returns and confirms that the model expects.
         message.is_mandatory = spec.client.is_multiple_of(2)
             && message.released.is_some()
@@ -472,7 +404,7 @@ impl Model {
         let is_in_doubt = |message: &&Message| {
             message.confirmed.is_none()
                 && message.spec.identity.is_some()
-                && self.ended.contains_key(&message.connection)
+                && self.channels[message.channel].has_ended()
         };
         let new = &self.messages[std::mem::replace(&mut self.repeated_below, self.messages.len())..];
         new.iter().filter(is_in_doubt).map(|message| message.spec).take(200).collect()
@@ -494,40 +426,28 @@ impl Model {
         id: MessageId,
         place: Place,
         how: Settlement,
-        connection: usize,
+        channel: usize,
+        delivered: Time,
         consuming_since: Option<Time>,
     ) {
         let Some(copy) = self.messages.get_mut(id).and_then(|message| message.copies.get_mut(&place)) else {
             return;
         };
         copy.holder = None;
+        let settled = Settled { channel, delivered, sent: now() };
         match how {
             Settlement::Ack => {
-                copy.acknowledged = Some((now(), connection));
+                copy.finished = Some(settled);
                 copy.first_acknowledged.get_or_insert_with(now);
             }
-            Settlement::Return | Settlement::Fail => {
-                (copy.returns, copy.returned) = (copy.returns + 1, Some(now()));
-            }
+            Settlement::Return | Settlement::Fail => copy.returns.push(settled),
             Settlement::Reject => {
+                copy.finished = Some(settled);
                 let next_change = self.history.next_change();
                 let was_consuming = consuming_since.is_some_and(|since| since < copy.last_delivered);
-                copy.rejection = Some(Rejection { sent: now(), connection, next_change, was_consuming });
+                copy.rejection = Some(Rejection { sent: now(), channel, next_change, was_consuming });
             }
         }
-    }
-
-    /// A connection is about to end, so its messages may go to others.
-    pub(crate) fn releases(&mut self, connection: usize) {
-        self.leaving.insert(connection);
-        self.shares.values_mut().for_each(|shares| shares.remove_workers(connection));
-        let copies = self.messages.iter_mut().flat_map(|message| message.copies.values_mut());
-        copies.filter(|copy| copy.holder == Some(connection)).for_each(|copy| copy.holder = None);
-    }
-
-    pub(crate) fn disconnected(&mut self, connection: usize, is_orderly: bool) {
-        self.releases(connection);
-        self.ended.insert(connection, is_orderly);
     }
 
     /// Returns the time until the last delay ends.
@@ -551,26 +471,36 @@ impl Model {
         self.setup.queues[queue].features.iter().copied().chain(self.history.policy_features(queue, since))
     }
 
-    fn may_refuse(&self, queue: QueueId) -> bool {
+    /// Returns the features that a queue has certainly had since a time. Of two limits, the lower one applies.
+    ///
+    /// docs/reference/queues-and-exchanges.md: "applies at once, to existing queues too"
+    /// docs/reference/policies.md: "A policy with a key for another type of queue does not match at all."
+    fn certain_features(&self, queue: QueueId, since: Time) -> impl Iterator<Item = Feature> {
         let spec = &self.setup.queues[queue];
-        (spec.has(Feature::RejectPublish) || spec.has(Feature::RejectPublishDlx))
-            && self.features(queue, 0).any(|feature| matches!(feature, Feature::MaxLength(_)))
+        let fits = |feature: &Feature| match feature {
+            Feature::DeliveryLimit(_) => spec.kind == QueueType::Quorum,
+            _ => spec.kind != QueueType::Stream,
+        };
+        // A node that is separated learns of a policy later than its answer says.
+        let is_known = self.setup.nodes == 1 || !self.history.faults.any(Harm::Refusals, since, since);
+        let policy = self.history.certain_policy(queue, since).filter(|it| is_known && it.iter().all(fits));
+        spec.features.iter().chain(policy.unwrap_or_default()).copied()
     }
 
-    fn may_be_refused(&self, id: MessageId) -> bool {
-        let sent = self.messages[id].sent;
-        let is_deleted = |queue| !self.history.is_certain(Fact::Exists(queue), sent, Time::MAX);
-        self.first_queues(id).into_iter().any(|queue| self.may_refuse(queue) || is_deleted(queue))
-    }
-
-    /// docs/reference/clusters.md: "Messages that a consumer had before do not count towards its prefetch."
-    pub(crate) fn keeps_prefetch(&self, place: Place) -> bool {
-        !matches!(place, Place::Queue(queue) if self.is_migrated(queue))
-    }
-
+    /// Whether a migration may have moved what was in a queue, or with its consumers, at a time or later.
+    ///
     /// docs/reference/clusters.md: "A queue that drops duplicates is not migrated"
+    fn may_migrate(&self, queue: QueueId, since: Time) -> bool {
+        self.home_of(queue).is_some()
+            && !self.setup.queues[queue].drops_duplicates()
+            && self.history.may_have_got_replicas(queue, since)
+    }
+
     fn is_migrated(&self, queue: QueueId) -> bool {
-        !self.setup.queues[queue].drops_duplicates()
-            && self.features(queue, 0).any(|feature| feature == Feature::Replicated)
+        self.may_migrate(queue, 0)
+    }
+
+    fn may_be_replicated(&self, queue: QueueId) -> bool {
+        self.home_of(queue).is_none() || self.is_migrated(queue)
     }
 }

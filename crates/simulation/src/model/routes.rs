@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::{Fact, MessageId, Model, Place, Severity, Time};
-use crate::scenario::{Feature, QueueId, QueueType, Target};
+use super::{Fact, MessageId, Model, Place, Time, now};
+use crate::scenario::{Exchange, Feature, QueueId, QueueType, Target};
 
 /// Why a queue may have dead-lettered a message, with the names of `x-death`.
 pub(super) type Reasons = Vec<&'static str>;
@@ -57,10 +57,7 @@ impl Model {
                 .map(|_| "rejected"),
         );
         // docs/reference/queues-and-exchanges.md: "20 on quorum queues"
-        reasons.extend(
-            (failures >= 20 && (spec.kind == QueueType::Quorum || self.is_migrated(queue)))
-                .then_some("delivery_limit"),
-        );
+        reasons.extend((failures >= 20 && self.may_be_replicated(queue)).then_some("delivery_limit"));
         reasons
     }
 
@@ -71,10 +68,17 @@ impl Model {
             return !spec.has(Feature::RejectPublish);
         }
         let is_taken = message.confirmed.is_some() && message.is_routed_at_once() && !self.is_migrated(queue);
-        let may_enter = |other: &&super::Message| !matches!(other.spec.to, Target::Queue(to) if to != queue);
-        // A fault may repeat delayed and half messages.
-        let may_be_full = self.messages.iter().filter(may_enter).nth(limit).is_some()
-            || self.severity > Severity::None && self.messages.iter().any(|other| !other.is_routed_at_once());
+        // docs/reference/queues-and-exchanges.md: "removes the oldest message"
+        // So earlier messages of its lane go first, and cannot push it out.
+        let (lane_of, drops_head) = (self.lanes(queue), !spec.has(Feature::RejectPublishDlx));
+        let may_push = |(at, other): &(MessageId, &super::Message)| {
+            let is_ahead = *at < id && other.is_routed_at_once() && lane_of(other) == lane_of(message);
+            !(matches!(other.spec.to, Target::Queue(to) if to != queue) || drops_head && is_taken && is_ahead)
+        };
+        // A fault may repeat messages that pass through the store of an exchange.
+        let may_be_full = self.messages.iter().enumerate().filter(may_push).nth(limit).is_some()
+            || self.history.is_disturbed(0, now())
+                && (0..self.messages.len()).any(|it| self.may_be_repeated(it));
         may_be_full && !(is_taken && spec.has(Feature::RejectPublishDlx))
     }
 
@@ -95,10 +99,10 @@ impl Model {
     /// Notes whether the client is to blame for the error with which the broker has closed its channel or connection.
     ///
     /// docs/reference/queues-and-exchanges.md: "Only a consumer's failure counts as a failed delivery."
-    pub(crate) fn closed_by_broker(&mut self, connection: usize, code: u16, text: &str) {
+    pub(crate) fn closed_by_broker(&mut self, channel: usize, code: u16, text: &str) {
         let reasons = ["rejects publishes", "was returned to", "down or inaccessible", "due to timeout"];
         if matches!(code, 320 | 541) || reasons.iter().any(|reason| text.contains(reason)) {
-            self.excused.insert(connection);
+            self.channels[channel].is_blameless = true;
         }
     }
 
@@ -110,18 +114,14 @@ impl Model {
         if self.may_get_moved_messages(queue) {
             return usize::MAX;
         }
-        let place = Place::Queue(queue);
-        // During a fault, any request may close its channel, and its client learns that last.
-        let may_be_closed = |connection| {
-            self.may_be_leaving(connection) || self.asking.contains_key(&connection) && !self.is_calm()
+        let message = &self.messages[id];
+        let has_left = |channel: &usize| {
+            let state = &self.channels[*channel];
+            let may_have_ended = self.history.faults.may_have_ended(state.spec.node, state.opened, now());
+            !state.is_blameless && (may_have_ended || self.may_be_leaving(*channel))
         };
-        let has_left = |(from, connection): &&(Place, usize)| {
-            *from == place
-                && !self.excused.contains(connection)
-                && (self.severity == Severity::NodesEnd || may_be_closed(*connection))
-        };
-        let returns = self.messages[id].copies.get(&place).map_or(0, |copy| copy.returns);
-        returns + self.readers.keys().filter(has_left).count()
+        let returns = message.copies.get(&Place::Queue(queue)).map_or(0, |copy| copy.returns.len());
+        returns + self.readers_of(queue, now()).filter(has_left).count()
     }
 
     /// Checks the reason for which the broker keeps undeliverable messages of a queue.
@@ -140,7 +140,7 @@ impl Model {
             || !self.history.is_certain(Fact::Exists(source), 0, Time::MAX)
             || self.is_migrated(source)
             || self.has_transfers(source)
-            || self.severity > Severity::None;
+            || self.history.is_disturbed(0, now());
         self.check(reason != "target_deleted" || may_lack_target, || {
             format!("q{source} is the source of a message for another queue, but has no dead letters")
         });
@@ -181,7 +181,86 @@ impl Model {
         reached
     }
 
-    /// Whether jobs or shovels may add messages to a queue or hold them, so that its order and duplicates prove nothing.
+    /// Whether a message that was delivered can leave its queue in no other way.
+    pub(super) fn stays_until_acknowledged(&self, id: MessageId, queue: QueueId) -> bool {
+        let (message, mut features) = (&self.messages[id], self.features(queue, 0));
+        let is_far_from_limit = !features.any(|feature| matches!(feature, Feature::DeliveryLimit(_)))
+            && message.copies.get(&Place::Queue(queue)).is_some_and(|copy| copy.deliveries < 10);
+        let has_reason = self.reasons_to_leave(id, queue).iter().any(|reason| *reason != "delivery_limit");
+        message.confirmed.is_some()
+            && !message.spec.is_transient
+            && is_far_from_limit
+            && !self.may_be_removed(id, queue)
+            && !self.may_be_held_by_transfer(queue, message.sent)
+            && !has_reason
+    }
+
+    /// Whether a job or a shovel may have had messages of a queue at some time since `since`.
+    pub(super) fn may_be_held_by_transfer(&self, queue: QueueId, since: Time) -> bool {
+        self.history.transfers(since).any(|(_, from, _)| from == queue)
+    }
+
+    /// Whether a fault may have made an exchange pass a message on twice.
+    ///
+    /// docs/reference/clusters.md: "A dead letter or a delayed message can arrive twice"
+    /// docs/reference/clusters.md: "unconfirmed messages may pass deduplication twice"
+    fn may_be_repeated(&self, id: MessageId) -> bool {
+        let message = &self.messages[id];
+        match message.spec.to {
+            Target::Exchange(Exchange::Deduplicating) => {
+                self.history.is_disturbed(message.sent, message.confirmed.unwrap_or(Time::MAX))
+            }
+            _ => {
+                message.delay_ms() > 0 && self.history.is_disturbed(message.sent + message.delay_ms(), now())
+            }
+        }
+    }
+
+    /// Returns the queues from which a message may have come to this one as a dead letter.
+    fn dead_letter_sources(&self, id: MessageId, queue: QueueId) -> Vec<QueueId> {
+        let reached = if self.gets_dead_letters(queue) { self.reachable_queues(id) } else { BTreeSet::new() };
+        reached.into_iter().filter(|source| self.dead_letter_queue(id, *source) == Some(queue)).collect()
+    }
+
+    /// Whether a job, a shovel or a retry of undeliverable messages may have brought a message to a queue.
+    fn may_be_transferred(&self, id: MessageId, queue: QueueId) -> bool {
+        let message = &self.messages[id];
+        let may_be_undeliverable = || {
+            !message.is_routed_at_once()
+                || message.transaction.is_some() && !self.has_existed_since(queue, message.sent)
+                || self.reachable_queues(id).into_iter().any(|it| self.may_be_unplaceable_from(id, it))
+        };
+        self.history
+            .transfers(message.sent)
+            .any(|(_, from, to)| to == queue && self.reachable_queues(id).contains(&from))
+            || self.history.may_have_happened(Fact::Retry, true, message.sent) && may_be_undeliverable()
+    }
+
+    /// Whether a message may have come to a queue on another way than from its publisher.
+    pub(super) fn may_be_moved_into(&self, id: MessageId, queue: QueueId) -> bool {
+        self.may_be_transferred(id, queue) || !self.dead_letter_sources(id, queue).is_empty()
+    }
+
+    /// Whether a queue can have stored a message only once, whatever the flag `redelivered` says.
+    ///
+    /// docs/reference/clusters.md: "A failure can leave it there twice while it is moved, migrated,"
+    pub(super) fn has_one_copy(&self, id: MessageId, queue: QueueId) -> bool {
+        let sent = self.messages[id].sent;
+        let is_calm = !self.history.is_disturbed(sent, now());
+        let has_one_way = match self.dead_letter_sources(id, queue)[..] {
+            [] => !self.may_be_repeated(id),
+            [source] => {
+                is_calm
+                    && !self.first_queues(id).contains(&queue)
+                    && !self.is_on_cycle(source)
+                    && self.has_one_copy(id, source)
+            }
+            _ => false,
+        };
+        has_one_way && !self.may_be_transferred(id, queue) && (is_calm || !self.may_migrate(queue, sent))
+    }
+
+    /// Whether jobs or shovels may ever have added messages to a queue, or held some.
     pub(super) fn has_transfers(&self, queue: QueueId) -> bool {
         self.history.may_have_happened(Fact::Retry, true, 0)
             || self.history.transfers(0).any(|(_, from, to)| from == queue || to == queue)

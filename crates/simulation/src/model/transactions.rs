@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::{ChangeId, Fact, Message, MessageId, Model, Origin, Place, Time, WORK_MS, Withdrawal, now};
-use crate::scenario::{Exchange, QueueId, QueueType, Settlement, Target};
+use super::{ChangeId, Fact, Message, MessageId, Model, Origin, Place, Rule, Time, Withdrawal, now};
+use crate::scenario::{QueueId, QueueType, Settlement, Target};
 
 pub(crate) type CommitId = usize;
 
@@ -51,18 +51,19 @@ impl Model {
         };
         let mut acknowledged = BTreeSet::new();
         let twice = self.commits.iter().filter(has_effect).find_map(|commit| {
-            self.checked_acks(commit)
-                .find(|(id, place, is_back)| *is_back || !acknowledged.insert((*id, *place)))
+            self.checked_acks(commit).find(|(id, place, is_back)| {
+                Rule::JobHasOneResult.is_broken(*is_back || !acknowledged.insert((*id, *place)))
+            })
         });
         self.check(twice.is_none(), || {
             format!("a message is back after a commit of its acknowledgement: {twice:?}")
         });
     }
 
-    /// A connection's operations keep their order, so its uncommitted publishes are routed before its deletion.
+    /// A channel's operations keep their order, so its uncommitted publishes are routed before its deletion.
     pub(super) fn note_deleted_target(&mut self, queue: QueueId, origin: Origin, deletion: ChangeId) {
         let is_open = |(_, message): &(MessageId, &Message)| {
-            origin == Origin::Connection(message.connection)
+            origin == Origin::Channel(message.channel)
                 && message.spec.to == Target::Queue(queue)
                 && message.released.is_none()
         };
@@ -83,7 +84,8 @@ impl Model {
             message.confirmed.is_some()
                 && message.spec.expiration_ms.is_none()
                 && self.history.is_certain_until(Fact::Exists(*queue), message.sent, *deletion)
-                && !message.copies.contains_key(&Place::Undeliverable)
+                && Rule::DeletedTargetKeepsResult
+                    .is_broken(!message.copies.contains_key(&Place::Undeliverable))
         });
         self.check(lost.is_none(), || format!("a committed message for a deleted queue is lost: {lost:?}"));
     }
@@ -92,19 +94,10 @@ impl Model {
     pub(crate) fn commit_refused(&mut self, ids: &[MessageId]) {
         for id in ids {
             self.messages[*id].withdrawal = Withdrawal::Confirmed;
-            self.check(self.messages[*id].copies.is_empty(), || {
+            self.require(Rule::RefusedCommitStoresNothing, self.messages[*id].copies.is_empty(), || {
                 format!("message {id} of a refused commit was delivered")
             });
         }
-    }
-
-    /// Whether the settlement of a message at this time belongs to a commit that was refused, or still may be.
-    pub(super) fn is_uncommitted(&self, id: MessageId, place: Place, settled: Time) -> bool {
-        self.commits.iter().any(|commit| {
-            commit.answered.is_none()
-                && settled <= commit.sent + WORK_MS
-                && commit.settlements.iter().any(|(other, from, _)| (*other, *from) == (id, place))
-        })
     }
 
     /// Returns the acknowledged messages that would be delivered again without the commit, and whether they were.
@@ -116,13 +109,10 @@ impl Model {
         acks.filter_map(|(id, place, _)| {
             let (Place::Queue(queue), message) = (*place, &self.messages[*id]) else { return None };
             // docs/reference/clusters.md: "A job that is in its queue twice gives two results"
-            let may_be_there_twice = self.setup.nodes > 1
-                && (self.is_migrated(queue) || message.spec.to == Target::Exchange(Exchange::Deduplicating));
+            let may_be_there_twice = !self.has_one_copy(*id, queue) || self.may_migrate(queue, message.sent);
             let spec = &self.setup.queues[queue];
             let is_certain = (spec.kind != QueueType::Stream || spec.has_named_consumers())
                 && !may_be_there_twice
-                && message.is_routed_at_once()
-                && !self.may_get_moved_messages(queue)
                 && self.stays_until_acknowledged(*id, queue);
             let (delivered, ..) = message.copies[place].last_timely;
             // docs/reference/clusters.md: "A commit that a fault holds up can still succeed after its job was delivered again."
