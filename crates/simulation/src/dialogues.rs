@@ -149,18 +149,23 @@ async fn consumer_timeout(name: &str, node: NodeId) -> Outcome {
         .map_err(Failure::Wrong)
 }
 
-/// A queue reaches its rate, even if its leader is moved more often than it gets a token.
+/// A queue has its rate, even if its leader is moved more often than it gets a token.
 async fn slow_rate(name: &str, node: NodeId) -> Outcome {
     let mut client = Client::open(node).await?;
     client
         .declare(name, false, &table([("x-queue-type", "quorum".into()), ("x-delivery-rate", 1.into())]))
         .await?;
     client.publish("", name, 4).await?;
+    let asked = now();
     client.consume(name, false).await?;
     client.receive(1).await?;
     let began = now();
     client.receive(4).await?;
     let time_ms = now() - began;
+    // The bucket holds a little more than one token, and the clocks of the leaders differ.
+    Rule::RateIsKept
+        .require(now() >= asked + 2_500, || "the rate is exceeded".to_owned())
+        .map_err(Failure::Wrong)?;
     Rule::RateIsReached
         .require(time_ms < 3_000 + WORK_MS / 2, || format!("three tokens have taken {time_ms} ms"))
         .map_err(Failure::Interrupted)

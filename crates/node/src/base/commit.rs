@@ -132,7 +132,7 @@ impl CommitRefusal {
     pub(crate) fn into_error(self, shared: &Shared) -> AmqpError {
         let entry = |id| shared.topology().queue_by_id(id).cloned();
         let name = |id| {
-            let deleted = || "a deleted queue".to_owned();
+            let deleted = || "one of its queues".to_owned();
             entry(id).map_or_else(deleted, |queue| describe_object("queue", &queue.name, &queue.vhost))
         };
         let blames_client = matches!(self, Self::TooLarge(_) | Self::OutOfOrder(_));

@@ -18,7 +18,8 @@
 //!
 //! A member cannot know whether its very last entries were committed. If a leader replaces only these, their messages go to
 //! the folder `replaced`, without an alarm, and are not published. After an ordinary failover their clients have repeated
-//! them, and a job would get a second result. An operator that has reset a volume moves the files to `rescued`.
+//! them, and a job would get a second result. They move to `rescued` if another group of the node proves a reset, or
+//! by the hand of an operator.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -48,6 +49,8 @@ const REPLACED_FOLDER: &str = "replaced";
 /// Limits for that folder. The names of its files begin with their time, in Unix milliseconds.
 const REPLACED_AGE_MS_MAX: u64 = 7 * 24 * 3_600_000;
 const REPLACED_BYTES_MAX: u64 = 256 << 20;
+/// All groups of a returning node meet their leaders within this time.
+const RETURN_MS: u64 = 60_000;
 const NOTE: &str = "diverged.txt";
 const NOTE_TEXT: &str = "Other nodes had lost entries that this node knew to be committed. See \"Older copies of a disk\" in \
                          the guide to clusters. The alarm ends when this folder is empty.\n";
@@ -157,7 +160,7 @@ pub(crate) fn save_replaced(
                 queue,
                 messages = count,
                 path = %path.display(),
-                "kept messages that the new leader lacks; that is normal after a failover, because they had no confirm. \
+                "kept messages that the new leader lacks; that is normal after a failover, for messages without a confirm. \
                  Only if a volume was reset to a snapshot, move the file to the folder `rescued` to publish them"
             );
         }
@@ -175,9 +178,21 @@ fn write_file(path: &Path, header: &Header, records: &[Bytes]) -> io::Result<()>
     path.ancestors().skip(1).take(2).try_for_each(|dir| File::open(dir)?.sync_all())
 }
 
+fn time_of(replaced: &Path) -> Option<u64> {
+    replaced.file_name()?.to_str()?.split_once('-')?.0.parse().ok()
+}
+
+/// Moves the files with messages that were replaced since a time to the folder of the rescued ones.
+///
+/// A reset volume concerns all groups, but only those with a recorded commit can prove it. Without this step, the node would
+/// publish the part of a transaction in such a group, and leave out its part in another.
+fn adopt_replaced(files: &[PathBuf], since_ms: u64, folder: &Path) -> io::Result<()> {
+    let mut recent = files.iter().filter(|path| is_waiting(path) && time_of(path) >= Some(since_ms));
+    recent.try_for_each(|path| fs::rename(path, folder.join(path.file_name().unwrap_or_default())))
+}
+
 /// Deletes those of the sorted files that exceed the limits for replaced messages, the oldest first.
 fn delete_old(files: &[PathBuf], now_ms: u64) -> io::Result<()> {
-    let time_of = |path: &Path| path.file_name()?.to_str()?.split_once('-')?.0.parse::<u64>().ok();
     let mut newer_bytes = 0;
     for (path, at_ms) in files.iter().rev().filter_map(|path| Some((path, time_of(path)?))) {
         if newer_bytes >= REPLACED_BYTES_MAX || now_ms.saturating_sub(at_ms) > REPLACED_AGE_MS_MAX {
@@ -287,6 +302,7 @@ async fn list(folder: PathBuf) -> Vec<PathBuf> {
 /// Publishes rescued messages and repeats the alarm, until the node ends.
 pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
     let folder = shared.config.node.data_dir.join(FOLDER);
+    let mut diverged_ms = None;
     for check in 0_u64.. {
         let (notes, has_diverged) = (folder.clone(), cluster.state.has_diverged.load(Ordering::SeqCst));
         let write = move || {
@@ -294,6 +310,13 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
             fs::open_private(notes.join(NOTE), Existing::Truncate)?.write_all(NOTE_TEXT.as_bytes())
         };
         let is_noted = has_diverged && in_background(write).await.is_ok();
+        let now_ms = shared.clock.now_ms();
+        diverged_ms = is_noted.then_some(now_ms).or(diverged_ms).filter(|at_ms| now_ms < at_ms + RETURN_MS);
+        if let Some(since_ms) = diverged_ms.map(|at_ms| at_ms.saturating_sub(RETURN_MS)) {
+            let (replaced, to) = (list(folder.with_file_name(REPLACED_FOLDER)).await, folder.clone());
+            // The next check tries again.
+            let _ = in_background(move || adopt_replaced(&replaced, since_ms, &to)).await;
+        }
         let files = list(folder.clone()).await;
         cluster.state.rescued_files.store(files.len() as u64, Ordering::SeqCst);
         if is_noted {
@@ -308,8 +331,7 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
             );
         }
         if check.is_multiple_of(CHECKS_PER_ALARM) {
-            let (replaced, now_ms) =
-                (list(folder.with_file_name(REPLACED_FOLDER)).await, shared.clock.now_ms());
+            let replaced = list(folder.with_file_name(REPLACED_FOLDER)).await;
             // The next check tries again.
             let _ = in_background(move || delete_old(&replaced, now_ms)).await;
         }
@@ -408,6 +430,16 @@ async fn in_background<T: Send + 'static>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_proven_reset_rescues_the_complete_files_of_its_time() {
+        let [from, to] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let names = ["1-a.waiting", "2-b.waiting", "3-c.draft"];
+        let files = names.map(|name| from.path().join(name));
+        files.iter().for_each(|path| fs::write(path, "").unwrap());
+        adopt_replaced(&files, 2, to.path()).unwrap();
+        assert_eq!(names.map(|name| fs::is_present(to.path().join(name))), [false, true, false]);
+    }
 
     #[test]
     fn replaced_messages_are_limited_in_age_and_size() {

@@ -173,7 +173,10 @@ impl Generator {
         let queue = self.index(self.setup.queues.len());
         let node = self.setup.queues[queue].node;
         let mut ops = vec![Op::AwaitAnswers, Op::Fault(Fault::StallDisk { node, ms: 1000 })];
-        ops.extend([self.request("crowds"), self.traffic(), self.any_request()].concat());
+        // With an ID, all but the first are duplicates.
+        let publish = self.direct_publish(queue);
+        ops.extend((0..self.setup.clients.len()).map(|client| Op::Publish(Publish { client, ..publish })));
+        ops.extend([self.traffic(), self.any_request()].concat());
         ops.extend([Op::Wait { ms: 300 }, Op::Fault(Fault::Crash { node, loses_power: true })]);
         ops
     }

@@ -355,6 +355,7 @@ impl Generator {
             ConsumerTimeout,
             SlowRate,
         ]);
+        let subject = if self.swarm.sometimes("rates", 2) { SlowRate } else { subject };
         let mut ops = vec![Op::Dialogue { subject, nodes: [self.node(), self.node()] }];
         if subject == SlowRate && self.setup.nodes > 1 && self.swarm.is_on("move leader") {
             for to in (0..self.setup.nodes).cycle().take(6) {

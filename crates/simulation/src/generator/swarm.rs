@@ -65,7 +65,17 @@ const FAULT_SUBJECTS: [FaultSubject; 18] = [
 /// order in which each gives the next one something to work on.
 const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 31] = [
     (
-        &["rates", "tenants", "tenant rates", "max unacked", "peak", "catch up", "many consumers", "requeue"],
+        &[
+            "rates",
+            "tenants",
+            "tenant rates",
+            "max unacked",
+            "peak",
+            "dialogues",
+            "catch up",
+            "many consumers",
+            "requeue",
+        ],
         &[NEW_LEADERS, FAILOVERS],
     ),
     (&["partitions", "workers", "cancel", "disconnect", "workers"], &[NONE, NEW_LEADERS]),
@@ -98,7 +108,7 @@ const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 31] = [
         &[LINKS, FAILOVERS, NEW_LEADERS],
     ),
     (&["dead letters", "auto-delete", "little memory", "no consumers", "consumers leave"], &[NONE]),
-    (&["deduplication", "little memory", "repeats"], &[GAPS, GAPS, FAILOVERS, LOST_WRITES, LOST_WRITES]),
+    (&["deduplication", "little memory", "repeats", "lost writes"], &[GAPS, GAPS, FAILOVERS]),
     (&["backlog", "migration", "purge", "repeats"], &[NONE, SLOW_LEADERS]),
     (&["tx", "many consumers", "fanout", "length"], &[FAILOVERS, CLUSTER_GAPS, LINKS]),
     (&["delays", "half messages", "fanout", "tx"], &[RESTARTS, CLUSTER_GAPS]),
