@@ -398,9 +398,9 @@ impl Channel {
             self.settle(0, 1, Settlement::Ack, model);
         }
         let held = self.unsettled.values().filter(|held| consumer.is_some() && held.consumer == consumer);
-        let (held, since) = (held.clone().count(), held.map(|held| held.delivered).min().unwrap_or(0));
+        let (held, messages) = (held.clone().count(), held.map(|held| (held.id, held.delivered)));
         if held >= self.spec.prefetch.into() {
-            let fits = held == usize::from(self.spec.prefetch) || model.may_exceed_prefetch(place, since);
+            let fits = held == usize::from(self.spec.prefetch) || model.may_exceed_prefetch(place, messages);
             model.require(Rule::Prefetch, fits, || {
                 format!("a consumer of {place:?} has {held} messages, more than its prefetch")
             });

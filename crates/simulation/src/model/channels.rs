@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::{ChangeId, CommitId, Copy, Excuse, Fact, Harm, Model, Place, Time, now};
+use super::{ChangeId, CommitId, Copy, Excuse, Fact, Harm, MessageId, Model, Place, Time, now};
 use crate::machines::SLOWNESS;
 use crate::scenario::{ClientSpec, Feature, NodeId, QueueId, QueueType};
 
@@ -159,6 +159,9 @@ impl Model {
         // docs/reference/clusters.md: "keeps its messages, and the queue continues when it has settled them"
         let is_kept = self.setup.queues[queue].partition_index().is_some() && !copy.was_fetched;
         // docs/internals/cluster.md: "An acknowledgement of the first delivery still settles its message."
+        let in_flight =
+            copy.finished.filter(|it| it.delivered < from && self.done_by(it.channel, it.sent) >= from);
+        let from = in_flight.map_or(from, |it| it.delivered);
         Excuse::LostContact
             .covers(copy.receivers.iter().any(|it| self.may_lose_contact(*it, queue, from, to)))
             || Excuse::Migration.covers(!is_kept && self.may_migrate(queue, from))
@@ -206,15 +209,23 @@ impl Model {
                 || self.may_lose_contact(channel, queue, from, to))
     }
 
-    /// A consumer has more messages than its prefetch, the oldest since this time.
+    /// Takes the messages of a consumer that has more than its prefetch, each with the time of its delivery.
     ///
     /// docs/reference/clusters.md: "Messages that a consumer had before do not count towards its prefetch."
-    pub(crate) fn may_exceed_prefetch(&self, place: Place, since: Time) -> bool {
+    pub(crate) fn may_exceed_prefetch(
+        &self,
+        place: Place,
+        mut held: impl Iterator<Item = (MessageId, Time)>,
+    ) -> bool {
         let Place::Queue(queue) = place else { return false };
-        Excuse::Migration.covers(self.may_migrate(queue, since))
-            || Excuse::LostContact.covers(
-                self.readers_of(queue, now()).any(|it| self.may_lose_contact(it, queue, since, now())),
-            )
+        held.any(|(id, since)| {
+            let copy = self.messages.get(id).and_then(|message| message.copies.get(&place));
+            copy.is_some_and(|copy| self.may_be_taken_back(copy, queue, since, now()))
+                || Excuse::Migration.covers(self.may_migrate(queue, since))
+                || Excuse::LostContact.covers(
+                    self.readers_of(queue, now()).any(|it| self.may_lose_contact(it, queue, since, now())),
+                )
+        })
     }
 
     pub(super) fn has_existed_since(&self, queue: QueueId, since: Time) -> bool {

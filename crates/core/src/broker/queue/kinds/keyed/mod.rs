@@ -243,8 +243,8 @@ impl KeyedDelivery {
                 Some(seq) => (queue.states.store.position(seq), seq, queue.states.requeued().contains(seq)),
                 None => {
                     let (at, seq) = queue.states.first_undelivered(lane).ok_or(NoChoice::Empty)?;
-                    if is_stalled(&queue.states, &queue.options) && self.stalls_at(queue, base) {
-                        return Err(NoChoice::Empty);
+                    if is_stalled(&queue.states, &queue.options) {
+                        self.check_stall(queue, lane)?;
                     }
                     read_ahead(&mut queue.states, at, effects);
                     (Some(at), seq, !queue.states.withheld().contains(&seq))
@@ -292,6 +292,23 @@ impl KeyedDelivery {
     fn end_round(&mut self) -> NoChoice {
         self.round.clear();
         NoChoice::Limited
+    }
+
+    /// Fails if a stalled queue examines no new message of this lane.
+    ///
+    /// A deeper level may have a parked message whose group is free, although this level has an earlier one of that group
+    /// that was not examined yet. So this level must not count as empty then. It continues unless the parked messages up to
+    /// it stall the queue by themselves, because those of later lanes may wait for it.
+    #[cold]
+    fn check_stall(&mut self, queue: &Queue, lane: usize) -> Result<(), NoChoice> {
+        let (states, lanes) = (&queue.states, queue.states.lanes());
+        let has_candidate =
+            |lane| states.watch.first_candidate(lanes.get(lane).base()..lanes.get(lane).next_seq()).is_some();
+        if self.takes_turns(lanes.get(lane).base()) && (lane + 1..levels(lanes).end).any(has_candidate) {
+            let parked = states.requeued().count_in(0..lanes.get(lane).next_seq());
+            return if parked < PARKED_MAX { Ok(()) } else { Err(NoChoice::Limited) };
+        }
+        if self.stalls_at(queue, lanes.get(lane).base()) { Err(NoChoice::Empty) } else { Ok(()) }
     }
 
     /// Whether a stalled queue examines no new message of the lane with this base.

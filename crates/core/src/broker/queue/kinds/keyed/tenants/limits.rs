@@ -89,9 +89,16 @@ impl TenantLimits {
 
     /// Follows the settings, and continues the logged buckets. The caller must make all parked messages candidates.
     pub(super) fn configure(&mut self, store: &Store, rate: Option<Rate>, unacked_max: u32, now_ms: u64) {
+        let former = self.rate;
         (self.parked, self.buckets) = Default::default();
         (self.rate, self.unacked_max, self.now_ms) = (rate, unacked_max, now_ms);
         let Some(rate) = rate else { return };
+        // Full buckets are forgotten, so a higher burst would give their tenants tokens that no time has earned.
+        if let Some(former) = former.filter(|former| former.burst < rate.burst) {
+            let full = (former, Bucket::full(former, now_ms));
+            self.buckets.insert(BucketKey::OtherTenants, Bucket::restore(full, rate, now_ms));
+            self.unlogged.insert(BucketKey::OtherTenants);
+        }
         for (key, logged) in store.tables().buckets().range(BucketKey::OtherTenants..) {
             self.buckets.insert(*key, Bucket::restore(*logged, rate, now_ms));
             self.unlogged.extend((logged.0 != rate).then_some(*key));
