@@ -18,8 +18,8 @@
 //!
 //! A member cannot know whether its very last entries were committed. If a leader replaces only these, their messages go to
 //! the folder `replaced`, without an alarm, and are not published. After an ordinary failover their clients have repeated
-//! them, and a job would get a second result. They move to `rescued` if another group of the node proves a reset, or
-//! by the hand of an operator.
+//! them, and a job would get a second result. The node moves the files to `rescued` if another of its groups
+//! proves a reset. Otherwise that is left to an operator.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, BufWriter, Read, Write};

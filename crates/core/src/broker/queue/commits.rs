@@ -353,8 +353,8 @@ impl Queue {
         }
     }
 
-    /// Completes what commits had left unfinished before a restart or leader change: sends their messages again, and
-    /// dead-letters the rejected ones.
+    /// Completes what was unfinished before a restart or leader change: sends the messages of commits again, and
+    /// dead-letters those that were rejected or have exceeded the delivery limit.
     pub(super) fn resume_commits(&mut self, effects: &mut Vec<Effect>) {
         self.send_forwards(|_| true, effects);
         let tables = self.states.store.tables();

@@ -464,7 +464,7 @@ impl Leader {
     }
 
     /// Prepares the transfer of the leadership: records which messages were never delivered, so that the next
-    /// leader does not mark them as redelivered. Nothing is delivered after that.
+    /// leader does not mark them as redelivered. No new delivery begins after that.
     pub(super) fn prepare_transfer(&mut self, group: &mut Group, metadata_index: u64) {
         if self.delivers_from.take().is_some() {
             self.shard.log_clean_stop();
