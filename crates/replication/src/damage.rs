@@ -41,7 +41,8 @@ pub enum Damage {
     /// acknowledges entries. It votes, because it knows where its log ends.
     State,
     /// The member has committed entries that the leader lacks, because others have lost data without noticing. It
-    /// neither votes nor acknowledges. The host saves the contents before it accepts a snapshot.
+    /// neither campaigns nor acknowledges, and the host saves the contents before it accepts a snapshot. It votes, because a
+    /// majority may have diverged, and only a leader sends snapshots.
     Diverged,
 }
 
@@ -81,10 +82,6 @@ impl Repair {
             answers: BTreeMap::new(),
             impaired: BTreeSet::new(),
         }
-    }
-
-    pub(super) fn may_vote(&self) -> bool {
-        self.question.is_none() && self.damage != Damage::Diverged
     }
 
     pub(super) fn set_impaired(&mut self, node: NodeId, is_impaired: bool) {

@@ -235,11 +235,17 @@ impl Group {
                     // The candidate has begun the term after that of the order.
                     self.vote_promise.on_transfer(message.term.saturating_sub(1));
                 }
-                if !self.repair.may_vote() || (message.log_term, message.index) < self.removals.vote_floor() {
+                if self.repair.question.is_some()
+                    || (message.log_term, message.index) < self.removals.vote_floor()
+                {
                     return false;
                 }
                 if self.lacks_entries() {
                     message.commit = 0;
+                }
+                // A diverged log will be replaced, so only the vote floor says whether a candidate has enough.
+                if self.repair.damage == Damage::Diverged {
+                    (message.log_term, message.index) = self.log_end();
                 }
                 // While a snapshot is being installed, the log is still complete, so this member can compare
                 // it with the candidate's.
@@ -411,9 +417,13 @@ impl Group {
     /// Learns the commit index from a response. A new leader has all committed entries but may not know that
     /// they are committed. It needs to know in order to make a useful snapshot for a member whose log begins
     /// later.
+    ///
+    /// This is true only for entries of earlier terms. A member that names one of this term counts in another history, and
+    /// the leader would confirm entries that only it has. See the test
+    /// `a_returning_member_repairs_a_majority_with_another_history`.
     fn learn_commit(&mut self, message: &Message) {
-        let is_known = message.commit <= self.last_index();
-        if self.raw.raft.state == StateRole::Leader && message.term == self.term() && is_known {
+        let is_earlier = self.raw.store().entries.term(message.commit).is_some_and(|term| term < self.term());
+        if self.raw.raft.state == StateRole::Leader && message.term == self.term() && is_earlier {
             self.raw.raft.raft_log.commit_to(message.commit);
         }
     }

@@ -78,6 +78,7 @@ pub(super) struct Cluster {
     pub(super) quiet: bool,
     /// A node whose appends are collected here instead of delivered. Its heartbeats still arrive, as on a busy link.
     pub(super) withheld_appends: Option<(NodeId, Vec<Bytes>)>,
+    pub(super) withholds_snapshots: bool,
 }
 
 impl Cluster {
@@ -96,6 +97,7 @@ impl Cluster {
             initial_voters: initial_voters.to_vec(),
             quiet: false,
             withheld_appends: None,
+            withholds_snapshots: false,
         };
         for at in 0..usize::from(nodes) {
             cluster.start(at);
@@ -208,7 +210,7 @@ impl Cluster {
     fn send_snapshot(&mut self, at: usize, to: NodeId) {
         let (from, live) = (self.members[at].node, self.members[at].live.clone());
         self.members[at].checkpoint();
-        let reached = !self.cut.contains(&(from, to)) && self.rng.per_mille(900);
+        let reached = !self.withholds_snapshots && !self.cut.contains(&(from, to)) && self.rng.per_mille(900);
         let Some(group) = self.members[at].group.as_mut() else { return };
         let Some(meta) = group.snapshot_meta(live.applied).filter(|_| reached) else {
             return group.snapshot_failed(to);

@@ -232,3 +232,43 @@ fn the_last_confirmed_entry_is_saved_before_entries_or_a_snapshot_replace_it() {
         assert!(cluster.has_settled(&VOTERS), "seed {seed}");
     }
 }
+
+#[test]
+fn a_returning_member_repairs_a_majority_with_another_history() {
+    // The commit index of the others may be that of the new leader's first entry.
+    for (later, restarts) in (2..8).flat_map(|later| [(later, false), (later, true)]) {
+        let (mut cluster, [complete, reset, behind]) = three_members(later.into());
+        let copy = cluster.members[reset].disk.copy();
+        cluster.crash(behind);
+        for _ in 0..4 {
+            group(&mut cluster, complete).step_down_and_campaign();
+            run(&mut cluster);
+        }
+        commit(&mut cluster, 1);
+        let last = group(&mut cluster, complete).last_index();
+        (0..3).for_each(|at| cluster.crash(at));
+        cluster.members[reset].disk.reset_to(copy);
+        [reset, behind].into_iter().for_each(|at| cluster.start(at));
+        run(&mut cluster);
+        commit(&mut cluster, later);
+        run(&mut cluster);
+        cluster.members.iter_mut().for_each(|member| member.may_diverge = true);
+        cluster.withholds_snapshots = true;
+        // Otherwise the two could elect one of themselves again.
+        cluster.crash(behind);
+        for at in [complete, behind] {
+            cluster.start(at);
+            run(&mut cluster);
+        }
+        assert_eq!([reset, behind].map(|at| group(&mut cluster, at).damage()), [Damage::Diverged; 2]);
+        if restarts {
+            cluster.crash(complete);
+            cluster.start(complete);
+        } else {
+            assert!(group(&mut cluster, complete).commit() <= last, "no other member has its first entry");
+        }
+        cluster.withholds_snapshots = false;
+        run(&mut cluster);
+        assert!(cluster.has_settled(&VOTERS), "{later} later entries");
+    }
+}
