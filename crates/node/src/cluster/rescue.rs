@@ -144,12 +144,18 @@ pub(crate) fn save_replaced(
     let (topology, now_ms) = (shared.topology(), shared.clock.now_ms());
     let folder = shared.config.node.data_dir.join(REPLACED_FOLDER);
     task::spawn(async move {
-        for (id, records) in messages {
+        let files = messages.into_iter().flat_map(|(id, records)| {
+            let (held, others): (Vec<_>, _) =
+                records.into_iter().partition(|record| may_be_cancelled(record));
+            [(id, "queue", WAITING, others), (id, "delayed", HELD, held)]
+        });
+        let files: Vec<_> = files.filter(|(.., records)| !records.is_empty()).collect();
+        for (id, kind, state, records) in files {
             let names = topology.queue_by_id(id).map(|it| (it.vhost.to_string(), it.name.to_string()));
             let (vhost, queue) = names.unwrap_or_default();
-            let path = folder.join(format!("{now_ms}-group-{group}-queue-{}.{WAITING}", id.0));
+            let path = folder.join(format!("{now_ms}-group-{group}-{kind}-{}.{state}", id.0));
             let (file, header, count) = (path.clone(), (id, vhost.clone(), queue.clone()), records.len());
-            let write = move || write_file(&file, &header, &records);
+            let write = move || write_file(&file, state, &header, &records);
             // A node must be able to start on a full disk, so this failure does not stop it.
             while let Err(error) = in_background(write.clone()).await {
                 tracing::warn!(group, path = %path.display(), %error, "the replica waits until it can write this file: free disk space");
@@ -168,13 +174,13 @@ pub(crate) fn save_replaced(
     });
 }
 
-fn write_file(path: &Path, header: &Header, records: &[Bytes]) -> io::Result<()> {
+fn write_file(path: &Path, state: &str, header: &Header, records: &[Bytes]) -> io::Result<()> {
     let draft = path.with_extension(DRAFT);
     fs::create_private_dirs(path.parent().unwrap_or(path))?;
     let mut file = BufWriter::new(fs::open_private(&draft, Existing::Truncate)?);
     write_part(&mut file, &codec::encode(VERSION, header))?;
     records.iter().try_for_each(|record| write_part(&mut file, record))?;
-    finish_file(file, &draft, WAITING)?;
+    finish_file(file, &draft, state)?;
     path.ancestors().skip(1).take(2).try_for_each(|dir| File::open(dir)?.sync_all())
 }
 
@@ -187,7 +193,8 @@ fn time_of(replaced: &Path) -> Option<u64> {
 /// A reset volume concerns all groups, but only those with a recorded commit can prove it. Without this step, the node would
 /// publish the part of a transaction in such a group, and leave out its part in another.
 fn adopt_replaced(files: &[PathBuf], since_ms: u64, folder: &Path) -> io::Result<()> {
-    let mut recent = files.iter().filter(|path| is_waiting(path) && time_of(path) >= Some(since_ms));
+    let is_draft = |path: &Path| path.extension().is_some_and(|state| state == DRAFT);
+    let mut recent = files.iter().filter(|path| !is_draft(path) && time_of(path) >= Some(since_ms));
     recent.try_for_each(|path| fs::rename(path, folder.join(path.file_name().unwrap_or_default())))
 }
 
@@ -197,6 +204,7 @@ fn delete_old(files: &[PathBuf], now_ms: u64) -> io::Result<()> {
     for (path, at_ms) in files.iter().rev().filter_map(|path| Some((path, time_of(path)?))) {
         if newer_bytes >= REPLACED_BYTES_MAX || now_ms.saturating_sub(at_ms) > REPLACED_AGE_MS_MAX {
             fs::remove_file(path)?;
+            tracing::info!(path = %path.display(), "deleted the oldest messages that a leader had replaced");
         } else {
             newer_bytes += fs::metadata(path)?.len();
         }

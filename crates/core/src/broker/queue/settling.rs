@@ -128,7 +128,7 @@ impl Queue {
     /// A dead letter stays until its target has it, but the consumer's node forgets its rejection as soon as that is executed.
     /// Without this record, a new leader would deliver the message again, although it may be in its target too.
     fn log_rejection(&mut self, seq: u64) {
-        if self.options.replicated {
+        if self.options.replicated && !self.states.store.tables().rejected().contains(&seq) {
             self.states.store.record(&Change::Rejected(seq));
         }
     }

@@ -200,7 +200,7 @@ impl Tables {
         &self.released
     }
 
-    /// Returns the messages that a commit has rejected, and that are not dead-lettered yet.
+    /// Returns the messages whose rejection is logged, and that are not dead-lettered yet.
     pub(crate) fn rejected(&self) -> &BTreeSet<u64> {
         &self.rejected
     }
