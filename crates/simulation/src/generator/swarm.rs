@@ -63,7 +63,7 @@ const FAULT_SUBJECTS: [FaultSubject; 18] = [
 
 /// With the faults that their code has to handle. Half of the seeds take one of these, the others any. Requests are in an
 /// order in which each gives the next one something to work on.
-const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 31] = [
+const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 34] = [
     (
         &[
             "rates",
@@ -139,6 +139,9 @@ const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 31] = [
     ),
     (&["dialogues", "dialogues", "fanout", "late binding", "get"], &[NONE, LINKS]),
     (&["no consumers", "full queues", "jobs", "copies"], &[LAST_WORDS, FAILOVERS]),
+    (&["no consumers", "full queues", "jobs", "crash after an answer"], &[LAST_WORDS]),
+    (&["dead letters", "chain", "little memory", "no consumers", "consumers leave"], &[NONE]),
+    (&["no consumers", "full queues", "full target", "crowds"], &[FAILOVERS, LINKS]),
 ];
 
 /// The subjects of strict seeds.
