@@ -239,6 +239,12 @@ impl Queue {
         self.states.dead_letter_count()
     }
 
+    /// Whether the queue has sent dead letters or due messages that their targets have not stored yet.
+    #[must_use]
+    pub fn has_dead_letters_in_flight(&self) -> bool {
+        self.dead_letters.in_flight(&self.states) > 0
+    }
+
     /// Returns the time of the last use, Unix milliseconds (RabbitMQ: Time-To-Live, Queue TTL).
     #[must_use]
     pub fn last_used_ms(&self) -> u64 {

@@ -124,7 +124,7 @@ impl GroupTask {
             }
             control => match (control, &mut self.stage) {
                 (GroupControl::TransferLeadership(to), Stage::Leader(leader)) => {
-                    leader.hand_over(&mut self.raft.group, to, self.metadata_index);
+                    leader.hand_over(&mut self.raft.group, to, self.metadata_index, self.now_ms);
                 }
                 (control, _) => self.raft.apply_control(control),
             },
@@ -144,7 +144,7 @@ impl GroupTask {
                     .max_by_key(|member| member.matched)
                 {
                     Some(best) => {
-                        leader.hand_over(&mut self.raft.group, best.node, self.metadata_index);
+                        leader.hand_over(&mut self.raft.group, best.node, self.metadata_index, self.now_ms);
                         false
                     }
                     None => leader.is_all_committed(),

@@ -31,6 +31,19 @@ use crate::queues::shard::{Shard, ShardStart, record, take_up_to};
 /// Records of this size are worth an entry of their own, so that a distant or slow member does not limit the rate.
 const WAITING_BYTES_MAX: usize = 64 * 1024;
 
+/// Longest time for which a handover waits for dead letters in flight. Their target may be down.
+const DRAIN_TIMEOUT_MS: u64 = 500;
+
+/// The steps before the leadership is transferred to the member `to`.
+#[derive(Clone, Copy)]
+enum Handover {
+    /// Clients are still served, but no more dead letters or due messages leave. Those in flight must arrive and be settled,
+    /// or the next leader would send them again.
+    Draining { to: NodeId, until_ms: u64 },
+    /// Waits until the proposed entries are committed, and sends the responses up to the shard record `last_index`.
+    Committing { to: NodeId, last_index: u64 },
+}
+
 /// State of one leadership.
 pub(super) struct Leader {
     group: GroupId,
@@ -55,9 +68,7 @@ pub(super) struct Leader {
     /// Index of the shard record that must be committed before anything is delivered; `None` while another
     /// member is about to take over.
     delivers_from: Option<u64>,
-    /// The member that takes over when the proposed entries are committed, and the index of the last shard record whose
-    /// responses are sent until then.
-    successor: Option<(NodeId, u64)>,
+    handover: Option<Handover>,
     /// Replies to operators, with the index of the shard record that must be committed first.
     pending_operator_replies: VecDeque<(u64, OperatorReply)>,
     inputs: Vec<ShardInput>,
@@ -104,7 +115,7 @@ impl Leader {
             shard,
             sessions: RemoteSessions::new(QueueHome::Group(group), row.table.clone()),
             delivers_from,
-            successor: None,
+            handover: None,
             consumer_recovery: Some(recovery),
             has_had_lease: false,
             disconnected_nodes: DisconnectedNodes::default(),
@@ -173,15 +184,16 @@ impl Leader {
         } else {
             self.pending_responses.set_lease(false);
         }
-        if let Some((to, _)) = self.successor.filter(|_| self.proposed.is_empty()) {
+        if let Some(Handover::Committing { to, .. }) = self.handover.filter(|_| self.proposed.is_empty()) {
             self.release(lease_until_ms, now_ms, out);
-            self.successor = None;
+            self.handover = None;
             self.transfer(group, to);
         }
-        if self.delivers_from.is_none() && self.successor.is_none() && !group.is_transferring() {
+        if self.delivers_from.is_none() && self.handover.is_none() && !group.is_transferring() {
             // The transfer has failed.
             self.delivers_from = Some(self.shard.log().append(record::STARTED, Vec::new(), Bytes::new()));
         }
+        self.shard.hold_dead_letters(self.handover.is_some() || self.delivers_from.is_none());
         let inputs_processed = self.process_inputs(metadata_index, now_ms);
         if self.has_panicked() {
             return;
@@ -194,6 +206,7 @@ impl Leader {
             if !self.waits_for_commit() {
                 self.propose(group, metadata_index);
             }
+            self.finish_draining(group, metadata_index, now_ms);
         }
     }
 
@@ -332,7 +345,9 @@ impl Leader {
             for reply in take_up_to(&mut self.pending_operator_replies, self.committed_index) {
                 reply.reply_to.respond(reply.response);
             }
-        } else if let Some((_, last_index)) = self.successor.filter(|_| now_ms < lease_until_ms) {
+        } else if let Some(Handover::Committing { last_index, .. }) =
+            self.handover.filter(|_| now_ms < lease_until_ms)
+        {
             self.pending_responses.release(self.committed_index.min(last_index), out);
         }
     }
@@ -352,7 +367,7 @@ impl Leader {
         if let Some(last) = appends.last() {
             self.backlog.push_back((entry::encode(metadata_index, &appends), last.index));
         }
-        while let Some((entry, shard_index)) = self.backlog.front().filter(|_| self.successor.is_none()) {
+        while let Some((entry, shard_index)) = self.backlog.front().filter(|_| !self.is_committing()) {
             match group.propose(entry.clone()) {
                 Ok(index) => {
                     self.row.applied = index;
@@ -438,22 +453,33 @@ impl Leader {
         }
     }
 
-    /// Transfers the leadership, after sending the deliveries that wait for their commit.
+    /// Begins a planned change of the leader, unless one has begun.
+    pub(super) fn hand_over(&mut self, group: &mut Group, to: NodeId, metadata_index: u64, now_ms: u64) {
+        self.handover.get_or_insert(Handover::Draining { to, until_ms: now_ms + DRAIN_TIMEOUT_MS });
+        self.finish_draining(group, metadata_index, now_ms);
+    }
+
+    fn is_committing(&self) -> bool {
+        matches!(self.handover, Some(Handover::Committing { .. }))
+    }
+
+    /// Once no dead letters are in flight, sends the deliveries that wait for their commit, and transfers the leadership.
     ///
     /// A delivery with `no_ack` is logged as settled before it is sent. If the transfer began at once, the lease would end,
     /// the next leader would commit that settlement, and the message would never be sent. Later records are not proposed
     /// meanwhile, so they end with this leadership. See the scenario `moved-leader-has-deliveries-without-ack`.
-    pub(super) fn hand_over(&mut self, group: &mut Group, to: NodeId, metadata_index: u64) {
-        let is_delivering = self.delivers_from.is_some();
+    fn finish_draining(&mut self, group: &mut Group, metadata_index: u64, now_ms: u64) {
+        let Some(Handover::Draining { to, until_ms }) = self.handover else { return };
+        let is_delivering = self.delivers_from.is_some() && self.pending_responses.has_lease();
+        let is_sending = self.shard.intact_queues().any(|(_, queue)| queue.has_dead_letters_in_flight());
+        if is_sending && self.delivers_from.is_some() && now_ms < until_ms {
+            return;
+        }
         self.prepare_transfer(group, metadata_index);
-        match self
-            .pending_responses
-            .last_index()
-            .filter(|_| is_delivering && self.pending_responses.has_lease())
-        {
-            Some(last_index) => self.successor = Some((to, last_index)),
-            None if self.successor.is_none() => self.transfer(group, to),
-            None => {}
+        let last_index = self.pending_responses.last_index().filter(|_| is_delivering);
+        self.handover = last_index.map(|last_index| Handover::Committing { to, last_index });
+        if self.handover.is_none() {
+            self.transfer(group, to);
         }
     }
 
@@ -481,7 +507,7 @@ impl Leader {
     /// Returns when the next round is due without inputs, in Unix milliseconds. It may be in the past.
     pub(super) fn next_due_ms(&mut self, now_ms: u64) -> Option<u64> {
         let may_propose = self.shard.log().flushed_bytes().is_some() && !self.waits_for_commit();
-        let may_transfer = self.successor.is_some() && self.proposed.is_empty();
+        let may_transfer = self.is_committing() && self.proposed.is_empty();
         if may_propose || may_transfer || self.sessions.wants_round() {
             return Some(now_ms);
         }

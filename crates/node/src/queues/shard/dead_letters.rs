@@ -53,6 +53,8 @@ pub(super) struct Transfers {
     pub(super) batches: TransferBatches,
     /// For groups: the term of this leader, and until when no other node can lead, Unix milliseconds.
     lease: Option<(Leadership, u64)>,
+    /// For groups: dead letters stay in their queues, because the leader hands over.
+    is_held: bool,
     /// Batches that must wait until the records up to this index are safe.
     uncommitted: VecDeque<(u64, TransferBatch)>,
     /// By source queue: the target that its next dead letter waits for, and the disk space that it needs, in bytes.
@@ -270,7 +272,8 @@ impl Shard {
         // All reasons must have ended. Otherwise the dead letter would be blocked again in each round, without a pause.
         self.transfers.blocked.retain(|id, (target, disk_bytes)| {
             let is_free = |slot: &Slot| {
-                is_node_ready(&self.shared, *disk_bytes, now_ms)
+                !self.transfers.is_held
+                    && is_node_ready(&self.shared, *disk_bytes, now_ms)
                     && may_transfer(&self.shared, &slot.entry, *target)
             };
             waits_on(id, self.slots.get(id).is_none_or(|slot| is_free(slot)))
@@ -372,7 +375,7 @@ impl Shard {
         let bytes_for = |queues| copied_bytes(&self.shared, queues, record.len());
         let disk_bytes = (bytes_for(&targets) + bytes_for(transfer.delay_queues())).max(record.len() as u64);
         let blocked_by = || {
-            if !is_node_ready(&self.shared, disk_bytes, now_ms) {
+            if self.transfers.is_held || !is_node_ready(&self.shared, disk_bytes, now_ms) {
                 return Some(source.target());
             }
             let mut all = targets.iter().chain(transfer.delay_queues()).copied();
@@ -498,6 +501,11 @@ impl Shard {
             return Err(Reason::TooManyCopies);
         }
         Ok(after)
+    }
+
+    /// For groups: sets whether further dead letters and due messages are left to the next leader.
+    pub(crate) fn hold_dead_letters(&mut self, is_held: bool) {
+        self.transfers.is_held = is_held;
     }
 
     /// For groups: sets the term of this leader and the end of its lease.

@@ -4,17 +4,18 @@ use std::sync::Arc;
 
 use warren_core::broker::batch::read;
 use warren_core::broker::channel::unacked::Settlement;
+use warren_core::broker::ids::{NodeId, QueueId, TargetQueue};
 use warren_core::broker::topology::Command;
 
 use super::cluster::{Session, TestCluster, consume, declare, publish, settle};
 use super::message_count;
 use crate::base::inputs::ShardInput;
 use crate::base::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
+use crate::cluster::inputs::{GroupControl, GroupInput};
 use crate::cluster::queue_requests::Response;
 
-#[test]
-fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
-    let mut cluster = TestCluster::new();
+/// Returns a queue, its leader, and the target of its dead letters. Only that node knows the target.
+fn declare_with_target(cluster: &mut TestCluster) -> (QueueId, NodeId, TargetQueue) {
     let arguments = [("x-dead-letter-exchange", ""), ("x-dead-letter-routing-key", "target")];
     let queue = cluster.declare_with("q", &arguments);
     let leader = cluster.leader();
@@ -23,6 +24,14 @@ fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
         topology.apply(Command::CreateVhost { name: "/".to_owned() }).unwrap();
         topology.apply(declare("target", &[])).unwrap().queue.unwrap().target()
     });
+    (queue, leader, target)
+}
+
+#[test]
+fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
+    let mut cluster = TestCluster::new();
+    let (queue, leader, target) = declare_with_target(&mut cluster);
+    let shared = Arc::clone(&cluster.nodes[&leader].task.shared);
     let handle = Arc::clone(shared.cluster.as_ref().unwrap());
     handle.set_dead_letter_backlog(target.shard, true);
     let mut session = Session::new(leader);
@@ -80,4 +89,33 @@ fn dead_letters_of_a_former_leader_are_marked_as_duplicates() {
         marks.extend(records.map(|(message, _)| message.may_be_duplicate));
     }
     assert_eq!(marks, [false, false, true, false]);
+}
+
+#[test]
+fn a_handover_waits_a_while_for_dead_letters_in_flight_and_sends_no_others() {
+    for target_answers in [true, false] {
+        let mut cluster = TestCluster::new();
+        let (queue, leader, target) = declare_with_target(&mut cluster);
+        let mailbox = Arc::clone(cluster.nodes[&leader].task.shared.shard(target));
+        let (mut session, next, mut sent) = (Session::new(leader), leader % 3 + 1, Vec::new());
+        session.request(&cluster, leader, queue, consume(5, false));
+        session.request(&cluster, leader, queue, publish(&["a", "b"]));
+        cluster.advance(500);
+        for (seq, ..) in super::cluster::delivered(&cluster.answers[&leader]) {
+            session.request(&cluster, leader, queue, settle(5, Settlement::Reject, &[(seq, 1)]));
+            cluster.advance(100);
+            assert_eq!(cluster.status(leader).leader, Some(leader));
+            cluster.send_input(leader, GroupInput::Control(GroupControl::TransferLeadership(next)));
+        }
+        mailbox.take(&mut sent);
+        let Ok([ShardInput::Request(.., reply_to)]) = <[_; 1]>::try_from(sent) else {
+            panic!("only the first leaves")
+        };
+        if target_answers {
+            reply_to.complete(true);
+        }
+        cluster.advance(if target_answers { 100 } else { 600 });
+        assert_eq!(cluster.status(leader).leader, Some(next));
+        assert_eq!(message_count(&mut cluster, queue), if target_answers { 1 } else { 2 });
+    }
 }
