@@ -185,11 +185,11 @@ impl Migration {
     }
 
     /// Waits until all consumers have moved to the successor, then starts to consume. They requeue their unacknowledged
-    /// messages, except for the worker of a partition, which settles them first.
+    /// messages, except for a single active consumer, which settles them first.
     /// That can last until its consumer timeout, so a long wait gives up the permit, and holds up no other migration.
     async fn consume(&self, permit: &mut Option<OwnedSemaphorePermit>) -> Option<()> {
-        let may_be_partition = self.successor_entry()?.settings.single_active_consumer;
-        let is_in_use = |counts: QueueCounts| counts.consumers > 0 || may_be_partition && counts.unacked > 0;
+        let is_single_active = self.successor_entry()?.settings.single_active_consumer;
+        let is_in_use = |counts: QueueCounts| counts.consumers > 0 || is_single_active && counts.unacked > 0;
         let mut waited = Duration::ZERO;
         loop {
             while is_in_use(self.counts().await?) {

@@ -21,8 +21,6 @@ pub struct ChannelConsumer {
     pub is_stream: bool,
     /// The consumer reads a stream under a name.
     pub is_named: bool,
-    /// The consumer has `x-partition-index`.
-    pub has_partition: bool,
     /// An unnamed consumer of a stream keeps its deliveries after `basic.recover`.
     pub ignores_recover: bool,
     /// Delivered bytes that were not yet credited to the queue.
@@ -158,7 +156,6 @@ mod tests {
         ChannelConsumer {
             is_stream: false,
             is_named: false,
-            has_partition: false,
             ignores_recover: false,
             id,
             tag: Bytes::from(format!("tag{id}")),

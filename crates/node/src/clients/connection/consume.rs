@@ -109,13 +109,12 @@ impl Session {
         let spec = self.consumer_spec(number, &consume, &tag, &entry)?;
         let (id, window_bytes) = (spec.id, spec.window_bytes);
         let is_named = spec.stream.as_ref().is_some_and(|stream| stream.name.is_some());
-        let has_partition = spec.partition.is_some();
         if is_named {
             self.context.shared.admit_to_disk(bytes, "the offset of a named consumer")?;
         }
         let initial_timeout_ms = ack_timeout_ms(
             &self.context.shared,
-            &DeliverySource { target: entry.target(), consumer: id, timeout_ms, is_named, has_partition },
+            &DeliverySource { target: entry.target(), consumer: id, timeout_ms, is_named },
         );
         let consumer_spec = Box::new(spec.clone());
         self.context.output.unmark_deliveries();
@@ -133,7 +132,6 @@ impl Session {
             no_ack: consume.no_ack,
             is_stream: spec.stream.is_some(),
             is_named,
-            has_partition,
             ignores_recover: spec.stream.as_ref().is_some_and(|stream| stream.name.is_none()),
             uncredited_bytes: 0,
             window_bytes,
@@ -328,13 +326,8 @@ impl Session {
         let Some((message, _)) = batch::read(&record) else {
             return Err(AmqpError::connection(ReplyCode::InternalError, "a stored message cannot be read"));
         };
-        let source = DeliverySource {
-            target,
-            consumer: BASIC_GET_CONSUMER,
-            timeout_ms: None,
-            is_named: false,
-            has_partition: false,
-        };
+        let source =
+            DeliverySource { target, consumer: BASIC_GET_CONSUMER, timeout_ms: None, is_named: false };
         if !no_ack {
             self.ack_timeouts.schedule_check(
                 queue_ack_timeout_ms(&self.context.shared, &entry, None),

@@ -46,17 +46,10 @@ impl Consumers {
         let Some(number) = self.channel_of(delivery.consumer) else { return };
         let Some(channel) = context.channels.get_mut(number) else { return };
         let Some(consumer) = channel.consumers.get_mut(delivery.consumer) else { return };
-        let ChannelConsumer { target, id, timeout_ms, is_stream, is_named, has_partition, .. } = *consumer;
+        let ChannelConsumer { target, id, timeout_ms, is_stream, is_named, .. } = *consumer;
         // Messages without acknowledgement need no source, because they are never settled.
-        let source = (!consumer.no_ack).then(|| {
-            channel.unacked.source(DeliverySource {
-                target,
-                consumer: id,
-                timeout_ms,
-                is_named,
-                has_partition,
-            })
-        });
+        let source = (!consumer.no_ack)
+            .then(|| channel.unacked.source(DeliverySource { target, consumer: id, timeout_ms, is_named }));
         channel.unacked.set_time(context.now_ms);
         let initial_timeout_ms = Some(consumer.initial_timeout_ms).filter(|_| !consumer.no_ack);
         let queued_before = context.output.begin_deliveries();

@@ -34,8 +34,6 @@ pub struct DeliverySource {
     pub timeout_ms: Option<u64>,
     /// The consumer reads a stream under a name.
     pub is_named: bool,
-    /// The consumer has `x-partition-index`.
-    pub has_partition: bool,
 }
 
 /// Result of a check for acknowledgement timeouts.

@@ -5,7 +5,7 @@ use super::*;
 
 fn source_of(consumer: ConsumerId) -> DeliverySource {
     let target = TargetQueue { id: QueueId(1), shard: 0, durable: true, drops_duplicates: false };
-    DeliverySource { target, consumer, timeout_ms: None, is_named: false, has_partition: false }
+    DeliverySource { target, consumer, timeout_ms: None, is_named: false }
 }
 
 fn unacked(count: u64) -> Unacked {
