@@ -52,7 +52,7 @@ impl Partition {
         let index = u16::try_from(number(arguments, PARTITION_INDEX)?).ok()?;
         let topic = queue.trim_end_matches(|c: char| c.is_ascii_digit());
         let has_topic = queue[topic.len()..].parse() == Ok(index);
-        let first_worker = if has_topic { (hash(topic.as_bytes()) >> 32) as u32 } else { 0 };
+        let first_worker = if has_topic { first_worker(topic) } else { 0 };
         Some(Box::new(Self { index, first_worker, connection, tag: tag.to_owned() }))
     }
 
@@ -90,4 +90,12 @@ impl Partition {
         let position = (first_worker as usize + usize::from(index)) % consumers.len();
         Some(consumers.swap_remove(position).0)
     }
+}
+
+/// The last digit is added instead of hashed, so that `topic0` to `topic5` begin at six different workers. With a hash of the
+/// whole name, chance left three of six idle.
+fn first_worker(topic: &str) -> u32 {
+    let (digits, text): (Vec<_>, Vec<_>) = topic.bytes().partition(u8::is_ascii_digit);
+    let (last, leading) = digits.split_last().unwrap_or((&0, &[]));
+    (hash(&[&text, leading].concat()) >> 33) as u32 + u32::from(*last)
 }

@@ -109,5 +109,8 @@ fn small_topics_begin_at_different_workers() {
         first_partitions[usize::try_from(first).unwrap()] += 1;
     }
     assert!(first_partitions.iter().all(|count| *count > 70), "{first_partitions:?}");
+    let mut numbered = [0, 1, 2, 3, 4, 5].map(|topic| owner(&format!("topic{topic}-0"), 0));
+    numbered.sort_unstable();
+    assert_eq!(numbered, [0, 1, 2, 3, 4, 5]);
     assert_eq!([owner("north", 0), owner("south-7", 1)], [0, 1]);
 }
