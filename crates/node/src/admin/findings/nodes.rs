@@ -32,7 +32,8 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
         report.add(FindingKind::DamagedStorage, node(&own.name), "", || {
             let evidence = format!("The node knows of {}.", count(own.storage.damaged_places, "damaged place"));
             let remedy = "The log of the node names each place and its remedy. Check the disk. A replica is repaired \
-                          from the others; for other data, stop the node and run `warren check`.";
+                          from the others; for other data, stop the node and run `warren check`. Files in the \
+                          folder `rescued` count too, until you delete them.";
             advice("Stored data is damaged.", evidence, remedy, AdvisedCommand::CheckStorage)
         });
     }
