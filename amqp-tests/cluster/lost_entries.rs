@@ -47,7 +47,7 @@ fn a_stream_uses_no_offset_twice_after_a_node_continues_alone() {
     assert_eq!(offsets, [0, 1_000_000_000_001, 1_000_000_000_002]);
 }
 
-/// Returns the rescued files of all nodes with this extension. Which side has to give way depends on the terms.
+/// Returns the rescued files of all nodes with this extension. Which side gives way depends on the commits that the nodes know.
 fn rescued(nodes: &Nodes, extension: &str) -> Vec<PathBuf> {
     let folders =
         (0..nodes.count()).filter_map(|index| std::fs::read_dir(nodes.data_dir(index).join("rescued")).ok());

@@ -41,8 +41,8 @@ pub enum Damage {
     /// acknowledges entries. It votes, because it knows where its log ends.
     State,
     /// The member has committed entries that the leader lacks, because others have lost data without noticing. It
-    /// neither campaigns nor acknowledges, and the host saves the contents before it accepts a snapshot. It votes, because a
-    /// majority may have diverged, and only a leader sends snapshots.
+    /// neither campaigns nor acknowledges, and the host saves the contents before it accepts a snapshot. It votes, because only
+    /// a leader sends snapshots, and there may be no majority without it.
     Diverged,
 }
 

@@ -16,6 +16,7 @@ use super::entries::EntryPositions;
 use super::group::{Group, GroupError};
 use super::persistent_state::{BOOTSTRAP_INDEX, PersistentState};
 use super::record::{Membership, StateRecord};
+use super::term_leaders::Position;
 
 /// Position and members of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -132,17 +133,21 @@ impl Group {
     /// first member, and their snapshot would replace the only copy of these messages.
     pub fn check_snapshot(&mut self, meta: &SnapshotMeta) {
         let Some((_, leaders)) = Membership::decode_with_leaders(&meta.context) else { return };
-        let commit = self.known_commit().min(self.last_index());
-        if commit <= BOOTSTRAP_INDEX || self.is_restoring() {
+        let (own, offered) = (self.last_committed(), (meta.term, meta.index));
+        if own.1 <= BOOTSTRAP_INDEX || self.is_restoring() {
             return;
         }
-        let (own, offered) =
-            ((self.raw.raft.raft_log.term(commit).unwrap_or(0), commit), (meta.term, meta.index));
         let is_one_history =
             leaders.descends_from(offered, own) || self.repair.leaders.descends_from(own, offered);
         if !is_one_history || self.disputes_leaders(&leaders) {
             self.report_fork(offered);
         }
+    }
+
+    /// Returns the last entry of this member that it knows to be committed.
+    pub(super) fn last_committed(&self) -> Position {
+        let commit = self.known_commit().min(self.last_index());
+        (self.raw.raft.raft_log.term(commit).unwrap_or(0), commit)
     }
 
     /// Returns whether a snapshot may replace the log now. If it lacks the last entries, the host must save them first.

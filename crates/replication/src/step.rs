@@ -246,6 +246,9 @@ impl Group {
                 // A diverged log will be replaced, so only the vote floor says whether a candidate has enough.
                 if self.repair.damage == Damage::Diverged {
                     (message.log_term, message.index) = self.log_end();
+                } else if self.has_other_history(message, received.note.as_ref()) {
+                    // Answered like any log that is too short, so that the candidate learns the term.
+                    (message.log_term, message.index, message.commit) = (0, 0, 0);
                 }
                 // While a snapshot is being installed, the log is still complete, so this member can compare
                 // it with the candidate's.
@@ -285,6 +288,16 @@ impl Group {
             }
             _ => true,
         }
+    }
+
+    /// Whether a candidate is known to lack entries that this member has committed, however late its own terms are.
+    ///
+    /// Two members have continued from a reset volume, and the third returns with more elections in its past. If it won,
+    /// it would undo all that the majority has confirmed since. See the test `a_returning_member_gives_way_to_the_majority`.
+    fn has_other_history(&self, request: &Message, note: Option<&Note>) -> bool {
+        let Some(Note::Leaders(leaders)) = note.filter(|_| !self.is_restoring()) else { return false };
+        self.disputes_leaders(leaders)
+            || leaders.lacks((request.log_term, request.index), self.last_committed())
     }
 
     /// Returns whether the leader's entries agree with the committed ones of this member. In Raft they always do, unless
@@ -420,7 +433,7 @@ impl Group {
     ///
     /// This is true only for entries of earlier terms. A member that names one of this term counts in another history, and
     /// the leader would confirm entries that only it has. See the test
-    /// `a_returning_member_repairs_a_majority_with_another_history`.
+    /// `a_returning_member_gives_way_to_the_majority`.
     fn learn_commit(&mut self, message: &Message) {
         let is_earlier = self.raw.store().entries.term(message.commit).is_some_and(|term| term < self.term());
         if self.raw.raft.state == StateRole::Leader && message.term == self.term() && is_earlier {

@@ -45,13 +45,24 @@ impl TermLeaders {
     }
 
     /// Whether the history that ends with `last` is known to contain the entry `earlier`.
-    pub(super) fn descends_from(&self, mut last: Position, earlier: Position) -> bool {
-        for (term, leader) in self.0.iter().rev().take_while(|(term, _)| **term > earlier.0) {
+    pub(super) fn descends_from(&self, last: Position, earlier: Position) -> bool {
+        let (term, index) = self.trace_back(last, earlier.0);
+        term == earlier.0 && index >= earlier.1
+    }
+
+    /// Whether the history that ends with `last` is known not to contain the entry `earlier`.
+    pub(super) fn lacks(&self, last: Position, earlier: Position) -> bool {
+        self.trace_back(last, earlier.0) < earlier
+    }
+
+    /// Returns the last entry of a history whose term is at most `term_max`, or a later one whose leader is forgotten.
+    fn trace_back(&self, mut last: Position, term_max: u64) -> Position {
+        for (term, leader) in self.0.iter().rev().take_while(|(term, _)| **term > term_max) {
             if *term == last.0 {
                 last = leader.previous;
             }
         }
-        last.0 == earlier.0 && last.1 >= earlier.1
+        last
     }
 
     pub(super) fn within(&self, terms: RangeInclusive<u64>) -> Self {

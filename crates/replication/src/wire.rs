@@ -30,7 +30,7 @@ const SLICED_BYTES_MIN: usize = 64 << 10;
 /// An addition to a message, with which members find and repair losses (see the module `damage`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Note {
-    /// With entries: the leaders that wrote them and the entry before them.
+    /// With entries: the leaders that wrote them and the entry before them. With a request for a vote: all known ones.
     Leaders(TermLeaders),
     /// With a response: the sender has lost entries that it may have acknowledged. Its log now ends here.
     LogEnd { term: u64, index: u64 },

@@ -305,6 +305,9 @@ impl Group {
                 let last_term = message.entries.last().map_or(message.log_term, |entry| entry.term);
                 Some(Note::Leaders(self.repair.leaders.within(message.log_term..=last_term)))
             }
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
+                Some(Note::Leaders(self.repair.leaders.within(0..=message.log_term)))
+            }
             MessageType::MsgHeartbeat => self.repair.answer(to, message.term, self.commit()),
             _ => self.loss_note().filter(|_| is_response),
         };

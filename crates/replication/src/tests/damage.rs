@@ -173,12 +173,10 @@ fn a_member_notices_that_the_others_continued_without_its_committed_entries() {
             run(&mut cluster);
         }
         cluster.members.iter_mut().for_each(|member| member.may_diverge = true);
-        // With a later term it becomes the leader, and the others are the ones that must notice.
-        let loser = if term > group(&mut cluster, new).term() { new } else { complete };
         cluster.start(complete);
         let is_diverged = |cluster: &mut Cluster| {
             cluster.step(&QUIET);
-            group(cluster, loser).damage() == Damage::Diverged
+            group(cluster, complete).damage() == Damage::Diverged
         };
         assert!((0..600).any(|_| is_diverged(&mut cluster)), "seed {seed}");
         assert!(group(&mut cluster, complete).last_index() >= last, "seed {seed}");
@@ -234,41 +232,47 @@ fn the_last_confirmed_entry_is_saved_before_entries_or_a_snapshot_replace_it() {
 }
 
 #[test]
-fn a_returning_member_repairs_a_majority_with_another_history() {
-    // The commit index of the others may be that of the new leader's first entry.
-    for (later, restarts) in (2..8).flat_map(|later| [(later, false), (later, true)]) {
-        let (mut cluster, [complete, reset, behind]) = three_members(later.into());
+fn a_returning_member_gives_way_to_the_majority() {
+    for seed in 0..4 {
+        let (mut cluster, [complete, reset, behind]) = three_members(seed);
         let copy = cluster.members[reset].disk.copy();
         cluster.crash(behind);
+        commit(&mut cluster, 10);
         for _ in 0..4 {
             group(&mut cluster, complete).step_down_and_campaign();
             run(&mut cluster);
         }
-        commit(&mut cluster, 1);
-        let last = group(&mut cluster, complete).last_index();
         (0..3).for_each(|at| cluster.crash(at));
+        // Otherwise a message in flight would tell the others the term.
+        run(&mut cluster);
         cluster.members[reset].disk.reset_to(copy);
         [reset, behind].into_iter().for_each(|at| cluster.start(at));
         run(&mut cluster);
-        commit(&mut cluster, later);
-        run(&mut cluster);
-        cluster.members.iter_mut().for_each(|member| member.may_diverge = true);
-        cluster.withholds_snapshots = true;
-        // Otherwise the two could elect one of themselves again.
+        commit(&mut cluster, 2);
+        (cluster.members[complete].may_diverge, cluster.withholds_snapshots) = (true, true);
         cluster.crash(behind);
-        for at in [complete, behind] {
-            cluster.start(at);
-            run(&mut cluster);
-        }
-        assert_eq!([reset, behind].map(|at| group(&mut cluster, at).damage()), [Damage::Diverged; 2]);
-        if restarts {
-            cluster.crash(complete);
-            cluster.start(complete);
-        } else {
-            assert!(group(&mut cluster, complete).commit() <= last, "no other member has its first entry");
-        }
+        cluster.start(complete);
+        run(&mut cluster);
+        assert_eq!(leader(&cluster), None, "neither history has a majority");
+        cluster.start(behind);
+        run(&mut cluster);
+        assert_eq!(group(&mut cluster, complete).damage(), Damage::Diverged);
+
+        let first = leader(&cluster).unwrap();
+        cluster.crash(if first == reset { behind } else { reset });
+        let committed = group(&mut cluster, first).commit();
+        (0..20).for_each(|_| _ = group(&mut cluster, first).propose(Bytes::new()).unwrap());
+        run(&mut cluster);
+        assert_eq!(
+            group(&mut cluster, first).commit(),
+            committed,
+            "the other history has a higher commit index"
+        );
+
+        cluster.crash(first);
+        cluster.start(first);
         cluster.withholds_snapshots = false;
         run(&mut cluster);
-        assert!(cluster.has_settled(&VOTERS), "{later} later entries");
+        assert!(group(&mut cluster, complete).is_intact(), "it has voted for the sender of its snapshot");
     }
 }

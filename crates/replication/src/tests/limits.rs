@@ -228,9 +228,13 @@ fn a_leader_learns_the_commit_index_from_members() {
     let mut cluster = three_members();
     cluster.crash(1);
     cluster.crash(2);
+    let index = cluster.members[0].group.as_mut().unwrap().propose(Bytes::from(vec![7; 10])).unwrap();
+    (0..20).for_each(|_| cluster.step(&Faults::NONE));
     let clock = cluster.members[0].clock(cluster.now);
     let first = cluster.members[0].group.as_mut().unwrap();
-    let index = first.propose(Bytes::from(vec![7; 10])).unwrap();
+    first.become_follower(first.term());
+    first.raw.raft.become_candidate();
+    first.raw.raft.become_leader();
     assert!(first.commit() < index);
     let mut answer = Message::default();
     answer.set_msg_type(MessageType::MsgHeartbeatResponse);

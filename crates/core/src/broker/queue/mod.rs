@@ -241,7 +241,7 @@ impl Queue {
 
     /// Whether the queue has sent dead letters or due messages that their targets have not stored yet.
     #[must_use]
-    pub fn has_dead_letters_in_flight(&self) -> bool {
+    pub fn awaits_targets(&self) -> bool {
         self.dead_letters.in_flight(&self.states) > 0
     }
 

@@ -471,7 +471,7 @@ impl Leader {
     fn finish_draining(&mut self, group: &mut Group, metadata_index: u64, now_ms: u64) {
         let Some(Handover::Draining { to, until_ms }) = self.handover else { return };
         let is_delivering = self.delivers_from.is_some() && self.pending_responses.has_lease();
-        let is_sending = self.shard.intact_queues().any(|(_, queue)| queue.has_dead_letters_in_flight());
+        let is_sending = self.shard.intact_queues().any(|(_, queue)| queue.awaits_targets());
         if is_sending && self.delivers_from.is_some() && now_ms < until_ms {
             return;
         }
