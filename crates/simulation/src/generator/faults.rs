@@ -18,8 +18,8 @@ const NODE_FAULTS: [&str; 13] = [
     "memory alarm",
     "upgrade",
 ];
-const CLUSTER_FAULTS: [&str; 7] =
-    ["late binding", "cut", "isolate", "partition", "firewall", "reset", "move leader"];
+const CLUSTER_FAULTS: [&str; 8] =
+    ["late binding", "lost answers", "cut", "isolate", "partition", "firewall", "reset", "move leader"];
 
 pub(super) const CHECKPOINT_FLUSHED: &str = "a checkpoint is flushed but the log is not released";
 
@@ -151,6 +151,7 @@ impl Generator {
             "upgrade" => return vec![Op::Upgrade],
             "late binding" => return self.late_binding(),
             "lost writes" => return self.lose_writes(),
+            "lost answers" => return self.lose_answers(),
             "cut" => Fault::Cut { from: node, to },
             "isolate" => Fault::Isolate { node },
             "partition" => Fault::Partition { side: self.random.below(1 << self.setup.nodes) as u8 },
@@ -178,6 +179,20 @@ impl Generator {
         ops.extend((0..self.setup.clients.len()).map(|client| Op::Publish(Publish { client, ..publish })));
         ops.extend([self.traffic(), self.any_request()].concat());
         ops.extend([Op::Wait { ms: 300 }, Op::Fault(Fault::Crash { node, loses_power: true })]);
+        ops
+    }
+
+    /// A leader executes publishes, but fails before its answers arrive. The next one must give the same answers.
+    fn lose_answers(&mut self) -> Vec<Op> {
+        // The last queue is the one that may be full.
+        let publish = self.direct_publish(self.setup.queues.len() - 1);
+        let (client, to) = (publish.client, self.setup.clients[publish.client].node);
+        let node = (to + 1) % self.setup.nodes;
+        let send = [Op::Publish(publish), Op::EndTransaction { client, commits: true }, Op::Wait { ms: 300 }];
+        let mut ops = self.move_leaders(node);
+        for fault in [Fault::Cut { from: node, to }, Fault::Crash { node, loses_power: false }] {
+            ops.extend(send.iter().cloned().chain([Op::Fault(fault)]));
+        }
         ops
     }
 

@@ -24,6 +24,7 @@ const GAPS: FaultSubject = (&["trap"], &[1]);
 const CLUSTER_GAPS: FaultSubject = (&["trap"], &[3]);
 const LOST_WRITES: FaultSubject = (&["lost writes"], &[1, 3]);
 const CLUSTER_LOST_WRITES: FaultSubject = (&["lost writes", "classic queues"], &[3]);
+const LOST_ANSWERS: FaultSubject = (&["lost answers"], &[3]);
 const LAST_WORDS: FaultSubject = (&["crash after an answer"], &[1, 1, 3]);
 const POWER: FaultSubject = (&["outage", "crash", "relaxed sync", "crash after an answer"], &[1]);
 const DISKS: FaultSubject = (&["stall", "disk error", "full disk", "memory alarm", "weak disk"], &[1, 1, 3]);
@@ -40,7 +41,8 @@ const MEMBERS: FaultSubject = (
     &["weak disk", "replace disk", "crash", "definitions file", "long faults", "overlapping faults"],
     &[3, 5, 5],
 );
-const FAULT_SUBJECTS: [FaultSubject; 18] = [
+const FAULT_SUBJECTS: [FaultSubject; 19] = [
+    LOST_ANSWERS,
     LOST_WRITES,
     CLUSTER_LOST_WRITES,
     GAPS,
@@ -141,7 +143,7 @@ const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 34] = [
     (&["no consumers", "full queues", "jobs", "copies"], &[LAST_WORDS, FAILOVERS]),
     (&["no consumers", "full queues", "jobs", "crash after an answer"], &[LAST_WORDS]),
     (&["dead letters", "chain", "little memory", "no consumers", "consumers leave"], &[NONE]),
-    (&["no consumers", "full queues", "full target", "crowds"], &[FAILOVERS, LINKS]),
+    (&["no consumers", "full queues", "full target", "crowds"], &[LOST_ANSWERS]),
 ];
 
 /// The subjects of strict seeds.
