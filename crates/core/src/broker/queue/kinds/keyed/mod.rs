@@ -420,7 +420,12 @@ impl Deliveries {
         let counts = &mut queue.counters.messages;
         *(if no_ack { &mut counts.deliver_no_ack } else { &mut counts.deliver }) += 1;
         counts.redeliver += u64::from(entry.redelivered);
-        if seq + 1 == end {
+        // The first level stays in memory. The first messages of other tenants would wait behind a requeued one that must be
+        // read from disk, while the lanes of large tenants continue.
+        if seq + 1 == end
+            && (queue.states.store.layout().tenants.is_none()
+                || at.lane != levels(queue.states.lanes()).start)
+        {
             queue.states.unload_behind_cursor(&queue.options, first);
         }
         match shared {
