@@ -14,17 +14,18 @@ use crate::base::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
 use crate::cluster::inputs::{GroupControl, GroupInput};
 use crate::cluster::queue_requests::Response;
 
-/// Returns a queue, its leader, and the target of its dead letters. Only that node knows the target.
+/// Returns a queue, its leader, and the target of its dead letters.
 fn declare_with_target(cluster: &mut TestCluster) -> (QueueId, NodeId, TargetQueue) {
     let arguments = [("x-dead-letter-exchange", ""), ("x-dead-letter-routing-key", "target")];
     let queue = cluster.declare_with("q", &arguments);
-    let leader = cluster.leader();
-    let shared = Arc::clone(&cluster.nodes[&leader].task.shared);
-    let target = shared.change_topology(|topology| {
-        topology.apply(Command::CreateVhost { name: "/".to_owned() }).unwrap();
-        topology.apply(declare("target", &[])).unwrap().queue.unwrap().target()
+    let targets = [1, 2, 3].map(|node| {
+        cluster.nodes[&node].task.shared.change_topology(|topology| {
+            topology.apply(Command::CreateVhost { name: "/".to_owned() }).unwrap();
+            topology.apply(declare("target", &[])).unwrap().queue.unwrap().target()
+        })
     });
-    (queue, leader, target)
+    let leader = cluster.leader();
+    (queue, leader, targets[usize::from(leader) - 1])
 }
 
 #[test]
@@ -115,7 +116,8 @@ fn a_handover_waits_a_while_for_dead_letters_in_flight_and_sends_no_others() {
             reply_to.complete(true);
         }
         cluster.advance(if target_answers { 100 } else { 600 });
-        assert_eq!(cluster.status(leader).leader, Some(next));
+        assert_ne!(cluster.status(leader).leader, Some(leader));
+        assert_eq!(cluster.leader_except(&[leader]), next);
         assert_eq!(message_count(&mut cluster, queue), if target_answers { 1 } else { 2 });
     }
 }
