@@ -407,21 +407,29 @@ impl Channel {
         }
     }
 
-    /// Takes the fields with which the broker closes the channel or its connection.
-    pub(super) fn on_refusal(&mut self, mut fields: Decoder<'_>, is_expected: bool, model: &mut Model) {
-        if self.has_ended() {
-            return;
-        }
+    /// Takes the fields with which the broker closes one channel, or the connection of several.
+    pub(super) fn on_refusal(
+        channels: &mut [Self],
+        mut fields: Decoder<'_>,
+        is_expected: bool,
+        model: &mut Model,
+    ) {
         let (code, text) = (fields.u16(), fields.short());
-        tracing::debug!(target: "client", channel = self.id, "closed with {code} {text}");
-        model.closed_by_broker(self.id, code, &text);
-        if !is_expected && !matches!(self.awaited, Some(Purpose::Violation)) {
-            model.refused(self.id, code, &text);
+        let open: Vec<_> = channels.iter_mut().filter(|it| !it.has_ended()).collect();
+        open.iter().for_each(|it| model.closed_by_broker(it.id, code, &text));
+        let innocent =
+            open.iter().filter(|it| !is_expected && !matches!(it.awaited, Some(Purpose::Violation)));
+        let innocent: Vec<_> = innocent.map(|it| it.id).collect();
+        if !innocent.is_empty() {
+            model.refused(&innocent, code, &text);
         }
-        if let (406, Some(Purpose::Commit(_, ids))) = (code, &self.awaited) {
-            model.commit_refused(ids);
+        for channel in open {
+            tracing::debug!(target: "client", channel = channel.id, "closed with {code} {text}");
+            if let (406, Some(Purpose::Commit(_, ids))) = (code, &channel.awaited) {
+                model.commit_refused(ids);
+            }
+            channel.end(false, model);
         }
-        self.end(false, model);
     }
 
     fn on_method(&mut self, mut fields: Decoder<'_>, model: &mut Model) {
@@ -429,7 +437,7 @@ impl Channel {
         match (fields.u16(), fields.u16()) {
             (10, 60) => self.blocked_bytes = fields.short().contains("memory").then_some(0),
             (10, 61) => self.blocked_bytes = None,
-            (20, 40) => self.on_refusal(fields, false, model),
+            (20, 40) => Self::on_refusal(std::slice::from_mut(self), fields, false, model),
             (60, 30) => self.consumers[consumer_of(&fields.short())].is_active = false,
             (60, 50) => self.content = content(None),
             (60, 60) => {

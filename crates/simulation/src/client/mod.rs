@@ -181,11 +181,7 @@ impl Connection {
             (1, [0, 10, 0, 50, fields @ ..]) => {
                 self.stage = Stage::Refused;
                 self.output.extend(wire::method(&Encoder::method(10, 51)));
-                let is_expected = self.is_violated;
-                return self
-                    .channels
-                    .iter_mut()
-                    .for_each(|it| it.on_refusal(Decoder(fields), is_expected, model));
+                return Channel::on_refusal(&mut self.channels, Decoder(fields), self.is_violated, model);
             }
             (1, [0, 10, 0, 41, ..]) => self.stage = Stage::Open,
             (1, [0, 20, 0, 40, ..]) => self.output.extend(wire::frame(1, number, &Encoder::method(20, 41).0)),

@@ -57,7 +57,15 @@ impl Model {
     }
 
     /// The broker has closed a channel or connection, although the client has kept the protocol.
-    pub(crate) fn refused(&mut self, channel: ChannelId, code: u16, text: &str) {
+    /// One of the closed channels must have given the reason.
+    pub(crate) fn refused(&mut self, channels: &[ChannelId], code: u16, text: &str) {
+        let has_reason = channels.iter().any(|channel| self.may_be_refused(*channel, code, text));
+        self.require(Rule::RefusalHasReason, has_reason, || {
+            format!("a request is refused without a reason: {code} {text} (channels {channels:?})")
+        });
+    }
+
+    fn may_be_refused(&self, channel: ChannelId, code: u16, text: &str) -> bool {
         let (state, queue) = (&self.channels[channel], self.named_queue(text));
         let commit = state.request.and_then(|request| request.commit);
         // A transaction is routed when it publishes, but learns only at its commit that the node was behind then.
@@ -65,7 +73,7 @@ impl Model {
         let first = commit.and_then(|commit| self.commits[commit].first).map(|id| self.messages[id].sent);
         let since = first.into_iter().chain(state.busy_since()).min().unwrap_or_else(now);
         let is_missing = queue.is_some_and(|queue| !self.has_existed_since(queue, since));
-        let has_reason = match (code, commit, queue) {
+        match (code, commit, queue) {
             (404 | 406, ..) if is_missing => true,
             // No fault deletes a queue, and a missing leader or an outdated node is no reason for a final error.
             (404, ..) if !text.contains("home node") && !text.contains("has stopped") => false,
@@ -83,10 +91,7 @@ impl Model {
                 let queues = (0..self.setup.queues.len()).filter(|it| queue.is_none_or(|named| named == *it));
                 Excuse::Unavailable.covers(self.may_be_unavailable(state.spec.node, queues, since))
             }
-        };
-        self.require(Rule::RefusalHasReason, has_reason, || {
-            format!("a request is refused without a reason: {code} {text} (channel {channel})")
-        });
+        }
     }
 
     /// docs/reference/clusters.md: "A commit is refused with 406 if it settles a message that was returned to its queue"
