@@ -247,7 +247,7 @@ impl Group {
                 if self.repair.damage == Damage::Diverged {
                     (message.log_term, message.index) = self.log_end();
                 } else if self.has_other_history(message, received.note.as_ref()) {
-                    // Answered like any log that is too short, so that the candidate learns the term.
+                    // The `raft` crate refuses a candidate with an empty log, and tells it the current term.
                     (message.log_term, message.index, message.commit) = (0, 0, 0);
                 }
                 // While a snapshot is being installed, the log is still complete, so this member can compare
@@ -431,8 +431,8 @@ impl Group {
     /// they are committed. It needs to know in order to make a useful snapshot for a member whose log begins
     /// later.
     ///
-    /// This is true only for entries of earlier terms. A member that names one of this term counts in another history, and
-    /// the leader would confirm entries that only it has. See the test
+    /// Only entries of earlier terms count, because no member knows more about this term than its leader. A higher index
+    /// belongs to another history, and accepting it would confirm entries that no follower has. See the test
     /// `a_returning_member_gives_way_to_the_majority`.
     fn learn_commit(&mut self, message: &Message) {
         let is_earlier = self.raw.store().entries.term(message.commit).is_some_and(|term| term < self.term());
