@@ -14,6 +14,7 @@ use super::effect::{DeathReason, Effect};
 use super::states::MessageStates;
 use super::store::{Segment, SegmentPosition, to_usize};
 use crate::broker::batch;
+use crate::broker::seq_set::SeqSet;
 
 /// Maximum number of a queue's dead letters and delayed messages that are in flight to their targets.
 pub(super) const DEAD_LETTERS_IN_FLIGHT_MAX: usize = if crate::HAS_SMALL_LIMITS { 64 } else { 16 * 1024 };
@@ -153,6 +154,13 @@ impl DeadLetters {
     #[cfg(test)]
     pub(super) fn pending_count(&self) -> u64 {
         self.pending.len()
+    }
+
+    /// Returns the dead letters that wait for their turn. This leader has sent none of them.
+    pub(super) fn unsent(&self) -> SeqSet {
+        let mut unsent = SeqSet::default();
+        self.pending.runs.iter().for_each(|run| unsent.insert(run.first, run.end()));
+        unsent
     }
 
     pub(super) fn configure(&mut self, options: &Options) {

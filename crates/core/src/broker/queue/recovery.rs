@@ -81,8 +81,10 @@ impl Queue {
     /// at a clean shutdown.
     #[must_use]
     pub fn delivered_below(&self) -> Vec<u64> {
+        let unsent = self.dead_letters.unsent();
         let sent_below = |lane: &Lane| {
-            self.states.withheld().range(lane.base()..lane.next_seq()).next_back().map_or(0, |seq| seq + 1)
+            let mut withheld = self.states.withheld().range(lane.base()..lane.next_seq());
+            withheld.rfind(|seq| !unsent.contains(**seq, **seq + 1)).map_or(0, |seq| seq + 1)
         };
         let below = |lane: &Lane| {
             let marks = self.states.marks(lane);
