@@ -358,7 +358,10 @@ impl Queue {
     pub(super) fn resume_commits(&mut self, effects: &mut Vec<Effect>) {
         self.send_forwards(|_| true, effects);
         let tables = self.states.store.tables();
-        let released = tables.released().keys().map(|seq| (*seq, DeathReason::Expired));
+        // Released messages of a delay queue are due, and leave in the order of their due times like the others.
+        let has_half_messages = self.options.settings().transactions.is_some();
+        let released = tables.released().keys().filter(|_| has_half_messages);
+        let released = released.map(|seq| (*seq, DeathReason::Expired));
         let reason = |seq| match self.options.delivery_limit {
             Some(limit) if u64::from(self.states.store.requeues(seq)) > limit => DeathReason::DeliveryLimit,
             _ => DeathReason::Rejected,
@@ -392,6 +395,7 @@ impl Queue {
     /// Returns the key by which targets recognise a committed half message of this queue, whose ID is `source`.
     #[must_use]
     pub fn commit_key(&self, source: QueueId, seq: u64) -> Option<CommitKey> {
+        self.options.settings().transactions.as_ref()?;
         let number = *self.states.store.tables().released().get(&seq)?;
         Some(CommitKey { source, number, completed_below: self.states.store.commits_completed_below() })
     }

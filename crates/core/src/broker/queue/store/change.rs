@@ -79,7 +79,8 @@ pub(crate) enum Change {
     /// Forgets the outcomes that are too old at this time. Clients may then use their IDs again, and a new leader whose
     /// clock is behind must not apply an old outcome to a new half message.
     ForgetOutcomes(u64),
-    /// The half message `seq` must be sent to its targets as the commit `number`, also after a failure.
+    /// The message `seq` may leave its exchange from now on: a half message was committed, or the delay of a replicated
+    /// message with an ID has ended. `number` orders the releases, and targets recognise a repeated commit by it.
     Release { seq: u64, number: u64 },
     /// A commit, or any consumer of a replicated queue, has given up this message. It stays until it has been dead-lettered or
     /// dropped. Without this change a failure in between would deliver it again, even if the commit's publishes are stored.

@@ -178,6 +178,10 @@ impl Store {
         self.names.as_ref().map_or(0, |names| names.in_doubt)
     }
 
+    pub(crate) fn has_name(&self, seq: u64) -> bool {
+        self.names.is_some() && self.segment_of(seq).is_some_and(|segment| segment.name_entry(seq).is_some())
+    }
+
     /// Returns the numbers of the unsettled messages with an ID, in ascending order.
     pub(crate) fn named(&self, hash: NameHash) -> impl Iterator<Item = u64> {
         let entry = hash.entry(Role::Message);

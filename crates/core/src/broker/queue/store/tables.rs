@@ -116,7 +116,7 @@ pub(crate) struct Tables {
     pub(super) tenant_lanes: BTreeMap<Vec<u8>, u8>,
     pub(super) offsets: BTreeMap<String, StoredOffset>,
     pub(super) outcomes: Outcomes,
-    /// The numbers of the commits of half messages that are still here, by message number and in their own order.
+    /// The numbers of the releases of messages that are still here, by message number and in their own order.
     released: BTreeMap<u64, u64>,
     release_numbers: BTreeSet<u64>,
     pub(super) rejected: BTreeSet<u64>,
@@ -195,7 +195,7 @@ impl Tables {
         self.outcomes.has_old(now_ms)
     }
 
-    /// Returns the committed half messages, with the numbers of their commits.
+    /// Returns the messages that may have left their exchange, with the numbers of their releases.
     pub(crate) fn released(&self) -> &BTreeMap<u64, u64> {
         &self.released
     }

@@ -190,9 +190,27 @@ impl Queue {
         if cancelled.is_empty() { Err(Refusal::Failed(Failure::NotFound)) } else { Ok(()) }
     }
 
-    /// Whether a message may have been routed before the restart or leader change. Returns `None` until the messages
-    /// that were due then are loaded.
+    /// Tells the next leader that a message with an ID is about to leave. A group sends it only after this is committed.
+    ///
+    /// The next leader must not confirm the cancellation of a message that a consumer has got. Without this record it
+    /// could tell only from the due time, which may be on disk, and would have to refuse cancellations until it has read it.
+    pub(in crate::broker::queue) fn log_end_of_delay(&mut self, seq: u64) {
+        let store = &mut self.states.store;
+        if self.options.replicated && store.has_name(seq) && !store.tables().released().contains_key(&seq) {
+            let number = store.issue_stamp();
+            store.record(&Change::Release { seq, number });
+        }
+    }
+
+    /// Whether a message with an ID may have been routed before the restart or leader change. A queue without replicas
+    /// does not wait for its log before it sends, so after a crash it returns `None` until the due messages are loaded.
     fn may_have_left(&self, seq: u64) -> Option<bool> {
+        if self.options.replicated {
+            return Some(self.states.store.tables().released().contains_key(&seq));
+        }
+        if seq >= self.states.marks_at(seq).redelivered_below {
+            return Some(false);
+        }
         let segment = self.states.store.segment_of(seq)?;
         if let Some(record) = segment.record(seq) {
             return Some(self.may_have_sent(seq, DeathReason::Expired, record));
@@ -230,7 +248,10 @@ impl Queue {
         effects: &mut Vec<Effect>,
     ) -> bool {
         let due_at_ms = Some(now_ms.saturating_add(delay_ms.min(half_messages::NEVER_MS)) + 1);
-        let is_waiting = self.states.is_ready(seq) && !self.may_have_sent(seq, DeathReason::Expired, record);
+        let may_have_left = || {
+            self.may_have_left(seq).unwrap_or_else(|| self.may_have_sent(seq, DeathReason::Expired, record))
+        };
+        let is_waiting = self.states.is_ready(seq) && !may_have_left();
         let Some((message, _)) = batch::read(record).filter(|_| is_waiting) else { return false };
         self.replace_waiting(seq, &Message { due_at_ms, ..message }, batch::copies(record), now_ms, effects);
         true

@@ -185,6 +185,26 @@ fn a_claimed_message_can_be_neither_rescheduled_nor_cancelled() {
 }
 
 #[test]
+fn a_new_leader_answers_cancellations_without_reading_the_disk() {
+    let options = options(Features::default());
+    let mut stored =
+        StoredQueue::new(Options { is_delay_queue: true, dead_letters: true, replicated: true, ..options });
+    stored.publish([100, 300, 60_000].map(|delay_ms| message(Role::Named, delay_ms, delay_ms, delay_ms)));
+    [Incident::Checkpoint, Incident::Checkpoint].into_iter().for_each(|incident| stored.undergo(incident));
+    stored.now_ms += 100;
+    stored.apply(QueueCommand::Tick);
+    assert_eq!(std::mem::take(&mut stored.sent), [100]);
+
+    // The leader fails before the target has answered.
+    stored.change_leader();
+    let results = [100, 300, 60_000].map(|id| request(&mut stored, Role::Cancel, id));
+    assert_eq!(results, [Err(Failure::NotFound), Ok(()), Ok(())]);
+    stored.apply(QueueCommand::DeliveriesRecovered);
+    stored.wait(60_000);
+    assert_eq!(stored.sent, [100]);
+}
+
+#[test]
 fn checks_are_counted_across_crashes() {
     let mut stored = transactional_exchange();
     stored.publish([message(Role::Half, 7, 1, 100)]);
