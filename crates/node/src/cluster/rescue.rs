@@ -167,7 +167,8 @@ pub(crate) fn save_replaced(
                 messages = count,
                 path = %path.display(),
                 "kept messages that the new leader lacks; that is normal after a failover, for messages without a confirm. \
-                 Only if a volume was reset to a snapshot, move the file to the folder `rescued` to publish them"
+                 Only if a volume was reset to a snapshot, move the file to the folder `rescued` to publish them, \
+                 with the extension .waiting"
             );
         }
         done();
