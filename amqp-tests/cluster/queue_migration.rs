@@ -310,6 +310,24 @@ fn delivery_counts_continue_after_a_migration() {
     });
 }
 
+#[test]
+fn a_job_that_a_migration_cuts_short_says_so() {
+    let nodes = Nodes::on_loopback(3);
+    Runtime::new().expect("a runtime").block_on(async {
+        let (_connection, channel) = open(&nodes.addresses()[2]).await;
+        declare(&channel, FieldTable::default()).await;
+        publish(&Observations::default(), &channel, &mut 0, 500).await.expect("the node is there");
+    });
+    let api = super::http_api::HttpApi::at(&nodes.management()[2]);
+    let slowly = serde_json::json!({"filter": {}, "rate": 1});
+    let (status, job) = api.request("POST", &format!("/queues/%2F/{QUEUE}/messages/delete"), &slowly);
+    assert_eq!(status, 201, "{job}");
+    set_policy(&nodes);
+    let job = super::message_jobs::await_job(&api, &job);
+    assert_eq!(job["state"], "failed", "{job}");
+    assert!(job["reason"].as_str().is_some_and(|reason| reason.contains("start it again")), "{job}");
+}
+
 /// Pauses or resumes the queue.
 fn set_queue_state(nodes: &Nodes, action: &str) {
     let address = format!("http://{}/api/queues/%2f/{QUEUE}/{action}", nodes.management()[0]);
