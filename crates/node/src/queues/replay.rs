@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use warren_core::broker::batch::Batch;
 use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{self, Queue};
+use warren_core::broker::queue::{self, Delivered, Queue};
 use warren_storage::{Entry, StorageError};
 
 use crate::base::containment::planted_panic;
@@ -60,7 +60,7 @@ pub(crate) fn replay(
 pub(crate) struct CleanStop {
     /// Whether the last record of each shard is a clean stop.
     shards: BTreeMap<u16, bool>,
-    delivered_below: BTreeMap<QueueId, (u16, Vec<u64>)>,
+    delivered: BTreeMap<QueueId, (u16, Delivered)>,
 }
 
 impl CleanStop {
@@ -68,19 +68,19 @@ impl CleanStop {
     pub(crate) fn note(&mut self, shard: u16, kind: u8, payload: &[u8]) -> Option<bool> {
         self.shards.insert(shard, kind == record::CLEAN_STOP);
         if kind == record::DELIVERED {
-            let (id, below) = record::read_delivered(payload)?;
-            self.delivered_below.insert(id, (shard, below));
+            let (id, delivered) = record::read_delivered(payload)?;
+            self.delivered.insert(id, (shard, delivered));
         } else if kind == record::STARTED {
             // A queue that is broken at the next stop writes no new record, and its old one must not count then.
-            self.delivered_below.retain(|_, (of_shard, _)| *of_shard != shard);
+            self.delivered.retain(|_, (of_shard, _)| *of_shard != shard);
         }
         Some([record::STARTED, record::DELIVERED, record::CLEAN_STOP].contains(&kind))
     }
 
     /// Returns the argument for [`Queue::finish_recovery`].
-    pub(crate) fn delivered_below(&self, id: QueueId) -> Option<&[u64]> {
+    pub(crate) fn delivered(&self, id: QueueId) -> Option<&Delivered> {
         let is_clean = self.shards.values().all(|is_clean| *is_clean);
-        self.delivered_below.get(&id).filter(|_| is_clean).map(|(_, below)| below.as_slice())
+        self.delivered.get(&id).filter(|_| is_clean).map(|(_, delivered)| delivered)
     }
 }
 

@@ -119,7 +119,7 @@ impl BrowsedMessage {
             None => RecordLocation::InChunk(segment.first(), segment.position(seq)),
         };
         let is_requeued = states.was_returned(seq) || state == MessageState::Delayed || requeues > 0;
-        let may_have_left = seq < states.marks_at(seq).redelivered_below;
+        let may_have_left = states.may_have_left(seq);
         Self { seq, state, redelivered: is_requeued || may_have_left, may_have_left, requeues, record }
     }
 }

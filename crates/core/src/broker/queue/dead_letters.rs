@@ -189,7 +189,7 @@ impl DeadLetters {
             let by_queue_ms = options.message_ttl_ms.map(|ttl_ms| message.enqueued_ms.saturating_add(ttl_ms));
             by_queue_ms.into_iter().chain(message.due_at_ms).any(|at_ms| self.was_due_before_recovery(at_ms))
         };
-        seq < states.marks_at(seq).redelivered_below
+        states.may_have_left(seq)
             && (reason != DeathReason::Expired || batch::read(record).is_some_and(was_due))
     }
 

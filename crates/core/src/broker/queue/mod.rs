@@ -97,6 +97,7 @@ pub use priorities::Priorities;
 pub use producers::{ProducerInfo, ProducerStats};
 pub use promises::TransactionId;
 pub use sizes::Sizes;
+pub use states::Delivered;
 pub use store::{
     Changes, ChunkData, ChunkWrite, CommitKey, Digest, SeqRange, chunk_fits, join_parts, part_count, record,
     records_in_chunk,
@@ -179,9 +180,9 @@ impl Queue {
     }
 
     /// Derives a leader from its store: for a new queue, after a restart, and after a change of the leader.
-    fn lead(mut store: Store, options: Options, delivered_below: Option<&[u64]>, now_ms: u64) -> Self {
+    fn lead(mut store: Store, options: Options, delivered: Option<&Delivered>, now_ms: u64) -> Self {
         store.begin_leading(options.durable, now_ms);
-        let states = MessageStates::new(store, &options, delivered_below, now_ms);
+        let states = MessageStates::new(store, &options, delivered, now_ms);
         let are_tokens_in_doubt = options.migration != MigrationState::None && !states.store.has_tables();
         let pending_start = Some(Start { are_tokens_in_doubt });
         let mut queue = Self { states, last_used_ms: now_ms, pending_start, ..Self::default() };
@@ -372,6 +373,7 @@ impl Queue {
         for seq in seqs.iter().copied() {
             if self.states.is_claimed(seq) {
                 self.states.mark_redelivered_up_to(seq);
+                self.states.set_undoes_release(seq, false);
             }
         }
     }

@@ -38,6 +38,8 @@ pub enum Operation {
     Reschedule(String, u64),
     /// Send a check for the half message with this ID.
     Check(String),
+    /// A job is about to move these delayed messages, which it has claimed. It must wait for the result.
+    PrepareMove(Vec<u64>),
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -122,6 +124,7 @@ impl Queue {
                 Result::Done(waiting.count() as u64)
             }
             Operation::Check(_) => self.check_now(records, effects),
+            Operation::PrepareMove(seqs) => self.prepare_move(seqs),
         })
     }
 }

@@ -10,8 +10,8 @@
 
 use bytes::Bytes;
 
-use super::store::{Change, Lane, Segment};
-use super::{Changes, Digest, Effect, Queue};
+use super::store::{Change, Segment};
+use super::{Changes, Delivered, Digest, Effect, Queue};
 use crate::broker::seq_set::SeqSet;
 
 /// The knowledge that a leader keeps for its first command.
@@ -77,20 +77,10 @@ impl Queue {
         self.states.store.append_tables(row);
     }
 
-    /// Returns for each lane the number from which no message was delivered or sent to another queue. It is saved
-    /// at a clean shutdown.
+    /// Returns what the queue logs at a clean stop. `ranges_left` limits its size, and is shared by all queues of a log entry.
     #[must_use]
-    pub fn delivered_below(&self) -> Vec<u64> {
-        let unsent = self.dead_letters.unsent();
-        let sent_below = |lane: &Lane| {
-            let mut withheld = self.states.withheld().range(lane.base()..lane.next_seq());
-            withheld.rfind(|seq| !unsent.contains(**seq, **seq + 1)).map_or(0, |seq| seq + 1)
-        };
-        let below = |lane: &Lane| {
-            let marks = self.states.marks(lane);
-            marks.cursor.max(marks.redelivered_below).max(sent_below(lane))
-        };
-        self.states.lanes().iter().map(below).collect()
+    pub fn delivered(&self, ranges_left: &mut usize) -> Delivered {
+        self.states.delivered(&self.dead_letters.unsent(), ranges_left)
     }
 
     /// Restores the state from a row. Returns `None` if the row is invalid.
@@ -126,17 +116,17 @@ impl Queue {
         self.states.store.take_obsolete_chunks()
     }
 
-    /// Ends the replay, and makes the queue a leader. After a crash `delivered_below` is `None`, and all messages count
+    /// Ends the replay, and makes the queue a leader. After a crash `delivered` is `None`, and all messages count
     /// as delivered before.
-    pub fn finish_recovery(&mut self, delivered_below: Option<&[u64]>, now_ms: u64) {
+    pub fn finish_recovery(&mut self, delivered: Option<&Delivered>, now_ms: u64) {
         let (mut store, options) =
             (std::mem::take(&mut self.states.store), std::mem::take(&mut self.options));
         store.seal_all();
-        *self = Self::lead(store, options, delivered_below, now_ms);
+        *self = Self::lead(store, options, delivered, now_ms);
         self.dead_letters.set_recovered(now_ms, self.states.store.issue_stamp());
         if !self.options.replicated && !self.options.is_stream() {
             self.states.skip_used_seqs(now_ms);
-            self.pending_start = Some(Start { are_tokens_in_doubt: delivered_below.is_none() });
+            self.pending_start = Some(Start { are_tokens_in_doubt: delivered.is_none() });
         }
         self.drop_idle_lanes();
     }

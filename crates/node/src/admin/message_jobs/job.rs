@@ -390,6 +390,9 @@ impl JobRun<'_> {
         let is_claimed = |message: &PageMessage| claimed.seqs.binary_search(&message.seq).is_ok();
         let selected: Vec<_> = selected.into_iter().filter(is_claimed).collect();
         // `claimed` releases all messages that are not settled.
+        if self.queue.entry.delay_queue_of.is_some() {
+            self.queue.operate(Operation::PrepareMove(claimed.seqs.clone()), Vec::new()).await?;
+        }
         let (seqs, transfers) = self.transfers(&selected, to)?;
         let stored = self.send(&seqs, transfers).await;
         sometimes!("moved messages are in both queues");

@@ -78,6 +78,7 @@ impl<'a> Permissions<'a> {
             | Operation::Commit(_)
             | Operation::Rollback(_)
             | Operation::Reschedule(..)
+            | Operation::PrepareMove(_)
             | Operation::Check(_) => self.check_right(Right::Write, name),
         }
     }

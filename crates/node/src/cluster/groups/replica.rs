@@ -269,7 +269,7 @@ impl Replica {
             let mut queue = queue.unwrap_or_else(|| Queue::new(queue_options(entry), now_ms));
 
             let finished = contain(|| {
-                queue.finish_recovery(clean_stop.delivered_below(*id), now_ms);
+                queue.finish_recovery(clean_stop.delivered(*id), now_ms);
                 queue.begin_consumer_recovery();
                 queue.begin_delivery_recovery();
                 queue.take_obsolete_chunks()

@@ -87,6 +87,8 @@ pub(crate) use options::queue_options;
 
 /// Messages handled before other tasks get their turn.
 const ROUND_MESSAGES_MAX: usize = 32 * 1024;
+/// Runs of parked messages that a clean stop logs for all queues together, because a group needs them in one entry.
+const UNDELIVERED_RANGES_MAX: usize = 50_000;
 
 /// A queue and the shard's data about it.
 struct Slot {
@@ -571,10 +573,11 @@ impl Shard {
     /// Otherwise a crash in the next run would find the old records, and deliver messages a second time without the
     /// flag `redelivered`.
     pub(crate) fn log_clean_stop(&mut self) {
+        let mut ranges_left = UNDELIVERED_RANGES_MAX;
         for (id, slot) in
             self.slots.iter().filter(|(_, slot)| slot.entry.survives_restart() && !slot.queue.is_broken())
         {
-            let head = record::delivered(*id, &slot.queue.delivered_below());
+            let head = record::delivered(*id, &slot.queue.delivered(&mut ranges_left));
             self.log.append(record::DELIVERED, head, bytes::Bytes::new());
         }
         self.log.append(record::CLEAN_STOP, Vec::new(), bytes::Bytes::new());

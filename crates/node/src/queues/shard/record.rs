@@ -11,6 +11,7 @@
 use bytes::Bytes;
 use warren_core::broker::codec;
 use warren_core::broker::ids::QueueId;
+use warren_core::broker::queue::Delivered;
 pub(crate) use warren_core::broker::queue::record::{CHANGES, ENQUEUE, SETTLE};
 use warren_storage::Append;
 
@@ -20,7 +21,7 @@ use crate::base::shared::METADATA_SHARD;
 const VERSION: u8 = 1;
 const U64_PAIR_BYTES: usize = 16;
 
-/// For each lane, the first sequence number that was never delivered.
+/// The messages of a queue that may have been delivered.
 pub(crate) const DELIVERED: u8 = 3;
 pub(crate) const CLEAN_STOP: u8 = 4;
 /// The shard has started. A preceding clean stop no longer counts.
@@ -35,11 +36,11 @@ pub(crate) const SESSION: u8 = 24;
 pub(crate) const METADATA_ROWS_PART: u8 = 25;
 
 /// Encodes the head of a [`DELIVERED`] record.
-pub(crate) fn delivered(queue: QueueId, below: &[u64]) -> Vec<u8> {
-    codec::encode(VERSION, &(queue, below))
+pub(crate) fn delivered(queue: QueueId, delivered: &Delivered) -> Vec<u8> {
+    codec::encode(VERSION, &(queue, delivered))
 }
 
-pub(crate) fn read_delivered(payload: &[u8]) -> Option<(QueueId, Vec<u64>)> {
+pub(crate) fn read_delivered(payload: &[u8]) -> Option<(QueueId, Delivered)> {
     codec::decode(VERSION, payload).ok()
 }
 

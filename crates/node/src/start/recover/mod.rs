@@ -412,10 +412,10 @@ impl<'a> Replay<'a> {
             self.salvage
                 .iter_mut()
                 .for_each(|salvage| salvage.count_losses(&entry, Some(&queue_state.queue)));
-            let delivered_below = self.clean_stop.delivered_below(entry.id);
+            let delivered = self.clean_stop.delivered(entry.id);
             let finished = contain(|| {
                 queue_state.queue.set_options(crate::queues::shard::queue_options(&entry));
-                queue_state.queue.finish_recovery(delivered_below, self.now_ms);
+                queue_state.queue.finish_recovery(delivered, self.now_ms);
                 queue_state.queue.take_obsolete_chunks()
             });
             let obsolete = finished.map_err(|reason| _ = self.panics.entry(id).or_insert(reason));

@@ -182,8 +182,8 @@ impl Queue {
             }
             // A delayed message leaves its exchange in the same way as a dead letter.
             Kind::InOrder | Kind::Keyed(_) | Kind::Waiting(_) => {
-                if self.options.is_delay_queue {
-                    self.log_end_of_delay(seq);
+                if self.options.is_delay_queue && self.options.replicated {
+                    self.log_release(seq);
                 }
                 self.states.trace(&self.options, Event::Expired, seq, effects);
                 self.dead_letters.remove_ready(&mut self.states, seq, DeathReason::Expired, effects);

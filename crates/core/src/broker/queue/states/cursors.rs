@@ -1,7 +1,9 @@
 //! How far the leader has come in each lane.
 
 use super::MessageStates;
+use crate::broker::queue::SeqRange;
 use crate::broker::queue::store::{Lane, SegmentPosition};
+use crate::broker::seq_set::SeqSet;
 
 #[derive(Clone, Copy, Debug)]
 pub(in crate::broker::queue) struct LaneMarks {
@@ -20,14 +22,31 @@ impl LaneMarks {
     }
 }
 
-/// Sorted by the base of the lane. An entry outlives its lane, which continues with higher numbers if it is used again.
 #[derive(Debug, Default)]
-pub(super) struct Cursors(Vec<(u64, LaneMarks)>);
+pub(super) struct Cursors {
+    /// Sorted by the base of the lane. An entry outlives its lane, which continues with higher numbers if it is used again.
+    lanes: Box<[(u64, LaneMarks)]>,
+    /// Messages that no earlier leader has delivered, although they are below `redelivered_below` of their lane.
+    undelivered: Option<Box<SeqSet>>,
+}
 
 impl Cursors {
     #[inline]
     fn find(&self, base: u64) -> Result<usize, usize> {
-        self.0.binary_search_by_key(&base, |(base, _)| *base)
+        self.lanes.binary_search_by_key(&base, |(base, _)| *base)
+    }
+
+    pub(super) fn undelivered(&self) -> SeqSet {
+        self.undelivered.as_deref().cloned().unwrap_or_default()
+    }
+
+    pub(super) fn set_undelivered(&mut self, ranges: &[SeqRange]) {
+        self.undelivered = (!ranges.is_empty()).then(|| Box::new(ranges.to_vec().into()));
+    }
+
+    #[inline]
+    pub(super) fn is_undelivered(&self, seq: u64) -> bool {
+        self.undelivered.as_ref().is_some_and(|seqs| seqs.contains(seq, seq + 1))
     }
 }
 
@@ -36,7 +55,7 @@ impl MessageStates {
     pub(in crate::broker::queue) fn marks(&self, lane: &Lane) -> LaneMarks {
         self.cursors
             .find(lane.base())
-            .map_or_else(|_| LaneMarks::at_start(lane.base()), |at| self.cursors.0[at].1)
+            .map_or_else(|_| LaneMarks::at_start(lane.base()), |at| self.cursors.lanes[at].1)
     }
 
     /// Returns the marks of the lane that contains a message.
@@ -54,11 +73,11 @@ impl MessageStates {
     pub(super) fn marks_mut(&mut self, lane: usize) -> &mut LaneMarks {
         let base = self.lanes().get(lane).base();
         let at = self.cursors.find(base).unwrap_or_else(|at| {
-            self.cursors.0.reserve_exact(1);
-            self.cursors.0.insert(at, (base, LaneMarks::at_start(base)));
+            let (before, after) = self.cursors.lanes.split_at(at);
+            self.cursors.lanes = [before, &[(base, LaneMarks::at_start(base))], after].concat().into();
             at
         });
-        &mut self.cursors.0[at].1
+        &mut self.cursors.lanes[at].1
     }
 
     /// Returns the first number in a message's lane that was never delivered.
@@ -75,8 +94,15 @@ impl MessageStates {
         state.next_alive(cursor).map(|(index, seq)| (SegmentPosition { lane, index }, seq))
     }
 
+    /// Whether a consumer or another queue may have got a message before a restart or leader change.
+    #[inline]
+    pub(in crate::broker::queue) fn may_have_left(&self, seq: u64) -> bool {
+        seq < self.marks_at(seq).redelivered_below && !self.cursors.is_undelivered(seq)
+    }
+
     /// Lets a present message, and those before it in its lane, count as delivered before.
     pub(in crate::broker::queue) fn mark_redelivered_up_to(&mut self, seq: u64) {
+        self.cursors.undelivered.iter_mut().for_each(|seqs| seqs.remove(seq, seq + 1, drop));
         let lane = self.lanes().lane_of(seq);
         let marks = self.marks_mut(lane);
         marks.redelivered_below = marks.redelivered_below.max(seq + 1);

@@ -39,9 +39,10 @@ use crate::broker::trace::Event;
 use cursors::Cursors;
 use limits::Limits;
 pub(super) use order::DeliveredSpan;
+pub use recovery::Delivered;
 use requeued::Requeued;
 use watch::Watch;
-use withheld::Retries;
+use withheld::{Claim, Retries};
 
 #[derive(Debug, Default)]
 pub(super) struct MessageStates {
@@ -55,8 +56,8 @@ pub(super) struct MessageStates {
     /// Messages that are neither ready nor unacknowledged: being dead-lettered, in a retry delay, or claimed.
     withheld: BTreeSet<u64>,
     retries: Retries,
-    /// Messages in `withheld` that an operator moves, and whether each was delivered before.
-    claims: BTreeMap<u64, bool>,
+    /// Messages in `withheld` that an operator moves.
+    claims: BTreeMap<u64, Claim>,
     limits: Limits,
     cursors: Cursors,
     /// Messages that have entered since the recovery, and the exits that have occurred. Most queues know one or two.

@@ -4,6 +4,7 @@
 
 use std::ops::Range;
 
+use super::cursors::{Cursors, LaneMarks};
 use super::{MessageStates, Requeued, remove_due_time};
 use crate::broker::exit::Exit;
 use crate::broker::queue::consumers::{MessageSource, QueueConsumers, take_plain_run};
@@ -37,8 +38,8 @@ struct UndeliveredMessages<'q> {
     next: Option<u64>,
     /// End of the segment, or the next withheld message.
     end: u64,
-    cursor: u64,
-    redelivered_below: u64,
+    marks: LaneMarks,
+    cursors: &'q Cursors,
     due_times: &'q mut DueTimes,
     delivered: DeliveredSpan,
 }
@@ -54,22 +55,23 @@ impl MessageSource for UndeliveredMessages<'_> {
         let seq = self.next?;
         let (offset, length) = self.segment.locate(seq)?;
         remove_due_time(self.segment, seq, self.due_times);
-        self.cursor = seq + 1;
+        self.marks.cursor = seq + 1;
         self.next = self.segment.next_alive(seq + 1);
         self.delivered.add(offset..offset + length, 1);
         let requeues = self.segment.entry_requeues(seq);
-        Some((DeliveryEntry { seq, offset, redelivered: seq < self.redelivered_below, requeues }, length))
+        let redelivered = seq < self.marks.redelivered_below && !self.cursors.is_undelivered(seq);
+        Some((DeliveryEntry { seq, offset, redelivered, requeues }, length))
     }
 
     fn take_run(&mut self, max: u64, bytes: u64, entries: &mut Vec<DeliveryEntry>) -> u64 {
-        let Some(first) = self.next.filter(|seq| *seq >= self.redelivered_below) else { return 0 };
+        let Some(first) = self.next.filter(|seq| *seq >= self.marks.redelivered_below) else { return 0 };
         let end = self.end.min(first.saturating_add(max));
         let Some((count, records)) = take_plain_run(self.segment, first..end, bytes, entries) else {
             return 0;
         };
         self.delivered.add(records.clone(), count);
-        self.cursor = first + count;
-        self.next = self.segment.next_alive(self.cursor);
+        self.marks.cursor = first + count;
+        self.next = self.segment.next_alive(self.marks.cursor);
         u64::from(records.end - records.start)
     }
 }
@@ -211,13 +213,13 @@ impl MessageStates {
                 segment,
                 next: Some(seq),
                 end: next_withheld.unwrap_or(u64::MAX).min(segment.end()),
-                cursor: lane.cursor,
-                redelivered_below: lane.redelivered_below,
+                marks: lane,
+                cursors: &self.cursors,
                 due_times: &mut self.due_times,
                 delivered: DeliveredSpan::default(),
             };
             consumers.serve(&mut run, hint, served);
-            let (cursor, span) = (run.cursor, run.delivered);
+            let (cursor, span) = (run.marks.cursor, run.delivered);
             self.marks_mut(at.lane).cursor = cursor;
             span
         } else {
@@ -244,7 +246,7 @@ impl MessageStates {
         }
         self.count_body(seq, false);
         let marks = self.marks_of(at.lane);
-        let redelivered = seq < marks.cursor && self.requeued.remove(seq) || seq < marks.redelivered_below;
+        let redelivered = seq < marks.cursor && self.requeued.remove(seq) || self.may_have_left(seq);
         self.marks_mut(at.lane).cursor = marks.cursor.max(seq + 1);
         self.ready -= 1;
         self.unacked += 1;
@@ -258,7 +260,7 @@ impl MessageStates {
     pub(in crate::broker::queue) fn pass(&mut self, lane: usize, seq: u64, is_ready: bool) {
         self.marks_mut(lane).cursor = seq + 1;
         if is_ready {
-            self.requeued.insert(seq, seq < self.marks_of(lane).redelivered_below);
+            self.requeued.insert(seq, self.may_have_left(seq));
         }
     }
 

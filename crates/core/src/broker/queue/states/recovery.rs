@@ -1,8 +1,11 @@
 //! Derives the states of messages after a restart or leader change.
 
+use serde::{Deserialize, Serialize};
+
 use super::MessageStates;
-use crate::broker::queue::Options;
-use crate::broker::queue::store::{Change, Store, start_of_lane};
+use crate::broker::queue::store::{Change, Lane, Store, start_of_lane};
+use crate::broker::queue::{Options, SeqRange};
+use crate::broker::seq_set::SeqSet;
 
 /// Three times as many messages as a queue can receive in a millisecond.
 const SEQS_PER_MS: u64 = 1 << 15;
@@ -10,13 +13,52 @@ const SEQS_PER_MS: u64 = 1 << 15;
 const EPOCH_MS: u64 = 1_735_689_600_000;
 const MS_SINCE_EPOCH_MAX: u64 = (1 << 41) - 1;
 
+/// The messages that a queue may have delivered or sent to another queue. It logs this at a clean stop and before a planned
+/// change of the leader, so that the others need no flag `redelivered`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delivered {
+    /// For each lane, the number from which no message was.
+    below: Vec<u64>,
+    /// Earlier messages that were not either, because they have waited for their group or tenant.
+    except: Vec<SeqRange>,
+}
+
+#[cfg(test)]
+impl Delivered {
+    pub(crate) fn below(&self) -> &[u64] {
+        &self.below
+    }
+}
+
 impl MessageStates {
-    /// All messages are ready, except those in a retry delay. `delivered_below` has a number for each lane if the last
-    /// leader has stopped cleanly. Otherwise any message may have been delivered.
+    /// `unsent` are the dead letters that still wait for their turn. The exceptions take their number of ranges from
+    /// `ranges_left`; those that do not fit count as delivered.
+    pub(in crate::broker::queue) fn delivered(&self, unsent: &SeqSet, ranges_left: &mut usize) -> Delivered {
+        let below = |lane: &Lane| {
+            let mut withheld = self.withheld.range(lane.base()..lane.next_seq());
+            let sent_below =
+                withheld.rfind(|seq| !unsent.contains(**seq, **seq + 1)).map_or(0, |seq| seq + 1);
+            let marks = self.marks(lane);
+            marks.cursor.max(marks.redelivered_below).max(sent_below)
+        };
+        // This leader knows about the messages behind its cursors. For the others, the previous one's knowledge still holds.
+        let mut except = self.cursors.undelivered();
+        self.lanes().iter().for_each(|lane| except.remove(lane.base(), self.marks(lane).cursor, drop));
+        self.withheld.iter().for_each(|seq| except.remove(*seq, *seq + 1, drop));
+        except
+            .extend(self.requeued.iter().filter(|seq| !self.was_returned(*seq) && !self.may_have_left(*seq)));
+        let mut except = except.ranges();
+        except.truncate(*ranges_left);
+        *ranges_left -= except.len();
+        Delivered { below: self.lanes().iter().map(below).collect(), except }
+    }
+
+    /// All messages are ready, except those in a retry delay. `delivered` is known if the last leader has stopped cleanly.
+    /// Otherwise any message may have been delivered.
     pub(in crate::broker::queue) fn new(
         store: Store,
         options: &Options,
-        delivered_below: Option<&[u64]>,
+        delivered: Option<&Delivered>,
         now_ms: u64,
     ) -> Self {
         let mut states = Self { ready: store.alive(), entered: store.alive(), store, ..Self::default() };
@@ -24,12 +66,13 @@ impl MessageStates {
         for index in 0..states.lanes().count() {
             let lane = states.lanes().get(index);
             let clean =
-                delivered_below.and_then(|all| all.iter().find(|mark| start_of_lane(**mark) == lane.base()));
+                delivered.and_then(|it| it.below.iter().find(|mark| start_of_lane(**mark) == lane.base()));
             let below = clean.map_or_else(|| lane.next_seq(), |mark| lane.next_seq().min(*mark));
             if lane.alive() > 0 {
                 states.marks_mut(index).redelivered_below = below;
             }
         }
+        states.cursors.set_undelivered(delivered.map_or(&[], |it| &it.except));
         states.restore_retries(now_ms);
         states.store.positions().into_iter().for_each(|at| states.record_segment_due_times(at));
         states
@@ -61,7 +104,7 @@ impl MessageStates {
         let (mut from, end) = (self.marks(state).cursor, end.min(state.next_seq()));
         while let Some((_, seq)) = state.next_alive(from).filter(|(_, seq)| *seq < end) {
             if !self.withheld.contains(&seq) {
-                self.requeued.insert(seq, true);
+                self.requeued.insert(seq, !self.cursors.is_undelivered(seq));
             }
             self.watch.examine(seq);
             from = seq + 1;

@@ -15,6 +15,14 @@ use crate::broker::exit::Exit;
 use crate::broker::queue::store::{Change, Segment, SegmentPosition};
 use crate::broker::queue::{BrowsedMessage, Effect, MessageState};
 
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Claim {
+    was_delivered: bool,
+    /// The job has logged the release of this delayed message, and no target has got it. If the job gives the message back,
+    /// the release is undone, so that it can be cancelled again.
+    undoes_release: bool,
+}
+
 /// Messages in a retry delay, by message number and by the end of the delay.
 #[derive(Debug, Default)]
 pub(in crate::broker::queue) struct Retries {
@@ -66,7 +74,7 @@ impl MessageStates {
         for BrowsedMessage { seq, state, redelivered, .. } in BrowsedMessage::find(self, seqs) {
             if state == MessageState::Ready && !self.is_claimed(seq) {
                 self.withhold_ready(seq);
-                self.claims.insert(seq, redelivered);
+                self.claims.insert(seq, Claim { was_delivered: redelivered, undoes_release: false });
                 claimed.push(seq);
             }
         }
@@ -75,6 +83,13 @@ impl MessageStates {
 
     pub(in crate::broker::queue) fn is_claimed(&self, seq: u64) -> bool {
         self.claims.contains_key(&seq)
+    }
+
+    /// Sets whether the end of a claim undoes the release of its message.
+    pub(in crate::broker::queue) fn set_undoes_release(&mut self, seq: u64, undoes_release: bool) {
+        if let Some(claim) = self.claims.get_mut(&seq) {
+            claim.undoes_release = undoes_release;
+        }
     }
 
     pub(in crate::broker::queue) fn settle_claimed(&mut self, seqs: &[u64], exit: Exit) {
@@ -89,7 +104,10 @@ impl MessageStates {
 
     pub(in crate::broker::queue) fn release_claims(&mut self, seqs: &[u64], effects: &mut Vec<Effect>) {
         for seq in seqs.iter().copied() {
-            let Some(was_delivered) = self.claims.remove(&seq) else { continue };
+            let Some(Claim { was_delivered, undoes_release }) = self.claims.remove(&seq) else { continue };
+            if undoes_release {
+                self.store.record(&Change::Retain(seq));
+            }
             self.count_body(seq, true);
             self.release_withheld(seq, was_delivered, effects);
         }

@@ -79,8 +79,8 @@ pub(crate) enum Change {
     /// Forgets the outcomes that are too old at this time. Clients may then use their IDs again, and a new leader whose
     /// clock is behind must not apply an old outcome to a new half message.
     ForgetOutcomes(u64),
-    /// The message `seq` may leave its exchange from now on: a half message was committed, or the delay of a replicated
-    /// message with an ID has ended. `number` orders the releases, and targets recognise a repeated commit by it.
+    /// The message `seq` may leave its exchange from now on: a half message was committed, or a delayed one with an ID is
+    /// due or being moved. `number` orders the releases, and targets recognise a repeated commit by it.
     Release { seq: u64, number: u64 },
     /// A commit, or any consumer of a replicated queue, has given up this message. It stays until it has been dead-lettered or
     /// dropped. Without this change a failure in between would deliver it again, even if the commit's publishes are stored.
@@ -108,6 +108,8 @@ pub(crate) enum Change {
     Promise(u64, Option<Box<Promise>>),
     /// Another place has learned that the transaction with this token has failed, so it must never succeed.
     Abandon(u64),
+    /// Takes back the [`Self::Release`] of a delayed message that a job could not move.
+    Retain(u64),
 }
 
 /// The changes of one command, which become one log record.
@@ -303,6 +305,7 @@ impl Store {
                 set(&mut self.tables_mut().promises, token, promise.as_deref().cloned());
             }
             Change::Abandon(token) => self.tables_mut().abandon(*token),
+            Change::Retain(seq) => self.tables_mut().retain(*seq),
         }
         !change.is_transient()
     }
@@ -374,6 +377,7 @@ pub(super) fn examples() -> Vec<Change> {
         Change::Passed("name".to_owned(), vec![(41, 2)]),
         Change::Promise(42, Some(Box::new(Promise { deciding: QueueId(43), settlements, since_ms: 44 }))),
         Change::Abandon(45),
+        Change::Retain(46),
     ]
 }
 

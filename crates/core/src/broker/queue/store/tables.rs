@@ -236,6 +236,12 @@ impl Tables {
         self.release_numbers.insert(number);
     }
 
+    pub(super) fn retain(&mut self, seq: u64) {
+        if let Some(number) = self.released.remove(&seq) {
+            self.release_numbers.remove(&number);
+        }
+    }
+
     pub(super) fn add_arrival(&mut self, key: CommitKey, at_ms: u64) {
         let known = self.arrivals.entry(key.source).or_default();
         known.completed_below = known.completed_below.max(key.completed_below);

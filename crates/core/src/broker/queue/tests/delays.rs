@@ -35,16 +35,6 @@ fn delayed_messages_leave_in_the_order_of_their_due_times() {
 }
 
 #[test]
-fn a_due_message_that_waits_for_its_turn_does_not_count_as_sent_at_a_clean_stop() {
-    let mut queue = delay_queue();
-    (1..=3).for_each(|body| queue.publish_expiring(body, 100));
-    queue.advance(100);
-    assert_eq!(queue.queue.delivered_below(), [3]);
-    queue.queue.postpone_dead_letters(&[(1, DeathReason::Expired), (2, DeathReason::Expired)]);
-    assert_eq!(queue.queue.delivered_below(), [1]);
-}
-
-#[test]
 fn the_number_of_messages_in_flight_is_limited() {
     let mut queue = delay_queue();
     let due = Message { due_at_ms: Some(2000), ..message(&[7], 1000) };

@@ -12,7 +12,7 @@ use super::test_queue::{ExpectedMessage, ExpectedState, StoreEvent, TestQueue};
 use crate::broker::batch::{self};
 use crate::broker::queue::store::Change;
 use crate::broker::queue::{
-    BASIC_GET_CONSUMER, ChunkWrite, MemoryPressure, Options, Priorities, Queue, Settlement,
+    BASIC_GET_CONSUMER, ChunkWrite, Delivered, MemoryPressure, Options, Priorities, Queue, Settlement,
 };
 
 /// The data that survives a crash.
@@ -61,15 +61,15 @@ impl DiskState {
     }
 
     /// Recovers the queue.
-    fn recover(&self, options: Options, delivered_below: Option<&[u64]>, now_ms: u64) -> TestQueue {
-        self.clone().recover_spilling(options, delivered_below, now_ms, usize::MAX)
+    fn recover(&self, options: Options, delivered: Option<&Delivered>, now_ms: u64) -> TestQueue {
+        self.clone().recover_spilling(options, delivered, now_ms, usize::MAX)
     }
 
     /// Recovers the queue and spills once per `spill_interval` log records.
     fn recover_spilling(
         &mut self,
         options: Options,
-        delivered_below: Option<&[u64]>,
+        delivered: Option<&Delivered>,
         now_ms: u64,
         spill_interval: usize,
     ) -> TestQueue {
@@ -84,7 +84,7 @@ impl DiskState {
             event.changes().into_iter().for_each(|changes| disk::replay(&mut queue, changes));
         }
         queue.set_options(options.clone());
-        queue.finish_recovery(delivered_below, now_ms);
+        queue.finish_recovery(delivered, now_ms);
         let obsolete_chunks = queue.take_obsolete_chunks();
         let mut recovered = TestQueue::with(queue, options, now_ms);
         recovered.cold.clone_from(&self.chunks);
@@ -94,7 +94,7 @@ impl DiskState {
         }
         for (seq, record) in self.expected() {
             let (message, _) = batch::read(&record).unwrap();
-            let was_delivered = delivered_below.is_none_or(|marks| is_delivered_below(seq, marks));
+            let was_delivered = delivered.is_none_or(|it| is_delivered_below(seq, it.below()));
             let (due_at_ms, requeues) = (message.due_at_ms, self.requeues(seq));
             let expected =
                 ExpectedMessage { was_delivered, requeues, ..ExpectedMessage::new(record, due_at_ms) };
@@ -247,9 +247,9 @@ fn after_a_clean_shutdown_only_delivered_messages_are_redelivered() {
     let mut queue = TestQueue::new(durable(), 1000);
     queue.publish_bodies(&[1, 2, 3]);
     queue.get();
-    let below = queue.queue.delivered_below();
+    let stop = queue.queue.delivered(&mut 0);
     let disk = DiskState::crash(&DiskState::default(), &queue.events, 0, 0);
-    let mut recovered = disk.recover(durable(), Some(&below), 2000);
+    let mut recovered = disk.recover(durable(), Some(&stop), 2000);
     recovered.consume(7, |_| {});
     let delivered = recovered.take_delivered();
     assert_eq!(super::bodies(&delivered), [1, 2, 3]);
@@ -267,13 +267,13 @@ fn after_a_clean_shutdown_each_priority_has_its_cursor() {
         }]);
     }
     queue.consume(7, |spec| spec.prefetch = 3);
-    let below = queue.queue.delivered_below();
+    let stop = queue.queue.delivered(&mut 0);
     for checkpointed in [false, true] {
         if checkpointed {
             queue.checkpoint(queue.events.len());
         }
         let disk = DiskState::crash(&DiskState::default(), &queue.events, usize::MAX, 0);
-        let mut recovered = disk.recover(options.clone(), Some(&below), 2000);
+        let mut recovered = disk.recover(options.clone(), Some(&stop), 2000);
         recovered.consume(7, |_| {});
         recovered.answer_loads();
         let delivered = recovered.take_delivered();
@@ -368,7 +368,7 @@ fn numbers_of_transient_messages_are_not_reused() {
     let transient = batch::Message { persistent: false, ..super::test_queue::message(b"t", 1000) };
     queue.publish(&[transient; 10]);
     let disk = DiskState::crash(&DiskState::default(), &queue.events, 0, 0);
-    let recovered = disk.recover(durable(), Some(&[0]), 1001);
+    let recovered = disk.recover(durable(), Some(&queue.queue.delivered(&mut 0)), 1001);
     assert!(recovered.next_seq(0) > 11);
     assert_eq!(recovered.queue.counts().ready, 1);
 }

@@ -190,26 +190,41 @@ impl Queue {
         if cancelled.is_empty() { Err(Refusal::Failed(Failure::NotFound)) } else { Ok(()) }
     }
 
-    /// Tells the next leader that a message with an ID is about to leave. A group sends it only after this is committed.
+    /// Logs that a delayed message is about to leave, if it has an ID. Returns whether that is new.
     ///
-    /// The next leader must not confirm the cancellation of a message that a consumer has got. Without this record it
-    /// could tell only from the due time, which may be on disk, and would have to refuse cancellations until it has read it.
-    pub(in crate::broker::queue) fn log_end_of_delay(&mut self, seq: u64) {
+    /// The message is sent only when this record is durable. Otherwise a crash could leave it both here and in its target,
+    /// and the next leader would confirm its cancellation although a consumer gets it. A job always needs the record. For a
+    /// message that is due, it saves the next leader from refusing cancellations until it has read the due times from disk.
+    pub(in crate::broker::queue) fn log_release(&mut self, seq: u64) -> bool {
         let store = &mut self.states.store;
-        if self.options.replicated && store.has_name(seq) && !store.tables().released().contains_key(&seq) {
+        let is_new = store.has_name(seq) && !store.tables().released().contains_key(&seq);
+        if is_new {
             let number = store.issue_stamp();
             store.record(&Change::Release { seq, number });
         }
+        is_new
     }
 
-    /// Whether a message with an ID may have been routed before the restart or leader change. A queue without replicas
-    /// does not wait for its log before it sends, so after a crash it returns `None` until the due messages are loaded.
-    fn may_have_left(&self, seq: u64) -> Option<bool> {
-        if self.options.replicated {
-            return Some(self.states.store.tables().released().contains_key(&seq));
+    /// Releases the delayed messages that a job has claimed and is about to move.
+    pub(in crate::broker::queue) fn prepare_move(&mut self, seqs: Vec<u64>) -> OperationResult {
+        // The release of a half message would commit it.
+        let has_delays = self.options.is_delay_queue && self.options.settings().transactions.is_none();
+        let mut count = 0;
+        for seq in seqs {
+            if has_delays && self.states.is_claimed(seq) && self.log_release(seq) {
+                self.states.set_undoes_release(seq, true);
+                count += 1;
+            }
         }
-        if seq >= self.states.marks_at(seq).redelivered_below {
-            return Some(false);
+        OperationResult::Done(count)
+    }
+
+    /// Whether a message with an ID may have left before a restart or leader change, or through a job. A queue without
+    /// replicas sends due messages without waiting for its log, so after a crash it returns `None` until they are loaded.
+    fn may_have_left(&self, seq: u64) -> Option<bool> {
+        let is_released = self.states.store.tables().released().contains_key(&seq);
+        if is_released || self.options.replicated || !self.states.may_have_left(seq) {
+            return Some(is_released);
         }
         let segment = self.states.store.segment_of(seq)?;
         if let Some(record) = segment.record(seq) {

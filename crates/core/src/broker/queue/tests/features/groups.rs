@@ -201,6 +201,33 @@ fn listed(stored: &mut StoredQueue) -> Vec<(u64, u64)> {
     groups.iter().map(|info| (info.group.parse().unwrap(), info.parked)).collect()
 }
 
+proptest! {
+    /// Each step begins with a handover. Its consumer gets only some messages, and acknowledges or keeps each of them.
+    #[test]
+    fn handovers_mark_only_the_messages_that_were_delivered(
+        groups in prop::collection::vec(0..4u64, 1..30),
+        steps in prop::collection::vec((1..4u16, any::<bool>(), prop::collection::vec(any::<bool>(), 0..4)), 1..12),
+        ranges_max in prop::sample::select(vec![1, usize::MAX]),
+    ) {
+        let mut stored = StoredQueue::new(Options { replicated: true, ..with_groups() });
+        stored.publish((0..).zip(groups).map(|(number, group)| Numbered::new(number).with_text("group", group)));
+        let (mut delivered, mut held) = (std::collections::BTreeSet::new(), Vec::new());
+        for (prefetch, returns, acks) in steps {
+            stored.hand_over(ranges_max);
+            stored.consume(1, prefetch, None);
+            held.retain(|_| returns);
+            stored.apply(QueueCommand::RecoverDeliveries(1, held.iter().map(|seq| (*seq, 1)).collect()));
+            stored.apply(QueueCommand::DeliveriesRecovered);
+            let mut acks = acks.into_iter();
+            while let Some(next) = stored.received.pop_front() {
+                let is_repeated = !delivered.insert(next.number);
+                prop_assert!(next.is_redelivered == is_repeated || next.is_redelivered && ranges_max == 1);
+                if acks.next() == Some(true) { stored.ack(next) } else { held.push(next.seq) }
+            }
+        }
+    }
+}
+
 #[test]
 fn a_policy_for_tenants_waits_until_the_queue_is_empty() {
     for priorities in [None, Some(Priorities::QUORUM)] {

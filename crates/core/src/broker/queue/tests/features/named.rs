@@ -11,7 +11,7 @@ use crate::broker::batch::Role;
 use crate::broker::ids::QueueId;
 use crate::broker::named::Failure;
 use crate::broker::queue::{
-    CommitKey, Effect, Operation, OperationResult, Options, QueueCommand, Settlement,
+    CommitKey, DeathReason, Effect, Operation, OperationResult, Options, QueueCommand, Settlement,
 };
 
 fn exchange(transactions: Option<TransactionSettings>) -> StoredQueue {
@@ -202,6 +202,39 @@ fn a_new_leader_answers_cancellations_without_reading_the_disk() {
     stored.apply(QueueCommand::DeliveriesRecovered);
     stored.wait(60_000);
     assert_eq!(stored.sent, [100]);
+}
+
+#[test]
+fn a_message_that_a_job_may_have_moved_cannot_be_cancelled() {
+    let mut stored = exchange(None);
+    stored.publish((0..4).map(|id| message(Role::Named, id, id, 60_000)));
+    let seqs = stored.queue.claim(&[0, 1, 2]);
+    assert_eq!(stored.inspect(Operation::PrepareMove(seqs)), OperationResult::Done(3));
+    // The target refuses the first, and does not answer for the second. The node crashes while the third is in flight.
+    stored.queue.mark_as_sent(&[1]);
+    stored.apply(QueueCommand::ReleaseClaims(vec![0, 1]));
+    stored.undergo(Incident::Crash);
+    // A second job that fails does not end the doubt.
+    let seqs = stored.queue.claim(&[1, 2]);
+    stored.inspect(Operation::PrepareMove(seqs.clone()));
+    stored.apply(QueueCommand::ReleaseClaims(seqs));
+
+    let results = [0, 1, 2, 3].map(|id| request(&mut stored, Role::Cancel, id));
+    assert_eq!(results, [Ok(()), Err(Failure::NotFound), Err(Failure::NotFound), Ok(())]);
+    assert!(stored.sent.is_empty(), "the delays have not ended");
+    stored.wait(60_000);
+    assert_eq!(stored.sent, [1, 2]);
+}
+
+#[test]
+fn a_due_message_that_a_handover_holds_back_is_no_repetition() {
+    let mut stored = exchange(None);
+    stored.publish((0..3).map(|id| message(Role::Named, id, id, 100)));
+    stored.now_ms += 100;
+    stored.apply(QueueCommand::Tick);
+    stored.queue.postpone_dead_letters(&[(1, DeathReason::Expired), (2, DeathReason::Expired)]);
+    stored.hand_over(0);
+    assert_eq!([0, 1, 2].map(|seq| stored.queue.states.may_have_left(seq)), [true, false, false]);
 }
 
 #[test]

@@ -13,7 +13,7 @@ use crate::broker::exit::Exit;
 use crate::broker::queue::tests::disk;
 use crate::broker::queue::tests::test_queue::{consumer, load_due_messages, read_chunk, store_chunk};
 use crate::broker::queue::{
-    Changes, ChunkWrite, CommitPart, ConsumerId, ConsumerSpec, Effect, FeatureStats, Forwards,
+    Changes, ChunkWrite, CommitPart, ConsumerId, ConsumerSpec, Delivered, Effect, FeatureStats, Forwards,
     MemoryPressure, Operation, OperationResult, Options, PartRefusal, Queue, QueueCommand, Reserved,
     Settlement,
 };
@@ -286,18 +286,25 @@ impl StoredQueue {
         self.apply(QueueCommand::DeliveriesRecovered);
     }
 
+    /// Like [`Self::change_leader`], after a clean stop that may log this number of exceptions.
+    pub(super) fn hand_over(&mut self, mut ranges_max: usize) {
+        let delivered = self.queue.delivered(&mut ranges_max);
+        self.restore(Some(&delivered));
+        self.queue.begin_delivery_recovery();
+    }
+
     /// A new leader takes over, and waits for the reports of the deliveries.
     pub(super) fn change_leader(&mut self) {
-        self.restore();
+        self.restore(None);
         self.queue.begin_delivery_recovery();
     }
 
     fn crash(&mut self) {
-        self.restore();
+        self.restore(None);
         self.apply(QueueCommand::Tick);
     }
 
-    fn restore(&mut self) {
+    fn restore(&mut self, delivered: Option<&Delivered>) {
         let recover = || {
             let mut queue = disk::restore(self.row.as_deref(), &self.chunks);
             self.log.iter().for_each(|changes| disk::replay(&mut queue, changes));
@@ -310,7 +317,7 @@ impl StoredQueue {
         }
         (self.queue, self.follower, self.synced) = (queue, follower, self.log.len());
         self.now_ms += 1;
-        self.queue.finish_recovery(None, self.now_ms);
+        self.queue.finish_recovery(delivered, self.now_ms);
         self.requests.clear();
         self.received.clear();
     }
