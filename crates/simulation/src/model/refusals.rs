@@ -84,6 +84,14 @@ impl Model {
                 self.may_leave_gap(commit, channel, queue) || self.may_be_returned(commit, queue)
             }
             (406, Some(_), Some(queue)) if text.contains("rejects publishes") => self.may_refuse(queue),
+            // docs/reference/storage-limits.md: "with `reject-publish` together with its ready messages"
+            (406, Some(_), Some(queue))
+                if text.contains("has no room")
+                    && self.setup.queues[queue].has(Feature::AtLeastOnce)
+                    && self.may_refuse(queue) =>
+            {
+                true
+            }
             (406, Some(_), None) if text.contains("cannot commit") => self.may_refuse_commits(channel),
             // A full disk, or a commit that waits for another place, may be on any node.
             (406, ..) => Excuse::FaultOfAnyNode.covers(self.history.faults.any(Harm::Refusals, since, now())),
