@@ -358,7 +358,7 @@ impl Queue {
     pub(super) fn resume_commits(&mut self, effects: &mut Vec<Effect>) {
         self.send_forwards(|_| true, effects);
         let tables = self.states.store.tables();
-        // Released messages of a delay queue are due, and leave in the order of their due times like the others.
+        // A released delayed message waits for its due time. Sent now, one that a job has released would arrive early.
         let has_half_messages = self.options.settings().transactions.is_some();
         let released = tables.released().keys().filter(|_| has_half_messages);
         let released = released.map(|seq| (*seq, DeathReason::Expired));
@@ -395,6 +395,7 @@ impl Queue {
     /// Returns the key by which targets recognise a committed half message of this queue, whose ID is `source`.
     #[must_use]
     pub fn commit_key(&self, source: QueueId, seq: u64) -> Option<CommitKey> {
+        // Delayed messages are released too, but travel as dead letters, which a full target may refuse.
         self.options.settings().transactions.as_ref()?;
         let number = *self.states.store.tables().released().get(&seq)?;
         Some(CommitKey { source, number, completed_below: self.states.store.commits_completed_below() })

@@ -389,10 +389,11 @@ impl JobRun<'_> {
         let mut claimed = self.claim(selected.iter().map(|message| message.seq).collect()).await?;
         let is_claimed = |message: &PageMessage| claimed.seqs.binary_search(&message.seq).is_ok();
         let selected: Vec<_> = selected.into_iter().filter(is_claimed).collect();
-        // `claimed` releases all messages that are not settled.
         if self.queue.entry.delay_queue_of.is_some() {
+            // Without this record, a crash after the transfer would let a client cancel a message that its target has.
             self.queue.operate(Operation::PrepareMove(claimed.seqs.clone()), Vec::new()).await?;
         }
+        // `claimed` releases all messages that are not settled.
         let (seqs, transfers) = self.transfers(&selected, to)?;
         let stored = self.send(&seqs, transfers).await;
         sometimes!("moved messages are in both queues");

@@ -17,9 +17,9 @@ const MS_SINCE_EPOCH_MAX: u64 = (1 << 41) - 1;
 /// change of the leader, so that the others need no flag `redelivered`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivered {
-    /// For each lane, the number from which no message was.
+    /// For each lane, the number from which no message was delivered or sent.
     below: Vec<u64>,
-    /// Earlier messages that were not either, because they have waited for their group or tenant.
+    /// Messages below these numbers that were never delivered, because they have waited for their group or tenant.
     except: Vec<SeqRange>,
 }
 
@@ -31,8 +31,8 @@ impl Delivered {
 }
 
 impl MessageStates {
-    /// `unsent` are the dead letters that still wait for their turn. The exceptions take their number of ranges from
-    /// `ranges_left`; those that do not fit count as delivered.
+    /// Returns the messages that may have left. `unsent` are the dead letters that still wait for their turn. At most
+    /// `ranges_left` ranges of parked messages are listed, and subtracted from it; further ones count as delivered.
     pub(in crate::broker::queue) fn delivered(&self, unsent: &SeqSet, ranges_left: &mut usize) -> Delivered {
         let below = |lane: &Lane| {
             let mut withheld = self.withheld.range(lane.base()..lane.next_seq());
