@@ -103,4 +103,12 @@ pub(crate) enum Response {
     StreamPosition(ConsumerId, u64),
     /// The messages of this publish are rejected because their queue is deleted. Sent before [`Self::Rejected`].
     QueueGone(u64),
+    /// The consumer was reported when the leader no longer waited for it, or after a broken link. Its earlier deliveries
+    /// are back in the queue, and another consumer may have become the active one.
+    ///
+    /// The consumer's node must forget both, because only this leader knows that they are outdated. The next one would
+    /// believe the same report: a message would have two holders, each of which can requeue it while the other one works
+    /// on it, and the former active consumer would get new messages beside its successor. See
+    /// `returned-delivery-is-reported-again.jsonl` in the simulation.
+    NotRecovered(QueueId, ConsumerId),
 }

@@ -1,6 +1,7 @@
 //! Faults, and what clients do while they last.
 
 use super::Generator;
+use crate::model::CLUSTER_RECOVERY_MS;
 use crate::scenario::{DAY_MS, Fault, NodeId, Op, Publish, Settlement, Target, TrapEffect};
 
 const NODE_FAULTS: [&str; 13] = [
@@ -156,6 +157,9 @@ impl Generator {
             "isolate" => Fault::Isolate { node },
             "partition" => Fault::Partition { side: self.random.below(1 << self.setup.nodes) as u8 },
             "firewall" => Fault::Firewall { node },
+            "reset" if self.swarm.is_on("single active") && !self.random.one_in(3) => {
+                return self.replace_consumer();
+            }
             "reset" => Fault::ResetLink { from: node, to },
             "move leader" if self.random.one_in(2) => return self.move_leaders(to),
             "move leader" => Fault::MoveLeader {
@@ -192,6 +196,26 @@ impl Generator {
         let mut ops = self.move_leaders(node);
         for fault in [Fault::Cut { from: node, to }, Fault::Crash { node, loses_power: false }] {
             ops.extend(send.iter().cloned().chain([Op::Fault(fault)]));
+        }
+        ops
+    }
+
+    /// A consumer loses its messages and its place with the links of its node. The leaders move only when that fault no longer
+    /// excuses anything, so none of the next ones may take the consumer for the active one.
+    fn replace_consumer(&mut self) -> Vec<Op> {
+        let (queue, from, nodes) = (self.queue(), self.setup.clients[0].node, 0..self.setup.nodes);
+        let publish = [
+            Op::Publish(Publish::plain(0, queue, 1)),
+            Op::EndTransaction { client: 0, commits: true },
+            Op::Wait { ms: 300 },
+        ];
+        let consume = |client| [Op::Consume { client, queue, no_ack: false }, Op::AwaitAnswers];
+        let mut ops: Vec<_> =
+            (0..self.setup.clients.len()).flat_map(consume).chain(publish.clone()).collect();
+        ops.extend(nodes.clone().filter(|to| *to != from).map(|to| Op::Fault(Fault::ResetLink { from, to })));
+        ops.extend([Op::Heal, Op::Wait { ms: CLUSTER_RECOVERY_MS + 1 }]);
+        for to in nodes {
+            ops.extend(publish.iter().cloned().chain(self.move_leaders(to)).chain([Op::Wait { ms: 200 }]));
         }
         ops
     }

@@ -11,7 +11,7 @@ use crate::scenario::NodeId;
 
 /// Time in which a node, or a cluster, must have recovered from all faults.
 const RECOVERY_MS: u64 = 3_000 * SLOWNESS;
-const CLUSTER_RECOVERY_MS: u64 = 15_000;
+pub(crate) const CLUSTER_RECOVERY_MS: u64 = 15_000;
 
 /// A set of nodes, one bit for each.
 pub(crate) type Nodes = u8;

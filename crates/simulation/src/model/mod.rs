@@ -39,7 +39,7 @@ use channels::{Channel, Settled};
 pub(crate) use channels::{ChannelId, Request};
 pub(crate) use deliveries::Delivery;
 use disturbances::Disturbances;
-pub(crate) use disturbances::{Harm, Nodes};
+pub(crate) use disturbances::{CLUSTER_RECOVERY_MS, Harm, Nodes};
 pub(crate) use history::{ChangeId, Fact, Origin, WORK_MS, now};
 use history::{History, Rejection};
 pub(crate) use progress::Demand;

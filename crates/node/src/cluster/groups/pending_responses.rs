@@ -82,7 +82,10 @@ impl PendingResponses {
             Response::Done(first, last) => {
                 self.pending_replies.range((node, *first)..=(node, *last)).next().is_some()
             }
-            Response::Deliver(_) | Response::StreamPosition(..) | Response::ConsumerCancelled(_) => true,
+            Response::Deliver(_)
+            | Response::StreamPosition(..)
+            | Response::ConsumerCancelled(_)
+            | Response::NotRecovered(..) => true,
             Response::Rejected(..)
             | Response::PublishesDone(..)
             | Response::NotLeader

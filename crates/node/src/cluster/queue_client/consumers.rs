@@ -24,7 +24,7 @@ pub(super) struct AttachedConsumer {
     own_prefetch: u16,
     /// Bytes that were not written to the client's socket yet.
     unsent_bytes: u64,
-    /// The consumer has received messages.
+    /// The consumer has received messages, and no leader has given up on it since.
     was_active: bool,
     /// The number after the highest one that the client has received. A requeued message does not lower it.
     received_below: u64,
@@ -58,6 +58,11 @@ impl AttachedConsumer {
     /// Notifies the client that the server has ended its consumer.
     pub(super) fn report_cancelled(self) {
         self.client.mailbox.push(ClientInput::ConsumerCancelled(self.spec.id));
+    }
+
+    /// The next leader will not prefer this consumer as the single active one, unless it gets another message before.
+    pub(super) fn forget_active_role(&mut self) {
+        self.was_active = false;
     }
 
     /// Sends a delivery to the client, or withholds it.

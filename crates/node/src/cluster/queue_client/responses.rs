@@ -56,6 +56,12 @@ impl QueueClient {
                     attached.report_cancelled();
                 }
             }
+            Response::NotRecovered(queue, id) => {
+                self.unacked.forget(queue, id);
+                if let Some(attached) = self.consumers.get_mut(id) {
+                    attached.forget_active_role();
+                }
+            }
             Response::AcceptsMessages(accepts_messages) => self.server_accepts_messages = accepts_messages,
             Response::NotLeader => self.disconnect(),
             // The server missed a request, or its link was interrupted.

@@ -279,6 +279,7 @@ fn responses() -> impl Strategy<Value = Response> {
         any::<u64>().prop_map(Response::ConsumerCancelled),
         Just(Response::NotLeader),
         any::<(u64, u64)>().prop_map(|(consumer, offset)| Response::StreamPosition(consumer, offset)),
+        any::<(u64, u64)>().prop_map(|(queue, consumer)| Response::NotRecovered(QueueId(queue), consumer)),
         any::<u64>().prop_map(Response::ResendFrom),
         any::<bool>().prop_map(Response::AcceptsMessages),
     ]

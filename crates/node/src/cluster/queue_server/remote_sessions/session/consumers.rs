@@ -76,6 +76,17 @@ impl SessionConsumers {
         self.unacked.add_ranges(queue, consumer, ranges);
     }
 
+    /// Returns the consumer of a report that has come too late, if the request is one. A consumer that already has
+    /// deliveries of this attempt is left out, because its node would forget those too.
+    pub(super) fn reported_late(&self, queue: QueueId, request: &QueueRequest) -> Option<ConsumerId> {
+        let consumer = match request {
+            QueueRequest::Consume(spec) if spec.is_recovered && spec.was_active => spec.id,
+            QueueRequest::RecoverDeliveries { consumer, .. } => *consumer,
+            _ => return None,
+        };
+        (!self.unacked.has_any(queue, consumer)).then_some(consumer)
+    }
+
     /// Takes the messages that a request settles as deliveries of the previous leader.
     ///
     /// A settlement that was in flight when the leader changed is repeated before the report of the deliveries, and its

@@ -12,7 +12,7 @@ use super::consumers::settlement;
 use super::{RemoteSession, ServerStatus, ShardRequest, ToShard};
 use crate::base::inputs::ShardInput;
 use crate::base::requests::{QueueRequest, ReplyTo};
-use crate::cluster::queue_requests::ForwardedRequest;
+use crate::cluster::queue_requests::{ForwardedRequest, Response};
 
 impl RemoteSession {
     pub(super) fn apply(
@@ -25,6 +25,8 @@ impl RemoteSession {
         let ForwardedRequest { queue, operation: mut request } = request;
         if server.recovers_deliveries {
             self.consumers.recover_settled(queue, &request, send);
+        } else if let Some(consumer) = self.consumers.reported_late(queue, &request) {
+            self.responses.push(Response::NotRecovered(queue, consumer));
         }
         if let QueueRequest::Commit(commit) = &mut request {
             self.consumers.find_holders(commit);
