@@ -193,9 +193,12 @@ fn consumers_of_one_queue_alternate_under_a_global_limit() {
     ch.consume(&queue, "two").ok();
     fill(ch, &queue, 6);
     let mut served = Vec::new();
-    for _ in 0..6 {
+    for ready in (0..6).rev() {
         let delivery = ch.delivery();
         served.push(delivery.consumer_tag);
+        // A free place is offered to each consumer in turn. An acknowledgement that overtakes the remaining offers frees a
+        // place for one of them, out of turn. The queue answers this request only after it has handled them all.
+        assert_eq!(ch.counts(&queue).0, ready);
         ch.ack(delivery.tag).send();
     }
     assert_eq!(served, ["one", "two", "one", "two", "one", "two"]);
