@@ -83,7 +83,10 @@ fn no_unfinished_work_is_committed() {
 #[test]
 fn texts_and_names_are_in_plain_english() {
     let mut problems = Vec::new();
-    for file in text_files().into_iter().filter(|file| !file.ends_with("tidy/src/words.rs")) {
+    // The golden files are random values in Base64, which can spell any short word.
+    let exempt =
+        ["crates/tidy/src/words.rs", "crates/test-support/fixtures/wire"].map(|path| root().join(path));
+    for file in text_files().into_iter().filter(|file| !exempt.iter().any(|path| file.starts_with(path))) {
         for (number, line) in read(&file).lines().enumerate() {
             let place = format!("{}:{}", file.strip_prefix(root()).unwrap().display(), number + 1);
             problems.extend(refused_words(line).into_iter().map(|word| format!("{place} has {word:?}")));
