@@ -81,7 +81,7 @@ impl Connectivity {
     }
 }
 
-fn better_connected_nodes(reachable: &BTreeSet<NodeId>, reports: &Reports) -> BTreeSet<NodeId> {
+pub(super) fn better_connected_nodes(reachable: &BTreeSet<NodeId>, reports: &Reports) -> BTreeSet<NodeId> {
     let is_better = |report: &&NodeReport| {
         reachable.len() < report.reachable_nodes.len() && reachable.is_subset(&report.reachable_nodes)
     };

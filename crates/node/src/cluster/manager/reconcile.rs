@@ -8,6 +8,7 @@ use tokio::time::{Instant, timeout_at};
 use warren_core::broker::ids::{METADATA_GROUP, NodeId};
 use warren_replication::MembersChange;
 
+use super::connectivity::better_connected_nodes;
 use super::reports::Reports;
 use super::requests::RequestSource;
 use super::{Environment, KnownNodes, Manager, ManagerOptions};
@@ -139,6 +140,8 @@ impl<E: Environment> Manager<E> {
             let syncs_in_time =
                 report.is_some_and(|report| report.disk_delay_ms < self.local.own.election_ms);
             let is_behind = report.is_some_and(|report| report.is_behind);
+            let is_less_connected = report
+                .is_some_and(|report| !better_connected_nodes(&report.reachable_nodes, reports).is_empty());
             (
                 node,
                 NodeView {
@@ -147,6 +150,7 @@ impl<E: Environment> Manager<E> {
                     placement: known.placement,
                     syncs_in_time,
                     is_behind,
+                    is_less_connected,
                 },
             )
         });

@@ -65,6 +65,9 @@ pub(crate) struct NodeView {
     pub(crate) syncs_in_time: bool,
     /// Whether the node is still applying declarations. As a leader, it would hold back all requests until it has them.
     pub(crate) is_behind: bool,
+    /// Whether another node reaches more nodes, as in the first moments after a start. As a leader, this one would get no
+    /// report from the others, and would take the messages of their consumers back.
+    pub(crate) is_less_connected: bool,
 }
 
 /// The role that a node or its operator requests.
@@ -168,9 +171,12 @@ impl ClusterView {
 
     /// Returns whether leadership may be transferred to a node without need.
     fn is_fit_to_lead(&self, node: NodeId) -> bool {
-        self.nodes
-            .get(&node)
-            .is_some_and(|node| node.intent == NodeIntent::Active && node.syncs_in_time && !node.is_behind)
+        self.nodes.get(&node).is_some_and(|node| {
+            node.intent == NodeIntent::Active
+                && node.syncs_in_time
+                && !node.is_behind
+                && !node.is_less_connected
+        })
     }
 
     /// Returns whether a node may host replicas: it is in the cluster and does not leave.

@@ -67,6 +67,7 @@ impl Model {
                 placement,
                 syncs_in_time: true,
                 is_behind: false,
+                is_less_connected: false,
             },
         );
         self.next_node = self.next_node.max(node + 1);
@@ -372,14 +373,17 @@ fn a_draining_node_hands_over_all_groups_at_once() {
 }
 
 #[test]
-fn a_node_that_is_behind_with_declarations_gets_no_leaders() {
-    let mut model = Model::of(3, 16);
-    model.set_intent(3, NodeIntent::Drain);
-    model.settle();
-    model.set_intent(3, NodeIntent::Active);
-    model.nodes.get_mut(&3).unwrap().is_behind = true;
-    model.settle();
-    assert_eq!(model.leaders(3), 0);
+fn a_node_that_lacks_declarations_or_links_gets_no_leaders() {
+    for is_behind in [true, false] {
+        let mut model = Model::of(3, 16);
+        model.set_intent(3, NodeIntent::Drain);
+        model.settle();
+        model.set_intent(3, NodeIntent::Active);
+        let node = model.nodes.get_mut(&3).unwrap();
+        (node.is_behind, node.is_less_connected) = (is_behind, !is_behind);
+        model.settle();
+        assert_eq!(model.leaders(3), 0);
+    }
 }
 
 #[test]
