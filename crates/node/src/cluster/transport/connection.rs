@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 
 use super::LinkContext;
-use super::fragments::{FRAGMENT_BYTES_MAX, ReceiveBuffer, UNFRAGMENTED_BYTES_MAX, fragment_header};
+use super::fragments::{FRAGMENT_BYTES_MAX, ReceiveBuffer, fragment_header};
 use super::link_handshake::Stream;
 use super::node::Peer;
 use crate::base::mailbox::Mailbox;
@@ -139,7 +139,7 @@ impl Connection {
             is_quiet &= !self.encode_priority_messages(&mut priority, &mut frames) & normal.is_empty();
             let mut sent = SentBytes::default();
             for (message, weight) in normal.drain(..) {
-                let is_large = weight > UNFRAGMENTED_BYTES_MAX;
+                let is_large = weight > FRAGMENT_BYTES_MAX;
                 if is_large || frames.len() >= WRITE_BYTES {
                     write_out(&mut frames, &mut writer).await?;
                     self.subtract_sent(std::mem::take(&mut sent));

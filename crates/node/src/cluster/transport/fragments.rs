@@ -9,9 +9,9 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use crate::cluster::transport::wire::FRAME_HEADER_BYTES;
 
-/// Approximate size up to which messages are not split: 20 ms at 1 Gbit/s.
-pub(super) const UNFRAGMENTED_BYTES_MAX: usize = 2 << 20;
-pub(super) const FRAGMENT_BYTES_MAX: usize = 512 << 10;
+/// Larger messages are split. A heartbeat waits for this many bytes, which is 20 ms at 100 Mbit/s. If it waited for an
+/// election timeout, a busy link would depose a healthy leader, and then hold up the reports that the next one needs.
+pub(super) const FRAGMENT_BYTES_MAX: usize = 256 << 10;
 
 const FRAGMENT_FLAG: u32 = 1 << 31;
 
