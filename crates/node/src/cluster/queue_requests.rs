@@ -45,6 +45,8 @@ pub(crate) struct RequestBatch {
     pub(crate) first_number: u64,
     /// All consumers from before this attempt are among the requests below this number.
     pub(crate) recovered_below: u64,
+    /// The attempt of the last [`Response::DeliveriesReturned`]. The session reports no delivery from before that.
+    pub(crate) holds_since: Option<u64>,
     /// A client waits for one of the requests, so a leader must not delay their log entry. It cannot see this from the
     /// requests: a commit may contain only acknowledgements.
     pub(crate) is_awaited: bool,
@@ -103,12 +105,7 @@ pub(crate) enum Response {
     StreamPosition(ConsumerId, u64),
     /// The messages of this publish are rejected because their queue is deleted. Sent before [`Self::Rejected`].
     QueueGone(u64),
-    /// The consumer was reported when the leader no longer waited for it, or after a broken link. Its earlier deliveries
-    /// are back in the queue, and another consumer may have become the active one.
-    ///
-    /// The consumer's node must forget both, because only this leader knows that they are outdated. The next one would
-    /// believe the same report: a message would have two holders, each of which can requeue it while the other one works
-    /// on it, and the former active consumer would get new messages beside its successor. See
-    /// `returned-delivery-is-reported-again.jsonl` in the simulation.
-    NotRecovered(QueueId, ConsumerId),
+    /// The deliveries before this response are back in their queues, and other consumers may have become the active ones.
+    /// The session forgets both, and this attempt becomes its [`RequestBatch::holds_since`].
+    DeliveriesReturned,
 }

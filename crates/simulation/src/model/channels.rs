@@ -158,7 +158,7 @@ impl Model {
         // docs/reference/clusters.md: "Consumers first get the old messages, marked as redelivered"
         // docs/reference/clusters.md: "keeps its messages, and the queue continues when it has settled them"
         let is_kept = self.setup.queues[queue].has(Feature::SingleActiveConsumer) && !copy.was_fetched;
-        // docs/internals/cluster.md: "An acknowledgement of the first delivery still settles its message."
+        // docs/internals/cluster.md: "An acknowledgement of the first delivery still settles its message"
         let in_flight =
             copy.finished.filter(|it| it.delivered < from && self.done_by(it.channel, it.sent) >= from);
         let from = in_flight.map_or(from, |it| it.delivered);

@@ -66,6 +66,8 @@ pub enum QueueCommand {
     EndPromise { token: u64, is_committed: bool },
     /// Acknowledge, reject or requeue deliveries. Requeued messages get their old positions.
     Settle(Settlement, ConsumerId, Vec<SeqRange>),
+    /// Acknowledge or reject deliveries that a replicated queue has taken back, as far as no consumer has them again.
+    SettleReturned(Settlement, Vec<SeqRange>),
     /// Add a consumer. The caller has checked [`Queue::may_consume`].
     Consume(ConsumerSpec),
     /// Stop deliveries to a consumer without removing it. Its messages are requeued before it ends and
@@ -275,6 +277,7 @@ impl Queue {
             Command::Settle(kind, consumer, ranges) => {
                 self.settle_unless_promised(kind, consumer, ranges, now_ms, effects);
             }
+            Command::SettleReturned(kind, ranges) => self.settle_returned(kind, ranges, now_ms, effects),
             Command::Consume(spec) => self.add_consumer(spec, now_ms, effects),
             Command::Suspend(consumer) => self.consumers.suspend(consumer),
             Command::Cancel(consumer) => self.cancel_consumer(consumer, now_ms),

@@ -1,9 +1,10 @@
 //! Settlement of deliveries: acknowledgements, requeues and rejections.
 
 use super::store::Change;
-use super::{ConsumerId, DeathReason, Effect, Queue, SeqRange, Settlement};
+use super::{BASIC_GET_CONSUMER, ConsumerId, DeathReason, Effect, Queue, SeqRange, Settlement};
 use crate::broker::arguments::RequeueCause;
 use crate::broker::exit::Exit;
+use crate::broker::seq_set::SeqSet;
 use crate::broker::trace::Event;
 
 impl Queue {
@@ -37,6 +38,24 @@ impl Queue {
             if self.options.replicated { ranges.iter().map(|(_, length)| length).sum() } else { held };
         self.consumers.release(consumer, freed);
         if settlement == Settlement::Ack { count } else { 0 }
+    }
+
+    /// Settles messages for a consumer that has lost them with the link of its node. That saves their repetition.
+    ///
+    /// A message that was delivered again belongs to its new consumer. If it were settled here, its group and its place
+    /// under `x-max-unacked` would be free, and another consumer would get the next messages while that one still works.
+    #[cold]
+    pub(super) fn settle_returned(
+        &mut self,
+        kind: Settlement,
+        ranges: Vec<SeqRange>,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        let delivered = self.states.delivered_seqs(&ranges);
+        let mut free = SeqSet::from(ranges);
+        delivered.filter(|seq| self.states.is_unacked(*seq)).for_each(|seq| free.remove(seq, seq + 1, drop));
+        self.settle_unless_promised(kind, BASIC_GET_CONSUMER, free.ranges(), now_ms, effects);
     }
 
     /// Returns how many of the messages were unacknowledged, like the other settlements.

@@ -299,10 +299,12 @@ impl Leader {
             return;
         }
         if let Some(recovery) = consumer_recovery.take_if(|recovery| recovery.is_complete(sessions, now_ms)) {
+            sessions.set_recovers_deliveries(false);
             inputs.extend(recovery.finish(shard.queue_ids()).map(adapt_input));
         } else if let Some(purges) =
             consumer_recovery.as_mut().and_then(|recovery| recovery.start_deliveries(now_ms))
         {
+            sessions.set_recovers_deliveries(false);
             let start = |queue| ShardInput::Command(queue, QueueCommand::DeliveriesRecovered);
             inputs.extend(shard.queue_ids().into_iter().map(start).chain(purges));
         }

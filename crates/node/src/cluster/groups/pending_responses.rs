@@ -85,7 +85,7 @@ impl PendingResponses {
             Response::Deliver(_)
             | Response::StreamPosition(..)
             | Response::ConsumerCancelled(_)
-            | Response::NotRecovered(..) => true,
+            | Response::DeliveriesReturned => true,
             Response::Rejected(..)
             | Response::PublishesDone(..)
             | Response::NotLeader

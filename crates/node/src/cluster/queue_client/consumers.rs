@@ -24,7 +24,7 @@ pub(super) struct AttachedConsumer {
     own_prefetch: u16,
     /// Bytes that were not written to the client's socket yet.
     unsent_bytes: u64,
-    /// The consumer has received messages, and no leader has given up on it since.
+    /// The consumer has received messages since a leader last took those of this node back.
     was_active: bool,
     /// The number after the highest one that the client has received. A requeued message does not lower it.
     received_below: u64,
@@ -58,11 +58,6 @@ impl AttachedConsumer {
     /// Notifies the client that the server has ended its consumer.
     pub(super) fn report_cancelled(self) {
         self.client.mailbox.push(ClientInput::ConsumerCancelled(self.spec.id));
-    }
-
-    /// The next leader will not prefer this consumer as the single active one, unless it gets another message before.
-    pub(super) fn forget_active_role(&mut self) {
-        self.was_active = false;
     }
 
     /// Sends a delivery to the client, or withholds it.
@@ -257,6 +252,11 @@ impl AttachedConsumers {
         for attached in self.by_arrival.values_mut().filter(|attached| attached.has_withheld()) {
             unacked.discard(attached.queue, attached.spec.id, &attached.take_withheld());
         }
+    }
+
+    /// The next leader will not take a consumer for the single active one, unless it gets another message before.
+    pub(super) fn forget_active_roles(&mut self) {
+        self.by_arrival.values_mut().for_each(|attached| attached.was_active = false);
     }
 
     /// Returns the confirmed consumers, which must be restored on a new server, oldest first.

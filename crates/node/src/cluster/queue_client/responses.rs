@@ -56,11 +56,10 @@ impl QueueClient {
                     attached.report_cancelled();
                 }
             }
-            Response::NotRecovered(queue, id) => {
-                self.unacked.forget(queue, id);
-                if let Some(attached) = self.consumers.get_mut(id) {
-                    attached.forget_active_role();
-                }
+            Response::DeliveriesReturned => {
+                self.sender.deliveries_returned();
+                self.unacked.take();
+                self.consumers.forget_active_roles();
             }
             Response::AcceptsMessages(accepts_messages) => self.server_accepts_messages = accepts_messages,
             Response::NotLeader => self.disconnect(),

@@ -23,6 +23,8 @@ pub(super) struct RequestSender {
     has_sent: bool,
     /// All consumers from before this attempt are among the requests below this number.
     recovered_below: u64,
+    /// See [`RequestBatch::holds_since`].
+    holds_since: Option<u64>,
     /// Send a message even without requests, so that the server learns of the attempt.
     must_say_hello: bool,
     /// The link to the server is busy; check again at this time.
@@ -38,6 +40,7 @@ impl RequestSender {
             attempt: 0,
             has_sent: false,
             recovered_below: 0,
+            holds_since: None,
             must_say_hello: false,
             busy_until_ms: None,
         }
@@ -48,6 +51,7 @@ impl RequestSender {
         self.attempt = 0;
         self.has_sent = false;
         self.recovered_below = 0;
+        self.holds_since = None;
     }
 
     pub(super) fn begin_attempt(&mut self) {
@@ -63,6 +67,11 @@ impl RequestSender {
 
     pub(super) fn set_recovered_below(&mut self, number: u64) {
         self.recovered_below = number;
+    }
+
+    /// Records that the session has forgotten all deliveries up to now.
+    pub(super) fn deliveries_returned(&mut self) {
+        self.holds_since = Some(self.attempt);
     }
 
     /// Returns whether the responses belong to the current attempt.
@@ -128,6 +137,7 @@ impl RequestSender {
             metadata_index: if requests.is_empty() { 0 } else { self.cluster.metadata_index() },
             first_number,
             recovered_below: self.recovered_below,
+            holds_since: self.holds_since,
             is_awaited: false,
             requests,
         }

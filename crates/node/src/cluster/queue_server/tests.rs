@@ -41,6 +41,7 @@ impl TestServer {
             metadata_index,
             first_number,
             recovered_below: 0,
+            holds_since: None,
             is_awaited: false,
             requests: queue_requests,
         };

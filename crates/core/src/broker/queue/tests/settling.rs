@@ -81,6 +81,16 @@ fn settling_other_messages_has_no_effect() {
 }
 
 #[test]
+fn a_late_acknowledgement_leaves_a_message_with_its_next_consumer() {
+    let mut queue = test_queue(Options { replicated: true, ..Options::default() });
+    queue.publish_bodies(&[1, 2]);
+    queue.consume(7, |spec| spec.prefetch = 1);
+    queue.model.get_mut(&1).unwrap().state = ExpectedState::Settled;
+    queue.apply(QueueCommand::SettleReturned(Settlement::Ack, vec![(0, 2)]));
+    assert_eq!(queue.queue.counts(), QueueCounts { unacked: 1, consumers: 1, ..QueueCounts::default() });
+}
+
+#[test]
 fn only_persistent_messages_of_durable_queues_are_logged() {
     let mut queue = default_queue();
     queue.publish_bodies(&[1]);

@@ -511,6 +511,8 @@ impl Session {
             first_number,
             requests,
             recovered_below: 0,
+            // The consumers of these tests begin in the first attempt.
+            holds_since: Some(1),
             is_awaited: self.is_awaited,
         };
         cluster.send_input(leader, GroupInput::Requests(batch));
@@ -574,8 +576,6 @@ pub(super) fn consume(id: u64, is_recovered: bool) -> QueueRequest {
         priority,
         window_bytes,
         is_recovered,
-        was_active: false,
-        may_return: false,
         ..ConsumerSpec::default()
     }))
 }

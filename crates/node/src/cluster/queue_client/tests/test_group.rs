@@ -12,7 +12,9 @@ use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::outgoing::PendingConfirms;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::{MailboxLayout, NodeId, QueueId};
-use warren_core::broker::queue::{ConsumerId, ConsumerSpec, Delivery, DeliveryEntry, QueueCounts};
+use warren_core::broker::queue::{
+    ConsumerId, ConsumerSpec, Delivery, DeliveryEntry, QueueCommand, QueueCounts,
+};
 use warren_core::broker::topology::Topology;
 
 use crate::base::clock::Clock;
@@ -456,7 +458,8 @@ impl TestLeader {
                 _,
                 QueueRequest::Settle { consumer: _, kind: Settlement::Ack, ranges },
                 ReplyTo::None,
-            ) => {
+            )
+            | ShardInput::Command(_, QueueCommand::SettleReturned(Settlement::Ack, ranges)) => {
                 entry.settled.extend(ranges.iter().map(|(seq, _)| *seq));
             }
             ShardInput::Request(

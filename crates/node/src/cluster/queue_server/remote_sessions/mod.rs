@@ -57,9 +57,15 @@ impl RemoteSessions {
     /// Creates the sessions with the progress that the group has replicated. For local shards, the table is
     /// empty.
     pub(crate) fn new(home: QueueHome, table: SessionTable) -> Self {
+        // If these nodes do not report, their sessions must log that the deliveries are lost.
+        let holders = table.holders().map(|(node, record)| {
+            let mut session = RemoteSession::new(home, node);
+            session.reset(record.session, Some(record));
+            (node, session)
+        });
         Self {
             home,
-            by_node: BTreeMap::new(),
+            by_node: holders.collect(),
             last_served: 0,
             table,
             accepts_messages: true,
@@ -102,7 +108,10 @@ impl RemoteSessions {
     /// confirm a message that no queue has.
     pub(crate) fn marks(&mut self) -> Option<Vec<u8>> {
         let mut marks = Vec::new();
-        self.by_node.values_mut().for_each(|session| session.mark(&mut marks));
+        for session in self.by_node.values_mut() {
+            session.update_holds_since(self.recovers_deliveries);
+            session.mark(&mut marks);
+        }
         (!marks.is_empty()).then_some(marks)
     }
 

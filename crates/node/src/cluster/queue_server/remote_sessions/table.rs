@@ -28,6 +28,8 @@ pub(crate) struct SessionRecord {
     pub(crate) completed_below: u64,
     /// Rejected messages of requests from `completed_below` on. A repeated request must get the same result.
     pub(crate) rejected: BTreeMap<u64, BatchRanges>,
+    /// The attempt since which no leader has taken the session's deliveries back; `None` if it has no valid ones.
+    pub(crate) holds_since: Option<u64>,
 }
 
 impl SessionTable {
@@ -48,8 +50,14 @@ impl SessionTable {
         }
         known.last_number = known.last_number.max(row.last_number);
         known.completed_below = known.completed_below.max(row.completed_below);
+        known.holds_since = row.holds_since;
         known.rejected.extend(row.rejected);
         known.rejected = known.rejected.split_off(&known.completed_below);
+    }
+
+    /// Returns the sessions that may have deliveries.
+    pub(super) fn holders(&self) -> impl Iterator<Item = (NodeId, &SessionRecord)> {
+        self.0.iter().filter(|(_, row)| row.holds_since.is_some()).map(|(node, row)| (*node, row))
     }
 
     /// Returns the progress of a session.
@@ -73,7 +81,7 @@ mod tests {
 
     fn row(session: u64, last_number: u64, completed_below: u64, with_rejections: &[u64]) -> SessionRecord {
         let rejected = with_rejections.iter().map(|number| (*number, vec![(0, 1), (5, 2)])).collect();
-        SessionRecord { session, last_number, completed_below, rejected }
+        SessionRecord { session, last_number, completed_below, rejected, holds_since: Some(2) }
     }
 
     fn mark(node: NodeId, row: &SessionRecord) -> Vec<u8> {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use warren_core::broker::batch::{self, Batch, Message};
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{ConsumerSpec, Delivery, DeliveryEntry};
+use warren_core::broker::queue::{ConsumerSpec, Delivery, DeliveryEntry, QueueCommand};
 
 use super::{ROUND_BYTES_MAX, RemoteSessions, SessionTable};
 use crate::base::inputs::{ClientInput, ShardInput};
@@ -46,6 +46,7 @@ fn request_batch(
         metadata_index,
         first_number,
         recovered_below,
+        holds_since: None,
         is_awaited: false,
         requests: queue_requests,
     }
@@ -209,6 +210,9 @@ fn settled(home: QueueHome, kind: Settlement, first: u64, count: u64) -> Vec<Str
         ShardInput::Request(_, QueueRequest::Settle { consumer, kind, ranges }, ReplyTo::None) => {
             format!("{kind:?}({consumer}, {ranges:?})")
         }
+        ShardInput::Command(_, QueueCommand::SettleReturned(kind, ranges)) => {
+            format!("{kind:?}(returned, {ranges:?})")
+        }
         _ => panic!(),
     };
     take(&mut sessions).into_iter().map(command).collect()
@@ -218,8 +222,8 @@ fn settled(home: QueueHome, kind: Settlement, first: u64, count: u64) -> Vec<Str
 fn a_group_accepts_acks_for_messages_that_a_consumer_no_longer_holds() {
     let group = QueueHome::Group(1);
     assert_eq!(settled(group, Settlement::Ack, 2, 2), ["Ack(1, [(2, 2)])"]);
-    assert_eq!(settled(group, Settlement::Ack, 2, 4), ["Ack(1, [(2, 2)])", "Ack(0, [(4, 2)])"]);
-    assert_eq!(settled(group, Settlement::Reject, 7, 1), ["Reject(0, [(7, 1)])"]);
+    assert_eq!(settled(group, Settlement::Ack, 2, 4), ["Ack(1, [(2, 2)])", "Ack(returned, [(4, 2)])"]);
+    assert_eq!(settled(group, Settlement::Reject, 7, 1), ["Reject(returned, [(7, 1)])"]);
 }
 
 #[test]
@@ -330,4 +334,42 @@ fn the_next_leader_sends_only_rejected_dead_letters_again() {
     last.receive(request_batch(4, 1, 1, operations()));
     assert!(take(&mut last).is_empty());
     assert!(matches!(responses_at(&mut last, 0)[..], [Response::Done(1, 1)]));
+}
+
+/// Returns whether a new leader with this logged progress takes over a delivery that node 2 reports.
+fn believes_report(marks: &[Vec<u8>], holds_since: u64) -> bool {
+    let mut sessions = next(marks);
+    sessions.set_recovers_deliveries(true);
+    let report = QueueRequest::RecoverDeliveries { consumer: 1, ranges: vec![(1, 1)] };
+    sessions.receive(RequestBatch { holds_since: Some(holds_since), ..request_batch(9, 5, 5, vec![report]) });
+    !take(&mut sessions).is_empty()
+}
+
+#[test]
+fn no_leader_takes_over_deliveries_that_a_broken_link_has_returned() {
+    let mut first = with_a_consumer(QueueHome::Group(1));
+    let mut marks = vec![first.marks().unwrap()];
+    assert!(believes_report(&marks, 1));
+    first.node_down(2);
+    marks.extend(first.marks());
+    assert!(!believes_report(&marks, 1));
+}
+
+#[test]
+fn a_node_that_has_missed_a_leader_keeps_only_later_deliveries() {
+    let mut marks = vec![with_a_consumer(QueueHome::Group(1)).marks().unwrap()];
+    let mut second = next(&marks);
+    second.set_recovers_deliveries(true);
+    assert_eq!(second.marks(), None, "the node may still report");
+    second.set_recovers_deliveries(false);
+    marks.extend(second.marks());
+    assert!(!believes_report(&marks, 1));
+
+    let get = request_batch(2, 2, 2, vec![QueueRequest::Get { no_ack: false }]);
+    second.receive(RequestBatch { holds_since: Some(1), ..get });
+    let _unanswered = take(&mut second);
+    marks.extend(second.marks());
+    assert!(matches!(responses_at(&mut second, 0)[..], [Response::DeliveriesReturned]));
+    assert!(believes_report(&marks, 2));
+    assert!(!believes_report(&marks, 1), "the node has not got that response");
 }

@@ -27,15 +27,6 @@ impl UnackedDeliveries {
         }
     }
 
-    /// Removes all deliveries of a consumer.
-    pub(crate) fn forget(&mut self, queue: QueueId, consumer: ConsumerId) {
-        self.0.remove(&(queue, consumer));
-    }
-
-    pub(super) fn has_any(&self, queue: QueueId, consumer: ConsumerId) -> bool {
-        self.0.contains_key(&(queue, consumer))
-    }
-
     /// Removes ranges. Returns those that the consumer held, and the others.
     pub(super) fn remove(
         &mut self,

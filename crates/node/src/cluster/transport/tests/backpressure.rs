@@ -55,6 +55,7 @@ async fn forwarding_continues_after_the_outbox_is_empty() {
             metadata_index: 0,
             first_number: 1,
             recovered_below: 0,
+            holds_since: None,
             is_awaited: false,
             requests: Vec::new(),
         }),

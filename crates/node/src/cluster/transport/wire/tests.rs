@@ -279,7 +279,7 @@ fn responses() -> impl Strategy<Value = Response> {
         any::<u64>().prop_map(Response::ConsumerCancelled),
         Just(Response::NotLeader),
         any::<(u64, u64)>().prop_map(|(consumer, offset)| Response::StreamPosition(consumer, offset)),
-        any::<(u64, u64)>().prop_map(|(queue, consumer)| Response::NotRecovered(QueueId(queue), consumer)),
+        Just(Response::DeliveriesReturned),
         any::<u64>().prop_map(Response::ResendFrom),
         any::<bool>().prop_map(Response::AcceptsMessages),
     ]
@@ -324,6 +324,7 @@ fn messages() -> impl Strategy<Value = PeerMessage> {
                 metadata_index,
                 first_number,
                 recovered_below,
+                holds_since: attempt.checked_sub(1),
                 is_awaited: attempt % 2 == 0,
                 requests,
             })
@@ -482,6 +483,7 @@ fn large_batches_are_not_copied_and_small_ones_are_marked_loose() {
         metadata_index: 1,
         first_number: 1,
         recovered_below: 0,
+        holds_since: None,
         is_awaited: false,
         requests: vec![request],
     };

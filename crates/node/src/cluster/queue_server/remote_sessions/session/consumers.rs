@@ -54,6 +54,10 @@ impl SessionConsumers {
         self.by_id.remove(&consumer);
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
     pub(super) fn queues(&self) -> BTreeSet<QueueId> {
         self.by_id.values().map(|(queue, _)| *queue).collect()
     }
@@ -74,17 +78,6 @@ impl SessionConsumers {
     /// Takes over deliveries of the previous leader.
     pub(super) fn recover(&mut self, queue: QueueId, consumer: ConsumerId, ranges: &[SeqRange]) {
         self.unacked.add_ranges(queue, consumer, ranges);
-    }
-
-    /// Returns the consumer of a report that has come too late, if the request is one. A consumer that already has
-    /// deliveries of this attempt is left out, because its node would forget those too.
-    pub(super) fn reported_late(&self, queue: QueueId, request: &QueueRequest) -> Option<ConsumerId> {
-        let consumer = match request {
-            QueueRequest::Consume(spec) if spec.is_recovered && spec.was_active => spec.id,
-            QueueRequest::RecoverDeliveries { consumer, .. } => *consumer,
-            _ => return None,
-        };
-        (!self.unacked.has_any(queue, consumer)).then_some(consumer)
     }
 
     /// Takes the messages that a request settles as deliveries of the previous leader.
@@ -220,11 +213,6 @@ impl SessionConsumers {
     }
 }
 
-pub(super) fn settlement(
-    queue: QueueId,
-    consumer: ConsumerId,
-    kind: Settlement,
-    ranges: Vec<SeqRange>,
-) -> ShardInput {
+fn settlement(queue: QueueId, consumer: ConsumerId, kind: Settlement, ranges: Vec<SeqRange>) -> ShardInput {
     ShardInput::Request(queue, QueueRequest::Settle { consumer, kind, ranges }, ReplyTo::None)
 }

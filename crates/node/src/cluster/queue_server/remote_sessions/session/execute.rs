@@ -6,13 +6,12 @@ use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::outgoing::PendingConfirms;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::BASIC_GET_CONSUMER;
+use warren_core::broker::queue::QueueCommand;
 
-use super::consumers::settlement;
-use super::{RemoteSession, ServerStatus, ShardRequest, ToShard};
+use super::{RemoteSession, Report, ServerStatus, ShardRequest, ToShard};
 use crate::base::inputs::ShardInput;
 use crate::base::requests::{QueueRequest, ReplyTo};
-use crate::cluster::queue_requests::{ForwardedRequest, Response};
+use crate::cluster::queue_requests::ForwardedRequest;
 
 impl RemoteSession {
     pub(super) fn apply(
@@ -23,10 +22,14 @@ impl RemoteSession {
         send: ToShard<'_>,
     ) {
         let ForwardedRequest { queue, operation: mut request } = request;
-        if server.recovers_deliveries {
+        let is_believed = server.recovers_deliveries && self.report != Report::Refused;
+        if is_believed {
             self.consumers.recover_settled(queue, &request, send);
-        } else if let Some(consumer) = self.consumers.reported_late(queue, &request) {
-            self.responses.push(Response::NotRecovered(queue, consumer));
+        } else if server.recovers_deliveries
+            && let QueueRequest::Consume(spec) = &mut request
+        {
+            // An earlier leader has given up on this consumer. One that is merely late for this leader keeps its place.
+            spec.was_active = false;
         }
         if let QueueRequest::Commit(commit) = &mut request {
             self.consumers.find_holders(commit);
@@ -39,16 +42,16 @@ impl RemoteSession {
                 let others = self.consumers.settle(queue, consumer, kind, ranges, send);
                 // Messages that the consumer does not hold were delivered before the last change of the
                 // leader or link, and were requeued then. The next leader of a group still accepts their ack
-                // or reject, without changing a consumer's prefetch count. A home node ignores it, like the
+                // or reject, unless another consumer has them by now. A home node ignores it, like the
                 // ack of a cancelled consumer.
                 let is_final = matches!(kind, Settlement::Ack | Settlement::Reject);
                 if !others.is_empty() && is_final && !self.is_stateless() {
-                    send(settlement(queue, BASIC_GET_CONSUMER, kind, others));
+                    send(ShardInput::Command(queue, QueueCommand::SettleReturned(kind, others)));
                 }
                 self.progress.await_log(number);
             }
             // The messages have been delivered again, possibly to others.
-            QueueRequest::RecoverDeliveries { .. } if !server.recovers_deliveries => {
+            QueueRequest::RecoverDeliveries { .. } if !is_believed => {
                 self.responses.completed.push(number);
             }
             QueueRequest::Noop => self.responses.completed.push(number),

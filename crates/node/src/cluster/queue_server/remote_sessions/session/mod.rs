@@ -3,10 +3,12 @@
 //! - `consumers`: its consumers and their unsettled deliveries
 //! - `execute`: passes new requests to the shard
 //! - `progress`: executed requests, and their log records
+//! - `report`: whether the deliveries that it reports to a new leader are still its own
 
 mod consumers;
 mod execute;
 mod progress;
+mod report;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -18,6 +20,7 @@ use warren_core::broker::queue::GetReply;
 
 use self::consumers::SessionConsumers;
 use self::progress::SessionProgress;
+use self::report::Report;
 use super::dead_letters::SessionDeadLetters;
 use super::session_publishes::{SessionPublishes, report_runs};
 use super::table::SessionRecord;
@@ -37,6 +40,7 @@ pub(super) struct RemoteSession {
     pub(super) id: SessionId,
     attempt: u64,
     state: AttemptState,
+    report: Report,
     /// All consumers from before this attempt were restored.
     pub(super) are_consumers_recovered: bool,
     batches: VecDeque<RequestBatch>,
@@ -138,6 +142,7 @@ impl RemoteSession {
             id: 0,
             attempt: 0,
             state: AttemptState::Closed,
+            report: Report::Awaited,
             are_consumers_recovered: false,
             batches: VecDeque::new(),
             has_more: false,
@@ -173,6 +178,7 @@ impl RemoteSession {
     /// Ends the attempt.
     pub(super) fn close(&mut self) {
         self.state = AttemptState::Closed;
+        self.report = Report::Awaited;
         self.are_consumers_recovered = false;
         self.batches.clear();
         self.responses.clear();
@@ -240,6 +246,7 @@ impl RemoteSession {
                 return self.request_resend();
             }
             self.state = AttemptState::Open;
+            self.begin_report(batch.holds_since, server.recovers_deliveries);
             // Respond at once, so that the session knows that it has found the server.
             self.responses.push(Response::AcceptsMessages(server.accepts_messages));
         }

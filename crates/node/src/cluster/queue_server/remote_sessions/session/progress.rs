@@ -20,17 +20,20 @@ pub(super) struct SessionProgress {
     rejected: BTreeMap<u64, BatchRanges>,
     /// The rejected messages that the group has already logged.
     marked_rejections: BTreeMap<u64, BatchRanges>,
+    /// See [`SessionRecord::holds_since`].
+    holds_since: Option<u64>,
     needs_mark: bool,
 }
 
 impl SessionProgress {
     pub(super) fn from_record(record: SessionRecord) -> Self {
-        let SessionRecord { last_number, completed_below, rejected, .. } = record;
+        let SessionRecord { last_number, completed_below, rejected, holds_since, .. } = record;
         Self {
             last_number,
             completed_below,
             marked_rejections: rejected.clone(),
             rejected,
+            holds_since,
             ..Self::default()
         }
     }
@@ -78,6 +81,15 @@ impl SessionProgress {
         }
     }
 
+    pub(super) fn holds_since(&self) -> Option<u64> {
+        self.holds_since
+    }
+
+    /// A change is part of the next log entry.
+    pub(super) fn set_holds_since(&mut self, attempt: Option<u64>) {
+        self.needs_mark |= std::mem::replace(&mut self.holds_since, attempt) != attempt;
+    }
+
     /// Makes the progress part of the next log entry.
     pub(super) fn request_mark(&mut self) {
         self.needs_mark = true;
@@ -101,8 +113,8 @@ impl SessionProgress {
         let rejected: BTreeMap<_, _> =
             all.filter(|(number, positions)| self.is_unmarked(*number, positions)).collect();
         self.marked_rejections.extend(rejected.clone());
-        let Self { last_number, completed_below, .. } = *self;
-        Some(SessionRecord { session, last_number, completed_below, rejected })
+        let Self { last_number, completed_below, holds_since, .. } = *self;
+        Some(SessionRecord { session, last_number, completed_below, rejected, holds_since })
     }
 
     /// Returns whether the group has not logged these rejections yet.
