@@ -172,6 +172,8 @@ fn replicated_queues_that_dead_letter_to_each_other_make_a_limited_number_of_cop
 fn dead_letters_that_a_full_queue_refuses_on_another_node_are_undeliverable() {
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
+    // The counters of a queue begin again with each leader.
+    super::waiting_messages::await_balanced_leaders(&nodes);
     Runtime::new().expect("a runtime").block_on(async {
         let (_connection, channel) = connect(&nodes.addresses()[0]).await;
         let limit = [("x-max-length", AMQPValue::LongInt(3)), ("x-overflow", text("reject-publish"))];

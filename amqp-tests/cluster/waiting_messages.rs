@@ -28,7 +28,7 @@ fn start() -> Nodes {
 }
 
 /// Waits until the first node, which leads all groups of a new cluster, has handed over the others' share.
-fn await_balanced_leaders(nodes: &Nodes) {
+pub(super) fn await_balanced_leaders(nodes: &Nodes) {
     let api = http_api::HttpApi::at(&nodes.management()[0]);
     eventually("balanced leaders", || {
         let (_, status) = api.get("/cluster");
