@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -11,7 +12,7 @@ use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{ChunkWrite, DueRequest, join_parts, part_count};
 use warren_machine::sync::mpsc::{Receiver, Sender, channel};
 use warren_machine::thread::{self, JoinHandle};
-use warren_storage::{ColdBatch, ColdStore, SnapshotScope, StorageError};
+use warren_storage::{ColdBatch, ColdStore, LogHandle, SnapshotScope, StorageError};
 
 use super::shard::take_up_to;
 use crate::base::inputs::ShardInput;
@@ -22,6 +23,8 @@ use crate::queues::snapshots::{Piece, RestoreLink, SnapshotLink, SnapshotThreads
 
 /// Assumed size of a stored part of a chunk until others were stored, in bytes.
 const PART_BYTES: u64 = 16 * 1024;
+/// Limit for the waiting writes that share one sync of the log.
+const WRITES_PER_SYNC_MAX: usize = 1024;
 
 /// Estimates the disk space that a checkpoint can free.
 #[derive(Debug, Default)]
@@ -117,12 +120,14 @@ pub(crate) struct ColdThreads {
 }
 
 impl ColdThreads {
-    /// Starts the threads. `on_failure` is called once if the store fails.
+    /// Starts the threads. `on_failure` is called once if the store fails. `relaxed_log` is the log if it
+    /// reports records before it has synced them.
     ///
     /// # Errors
     /// When the system cannot start a thread.
     pub(crate) fn start(
         store: Arc<ColdStore>,
+        relaxed_log: Option<LogHandle>,
         on_failure: impl Fn(StorageError) + Clone + Send + 'static,
     ) -> std::io::Result<Self> {
         let (write, writes) = channel();
@@ -130,12 +135,17 @@ impl ColdThreads {
         let (read_due, due_reads) = channel();
         let (writer, mut snapshots) = (Arc::clone(&store), SnapshotThreads::default());
         let execute = move |write| execute_write(&writer, write, |request| snapshots.start(&writer, request));
-        let mut threads = vec![start_thread("cold-writer", writes, execute, on_failure.clone())?];
+        let mut threads = vec![start_thread(
+            "cold-writer",
+            after_log_sync(writes, relaxed_log),
+            execute,
+            on_failure.clone(),
+        )?];
         for (name, reads) in [("cold-reader", reads), ("cold-due-reader", due_reads)] {
             let store = Arc::clone(&store);
             threads.push(start_thread(
                 name,
-                reads,
+                std::iter::from_fn(move || reads.recv().ok()),
                 move |read| execute_read(&store, read),
                 on_failure.clone(),
             )?);
@@ -428,17 +438,38 @@ pub(crate) fn put_chunk(batch: &mut ColdBatch, queue: QueueId, chunk: ChunkWrite
     true
 }
 
+/// Returns each write when the records that the log had reported before it are on disk.
+///
+/// With a relaxed `storage.sync`, a power failure may lose the latest records, but the cold store must not be ahead of
+/// them. A queue deletes a chunk when the log reports that its messages have become dead letters in another queue. If only
+/// the deletion survived, these messages would be lost, however old they are. Likewise, a chunk could survive without the
+/// IDs of its messages. See `chunk-is-deleted-before-a-relaxed-sync.jsonl` in the simulation.
+fn after_log_sync(
+    writes: Receiver<WriteRequest>,
+    relaxed_log: Option<LogHandle>,
+) -> impl Iterator<Item = WriteRequest> {
+    let next_writes = move || {
+        let (first, mut others) = (writes.recv().ok()?, Vec::new());
+        if let Some(log) = &relaxed_log {
+            others.extend((1..WRITES_PER_SYNC_MAX).map_while(|_| writes.recv_timeout(Duration::ZERO).ok()));
+            log.wait_for_sync();
+        }
+        Some(std::iter::once(first).chain(others))
+    };
+    std::iter::from_fn(next_writes).flatten()
+}
+
 /// Starts a thread that executes requests until `execute` returns false or fails. A panic is reported as a failure too,
 /// so that no task waits for the thread indefinitely.
-fn start_thread<T: Send + 'static>(
+fn start_thread<T>(
     name: &str,
-    requests: Receiver<T>,
+    requests: impl Iterator<Item = T> + Send + 'static,
     mut execute: impl FnMut(T) -> Result<bool, StorageError> + Send + 'static,
     on_failure: impl Fn(StorageError) + Send + 'static,
 ) -> std::io::Result<JoinHandle<()>> {
     thread::Builder::new().name(name.to_owned()).spawn(move || {
         let run = || -> Result<(), StorageError> {
-            while let Ok(request) = requests.recv() {
+            for request in requests {
                 if !execute(request)? {
                     break;
                 }

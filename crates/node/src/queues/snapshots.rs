@@ -220,7 +220,7 @@ mod tests {
 
     fn start(dir: &Path) -> (Arc<ColdStore>, ColdThreads, ColdLink) {
         let store = Arc::new(ColdStore::in_memory(Arc::default(), dir).unwrap());
-        let threads = ColdThreads::start(Arc::clone(&store), |error| panic!("{error}")).unwrap();
+        let threads = ColdThreads::start(Arc::clone(&store), None, |error| panic!("{error}")).unwrap();
         let link = threads.link(Arc::new(Mailbox::new(1000)));
         (store, threads, link)
     }

@@ -181,9 +181,11 @@ fn group_synced(cluster: Option<&Cluster>, group: GroupId, index: u64) {
 
 pub(super) fn start_cold(
     cold: Arc<ColdStore>,
+    log: &LogHandle,
     shared: &Arc<Shared>,
     failure: &Failure,
 ) -> Result<ColdThreads, StartError> {
+    let relaxed_log = (shared.config.storage.sync != SyncPolicy::Always).then(|| log.clone());
     let (shared, failure) = (Arc::clone(shared), failure.clone());
     let on_failure = move |error: StorageError| {
         if matches!(error, StorageError::DamagedStore { .. }) {
@@ -191,6 +193,6 @@ pub(super) fn start_cold(
         }
         failure.set(&shared, &error);
     };
-    ColdThreads::start(cold, on_failure)
+    ColdThreads::start(cold, relaxed_log, on_failure)
         .map_err(|error| StartError::System(format!("cannot start the cold store's threads: {error}")))
 }

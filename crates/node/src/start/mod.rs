@@ -197,7 +197,7 @@ impl Node {
         let cold = Arc::new(cold);
         let scrubber = Scrubber::start(Arc::clone(&shared), log.clone(), Arc::clone(&cold))
             .map_err(|error| StartError::System(format!("cannot start the thread for scrubbing: {error}")))?;
-        let cold = start_cold(cold, &shared, &failure)?;
+        let cold = start_cold(cold, &log, &shared, &failure)?;
         let node = Self {
             shared,
             admin,

@@ -71,11 +71,6 @@ impl ShardLog {
         matches!(self.sink, RecordSink::Group(_))
     }
 
-    /// Returns the node's log, unless this is a group.
-    pub(super) fn handle(&self) -> Option<LogHandle> {
-        if let RecordSink::Log(log) = &self.sink { Some(log.clone()) } else { None }
-    }
-
     pub(crate) fn last_index(&self) -> u64 {
         self.index
     }

@@ -7,7 +7,6 @@ use tokio::sync::oneshot;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{ChunkWrite, DueMessages, Queue, QueueCommand};
 use warren_core::broker::topology::QueueEntry;
-use warren_storage::SyncPolicy;
 
 use super::Shard;
 use super::inputs::send_reply;
@@ -38,8 +37,6 @@ pub(super) struct MemoryAccount {
     chunks_to_delete: VecDeque<(u64, (QueueId, u64))>,
     /// Log index at which a queue whose chunks must not be ahead of the log last wrote to the cold store.
     features_index: u64,
-    /// With a relaxed sync: the log index up to which the cold store has forced one.
-    forced_index: u64,
     checkpoint: Option<Checkpoint>,
     consumer_speed: ConsumerSpeed,
 }
@@ -102,7 +99,6 @@ impl MemoryAccount {
             largest_batch_bytes: 0,
             chunks_to_delete: VecDeque::new(),
             features_index: 0,
-            forced_index: 0,
             checkpoint: None,
             consumer_speed: ConsumerSpeed::default(),
         }
@@ -260,24 +256,7 @@ impl Shard {
         if self.cold.hold_until_committed(index) {
             self.log.hurry_up_to(index);
         }
-        self.force_sync();
         self.cold.send_committed(self.log.synced_index());
-    }
-
-    /// With a relaxed `storage.sync`, the log reports records that are not on disk yet. A power failure could then keep a
-    /// chunk and lose the IDs of its messages. So the cold store has the log synced before it writes such chunks.
-    fn force_sync(&mut self) {
-        let reported = self.log.synced_index();
-        if self.memory.forced_index < self.memory.features_index.min(reported)
-            && self.shared.config.storage.sync != SyncPolicy::Always
-            && let Some(log) = self.log.handle()
-        {
-            self.memory.forced_index = reported;
-            self.cold.run_after_writes(move |_| {
-                log.wait_for_sync();
-                Ok(())
-            });
-        }
     }
 
     pub(super) fn begin_checkpoint(&mut self, reply: oneshot::Sender<u64>) {
