@@ -106,6 +106,7 @@ pub(crate) enum Response {
     /// The messages of this publish are rejected because their queue is deleted. Sent before [`Self::Rejected`].
     QueueGone(u64),
     /// The deliveries before this response are back in their queues, and other consumers may have become the active ones.
-    /// The session forgets both, and this attempt becomes its [`RequestBatch::holds_since`].
+    /// The session forgets these deliveries and which of its consumers were active. This attempt becomes its
+    /// [`RequestBatch::holds_since`].
     DeliveriesReturned,
 }

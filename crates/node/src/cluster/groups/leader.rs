@@ -298,6 +298,8 @@ impl Leader {
         if !self.has_had_lease {
             return;
         }
+        // The sessions must learn in this round that deliveries begin. Otherwise a message could reach its next consumer
+        // before the group has logged that a silent node has lost it, and the next leader would believe both.
         if let Some(recovery) = consumer_recovery.take_if(|recovery| recovery.is_complete(sessions, now_ms)) {
             sessions.set_recovers_deliveries(false);
             inputs.extend(recovery.finish(shard.queue_ids()).map(adapt_input));

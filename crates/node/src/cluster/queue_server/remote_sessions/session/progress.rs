@@ -85,7 +85,7 @@ impl SessionProgress {
         self.holds_since
     }
 
-    /// A change is part of the next log entry.
+    /// Sets [`SessionRecord::holds_since`]. A new value is part of the next log entry.
     pub(super) fn set_holds_since(&mut self, attempt: Option<u64>) {
         self.needs_mark |= std::mem::replace(&mut self.holds_since, attempt) != attempt;
     }
