@@ -438,7 +438,7 @@ pub(crate) fn put_chunk(batch: &mut ColdBatch, queue: QueueId, chunk: ChunkWrite
     true
 }
 
-/// Returns each write when the records that the log had reported before it are on disk.
+/// Returns each write when the records that the log had reported before it are on disk. Ends if the log fails.
 ///
 /// With a relaxed `storage.sync`, a power failure may lose the latest records, but the cold store must not be ahead of
 /// them. A queue deletes a chunk when the log reports that its messages have become dead letters in another queue. If only
@@ -452,7 +452,9 @@ fn after_log_sync(
         let (first, mut others) = (writes.recv().ok()?, Vec::new());
         if let Some(log) = &relaxed_log {
             others.extend((1..WRITES_PER_SYNC_MAX).map_while(|_| writes.recv_timeout(Duration::ZERO).ok()));
-            log.wait_for_sync();
+            if !log.wait_for_sync() {
+                return None;
+            }
         }
         Some(std::iter::once(first).chain(others))
     };

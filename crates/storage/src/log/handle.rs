@@ -61,18 +61,20 @@ impl LogHandle {
         self.running.queue.push_later(records);
     }
 
-    /// Blocks until the records that were reported so far are on disk, whatever the sync policy, or until the log has ended.
-    pub fn wait_for_sync(&self) {
+    /// Blocks until the records that were reported so far are on disk, whatever the sync policy. Returns false if the log
+    /// has failed instead.
+    #[must_use]
+    pub fn wait_for_sync(&self) -> bool {
         let (queue, (request, done)) = (&self.running.queue, mpsc::channel());
         {
             let mut state = lock(&queue.state);
-            if state.is_stopped {
-                return;
+            if let Some(end) = state.end {
+                return end == LogEnd::Synced;
             }
             state.sync_requests.push(request);
         }
         queue.wake.notify_all();
-        let _ = done.recv();
+        done.recv().is_ok() || lock(&queue.state).end == Some(LogEnd::Synced)
     }
 
     /// Releases records that are no longer needed: for each shard, those up to and including the given index.
@@ -214,9 +216,17 @@ struct AppendQueueState {
     writer: WriterState,
     /// The writer must check whether its segment is damaged.
     has_damaged_segment: bool,
-    /// Dropped after the next sync, which ends [`LogHandle::wait_for_sync`].
+    /// The callers of [`LogHandle::wait_for_sync`]. The next sync answers them, and the end of the writer drops them.
     sync_requests: Vec<mpsc::Sender<()>>,
     is_stopped: bool,
+    end: Option<LogEnd>,
+}
+
+/// How the writer has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LogEnd {
+    Synced,
+    Failed,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -241,7 +251,7 @@ pub(super) enum WakeReason {
     Appends,
     /// The deadline for a sync or for an update of the state file has passed.
     Due,
-    /// These wait for a sync, until they are dropped.
+    /// These wait for a sync.
     SyncRequests(Vec<mpsc::Sender<()>>),
     /// Damage was found in the segment that was being written.
     Damage,
@@ -283,10 +293,10 @@ impl AppendQueue {
         self.wake.notify_all();
     }
 
-    /// Stops the queue and drops records that were not written.
-    pub(super) fn abandon(&self) {
+    /// Records the end of the writer, and drops records that were not written.
+    pub(super) fn end(&self, end: LogEnd) {
         let mut state = lock(&self.state);
-        (state.is_stopped, state.is_urgent) = (true, false);
+        (state.is_stopped, state.is_urgent, state.end) = (true, false, Some(end));
         let dropped = (std::mem::take(&mut state.pending), std::mem::take(&mut state.sync_requests));
         drop(state);
         drop(dropped);

@@ -22,7 +22,7 @@ use warren_machine::fs::File;
 use super::{
     LogHandle, LogWriter,
     file::{FileWrapper, LogFile},
-    handle::AppendQueue,
+    handle::{AppendQueue, LogEnd},
     writer::OnSynced,
 };
 use crate::{error::StorageError, lock};
@@ -110,7 +110,7 @@ impl SteppedWriter {
     fn stop_on_error(&mut self, result: Result<(), StorageError>) -> Result<(), StorageError> {
         if result.is_err() {
             self.has_failed = true;
-            self.queue.abandon();
+            self.queue.end(LogEnd::Failed);
         }
         result
     }

@@ -16,7 +16,7 @@ use super::{
     Append, LogHandle, LogOptions, LogPosition, READABLE_SHARDS, SyncPolicy,
     file::{self, FileWrapper, LogFile},
     frame::Frame,
-    handle::{APPEND_DELAY, AppendQueue, WakeReason},
+    handle::{APPEND_DELAY, AppendQueue, LogEnd, WakeReason},
     last_index::LastIndexes,
     record::{BodyReference, PAYLOAD_BYTES_MAX, RECORD_HEADER_LEN, record_size, reference_size},
     record_index::RecordPosition,
@@ -142,14 +142,12 @@ impl LogWriter {
         let failure = Arc::new(Mutex::new(Some(on_failure)));
         let thread = thread::Builder::new().name("log".to_owned()).spawn({
             let (queue, failure) = (queue.clone(), failure.clone());
-            move || {
-                if let Err(error) = self.guarded_run(&queue, &on_synced) {
-                    report_failure(&queue, &failure, error);
-                }
+            move || match self.guarded_run(&queue, &on_synced) {
+                Ok(()) => queue.end(LogEnd::Synced),
+                Err(error) => report_failure(&queue, &failure, error),
             }
         });
         let thread = thread
-            .inspect_err(|_| queue.abandon())
             .map_err(StorageError::io("start the writer of", &table.dir))
             .map_err(|error| report_failure(&queue, &failure, error))
             .ok();
@@ -189,7 +187,12 @@ impl LogWriter {
                 WakeReason::Appends => self.commit(&group, on_synced)?,
                 WakeReason::Due if sync_due.is_some() => self.sync()?,
                 WakeReason::Due => self.record_sync(),
-                WakeReason::SyncRequests(_requests) => self.sync()?,
+                WakeReason::SyncRequests(requests) => {
+                    self.sync()?;
+                    for request in requests {
+                        let _ = request.send(());
+                    }
+                }
                 WakeReason::Damage if self.table.record_index.is_damaged(self.active.header.number) => {
                     self.roll(0)?;
                 }
@@ -395,7 +398,7 @@ impl ActiveSegment {
 }
 
 fn report_failure(queue: &AppendQueue, on_failure: &Mutex<Option<OnFailure>>, error: StorageError) {
-    queue.abandon();
+    queue.end(LogEnd::Failed);
     let on_failure = lock(on_failure).take();
     if let Some(on_failure) = on_failure {
         on_failure(error);

@@ -93,6 +93,30 @@ fn nothing_is_confirmed_after_a_failure() {
 }
 
 #[test]
+fn waiting_for_a_sync_tells_a_failure_from_a_stop() {
+    for fails in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let left = Arc::new(Mutex::new(0));
+        let wrapper = {
+            let left = left.clone();
+            Box::new(move |file, _| {
+                Ok(Box::new(FaultyFile { file, fault: Fault::Sync, left: left.clone() }) as Box<dyn LogFile>)
+            })
+        };
+        let relaxed = crate::LogOptions { sync: crate::SyncPolicy::Os, ..options(4096) };
+        let writer = recover(dir.path(), &relaxed, false).unwrap().1.with_file_wrapper(wrapper);
+        let (report, reports) = channel();
+        let handle = writer.start(Box::new(move |_| report.send(()).unwrap()), Box::new(drop));
+        handle.append(records(1, 1));
+        reports.recv().unwrap();
+        *left.lock().unwrap() = fails.into();
+        assert_eq!(handle.wait_for_sync(), !fails);
+        handle.stop();
+        assert_eq!(handle.wait_for_sync(), !fails);
+    }
+}
+
+#[test]
 fn callback_panic_is_reported_as_failure() {
     let dir = tempfile::tempdir().unwrap();
     let writer = recover(dir.path(), &options(4096), false).unwrap().1;
