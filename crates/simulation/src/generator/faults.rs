@@ -2,7 +2,9 @@
 
 use super::Generator;
 use crate::model::CLUSTER_RECOVERY_MS;
-use crate::scenario::{DAY_MS, Fault, NodeId, Op, Publish, Settlement, Target, TrapEffect};
+use crate::scenario::{
+    DAY_MS, Fault, JobAction, NodeId, Op, Publish, QueueId, QueueSpec, Settlement, Target, TrapEffect,
+};
 
 const NODE_FAULTS: [&str; 13] = [
     "lost writes",
@@ -23,10 +25,13 @@ const CLUSTER_FAULTS: [&str; 8] =
     ["late binding", "lost answers", "cut", "isolate", "partition", "firewall", "reset", "move leader"];
 
 pub(super) const CHECKPOINT_FLUSHED: &str = "a checkpoint is flushed but the log is not released";
+const COLD_STORE_FLUSHED: &str = "the cold store has flushed by itself";
+const DELETION_ASKED: &str = "a queue is asked before its deletion";
+const NEW_LEADER_NOTICED: &str = "a node has noticed a change of the leader";
 
 /// Each `sometimes!` in the code, with the switch that it needs and the request or fault that leads to it.
 const MARKS: [(&str, Option<&str>, &str); 19] = [
-    ("a queue is asked before its deletion", Some("delete"), "delete"),
+    (DELETION_ASKED, Some("delete"), "delete"),
     ("a deleted queue still has its messages", Some("delete"), "delete"),
     ("moved messages are in both queues", Some("jobs"), "jobs"),
     ("a commit is synced but not applied", Some("tx"), "tx"),
@@ -38,12 +43,12 @@ const MARKS: [(&str, Option<&str>, &str); 19] = [
     ("dead letters or due messages leave their queue", Some("ttl"), "publish"),
     ("dead letters or due messages leave their queue", Some("delays"), "publish"),
     ("migrated messages are in both queues", Some("migration"), "migration"),
-    ("the cold store has flushed by itself", Some("little memory"), "backlog"),
+    (COLD_STORE_FLUSHED, Some("little memory"), "backlog"),
     ("a checkpoint is written but not flushed", None, "publish"),
     (CHECKPOINT_FLUSHED, None, "publish"),
     ("a snapshot is received but not finished", Some("replace disk"), "publish"),
     ("a new leader is not announced yet", Some("move leader"), "move leader"),
-    ("a node has noticed a change of the leader", Some("move leader"), "move leader"),
+    (NEW_LEADER_NOTICED, Some("move leader"), "move leader"),
     ("a leader steps down", Some("move leader"), "move leader"),
 ];
 
@@ -137,6 +142,7 @@ impl Generator {
             }
             "crash" => Fault::Crash { node, loses_power },
             "crash at a change" => Fault::CrashAtChange { node, loses_power, after },
+            "hold up" if self.setup.nodes > 1 && self.random.one_in(3) => return self.report_late(node),
             "trap" | "hold up" => return self.trap(name == "hold up"),
             "outage" => {
                 let ms = self.random.pick(&[1, 3000, DAY_MS + 2000]);
@@ -151,6 +157,9 @@ impl Generator {
             "memory alarm" => Fault::MemoryAlarm { node },
             "upgrade" => return vec![Op::Upgrade],
             "late binding" => return self.late_binding(),
+            "lost writes" if self.swarm.is_on("deduplication") && self.random.one_in(2) => {
+                return self.lose_ids();
+            }
             "lost writes" => return self.lose_writes(),
             "lost answers" => return self.lose_answers(),
             "cut" => Fault::Cut { from: node, to },
@@ -186,6 +195,32 @@ impl Generator {
         ops
     }
 
+    /// The power fails while the cold store may be ahead of the log. A message that survives must be known as a duplicate when
+    /// its publisher repeats it.
+    fn lose_ids(&mut self) -> Vec<Op> {
+        self.last_queue = self.setup.queues.iter().position(QueueSpec::drops_duplicates).unwrap_or(0);
+        let (mark, effect) = (COLD_STORE_FLUSHED.to_owned(), TrapEffect::Crash { loses_power: true });
+        let mut ops = vec![Op::Trap { mark, passes: 0, effect }];
+        for _ in 0..3 {
+            ops.extend(self.request("backlog").into_iter().chain([Op::Wait { ms: 3 }]));
+        }
+        let pause = Op::Wait { ms: 200 };
+        ops.extend([Op::AwaitTrap, pause.clone(), Op::Heal, pause, Op::RepeatUnconfirmed, Op::AwaitAnswers]);
+        ops
+    }
+
+    /// A job moves messages to a queue that is being deleted. The gap is so short that the deletion is best held up in it.
+    pub(super) fn move_during_deletion(&mut self, node: NodeId, from: QueueId, queue: QueueId) -> Vec<Op> {
+        let (mark, effect) = (DELETION_ASKED.to_owned(), TrapEffect::HoldUp { ms: 50 });
+        let mut ops = match self.swarm.is_on("hold up") {
+            true => vec![Op::Trap { mark, passes: 0, effect }, Op::Delete { node, queue }, Op::AwaitTrap],
+            false => vec![Op::Delete { node, queue }, self.round_trips(4)],
+        };
+        let job = Op::Job { node, action: JobAction::Move, from, to: queue, key_bytes: 1 };
+        ops.extend([job, Op::AwaitAnswers, Op::Wait { ms: 1 }, Op::Declare { queue }]);
+        ops
+    }
+
     /// A leader executes publishes, but fails before its answers arrive. The next one must give the same answers.
     fn lose_answers(&mut self) -> Vec<Op> {
         // The last queue is the one that may be full.
@@ -216,6 +251,21 @@ impl Generator {
         ops.extend([Op::Heal, Op::Wait { ms: CLUSTER_RECOVERY_MS + 1 }]);
         for to in nodes {
             ops.extend(publish.iter().cloned().chain(self.move_leaders(to)).chain([Op::Wait { ms: 200 }]));
+        }
+        ops
+    }
+
+    /// A node misses the time for reporting its deliveries to a new leader. Requests arrive before and after that time.
+    fn report_late(&mut self, to: NodeId) -> Vec<Op> {
+        let (_, queue, mut ops) = self.take_backlog();
+        let (mark, effect) = (NEW_LEADER_NOTICED.to_owned(), TrapEffect::HoldUp { ms: 3000 });
+        ops.extend(self.move_leaders((to + 1) % self.setup.nodes));
+        ops.extend([Op::Wait { ms: 200 }, Op::Trap { mark, passes: 0, effect }]);
+        ops.extend(self.move_leaders(to));
+        for ms in [200, 1000] {
+            self.last_queue = queue;
+            ops.push(Op::Wait { ms });
+            ops.extend(if self.swarm.is_on("purge") { self.request("purge") } else { self.any_request() });
         }
         ops
     }

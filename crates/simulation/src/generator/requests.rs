@@ -475,7 +475,7 @@ impl Generator {
         let how =
             self.random.pick(&[Settlement::Ack, Settlement::Reject, Settlement::Reject, Settlement::Reject]);
         let last = match self.random.below(4) {
-            0..=1 => Op::DeleteOwn { client, queue },
+            0..=1 if !self.setup.queues[queue].has(Feature::AutoDelete) => Op::DeleteOwn { client, queue },
             2 => Op::Cancel { client, queue },
             _ => Op::Disconnect { client, is_orderly: true },
         };
@@ -524,16 +524,7 @@ impl Generator {
             }
             "delete" => return vec![Op::Delete { node, queue }, Op::AwaitAnswers, Op::Declare { queue }],
             "job meets deletion" if queue != other && !is_other_stream => {
-                let job = Op::Job { node, action: JobAction::Move, from: other, to: queue, key_bytes: 1 };
-                let (deletion, pause) = (Op::Delete { node, queue }, self.round_trips(4));
-                return vec![
-                    deletion,
-                    pause,
-                    job,
-                    Op::AwaitAnswers,
-                    Op::Wait { ms: 1 },
-                    Op::Declare { queue },
-                ];
+                return self.move_during_deletion(node, other, queue);
             }
             "purge" if !is_stream => Op::Purge { node, queue },
             "bind" if !self.setup.exchanges.is_empty() => {
