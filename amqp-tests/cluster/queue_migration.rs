@@ -274,6 +274,30 @@ fn a_migration_keeps_messages_and_priorities_while_each_node_is_killed() {
 }
 
 #[test]
+fn an_orderly_restart_during_a_migration_repeats_no_message() {
+    let (mut nodes, runtime) = (Nodes::healthy(3), Runtime::new().expect("a runtime"));
+    runtime.block_on(async {
+        fill(&nodes, &Observations::default(), FieldTable::default()).await;
+        let (_connection, channel) = open(&nodes.addresses()[0]).await;
+        set_policy(&nodes);
+        let start_time = Instant::now();
+        // The count is that of the old queue at first, and then rises from 0 with each batch.
+        while !(1..INITIAL_MESSAGES).contains(&message_count(&channel).await.into())
+            && !nodes.log_of(2).contains("queue migrated")
+        {
+            assert!(start_time.elapsed() < TIMEOUT, "the migration does not begin");
+        }
+    });
+    nodes.stop(2);
+    nodes.start_node(2);
+    runtime.block_on(async {
+        await_replicas(&nodes).await;
+        let (_connection, channel) = open(&nodes.addresses()[0]).await;
+        assert_eq!(u64::from(message_count(&channel).await), INITIAL_MESSAGES);
+    });
+}
+
+#[test]
 fn a_queue_that_drops_duplicates_is_not_migrated() {
     let nodes = Nodes::on_loopback(3);
     Runtime::new().expect("a runtime").block_on(async {

@@ -453,6 +453,11 @@ pub(crate) enum Fault {
 }
 
 impl Feature {
+    /// Whether the unacknowledged messages of one client can make another one wait.
+    pub(crate) fn restricts_unacked(self) -> bool {
+        matches!(self, Self::SingleActiveConsumer | Self::Groups | Self::MaxUnacked(_))
+    }
+
     pub(crate) fn ttl_ms(self) -> Option<u64> {
         if let Self::TtlMs(ms) = self { Some(ms as u64) } else { None }
     }

@@ -54,6 +54,7 @@ commands! {
     ListExchanges { vhost } "list exchanges --vhost={vhost}",
     ListShovels { vhost } "list shovels --vhost={vhost}",
     ListConnections { host } "list connections --filter=peer_host={host}",
+    ListChannelsByUnacked { vhost } "list channels --vhost={vhost} --sort=-messages_unacknowledged",
     ListQueueSettings { vhost, name }
         "list queues --vhost={vhost} --filter=name={name} --columns=name,arguments,effective_policy_definition",
     ListExchangeSettings { vhost, name }

@@ -52,6 +52,8 @@ pub(crate) struct Cluster {
     pub(crate) manager: Arc<Mailbox<ManagerInput>>,
     /// Notified when the policies of queues may have changed.
     pub(crate) policies_changed: Notify,
+    /// Locked for reading while a batch of a queue migration may be in both queues, and for writing by a node that stops.
+    pub(crate) migration_batches: Arc<tokio::sync::RwLock<()>>,
     /// This node has applied the metadata log up to this index.
     metadata_index: AtomicU64,
 }
@@ -84,6 +86,7 @@ impl Cluster {
             queue_server: Arc::new(Mailbox::new(mailbox_bytes)),
             manager: Arc::new(Mailbox::new(mailbox_bytes)),
             policies_changed: Notify::new(),
+            migration_batches: Arc::default(),
             metadata_index: AtomicU64::new(0),
         }
     }

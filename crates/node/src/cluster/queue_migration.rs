@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedRwLockWriteGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use warren_core::broker::batch;
 use warren_core::broker::channel::unacked::Settlement;
@@ -65,7 +65,9 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
         }
         for queue in queues.iter().filter(|queue| needs_task(queue)) {
             if started.insert(queue.id) {
-                tasks.spawn(task::adopt(migrate(Arc::clone(&shared), queue.id, Arc::clone(&permits))));
+                let migration =
+                    migrate(Arc::clone(&shared), Arc::clone(&cluster), queue.id, Arc::clone(&permits));
+                tasks.spawn(task::adopt(migration));
             }
         }
         tokio::select! {
@@ -86,13 +88,28 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
     }
 }
 
+/// Waits until the batches in flight are settled in their predecessors, and lets no others begin while the result exists.
+/// Without this, a node that stops in order would send these batches again after its start.
+pub(crate) async fn pause(cluster: &Cluster, time_limit: Duration) -> Option<OwnedRwLockWriteGuard<()>> {
+    let paused = tokio::time::timeout(time_limit, Arc::clone(&cluster.migration_batches).write_owned()).await;
+    if paused.is_err() {
+        tracing::warn!("a queue migration did not stop in time: its last messages may arrive twice");
+    }
+    paused.ok()
+}
+
 /// Migrates one queue. Returns its ID when the queue is deleted, or no longer needs a migration.
-async fn migrate(shared: Arc<Shared>, id: QueueId, permits: Arc<Semaphore>) -> QueueId {
+async fn migrate(
+    shared: Arc<Shared>,
+    cluster: Arc<Cluster>,
+    id: QueueId,
+    permits: Arc<Semaphore>,
+) -> QueueId {
     if let Ok(permit) = permits.acquire_owned().await
         && let Some((predecessor, successor)) = ensure_successor(&shared, id).await
     {
         // Ends with the queue or the node.
-        let _ = Migration::new(Arc::clone(&shared), predecessor, successor.id).run(permit).await;
+        let _ = Migration::new(Arc::clone(&shared), predecessor, successor.id).run(&cluster, permit).await;
         // A closed predecessor stays in the topology until its deletion is committed, and gets a new task at once.
         sleep_unless_stopped(&shared, RETRY_DELAY).await;
     }
@@ -154,7 +171,7 @@ impl Migration {
 
     /// Transfers messages until one of the queues is deleted or the node stops. Releases `permit` when the
     /// initial messages have been transferred.
-    async fn run(&self, permit: OwnedSemaphorePermit) -> Option<()> {
+    async fn run(&self, cluster: &Cluster, permit: OwnedSemaphorePermit) -> Option<()> {
         let (mut permit, mut idle_periods) = (Some(permit), 0);
         self.consume(&mut permit).await?;
         loop {
@@ -162,6 +179,7 @@ impl Migration {
             permit.take_if(|_| is_complete);
             match self.next(!is_complete).await? {
                 MigrationInput::Messages(deliveries) => {
+                    let _in_flight = cluster.migration_batches.read().await;
                     self.transfer(&deliveries).await?;
                     idle_periods = 0;
                 }
@@ -185,11 +203,11 @@ impl Migration {
     }
 
     /// Waits until all consumers have moved to the successor, then starts to consume. They requeue their unacknowledged
-    /// messages, except for a single active consumer, which settles them first.
+    /// messages, or settle them first if the queue [restricts them](QueueEntry::restricts_unacked).
     /// That can last until its consumer timeout, so a long wait gives up the permit, and holds up no other migration.
     async fn consume(&self, permit: &mut Option<OwnedSemaphorePermit>) -> Option<()> {
-        let is_single_active = self.successor_entry()?.settings.single_active_consumer;
-        let is_in_use = |counts: QueueCounts| counts.consumers > 0 || is_single_active && counts.unacked > 0;
+        let are_kept = self.successor_entry()?.restricts_unacked();
+        let is_in_use = |counts: QueueCounts| counts.consumers > 0 || are_kept && counts.unacked > 0;
         let mut waited = Duration::ZERO;
         loop {
             while is_in_use(self.counts().await?) {

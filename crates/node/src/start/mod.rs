@@ -45,6 +45,7 @@ use crate::clients::{Clients, listener};
 use crate::cluster::formation::membership::Membership;
 use crate::cluster::handle::Cluster;
 use crate::cluster::inputs::GroupControl;
+use crate::cluster::queue_migration;
 use crate::cluster::repair::RepairState;
 use crate::cluster::upgrade;
 use crate::maintenance::scrub::Scrubber;
@@ -375,6 +376,10 @@ impl Node {
     /// Returns the failure that stopped the node.
     pub async fn stop(self) -> Result<(), String> {
         self.admin.shovels.stop().await;
+        let _paused_migrations = match &self.cluster_member {
+            Some(member) => queue_migration::pause(&member.cluster, SHUTDOWN_TIMEOUT).await,
+            None => None,
+        };
         self.drain().await;
         self.cancel_jobs().await;
         self.shared.begin_stop();

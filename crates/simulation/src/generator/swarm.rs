@@ -65,7 +65,7 @@ const FAULT_SUBJECTS: [FaultSubject; 19] = [
 
 /// With the faults that their code has to handle. Half of the seeds take one of these, the others any. Requests are in an
 /// order in which each gives the next one something to work on.
-const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 34] = [
+const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 35] = [
     (
         &[
             "rates",
@@ -155,6 +155,7 @@ const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 34] = [
     (&["no consumers", "full queues", "jobs", "crash after an answer"], &[LAST_WORDS]),
     (&["dead letters", "chain", "little memory", "no consumers", "consumers leave"], &[NONE]),
     (&["no consumers", "full queues", "full target", "crowds"], &[LOST_ANSWERS]),
+    (&["groups", "max unacked", "slow consumers", "crowds", "many consumers", "get", "migration"], &[NONE]),
 ];
 
 /// The subjects of strict seeds.

@@ -157,7 +157,7 @@ impl Model {
     pub(super) fn may_be_taken_back(&self, copy: &Copy, queue: QueueId, from: Time, to: Time) -> bool {
         // docs/reference/clusters.md: "Consumers first get the old messages, marked as redelivered"
         // docs/reference/clusters.md: "keeps its messages, and the queue continues when it has settled them"
-        let is_kept = self.setup.queues[queue].has(Feature::SingleActiveConsumer) && !copy.was_fetched;
+        let is_kept = self.setup.queues[queue].features.iter().copied().any(Feature::restricts_unacked);
         // docs/internals/cluster.md: "An acknowledgement of the first delivery still settles its message"
         let in_flight =
             copy.finished.filter(|it| it.delivered < from && self.done_by(it.channel, it.sent) >= from);

@@ -21,9 +21,8 @@ impl Model {
     /// Describes a consumer that waits although there is a message for it. `ready` is the number that the broker reports.
     pub(crate) fn starved_consumer(&self, queue: QueueId, demand: &Demand, ready: u64) -> Option<String> {
         let (spec, first) = (&self.setup.queues[queue], *demand.free.first()?);
-        let may_wait =
-            |it| matches!(it, Feature::SingleActiveConsumer | Feature::Groups | Feature::MaxUnacked(_));
-        let waits_for_others = spec.has_named_consumers() || self.features(queue, now()).any(may_wait);
+        let waits_for_others =
+            spec.has_named_consumers() || self.features(queue, now()).any(Feature::restricts_unacked);
         if waits_for_others && (demand.is_held || self.may_be_held_by_transfer(queue, now())) {
             return None;
         }

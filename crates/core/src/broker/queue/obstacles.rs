@@ -131,7 +131,7 @@ impl Queue {
     /// Returns `None` if nothing is in the way, which is true for most queues.
     #[must_use]
     pub fn obstacles(&self, now_ms: u64) -> Option<Box<Obstacles>> {
-        if self.states.store.alive() == 0 {
+        if self.states.store.alive() == 0 && self.options.migration != MigrationState::InProgress {
             return None;
         }
         let obstacles = Obstacles {
@@ -166,6 +166,7 @@ impl Queue {
             _ if dead_letters > 0 && (is_empty || self.has_overdue_messages) => {
                 WaitReason::DeadLetters { count: dead_letters }
             }
+            _ if is_empty && options.migration == MigrationState::InProgress => WaitReason::Migration,
             _ if is_empty => return None,
             _ if options.paused => WaitReason::Paused,
             // The messages of a stream stay after they have been read.

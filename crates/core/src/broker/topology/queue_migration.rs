@@ -63,6 +63,19 @@ impl QueueEntry {
         self.settings.deduplication.is_some() || self.settings.features().producers.is_some()
     }
 
+    /// Returns whether the unacknowledged messages of one client restrict the deliveries to others.
+    ///
+    /// The migration of such a queue waits until they are settled. The successor does not know them, so it would give a
+    /// partition or a group to a second worker while the first is still busy, or exceed its limit.
+    #[must_use]
+    pub fn restricts_unacked(&self) -> bool {
+        let features = self.settings.features();
+        self.settings.single_active_consumer
+            || features.groups.is_some()
+            || features.limits.unacked_max.is_some()
+            || features.tenants.as_ref().is_some_and(|tenants| tenants.unacked_max > 0)
+    }
+
     /// Returns the entry of the predecessor, unless it was lost with its node. It keeps only the
     /// settings that decide when messages expire and where they are dead-lettered.
     fn predecessor(&self, queues: &Queues) -> Option<Arc<Self>> {

@@ -67,6 +67,7 @@ impl Control {
             | FindingKind::RedeliveryLoop
             | FindingKind::NoConsumers
             | FindingKind::GrowingBacklog
+            | FindingKind::SlowMigration
             | FindingKind::SequenceGap
             | FindingKind::DeadEnd
             | FindingKind::SlowReplica

@@ -138,6 +138,7 @@ kinds! {
     RedeliveryLoop "redelivery_loop" Warning 10,
     NoConsumers "no_consumers" Warning 40,
     GrowingBacklog "growing_backlog" Warning 0,
+    SlowMigration "slow_migration" Warning 40,
     SequenceGap "sequence_gap" Warning 20,
     DeadEnd "dead_end" Warning 10,
     SlowReplica "slow_replica" Warning 30,

@@ -14,6 +14,7 @@ use super::FindingKind;
 use super::budget::Budgets;
 use super::report::{Advice, Report, consumer_name, messages, queue};
 use super::survey::{BacklogSample, Survey, SurveyedQueue};
+use super::waiting::MIGRATION_REMEDY;
 use crate::base::statistics::ResourceStats;
 
 /// A consumer is stuck if it has held a message for this time, and pauses this many times longer than is usual.
@@ -65,6 +66,9 @@ const FORECAST_MS_MAX: u64 = 30 * 24 * 3_600_000;
 pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, report: &mut Report) {
     let dead_letter_targets = LazyCell::new(|| dead_letter_targets(topology, budgets));
     let shovel_sources = shovel_sources(topology);
+    for entry in topology.named_queues().filter(|entry| entry.migration.is_some_and(|it| !it.is_complete)) {
+        report.add(FindingKind::SlowMigration, queue(entry), "", || slow_migration(entry));
+    }
     for surveyed in &survey.queues {
         let SurveyedQueue { entry, stats, .. } = surveyed;
         // The backlog of a shovel's source is explained by the finding about the shovel.
@@ -219,6 +223,19 @@ fn redelivery_loop(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
         }
     });
     Some(())
+}
+
+fn slow_migration(entry: &QueueEntry) -> Advice {
+    Advice {
+        summary: "A policy has made the queue replicated, but not all its older messages have moved yet."
+            .to_owned(),
+        evidence:
+            "Until they have, the queue does not count them and delivers no newer ones, and backups wait."
+                .to_owned(),
+        remedy: MIGRATION_REMEDY.to_owned(),
+        command: AdvisedCommand::ListChannelsByUnacked { vhost: &entry.vhost }.line(),
+        since_ms: None,
+    }
 }
 
 fn no_consumers(survey: &Survey, surveyed: &SurveyedQueue) -> Advice {

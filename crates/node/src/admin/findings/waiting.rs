@@ -65,6 +65,9 @@ impl Waiting {
     }
 }
 
+pub(super) const MIGRATION_REMEDY: &str = "Wait. If nothing moves, a client has not settled its messages of this queue, or \
+    the node that had the queue is down. Close the connection of that client, or start that node.";
+
 fn describe(reason: &WaitReason, queue: &QueueInfo) -> (String, &'static str) {
     let consumer = queue.awaited_consumer.as_deref();
     let client = || consumer.map_or_else(|| "a consumer".to_owned(), consumer_name);
@@ -100,7 +103,7 @@ fn describe(reason: &WaitReason, queue: &QueueInfo) -> (String, &'static str) {
         WaitReason::Migration => (
             "Older messages are still moving into this queue, because a policy has made it replicated."
                 .to_owned(),
-            "Wait. If nothing moves, start the node that had the queue.",
+            MIGRATION_REMEDY,
         ),
         WaitReason::Handover => (
             "The partition has a new worker, but the previous one has not settled its messages yet."

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use warren_core::broker::arguments::Partition;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, ConsumerSpec};
+use warren_core::broker::queue::{ConsumerId, ConsumerSpec};
 use warren_core::broker::topology::QueueEntry;
 
 use super::session::Session;
@@ -36,11 +36,8 @@ impl Session {
         }
     }
 
-    /// Requeues unacknowledged messages first; the successor delivers them again. Late acknowledgements are
-    /// ignored.
-    ///
-    /// A single active consumer keeps its messages, and the migration waits until it has settled them. Otherwise the
-    /// successor could give them to another consumer while this one is still busy with them.
+    /// Requeues unacknowledged messages first, unless the queue [restricts them](QueueEntry::restricts_unacked). The
+    /// successor delivers them again, and late acknowledgements are ignored.
     async fn migrate_queue(&mut self, number: u16, queue: QueueId, successor: &Arc<QueueEntry>) {
         let Some(channel) = self.context.channels.get(number) else { return };
         let of_queue = channel.consumers.iter().filter(|consumer| consumer.target.id == queue);
@@ -48,10 +45,9 @@ impl Session {
         // Oldest first, so that a single active consumer stays active.
         consumers.sort_unstable_by_key(|(id, _)| *id);
         self.suspend_consumers(&consumers).await;
-        let is_kept = successor.settings.single_active_consumer;
-        self.context.requeue_from(number, Settlement::Withdraw, |source| {
-            source.target.id == queue && (!is_kept || source.consumer == BASIC_GET_CONSUMER)
-        });
+        if !successor.restricts_unacked() {
+            self.context.requeue_from(number, Settlement::Withdraw, |source| source.target.id == queue);
+        }
         for (id, target) in consumers {
             self.context.shared.request(target, QueueRequest::Cancel(id)).wait().await;
             self.drain_mailbox();

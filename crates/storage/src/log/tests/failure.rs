@@ -103,7 +103,7 @@ fn waiting_for_a_sync_tells_a_failure_from_a_stop() {
                 Ok(Box::new(FaultyFile { file, fault: Fault::Sync, left: left.clone() }) as Box<dyn LogFile>)
             })
         };
-        let relaxed = crate::LogOptions { sync: crate::SyncPolicy::Os, ..options(4096) };
+        let relaxed = LogOptions { sync: SyncPolicy::Os, ..options(4096) };
         let writer = recover(dir.path(), &relaxed, false).unwrap().1.with_file_wrapper(wrapper);
         let (report, reports) = channel();
         let handle = writer.start(Box::new(move |_| report.send(()).unwrap()), Box::new(drop));

@@ -78,6 +78,14 @@ fn complete(options: Options) -> QueueCommand {
 }
 
 #[test]
+fn an_empty_successor_says_that_it_waits() {
+    let mut queue = migrating_queue(Options::default());
+    assert_eq!(queue.obstacles(NOW_MS).unwrap().waiting_for.unwrap().name(), "migration");
+    apply_and_show(&mut queue, complete(Options::default()));
+    assert_eq!(queue.obstacles(NOW_MS), None);
+}
+
+#[test]
 fn migrated_messages_are_delivered_first_and_marked_as_redelivered() {
     let mut queue = migrating_queue(Options::default());
     apply_and_show(&mut queue, consumer());
