@@ -20,7 +20,7 @@ HOURLY = {"x-delivery-rate-period": 3_600_000}
 @pytest.fixture(scope="module")
 def brokers(tmp_path_factory):
     with Brokers(tmp_path_factory.mktemp("brokers"), 3) as started:
-        # A new leader begins without tokens, so none may move during a measurement.
+        # A leader that moves pauses the deliveries, so none may move during a measurement.
         eventually(started.check_leaders, 60)
         yield started
 
