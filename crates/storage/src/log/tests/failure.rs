@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::*;
-use crate::log::file::LogFile;
+use crate::log::file::{FileWrapper, LogFile};
 
 #[derive(Clone, Copy, PartialEq)]
 enum Fault {
@@ -51,6 +51,10 @@ impl LogFile for FaultyFile {
     }
 }
 
+fn faulty_files(fault: Fault, left: Arc<Mutex<u32>>) -> FileWrapper {
+    Box::new(move |file, _| Ok(Box::new(FaultyFile { file, fault, left: left.clone() })))
+}
+
 #[test]
 fn nothing_is_confirmed_after_a_failure() {
     for (fault, after) in
@@ -58,12 +62,7 @@ fn nothing_is_confirmed_after_a_failure() {
     {
         let dir = tempfile::tempdir().unwrap();
         let left = Arc::new(Mutex::new(after));
-        let wrapper = {
-            let left = left.clone();
-            Box::new(move |file, _| {
-                Ok(Box::new(FaultyFile { file, fault, left: left.clone() }) as Box<dyn LogFile>)
-            })
-        };
+        let wrapper = faulty_files(fault, left.clone());
         let writer = recover(dir.path(), &options(1024), false).unwrap().1.with_file_wrapper(wrapper);
         let events = Arc::new(Mutex::new(Vec::new()));
         let (synced, failed) = (events.clone(), events.clone());
@@ -97,12 +96,7 @@ fn waiting_for_a_sync_tells_a_failure_from_a_stop() {
     for fails in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let left = Arc::new(Mutex::new(0));
-        let wrapper = {
-            let left = left.clone();
-            Box::new(move |file, _| {
-                Ok(Box::new(FaultyFile { file, fault: Fault::Sync, left: left.clone() }) as Box<dyn LogFile>)
-            })
-        };
+        let wrapper = faulty_files(Fault::Sync, left.clone());
         let relaxed = LogOptions { sync: SyncPolicy::Os, ..options(4096) };
         let writer = recover(dir.path(), &relaxed, false).unwrap().1.with_file_wrapper(wrapper);
         let (report, reports) = channel();
