@@ -88,8 +88,8 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
     }
 }
 
-/// Waits until the batches in flight are settled in their predecessors, and lets no others begin while the result exists.
-/// Without this, a node that stops in order would send these batches again after its start.
+/// Waits until the batches in flight are settled in their predecessors, and lets no others begin until the guard is dropped.
+/// Without this, a clean restart would send these batches a second time. Returns `None` after `time_limit`.
 pub(crate) async fn pause(cluster: &Cluster, time_limit: Duration) -> Option<OwnedRwLockWriteGuard<()>> {
     let paused = tokio::time::timeout(time_limit, Arc::clone(&cluster.migration_batches).write_owned()).await;
     if paused.is_err() {
@@ -204,7 +204,7 @@ impl Migration {
 
     /// Waits until all consumers have moved to the successor, then starts to consume. They requeue their unacknowledged
     /// messages, or settle them first if the queue [restricts them](QueueEntry::restricts_unacked).
-    /// That can last until its consumer timeout, so a long wait gives up the permit, and holds up no other migration.
+    /// That can last until the consumer timeout, so a long wait gives up the permit, and holds up no other migration.
     async fn consume(&self, permit: &mut Option<OwnedSemaphorePermit>) -> Option<()> {
         let are_kept = self.successor_entry()?.restricts_unacked();
         let is_in_use = |counts: QueueCounts| counts.consumers > 0 || are_kept && counts.unacked > 0;

@@ -13,7 +13,7 @@ const REQUEUE_MEMORY_MS: u64 = 60_000;
 /// The state of a queue that may keep its messages from being processed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Obstacles {
-    /// `None` if the queue is empty or can deliver.
+    /// `None` if the queue can deliver, or is empty and not being migrated.
     pub waiting_for: Option<WaitReason>,
     pub slowest_consumer: Option<SlowestConsumer>,
     pub most_requeued: Option<MostRequeued>,

@@ -34,7 +34,7 @@ pub struct WaitingClient {
 }
 
 impl Waiting {
-    /// Returns `None` if the queue is empty or can deliver.
+    /// Returns `None` if the queue can deliver, or is empty and not being migrated.
     #[must_use]
     pub fn of(queue: &QueueInfo) -> Option<Self> {
         let reason = match queue.state {
