@@ -8,10 +8,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use warren_core::broker::ids::{GroupId, NodeId};
 
-use super::Environment;
 use super::connectivity::Connectivity;
 use super::local_node::LocalNode;
 use super::reports::Reports;
+use super::{Environment, Manager};
 use crate::cluster::inputs::GroupStatus;
 use crate::lock;
 
@@ -47,23 +47,9 @@ impl<E: Environment> Handover<E> {
         lock(&self.connectivity).compare(&reachable, reaches_all, reports)
     }
 
-    /// Transfers leadership of all groups and accepts none. Waits up to `at_most`; returns the number of
-    /// groups that this node still leads.
-    pub(super) async fn drain(&self, at_most: Duration) -> usize {
-        if !self.is_draining.swap(true, Ordering::AcqRel) {
-            tracing::info!("draining: transferring leadership to other nodes");
-        }
-        let deadline = Instant::now() + at_most;
-        let mut requested = BTreeMap::new();
-        loop {
-            let groups = self.local.environment.groups().await;
-            let remaining = groups.iter().filter(|group| self.local.leads(group)).count();
-            let waiting = self.transfer_groups(&groups, &mut requested);
-            if waiting == 0 || Instant::now() >= deadline {
-                return remaining;
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+    /// Returns whether this node gives up every group that it leads.
+    pub(super) fn refuses_to_lead(&self) -> bool {
+        self.is_draining() || self.yields()
     }
 
     /// Lets this node lead groups again.
@@ -72,35 +58,42 @@ impl<E: Environment> Handover<E> {
     }
 
     /// Continues a drain: new members may be able to take over groups that had none.
-    pub(super) fn continue_drain(&self, groups: &[GroupStatus], requested: &mut BTreeMap<GroupId, Instant>) {
-        if self.is_draining() || self.yields() {
-            self.transfer_groups(groups, requested);
+    pub(super) fn continue_drain(
+        &self,
+        groups: &[GroupStatus],
+        reports: &Reports,
+        requested: &mut BTreeMap<GroupId, Instant>,
+    ) {
+        if self.refuses_to_lead() {
+            self.transfer_groups(groups, reports, requested);
         } else {
             requested.clear();
         }
     }
 
-    /// Requests all possible transfers. Returns their number, including those in progress.
-    fn transfer_groups(&self, groups: &[GroupStatus], requested: &mut BTreeMap<GroupId, Instant>) -> usize {
+    /// Requests all possible transfers.
+    fn transfer_groups(
+        &self,
+        groups: &[GroupStatus],
+        reports: &Reports,
+        requested: &mut BTreeMap<GroupId, Instant>,
+    ) {
         let mut led_groups: BTreeMap<NodeId, usize> = BTreeMap::new();
         for leader in groups.iter().filter_map(|group| group.leader) {
             *led_groups.entry(leader).or_default() += 1;
         }
-        let mut waiting = 0;
         for group in groups.iter().filter(|group| self.local.leads(group)) {
-            let Some(to) = self.transfer_target(group, &led_groups) else { continue };
-            waiting += 1;
+            let Some(to) = self.transfer_target(group, reports, &led_groups) else { continue };
             *led_groups.entry(to).or_default() += 1;
             if requested.get(&group.group).is_none_or(|at| at.elapsed() >= TRANSFER_TIMEOUT) {
                 requested.insert(group.group, Instant::now());
                 self.local.environment.transfer(group.group, to);
             }
         }
-        waiting
     }
 
-    /// Returns the member that is able to take over and leads the fewest groups. One with a slow disk comes last.
-    fn transfer_target(&self, group: &GroupStatus, led_groups: &BTreeMap<NodeId, usize>) -> Option<NodeId> {
+    /// Returns the members that have the data to take over a group.
+    fn successors(&self, group: &GroupStatus) -> Vec<NodeId> {
         let candidates = group.members.iter().filter(|member| {
             let is_ready = member.is_voter && member.is_in_sync && !member.is_receiving_snapshot;
             is_ready
@@ -108,10 +101,45 @@ impl<E: Environment> Handover<E> {
                 && self.local.environment.is_linked(member.node)
                 && lock(&self.connectivity).may_lead(member.node)
         });
+        candidates.map(|member| member.node).collect()
+    }
+
+    /// Returns the connected successor that leads the fewest groups. One with a slow disk comes last.
+    fn transfer_target(
+        &self,
+        group: &GroupStatus,
+        reports: &Reports,
+        led_groups: &BTreeMap<NodeId, usize>,
+    ) -> Option<NodeId> {
         let members = self.local.environment.members();
         let is_slow = |node: &NodeId| members.get(node).is_some_and(|known| known.has_slow_disk);
-        candidates
-            .map(|member| member.node)
+        self.successors(group)
+            .into_iter()
+            .filter(|node| self.local.may_hand_over_to(reports.get(node)))
             .min_by_key(|node| (is_slow(node), led_groups.get(node).copied().unwrap_or(0), *node))
+    }
+}
+
+impl<E: Environment> Manager<E> {
+    /// Transfers leadership of all groups and accepts none. Waits until the timeout for a drain; returns the number of
+    /// groups that this node still leads.
+    pub(super) async fn drain(self: &Arc<Self>) -> usize {
+        if !self.handover.is_draining.swap(true, Ordering::AcqRel) {
+            tracing::info!("draining: transferring leadership to other nodes");
+        }
+        let deadline = Instant::now() + self.options.drain;
+        let mut requested = BTreeMap::new();
+        loop {
+            let groups = self.local.environment.groups().await;
+            let led: Vec<_> = groups.iter().filter(|group| self.local.leads(group)).collect();
+            // A successor that lacks a link is worth the wait: in a rolling restart, it has only just started.
+            if led.iter().all(|group| self.handover.successors(group).is_empty())
+                || Instant::now() >= deadline
+            {
+                return led.len();
+            }
+            self.handover.transfer_groups(&groups, &self.reports().await, &mut requested);
+            sleep(POLL_INTERVAL).await;
+        }
     }
 }

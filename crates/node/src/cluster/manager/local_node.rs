@@ -6,6 +6,7 @@ use warren_core::broker::ids::{METADATA_GROUP, NodeId};
 
 use super::Environment;
 use super::admin_requests::{AdminRequest, AdminResponse, Rejection};
+use super::cluster_status::NodeReport;
 use crate::base::cluster::members::MemberNode;
 use crate::cluster::formation::membership::{KnownMember, Membership};
 use crate::cluster::inputs::GroupStatus;
@@ -30,6 +31,14 @@ impl<E: Environment> LocalNode<E> {
     pub(super) fn reachable_nodes(&self) -> BTreeSet<NodeId> {
         let members = self.environment.members().into_keys();
         members.filter(|node| *node == self.own.node || self.environment.is_responsive(*node)).collect()
+    }
+
+    /// Returns whether a node has reported that it reaches all nodes that this one reaches.
+    ///
+    /// Only such a node gets a leadership in a planned change. A new leader takes a node without a link for a failed one,
+    /// and delivers the messages again that the clients of that node are still processing.
+    pub(super) fn may_hand_over_to(&self, successor: Option<&NodeReport>) -> bool {
+        successor.is_some_and(|report| self.reachable_nodes().is_subset(&report.reachable_nodes))
     }
 
     pub(super) fn reaches_all(&self) -> bool {

@@ -47,10 +47,10 @@ impl<E: Environment> Manager<E> {
             if !is_leader {
                 self.planner().forget_absences();
             }
-            let needs_reports = is_leader || !self.local.reaches_all();
+            let needs_reports = is_leader || !self.local.reaches_all() || self.handover.refuses_to_lead();
             let reports = if needs_reports { self.reports().await } else { Reports::new() };
             let is_less_connected = self.handover.compare_connectivity(&reports);
-            self.handover.continue_drain(&groups, &mut requested_transfers);
+            self.handover.continue_drain(&groups, &reports, &mut requested_transfers);
             let is_active = is_leader && self.reconcile(started, &reports).await || is_less_connected;
             self.wait_for_work(if is_active { ACTIVE_INTERVAL } else { IDLE_INTERVAL }).await;
         }
@@ -209,7 +209,16 @@ impl<E: Environment> Manager<E> {
                     ));
                 }
             }
-            AdminRequest::HandOverLeadership { group, to } => self.local.environment.transfer(group, to),
+            AdminRequest::HandOverLeadership { group, to } => {
+                if !self.local.may_hand_over_to(self.report_of(to).await.as_ref()) {
+                    return AdminResponse::retry_later(format!(
+                        "{} keeps group {group}, because node {to} is not connected to all running nodes and would \
+                         cut off their clients; try again, and check the network between the nodes if this lasts",
+                        self.local.own.name
+                    ));
+                }
+                self.local.environment.transfer(group, to);
+            }
             _ => {}
         }
         AdminResponse::Done(String::new())

@@ -186,19 +186,19 @@ impl<E: Environment> Manager<E> {
         }
     }
 
-    async fn drain_self(&self, on: bool) -> AdminResponse {
+    async fn drain_self(self: &Arc<Self>, on: bool) -> AdminResponse {
         let name = &self.local.own.name;
         if !on {
             self.handover.end_drain();
             return AdminResponse::Done(format!("{name} can lead groups again"));
         }
-        match self.handover.drain(self.options.drain).await {
+        match self.drain().await {
             0 => AdminResponse::Done(format!(
                 "{name} is drained: it leads no group until it restarts or `warren cluster drain --end`"
             )),
             remaining => AdminResponse::Done(format!(
-                "{name} still leads {remaining} groups, because no other member is up and in sync; it \
-                 transfers them as soon as one is"
+                "{name} still leads {remaining} groups, because no other member is in sync and connected to \
+                 all running nodes; it transfers them as soon as one is"
             )),
         }
     }

@@ -75,7 +75,7 @@ fn handle(manager: &Arc<Manager<NodeEnvironment>>, permits: &Arc<Semaphore>, inp
         }
         ManagerInput::Drain(reply) => {
             let manager = Arc::clone(manager);
-            task::spawn(async move { reply.send(manager.handover.drain(manager.options.drain).await).ok() });
+            task::spawn(async move { reply.send(manager.drain().await).ok() });
         }
     }
 }

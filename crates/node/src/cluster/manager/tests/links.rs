@@ -41,3 +41,31 @@ async fn detecting_a_dead_node_at_different_times_causes_no_transfers() {
     };
     assert_eq!(leaders(&cluster.state().groups), leaders(&before));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_requested_transfer_is_refused_while_the_successor_lacks_a_link() {
+    let cluster = TestCluster::with_nodes(3).await;
+    cluster.state().groups[5].0 = 1;
+    cluster.state().cut_links.insert((2, 3));
+    let transfer = || AdminRequest::TransferLeadership { group: 5, node: "node2".to_owned() };
+    let problem = cluster.command(1, transfer()).await.unwrap_err();
+    assert!(problem.starts_with("node1 keeps group 5, because node 2 is not connected"), "{problem}");
+    assert_eq!(cluster.state().groups[5].0, 1);
+    cluster.state().cut_links.clear();
+    cluster.command(1, transfer()).await.unwrap();
+    assert_eq!(cluster.state().groups[5].0, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_waits_until_the_successors_have_their_links() {
+    let cluster = TestCluster::with_nodes(3).await;
+    cluster.state().cut_links.insert((2, 3));
+    let connect = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        assert_eq!(cluster.led_groups(1), 3);
+        cluster.state().cut_links.clear();
+    };
+    let (answer, ()) =
+        tokio::join!(cluster.command(1, AdminRequest::Drain { node: None, on: true }), connect);
+    assert!(answer.unwrap().starts_with("node1 is drained"));
+}
