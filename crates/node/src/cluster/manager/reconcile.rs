@@ -151,6 +151,7 @@ impl<E: Environment> Manager<E> {
                     syncs_in_time,
                     is_behind,
                     is_less_connected,
+                    unmigrated_queues: report.and_then(|report| report.unmigrated_queues).unwrap_or(0),
                 },
             )
         });

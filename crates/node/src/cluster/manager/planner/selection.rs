@@ -58,7 +58,9 @@ impl<'a> Selection<'a> {
         }
         let size = self.capacity.zones().group_size(METADATA_VOTERS_MAX);
         let voters = self.choose_voters(group, now, &ReplicaCounts::new(), size);
-        let learners = self.staying().filter(|node| !voters.contains(node)).collect();
+        // A node leaves the metadata group last. Without new metadata, its replicas and its clients would stand still.
+        let needed = now.all().into_iter().filter(|node| self.view.may_have_queues(*node));
+        let learners = self.staying().chain(needed).filter(|node| !voters.contains(node)).collect();
         GroupMembers { voters, learners }
     }
 

@@ -332,6 +332,7 @@ async fn a_leaving_node_stays_until_its_queues_are_migrated() {
     cluster.command(2, AdminRequest::Leave { node: "node1".to_owned(), force: false }).await.unwrap();
     cluster.settle().await;
     assert_eq!((cluster.replicas(1), cluster.state().members.len()), (0, 3));
+    assert_eq!(cluster.state().groups[0].2, BTreeSet::from([1]), "it still follows the metadata");
     cluster.state().unmigrated_queues = 0;
     cluster.settle().await;
     assert_eq!(cluster.state().members.keys().copied().collect::<Vec<_>>(), [2, 3]);

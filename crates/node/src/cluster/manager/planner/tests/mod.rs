@@ -68,6 +68,7 @@ impl Model {
                 syncs_in_time: true,
                 is_behind: false,
                 is_less_connected: false,
+                unmigrated_queues: 0,
             },
         );
         self.next_node = self.next_node.max(node + 1);
@@ -343,6 +344,10 @@ fn a_node_with_an_empty_disk_replaces_its_previous_identity() {
 fn a_leaving_node_is_removed_when_it_has_no_replicas() {
     let mut model = Model::of(4, 16);
     model.set_intent(1, NodeIntent::Leave);
+    for _ in 0..100 {
+        model.round(|| false);
+        assert!(model.groups[0].members.all().contains(&1) || model.replicas(1) == 0, "it needs metadata");
+    }
     model.settle();
     assert!(!model.nodes.contains_key(&1));
     model.assert_at_rest();
