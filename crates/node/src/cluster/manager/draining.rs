@@ -92,13 +92,14 @@ impl<E: Environment> Handover<E> {
         }
     }
 
-    /// Returns the members that have the data to take over a group.
-    fn successors(&self, group: &GroupStatus) -> Vec<NodeId> {
+    /// Returns the members that have the data to take over a group. A drained one would only hand it back.
+    fn successors(&self, group: &GroupStatus, reports: &Reports) -> Vec<NodeId> {
         let candidates = group.members.iter().filter(|member| {
             let is_ready = member.is_voter && member.is_in_sync && !member.is_receiving_snapshot;
             is_ready
                 && member.node != self.local.own.node
                 && self.local.environment.is_linked(member.node)
+                && !reports.get(&member.node).is_some_and(|report| report.is_draining)
                 && lock(&self.connectivity).may_lead(member.node)
         });
         candidates.map(|member| member.node).collect()
@@ -113,7 +114,7 @@ impl<E: Environment> Handover<E> {
     ) -> Option<NodeId> {
         let members = self.local.environment.members();
         let is_slow = |node: &NodeId| members.get(node).is_some_and(|known| known.has_slow_disk);
-        self.successors(group)
+        self.successors(group, reports)
             .into_iter()
             .filter(|node| self.local.may_hand_over_to(reports.get(node)))
             .min_by_key(|node| (is_slow(node), led_groups.get(node).copied().unwrap_or(0), *node))
@@ -132,13 +133,14 @@ impl<E: Environment> Manager<E> {
         loop {
             let groups = self.local.environment.groups().await;
             let led: Vec<_> = groups.iter().filter(|group| self.local.leads(group)).collect();
+            let reports = if led.is_empty() { Reports::new() } else { self.reports().await };
             // A successor that lacks a link is worth the wait: in a rolling restart, it has only just started.
-            if led.iter().all(|group| self.handover.successors(group).is_empty())
+            if led.iter().all(|group| self.handover.successors(group, &reports).is_empty())
                 || Instant::now() >= deadline
             {
                 return led.len();
             }
-            self.handover.transfer_groups(&groups, &self.reports().await, &mut requested);
+            self.handover.transfer_groups(&groups, &reports, &mut requested);
             sleep(POLL_INTERVAL).await;
         }
     }

@@ -23,6 +23,10 @@ impl<E: Environment> LocalNode<E> {
         node == self.own.node || self.environment.is_linked(node)
     }
 
+    pub(super) fn is_leaving(&self) -> bool {
+        self.environment.members().get(&self.own.node).is_some_and(|known| known.is_leaving)
+    }
+
     pub(super) fn leads(&self, group: &GroupStatus) -> bool {
         group.leader == Some(self.own.node)
     }

@@ -44,10 +44,18 @@ impl<E: Environment> LocalNode<E> {
                     self.find_moved_nodes(options).await;
                     sleep(CHECK_INTERVAL).await;
                 }
+                // Another node can answer before the leader's notice arrives. A requested departure is no failure.
+                MembershipStatus::Removed if self.is_leaving() => return self.finish_leaving().await,
                 MembershipStatus::Removed => return self.environment.removed_from_cluster(&self.own).await,
                 MembershipStatus::Outdated => return self.environment.found_outdated_data(&self.own).await,
             }
         }
+    }
+
+    /// Stops this node after its requested removal.
+    pub(super) async fn finish_leaving(&self) {
+        tracing::info!(cluster = self.own.cluster, "this node has left the cluster");
+        self.environment.left_cluster().await;
     }
 
     /// Looks for members without a link at the addresses of the seeds. If a majority has moved, no node can

@@ -28,10 +28,11 @@ impl<E: Environment> Manager<E> {
     /// Returns the status report of this node.
     pub(super) async fn report(&self) -> NodeReport {
         let groups = self.local.environment.groups().await;
-        let is_leaving =
-            self.local.environment.members().get(&self.local.own.node).is_some_and(|known| known.is_leaving);
-        let unmigrated_queues =
-            if is_leaving { Some(self.local.environment.unmigrated_queues().await) } else { None };
+        let unmigrated_queues = if self.local.is_leaving() {
+            Some(self.local.environment.unmigrated_queues().await)
+        } else {
+            None
+        };
         NodeReport {
             node: self.local.own.node,
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -74,8 +74,7 @@ impl<E: Environment> Manager<E> {
                 self.execute_on(self.local.own.node, command).await
             }
             AdminRequest::Removed => {
-                tracing::info!(cluster = self.local.own.cluster, "this node has left the cluster");
-                self.local.environment.left_cluster().await;
+                self.local.finish_leaving().await;
                 AdminResponse::Done(String::new())
             }
             request @ (AdminRequest::Join(_)
@@ -197,8 +196,8 @@ impl<E: Environment> Manager<E> {
                 "{name} is drained: it leads no group until it restarts or `warren cluster drain --end`"
             )),
             remaining => AdminResponse::Done(format!(
-                "{name} still leads {remaining} groups, because no other member is in sync and connected to \
-                 all running nodes; it transfers them as soon as one is"
+                "{name} still leads {remaining} groups, because no other member is in sync, not drained, and \
+                 connected to all running nodes; it transfers them as soon as one is"
             )),
         }
     }

@@ -69,3 +69,16 @@ async fn a_drain_waits_until_the_successors_have_their_links() {
         tokio::join!(cluster.command(1, AdminRequest::Drain { node: None, on: true }), connect);
     assert!(answer.unwrap().starts_with("node1 is drained"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_drained_node_gets_no_groups_from_another_one_that_gives_them_up() {
+    let cluster = TestCluster::with_nodes(3).await;
+    let drain = || AdminRequest::Drain { node: None, on: true };
+    cluster.command(1, drain()).await.unwrap();
+    cluster.command(2, drain()).await.unwrap();
+    assert_eq!(cluster.led_groups(3), 9);
+    let before = tokio::time::Instant::now();
+    let text = cluster.command(3, drain()).await.unwrap();
+    assert!(text.starts_with("node3 still leads 9 groups"), "{text}");
+    assert_eq!(before.elapsed(), Duration::ZERO);
+}

@@ -75,7 +75,10 @@ async fn a_forgotten_node_detects_its_removal_when_it_returns() {
     assert_eq!(manager.local.own_membership_status().await, MembershipStatus::Member);
     back.lock().unwrap().unlinked = BTreeSet::from([2]);
     manager.local.monitor_membership(&manager.options).await;
-    assert!(back.lock().unwrap().removed.contains(&3));
+    assert!(back.lock().unwrap().removed.remove(&3));
+    back.lock().unwrap().members.get_mut(&3).unwrap().is_leaving = true;
+    manager.local.monitor_membership(&manager.options).await;
+    assert!(back.lock().unwrap().removed.is_empty(), "a requested departure is no failure");
     // A node with an ID that was never assigned cannot have been removed.
     let check = async |cluster_name: &str, node, run| {
         let cluster_name = cluster_name.to_owned();
