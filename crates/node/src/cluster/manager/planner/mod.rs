@@ -192,7 +192,8 @@ impl ClusterView {
         self.has_intent(node, NodeIntent::Leave) || (node < self.next_node && !self.nodes.contains_key(&node))
     }
 
-    /// Returns whether a leaving node may still have a replica of queues, or messages to migrate.
+    /// Returns whether a leaving node may still have a replica of queues, or messages to migrate. A group without a
+    /// leader reports no members, so it may include the node.
     fn may_have_queues(&self, node: NodeId) -> bool {
         let may_include = |group: &GroupOverview| {
             !is_metadata_group(group.group)
