@@ -134,13 +134,13 @@ impl<E: Environment> Manager<E> {
             let groups = self.local.environment.groups().await;
             let led: Vec<_> = groups.iter().filter(|group| self.local.leads(group)).collect();
             let reports = if led.is_empty() { Reports::new() } else { self.reports().await };
+            self.handover.transfer_groups(&groups, &reports, &mut requested);
             // A successor that lacks a link is worth the wait: in a rolling restart, it has only just started.
             if led.iter().all(|group| self.handover.successors(group, &reports).is_empty())
                 || Instant::now() >= deadline
             {
                 return led.len();
             }
-            self.handover.transfer_groups(&groups, &reports, &mut requested);
             sleep(POLL_INTERVAL).await;
         }
     }

@@ -82,3 +82,13 @@ async fn a_drained_node_gets_no_groups_from_another_one_that_gives_them_up() {
     assert!(text.starts_with("node3 still leads 9 groups"), "{text}");
     assert_eq!(before.elapsed(), Duration::ZERO);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_without_time_to_wait_still_requests_the_transfers() {
+    let cluster = TestCluster::with_nodes(3).await;
+    let first = &cluster.managers[0];
+    let environment = FakeEnvironment { node: 1, state: Arc::clone(&first.local.environment.state) };
+    let options = ManagerOptions { drain: Duration::ZERO, ..first.options.clone() };
+    Arc::new(Manager::new(environment, first.local.own.clone(), options)).drain().await;
+    assert_eq!(cluster.led_groups(1), 0);
+}
