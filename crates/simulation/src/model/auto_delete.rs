@@ -19,6 +19,24 @@ impl Model {
         }
     }
 
+    /// Whether the queue that a line of the log names may have got a message after the end of its last consumer, and has
+    /// dead-lettered it by itself. With an immediate deletion, that message would have been unroutable.
+    ///
+    /// docs/reference/differences.md: "only after the dead letters that it has at that moment have arrived"
+    pub(super) fn may_have_late_dead_letters(&self, line: &str) -> bool {
+        let is_named = |queue: &QueueId| line.contains(&format!("\"{}\"", Place::Queue(*queue).name()));
+        let Some(queue) = (0..self.setup.queues.len()).find(is_named) else { return false };
+        let Some(since) = self.history.deletion_since(queue) else { return false };
+        self.messages.iter().enumerate().any(|(id, message)| {
+            message.confirmed.is_none_or(|at| at >= since)
+                && self.first_queues(id).contains(&queue)
+                && self
+                    .reasons_to_leave(id, queue)
+                    .iter()
+                    .any(|reason| ["expired", "maxlen"].contains(reason))
+        })
+    }
+
     /// Whether a queue must be deleted once all clients have gone: it has had a consumer since its last declaration.
     ///
     /// docs/reference/clusters.md: "it is deleted with its messages unless a consumer comes within 30 seconds"

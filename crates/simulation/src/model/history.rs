@@ -311,6 +311,13 @@ impl History {
         })
     }
 
+    /// Returns the earliest beginning of a deletion of the queue that may be happening now.
+    pub(super) fn deletion_since(&self, queue: QueueId) -> Option<Time> {
+        let exists = Fact::Exists(queue);
+        let deletions = self.changes_of(&exists, false).filter(|change| self.latest(change) >= now());
+        deletions.map(|change| change.sent).min()
+    }
+
     /// Whether the broker has answered a request that a client has sent after a rejection.
     pub(super) fn is_answered_after(&self, rejection: Rejection) -> bool {
         let mut later = self.changes[rejection.next_change..].iter();

@@ -295,7 +295,8 @@ impl Model {
         // docs/reference/differences.md: "only after the dead letters that it has at that moment have arrived"
         // In a cluster, further messages can become dead letters while the request for the deletion is in flight.
         let may_race = self.setup.nodes > 1 || self.history.has_requested_deletion();
-        let is_expected = line.contains("queue deleted before") && may_race
+        let is_expected = line.contains("queue deleted before")
+            && (may_race || Excuse::LateDeadLetters.covers(self.may_have_late_dead_letters(line)))
             // A new log has its first segment before its state is synced.
             || line.contains("STATE' was missing") && self.history.faults.may_have_ended(node, 0, now());
         let is_alarming = is_error || ["be lost", "damaged"].iter().any(|word| line.contains(word));

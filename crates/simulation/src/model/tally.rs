@@ -41,8 +41,8 @@ names! { Rule:
 
 names! { Excuse:
     BadDisk, Duplicate, EarlierOffset, Expired, ExpiredAsUndeliverable, FaultOfAnyNode, ForgottenIds,
-    HeldByTransfer, LostContact, Migration, NoAckInFlight, PurgedOrDeleted, PushedOut, Requeue, SecondCopy,
-    StaleDelivery, Transient, Unavailable, UnreadSettlement
+    HeldByTransfer, LateDeadLetters, LostContact, Migration, NoAckInFlight, PurgedOrDeleted, PushedOut, Requeue,
+    SecondCopy, StaleDelivery, Transient, Unavailable, UnreadSettlement
 }
 
 impl Rule {
