@@ -221,7 +221,7 @@ async fn serve(
             Node::start(config.clone(), server.salvage, tls.clone(), file_limits, skips_default_user);
         let mut node = starting.await.map_err(start_error)?;
         node.set_logging(Arc::clone(&logging));
-        let import = load_definitions::load(&node, &config, definitions).await?;
+        let import = load_definitions::load(&node, &config, definitions).await;
         // The port opens last: a client that can connect finds its user and its queues.
         node.accept_clients().map_err(start_error)?;
         Ok::<_, String>((node, import))

@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::json;
 
+use crate::resources::alarms::NO_DISK;
 use crate::support::wire::*;
 
 /// Starts a broker without HTTP listeners, which must fail, and returns its error output.
@@ -150,6 +151,37 @@ fn the_port_opens_when_all_definitions_are_imported() {
     eventually("the broker to listen", || TcpStream::connect(free).ok());
     let conn = Dial::to(&free.to_string()).open();
     conn.channel(1).queue_declare("2999").durable().passive().ok();
+}
+
+// A new binding to a history copies its messages, for which a disk alarm leaves no room.
+#[test]
+fn an_import_waits_for_disk_space_with_an_open_port() {
+    let Some(mut broker) = Broker::own() else { return };
+    let api = HttpApi::of(&broker);
+    let exchange = json!({"type": "x-recent-history", "durable": true});
+    assert_eq!(api.put("/exchanges/%2F/news", &exchange).0, 201);
+    let message = json!({"properties": {"delivery_mode": 2}, "routing_key": "", "payload": "first", "payload_encoding": "string"});
+    assert_eq!(api.post("/exchanges/%2F/news/publish", &message).0, 200);
+
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let definitions = json!({
+        "queues": [{"name": "q", "vhost": "/"}],
+        "bindings": [{"source": "news", "vhost": "/", "destination": "q", "destination_type": "queue", "routing_key": ""}],
+    });
+    std::fs::write(&file, definitions.to_string()).expect("a writable file");
+    let config = format!("[management]\nload_definitions = \"{}\"\n", file.path().display());
+    let config = config + "[limits]\nalarm_budget_bytes = 0\n";
+    broker.rewrite_config(&format!("{config}{NO_DISK}"));
+    broker.kill();
+    broker.restart();
+    broker.connect();
+    let api = HttpApi::of(&broker);
+    let is_bound = || api.get("/bindings/%2F/e/news/q/q").1 != json!([]);
+    assert!(!is_bound());
+
+    broker.rewrite_config(&config);
+    broker.signal("HUP");
+    eventually("the binding", || is_bound().then_some(()));
 }
 
 #[test]

@@ -65,28 +65,10 @@ pub(crate) fn replace_default_user(config: &Config, files: &[Value]) -> bool {
     !config.node.is_temporary && users.any(|users| !users.is_empty())
 }
 
-/// Imports the definitions. A single node finishes the import before it accepts clients. A cluster node may
-/// have to wait for other nodes first, so it imports in the background, and that task is returned.
-pub(crate) async fn load(
-    node: &Node,
-    config: &Config,
-    files: Vec<Value>,
-) -> Result<Option<JoinHandle<()>>, String> {
+/// Starts the import, and returns when the node may accept clients: with the task, if the import continues.
+pub(crate) async fn load(node: &Node, config: &Config, files: Vec<Value>) -> Option<JoinHandle<()>> {
     if files.is_empty() {
-        return Ok(None);
+        return None;
     }
-    let control = node.control();
-    if config.cluster.is_none() {
-        return definitions::import_at_start(&control, &files).await.map(|()| None);
-    }
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "the import waits for other nodes while this node already serves clients"
-    )]
-    let import = tokio::spawn(async move {
-        if let Err(error) = definitions::import_at_start(&control, &files).await {
-            tracing::error!(error, "importing the definitions failed");
-        }
-    });
-    Ok(Some(import))
+    definitions::import_at_start(node.control(), files, config.cluster.is_some()).await
 }

@@ -85,7 +85,6 @@ pub use cluster::manager::join_command::join_cluster;
 pub use cluster::repair::is_repair_due;
 pub use cluster::upgrade::NodeVersions;
 pub use demo::{DEMO_DEFINITIONS, start_demo_traffic};
-pub use metadata::proposals::NO_MAJORITY;
 pub use shovels::status::{ShovelState, ShovelStatus};
 pub use start::recover::{Loss, SalvageReport};
 pub use start::{CheckResult, Node, StartError, check_directory};

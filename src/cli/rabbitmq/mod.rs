@@ -177,7 +177,7 @@ pub(crate) fn warn_about_ignored_settings(acts_as_rabbitmq: bool) {
 }
 
 /// Writes the line for which Testcontainers and many scripts wait. The node must accept clients already. `import` is
-/// the task in which a node of a cluster imports its definitions; the line follows its end.
+/// the task that still imports the definitions; the line follows its end.
 pub(crate) async fn announce_start(control: &Control, config: &Config, import: Option<JoinHandle<()>>) {
     let is_guest_remote = !config.security.loopback_users.iter().any(|user| user == "guest");
     let (control, format) = (control.clone(), config.logging.format);

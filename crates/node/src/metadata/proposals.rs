@@ -146,7 +146,7 @@ impl Proposals {
 }
 
 /// The text or hint of the error for a change of the topology that the cluster could not decide. It may still take effect.
-pub const NO_MAJORITY: &str =
+pub(super) const NO_MAJORITY: &str =
     "no majority of the cluster's nodes has agreed within 10 seconds; try another node, or try again later";
 
 /// Closes the connection, as RabbitMQ does when its metadata store times out. Clients then try another node.

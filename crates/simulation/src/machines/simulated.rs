@@ -261,14 +261,7 @@ async fn serve(
     // A start is bounded by what it reads. In a cluster, it also takes steps while it waits for the other nodes.
     let steps = if config.cluster.is_some() { 0 } else { work.steps };
     assert!(steps + work.disk_changes < 1_000 + work.bytes_read / 100, "a start does too much: {work:?}");
-    let control = node.control();
-    let import = async move { definitions::import_at_start(&control, &[file]).await };
-    if config.cluster.is_none() {
-        import.await?;
-    } else {
-        #[expect(clippy::disallowed_methods, reason = "as in the program, clients need not wait for it")]
-        warren_machine::task::spawn(async { import.await.unwrap() });
-    }
+    definitions::import_at_start(node.control(), vec![file], config.cluster.is_some()).await;
     node.accept_clients().map_err(|error| error.to_string())?;
     let listeners = HttpListeners::open(&config, None, limits).map_err(|error| error.to_string())?;
     let effective = Arc::new(ArcSwap::from_pointee(effective));

@@ -225,6 +225,12 @@ impl Control {
         }
     }
 
+    /// Returns whether the node has begun to stop.
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.shared.is_stopping()
+    }
+
     /// Returns the time of the system clock in Unix milliseconds.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
