@@ -2,16 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
 
 use serde_json::{Map, Value};
-use tokio::sync::watch;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinSet;
 use warren_core::broker::ids::MailboxLayout;
 use warren_core::broker::topology::{Command, Topology};
 use warren_machine::task;
 use warren_node::{Control, ControlError};
 
+use super::at_start::StartImport;
 use super::boundary::{Boundary, BoundaryCheck};
 use super::report::{ImportOutcome, ImportReport, ReportedObject};
 use super::section::{BINDING, SECTIONS, Section, unknown_keys};
@@ -19,9 +18,6 @@ use super::step::{Context, ImportStep};
 
 /// Number of objects that are imported concurrently, so that one log sync serves many of them.
 const BATCH_SIZE: usize = 256;
-
-/// The import at the start repeats a command after this time if the node could not apply it yet.
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
@@ -50,7 +46,7 @@ pub async fn import(
     mode: Mode,
 ) -> Result<ImportReport, String> {
     if mode == Mode::Import {
-        return import_to(Target::Node(control.clone(), None), file, only).await;
+        return import_to(Target::Node(control.clone()), file, only).await;
     }
     let copy = Topology::restore(MailboxLayout::single_node(1), control.topology().rows().into_iter());
     dry_run(&mut copy.map_err(|error| error.to_string())?, file, only).await
@@ -68,7 +64,7 @@ pub async fn dry_run(
     import_to(Target::Copy(copy), file, only).await
 }
 
-async fn import_to(
+pub(super) async fn import_to(
     mut target: Target<'_>,
     file: &Value,
     only: Option<Boundary<'_>>,
@@ -108,62 +104,6 @@ async fn import_to(
     Ok(report)
 }
 
-/// Starts the import of the files of `management.load_definitions`, which logs its results. Returns as soon as the node
-/// may accept clients, with the task of the import unless that has ended.
-///
-/// Nothing would repeat this import before the next start, so it waits for whatever an object lacks: a majority, or room
-/// on the disk. A single node accepts clients when the import has finished or has to wait, because only consumers may be
-/// able to free the disk. A node of a cluster may start long before the others, and accepts clients at once.
-pub async fn import_at_start(
-    control: Control,
-    files: Vec<Value>,
-    is_cluster: bool,
-) -> Option<JoinHandle<()>> {
-    tracing::info!("importing the definitions of management.load_definitions");
-    let (has_waited, mut first_wait) = watch::channel(false);
-    let retries = Retries { has_waited };
-    #[expect(clippy::disallowed_methods, reason = "the import may wait while the node serves clients")]
-    let import = task::spawn(async move {
-        for file in &files {
-            control.cluster().wait_for_majority().await;
-            match import_to(Target::Node(control.clone(), Some(retries.clone())), file, None).await {
-                Ok(report) => {
-                    report.with_reason().for_each(|object| tracing::warn!("{object}"));
-                    tracing::info!(counts = ?report.counts, "definitions imported");
-                }
-                Err(error) => tracing::error!(error, "importing the definitions failed"),
-            }
-        }
-    });
-    // The end of the import drops the sender.
-    (is_cluster || first_wait.changed().await.is_ok()).then_some(import)
-}
-
-/// Repeats single commands. Repeating the whole file would undo what operators have changed in the meantime, and would
-/// write its users and policies again and again to a disk that is full.
-#[derive(Clone)]
-struct Retries {
-    has_waited: watch::Sender<bool>,
-}
-
-impl Retries {
-    async fn apply(&self, control: &Control, command: Command) -> Result<bool, ControlError> {
-        while !control.is_stopping() {
-            let result = control.apply(command.clone()).await;
-            let Err(ControlError::Unavailable(reason)) = &result else { return result };
-            if !self.has_waited.send_replace(true) {
-                tracing::warn!(
-                    reason,
-                    "the import of the definitions has to wait, and will continue by itself"
-                );
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
-            control.cluster().wait_for_majority().await;
-        }
-        Err(ControlError::Stopping)
-    }
-}
-
 fn sections(file: &Value) -> Result<&Map<String, Value>, String> {
     let file = file.as_object().ok_or("definitions must be a JSON object")?;
     for Section { key, .. } in SECTIONS {
@@ -187,15 +127,17 @@ pub fn read(path: &Path) -> Result<Value, String> {
 }
 
 /// The target of an import.
-enum Target<'t> {
-    Node(Control, Option<Retries>),
+pub(super) enum Target<'t> {
+    Node(Control),
+    Start(&'t mut StartImport),
     Copy(&'t mut Topology),
 }
 
 impl Target<'_> {
     fn read<T>(&self, read: impl FnOnce(&Topology) -> T) -> T {
         match self {
-            Self::Node(control, _) => read(&control.topology()),
+            Self::Node(control) => read(&control.topology()),
+            Self::Start(import) => read(&import.control().topology()),
             Self::Copy(topology) => read(topology),
         }
     }
@@ -220,38 +162,45 @@ impl Target<'_> {
                     |mut step: ImportStep| report_step(kind, apply_on_copy(topology, &mut step), step);
                 steps.into_iter().map(apply).collect()
             }
-            Self::Node(control, retries) => {
-                let mut running = JoinSet::new();
-                for (index, mut step) in steps.into_iter().enumerate() {
-                    let (control, retries) = (control.clone(), retries.clone());
-                    running.spawn(task::adopt(async move {
-                        (index, report_step(kind, apply_on_node(&control, retries, &mut step).await, step))
-                    }));
-                }
-                let mut reported = running.join_all().await;
-                reported.sort_unstable_by_key(|(index, _)| *index);
-                reported.into_iter().map(|(_, reported)| reported).collect()
+            Self::Node(control) => {
+                let apply = |mut step| {
+                    let control = control.clone();
+                    async move { report_step(kind, apply_on_node(&control, &mut step).await, step) }
+                };
+                apply_concurrently(steps, apply).await
             }
+            Self::Start(import) => import.apply(steps, kind).await,
         }
     }
 }
 
-/// Returns whether the step has created an object.
-async fn apply_on_node(
-    control: &Control,
-    retries: Option<Retries>,
-    step: &mut ImportStep,
-) -> Result<bool, ControlError> {
+/// Returns the results in the order of the steps.
+pub(super) async fn apply_concurrently<F>(
+    steps: Vec<ImportStep>,
+    apply: impl Fn(ImportStep) -> F,
+) -> Vec<F::Output>
+where
+    F: Future<Output: Send> + Send + 'static,
+{
+    let mut running = JoinSet::new();
+    for (index, applying) in steps.into_iter().map(apply).enumerate() {
+        running.spawn(task::adopt(async move { (index, applying.await) }));
+    }
+    let mut results = running.join_all().await;
+    results.sort_unstable_by_key(|(index, _)| *index);
+    results.into_iter().map(|(_, result)| result).collect()
+}
+
+/// Returns whether the step has created an object. After an error, the step keeps the commands that are left.
+pub(super) async fn apply_on_node(control: &Control, step: &mut ImportStep) -> Result<bool, ControlError> {
     if let Some(password) = step.password.take() {
         let hash = control.hash_password(password).await?;
         step.commands.iter_mut().for_each(|command| set_hash(command, &hash));
     }
     let mut is_new = false;
-    for command in std::mem::take(&mut step.commands) {
-        is_new |= match &retries {
-            Some(retries) => retries.apply(control, command).await?,
-            None => control.apply(command).await?,
-        };
+    while let Some(command) = step.commands.first() {
+        is_new |= control.apply(command.clone()).await?;
+        step.commands.remove(0);
     }
     Ok(is_new)
 }
@@ -277,7 +226,11 @@ fn report_section(key: &str, outcome: ImportOutcome, reason: &str) -> ReportedOb
     ReportedObject { kind: "section", vhost: None, name, outcome, reason, details: None }
 }
 
-fn report_step(kind: &'static str, result: Result<bool, ControlError>, step: ImportStep) -> ReportedObject {
+pub(super) fn report_step(
+    kind: &'static str,
+    result: Result<bool, ControlError>,
+    step: ImportStep,
+) -> ReportedObject {
     let notes = (!step.notes.is_empty()).then(|| step.notes.join("; "));
     let (refused, refusal) = step.refusal.unzip();
     let (outcome, reason) = match result {

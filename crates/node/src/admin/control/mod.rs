@@ -195,6 +195,10 @@ impl Control {
         let turn = self.admin.policy_turns.wait(&command).await;
         policies::check_match_time(&self.shared, &command)?;
         let trace_stream = policies::missing_trace_stream(&command, &self.topology());
+        // A request that is refused for lack of disk space must not have changed the policy.
+        if let Some(stream) = &trace_stream {
+            self.shared.admit_declaration(stream).await?;
+        }
         let mut applied = match turn {
             None => self.shared.apply(&self.identity.name, command).await?,
             // A client that disconnects must not pass on its turn while its command still waits.
@@ -223,6 +227,17 @@ impl Control {
         } else {
             Err(ControlError::Stopping)
         }
+    }
+
+    /// Returns whether a command would create an exchange, a queue, a binding or a shovel.
+    #[must_use]
+    pub fn is_addition(&self, command: &Command) -> bool {
+        let topology = self.topology();
+        if let Command::PutShovel { vhost, name, spec: Some(_), .. } = command {
+            return topology.shovel(vhost, name).is_none();
+        }
+        topology.addition_of(command).is_some()
+            || policies::missing_trace_stream(command, &topology).is_some()
     }
 
     /// Returns whether the node has begun to stop.

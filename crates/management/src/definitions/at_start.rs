@@ -1,0 +1,132 @@
+//! The import of `management.load_definitions`. Nothing would repeat it before the next start, so it waits for whatever
+//! an object lacks: a majority, or room on the disk.
+//!
+//! A disk can stay full for hours, and only consumers may be able to free it. So only *additions* wait for it, in the
+//! background: exchanges, queues, bindings and shovels that do not exist yet. If the rest of the files waited behind
+//! them, no user could log in to a new node, and the import would later restore a user that an operator has deleted since.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::task::JoinHandle;
+use warren_machine::task;
+use warren_node::{Control, ControlError};
+
+use super::import::{Target, apply_concurrently, apply_on_node, import_to, report_step};
+use super::report::{ImportReport, ReportedObject};
+use super::step::ImportStep;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Imports the files and logs the results. Returns as soon as the node may accept clients, with the task of the import
+/// unless that has ended. A node of a cluster may start long before the others, and accepts clients at once.
+#[expect(clippy::disallowed_methods, reason = "the import may wait while the node serves clients")]
+pub async fn import_at_start(
+    control: Control,
+    files: Vec<Value>,
+    is_cluster: bool,
+) -> Option<JoinHandle<()>> {
+    tracing::info!("importing the definitions of management.load_definitions");
+    let mut import = StartImport { control, postponed: Vec::new(), report: ImportReport::default() };
+    if is_cluster {
+        return Some(task::spawn(async move {
+            import.read_files(files).await;
+            import.finish().await;
+        }));
+    }
+    import.read_files(files).await;
+    if import.postponed.is_empty() {
+        import.finish().await;
+        return None;
+    }
+    Some(task::spawn(import.finish()))
+}
+
+pub(super) struct StartImport {
+    control: Control,
+    /// Batches of additions in the order of the files, each with its kind of objects.
+    postponed: Vec<(&'static str, Vec<ImportStep>)>,
+    report: ImportReport,
+}
+
+impl StartImport {
+    pub(super) fn control(&self) -> &Control {
+        &self.control
+    }
+
+    async fn read_files(&mut self, files: Vec<Value>) {
+        for file in files {
+            self.control.cluster().wait_for_majority().await;
+            match import_to(Target::Start(self), &file, None).await {
+                Ok(report) => report.objects.into_iter().for_each(|object| self.record(object)),
+                Err(error) => tracing::error!(error, "importing the definitions failed"),
+            }
+        }
+    }
+
+    /// Applies steps of one section, and returns the results of those that are not postponed.
+    ///
+    /// After one postponed addition, all later ones wait too. A binding would otherwise be skipped for lack of its queue,
+    /// and a shovel would declare that queue with other arguments.
+    pub(super) async fn apply(&mut self, steps: Vec<ImportStep>, kind: &'static str) -> Vec<ReportedObject> {
+        let must_wait = |step: &ImportStep| !self.postponed.is_empty() && is_addition(&self.control, step);
+        let (mut later, now): (Vec<_>, _) = steps.into_iter().partition(must_wait);
+        let mut reported = Vec::new();
+        let apply = |step| repeat(self.control.clone(), step, is_addition);
+        for (result, step) in apply_concurrently(now, apply).await {
+            let Err(ControlError::Unavailable(reason)) = result else {
+                reported.push(report_step(kind, result, step));
+                continue;
+            };
+            if self.postponed.is_empty() && later.is_empty() {
+                tracing::warn!(
+                    vhost = step.vhost,
+                    reason,
+                    "the import of {kind} '{}' and of further new objects has to wait, and will continue by itself",
+                    step.name
+                );
+            }
+            later.push(step);
+        }
+        self.postponed.extend((!later.is_empty()).then_some((kind, later)));
+        reported
+    }
+
+    async fn finish(mut self) {
+        for (kind, steps) in std::mem::take(&mut self.postponed) {
+            let apply = |step| repeat(self.control.clone(), step, |_, _| false);
+            for (result, step) in apply_concurrently(steps, apply).await {
+                self.record(report_step(kind, result, step));
+            }
+        }
+        tracing::info!(counts = ?self.report.counts, "definitions imported");
+    }
+
+    fn record(&mut self, object: ReportedObject) {
+        if object.reason.is_some() {
+            tracing::warn!("{object}");
+        }
+        self.report.add(object);
+    }
+}
+
+fn is_addition(control: &Control, step: &ImportStep) -> bool {
+    step.commands.iter().any(|command| control.is_addition(command))
+}
+
+/// Repeats a step for as long as its error is temporary, unless it may be postponed.
+async fn repeat(
+    control: Control,
+    mut step: ImportStep,
+    may_postpone: fn(&Control, &ImportStep) -> bool,
+) -> (Result<bool, ControlError>, ImportStep) {
+    while !control.is_stopping() {
+        let result = apply_on_node(&control, &mut step).await;
+        if !matches!(result, Err(ControlError::Unavailable(_))) || may_postpone(&control, &step) {
+            return (result, step);
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        control.cluster().wait_for_majority().await;
+    }
+    (Err(ControlError::Stopping), step)
+}
