@@ -170,7 +170,7 @@ impl Model {
     /// Returns the channel for which the queue certainly still keeps a message as unacknowledged.
     pub(super) fn holder_of(&self, copy: &Copy, queue: QueueId) -> Option<ChannelId> {
         copy.holder.filter(|holder| {
-            !self.may_be_leaving(*holder) && !self.may_be_taken_back(copy, queue, copy.last_delivered, now())
+            !self.may_be_leaving(*holder) && !self.may_be_taken_back(copy, queue, copy.held_since, now())
         })
     }
 

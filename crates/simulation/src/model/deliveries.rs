@@ -82,7 +82,7 @@ impl Model {
         copy.died_in.extend(deaths.iter().map(|death| lookup(death, "queue").unwrap().text().to_owned()));
         copy.had_no_death |= deaths.is_empty();
         if !self.channels[channel].is_leaving() {
-            copy.holder = Some(channel);
+            (copy.holder, copy.held_since) = (Some(channel), now());
         }
         copy.receivers.insert(channel);
         copy.consumed_by.extend(delivery.consumer.map(|_| channel));

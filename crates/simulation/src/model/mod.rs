@@ -122,6 +122,8 @@ struct Copy {
     returns: Vec<Settled>,
     /// The channel that has not settled it.
     holder: Option<usize>,
+    /// The delivery to the holder. A channel that is leaving may have got a later one.
+    held_since: Time,
     /// All channels that have had it.
     receivers: BTreeSet<usize>,
     /// The last acknowledgement or rejection.
