@@ -254,6 +254,16 @@ impl AttachedConsumers {
         }
     }
 
+    /// Tells a client that it has lost its deliveries. A consumer of a stream without a name has none to lose: it
+    /// continues behind them, and may still commit their acknowledgements.
+    pub(super) fn report_returned(&self, id: ConsumerId) {
+        if let Some(attached) = self.get(id)
+            && attached.spec.stream.as_ref().is_none_or(|stream| stream.name.is_some())
+        {
+            attached.client.mailbox.push(ClientInput::DeliveriesReturned(attached.queue, id));
+        }
+    }
+
     /// The next leader will not take a consumer for the single active one, unless it gets another message before.
     pub(super) fn forget_active_roles(&mut self) {
         self.by_arrival.values_mut().for_each(|attached| attached.was_active = false);

@@ -58,7 +58,9 @@ impl QueueClient {
             }
             Response::DeliveriesReturned => {
                 self.sender.deliveries_returned();
-                self.unacked.take();
+                for ((_, consumer), _) in self.unacked.take() {
+                    self.consumers.report_returned(consumer);
+                }
                 self.consumers.forget_active_roles();
             }
             Response::AcceptsMessages(accepts_messages) => self.server_accepts_messages = accepts_messages,

@@ -16,7 +16,9 @@ const SETTLED: u32 = 1 << 31;
 const TIMED_OUT: u32 = 1 << 30;
 /// The delivery does not count towards the shared prefetch, which is set by `basic.qos` with `global`.
 const OUTSIDE_PREFETCH: u32 = 1 << 29;
-const FLAGS: u32 = SETTLED | TIMED_OUT | OUTSIDE_PREFETCH;
+/// The queue has taken the delivery back, see [`Unacked::mark_returned`].
+const RETURNED: u32 = 1 << 28;
+const FLAGS: u32 = SETTLED | TIMED_OUT | OUTSIDE_PREFETCH | RETURNED;
 
 /// Minimum number of sources before unused ones are removed.
 const SOURCES_BEFORE_CLEANUP: usize = 32;
@@ -244,12 +246,24 @@ impl Unacked {
         self.uncommitted.iter().filter(|(entry, _)| !entry.has_flag(TIMED_OUT)).count() as u64
     }
 
-    /// Returns the queue of a delivery that the open transaction has settled although [`Self::requeue_from`] had
-    /// returned it. Such a transaction must not be committed: another worker gets the same job, and both would publish
-    /// a result.
+    /// Notes that a queue has taken back all deliveries of a consumer so far, because it has lost contact with this node.
+    ///
+    /// The queue may give the same messages to that consumer again, and then cannot tell which delivery a commit means.
+    /// A settlement outside of a transaction still goes to the queue, where it can save a repetition.
+    pub fn mark_returned(&mut self, queue: QueueId, consumer: ConsumerId) {
+        let is_concerned = |source: &DeliverySource| source.target.id == queue && source.consumer == consumer;
+        for entry in self.entries.iter_mut().chain(self.uncommitted.iter_mut().map(|(entry, _)| entry)) {
+            if self.sources.get(entry.source_index()).is_some_and(is_concerned) {
+                entry.source |= RETURNED;
+            }
+        }
+    }
+
+    /// Returns the queue of a delivery that the open transaction has settled although it was returned to that queue. Such
+    /// a transaction must not be committed: another worker gets the same job, and both would publish a result.
     #[must_use]
     pub fn returned_queue(&self) -> Option<QueueId> {
-        let (entry, _) = self.uncommitted.iter().find(|(entry, _)| entry.has_flag(TIMED_OUT))?;
+        let (entry, _) = self.uncommitted.iter().find(|(entry, _)| entry.has_flag(TIMED_OUT | RETURNED))?;
         self.sources.get(entry.source_index()).map(|source| source.target.id)
     }
 

@@ -31,6 +31,22 @@ fn multiple_settles_all_deliveries_up_to_the_tag() {
 }
 
 #[test]
+fn only_deliveries_before_the_return_prevent_a_commit() {
+    let mut unacked = unacked(2);
+    let other = unacked.source(source_of(8));
+    let of_other = unacked.deliver(other, 102);
+    unacked.settle_in_transaction(1, false, Ack);
+    unacked.mark_returned(QueueId(1), 7);
+    let same = unacked.source(source_of(7));
+    let repeated = unacked.deliver(same, 100);
+    for (tag, is_refused) in [(1, true), (2, true), (of_other, false), (repeated, false)] {
+        unacked.rollback();
+        assert_eq!(unacked.settle_in_transaction(tag, false, Ack), Some(1));
+        assert_eq!(unacked.returned_queue().is_some(), is_refused, "tag {tag}");
+    }
+}
+
+#[test]
 fn settled_tags_are_unknown() {
     let mut unacked = unacked(2);
     assert_eq!(unacked.settle(2, false, Ack), Some(1));

@@ -268,6 +268,7 @@ impl TestGroup {
                     self.delivered.extend(delivery.entries.iter().map(|entry| entry.seq));
                 }
                 ClientInput::ConsumerCancelled(id) => self.cancelled.push(id),
+                ClientInput::DeliveriesReturned(..) => {}
                 other => panic!("{other:?}"),
             }
         }

@@ -420,6 +420,7 @@ impl RemoteSession {
                 | ClientInput::ContinueLargeMessage
                 | ClientInput::AlarmsCleared
                 | ClientInput::NextDue(_)
+                | ClientInput::DeliveriesReturned(..)
                 | ClientInput::MajorityMissing
                 | ClientInput::CommitArrived(_)
                 | ClientInput::Close(_)
