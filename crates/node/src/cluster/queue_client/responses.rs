@@ -7,6 +7,7 @@ use super::QueueClient;
 use super::consumers::ConsumerState;
 use super::in_flight::PendingRequest;
 use crate::base::commit::CommitRefusal;
+use crate::base::inputs::ClientInput;
 use crate::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::cluster::queue_requests::{Response, ResponseBatch};
 
@@ -58,9 +59,7 @@ impl QueueClient {
             }
             Response::DeliveriesReturned => {
                 self.sender.deliveries_returned();
-                for ((_, consumer), _) in self.unacked.take() {
-                    self.consumers.report_returned(consumer);
-                }
+                self.report_returned();
                 self.consumers.forget_active_roles();
             }
             Response::AcceptsMessages(accepts_messages) => self.server_accepts_messages = accepts_messages,
@@ -69,6 +68,20 @@ impl QueueClient {
             Response::ResendFrom(_) => {
                 self.disconnect();
                 self.connect_if_up();
+            }
+        }
+    }
+
+    /// Forgets all deliveries, and tells their clients that the queues have taken them back.
+    pub(super) fn report_returned(&mut self) {
+        for ((queue, consumer), _) in self.unacked.take() {
+            if consumer == BASIC_GET_CONSUMER {
+                // Any connection may have these.
+                for client in &self.shared.connections.links {
+                    client.mailbox.push(ClientInput::DeliveriesReturned(queue, consumer));
+                }
+            } else {
+                self.consumers.report_returned(consumer);
             }
         }
     }
@@ -132,7 +145,7 @@ impl QueueClient {
                 if no_ack || !is_received {
                     let kind = if is_received { Settlement::Ack } else { Settlement::Withdraw };
                     self.settle(queue, BASIC_GET_CONSUMER, kind, vec![(seq, 1)]);
-                } else if self.is_replicated() {
+                } else {
                     self.unacked.add(queue, BASIC_GET_CONSUMER, std::iter::once(seq));
                 }
             }

@@ -252,6 +252,9 @@ impl Unacked {
     /// A settlement outside of a transaction still goes to the queue, where it can save a repetition.
     pub fn mark_returned(&mut self, queue: QueueId, consumer: ConsumerId) {
         let is_concerned = |source: &DeliverySource| source.target.id == queue && source.consumer == consumer;
+        if !self.sources.iter().any(is_concerned) {
+            return;
+        }
         for entry in self.entries.iter_mut().chain(self.uncommitted.iter_mut().map(|(entry, _)| entry)) {
             if self.sources.get(entry.source_index()).is_some_and(is_concerned) {
                 entry.source |= RETURNED;
