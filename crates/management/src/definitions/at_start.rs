@@ -30,11 +30,11 @@ pub async fn import_at_start(
     let mut import = StartImport { control, postponed: Vec::new(), report: ImportReport::default() };
     if is_cluster {
         return Some(task::spawn(async move {
-            import.read_files(files).await;
+            import.import_files(files).await;
             import.finish().await;
         }));
     }
-    import.read_files(files).await;
+    import.import_files(files).await;
     if import.postponed.is_empty() {
         import.finish().await;
         return None;
@@ -54,7 +54,7 @@ impl StartImport {
         &self.control
     }
 
-    async fn read_files(&mut self, files: Vec<Value>) {
+    async fn import_files(&mut self, files: Vec<Value>) {
         for file in files {
             self.control.cluster().wait_for_majority().await;
             match import_to(Target::Start(self), &file, None).await {

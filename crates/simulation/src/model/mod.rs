@@ -122,7 +122,7 @@ struct Copy {
     returns: Vec<Settled>,
     /// The channel that has not settled it.
     holder: Option<usize>,
-    /// The delivery to the holder. A channel that is leaving may have got a later one.
+    /// When the holder has got it. `last_delivered` is later if a channel that is leaving has got it since.
     held_since: Time,
     /// All channels that have had it.
     receivers: BTreeSet<usize>,

@@ -329,7 +329,8 @@ impl Session {
         let source =
             DeliverySource { target, consumer: BASIC_GET_CONSUMER, timeout_ms: None, is_named: false };
         if !no_ack {
-            // A `DeliveriesReturned` that came before the reply concerns only the earlier deliveries.
+            // A `DeliveriesReturned` that came before the reply must be handled first. Otherwise it would mark this
+            // new delivery as returned, and its commit would be refused.
             self.drain_mailbox();
             self.ack_timeouts.schedule_check(
                 queue_ack_timeout_ms(&self.context.shared, &entry, None),

@@ -254,7 +254,7 @@ impl AttachedConsumers {
         }
     }
 
-    /// Tells a client that it has lost its deliveries. A consumer of a stream without a name has none to lose: it
+    /// Tells a client that it has lost its deliveries. An unnamed consumer of a stream has none to lose: it
     /// continues behind them, and may still commit their acknowledgements.
     pub(super) fn report_returned(&self, id: ConsumerId) {
         if let Some(attached) = self.get(id)

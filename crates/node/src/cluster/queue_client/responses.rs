@@ -76,7 +76,7 @@ impl QueueClient {
     pub(super) fn report_returned(&mut self) {
         for ((queue, consumer), _) in self.unacked.take() {
             if consumer == BASIC_GET_CONSUMER {
-                // Any connection may have these.
+                // A get does not name its connection, so all of them get the notice.
                 for client in &self.shared.connections.links {
                     client.mailbox.push(ClientInput::DeliveriesReturned(queue, consumer));
                 }
