@@ -98,11 +98,6 @@ impl ImportReport {
         self.objects.push(object);
     }
 
-    /// Returns the objects that differ from the file.
-    pub fn with_reason(&self) -> impl Iterator<Item = &ReportedObject> {
-        self.objects.iter().filter(|object| object.reason.is_some())
-    }
-
     /// Returns the objects that were not imported.
     pub fn failed(&self) -> impl Iterator<Item = &ReportedObject> {
         self.objects.iter().filter(|object| object.outcome == ImportOutcome::Failed)
