@@ -44,7 +44,7 @@ pub(crate) enum ClientInput {
     CommitArrived(bool),
     /// The consumer's queue was deleted.
     ConsumerCancelled(ConsumerId),
-    /// The queue has taken back all earlier deliveries of the consumer, which stays subscribed, or of `basic.get`.
+    /// The queue has taken back all earlier deliveries of the consumer, which stays subscribed.
     DeliveriesReturned(QueueId, ConsumerId),
     /// The consumer's queue was migrated to this one; the consumer must follow.
     QueueMigrated(QueueId),

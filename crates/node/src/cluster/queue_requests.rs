@@ -33,7 +33,7 @@ pub(crate) struct RequestBatch {
     pub(crate) home: QueueHome,
     /// Number of the session's current connection. It increases with each new leader and each new link. The
     /// receiver first discards the in-memory state of earlier attempts, and ignores batches of an earlier
-    /// attempt.
+    /// attempt. A new session of the same process continues the numbers, because they also identify its gets.
     pub(crate) attempt: u64,
     /// The session knows the results of all requests below this number.
     pub(crate) completed_below: u64,

@@ -80,6 +80,8 @@ pub struct Delivery {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GetReply {
     Message {
+        /// The ID under which the message must be settled, see [`super::BASIC_GET_CONSUMER`].
+        consumer: ConsumerId,
         /// Message number in the queue.
         seq: u64,
         /// Encoded separately, without a copy.

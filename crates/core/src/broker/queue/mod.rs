@@ -118,7 +118,8 @@ use recovery::Start;
 use states::MessageStates;
 use store::Store;
 
-/// Consumer ID for messages that were fetched with `basic.get`.
+/// Consumer ID for messages that were fetched with `basic.get`. The server of a remote or replicated queue replaces it
+/// with other IDs. A queue treats all IDs alike that belong to none of its consumers.
 pub const BASIC_GET_CONSUMER: ConsumerId = 0;
 
 /// The default is a queue that can [replay](Self::replay) records. It executes commands only after

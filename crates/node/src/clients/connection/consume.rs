@@ -11,7 +11,7 @@ use warren_core::broker::arguments::{
 use warren_core::broker::channel::consumers::ChannelConsumer;
 use warren_core::broker::channel::unacked::{DeliverySource, Settlement};
 use warren_core::broker::ids::{Home, TargetQueue};
-use warren_core::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, ConsumerSpec, GetReply};
+use warren_core::broker::queue::{ConsumerId, ConsumerSpec, GetReply};
 use warren_core::broker::topology::{QueueEntry, consumer_bytes};
 use warren_core::broker::{batch, delivery_count};
 use warren_core::protocol::error::{AmqpError, precondition_failed};
@@ -317,7 +317,7 @@ impl Session {
         let no_ack = get.no_ack;
         let reply = self.context.shared.get(&entry, no_ack).await?;
         let reply = reply.ok_or_else(|| queue_not_found(&entry.name, &entry.vhost))?;
-        let GetReply::Message { seq, record, redelivered, requeues, ready } = reply else {
+        let GetReply::Message { consumer, seq, record, redelivered, requeues, ready } = reply else {
             self.context.count_messages(number, |counts| counts.get_empty += 1);
             let empty = basic::AMQPMethod::GetEmpty(basic::GetEmpty {});
             self.context.reply(number, false, AMQPClass::Basic(empty));
@@ -326,12 +326,8 @@ impl Session {
         let Some((message, _)) = batch::read(&record) else {
             return Err(AmqpError::connection(ReplyCode::InternalError, "a stored message cannot be read"));
         };
-        let source =
-            DeliverySource { target, consumer: BASIC_GET_CONSUMER, timeout_ms: None, is_named: false };
+        let source = DeliverySource { target, consumer, timeout_ms: None, is_named: false };
         if !no_ack {
-            // A `DeliveriesReturned` that came before the reply must be handled first. Otherwise it would mark this
-            // new delivery as returned, and its commit would be refused.
-            self.drain_mailbox();
             self.ack_timeouts.schedule_check(
                 queue_ack_timeout_ms(&self.context.shared, &entry, None),
                 self.context.now_ms,

@@ -444,7 +444,10 @@ impl Session {
                 }
                 ClientInput::ConsumerCancelled(consumer) => self.on_consumer_cancelled(consumer),
                 ClientInput::DeliveriesReturned(queue, consumer) => {
-                    self.context.channels.iter_mut().for_each(|it| it.unacked.mark_returned(queue, consumer));
+                    let number = self.consumers.channel_of(consumer);
+                    if let Some(channel) = number.and_then(|number| self.context.channels.get_mut(number)) {
+                        channel.unacked.mark_returned(queue, consumer);
+                    }
                 }
                 ClientInput::QueueMigrated(queue) if self.uses_queue(queue) => {
                     self.migrated_queues.push(queue);

@@ -126,7 +126,6 @@ impl QueueClient {
     /// source queues wait for the result.
     fn node_lost(&mut self) {
         self.consumers.take().for_each(AttachedConsumer::report_cancelled);
-        self.report_returned();
         self.fail_all(|pending| !pending.request.has_dead_letters());
         self.renew_session();
     }

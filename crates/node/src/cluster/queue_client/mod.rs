@@ -69,7 +69,7 @@ pub(crate) struct QueueClient {
     in_flight: InFlight,
     consumers: AttachedConsumers,
     /// Messages of a group that clients of this node have received and not settled. The next leader learns
-    /// them from here. For a home node only those of `basic.get`, because its consumers end with the link.
+    /// them from here.
     unacked: UnackedDeliveries,
     server_accepts_messages: bool,
     bytes_max: usize,

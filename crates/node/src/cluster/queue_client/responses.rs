@@ -1,13 +1,12 @@
 //! Handles responses from the server.
 
 use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::queue::{BASIC_GET_CONSUMER, Delivery, GetReply};
+use warren_core::broker::queue::{Delivery, GetReply};
 
 use super::QueueClient;
 use super::consumers::ConsumerState;
 use super::in_flight::PendingRequest;
 use crate::base::commit::CommitRefusal;
-use crate::base::inputs::ClientInput;
 use crate::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::cluster::queue_requests::{Response, ResponseBatch};
 
@@ -59,7 +58,9 @@ impl QueueClient {
             }
             Response::DeliveriesReturned => {
                 self.sender.deliveries_returned();
-                self.report_returned();
+                for ((_, consumer), _) in self.unacked.take() {
+                    self.consumers.report_returned(consumer);
+                }
                 self.consumers.forget_active_roles();
             }
             Response::AcceptsMessages(accepts_messages) => self.server_accepts_messages = accepts_messages,
@@ -68,20 +69,6 @@ impl QueueClient {
             Response::ResendFrom(_) => {
                 self.disconnect();
                 self.connect_if_up();
-            }
-        }
-    }
-
-    /// Forgets all deliveries, and tells their clients that the queues have taken them back.
-    pub(super) fn report_returned(&mut self) {
-        for ((queue, consumer), _) in self.unacked.take() {
-            if consumer == BASIC_GET_CONSUMER {
-                // A get does not name its connection, so all of them get the notice.
-                for client in &self.shared.connections.links {
-                    client.mailbox.push(ClientInput::DeliveriesReturned(queue, consumer));
-                }
-            } else {
-                self.consumers.report_returned(consumer);
             }
         }
     }
@@ -141,12 +128,15 @@ impl QueueClient {
                     attached.activate();
                 }
             }
-            (QueueRequest::Get { no_ack }, QueueResponse::Get(Some(GetReply::Message { seq, .. }))) => {
+            (
+                QueueRequest::Get { no_ack },
+                QueueResponse::Get(Some(GetReply::Message { consumer, seq, .. })),
+            ) => {
                 if no_ack || !is_received {
                     let kind = if is_received { Settlement::Ack } else { Settlement::Withdraw };
-                    self.settle(queue, BASIC_GET_CONSUMER, kind, vec![(seq, 1)]);
-                } else {
-                    self.unacked.add(queue, BASIC_GET_CONSUMER, std::iter::once(seq));
+                    self.settle(queue, consumer, kind, vec![(seq, 1)]);
+                } else if self.is_replicated() {
+                    self.unacked.add(queue, consumer, std::iter::once(seq));
                 }
             }
             _ => {}

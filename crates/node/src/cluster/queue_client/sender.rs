@@ -48,7 +48,6 @@ impl RequestSender {
 
     pub(super) fn begin_session(&mut self, session: SessionId) {
         self.session = session;
-        self.attempt = 0;
         self.has_sent = false;
         self.recovered_below = 0;
         self.holds_since = None;

@@ -247,6 +247,7 @@ fn unsettled_messages_are_requeued_before_other_consumers_continue() {
     // A get receives a message, but its client no longer waits.
     let record = batch(0..1, true).records;
     let message = warren_core::broker::queue::GetReply::Message {
+        consumer: 0,
         seq: 20,
         record,
         redelivered: false,

@@ -30,7 +30,7 @@ const SETTLEMENTS_SEARCHED_MAX: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeliverySource {
     pub target: TargetQueue,
-    /// The consumer, or [`crate::broker::queue::BASIC_GET_CONSUMER`].
+    /// The consumer, or the ID in the reply to a `basic.get`.
     pub consumer: ConsumerId,
     /// `x-consumer-timeout` of the consumer in milliseconds; 0 disables it, `None` uses that of the queue.
     pub timeout_ms: Option<u64>,
@@ -252,9 +252,6 @@ impl Unacked {
     /// A settlement outside of a transaction still goes to the queue, where it can save a repetition.
     pub fn mark_returned(&mut self, queue: QueueId, consumer: ConsumerId) {
         let is_concerned = |source: &DeliverySource| source.target.id == queue && source.consumer == consumer;
-        if !self.sources.iter().any(is_concerned) {
-            return;
-        }
         for entry in self.entries.iter_mut().chain(self.uncommitted.iter_mut().map(|(entry, _)| entry)) {
             if self.sources.get(entry.source_index()).is_some_and(is_concerned) {
                 entry.source |= RETURNED;

@@ -6,7 +6,7 @@ use crate::broker::batch;
 use crate::broker::exit::Exit;
 use crate::broker::queue::states::DeliveredSpan;
 use crate::broker::queue::store::SegmentPosition;
-use crate::broker::queue::{Delivery, DeliveryEntry, Effect, GetReply, Queue};
+use crate::broker::queue::{BASIC_GET_CONSUMER, Delivery, DeliveryEntry, Effect, GetReply, Queue};
 
 impl Queue {
     /// Answers `basic.get` requests, then delivers to consumers.
@@ -145,7 +145,9 @@ impl Queue {
         *(if no_ack { &mut counts.get_no_ack } else { &mut counts.get }) += 1;
         counts.redeliver += u64::from(redelivered);
         let ready = self.states.ready();
-        effects.push(Effect::ReplyToGet(GetReply::Message { seq, record, redelivered, requeues, ready }));
+        let reply =
+            GetReply::Message { consumer: BASIC_GET_CONSUMER, seq, record, redelivered, requeues, ready };
+        effects.push(Effect::ReplyToGet(reply));
         self.states.unload_behind_cursor(&self.options, first);
     }
 }

@@ -1,11 +1,13 @@
 //! Fetches messages as `basic.get` does, then acknowledges, requeues or rejects them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::queue::{BASIC_GET_CONSUMER, GetReply};
+use warren_core::broker::queue::{ConsumerId, GetReply};
+use warren_core::broker::seq_set::SeqSet;
 use warren_core::broker::topology::QueueEntry;
 use warren_core::broker::{batch, delivery_count};
 use warren_core::protocol::properties::Properties;
@@ -103,7 +105,7 @@ impl Messages {
             shared: Arc::clone(&self.shared),
             target: entry.target(),
             mode,
-            seqs: Vec::new(),
+            seqs: BTreeMap::new(),
         };
         let (mut fetched, mut bytes) = (Vec::new(), 0);
         while fetched.len() < count.min(GET_MESSAGES_MAX) && bytes < GET_BYTES_MAX && !requester.is_closed() {
@@ -114,9 +116,11 @@ impl Messages {
                 Ok(None) => return Err(no_queue(&entry.vhost, &entry.name)),
                 Err(error) => return Err(control_error(&error)),
             };
-            let GetReply::Message { seq, record, redelivered, requeues, ready } = reply else { break };
+            let GetReply::Message { consumer, seq, record, redelivered, requeues, ready } = reply else {
+                break;
+            };
             if !no_ack {
-                unsettled.seqs.push(seq);
+                unsettled.seqs.entry(consumer).or_default().extend(std::iter::once(seq));
             }
             let Some((message, _)) = batch::read(&record) else { continue };
             let counted = delivery_count::header_with_count(message.header, requeues);
@@ -141,22 +145,15 @@ struct UnsettledMessages {
     shared: Arc<Shared>,
     target: TargetQueue,
     mode: Settlement,
-    seqs: Vec<u64>,
+    seqs: BTreeMap<ConsumerId, SeqSet>,
 }
 
 impl Drop for UnsettledMessages {
     fn drop(&mut self) {
-        if self.seqs.is_empty() {
-            return;
+        for (consumer, seqs) in std::mem::take(&mut self.seqs) {
+            self.shared
+                .send(self.target, QueueRequest::Settle { consumer, kind: self.mode, ranges: seqs.ranges() });
         }
-        self.seqs.sort_unstable();
-        let ranges: Vec<_> = self
-            .seqs
-            .chunk_by(|one, other| one + 1 == *other)
-            .filter_map(|run| Some((*run.first()?, run.len() as u64)))
-            .collect();
-        let kind = self.mode;
-        self.shared.send(self.target, QueueRequest::Settle { consumer: BASIC_GET_CONSUMER, kind, ranges });
     }
 }
 
@@ -204,12 +201,18 @@ mod tests {
             panic!("no message was requested")
         };
         drop(request);
-        let message =
-            GetReply::Message { seq: 7, record: Bytes::new(), redelivered: false, requeues: 0, ready: 9 };
+        let message = GetReply::Message {
+            consumer: 3,
+            seq: 7,
+            record: Bytes::new(),
+            redelivered: false,
+            requeues: 0,
+            ready: 9,
+        };
         assert!(reply.respond(QueueResponse::Get(Some(message))), "the request was dropped");
         let requeue = next_input(&shared).await;
         let is_requeued = |input: &ShardInput| {
-            matches!(input, ShardInput::Request(id, QueueRequest::Settle { consumer: BASIC_GET_CONSUMER, kind: Settlement::Withdraw, ranges }, ReplyTo::None)
+            matches!(input, ShardInput::Request(id, QueueRequest::Settle { consumer: 3, kind: Settlement::Withdraw, ranges }, ReplyTo::None)
                 if *id == entry.id && *ranges == [(7, 1)])
         };
         assert!(is_requeued(&requeue));
@@ -237,7 +240,8 @@ mod tests {
         for failure in [QueueResponse::Unavailable, QueueResponse::Get(None)] {
             let record =
                 Batch::of([Message { header: &[0; 14], body: b"first", ..Message::default() }]).records;
-            let message = GetReply::Message { seq: 7, record, redelivered: false, requeues: 0, ready: 9 };
+            let message =
+                GetReply::Message { consumer: 3, seq: 7, record, redelivered: false, requeues: 0, ready: 9 };
             let fetched = get_with(vec![QueueResponse::Get(Some(message)), failure.clone()]).await.unwrap();
             assert_eq!(fetched.len(), 1);
             assert_eq!(fetched[0].body, b"first");

@@ -10,7 +10,7 @@ mod snapshot_transfer;
 
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::BASIC_GET_CONSUMER;
+use warren_core::broker::queue::{BASIC_GET_CONSUMER, GetReply};
 use warren_replication::MembersChange;
 use warren_storage::ColdBatch;
 
@@ -188,12 +188,13 @@ fn unacknowledged_messages_of_a_dead_node_are_requeued() {
     other.request(&cluster, leader, queue, QueueRequest::Get { no_ack: false });
     cluster.advance(300);
     let reply = cluster.answers[&others[1]].iter().find_map(|answer| match answer {
-        Response::Reply(1, QueueResponse::Get(Some(reply))) => Some(format!("{reply:?}")),
+        Response::Reply(1, QueueResponse::Get(Some(reply))) => Some(reply),
         _ => None,
     });
-    let reply = reply.unwrap();
-    assert!(reply.contains("redelivered: true") && reply.contains("requeues: 0"), "{reply}");
-    other.request(&cluster, leader, queue, settle(BASIC_GET_CONSUMER, Settlement::Ack, &[(FIRST_SEQ, 1)]));
+    let Some(&GetReply::Message { consumer, redelivered: true, requeues: 0, .. }) = reply else {
+        panic!("{reply:?}")
+    };
+    other.request(&cluster, leader, queue, settle(consumer, Settlement::Ack, &[(FIRST_SEQ, 1)]));
     cluster.advance(100);
     assert_eq!(message_count(&mut cluster, queue), 1);
 }

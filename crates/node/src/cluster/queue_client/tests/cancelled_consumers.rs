@@ -142,6 +142,7 @@ fn a_message_received_after_the_request_timed_out_is_requeued() {
     let sent = send_without_response(&mut test);
     assert!(matches!(got.try_recv(), Ok(QueueResponse::Unavailable)));
     let message = GetReply::Message {
+        consumer: 0,
         seq: 44,
         record: batch(0..1, true).records,
         redelivered: false,

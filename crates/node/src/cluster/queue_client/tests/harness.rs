@@ -8,9 +8,7 @@ use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::outgoing::PendingConfirms;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::NodeId;
-use warren_core::broker::queue::{
-    BASIC_GET_CONSUMER, CommitPart, CommitSettlement, Delivery, DeliveryEntry, GetReply, SeqRange,
-};
+use warren_core::broker::queue::{CommitPart, CommitSettlement, Delivery, DeliveryEntry, GetReply, SeqRange};
 
 use super::test_group::{BUSY_BATCHES, FakePeers, QUEUE, batch, client, consumer_spec, shared};
 use crate::base::commit::{Commit, CommitRefusal};
@@ -202,6 +200,7 @@ fn automatically_acknowledged_gets_are_settled_after_arrival() {
     let sent = test.sent_batches(2).remove(0);
     assert!(matches!(sent.requests[0].operation, QueueRequest::Get { no_ack: false }));
     let message = GetReply::Message {
+        consumer: 3,
         seq: 44,
         record: batch(0..1, true).records,
         redelivered: false,
@@ -216,7 +215,7 @@ fn automatically_acknowledged_gets_are_settled_after_arrival() {
     else {
         panic!()
     };
-    assert_eq!((consumer, kind, ranges), (BASIC_GET_CONSUMER, Settlement::Ack, vec![(44, 1)]));
+    assert_eq!((consumer, kind, ranges), (3, Settlement::Ack, vec![(44, 1)]));
 }
 
 #[test]
@@ -229,7 +228,8 @@ fn a_message_for_a_cancelled_get_is_requeued() {
     test.round(0);
     let sent = test.sent_batches(2).remove(0);
     let record = batch(0..1, true).records;
-    let message = GetReply::Message { seq: 44, record, redelivered: false, requeues: 0, ready: 0 };
+    let message =
+        GetReply::Message { consumer: 3, seq: 44, record, redelivered: false, requeues: 0, ready: 0 };
     test.answer(&sent, vec![Response::Reply(1, QueueResponse::Get(Some(message)))]);
     test.round(0);
     let QueueRequest::Settle { kind, .. } = test.sent_batches(2)[0].requests[0].operation.clone() else {

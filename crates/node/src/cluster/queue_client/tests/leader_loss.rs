@@ -394,7 +394,8 @@ fn the_next_leader_learns_which_deliveries_the_clients_still_have() {
         Response::Deliver(Delivery { consumer, data: data.clone(), entries: seqs.map(entry).collect() })
     };
     let record = data.clone();
-    let message = GetReply::Message { seq: 30, record, redelivered: false, requeues: 0, ready: 0 };
+    let message =
+        GetReply::Message { consumer: 0, seq: 30, record, redelivered: false, requeues: 0, ready: 0 };
     let answers = vec![
         Response::Reply(1, QueueResponse::Consume(Ok(()))),
         deliver(8, 0..6),

@@ -230,9 +230,9 @@ fn replies() -> impl Strategy<Value = QueueResponse> {
             }
         }))
     });
-    let message = (any::<(u64, bool, u32, u64)>(), some_bytes()).prop_map(|(rest, record)| {
-        let (seq, redelivered, requeues, ready) = rest;
-        QueueResponse::Get(Some(GetReply::Message { seq, record, redelivered, requeues, ready }))
+    let message = (any::<(u64, u64, bool, u32, u64)>(), some_bytes()).prop_map(|(rest, record)| {
+        let (consumer, seq, redelivered, requeues, ready) = rest;
+        QueueResponse::Get(Some(GetReply::Message { consumer, seq, record, redelivered, requeues, ready }))
     });
     let fixed = vec![
         QueueResponse::Consume(Ok(())),

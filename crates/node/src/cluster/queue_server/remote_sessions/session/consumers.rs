@@ -5,9 +5,7 @@ use std::task::Context;
 
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{
-    BASIC_GET_CONSUMER, CommitSettlement, ConsumerId, Delivery, GetReply, SeqRange,
-};
+use warren_core::broker::queue::{CommitSettlement, ConsumerId, Delivery, GetReply, SeqRange};
 
 use super::{ShardRequest, ToShard};
 use crate::base::commit::Commit;
@@ -71,8 +69,14 @@ impl SessionConsumers {
         matches!(self.shutdown, Shutdown::None)
     }
 
-    pub(super) fn record_get(&mut self, queue: QueueId, seq: u64) {
-        self.unacked.add(queue, BASIC_GET_CONSUMER, std::iter::once(seq));
+    /// Records the message of a `basic.get`, and returns the ID under which the session must settle it.
+    ///
+    /// The end of an attempt returns its messages, and another client of the same node may fetch them again. If all gets
+    /// had one ID, the former holder could then commit or requeue that client's delivery. So the ID is the number of the
+    /// attempt. No consumer has it, because the highest bits of a consumer's ID are its node.
+    pub(super) fn record_get(&mut self, queue: QueueId, seq: u64, attempt: u64) -> ConsumerId {
+        self.unacked.add(queue, attempt, std::iter::once(seq));
+        attempt
     }
 
     /// Takes over deliveries of the previous leader.
@@ -159,8 +163,8 @@ impl SessionConsumers {
         for ShardRequest { queue, mut response, .. } in
             self.orphaned_gets.extract_if(.., |request| request.is_answered())
         {
-            if let Some(QueueResponse::Get(Some(GetReply::Message { seq, .. }))) = response.get() {
-                send(settlement(queue, BASIC_GET_CONSUMER, Settlement::Withdraw, vec![(seq, 1)]));
+            if let Some(QueueResponse::Get(Some(GetReply::Message { consumer, seq, .. }))) = response.get() {
+                send(settlement(queue, consumer, Settlement::Withdraw, vec![(seq, 1)]));
             }
         }
     }

@@ -453,8 +453,8 @@ impl RemoteSession {
     fn reply(&mut self, request: ShardRequest) {
         let ShardRequest { number, queue, request, mut response } = request;
         self.responses.completed.push(number);
-        let Some(response) = response.get() else { return };
-        match (request, &response) {
+        let Some(mut response) = response.get() else { return };
+        match (request, &mut response) {
             (_, QueueResponse::Unavailable) => return,
             (QueueRequest::Consume(spec), QueueResponse::Consume(Err(_))) => {
                 self.consumers.remove(spec.id);
@@ -462,9 +462,9 @@ impl RemoteSession {
             (QueueRequest::Cancel(consumer), _) => self.consumers.remove(consumer),
             (
                 QueueRequest::Get { no_ack: false },
-                QueueResponse::Get(Some(GetReply::Message { seq, .. })),
+                QueueResponse::Get(Some(GetReply::Message { consumer, seq, .. })),
             ) => {
-                self.consumers.record_get(queue, *seq);
+                *consumer = self.consumers.record_get(queue, *seq, self.attempt);
             }
             _ => {}
         }
