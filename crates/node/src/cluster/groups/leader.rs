@@ -31,7 +31,7 @@ use crate::queues::shard::{Shard, ShardStart, record, take_up_to};
 /// Records of this size are worth an entry of their own, so that a distant or slow member does not limit the rate.
 const WAITING_BYTES_MAX: usize = 64 * 1024;
 
-/// Longest time for which a handover waits for dead letters in flight. Their target may be down.
+/// Longest time for which a handover waits for dead letters in flight or for the first commit. A node may be down.
 const DRAIN_TIMEOUT_MS: u64 = 500;
 
 /// The steps before the leadership is transferred to the member `to`.
@@ -472,13 +472,20 @@ impl Leader {
     /// A delivery with `no_ack` is logged as settled before it is sent. If the transfer began at once, the lease would end,
     /// the next leader would commit that settlement, and the message would never be sent. Later records are not proposed
     /// meanwhile, so they end with this leadership. See the scenario `moved-leader-has-deliveries-without-ack`.
+    ///
+    /// For the same reason, a new leader first waits for the commit of [`Self::delivers_from`]. It may send nothing before
+    /// that, but its queues already spend tokens and settle messages.
     fn finish_draining(&mut self, group: &mut Group, metadata_index: u64, now_ms: u64) {
         let Some(Handover::Draining { to, until_ms }) = self.handover else { return };
-        let is_delivering = self.delivers_from.is_some() && self.pending_responses.has_lease();
+        let has_lease = now_ms < group.lease_until_ms(now_ms);
+        let is_starting = has_lease
+            && self.delivers_from > Some(self.committed_index)
+            && self.pending_responses.last_index().is_some();
         let is_sending = self.shard.intact_queues().any(|(_, queue)| queue.awaits_targets());
-        if is_sending && self.delivers_from.is_some() && now_ms < until_ms {
+        if (is_sending || is_starting) && self.delivers_from.is_some() && now_ms < until_ms {
             return;
         }
+        let is_delivering = has_lease && self.delivers_from.is_some() && !is_starting;
         self.prepare_transfer(group, metadata_index);
         let last_index = self.pending_responses.last_index().filter(|_| is_delivering);
         self.handover = last_index.map(|last_index| Handover::Committing { to, last_index });
