@@ -22,6 +22,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
+use warren_allocator as _;
 use warren_config::{Config, EffectiveConfig};
 use warren_core::broker::versions;
 use warren_management as management;
@@ -34,9 +35,6 @@ use cli::{CliError, print_line, print_warning, rabbitmq, terminal};
 use server::reload::Reload;
 use server::settings::ServerArgs;
 use server::{check, load_definitions, logging, settings, systemd, temporary};
-
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Text of `--version`: release, commit, target, build profile, compiler and formats.
 static VERSION_DETAILS: LazyLock<String> = LazyLock::new(|| {

@@ -77,6 +77,24 @@ fn disk_bytes(dir: &Path, counted: &mut BTreeSet<u64>) -> u64 {
     sizes.sum()
 }
 
+// The log writes a large body before its queue has decided about it.
+#[test]
+fn large_messages_that_are_refused_again_and_again_are_not_written() {
+    let Some(broker) = Broker::own() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.queue_declare("q").durable().arg("x-max-length", 0).arg("x-overflow", "reject-publish").ok();
+    ch.confirm_select().ok();
+    for number in [0x1111_1111, 0x2222_2222, 0x2222_2222] {
+        put_large(ch, "q", number, 4 * MIB, true);
+        assert!(!ch.confirm().acked);
+    }
+    let files = std::fs::read_dir(broker.data_dir().join("log")).expect("the log").flatten();
+    let log: Vec<_> = files.filter_map(|file| std::fs::read(file.path()).ok()).collect();
+    let is_written = |fill| log.iter().any(|file| file.chunks(4096).any(|block| block == [fill; 4096]));
+    assert_eq!([0x11, 0x22].map(is_written), [true, false]);
+}
+
 // A fanout must not multiply the bytes on disk: neither in the log nor in checkpoints nor after a restart.
 #[test]
 fn a_large_message_for_many_queues_is_stored_once() {

@@ -101,11 +101,28 @@ pub mod fs {
 pub mod net {
     use std::io;
 
+    use rustix::buffer::spare_capacity;
+    use rustix::net::{RecvFlags, recv};
+    use tokio::io::Interest;
     pub use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 
     /// Asks the system whether bytes have arrived, which the runtime may not have noticed yet.
     pub fn has_unread_bytes(socket: &TcpStream) -> bool {
         rustix::io::ioctl_fionread(socket).is_ok_and(|count| count > 0)
+    }
+
+    /// Reads into the spare capacity of `into`, without waiting and without waking the task later.
+    ///
+    /// A short read shows that the socket is empty. The runtime's own `try_read` would need a second system call for that.
+    #[inline]
+    pub fn try_read(socket: &mut TcpStream, into: &mut Vec<u8>) -> io::Result<usize> {
+        let mut count = 0;
+        let result = socket.try_io(Interest::READABLE, || {
+            (count, _) = recv(&*socket, spare_capacity(into), RecvFlags::empty())?;
+            let is_short = count > 0 && into.len() < into.capacity();
+            if is_short { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(count) }
+        });
+        if count > 0 { Ok(count) } else { result }
     }
 
     /// Ends the connection if sent bytes are not acknowledged in time. Only Linux can do that.
@@ -212,16 +229,14 @@ pub mod time {
         SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
     }
 
-    /// Returns a time that increases evenly, on Linux also while the machine is suspended.
+    /// Returns a time in microseconds that increases evenly, on Linux also while the machine is suspended.
     #[inline]
-    pub fn uptime() -> Duration {
+    pub fn uptime_us() -> u64 {
         #[cfg(target_os = "linux")]
-        return read(ClockId::Boottime);
+        let time = clock_gettime(ClockId::Boottime);
         #[cfg(not(target_os = "linux"))]
-        {
-            static START: std::sync::LazyLock<Instant> = std::sync::LazyLock::new(Instant::now);
-            START.elapsed()
-        }
+        let time = clock_gettime(ClockId::Monotonic);
+        time.tv_sec.cast_unsigned() * 1_000_000 + time.tv_nsec.cast_unsigned() / 1000
     }
 
     /// Returns the processor time that the current thread has used.

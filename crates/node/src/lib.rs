@@ -44,20 +44,20 @@ pub use admin::logging::log_lines::{LineWriter, LogLines};
 pub use admin::logging::{
     ClientLineLimit, LogFilter, LogOutput, Logging, OutputLine, RecentLine, TextFields,
 };
-pub use admin::message_jobs::backup::BackupSource;
-pub use admin::message_jobs::backup::plan::BackupPlan;
-pub use admin::message_jobs::backup::read::ReadPosition;
-pub use admin::message_jobs::backup::saved_message::{SAVED_BYTES_MAX, SavedMessage};
-pub use admin::message_jobs::filter::MessageFilter;
-pub use admin::message_jobs::found_message::FoundMessage;
-pub use admin::message_jobs::handle::{
+pub use admin::messages::backup::BackupSource;
+pub use admin::messages::backup::plan::BackupPlan;
+pub use admin::messages::backup::read::ReadPosition;
+pub use admin::messages::backup::saved_message::{SAVED_BYTES_MAX, SavedMessage};
+pub use admin::messages::filter::MessageFilter;
+pub use admin::messages::found_message::FoundMessage;
+pub use admin::messages::handle::{
     Backups, FetchedMessage, GET_BYTES_MAX, Messages, Publication, RestoreOutcome, VhostSearchResult,
 };
-pub use admin::message_jobs::job_request::{
+pub use admin::messages::requests::{
     JobAction, JobSpec, JobState, JobStatus, MessageSearch, MessageSource, QueueName, SearchResult,
     TransferDestination,
 };
-pub use admin::message_jobs::undeliverable::UndeliverableGroup;
+pub use admin::messages::undeliverable::UndeliverableGroup;
 pub use admin::testing::{AdvanceError, TestAlarm, TestControl};
 pub use base::connections::slots::ConnectionSlot;
 pub use base::events::taps::{TapSpec, Tapped, TappedMessage};

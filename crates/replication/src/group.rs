@@ -25,7 +25,7 @@ use warren_storage::log::ReadableLog;
 
 /// A member of a group, or a node that may become one. It performs no I/O and has no clock.
 ///
-/// The task that owns it calls [`tick`](Self::tick) at every tick and reports messages and other events.
+/// The task that owns it calls [`tick`](Self::tick) at [`next_tick_ms`](Self::next_tick_ms) and reports messages and other events.
 /// After that it calls [`collect_work`](Self::collect_work) and carries out the work in this order: appends
 /// to the node's log, messages, committed entries, the role.
 pub struct Group {
@@ -161,6 +161,7 @@ impl Group {
         // After a restart it is unknown whether this member has promised its vote to a leader, and to which
         // one. So it waits.
         let vote_promise = VotePromise::new(None, now_ms + options.election_ms());
+        let ticked_ms = now_ms - now_ms % options.tick_ms;
         let mut group = Self {
             options,
             raw,
@@ -179,7 +180,7 @@ impl Group {
             contacts: Contacts::default(),
             is_disk_stalled: false,
             now_ms,
-            ticked_ms: now_ms,
+            ticked_ms,
             election_timeouts: ElectionTimeouts::default(),
             failure: None,
         };
@@ -397,14 +398,6 @@ impl Group {
     /// and this member cannot become leader if any are pending.
     pub fn hold_committed(&mut self, holds: bool) {
         self.emitter.hold(holds);
-    }
-
-    /// Returns when the next tick is due; `None` while the passing of time has no effect.
-    #[must_use]
-    pub fn next_tick_ms(&self) -> Option<u64> {
-        let is_alone = self.is_sole_voter() && self.is_leader() && self.raw.raft.prs().iter().count() == 1;
-        let is_idle = is_alone || self.raw.raft.prs().iter().all(|(id, _)| *id != self.own_id());
-        (!is_idle).then(|| self.ticked_ms + self.options.tick_ms)
     }
 
     pub(super) fn own_id(&self) -> u64 {

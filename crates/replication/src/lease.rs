@@ -64,9 +64,11 @@ impl Lease {
 
     fn majority_until_ms(&self, own: (u64, Option<u64>), voters: &[u64]) -> Option<u64> {
         let promise_of = |node: &u64| if *node == own.0 { own.1 } else { self.until_ms.get(node).copied() };
-        let mut times: Vec<_> = voters.iter().map(promise_of).collect();
-        times.sort_unstable_by(|a, b| b.cmp(a));
-        times.get(voters.len() / 2).copied().flatten()
+        let times = voters.iter().filter_map(promise_of);
+        times
+            .clone()
+            .filter(|until_ms| times.clone().filter(|other| other >= until_ms).count() > voters.len() / 2)
+            .max()
     }
 }
 

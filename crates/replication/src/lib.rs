@@ -6,6 +6,7 @@
 //! and copied only into messages.
 //!
 //! - `group`: a member of a group, for the task that runs it; `options`: its options
+//! - `ticks`: the passing of time
 //! - `step`: events: ticks, messages, connections; `work`: the resulting work
 //! - `entries`: the group's log on this member; `raft_storage`: the same log for the `raft` crate
 //! - `record`: the group's records in the node's log; `persistent_state`: recovery from them
@@ -49,6 +50,7 @@ mod step;
 mod term_leaders;
 #[cfg(test)]
 mod tests;
+mod ticks;
 mod wire;
 mod work;
 

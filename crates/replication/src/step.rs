@@ -14,10 +14,6 @@ use super::term_leaders::{Position, TermLeaders};
 use super::wire::{self, Note, ReceivedMessage};
 use warren_core::broker::ids::NodeId;
 
-/// Maximum number of missed ticks that are made up for. A longer pause of this process does not mean that the
-/// others were silent.
-const CATCH_UP_TICKS_MAX: u64 = 2;
-
 /// A member with unreadable messages campaigns only after this many election timeouts, so that an intact one wins if
 /// it can.
 const DAMAGED_ELECTION_TIMEOUTS: usize = 5;
@@ -34,6 +30,8 @@ pub(super) struct Contacts {
     dead_nodes: BTreeSet<NodeId>,
     /// When this member campaigns next because its leader is among them.
     campaign_at_ms: Option<u64>,
+    /// The time from that campaign to the one after it.
+    pause_ms: u64,
     pub(super) probes: Probes,
 }
 
@@ -52,6 +50,14 @@ impl Contacts {
         }
     }
 
+    pub(super) fn plans_campaign(&self) -> bool {
+        self.campaign_at_ms.is_some()
+    }
+
+    pub(super) fn cancel_campaign(&mut self) {
+        self.campaign_at_ms = None;
+    }
+
     fn is_dead(&self, node: NodeId) -> bool {
         self.dead_nodes.contains(&node)
     }
@@ -62,55 +68,9 @@ impl Contacts {
 }
 
 impl Group {
-    /// Advances the time. Call it about once per tick; more often is harmless.
-    pub fn tick(&mut self, now_ms: u64) {
-        self.now_ms = self.now_ms.max(now_ms);
-        let due = self.now_ms.saturating_sub(self.ticked_ms) / self.options.tick_ms;
-        if due == 0 {
-            return;
-        }
-        self.ticked_ms =
-            if due > CATCH_UP_TICKS_MAX { self.now_ms } else { self.ticked_ms + due * self.options.tick_ms };
-        self.refill_budget();
-        for _ in 0..due.min(CATCH_UP_TICKS_MAX) {
-            self.tick_once();
-        }
-        self.campaign_after_leader_death();
-        self.hand_over_if_damaged();
-        self.advance_members_change();
-        self.record_commit_when_idle();
-        self.limit_inflight();
-    }
-
-    /// Appends an empty entry when the proposals have paused and all are committed.
-    ///
-    /// Only a later entry records that an entry is committed (`EntryHeader::commit`). Without one, a member would take
-    /// its last entry for uncommitted after a crash, however long ago it was confirmed. If the others had lost that
-    /// entry meanwhile, [`Self::check_history`] would let their leader replace the only copy without an alarm. See the
-    /// test `a_member_notices_that_the_others_continued_without_its_committed_entries`.
-    fn record_commit_when_idle(&mut self) {
-        let is_due = self.repair.commit_record_due_ms.is_some_and(|due_ms| due_ms <= self.now_ms);
-        let is_needed = is_due && self.commit() == self.last_index() && !self.is_sole_voter();
-        if is_needed && self.propose(Bytes::new()).is_ok() {
-            self.repair.commit_record_due_ms = None;
-        }
-    }
-
-    fn tick_once(&mut self) {
-        let is_leader = self.raw.raft.state == StateRole::Leader;
-        if !is_leader && !self.may_start_election() {
-            // Count the time without a leader, which matters for votes too, but do not campaign yet.
-            self.raw.raft.election_elapsed += 1;
-            return;
-        }
-        self.raw.tick();
-        self.align_timeout();
-        self.end_transfer();
-    }
-
     /// Starts a new term after a failed leadership transfer. Otherwise the other member could still take over
     /// when the message arrives.
-    fn end_transfer(&mut self) {
+    pub(super) fn end_transfer(&mut self) {
         let raft = &self.raw.raft;
         let is_over = raft.state == StateRole::Leader && raft.lead_transferee.is_none();
         // As the only voter it could not be replaced without its own vote.
@@ -152,7 +112,7 @@ impl Group {
 
     /// Returns whether this member may campaign without an order of the leader, which requires that it
     /// has not promised its vote.
-    fn may_start_election(&self) -> bool {
+    pub(super) fn may_start_election(&self) -> bool {
         let has_waited = self.repair.damage == Damage::None
             || self.raw.raft.election_elapsed >= DAMAGED_ELECTION_TIMEOUTS * self.options.election_ticks;
         let is_free = has_waited && self.vote_promise.has_expired(self.now_ms);
@@ -198,6 +158,9 @@ impl Group {
         self.buffer_entry_data(&received);
         let context = self.take_heartbeat_context(&mut received.message);
         let _ = self.raw.step(received.message);
+        if self.leader() == Some(from) && term == self.term() {
+            self.skip_missed_ticks();
+        }
         match context {
             Some(context) if kind == MessageType::MsgHeartbeatResponse && term == self.term() => {
                 self.lease.on_heartbeat_response(u64::from(from), context);
@@ -495,10 +458,15 @@ impl Group {
         let lower_voters =
             voters.iter().filter(|voter| **voter < self.own_id() && **voter != u64::from(node)).count();
         self.contacts.campaign_at_ms = Some(self.now_ms + lower_voters as u64 * self.options.tick_ms);
+        self.contacts.pause_ms = (2 + lower_voters as u64) * self.options.tick_ms;
         self.campaign_after_leader_death();
     }
 
-    fn campaign_after_leader_death(&mut self) {
+    /// Campaigns if that is due, with growing pauses, until the ordinary election timeouts take over.
+    ///
+    /// The pauses differ between members, because all of them tick at the same times. With equal pauses, two members that
+    /// have split the vote once would split it forever. See `the_survivors_of_a_leader_do_not_campaign_in_step`.
+    pub(super) fn campaign_after_leader_death(&mut self) {
         if self.contacts.campaign_at_ms.is_none_or(|at_ms| at_ms > self.now_ms) {
             return;
         }
@@ -506,7 +474,10 @@ impl Group {
             self.contacts.campaign_at_ms = None;
             return;
         }
-        self.contacts.campaign_at_ms = Some(self.now_ms + 2 * self.options.tick_ms);
+        let pause_ms = self.contacts.pause_ms;
+        self.contacts.pause_ms *= 2;
+        self.contacts.campaign_at_ms =
+            (pause_ms < self.options.election_ms()).then_some(self.now_ms + pause_ms);
         self.campaign(self.now_ms);
     }
 

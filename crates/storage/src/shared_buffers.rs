@@ -53,13 +53,24 @@ pub fn share(bytes: Bytes, queues: usize) -> Bytes {
     if bytes.len() < SHARED_BYTES_MIN || queues < 2 {
         return bytes;
     }
-    let queues = u32::try_from(queues).unwrap_or(u32::MAX);
+    register(bytes, u32::try_from(queues).unwrap_or(u32::MAX)).0
+}
+
+/// Returns the same bytes as a buffer that the log recognizes, with its number.
+pub(super) fn identify(bytes: Bytes) -> (Bytes, u64) {
+    match sharing_of(&bytes) {
+        Some(sharing) => (bytes, sharing.number),
+        None => register(bytes, 1),
+    }
+}
+
+fn register(bytes: Bytes, queues: u32) -> (Bytes, u64) {
     let mut buffers = lock(&BUFFERS);
     buffers.last += 1;
     let sharing = Sharing { number: buffers.last, queues };
     buffers.by_address.insert(bytes.as_ptr().addr(), (bytes.len(), sharing));
     drop(buffers);
-    Bytes::from_owner(SharedBuffer(bytes))
+    (Bytes::from_owner(SharedBuffer(bytes)), sharing.number)
 }
 
 /// Returns the number of queues that store these bytes: 1, unless they are a shared buffer.

@@ -1,7 +1,7 @@
 //! Headers of dead-lettered messages: `x-death` and the `x-first-death-*` and `x-last-death-*` headers
 //! (RabbitMQ: Dead Letter Exchanges, Effects).
 
-use amq_protocol::types::{AMQPValue, FieldArray, FieldTable, LongString};
+use amq_protocol::types::AMQPValue;
 
 use super::batch::Message;
 use super::queue::DeathReason;
@@ -31,7 +31,7 @@ pub struct Death<'a> {
 pub fn dead_letter_header(message: &Message<'_>, death: &Death<'_>) -> Option<Vec<u8>> {
     let properties = Properties::parse(message.header).ok()?;
     let old = properties.headers.unwrap_or_default();
-    let mut headers = Vec::with_capacity(old.len() + 256);
+    let mut headers = Vec::with_capacity(old.len() + 512);
     for field in table::fields(old).flatten() {
         let replaced =
             field.name == X_DEATH || LAST_DEATH_HEADERS.iter().any(|name| name.as_bytes() == field.name);
@@ -41,13 +41,12 @@ pub fn dead_letter_header(message: &Message<'_>, death: &Death<'_>) -> Option<Ve
         }
     }
     let events = updated_events(old, message, &properties, death);
-    table::put_raw(&mut headers, &Field { name: X_DEATH, kind: b'A', value: &events });
-    let values =
-        [text(death.queue.as_bytes()), text(death.reason.as_str().as_bytes()), text(message.exchange)];
+    put_bytes(&mut headers, X_DEATH, b'A', &events);
+    let values = [death.queue.as_bytes(), death.reason.as_str().as_bytes(), message.exchange];
     for (names, always) in [(FIRST_DEATH_HEADERS, false), (LAST_DEATH_HEADERS, true)] {
         if always || table::find(old, names[0].as_bytes()).is_none() {
             for (name, value) in names.iter().zip(&values) {
-                table::put_field(&mut headers, name.as_bytes(), value);
+                put_bytes(&mut headers, name.as_bytes(), b'S', value);
             }
         }
     }
@@ -90,7 +89,7 @@ impl Death<'_> {
     }
 }
 
-/// Returns the new value of `x-death`, latest event first, with its length. An event with the same queue and
+/// Returns the new items of `x-death`, latest event first. An event with the same queue and
 /// reason is counted and moves to the start.
 fn updated_events(
     headers: &[u8],
@@ -109,47 +108,53 @@ fn updated_events(
             others.for_each(|field| table::put_raw(&mut counted, &field));
             counted
         }
-        None => table::from_field_table(&new_event(headers, message, properties, death)),
+        None => new_event(headers, message, properties, death),
     };
     let others = events(headers).enumerate().filter(|(at, _)| Some(*at) != existing).map(|(_, event)| event);
-    encode_events(std::iter::once(latest.as_slice()).chain(others))
+    encode_items(b'F', &latest, others)
 }
 
-/// Encodes raw tables as an array, with its length.
-fn encode_events(events: impl Iterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
-    let mut items = Vec::new();
-    for event in events {
-        items.push(b'F');
-        put_long_str(&mut items, event.as_ref());
-    }
-    let mut value = Vec::with_capacity(items.len() + 4);
-    put_long_str(&mut value, &items);
-    value
+/// Encodes the items of an array of raw tables or of strings.
+fn encode_items<'a>(kind: u8, first: &[u8], others: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
+    let mut items = Vec::with_capacity(5 + first.len());
+    let mut put = |item: &[u8]| {
+        items.push(kind);
+        put_long_str(&mut items, item);
+    };
+    put(first);
+    others.for_each(put);
+    items
 }
 
+/// Appends a field whose value has a length: a string or an array.
+fn put_bytes(table: &mut Vec<u8>, name: &[u8], kind: u8, bytes: &[u8]) {
+    table::put_raw(table, &Field { name, kind, value: &[] });
+    put_long_str(table, bytes);
+}
+
+/// Returns a raw table. A `FieldTable` would allocate for each name and value.
 fn new_event(
     headers: &[u8],
     message: &Message<'_>,
     properties: &Properties<'_>,
     death: &Death<'_>,
-) -> FieldTable {
-    let mut event = FieldTable::default();
-    event.insert("count".into(), AMQPValue::LongLongInt(1));
-    event.insert("reason".into(), text(death.reason.as_str().as_bytes()));
-    event.insert("queue".into(), text(death.queue.as_bytes()));
-    event.insert("time".into(), AMQPValue::Timestamp(death.at_ms / 1000));
-    event.insert("exchange".into(), text(message.exchange));
-    let mut keys = vec![text(message.routing_key)];
-    keys.extend(table::find(headers, b"CC").into_iter().flat_map(Field::strings).map(text));
-    event.insert("routing-keys".into(), AMQPValue::FieldArray(FieldArray::from(keys)));
+) -> Vec<u8> {
+    let mut event = Vec::with_capacity(256);
+    table::put_field(&mut event, b"count", &AMQPValue::LongLongInt(1));
+    put_bytes(&mut event, b"exchange", b'S', message.exchange);
     if let Some(expiration) = properties.expiration {
-        event.insert("original-expiration".into(), text(expiration));
+        put_bytes(&mut event, b"original-expiration", b'S', expiration);
     }
+    put_bytes(&mut event, b"queue", b'S', death.queue.as_bytes());
+    put_bytes(&mut event, b"reason", b'S', death.reason.as_str().as_bytes());
+    let copies = table::find(headers, b"CC").into_iter().flat_map(Field::strings);
+    put_bytes(&mut event, b"routing-keys", b'A', &encode_items(b'S', message.routing_key, copies));
+    table::put_field(&mut event, b"time", &AMQPValue::Timestamp(death.at_ms / 1000));
     event
 }
 
 /// Returns the queues that have dead-lettered a message with these headers, according to its `x-death`.
-pub fn former_queues(headers: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub fn death_queues(headers: &[u8]) -> impl Iterator<Item = &[u8]> {
     events(headers).filter_map(|event| table::find(event, b"queue")?.as_bytes())
 }
 
@@ -165,8 +170,4 @@ pub(super) fn events_in<'h>(headers: &'h [u8], name: &[u8]) -> impl Iterator<Ite
 
 fn text_is(event: &[u8], name: &[u8], text: &str) -> bool {
     table::find(event, name).is_some_and(|field| field.as_bytes() == Some(text.as_bytes()))
-}
-
-fn text(bytes: &[u8]) -> AMQPValue {
-    AMQPValue::LongString(LongString::from(bytes))
 }

@@ -2,6 +2,7 @@
 //! the half messages of transactions. See `docs/guides/delayed-messages.md` and `docs/guides/transactional-messages.md`.
 
 use amq_protocol::types::AMQPValue;
+use serde::{Deserialize, Serialize};
 
 use super::arguments::ArgumentCheck;
 use super::batch::{Message, Role};
@@ -23,60 +24,100 @@ pub struct InvalidHeader {
     pub reason: String,
 }
 
-/// Reason why a request had no effect.
-///
-/// The result of a request takes the same way as that of a publish, so that a new leader repeats it: as a list of
-/// rejected positions. [`Self::position`] and [`Self::of_results`] are the only code that knows them.
+/// The meaning of a publish for the internal queue of its exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Intent {
+    Store(Role),
+    Request(Action),
+}
+
+/// A change of the messages that wait under an ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Action {
+    /// Removes delayed messages.
+    Cancel,
+    /// Ends a half message.
+    Resolve(Resolution),
+}
+
+/// The outcome of a half message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Resolution {
+    Commit,
+    Rollback,
+}
+
+/// A request of a publisher or an operator to the internal queue of an exchange.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Request {
+    pub action: Action,
+    /// The `x-delay-id` or `x-transaction-id`.
+    pub id: Vec<u8>,
+    /// The requester learns the [`Failure`]. A cancellation without one then promises that no consumer gets the message.
+    pub is_mandatory: bool,
+}
+
+impl Request {
+    /// Returns the request in a publish with this content header payload, whose ID was checked.
+    #[must_use]
+    pub fn of(action: Action, header: &[u8], is_mandatory: bool) -> Self {
+        let name = if action == Action::Cancel { DELAY_ID } else { TRANSACTION_ID };
+        let id = table::find(properties::headers(header), name).and_then(|field| field.as_bytes());
+        Self { action, id: id.unwrap_or_default().to_vec(), is_mandatory }
+    }
+}
+
+/// Reason why a [`Request`] has had no effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    Failed(Failure),
+    /// It is not known yet whether the message has left. The request should be repeated.
+    Undecided,
+}
+
+/// Reason for which the internal queue of an exchange returns a mandatory publish.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Failure {
-    /// No message waits under the ID; or a message has passed deduplication and matches no queue.
-    NotFound = 1,
-    /// The transaction has the opposite outcome.
-    Conflict = 2,
+    NoDelayedMessage,
+    NoHalfMessage,
+    /// The half message has this outcome, which is the opposite of the request.
+    AlreadyResolved(Resolution),
+    /// A message has passed deduplication, and matches no queue.
+    Unroutable,
 }
 
 impl Failure {
-    /// Number of positions in the result of a mandatory request: one for the request itself, and one for each variant.
-    pub const RESULTS: u32 = 3;
-
-    /// Returns the position whose rejection reports this failure.
-    #[must_use]
-    pub fn position(self) -> u32 {
-        self as u32
-    }
-
-    /// Returns the result of a request from whether each position was accepted, or `None` if it was not executed.
-    #[must_use]
-    pub fn of_results(are_accepted: [bool; Self::RESULTS as usize]) -> Option<Result<(), Self>> {
-        let failure =
-            [Self::NotFound, Self::Conflict].into_iter().find(|failure| !are_accepted[*failure as usize]);
-        are_accepted[0].then(|| failure.map_or(Ok(()), Err))
-    }
-
     /// Returns the text for `basic.return`.
     #[must_use]
-    pub fn reply_text(self, request: Role) -> &'static str {
-        match (self, request) {
-            (Self::NotFound, Role::Commit | Role::Rollback) => "NO_HALF_MESSAGE",
-            (Self::NotFound, _) => "NO_ROUTE",
-            (Self::Conflict, Role::Commit) => "ALREADY_ROLLED_BACK",
-            (Self::Conflict, _) => "ALREADY_COMMITTED",
+    pub fn reply_text(self) -> &'static str {
+        match self {
+            Self::NoDelayedMessage | Self::Unroutable => "NO_ROUTE",
+            Self::NoHalfMessage => "NO_HALF_MESSAGE",
+            Self::AlreadyResolved(Resolution::Commit) => "ALREADY_COMMITTED",
+            Self::AlreadyResolved(Resolution::Rollback) => "ALREADY_ROLLED_BACK",
         }
+    }
+
+    /// Whether the publish is confirmed all the same. A publisher must be able to repeat a cancellation, whereas the confirm
+    /// of a commit or rollback promises that outcome.
+    #[must_use]
+    pub fn is_confirmed(self) -> bool {
+        matches!(self, Self::NoDelayedMessage | Self::Unroutable)
     }
 }
 
-/// Returns the role of a publish to a delayed exchange.
+/// Reads the headers of a publish to a delayed exchange.
 ///
 /// # Errors
 /// If a header has the wrong type, or the ID is missing or invalid.
-pub fn delay_role(headers: &[u8]) -> Result<Role, InvalidHeader> {
-    let role = match (flag(headers, DELAY_CANCEL)?, flag(headers, DELAY_REPLACE)?) {
-        (true, _) => Role::Cancel,
-        (false, true) => Role::Replacement,
-        (false, false) if table::find(headers, DELAY_ID).is_some() => Role::Named,
-        (false, false) => return Ok(Role::Message),
+pub fn delay_intent(headers: &[u8]) -> Result<Intent, InvalidHeader> {
+    let intent = match (flag(headers, DELAY_CANCEL)?, flag(headers, DELAY_REPLACE)?) {
+        (true, _) => Intent::Request(Action::Cancel),
+        (false, true) => Intent::Store(Role::Replacement),
+        (false, false) if table::find(headers, DELAY_ID).is_some() => Intent::Store(Role::Named),
+        (false, false) => return Ok(Intent::Store(Role::Message)),
     };
-    check_id(headers, DELAY_ID).map(|()| role)
+    check_id(headers, DELAY_ID).map(|()| intent)
 }
 
 /// Whether a header has this name and makes a publish transactional.
@@ -86,28 +127,28 @@ pub fn is_action(name: &[u8]) -> bool {
     name == ACTION
 }
 
-/// Returns the role of a publish in a transaction. A check that a client forwards is an ordinary message.
+/// Reads the headers of a publish in a transaction. A check that a client forwards is an ordinary message.
 ///
 /// # Errors
 /// If the action is unknown, or the ID is missing or invalid.
-pub fn transaction_role(headers: &[u8]) -> Result<Role, InvalidHeader> {
-    let role = match table::find(headers, ACTION).map(|action| long_string(&action)) {
-        None | Some(Some(b"check")) => return Ok(Role::Message),
-        Some(Some(b"prepare")) => Role::Half,
-        Some(Some(b"commit")) => Role::Commit,
-        Some(Some(b"rollback")) => Role::Rollback,
+pub fn transaction_intent(headers: &[u8]) -> Result<Intent, InvalidHeader> {
+    let intent = match table::find(headers, ACTION).map(|action| long_string(&action)) {
+        None | Some(Some(b"check")) => return Ok(Intent::Store(Role::Message)),
+        Some(Some(b"prepare")) => Intent::Store(Role::Half),
+        Some(Some(b"commit")) => Intent::Request(Action::Resolve(Resolution::Commit)),
+        Some(Some(b"rollback")) => Intent::Request(Action::Resolve(Resolution::Rollback)),
         Some(_) => {
             let reason = "expected one of the strings prepare, commit or rollback".to_owned();
             return Err(InvalidHeader { name: ACTION, reason });
         }
     };
-    check_id(headers, TRANSACTION_ID).map(|()| role)
+    check_id(headers, TRANSACTION_ID).map(|()| intent)
 }
 
 /// Whether this content header payload belongs to a commit or a rollback.
 #[must_use]
 pub fn is_resolution(header: &[u8]) -> bool {
-    transaction_role(properties::headers(header)).is_ok_and(Role::is_request)
+    matches!(transaction_intent(properties::headers(header)), Ok(Intent::Request(_)))
 }
 
 fn flag(headers: &[u8], name: &'static [u8]) -> Result<bool, InvalidHeader> {
@@ -143,7 +184,7 @@ fn check_id(headers: &[u8], name: &'static [u8]) -> Result<(), InvalidHeader> {
     Err(InvalidHeader { name, reason })
 }
 
-/// Returns the ID of a named message, a half message or a request.
+/// Returns the ID of a named message or a half message.
 #[must_use]
 pub fn id_of<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
     let name = match message.role {

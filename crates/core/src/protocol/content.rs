@@ -244,6 +244,11 @@ impl Content {
         self.bytes.reserve_exact(target - self.bytes.len());
     }
 
+    #[inline]
+    pub(super) fn has_buffer(&self) -> bool {
+        self.bytes.capacity() > 0
+    }
+
     /// Returns the number of received body bytes.
     fn body_length(&self) -> usize {
         let prefix_length =

@@ -90,6 +90,7 @@ impl Input<'_> {
 
     /// Returns class ID and method ID for a close that this input causes; `(0, 0)` if it is not a method.
     #[must_use]
+    #[inline]
     pub fn method_id(&self) -> MethodId {
         match self {
             Self::Preamble(_) | Self::Heartbeat => (0, 0),
@@ -101,6 +102,23 @@ impl Input<'_> {
             Self::Ack { .. } => method::BASIC_ACK,
             Self::Nack { .. } => method::BASIC_NACK,
             Self::Reject { .. } => method::BASIC_REJECT,
+        }
+    }
+
+    /// Returns the input without a reference to the received bytes. A publish is copied.
+    #[must_use]
+    pub fn into_owned(self) -> Input<'static> {
+        match self {
+            Self::Publish(publish) => Input::LargePublish(Box::new(LargePublish::copy_of(&publish))),
+            Self::Preamble(inner) => Input::Preamble(inner),
+            Self::Heartbeat => Input::Heartbeat,
+            Self::Method { channel, method } => Input::Method { channel, method },
+            Self::PublishStarted { channel } => Input::PublishStarted { channel },
+            Self::TooLarge { channel, size } => Input::TooLarge { channel, size },
+            Self::LargePublish(inner) => Input::LargePublish(inner),
+            Self::Ack { channel, tag, multiple } => Input::Ack { channel, tag, multiple },
+            Self::Nack { channel, tag, multiple, requeue } => Input::Nack { channel, tag, multiple, requeue },
+            Self::Reject { channel, tag, requeue } => Input::Reject { channel, tag, requeue },
         }
     }
 }
@@ -213,8 +231,11 @@ impl Inbound {
     }
 
     /// Recycles the buffer of the last message. Call this when all inputs have been handled.
+    #[inline]
     pub fn recycle_content(&mut self) {
-        self.contents.keep_spare(std::mem::take(&mut self.last_content));
+        if self.last_content.has_buffer() {
+            self.contents.keep_spare(std::mem::take(&mut self.last_content));
+        }
     }
 
     /// Frees all buffers that an idle connection does not need.

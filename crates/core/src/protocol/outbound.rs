@@ -63,6 +63,7 @@ impl Outbound {
     }
 
     /// Returns the bytes to be written next.
+    #[inline]
     pub fn next_part(&mut self) -> &[u8] {
         if let Some(QueuedPart::Body { channel, rest }) = self.parts.front_mut() {
             let frames = BODY_CHUNK_BYTES / self.body_max + 1;

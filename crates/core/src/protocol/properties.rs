@@ -111,7 +111,7 @@ impl<'a> Properties<'a> {
     ///
     /// # Errors
     /// Describes the malformed part.
-    #[inline]
+    #[inline(always)]
     pub fn parse(header_payload: &'a [u8]) -> Result<Self, PropertiesError> {
         let mut reader = Reader::new(header_payload);
         reader.take(HEADER_MIN - 2).ok_or(PropertiesError::Truncated)?;

@@ -39,6 +39,14 @@ pub fn has_unread_bytes(socket: &TcpStream) -> bool {
     !locked(&socket.end.state).incoming.is_empty()
 }
 
+pub fn try_read(socket: &mut TcpStream, into: &mut Vec<u8>) -> io::Result<usize> {
+    let read = std::pin::pin!(tokio::io::AsyncReadExt::read_buf(socket, into));
+    match read.poll(&mut Context::from_waker(std::task::Waker::noop())) {
+        Poll::Ready(result) => result,
+        Poll::Pending => Err(ErrorKind::WouldBlock.into()),
+    }
+}
+
 pub fn set_user_timeout(socket: &TcpStream, timeout_ms: u32) -> io::Result<()> {
     locked(&socket.end.state).user_timeout = Some(Duration::from_millis(timeout_ms.into()));
     Ok(())

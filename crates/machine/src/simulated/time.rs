@@ -15,8 +15,12 @@ pub fn unix_time() -> Duration {
     Duration::from_millis(START_MS.saturating_add_signed(ahead_ms)) + uptime()
 }
 
-pub fn uptime() -> Duration {
+fn uptime() -> Duration {
     current().host.world.started.elapsed()
+}
+
+pub fn uptime_us() -> u64 {
+    u64::try_from(uptime().as_micros()).unwrap_or(u64::MAX)
 }
 
 pub fn thread_cpu_time() -> Duration {

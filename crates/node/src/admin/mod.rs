@@ -1,7 +1,7 @@
 //! Functions for operators, and the interface for the HTTP API.
 //!
 //! - `control`: the interface for the HTTP API
-//! - `message_jobs`: publish, fetch, search, move, copy and delete messages
+//! - `messages`: searches, jobs, backups and other work on the messages in queues
 //! - `collector`, `sampler`: collect the statistics of this node, and keep their history
 //! - `findings`: draws conclusions from statistics and topology
 //! - `node_requests`: asks other nodes for all of this
@@ -14,7 +14,7 @@ pub(crate) mod collector;
 pub(crate) mod control;
 pub(crate) mod findings;
 pub(crate) mod logging;
-pub(crate) mod message_jobs;
+pub(crate) mod messages;
 pub(crate) mod node_requests;
 pub(crate) mod sampler;
 pub(crate) mod storage;
@@ -31,7 +31,7 @@ use super::clients::Clients;
 use super::cluster::handle::Cluster;
 use super::shovels::supervisor::Shovels;
 use logging::Logging;
-use message_jobs::jobs::MessageJobs;
+use messages::jobs::registry::MessageJobs;
 
 /// The handle for the requests of operators, which can concern all parts of a node.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ impl Admin {
 
     #[cfg(test)]
     fn of_single_node(shared: &Arc<Shared>) -> Arc<Self> {
-        let clients = Arc::new(Clients::new(Arc::clone(shared), None));
+        let clients = Arc::new(Clients::new(Arc::clone(shared), None, None));
         Arc::new(Self::new(Arc::new(Shovels::new(clients)), None))
     }
 }

@@ -7,14 +7,14 @@ use warren_core::broker::ids::{ConnectionId, NodeId};
 
 use super::collector::StatsRequest;
 use super::control::statistics::close_own_connection;
-use super::message_jobs::job_request::JobRequest;
-use super::{Admin, collector, message_jobs, storage};
+use super::messages::requests::MessagesRequest;
+use super::{Admin, collector, messages, storage};
 use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse, Opaque};
 
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) enum NodeRequest {
-    /// Searches messages or controls jobs on the node that holds the queue. The response is a `JobResponse`.
-    MessageJob(Box<JobRequest>),
+    /// Searches messages or controls jobs on the node that holds the queue. The response is a `MessagesResponse`.
+    MessageJob(Box<MessagesRequest>),
     /// The response is a `StatsResponse`.
     Statistics(StatsRequest),
     /// The response says whether the node had this connection.
@@ -39,7 +39,7 @@ pub(super) fn read_response<T: serde::de::DeserializeOwned>(response: &AdminResp
 pub(crate) async fn answer(admin: Arc<Admin>, request: Opaque) -> AdminResponse {
     AdminResponse::Operator(match request.decode() {
         Some(NodeRequest::MessageJob(request)) => {
-            Opaque::of(&message_jobs::handle_request(&admin, *request).await)
+            Opaque::of(&messages::handle_request(&admin, *request).await)
         }
         Some(NodeRequest::Statistics(request)) => {
             let respond = async { Opaque::of(&collector::respond(&admin, request).await) };

@@ -19,8 +19,8 @@ use warren_core::broker::topology::{QueueEntry, VhostQueue};
 use warren_core::broker::undeliverable::ObjectName;
 
 use super::Admin;
-use super::message_jobs::queue_access::QueueAccess;
-use super::message_jobs::waiting_count::WaitingCount;
+use super::messages::at_least_once::waiting_count::WaitingCount;
+use super::messages::queue_access::QueueAccess;
 use super::node_requests::{NodeRequest, read_response};
 use crate::base::resources::storage_accounts::charged_queue;
 use crate::base::shared::Shared;
@@ -61,7 +61,11 @@ pub(crate) async fn run(admin: Arc<Admin>) {
         let mut memory = Memory::default();
         loop {
             let pause = memory.round(&admin).await.saturating_mul(PAUSE_FACTOR).clamp(INTERVAL, PAUSE_MAX);
-            let _ = timeout(pause, admin.shared.resources.storage.limit_changed.notified()).await;
+            let _ = timeout(
+                pause.saturating_sub(INTERVAL) + admin.shared.clock.until_next(INTERVAL),
+                admin.shared.resources.storage.limit_changed.notified(),
+            )
+            .await;
         }
     };
     tokio::select! {

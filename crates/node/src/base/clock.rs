@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use warren_machine::time::{Instant, TimerInstant, for_timers, unix_time, uptime};
+use warren_machine::time::{Instant, TimerInstant, for_timers, unix_time, uptime_us};
 use warren_storage::{StateFile, StorageError};
 
 /// Smaller differences from the system clock are ignored.
@@ -25,6 +25,7 @@ const DIFFERENCE_MS_MIN: u64 = 1000;
 const KEPT_DIFFERENCE_MS_MIN: u64 = 5000;
 /// A longer pause between two readings makes their comparison useless.
 const READING_MS_MAX: u64 = 100;
+const EARLY_US: u64 = 1000;
 /// Sector of the state file with the node's time and its difference from the system clock.
 const TIME: u32 = 0;
 
@@ -32,7 +33,7 @@ const TIME: u32 = 0;
 #[derive(Clone, Debug)]
 pub(crate) struct Clock {
     started: Instant,
-    started_uptime: Duration,
+    started_uptime_us: u64,
     started_ms: u64,
     shared: Arc<ClockState>,
     /// Simulated time, Unix milliseconds.
@@ -94,7 +95,7 @@ impl Clock {
         let started = Instant::now();
         Self {
             started,
-            started_uptime: uptime(),
+            started_uptime_us: uptime_us(),
             started_ms,
             shared: Arc::new(shared),
             #[cfg(test)]
@@ -148,28 +149,40 @@ impl Clock {
         self.shared.advanced_ms.store(0, Ordering::Release);
     }
 
+    #[inline]
     fn steady_us(&self) -> u64 {
         #[cfg(test)]
         if let Some(simulated_ms) = self.simulated_ms {
             return simulated_ms.load(Ordering::Relaxed) * 1000;
         }
-        let passed = uptime().saturating_sub(self.started_uptime);
-        self.started_ms * 1000 + u64::try_from(passed.as_micros()).unwrap_or(u64::MAX / 2)
+        self.started_ms * 1000 + uptime_us().saturating_sub(self.started_uptime_us)
     }
 
     /// Returns the instant at which [`Self::now_ms`] reaches `at_ms`; an instant in the past if it already
     /// has. After the machine was suspended, the instant is earlier than before.
     #[must_use]
     pub(crate) fn instant_of(&self, at_ms: u64) -> TimerInstant {
-        self.instant_of_steady(at_ms.saturating_sub(self.advanced_ms()))
+        self.instant_after(self.running_ms_at(at_ms))
     }
 
-    /// Like [`Self::instant_of`], for a time of [`Self::steady_ms`].
-    #[must_use]
-    pub(crate) fn instant_of_steady(&self, at_ms: u64) -> TimerInstant {
+    /// Returns the time until the steady time reaches the next multiple of `interval`. Regular work sleeps for this
+    /// time, so that an idle node wakes once for all of it.
+    pub(crate) fn until_next(&self, interval: Duration) -> Duration {
+        let interval_us = to_ms(interval).max(1) * 1000;
+        // Timers use another clock, and may fire a moment before the multiple for which they were set.
+        Duration::from_micros(interval_us + EARLY_US - (self.steady_us() + EARLY_US) % interval_us)
+    }
+
+    /// Returns for how long the node will have run when [`Self::now_ms`] reaches `at_ms`. Timers count this time.
+    #[inline]
+    pub(super) fn running_ms_at(&self, at_ms: u64) -> u64 {
         let suspended_ms = self.shared.suspended_ms.load(Ordering::Relaxed);
-        let since_start = Duration::from_millis(at_ms.saturating_sub(self.started_ms + suspended_ms));
-        for_timers(self.started + since_start.min(MAX_DELAY))
+        at_ms.saturating_sub(self.started_ms + suspended_ms + self.advanced_ms())
+    }
+
+    /// Returns the instant for a result of [`Self::running_ms_at`].
+    pub(super) fn instant_after(&self, running_ms: u64) -> TimerInstant {
+        for_timers(self.started + Duration::from_millis(running_ms).min(MAX_DELAY))
     }
 
     /// Converts a time of the node to the system clock's time.
@@ -219,8 +232,9 @@ impl Clock {
     /// Returns the time in which the machine was suspended since the start.
     #[must_use]
     pub(crate) fn suspended_ms(&self) -> u64 {
-        let (passed, counted) = (uptime().saturating_sub(self.started_uptime), self.started.elapsed());
-        self.suspended_after(to_ms(passed), to_ms(counted))
+        let (passed_us, counted) =
+            (uptime_us().saturating_sub(self.started_uptime_us), self.started.elapsed());
+        self.suspended_after(passed_us / 1000, to_ms(counted))
     }
 
     /// Small differences come from the time between two readings.

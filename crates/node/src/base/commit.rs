@@ -6,13 +6,13 @@ use warren_core::broker::batch::Batch;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{CommitPart, CommitSettlement, ForwardedPart};
+use warren_core::broker::topology::Topology;
 use warren_core::broker::undeliverable::ObjectName;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
 
 use crate::base::errors::stopped_error;
 use crate::base::inputs::ShardInput;
 use crate::base::requests::{QueueRequest, ReplyTo};
-use crate::base::shared::Shared;
 
 /// The reason in [`CommitRefusal::Target`] if the queue that was to forward the messages is gone.
 pub(crate) const DELETED: &str = "was deleted during the commit";
@@ -89,7 +89,7 @@ impl Commit {
     ///
     /// # Errors
     /// If no other queue has settlements, or the client would wait for this one to forward its messages.
-    pub(crate) fn forward_deleted(&mut self, shared: &Shared, id: QueueId) -> Result<(), CommitRefusal> {
+    pub(crate) fn forward_deleted(&mut self, topology: &Topology, id: QueueId) -> Result<(), CommitRefusal> {
         let at = match self.parts.iter().position(|(queue, _)| *queue == id) {
             Some(_) if self.settlements().all(|(queue, _)| queue == id) => {
                 return Err(CommitRefusal::Deleted(id));
@@ -103,7 +103,6 @@ impl Commit {
             self.forwards.push(ForwardedPart { target: id, name: name.clone(), has_promise: false, batch });
         }
         if self.token == 0 {
-            let topology = shared.topology();
             self.parts.sort_by_key(|(queue, _)| {
                 !topology.queue_by_id(*queue).is_some_and(|it| it.survives_restart())
             });
@@ -129,8 +128,8 @@ impl Commit {
 }
 
 impl CommitRefusal {
-    pub(crate) fn into_error(self, shared: &Shared) -> AmqpError {
-        let entry = |id| shared.topology().queue_by_id(id).cloned();
+    pub(crate) fn into_error(self, topology: &Topology) -> AmqpError {
+        let entry = |id| topology.queue_by_id(id).cloned();
         let name = |id| {
             let deleted = || "one of its queues".to_owned();
             entry(id).map_or_else(deleted, |queue| describe_object("queue", &queue.name, &queue.vhost))

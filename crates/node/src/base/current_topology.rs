@@ -18,12 +18,15 @@ use warren_core::broker::topology::Topology;
 use warren_machine::sync::{read, write};
 use warren_machine::task;
 
+use crate::base::signal::Signal;
+
 #[derive(Debug)]
 pub(crate) struct CurrentTopology {
     latest: RwLock<Arc<Topology>>,
     /// Copies of [`Topology::version`] and [`Topology::has_been_large`], which can be read without the lock.
     version: AtomicU64,
     has_been_large: AtomicBool,
+    changed: Signal,
 }
 
 impl CurrentTopology {
@@ -31,12 +34,18 @@ impl CurrentTopology {
         Self {
             version: AtomicU64::new(topology.version()),
             has_been_large: AtomicBool::new(topology.has_been_large()),
+            changed: Signal::default(),
             latest: RwLock::new(Arc::new(topology)),
         }
     }
 
     pub(crate) fn snapshot(&self) -> Arc<Topology> {
         Arc::clone(&read(&self.latest))
+    }
+
+    /// Waits for a topology that fulfils a condition.
+    pub(crate) async fn until(&self, condition: impl Fn(&Topology) -> bool) {
+        self.changed.until(|| condition(&self.snapshot())).await;
     }
 
     pub(crate) fn version(&self) -> u64 {
@@ -65,6 +74,7 @@ impl CurrentTopology {
         self.version.store(topology.version(), Ordering::Release);
         let previous = std::mem::replace(&mut *latest, topology);
         drop(latest);
+        self.changed.raise();
         // Freeing the objects of a deleted vhost can take seconds.
         drop(previous);
     }

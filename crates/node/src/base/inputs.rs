@@ -8,6 +8,7 @@ use warren_core::broker::batch::Batch;
 use warren_core::broker::channel::outgoing::PendingConfirms;
 use warren_core::broker::channel::unacked::SettledDeliveries;
 use warren_core::broker::ids::{ConnectionId, QueueId};
+use warren_core::broker::named::Failure;
 use warren_core::broker::queue::{ConsumerId, Delivery, DueMessages};
 use warren_core::broker::topology::{Outcome, QueueEntry};
 use warren_core::broker::{queue, topology};
@@ -38,6 +39,8 @@ pub(crate) enum ClientInput {
     StreamPosition(ConsumerId, u64),
     /// A queue has stored these publishes (`true`) or rejected them.
     Confirmed(PendingConfirms, bool),
+    /// The mandatory publish to which its sender has given this number must be returned when it is confirmed.
+    Failed(u64, Failure),
     /// The queue of these publishes was deleted before they arrived.
     QueueGone(Box<UnplacedBatch>),
     /// The messages of a decided transaction have reached their queues (`true`), or the wait for them has ended.
@@ -58,6 +61,8 @@ pub(crate) enum ClientInput {
     MetadataSynced,
     /// Memory is available again: continue receiving the large message.
     ContinueLargeMessage,
+    /// The log has written the body of a large message, which can now go to its queues.
+    BodyWritten,
     /// All resource alarms have ended.
     AlarmsCleared,
     /// Published messages cannot be confirmed because a group has no majority.

@@ -14,6 +14,10 @@ use crate::lock;
 #[derive(Debug)]
 pub(crate) struct Mailbox<T> {
     state: Mutex<MailboxState<T>>,
+    /// Whether `state` has items. It is written under the lock, and lets the receiver look without it.
+    has_items: AtomicBool,
+    /// The address of the waker in `state`, or 0. Likewise written under the lock.
+    waker_address: AtomicUsize,
     bytes: AtomicUsize,
     bytes_max: usize,
     paused: AtomicBool,
@@ -33,6 +37,8 @@ impl<T> Mailbox<T> {
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self {
             state: Mutex::new(MailboxState { items: Vec::new(), receiver: None }),
+            has_items: AtomicBool::new(false),
+            waker_address: AtomicUsize::new(0),
             bytes: AtomicUsize::new(0),
             bytes_max,
             paused: AtomicBool::new(false),
@@ -41,10 +47,13 @@ impl<T> Mailbox<T> {
     }
 
     /// Adds an item and wakes the receiver.
+    #[inline]
     pub(crate) fn push(&self, item: T) {
         let waker = {
             let mut state = lock(&self.state);
             state.items.push(item);
+            self.has_items.store(true, Ordering::Release);
+            self.waker_address.store(0, Ordering::Release);
             state.receiver.take()
         };
         if let Some(waker) = waker {
@@ -54,13 +63,14 @@ impl<T> Mailbox<T> {
 
     /// Wakes the receiver without an item, so that it checks its timers.
     pub(crate) fn wake(&self) {
-        let waker = lock(&self.state).receiver.take();
+        let waker = lock(&self.state).receiver.clone();
         if let Some(waker) = waker {
             waker.wake();
         }
     }
 
     /// Adds an item whose size counts until the receiver takes it.
+    #[inline]
     pub(crate) fn push_counted(&self, item: T, bytes: usize) {
         self.bytes.fetch_add(bytes, Ordering::AcqRel);
         self.push(item);
@@ -91,23 +101,32 @@ impl<T> Mailbox<T> {
     }
 
     /// Stops or resumes the acceptance of messages.
+    #[inline]
     pub(crate) fn set_paused(&self, paused: bool) {
-        if self.paused.swap(paused, Ordering::AcqRel) && !paused {
+        if self.paused.load(Ordering::Acquire) != paused && self.paused.swap(paused, Ordering::AcqRel) {
             self.drained.notify_waiters();
         }
     }
 
     /// Takes all items. `into` must be empty.
+    #[inline]
     pub(crate) fn take(&self, into: &mut Vec<T>) {
-        std::mem::swap(&mut lock(&self.state).items, into);
-        if self.bytes.swap(0, Ordering::AcqRel) > 0 {
+        if self.is_empty() {
+            return;
+        }
+        {
+            let mut state = lock(&self.state);
+            std::mem::swap(&mut state.items, into);
+            self.has_items.store(false, Ordering::Release);
+        }
+        if self.bytes.swap(0, Ordering::AcqRel) > self.bytes_max {
             self.drained.notify_waiters();
         }
     }
 
     #[must_use]
     pub(crate) fn is_empty(&self) -> bool {
-        lock(&self.state).items.is_empty()
+        !self.has_items.load(Ordering::Acquire)
     }
 
     /// Releases the memory of an empty mailbox after a burst.
@@ -124,14 +143,23 @@ impl<T> Mailbox<T> {
     }
 
     /// Becomes ready when the mailbox has an item. Only the receiver may call this; it is woken then.
+    #[inline]
     pub(crate) fn poll_filled(&self, cx: &Context<'_>) -> Poll<()> {
+        match self.waker_address.load(Ordering::Acquire) {
+            // The next item takes this waker, so there is none yet.
+            address @ 1.. if address == cx.waker().data().addr() => Poll::Pending,
+            _ if self.is_empty() => self.register_unless_filled(cx),
+            _ => Poll::Ready(()),
+        }
+    }
+
+    fn register_unless_filled(&self, cx: &Context<'_>) -> Poll<()> {
         let mut state = lock(&self.state);
         if !state.items.is_empty() {
             return Poll::Ready(());
         }
-        if !state.receiver.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
-            state.receiver = Some(cx.waker().clone());
-        }
+        state.receiver = Some(cx.waker().clone());
+        self.waker_address.store(cx.waker().data().addr(), Ordering::Release);
         Poll::Pending
     }
 }

@@ -3,8 +3,9 @@
 //! - `shared`: the handle to all of it; `cluster`: the node's knowledge of its cluster
 //! - `current_topology`: snapshots of the declared objects
 //! - `clock`, `timer`: time
-//! - `mailbox`, `inputs`: messages between tasks; `concurrent_map`: a map for all tasks
+//! - `mailbox`, `inputs`: messages between tasks; `concurrent_map`: a map for all tasks; `signal`: waits for a change
 //! - `requests`, `commit`, `ticket`: what is asked of a queue, and where its answer goes
+//! - `queue_deletion`: the steps before a queue is deleted
 //! - `metadata_sync`: how far declarations are on disk
 //! - `connections`: the open connections of clients; `tls`: TLS for clients and nodes
 //! - `resources`: limits for memory, disk space and file descriptors
@@ -26,10 +27,12 @@ pub(crate) mod inputs;
 pub(crate) mod mailbox;
 pub(crate) mod metadata_sync;
 pub(crate) mod patience;
+mod queue_deletion;
 pub(crate) mod refused_publishes;
 pub(crate) mod requests;
 pub(crate) mod resources;
 pub(crate) mod shared;
+pub(crate) mod signal;
 pub mod statistics;
 pub(crate) mod ticket;
 pub(crate) mod timer;

@@ -56,12 +56,22 @@ pub const OUTDATED: &str = "this node has no contact with a majority of its clus
 
 impl Shared {
     /// Waits until this node is up to date.
-    pub(crate) async fn catch_up(&self) -> Result<(), AmqpError> {
-        let mut patience = Patience::default();
-        while !self.is_up_to_date(self.clock.now_ms()) {
-            patience.pause(self, AmqpError::temporary(OUTDATED)).await?;
+    ///
+    /// # Errors
+    /// If the node stops before.
+    pub(crate) async fn up_to_date(&self) -> Result<(), AmqpError> {
+        let Some(cluster) = &self.cluster else { return Ok(()) };
+        tokio::select! {
+            biased;
+            () = cluster.up_to_date(&self.clock) => Ok(()),
+            () = self.stopped() => Err(shutdown_error()),
         }
-        Ok(())
+    }
+
+    /// Like [`Self::up_to_date`], but fails with a temporary error when the patience of a request would end.
+    pub(crate) async fn catch_up(&self) -> Result<(), AmqpError> {
+        let result = tokio::time::timeout(Duration::from_millis(PATIENCE_MS), self.up_to_date()).await;
+        result.unwrap_or_else(|_| Err(AmqpError::temporary(OUTDATED)))
     }
 
     /// Checks that the owner of a queue still exists, after the queue was found locked.

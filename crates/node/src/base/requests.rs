@@ -15,7 +15,7 @@ use warren_core::broker::channel::outgoing::PendingConfirms;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::exit::Exit;
 use warren_core::broker::ids::{GroupId, QueueId};
-use warren_core::broker::named::Failure;
+use warren_core::broker::named::{self, Failure};
 use warren_core::broker::queue::{
     BrowsePage, BrowseRequest, BrowsedMessage, CommitKey, ConsumerId, ConsumerSpec, GetReply, Operation,
     OperationResult, QueueCounts, SeqRange,
@@ -25,6 +25,9 @@ use warren_core::broker::topology::ReplayTarget;
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::inputs::{ClientInput, ClientLink, UnplacedBatch};
 use crate::base::ticket::Ticket;
+
+/// Approximate memory of a [`QueueRequest::ChangeWaiting`] in mailboxes, sessions and the log. It is not shared with a batch.
+const CHANGE_OVERHEAD_BYTES: usize = 1024;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum QueueRequest {
@@ -83,11 +86,15 @@ pub(crate) enum QueueRequest {
     Commit(Box<Commit>),
     /// Gets its response when the transaction with this token, which the queue has decided, has reached all its targets.
     AwaitCommit(u64),
-    /// For the internal queue of an exchange: one mandatory cancellation, commit or rollback, as its publisher has sent it.
-    /// The result is a [`Failure`] or none.
-    Resolve {
+    /// For the internal queue of an exchange: a cancellation, commit or rollback. It is confirmed like a publish.
+    ChangeWaiting {
+        request: named::Request,
+        /// See [`Batch::publisher`].
         #[serde(skip)]
-        batch: Batch,
+        publisher: u32,
+        /// Size of the publish, which its connection keeps in order to return it.
+        #[serde(skip)]
+        held_bytes: usize,
     },
     /// Asks for the size of all messages. Unlike [`Self::Counts`], this is no use of the queue.
     MessageBytes,
@@ -98,6 +105,8 @@ pub(crate) enum QueueRequest {
     },
     /// Asks the deciding queue to give up the transaction with this token, unless it has decided it.
     Abandon(u64),
+    /// Gets the counts when they have reached the goal, and otherwise after some seconds.
+    AwaitCounts(Goal),
     /// The prefetch that the consumers of a channel share has capacity again, or has changed.
     #[serde(skip)]
     Resume(ConsumerId),
@@ -117,9 +126,7 @@ impl QueueRequest {
     /// Returns the messages in the request.
     pub(crate) fn batch(&self) -> Option<&Batch> {
         match self {
-            Self::Publish { batch, .. } | Self::Deduplicate { batch, .. } | Self::Resolve { batch } => {
-                Some(batch)
-            }
+            Self::Publish { batch, .. } | Self::Deduplicate { batch, .. } => Some(batch),
             _ => None,
         }
     }
@@ -127,6 +134,9 @@ impl QueueRequest {
     pub(crate) fn message_bytes(&self) -> usize {
         match self {
             Self::Commit(commit) => commit.message_bytes(),
+            Self::ChangeWaiting { request, held_bytes, .. } => {
+                CHANGE_OVERHEAD_BYTES + request.id.len() + held_bytes
+            }
             request => request.batch().map_or(0, |batch| batch.records.len()),
         }
     }
@@ -135,8 +145,16 @@ impl QueueRequest {
     pub(crate) fn publish_count(&self) -> u64 {
         match self {
             Self::Publish { batch, source: PublishSource::Publisher, .. } => batch.count.into(),
-            Self::Deduplicate { .. } | Self::Resolve { .. } => 1,
+            Self::Deduplicate { .. } | Self::ChangeWaiting { .. } => 1,
             _ => 0,
+        }
+    }
+
+    /// Returns the [connection](Batch::publisher) if the request comes directly from a publisher.
+    pub(crate) fn publisher(&self) -> Option<u32> {
+        match self {
+            Self::ChangeWaiting { publisher, .. } => Some(*publisher),
+            _ => self.batch().filter(|_| self.publish_count() > 0).map(|batch| batch.publisher),
         }
     }
 
@@ -149,9 +167,7 @@ impl QueueRequest {
     pub(crate) fn result_count(&self) -> u32 {
         match self {
             Self::Publish { batch, .. } => batch.count,
-            Self::Deduplicate { check, .. } if check.is_returned => Failure::RESULTS,
-            Self::Deduplicate { .. } => 1,
-            Self::Resolve { .. } => Failure::RESULTS,
+            Self::Deduplicate { .. } | Self::ChangeWaiting { .. } => 1,
             _ => 0,
         }
     }
@@ -175,6 +191,7 @@ impl QueueRequest {
                     | Self::Delete(_)
                     | Self::Counts
                     | Self::MessageBytes
+                    | Self::AwaitCounts(_)
                     | Self::ReplayHistory { .. }
                     | Self::Commit(_)
                     | Self::AwaitCommit(_)
@@ -194,6 +211,29 @@ impl QueueRequest {
         match self {
             Self::Consume(consumer) => Some(consumer.id),
             _ => None,
+        }
+    }
+}
+
+/// A state of a queue that a task waits for.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum Goal {
+    /// Fewer than this number of dead letters have not reached their targets.
+    FewerDeadLetters(u64),
+    /// The transactions up to this number, which the queue has decided, have reached their targets.
+    CommitsArrived(u64),
+    NoConsumers,
+    /// The queue has neither consumers nor unacknowledged messages.
+    NoHolders,
+}
+
+impl Goal {
+    pub(crate) fn is_reached(self, counts: &QueueCounts) -> bool {
+        match self {
+            Self::FewerDeadLetters(count) => counts.dead_lettering < count,
+            Self::CommitsArrived(last) => counts.pending_commits.is_none_or(|(oldest, _)| oldest > last),
+            Self::NoConsumers => counts.consumers == 0,
+            Self::NoHolders => counts.consumers == 0 && counts.unacked == 0,
         }
     }
 }
@@ -237,7 +277,9 @@ pub(crate) struct DedupRequest {
     pub(crate) id_expires_at_ms: u64,
     /// The queues for each record of the batch.
     pub(crate) targets: Vec<Vec<QueueId>>,
-    /// The message is mandatory and unroutable. If it is new, the publisher gets [`Failure::NotFound`].
+    /// The publish is a cancellation, or a replacement without a delay. If it is new, this delay queue gets this request.
+    pub(crate) cancellation: Option<(QueueId, named::Request)>,
+    /// The message is mandatory and unroutable. If it is new, the publisher gets [`Failure::Unroutable`].
     pub(crate) is_returned: bool,
 }
 
@@ -406,6 +448,7 @@ impl ReplyTo {
     }
 
     /// Returns whether a requester has received the response.
+    #[inline]
     pub(crate) fn respond(self, response: QueueResponse) -> bool {
         let (Self::Requester(sender) | Self::Consumer(_, sender)) = self else { return false };
         sender.send(response).is_ok()
@@ -434,6 +477,15 @@ impl ReplyTo {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// Reports why a mandatory publish will be returned. That takes effect only with the confirm that follows.
+    pub(crate) fn report_failure(&self, failure: Failure) {
+        if let Self::Publisher(client, PendingConfirms { channel: None, ranges }) = self
+            && let [(number, _)] = ranges[..]
+        {
+            client.mailbox.push(ClientInput::Failed(number, failure));
         }
     }
 

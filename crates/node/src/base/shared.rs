@@ -3,12 +3,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use tokio::sync::{SetOnce, oneshot};
 use warren_config::Config;
-use warren_core::broker::arguments::describe_object;
 use warren_core::broker::batch::Batch;
 use warren_core::broker::ids::{MailboxLayout, NodeId, RunNumber, TargetQueue, connection_id_base};
 use warren_core::broker::queue::{ConsumerId, ConsumerSpec, GetReply, QueueCounts};
@@ -24,14 +22,11 @@ use super::containment::StoppedParts;
 use super::current_topology::CurrentTopology;
 use super::errors::stopped_error;
 use super::events::Events;
-use super::inputs::{
-    AppliedCommand, ClientInput, ClientLink, DeleteQueue, MetadataInput, ShardInput, TransactionInput,
-};
+use super::inputs::{AppliedCommand, ClientInput, ClientLink, MetadataInput, ShardInput, TransactionInput};
 use super::mailbox::Mailbox;
-use super::patience::OUTDATED;
 use crate::base::events::topology::PendingEvents;
 use crate::base::metadata_sync::MetadataSync;
-use crate::base::requests::{PendingResponse, PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::base::requests::{Goal, PendingResponse, PublishSource, QueueRequest, QueueResponse, ReplyTo};
 use crate::base::resources::{Resources, disk_budget};
 use crate::base::statistics::Statistics;
 
@@ -39,12 +34,6 @@ use crate::base::statistics::Statistics;
 pub(crate) const METADATA_SHARD: u16 = 0;
 /// Shard number of the transactions' records in the log.
 pub(crate) const TRANSACTIONS_SHARD: u16 = u16::MAX;
-
-/// Maximum time for which `queue.delete` and the end of a connection wait for dead letters that make no progress.
-const DEAD_LETTERS_TIMEOUT: Duration = Duration::from_secs(5);
-const DEAD_LETTERS_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Time in which the cluster usually deletes a queue that has agreed to it.
-const DELETION_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(crate) struct Shared {
@@ -56,7 +45,7 @@ pub(crate) struct Shared {
     pub(crate) clock: Clock,
     /// Version of the data directory. Simulated nodes have none.
     pub(crate) format_file: OnceLock<Arc<FormatFile>>,
-    pub(crate) current_topology: CurrentTopology,
+    pub(crate) current_topology: Arc<CurrentTopology>,
     /// `None` for a single node.
     pub(crate) cluster: Option<Arc<ClusterState>>,
     /// Mailboxes for queues: first those of the local shards, then those of remote groups and nodes
@@ -109,7 +98,7 @@ impl Shared {
             config,
             format_file: OnceLock::new(),
             clock,
-            current_topology: CurrentTopology::new(topology),
+            current_topology: Arc::new(CurrentTopology::new(topology)),
             layout,
             shards: (0..layout.mailbox_count()).map(|_| Arc::new(Mailbox::new(mailbox_bytes))).collect(),
             metadata: Arc::new(Mailbox::new(mailbox_bytes)),
@@ -284,121 +273,6 @@ impl Shared {
         Err(precondition_failed(text))
     }
 
-    /// Deletes a queue for a client or an operator. Returns the number of its ready messages.
-    ///
-    /// # Errors
-    /// If the queue is locked or unreachable, or violates the condition; 541 if the node is stopping.
-    pub(crate) async fn delete_queue(
-        &self,
-        request: DeleteQueue,
-    ) -> Result<(u64, AppliedCommand), AmqpError> {
-        let was_up_to_date = self.is_up_to_date(self.clock.now_ms());
-        let found = self.topology().check_queue(&request.vhost, request.name.clone(), request.connection);
-        // The metadata task reports errors.
-        let queue = found.ok().and_then(|found| found.queue);
-        if queue.is_none() && !was_up_to_date {
-            // Otherwise the client would get `delete-ok` for a new queue, which stays.
-            return Err(AmqpError::temporary(OUTDATED));
-        }
-        self.wait_for_dead_letters(queue.as_slice()).await;
-        let predecessor = queue.as_ref().and_then(|queue| queue.migration?.predecessor);
-        let predecessor = predecessor.and_then(|(id, _)| self.topology().queue_by_id(id).cloned());
-        for queue in queue.iter().chain(&predecessor) {
-            self.wait_for_commits(queue).await?;
-        }
-        // `if-empty` fails until a migration is complete, because messages may be between the two queues.
-        if let Some((queue, predecessor)) = queue.as_deref().zip(predecessor.as_deref())
-            && request.condition.if_empty
-            && queue.migration.is_some_and(|migration| !migration.is_complete)
-            && self.has_none_ready(predecessor).await
-            && self.has_none_ready(queue).await
-        {
-            return Err(migration_error(queue));
-        }
-        let (reply, answer) = oneshot::channel();
-        self.metadata.push(MetadataInput::DeleteQueue(request, reply));
-        let result = answer.await.unwrap_or_else(|_| Err(shutdown_error()));
-        // If a migration has begun in the meantime, the request has met only the predecessor, and the name still exists.
-        let successor = queue
-            .filter(|queue| queue.migration.is_none())
-            .and_then(|queue| self.topology().queue(&queue.vhost, &queue.name).cloned())
-            .filter(|queue| queue.migration.is_some());
-        successor.map_or(result, |successor| Err(migration_error(&successor)))
-    }
-
-    async fn has_none_ready(&self, queue: &QueueEntry) -> bool {
-        matches!(self.counts(queue).await, Ok(Some(counts)) if counts.ready == 0)
-    }
-
-    /// Waits a moment for the declaration of a queue to go, after the queue has answered that it is deleted.
-    pub(crate) async fn wait_for_deletion(&self, queue: &QueueEntry) {
-        let deletion = async {
-            while self.topology().queue_by_id(queue.id).is_some_and(|known| known.home == queue.home) {
-                tokio::time::sleep(DEAD_LETTERS_POLL_INTERVAL).await;
-            }
-        };
-        // The caller asks again.
-        let _ = tokio::time::timeout(DELETION_TIMEOUT, deletion).await;
-    }
-
-    /// Waits until the transactions that a queue has decided so far have reached their targets.
-    ///
-    /// The queue has the only durable copy of their messages. Suppose that a worker commits a result while the node of its
-    /// target goes down, and an operator then deletes the queue of jobs. The job would be acknowledged, and the result gone.
-    async fn wait_for_commits(&self, queue: &QueueEntry) -> Result<(), AmqpError> {
-        let pending = async || self.counts(queue).await.ok().flatten()?.pending_commits;
-        let mut last = None;
-        let arrival = async {
-            while let Some((oldest, newest)) = pending().await
-                && oldest <= *last.get_or_insert(newest)
-            {
-                tokio::time::sleep(DEAD_LETTERS_POLL_INTERVAL).await;
-            }
-        };
-        // The metadata task reports a queue that does not answer at all.
-        if tokio::time::timeout(DEAD_LETTERS_TIMEOUT, arrival).await.is_ok() || last.is_none() {
-            return Ok(());
-        }
-        Err(precondition_failed(format!(
-            "{} in use: it keeps committed messages for a queue that is not available; start or forget the node that is down",
-            describe_object("queue", &queue.name, &queue.vhost)
-        )))
-    }
-
-    /// Waits until queues that will be deleted have no dead letters. Those that cannot leave become undeliverable.
-    pub(crate) async fn wait_for_dead_letters(&self, queues: &[Arc<QueueEntry>]) {
-        let may_have_some = |queue: &&Arc<QueueEntry>| {
-            queue.settings.dead_letter_exchange.is_some() || queue.settings.delivery_limit.is_some()
-        };
-        let queues: Vec<_> = queues.iter().filter(may_have_some).collect();
-        if !self.dead_letters_leave(&queues).await {
-            queues.iter().for_each(|queue| self.send(queue.target(), QueueRequest::GiveUpDeadLetters));
-            // The shard reports those that remain when it deletes the queue.
-            self.dead_letters_leave(&queues).await;
-        }
-    }
-
-    /// Returns false if the dead letters of a queue have not become fewer for [`DEAD_LETTERS_TIMEOUT`].
-    async fn dead_letters_leave(&self, queues: &[&Arc<QueueEntry>]) -> bool {
-        for queue in queues {
-            let mut fewest = u64::MAX;
-            while fewest > 0 && !self.is_stopping() {
-                let fewer = async {
-                    loop {
-                        let counts = self.counts(queue).await.ok().flatten().unwrap_or_default();
-                        if counts.dead_lettering < fewest {
-                            return counts.dead_lettering;
-                        }
-                        tokio::time::sleep(DEAD_LETTERS_POLL_INTERVAL).await;
-                    }
-                };
-                let Ok(count) = tokio::time::timeout(DEAD_LETTERS_TIMEOUT, fewer).await else { return false };
-                fewest = count;
-            }
-        }
-        true
-    }
-
     /// Sends a request whose result is not needed.
     pub(crate) fn send(&self, target: TargetQueue, request: QueueRequest) {
         self.shard(target).push(ShardInput::Request(target.id, request, ReplyTo::None));
@@ -417,7 +291,7 @@ impl Shared {
     }
 
     /// Sends a request with messages, and counts their size like [`Self::send_batch`].
-    #[inline]
+    #[inline(always)]
     pub(crate) fn send_messages(&self, target: TargetQueue, request: QueueRequest, reply_to: ReplyTo) {
         let bytes = request.message_bytes();
         disk_budget::spend(
@@ -451,6 +325,17 @@ impl Shared {
         match self.request(queue.target(), QueueRequest::Counts).wait().await {
             QueueResponse::Counts(counts) => Ok(counts),
             _ => Err(self.unavailable_error(queue)),
+        }
+    }
+
+    /// Waits until a queue has reached a goal, and returns its counts. Returns `None` if it is deleted or cannot be reached.
+    pub(crate) async fn await_counts(&self, queue: &QueueEntry, goal: Goal) -> Option<QueueCounts> {
+        loop {
+            match self.request(queue.target(), QueueRequest::AwaitCounts(goal)).wait().await {
+                QueueResponse::Counts(Some(counts)) if goal.is_reached(&counts) => return Some(counts),
+                QueueResponse::Counts(Some(_)) => {}
+                _ => return None,
+            }
         }
     }
 
@@ -513,11 +398,6 @@ impl Shared {
     pub(crate) async fn stopped(&self) {
         self.stopping.wait().await;
     }
-}
-
-fn migration_error(queue: &QueueEntry) -> AmqpError {
-    let queue = describe_object("queue", &queue.name, &queue.vhost);
-    AmqpError::temporary(format!("{queue} is being replicated, as its policy requires; try again later"))
 }
 
 /// Returns the error for requests during a shutdown.

@@ -25,8 +25,6 @@ use crate::clients::bound_socket::ListenError;
 
 /// Delay after a failed accept, for instance when the process has no file descriptors left.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Interval at which a stopping server checks whether its connections are closed.
-const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// All HTTP listeners.
 #[derive(Debug)]
@@ -168,9 +166,7 @@ impl HttpListener {
 
     /// Waits until all connections are closed.
     pub async fn wait_until_closed(&self) {
-        while !self.slots.is_empty() {
-            tokio::time::sleep(CLOSE_CHECK_INTERVAL).await;
-        }
+        self.slots.emptied().await;
     }
 
     /// Accepts a connection. Retries after errors.

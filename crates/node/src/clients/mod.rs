@@ -18,6 +18,7 @@ pub(crate) mod proxy;
 use std::sync::Arc;
 
 use tokio::sync::Semaphore;
+use warren_storage::LogHandle;
 
 use crate::base::connections::slots::ConnectionSlots;
 use crate::base::shared::Shared;
@@ -30,6 +31,8 @@ pub(crate) struct Clients {
     pub(crate) shared: Arc<Shared>,
     /// For direct replies to clients of other nodes.
     cluster: Option<Arc<Cluster>>,
+    /// For large messages, whose bodies are written before they go to their queues.
+    log: Option<LogHandle>,
     pub(crate) logins: Logins,
     /// Every connection holds a slot. The configuration and the limit of open files determine their number.
     pub(crate) slots: Arc<ConnectionSlots>,
@@ -38,8 +41,9 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    pub(crate) fn new(shared: Arc<Shared>, cluster: Option<Arc<Cluster>>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, cluster: Option<Arc<Cluster>>, log: Option<LogHandle>) -> Self {
         Self {
+            log,
             cluster,
             logins: Logins::new(&shared.config),
             slots: ConnectionSlots::new(shared.config.listener.connections_max),

@@ -8,7 +8,7 @@ use warren_core::broker::ids::{GroupId, METADATA_GROUP, NodeId};
 
 use super::handle::{Cluster, QueueServerInput};
 use super::inputs::{GroupInput, ManagerInput, QueueClientInput};
-use super::peer::{LinkState, PeerMessage, SnapshotPiece};
+use super::peer::{LinkState, PeerMessage};
 use super::queue_requests::{QueueHome, RequestBatch, ResponseBatch};
 use crate::base::refused_publishes::RefusalReason;
 use crate::base::shared::Shared;
@@ -117,19 +117,5 @@ fn dispatch_leadership(cluster: &Cluster, node: NodeId, group: GroupId, term: u6
         cluster.metadata.push(MetadataGroupInput::Peer(node, PeerMessage::Leadership(vec![(group, term)])));
     } else if let Some(queue_client) = cluster.queue_clients.get(&QueueHome::Group(group)) {
         queue_client.push(QueueClientInput::Leader(Some(node), term));
-    }
-}
-
-impl SnapshotPiece {
-    fn group(&self) -> GroupId {
-        match self {
-            Self::Begin { group, .. }
-            | Self::Rows { group, .. }
-            | Self::End { group, .. }
-            | Self::Received { group, .. }
-            | Self::Done { group, .. }
-            | Self::Failed { group, .. }
-            | Self::NoRoom { group, .. } => *group,
-        }
     }
 }

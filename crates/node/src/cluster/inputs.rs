@@ -26,6 +26,8 @@ pub(crate) enum GroupInput {
     Raft(NodeId, Vec<Bytes>),
     /// The log is synced up to this index of the group's records.
     LogSynced(u64),
+    /// The log has written the body of a large entry ahead of its record.
+    BodyWritten,
     Snapshot(NodeId, SnapshotPiece),
     Link(NodeId, LinkState),
     /// Metadata changed on this node: new or reconfigured queues of this group, and deleted ones.

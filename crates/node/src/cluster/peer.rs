@@ -6,12 +6,12 @@ use warren_core::broker::ids::{GroupId, NodeId};
 pub(crate) use warren_replication::LinkState;
 use warren_replication::has_entries;
 
-use super::queue_requests::{RequestBatch, ResponseBatch};
+use super::queue_requests::{QueueHome, RequestBatch, ResponseBatch};
 use crate::base::connections::replies::RemoteReply;
 use crate::base::resources::resource_alarm::NodeSpace;
 
-/// A message between nodes. Raft messages and direct replies may be lost. All others arrive in order and
-/// once, or the link is reported as down.
+/// A message between nodes. Raft messages and direct replies may be lost. All others arrive once, or the link is
+/// reported as down. Those with the same [home](Self::home) arrive in order, and so do those without one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum PeerMessage {
     /// Encoded Raft messages of a group.
@@ -41,6 +41,17 @@ impl PeerMessage {
     /// elections.
     pub(crate) fn is_prioritized(&self) -> bool {
         matches!(self, Self::Raft(_, messages) if !messages.iter().any(|message| has_entries(message)))
+    }
+
+    /// Returns the group or node whose queues the message concerns.
+    pub(crate) fn home(&self) -> Option<QueueHome> {
+        match self {
+            Self::Raft(group, _) => Some(QueueHome::Group(*group)),
+            Self::Snapshot(piece) => Some(QueueHome::Group(piece.group())),
+            Self::Requests(batch) => Some(batch.home),
+            Self::Responses(batch) => Some(batch.home),
+            _ => None,
+        }
     }
 }
 
@@ -90,4 +101,18 @@ pub(crate) enum SnapshotPiece {
     Failed { group: GroupId, id: u64 },
     /// The receiver aborts the transfer because its disk is too full. The sender waits before it tries again.
     NoRoom { group: GroupId, id: u64 },
+}
+
+impl SnapshotPiece {
+    pub(crate) fn group(&self) -> GroupId {
+        match self {
+            Self::Begin { group, .. }
+            | Self::Rows { group, .. }
+            | Self::End { group, .. }
+            | Self::Received { group, .. }
+            | Self::Done { group, .. }
+            | Self::Failed { group, .. }
+            | Self::NoRoom { group, .. } => *group,
+        }
+    }
 }

@@ -25,7 +25,7 @@ use warren_machine::{sometimes, task};
 use crate::base::events::topology::INTERNAL_USER;
 use crate::base::inputs::{ClientInput, ClientLink};
 use crate::base::mailbox::Mailbox;
-use crate::base::requests::{PublishSource, QueueRequest, QueueResponse};
+use crate::base::requests::{Goal, PublishSource, QueueRequest, QueueResponse};
 use crate::base::shared::Shared;
 use crate::cluster::handle::Cluster;
 use crate::queues::transfer::TaskTransfers;
@@ -44,7 +44,6 @@ const IDLE_PERIODS_MAX: u32 = 5;
 /// A migration that has waited this long for a consumer says so in the log.
 const SLOW_CONSUMER_DELAY: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Migrates the queues of this node until it stops, and warns once about each that cannot be migrated.
 pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
@@ -175,7 +174,7 @@ impl Migration {
         let (mut permit, mut idle_periods) = (Some(permit), 0);
         self.consume(&mut permit).await?;
         loop {
-            let is_complete = self.successor_entry()?.migration.is_none_or(|migration| migration.is_complete);
+            let is_complete = !self.successor_entry()?.awaits_older_messages();
             permit.take_if(|_| is_complete);
             match self.next(!is_complete).await? {
                 MigrationInput::Messages(deliveries) => {
@@ -206,13 +205,12 @@ impl Migration {
     /// messages, or settle them first if the queue [restricts them](QueueEntry::restricts_unacked).
     /// That can last until the consumer timeout, so a long wait gives up the permit, and holds up no other migration.
     async fn consume(&self, permit: &mut Option<OwnedSemaphorePermit>) -> Option<()> {
-        let are_kept = self.successor_entry()?.restricts_unacked();
-        let is_in_use = |counts: QueueCounts| counts.consumers > 0 || are_kept && counts.unacked > 0;
-        let mut waited = Duration::ZERO;
+        let goal =
+            if self.successor_entry()?.restricts_unacked() { Goal::NoHolders } else { Goal::NoConsumers };
         loop {
-            while is_in_use(self.counts().await?) {
-                waited += POLL_INTERVAL;
-                if waited > SLOW_CONSUMER_DELAY && permit.take().is_some() {
+            let unused = self.shared.await_counts(&self.predecessor, goal);
+            let Ok(counts) = tokio::time::timeout(SLOW_CONSUMER_DELAY, unused).await else {
+                if permit.take().is_some() {
                     tracing::warn!(
                         vhost = %self.predecessor.vhost,
                         queue = %self.predecessor.name,
@@ -220,8 +218,9 @@ impl Migration {
                          messages, or close its connection"
                     );
                 }
-                sleep_unless_stopped(&self.shared, POLL_INTERVAL).await?;
-            }
+                continue;
+            };
+            counts.filter(|_| !self.shared.is_stopping())?;
             let spec = ConsumerSpec {
                 id: self.consumer,
                 prefetch: BATCH_MESSAGES,
@@ -233,6 +232,8 @@ impl Migration {
             {
                 return Some(());
             }
+            // The predecessor may have stopped.
+            sleep_unless_stopped(&self.shared, RETRY_DELAY).await?;
         }
     }
 

@@ -8,6 +8,7 @@
 
 use serde::{Deserialize, Serialize};
 use warren_core::broker::ids::{GroupId, NodeId, QueueId};
+use warren_core::broker::named::Failure;
 use warren_core::broker::queue::{ConsumerId, Delivery};
 
 use crate::base::requests::{QueueRequest, QueueResponse};
@@ -109,4 +110,6 @@ pub(crate) enum Response {
     /// The session forgets these deliveries and which of its consumers were active. This attempt becomes its
     /// [`RequestBatch::holds_since`].
     DeliveriesReturned,
+    /// This mandatory publish must be returned. Sent before it is reported as complete.
+    Failed(u64, Failure),
 }

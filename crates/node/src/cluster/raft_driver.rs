@@ -11,11 +11,11 @@ use warren_core::broker::ids::{GroupId, NodeId};
 use warren_replication::{
     Damage, Group, GroupOptions, MemberProgress, PersistentState, Role, Work, has_entries,
 };
-use warren_storage::{ReadableLog, StorageError};
+use warren_storage::{Append, ReadableLog, StorageError};
 
 use super::handle::Cluster;
 use super::peer::PeerMessage;
-use crate::cluster::inputs::{GroupControl, GroupStatus};
+use crate::cluster::inputs::{GroupControl, GroupInput, GroupStatus};
 use crate::cluster::manager::cluster_status::GroupMember;
 
 /// Stops the node when a group has failed.
@@ -30,6 +30,8 @@ pub(crate) struct RaftDriver {
     /// Index of the group's last record in the node's log, and index up to which the log is synced.
     last_append: u64,
     synced: u64,
+    /// A record whose large body the log writes ahead, and all records behind it.
+    waiting: Vec<Append>,
     /// Requests to release log records, which wait until the log is synced up to an index.
     releases: Vec<(u64, oneshot::Sender<u64>)>,
     /// `None` after a failure.
@@ -61,6 +63,7 @@ impl RaftDriver {
             log,
             last_append,
             synced: last_append,
+            waiting: Vec::new(),
             releases: Vec::new(),
             on_failure: Some(on_failure),
             skipped_entries: Vec::new(),
@@ -109,7 +112,11 @@ impl RaftDriver {
         self.log_health();
         if let Some(last) = work.appends.last() {
             self.last_append = last.index;
-            self.log.append(std::mem::take(&mut work.appends));
+            if self.waiting.is_empty() {
+                self.append(std::mem::take(&mut work.appends), 0);
+            } else {
+                self.waiting.append(&mut work.appends);
+            }
         }
         for entry in work.committed.iter_mut().filter(|entry| self.skipped_entries.contains(&entry.index)) {
             tracing::warn!(
@@ -121,6 +128,27 @@ impl RaftDriver {
             self.group.set_unhandled_loss(true);
         }
         Some(work)
+    }
+
+    /// Appends records up to the first large one, whose body is written ahead so that other groups do not wait for it. The
+    /// first `written` records have passed that step.
+    ///
+    /// The metadata group never waits. It applies entries before their sync, so the records of a new queue would pass its
+    /// declaration.
+    fn append(&mut self, mut records: Vec<Append>, written: usize) {
+        if let Some(at) = (written..records.len()).find(|at| self.log.is_large(&records[*at].body))
+            && let Some(mailbox) = self.cluster.group(self.number).cloned()
+        {
+            let then = Box::new(move || mailbox.push(GroupInput::BodyWritten));
+            records[at].body = self.log.write_ahead(records[at].body.clone(), then);
+            self.waiting = records.split_off(at);
+        }
+        self.log.append(records);
+    }
+
+    pub(crate) fn body_written(&mut self) {
+        let records = std::mem::take(&mut self.waiting);
+        self.append(records, 1);
     }
 
     /// Tells the operator when the member has become damaged, and when it is whole again.

@@ -352,7 +352,7 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
                 tracing::debug!(path = %path.display(), %error, "cannot publish rescued messages yet");
             }
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(shared.clock.until_next(CHECK_INTERVAL)).await;
     }
 }
 

@@ -16,7 +16,7 @@ pub(crate) async fn run(shared: Arc<Shared>, reload: impl Fn() -> ReloadOutcome 
         tokio::select! {
             biased;
             () = shared.stopped() => return,
-            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            () = tokio::time::sleep(shared.clock.until_next(CHECK_INTERVAL)) => {}
         }
         if let Ok(outcome) = task::spawn_blocking(reload.clone()).await {
             outcome.log();

@@ -49,7 +49,7 @@ pub(crate) async fn run(
     if let Some(cluster) = &shared.cluster {
         // The messages of these queues are only in the log, and no shard would write them to the cold store yet.
         while !cluster.undeclared_queues().is_empty() && !cluster.is_up_to_date(shared.clock.now_ms()) {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(shared.clock.until_next(CHECK_INTERVAL)).await;
         }
     }
     if is_damaged {
@@ -61,7 +61,7 @@ pub(crate) async fn run(
     let (mut schedule, mut checks_since_flush) = (Schedule::default(), 0);
     let mut declarations = DeclarationCopies { index: shared.metadata_sync.index(), checks_left: 0 };
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(shared.clock.until_next(CHECK_INTERVAL)).await;
         if declarations.update(&shared, &cold).await.is_none() {
             return;
         }

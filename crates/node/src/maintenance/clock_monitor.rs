@@ -15,7 +15,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
     for checks in 1_u32.. {
         tokio::select! {
             biased;
-            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            () = tokio::time::sleep(shared.clock.until_next(CHECK_INTERVAL)) => {}
             () = shared.stopped() => return shared.clock.save(),
         }
         match shared.clock.follow() {

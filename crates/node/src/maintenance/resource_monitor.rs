@@ -44,7 +44,7 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Option<Arc<Cluster>>) {
         if let Some(spare_bytes) = monitor.check_disk() {
             monitor.maintain_reserve(spare_bytes).await;
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(monitor.shared.clock.until_next(CHECK_INTERVAL)).await;
     }
 }
 

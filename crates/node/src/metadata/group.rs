@@ -164,14 +164,13 @@ impl MetadataGroup {
 
     async fn wait(&mut self, timer: &mut Timer) {
         let due_ms = self.next_due_ms();
-        let due = due_ms.map(|due_ms| self.shared.clock.instant_of(due_ms));
         poll_fn(|cx| {
             let is_filled = self.shared.metadata.poll_filled(cx).is_ready()
                 || self.cluster.metadata.poll_filled(cx).is_ready();
             if self.queue_checks.poll(cx).is_ready() || is_filled {
                 return Poll::Ready(());
             }
-            timer.poll(due, cx)
+            timer.poll(&self.shared.clock, due_ms, cx)
         })
         .await;
     }
@@ -196,12 +195,15 @@ impl MetadataGroup {
         self.execution.as_ref()?.stops_timeouts_until_ms(self.now_ms)
     }
 
-    /// A group with a single member needs no heartbeats.
+    /// While nothing is declared and the node stays up to date, the heartbeats are enough. A single member needs none.
     fn next_tick_ms(&self) -> Option<u64> {
-        let is_only_member =
-            self.raft.group.is_leader() && self.raft.group.members().voters == [self.own_run.node];
-        (!is_only_member || self.raft.group.member_progress().len() > 1)
-            .then_some(self.now_ms + self.raft.tick_ms())
+        let of_group = self.raft.group.next_tick_ms();
+        let is_quiet =
+            self.proposals.is_empty() && self.execution.is_none() && self.propagation.is_fresh(self.now_ms);
+        if of_group.is_some() && is_quiet || of_group.is_none() && self.raft.group.is_leader() {
+            return of_group;
+        }
+        Some((self.now_ms + 1).next_multiple_of(self.raft.tick_ms()))
     }
 
     /// Runs one round: processes all inputs and due work.

@@ -136,6 +136,11 @@ impl Propagation {
         times.into_iter().flatten().min()
     }
 
+    /// Whether the leader has answered recently, so that no question must be repeated soon.
+    pub(super) fn is_fresh(&self, now_ms: u64) -> bool {
+        self.cluster.state.is_up_to_date(now_ms + UP_TO_DATE_MS - 2 * REFRESH_INTERVAL_MS)
+    }
+
     /// Returns when a request fails because this node has lost the leader. It must not succeed instead: the leader may
     /// still give leases without the change to a node that is busy with it.
     fn deadline_ms(&self, pending: &PendingReply) -> Option<u64> {
@@ -318,7 +323,9 @@ impl Propagation {
     fn query_leader(&mut self, leader: NodeId, is_applying: bool, now_ms: u64) {
         let is_answered = self.answered_at_ms == self.requested_at_ms;
         let interval_ms = if is_answered { REFRESH_INTERVAL_MS } else { RETRY_INTERVAL_MS };
-        let is_due = self.requested_at_ms.is_none_or(|at_ms| now_ms >= at_ms + interval_ms);
+        // At these multiples, the question shares a write with the responses to heartbeats.
+        let is_due =
+            self.requested_at_ms.is_none_or(|at_ms| now_ms >= (at_ms + 1).next_multiple_of(interval_ms));
         if is_due && self.cluster.peers.is_up(leader) {
             self.requested_at_ms = Some(now_ms);
             let query =

@@ -86,6 +86,10 @@ impl Proposals {
         self.pending.keys().copied().collect()
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+
     /// Marks all proposals to be sent again, because the leader has changed or rejected them.
     pub(super) fn resend_all(&mut self) {
         self.unsent = self.pending.keys().copied().collect();

@@ -350,6 +350,12 @@ impl ColdLink {
         }
     }
 
+    /// Whether writes were collected or held back.
+    #[inline]
+    pub(crate) fn has_writes(&self) -> bool {
+        !self.batch.is_empty() || !self.uncommitted.is_empty()
+    }
+
     fn take_writes(&mut self) -> Option<Writes> {
         let Self { batch, stored, .. } = self;
         (!batch.is_empty()).then(|| Writes { batch: std::mem::take(batch), stored: std::mem::take(stored) })

@@ -83,7 +83,10 @@ pub(crate) async fn commit(
             };
             // Each attempt takes one queue out, so the loop ends.
             let deleted = queues.iter_mut().find(|it| it.place == place && it.target.id == id);
-            deleted.ok_or_else(|| CommitRefusal::Deleted(id).into_error(shared))?.place.is_deleted = true;
+            deleted
+                .ok_or_else(|| CommitRefusal::Deleted(id).into_error(&shared.topology()))?
+                .place
+                .is_deleted = true;
             places = Places::of(&queues);
         }
         keep_messages(shared, vhost, &queues).await.map(|()| None)
@@ -200,7 +203,7 @@ fn check_settled_once(shared: &Shared, queues: &[QueuePart]) -> Result<(), AmqpE
         ranges.sort_unstable();
         let mut pairs = ranges.iter().zip(ranges.iter().skip(1));
         if pairs.any(|((one, (first, count)), (other, (next, _)))| one == other && next - first < *count) {
-            return Err(CommitRefusal::Returned(queue.target.id).into_error(shared));
+            return Err(CommitRefusal::Returned(queue.target.id).into_error(&shared.topology()));
         }
     }
     Ok(())
@@ -298,7 +301,7 @@ impl Places {
             }
             Err(Failure::Refused(refusal)) => {
                 end_promises();
-                return Err(refusal.into_error(shared));
+                return Err(refusal.into_error(&shared.topology()));
             }
             Err(unanswered) => return Err(unanswered.into_error(shared).await),
         }
@@ -357,7 +360,7 @@ enum Failure {
 impl Failure {
     async fn into_error(self, shared: &Shared) -> AmqpError {
         match self {
-            Self::Refused(refusal) => refusal.into_error(shared),
+            Self::Refused(refusal) => refusal.into_error(&shared.topology()),
             Self::Unanswered(queue) => shared.unavailable_error_for(queue).await,
         }
     }

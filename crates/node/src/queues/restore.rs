@@ -4,7 +4,7 @@ use warren_core::broker::queue::Queue;
 use warren_core::broker::topology::QueueEntry;
 use warren_storage::{ColdStore, StorageError};
 
-use crate::base::shared::Shared;
+use crate::base::cluster::ClusterState;
 
 /// Offsets that a stream skips. The size of the damage is no limit for the lost messages, because a short record can
 /// refer to a large batch, and a missing file has no size. A million messages per second need 11 days for this number,
@@ -13,9 +13,9 @@ pub(crate) const SKIPPED_OFFSETS: u64 = 1_000_000_000_000;
 
 /// Returns the state with which a declared queue begins: empty, unless its messages were recovered before its
 /// declaration.
-pub(crate) fn declared_queue(shared: &Shared, entry: &QueueEntry, now_ms: u64) -> Queue {
+pub(crate) fn declared_queue(cluster: Option<&ClusterState>, entry: &QueueEntry, now_ms: u64) -> Queue {
     let options = crate::queues::shard::queue_options(entry);
-    let recovered = shared.cluster.as_ref().and_then(|cluster| cluster.take_undeclared_queue(entry.id));
+    let recovered = cluster.and_then(|cluster| cluster.take_undeclared_queue(entry.id));
     let Some(mut queue) = recovered else { return Queue::new(options, now_ms) };
     queue.set_options(options);
     queue.finish_recovery(None, now_ms);

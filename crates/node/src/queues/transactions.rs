@@ -154,7 +154,7 @@ impl Transactions {
     /// Logs the changes of a commit for which all shards have answered, or refuses it.
     fn decide(&mut self, mut commit: PendingCommit) {
         if let Some(CommitRefusal::Deleted(id)) = commit.refusal {
-            commit.refusal = commit.request.forward_deleted(&self.shared, id).err();
+            commit.refusal = commit.request.forward_deleted(&self.shared.topology(), id).err();
             if commit.refusal.is_none() {
                 self.end_reservations(commit.reserved, QueueCommand::Abort);
                 return self.begin(commit.request, commit.reply_to);

@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use warren_core::broker::batch::{self, Batch, Message};
 use warren_core::broker::ids::{QueueId, TargetQueue};
 use warren_core::broker::maps::Map;
+use warren_core::broker::named;
 use warren_storage::shared_buffers::{SHARED_BYTES_MIN, share};
 
 use crate::base::inputs::ShardInput;
@@ -51,6 +52,8 @@ pub(crate) struct TransferBatch {
     records: Vec<u8>,
     /// Replaces `records` if the bytes exist already: for one large message that all its targets share, or a transaction.
     shared_record: Option<Bytes>,
+    /// Sent instead of messages. It is in the same list, so that it cannot pass the message that it cancels.
+    request: Option<named::Request>,
     persistent: u32,
     tickets: Vec<Option<Arc<Ticket>>>,
 }
@@ -102,6 +105,7 @@ impl TransferBatches {
                     leadership: None,
                     records,
                     shared_record,
+                    request: None,
                     persistent: 0,
                     tickets,
                 });
@@ -131,9 +135,17 @@ impl TransferBatches {
             leadership: None,
             records: Vec::new(),
             shared_record: Some(batch.records),
+            request: None,
             persistent: batch.persistent,
             tickets: (0..batch.count).map(|_| Some(Arc::clone(ticket))).collect(),
         });
+    }
+
+    /// Adds a publisher's request for the internal queue of an exchange; the ticket must already count it.
+    pub(crate) fn add_request(&mut self, target: TargetQueue, request: named::Request, ticket: &Arc<Ticket>) {
+        self.add_batch(PublishSource::Publisher, target, Batch::default(), ticket);
+        let added = self.batches.last_mut().expect("a batch was added");
+        (added.request, added.tickets) = (Some(request), vec![Some(Arc::clone(ticket))]);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -185,7 +197,10 @@ impl TransferBatch {
         let count = u32::try_from(self.tickets.len()).unwrap_or(u32::MAX);
         let mut batch = Batch::new(self.records, count, self.persistent);
         batch.records = self.shared_record.unwrap_or(batch.records);
-        let request = QueueRequest::Publish { batch, source: self.source, leadership: self.leadership };
+        let request = match self.request {
+            Some(request) => QueueRequest::ChangeWaiting { request, publisher: 0, held_bytes: 0 },
+            None => QueueRequest::Publish { batch, source: self.source, leadership: self.leadership },
+        };
         shared.send_messages(self.target, request, ReplyTo::Tickets(self.tickets));
     }
 }

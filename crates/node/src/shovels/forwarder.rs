@@ -113,15 +113,16 @@ impl<'a> Forwarder<'a> {
                 let (source, destination) = tokio::join!(self.source.close(), self.destination.close());
                 return source.and(destination);
             }
-            let wake_at = self.wake_at_ms().map(|ms| self.shared.clock.instant_of(ms));
+            let wake_at_ms = self.wake_at_ms();
             let may_read = self.has_capacity()
                 && self.source.client().is_some_and(|it| it.output().length() < SOURCE_OUTPUT_BYTES_MAX);
             poll_fn(|cx| {
                 let ends = [self.destination.poll(cx, true), self.source.poll(cx, may_read)];
                 let must_stop = !self.is_stopping && stop.as_mut().poll(cx).is_ready();
                 self.is_stopping |= must_stop;
-                let has_work =
-                    must_stop || ends.contains(&Poll::Ready(())) || timer.poll(wake_at, cx).is_ready();
+                let has_work = must_stop
+                    || ends.contains(&Poll::Ready(()))
+                    || timer.poll(&self.shared.clock, wake_at_ms, cx).is_ready();
                 if has_work { Poll::Ready(()) } else { Poll::Pending }
             })
             .await;

@@ -112,6 +112,10 @@ pub(crate) async fn run<F: Future<Output = BTreeMap<ShovelKey, ShovelStatus>>>(
             missing.retain(|key, _| !running.contains_key(key));
         }
         missing.into_iter().for_each(|(key, shovel)| shovels.start(key, shovel));
-        let _ = tokio::time::timeout(CHECK_INTERVAL, shovels.changed.notified()).await;
+        let _ = tokio::time::timeout(
+            shovels.clients.shared.clock.until_next(CHECK_INTERVAL),
+            shovels.changed.notified(),
+        )
+        .await;
     }
 }

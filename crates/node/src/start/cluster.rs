@@ -15,6 +15,7 @@ use super::failure::StartError;
 use super::peer_setup::PeerSetup;
 use super::{Node, cluster_creation};
 use crate::admin::node_requests;
+use crate::base::clock::Clock;
 use crate::base::cluster::placement::Placement;
 use crate::cluster::dispatch::Dispatcher;
 use crate::cluster::formation::NodeAddresses;
@@ -106,10 +107,12 @@ impl ClusterMember {
         peer_setup: PeerSetup,
         layout: MailboxLayout,
         config: &Config,
+        clock: &Clock,
     ) -> Result<Self, StartError> {
         let dispatch = Arc::new(Dispatcher::default());
         let identity = peer_setup.identity();
         let PeerSetup { membership, listener, options, addresses, .. } = peer_setup;
+        let options = LinkOptions { clock: clock.clone(), ..options };
         let incoming = Arc::clone(&dispatch);
         let links =
             PeerLinks::start(identity, options.clone(), incoming, listener).map_err(StartError::Cluster)?;

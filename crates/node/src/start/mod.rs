@@ -32,7 +32,7 @@ use warren_storage::{ColdOptions, DirectoryLock, LogHandle, StorageError};
 use crate::admin::Admin;
 use crate::admin::control::Control;
 use crate::admin::logging::{Logging, log_exchange};
-use crate::admin::message_jobs::at_least_once;
+use crate::admin::messages::at_least_once;
 use crate::admin::upgrade::finalize_when_due;
 use crate::base::clock::Clock;
 use crate::base::containment::QueueStop;
@@ -177,7 +177,8 @@ impl Node {
         }
         let RecoveredState { topology, queues, broken_queues, log, indexes, undeclared, .. } = recovered;
         warn_of_unknown_queues(&config, &topology);
-        let cluster_member = peers.map(|peers| ClusterMember::start(peers, layout, &config)).transpose()?;
+        let cluster_member =
+            peers.map(|peers| ClusterMember::start(peers, layout, &config, &clock)).transpose()?;
         let cluster = cluster_member.as_ref().map(|member| Arc::clone(&member.cluster));
         if let Some(cluster) = &cluster {
             cluster.state.keep_undeclared_queues(undeclared);
@@ -185,14 +186,14 @@ impl Node {
         let is_salvaged = salvage || RepairState::read(directory.path()).is_some();
         let cluster_state = cluster.as_ref().map(|cluster| Arc::clone(&cluster.state));
         let shared = Arc::new(Shared::new(config, clock, topology, layout, cluster_state));
-        let clients = Arc::new(Clients::new(Arc::clone(&shared), cluster.clone()));
-        let admin = Arc::new(Admin::new(Arc::new(Shovels::new(clients)), cluster.clone()));
         shared.format_file.get_or_init(|| Arc::clone(directory.format()));
         for (entry, reason) in broken_queues {
             shared.stopped_parts.add_queue(&entry, QueueStop::Broken, &reason);
         }
         let failure = Failure::default();
         let log = start_log(log, &shared, cluster.clone(), &failure);
+        let clients = Arc::new(Clients::new(Arc::clone(&shared), cluster.clone(), Some(log.clone())));
+        let admin = Arc::new(Admin::new(Arc::new(Shovels::new(clients)), cluster.clone()));
         shared.statistics.set_log_metrics(log.metrics());
         watch_disk_stalls(&log, shared.config.storage.stall_timeout_ms, cluster)?;
         let cold = Arc::new(cold);

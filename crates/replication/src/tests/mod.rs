@@ -16,4 +16,5 @@ mod faults;
 mod limits;
 mod member;
 mod single;
+mod ticks;
 mod wire;

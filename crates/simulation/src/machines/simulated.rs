@@ -298,7 +298,11 @@ fn config(setup: &Setup, node: NodeId) -> (Config, EffectiveConfig) {
 fn start_logging() {
     let prefix: fn(&mut Writer<'_>) -> std::fmt::Result = |line| {
         let host = control::current_host().unwrap_or_else(|| "dead".to_owned());
-        write!(line, "{:>9.3} {host:<4}", warren_machine::time::uptime().as_secs_f64())
+        write!(
+            line,
+            "{:>9.3} {host:<4}",
+            Duration::from_micros(warren_machine::time::uptime_us()).as_secs_f64()
+        )
     };
     let printed = crate::variable("TRACE").map(|filter| {
         let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_timer(prefix).with_test_writer();

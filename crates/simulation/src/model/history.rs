@@ -82,7 +82,7 @@ pub(super) struct History {
 }
 
 pub(crate) fn now() -> Time {
-    warren_machine::time::uptime().as_millis() as u64
+    warren_machine::time::uptime_us() / 1000
 }
 
 impl History {

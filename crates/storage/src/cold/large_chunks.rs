@@ -385,7 +385,13 @@ fn write_file(path: &Path, chunk: &LargeChunk) -> io::Result<()> {
     let mut file = fs::open_private(path, Existing::Truncate)?;
     let crc = crc32c_append(crc32c(&chunk.front), &chunk.records);
     file.write_all(&[&MAGIC[..], &crc.to_le_bytes(), &[0; 4], &chunk.front].concat())?;
-    file.write_all(&chunk.records)?;
+    // A sync of the log waits until the disk has all that was written before it.
+    for (step, records) in chunk.records.chunks(4 << 20).enumerate() {
+        if step > 0 {
+            file.sync_data()?;
+        }
+        file.write_all(records)?;
+    }
     file.sync_data()
 }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{
     Append,
     file::{self, LogFile},
-    record::{BodyReference, RECORD_HEADER_LEN, RecordHeader, record_size},
+    record::{BodyReference, Form, RECORD_HEADER_LEN, RecordHeader, record_size},
 };
 
 /// Payload parts up to this size are copied, because a separate slice would cost more.
@@ -47,8 +47,8 @@ impl<'g> Frame<'g> {
     }
 
     /// Adds a record whose payload has `len` bytes.
-    pub(super) fn push(&mut self, append: &'g Append, len: u32) {
-        let head = RecordHeader::for_append(append, len, self.seed);
+    pub(super) fn push(&mut self, append: &'g Append, len: u32, form: Form) {
+        let head = RecordHeader { form, ..RecordHeader::for_append(append, len, self.seed) };
         self.scratch.extend_from_slice(&head.encode(self.seed));
         self.push_part(&append.head);
         self.push_part(&append.body);
@@ -62,7 +62,7 @@ impl<'g> Frame<'g> {
         let reference = Append { head: reference.encode(&append.head), body: Bytes::new(), ..*append };
         let len = u32::try_from(reference.head.len()).unwrap_or(u32::MAX);
         let header = RecordHeader::for_append(&reference, len, self.seed);
-        let header = RecordHeader { has_shared_body: true, ..header };
+        let header = RecordHeader { form: Form::Reference, ..header };
         self.scratch.extend_from_slice(&header.encode(self.seed));
         self.scratch.extend_from_slice(&reference.head);
         let unpadded = RECORD_HEADER_LEN + reference.head.len();

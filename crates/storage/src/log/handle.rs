@@ -2,12 +2,14 @@
 #![expect(clippy::disallowed_methods, reason = "the log schedules its own syncs; no time is stored")]
 
 use std::{
+    collections::VecDeque,
     fmt,
     ops::RangeInclusive,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
+use bytes::Bytes;
 use warren_machine::{
     sync::{Condvar, mpsc},
     thread::{self, JoinHandle},
@@ -17,9 +19,9 @@ use warren_machine::{
 use super::metrics::LogMetrics;
 use super::{
     Append, LogPosition, LogScrub, ReadableLog, StoredRecord, segment_table::SegmentTable,
-    stall::DiskActivity,
+    stall::DiskActivity, writer::LargeBody,
 };
-use crate::{DamageCount, error::StorageError, lock};
+use crate::{DamageCount, error::StorageError, lock, shared_buffers::identify};
 
 /// The longest time, in milliseconds, for which records that no client waits for are held back to share a sync.
 pub const APPEND_DELAY_MS: u64 = 5;
@@ -83,7 +85,7 @@ impl LogHandle {
     /// records are recycled or removed. This happens on the calling thread and takes time in proportion to
     /// their number.
     pub fn release(&self, up_to: &[LogPosition]) {
-        self.running.table.release(up_to);
+        self.running.table.release(up_to, super::segment::remove_in_steps);
     }
 
     /// Calls `on_stall` with true when a write or sync takes longer than `limit`, and with false when it has
@@ -161,6 +163,17 @@ impl ReadableLog for LogHandle {
         self.running.queue.push(records);
     }
 
+    fn is_large(&self, body: &[u8]) -> bool {
+        body.len() >= 2 * self.running.table.piece_bytes()
+    }
+
+    fn write_ahead(&self, body: Bytes, then: Box<dyn FnOnce() + Send>) -> Bytes {
+        let ((bytes, number), queue) = (identify(body), &self.running.queue);
+        lock(&queue.state).large_bodies.push_back(LargeBody { bytes: bytes.clone(), number, then });
+        queue.wake.notify_all();
+        bytes
+    }
+
     fn read(
         &self,
         shard: u16,
@@ -209,6 +222,7 @@ pub(super) struct AppendQueue {
 #[derive(Default)]
 struct AppendQueueState {
     pending: Vec<Vec<Append>>,
+    large_bodies: VecDeque<LargeBody>,
     /// One of the pending records must be written at once.
     is_urgent: bool,
     /// When the oldest pending record of [`AppendQueue::push_later`] must be written.
@@ -251,6 +265,7 @@ pub(super) enum WakeReason {
     Appends,
     /// The deadline for a sync or for an update of the state file has passed.
     Due,
+    LargeBody(LargeBody),
     /// These wait for a sync.
     SyncRequests(Vec<mpsc::Sender<()>>),
     /// Damage was found in the segment that was being written.
@@ -321,6 +336,9 @@ impl AppendQueue {
             }
             if !state.sync_requests.is_empty() {
                 return WakeReason::SyncRequests(std::mem::take(&mut state.sync_requests));
+            }
+            if let Some(body) = state.large_bodies.pop_front() {
+                return WakeReason::LargeBody(body);
             }
             if state.is_urgent || state.is_stopped && !state.pending.is_empty() {
                 state.take_pending(group);

@@ -16,7 +16,7 @@
 //! - `stall`: detects a disk that does not respond
 //! - `state`: which segments must exist, and how much of the newest one is synced
 //! - `segment_table`: releases and recycles closed segments
-//! - `writer`: the thread that writes and syncs groups of records
+//! - `writer`: the thread that writes and syncs groups of records, and large bodies in pieces between them
 //! - `simulated`: for the simulation, the writer without its thread, on a disk with faults
 //! - `handle`: the handle through which other threads use the log
 //!
@@ -129,6 +129,18 @@ pub struct StoredRecord {
 pub trait ReadableLog: std::fmt::Debug + Send + Sync {
     /// See [`LogHandle::append`].
     fn append(&self, records: Vec<Append>);
+    /// Whether a body is so large that other records should not wait for it, see [`Self::write_ahead`].
+    fn is_large(&self, _body: &[u8]) -> bool {
+        false
+    }
+    /// Writes a large body in pieces between other records, and then calls `then`, unless the log has ended. A record
+    /// with the returned buffer that is appended soon afterwards only refers to these pieces.
+    ///
+    /// This changes no guarantee. The record is complete whenever it is appended, and the pieces mean nothing without it.
+    fn write_ahead(&self, body: Bytes, then: Box<dyn FnOnce() + Send>) -> Bytes {
+        then();
+        body
+    }
     /// Returns records of a shard in [`READABLE_SHARDS`], in order: as many as fit into `bytes_max` bytes,
     /// but at least one. Only records that were reported as synced and not released can be read.
     ///

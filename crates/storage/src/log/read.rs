@@ -6,8 +6,8 @@ use warren_machine::fs::File;
 
 use super::{
     Entry, Log,
-    recover::OriginalBody,
-    scan::Scan,
+    record::Form,
+    scan::{OriginalBody, Scan},
     segment::{SEGMENT_HEADER_LEN, SegmentFiles, SegmentHeader, segment_path},
 };
 use crate::error::StorageError;
@@ -38,12 +38,12 @@ impl Log {
             let mut scan = Scan::new(&file, header.seed(), end.unwrap_or(size));
             let (mut at, mut original) = (SEGMENT_HEADER_LEN, OriginalBody::default());
             while let Some((record, payload)) = scan.record(at).map_err(unreadable)? {
-                if record.has_shared_body && !record.is_sync_mark {
+                if record.form == Form::Reference {
                     let payload = payload.to_vec();
                     let parts = original.read(&mut scan, &payload).map_err(unreadable)?;
                     let (head, body) = parts.ok_or_else(|| damaged(at))?;
                     visit(record.entry(head, Some(body)))?;
-                } else if !record.is_sync_mark {
+                } else if record.form == Form::Whole {
                     visit(record.entry(payload, None))?;
                 }
                 at += record.size();

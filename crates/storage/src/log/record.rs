@@ -9,6 +9,9 @@
 //! others is their head, the offset of that record u64, the length of the body u32 and the number of queues that
 //! store it u32.
 //!
+//! A very large body precedes its record in *pieces*, with other records between them. The index of a piece is the offset
+//! of the piece before it, or 0. The record refers to the last piece in the same way as to a shared body.
+//!
 //! Both checksums are seeded with the segment's seed. The header has its own checksum, so that a scan of a
 //! damaged segment can find the next record without trusting an unverified length.
 
@@ -35,14 +38,27 @@ const SHARED_BODY: u8 = 0x02;
 /// Length of the reference to that record.
 const REFERENCE_LEN: usize = 16;
 
+/// Set in a piece of a body.
+const PIECE: u8 = 0x04;
+
+/// The meaning of a record's payload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Form {
+    /// A head and a body.
+    Whole,
+    /// A head and a [`BodyReference`].
+    Reference,
+    Piece,
+    SyncMark,
+}
+
 /// The header of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordHeader {
     pub(super) len: u32,
     pub(super) shard: u16,
     pub(super) kind: u8,
-    pub(super) is_sync_mark: bool,
-    pub(super) has_shared_body: bool,
+    pub(super) form: Form,
     pub(super) index: u64,
     pub(super) payload_crc: u32,
 }
@@ -55,8 +71,7 @@ impl RecordHeader {
             len,
             shard: append.shard,
             kind: append.kind,
-            is_sync_mark: false,
-            has_shared_body: false,
+            form: Form::Whole,
             index: append.index,
             payload_crc,
         }
@@ -66,19 +81,11 @@ impl RecordHeader {
     /// follows a final mark.
     pub(super) fn sync_mark(synced: u64, is_final: bool, seed: u32) -> Self {
         let kind = u8::from(is_final);
-        Self {
-            len: 0,
-            shard: 0,
-            kind,
-            is_sync_mark: true,
-            has_shared_body: false,
-            index: synced,
-            payload_crc: seed,
-        }
+        Self { len: 0, shard: 0, kind, form: Form::SyncMark, index: synced, payload_crc: seed }
     }
 
     pub(super) fn is_final_mark(&self) -> bool {
-        self.is_sync_mark && self.kind == 1
+        self.form == Form::SyncMark && self.kind == 1
     }
 
     /// A cheap check that may have false positives.
@@ -92,8 +99,12 @@ impl RecordHeader {
         bytes[4..6].copy_from_slice(&self.shard.to_le_bytes());
         bytes[6] = self.kind;
         bytes[7] = WRITTEN
-            | if self.is_sync_mark { SYNC_MARK } else { 0 }
-            | if self.has_shared_body { SHARED_BODY } else { 0 };
+            | match self.form {
+                Form::Whole => 0,
+                Form::Reference => SHARED_BODY,
+                Form::Piece => PIECE,
+                Form::SyncMark => SYNC_MARK,
+            };
         bytes[8..16].copy_from_slice(&self.index.to_le_bytes());
         bytes[16..20].copy_from_slice(&self.payload_crc.to_le_bytes());
         let crc = crc32c_append(seed, &bytes[..20]);
@@ -112,8 +123,13 @@ impl RecordHeader {
             len: u32_at(bytes, 0),
             shard: u16::from_le_bytes([bytes[4], bytes[5]]),
             kind: bytes[6],
-            is_sync_mark: flags & SYNC_MARK != 0,
-            has_shared_body: flags & SHARED_BODY != 0,
+            form: match flags & !WRITTEN {
+                0 => Form::Whole,
+                SHARED_BODY => Form::Reference,
+                PIECE => Form::Piece,
+                SYNC_MARK => Form::SyncMark,
+                _ => return None,
+            },
             index: u64::from(u32_at(bytes, 8)) | u64::from(u32_at(bytes, 12)) << 32,
             payload_crc: u32_at(bytes, 16),
         })

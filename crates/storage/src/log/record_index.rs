@@ -14,14 +14,13 @@ use std::{
     },
 };
 
-use bytes::Bytes;
 use warren_machine::fs::File;
 
 use super::{
     StoredRecord,
     last_index::LastIndexes,
-    record::{RECORD_ALIGNMENT, RecordHeader},
-    scan::Scan,
+    record::{Form, RECORD_ALIGNMENT, RecordHeader},
+    scan::{OriginalBody, Scan},
     segment::{SegmentHeader, segment_path},
 };
 use crate::{DamageCount, error::StorageError, lock};
@@ -230,17 +229,25 @@ impl RecordRun {
                 StorageError::corrupt(path, offset, reason)
             };
             let is_expected = |header: &RecordHeader| {
-                !header.is_sync_mark && header.shard == shard && header.index == index
+                matches!(header.form, Form::Whole | Form::Reference)
+                    && header.shard == shard
+                    && header.index == index
             };
             let header = scan.header(offset).map_err(unreadable)?.filter(is_expected).ok_or_else(damaged)?;
-            let bytes = header.len as usize;
-            if bytes > progress.bytes_left && !progress.records.is_empty() {
+            // The body of a reference is very large, so it comes alone.
+            let is_reference = header.form == Form::Reference;
+            if (is_reference || header.len as usize > progress.bytes_left) && !progress.records.is_empty() {
                 return Ok(true);
             }
-            let (_, payload) = scan.record(offset).map_err(unreadable)?.ok_or_else(damaged)?;
-            let payload = Bytes::copy_from_slice(payload);
-            progress.records.push(StoredRecord { index, kind: header.kind, payload });
-            progress.bytes_left = progress.bytes_left.saturating_sub(bytes);
+            let mut payload = scan.record(offset).map_err(unreadable)?.ok_or_else(damaged)?.1.to_vec();
+            if is_reference {
+                let mut original = OriginalBody::default();
+                let (head, body) =
+                    original.read(&mut scan, &payload).map_err(unreadable)?.ok_or_else(damaged)?;
+                payload = [head, body].concat();
+            }
+            progress.bytes_left = progress.bytes_left.saturating_sub(payload.len());
+            progress.records.push(StoredRecord { index, kind: header.kind, payload: payload.into() });
             progress.next = index.wrapping_add(1);
         }
         Ok(false)

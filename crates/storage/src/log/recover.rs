@@ -2,24 +2,20 @@
 
 use std::{io, ops::Range, os::unix::fs::FileExt, path::Path};
 
-use bytes::Bytes;
 use warren_machine::fs::{self, File};
 
 use super::{
     Entry, LogOptions, LogWriter, READABLE_SHARDS,
     last_index::LastIndexes,
-    record::{BodyReference, RECORD_HEADER_LEN},
+    record::{Form, RECORD_HEADER_LEN},
     record_index::RecordPosition,
-    scan::Scan,
+    scan::{OriginalBody, Scan},
     segment::{self, SEGMENT_HEADER_LEN, SegmentFiles, SegmentHeader, segment_path, spare_path},
     segment_table::{ClosedSegment, SegmentTable},
     skipped::SkippedParts,
     state::{KnownState, LogState},
 };
-use crate::{
-    directory::create_dir, error::StorageError, marks::StoreMark, shared_buffers::share,
-    unreadable::read_around,
-};
+use crate::{directory::create_dir, error::StorageError, marks::StoreMark, unreadable::read_around};
 
 /// Number of segments that are read from disk ahead of the replay.
 const PREFETCHED_SEGMENTS: usize = 3;
@@ -341,25 +337,24 @@ impl Recovery<'_> {
             if let Some((header, payload)) = scan.record(scanned.end).map_err(unreadable)? {
                 let offset = scanned.end;
                 scanned.end += header.size();
-                if header.is_sync_mark {
-                    scanned.synced_end = scanned.synced_end.max(header.index);
-                } else if header.has_shared_body {
-                    scanned.last_indexes.raise(header.shard, header.index);
-                    let payload = payload.to_vec();
-                    match original.read(&mut scan, &payload).map_err(unreadable)? {
-                        Some((head, body)) => self.reader.record(header.entry(head, Some(body)))?,
-                        None => {
+                let position = RecordPosition { segment, shard: header.shard, index: header.index, offset };
+                match header.form {
+                    Form::SyncMark => scanned.synced_end = scanned.synced_end.max(header.index),
+                    Form::Piece => {}
+                    Form::Whole => {
+                        scanned.last_indexes.raise(header.shard, header.index);
+                        self.replay(header.entry(payload, None), position)?;
+                    }
+                    Form::Reference => {
+                        scanned.last_indexes.raise(header.shard, header.index);
+                        let payload = payload.to_vec();
+                        if let Some((head, body)) = original.read(&mut scan, &payload).map_err(unreadable)? {
+                            self.replay(header.entry(head, Some(body)), position)?;
+                        } else {
                             let reason = "the record with the message of this one is damaged";
                             let lost = LostRecords::One(header.entry(&payload, None));
                             self.salvage_or_fail(StorageError::corrupt(path, offset, reason), lost)?;
                         }
-                    }
-                } else {
-                    scanned.last_indexes.raise(header.shard, header.index);
-                    self.reader.record(header.entry(payload, None))?;
-                    if READABLE_SHARDS.contains(&header.shard) {
-                        let (shard, index) = (header.shard, header.index);
-                        self.index_record(RecordPosition { segment, shard, index, offset })?;
                     }
                 }
                 if header.is_final_mark() && !is_closed {
@@ -386,8 +381,18 @@ impl Recovery<'_> {
         Ok(scanned)
     }
 
-    fn index_record(&mut self, position: RecordPosition) -> Result<(), StorageError> {
+    /// Readable records are indexed, and have their whole payload, as when they are read later.
+    fn replay(&mut self, entry: Entry<'_>, position: RecordPosition) -> Result<(), StorageError> {
         let RecordPosition { shard, index, .. } = position;
+        if !READABLE_SHARDS.contains(&shard) {
+            return self.reader.record(entry);
+        }
+        let joined = entry.shared_body.map(|body| [entry.payload, body].concat());
+        self.reader.record(Entry {
+            payload: joined.as_deref().unwrap_or(entry.payload),
+            shared_body: None,
+            ..entry
+        })?;
         if let Some(last) = self.last_indexes.get(shard).filter(|last| *last >= index) {
             return self
                 .salvage_or_fail(StorageError::IndexNotIncreasing { shard, index, last }, LostRecords::None);
@@ -412,7 +417,13 @@ impl Recovery<'_> {
         }
         let unreadable = |error| StorageError::io("read", path)(error);
         if let Some((header, payload)) = scan.unverified_record(at).map_err(unreadable)? {
-            self.salvage_or_fail(damaged, LostRecords::One(header.entry(payload, None)))?;
+            // The record that refers to a piece reports the loss.
+            let lost = if header.form == Form::Piece {
+                LostRecords::None
+            } else {
+                LostRecords::One(header.entry(payload, None))
+            };
+            self.salvage_or_fail(damaged, lost)?;
             return Ok(at + RECORD_HEADER_LEN as u64..end.min(at + header.size()));
         }
         let next = scan.next_record(at).map_err(unreadable)?.min(end);
@@ -431,32 +442,6 @@ impl Recovery<'_> {
         tracing::warn!("salvage: {error}");
         self.reader.damage(&error, lost);
         Ok(())
-    }
-}
-
-/// The shared body that was read last. The records that share it are usually next to each other.
-#[derive(Default)]
-pub(super) struct OriginalBody {
-    offset: u64,
-    bytes: Bytes,
-}
-
-impl OriginalBody {
-    /// Returns the head of a payload with a reference, and the body. Returns `None` if it is damaged.
-    pub(super) fn read<'a>(
-        &'a mut self,
-        scan: &mut Scan<'_>,
-        payload: &'a [u8],
-    ) -> io::Result<Option<(&'a [u8], &'a Bytes)>> {
-        let Some((head, reference)) = BodyReference::decode(payload) else { return Ok(None) };
-        let (offset, len) = (reference.offset, reference.len as usize);
-        if offset != self.offset {
-            let Some((_, original)) = scan.record(offset)? else { return Ok(None) };
-            let Some(start) = original.len().checked_sub(len) else { return Ok(None) };
-            let body = original.get(start..).unwrap_or_default();
-            *self = Self { offset, bytes: share(Bytes::copy_from_slice(body), reference.queues as usize) };
-        }
-        Ok(Some((head, &self.bytes)))
     }
 }
 

@@ -3,9 +3,11 @@
 
 use std::io;
 
+use bytes::Bytes;
 use warren_machine::fs::File;
 
-use super::record::{RECORD_ALIGNMENT, RECORD_HEADER_LEN, RecordHeader};
+use super::record::{BodyReference, Form, RECORD_ALIGNMENT, RECORD_HEADER_LEN, RecordHeader};
+use crate::shared_buffers::share;
 use crate::unreadable::read_around;
 
 /// Window size for reading all records, in bytes.
@@ -42,6 +44,28 @@ impl<'f> Scan<'f> {
         let seed = self.seed;
         let payload = self.bytes(at + RECORD_HEADER_LEN as u64, u64::from(head.len))?.unwrap_or_default();
         Ok(head.matches(payload, seed).then_some((head, payload)))
+    }
+
+    /// Returns the body that a record refers to, or `None` if it is damaged.
+    fn body(&mut self, reference: BodyReference) -> io::Result<Option<Vec<u8>>> {
+        if u64::from(reference.len) > self.limit {
+            return Ok(None);
+        }
+        let mut body = vec![0; reference.len as usize];
+        let (mut offset, mut missing) = (reference.offset, body.len());
+        while let Some((header, payload)) = self.record(offset)? {
+            let part = &payload[payload.len().saturating_sub(missing)..];
+            body[missing - part.len()..missing].copy_from_slice(part);
+            missing -= part.len();
+            if missing == 0 {
+                return Ok(Some(body));
+            }
+            if header.form != Form::Piece || header.index >= offset {
+                break;
+            }
+            offset = header.index;
+        }
+        Ok(None)
     }
 
     /// Returns the record at `at` if its header is valid, without verifying the payload. That is empty if the file
@@ -98,6 +122,29 @@ impl<'f> Scan<'f> {
         self.window.resize(usize_of(len)?, 0);
         self.start = start;
         read_around(self.file, &mut self.window, start)
+    }
+}
+
+/// The body that a record has referred to last. The records that share it are usually next to each other.
+#[derive(Default)]
+pub(super) struct OriginalBody {
+    offset: u64,
+    bytes: Bytes,
+}
+
+impl OriginalBody {
+    /// Returns the head of a payload with a reference, and the body. Returns `None` if it is damaged.
+    pub(super) fn read<'a>(
+        &'a mut self,
+        scan: &mut Scan<'_>,
+        payload: &'a [u8],
+    ) -> io::Result<Option<(&'a [u8], &'a Bytes)>> {
+        let Some((head, reference)) = BodyReference::decode(payload) else { return Ok(None) };
+        if reference.offset != self.offset {
+            let Some(body) = scan.body(reference)? else { return Ok(None) };
+            *self = Self { offset: reference.offset, bytes: share(body.into(), reference.queues as usize) };
+        }
+        Ok(Some((head, &self.bytes)))
     }
 }
 

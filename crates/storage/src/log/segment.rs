@@ -1,7 +1,7 @@
 //! Segment files: header, names, creation and recycling.
 //!
 //! `NNNNNNNNNNNNNNNN.log` is a segment, `.spare` a released segment kept for reuse, `.tmp` a segment that is
-//! being created. The header, little endian:
+//! being created or removed. The header, little endian:
 //!
 //! ```text
 //!  0 magic | 8 version u32 | 12 salt u32 | 16 number u64 | 24 end of the segment before u64 | 32 CRC32C | 36 zeros
@@ -11,11 +11,13 @@ use std::{
     io,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use crc32c::crc32c;
 use rustix::io::Errno;
 use warren_machine::fs::{self, Existing, File};
+use warren_machine::{sync::mpsc, time::Instant};
 
 use crate::{
     directory::{list, sync_dir},
@@ -26,6 +28,8 @@ use crate::{
 const HEADER_BYTES: usize = 40;
 /// Offset of the first record.
 pub(super) const SEGMENT_HEADER_LEN: u64 = HEADER_BYTES as u64;
+const REMOVED_BYTES_MAX: u64 = 4 << 20;
+const PAUSE_MAX: Duration = Duration::from_millis(5);
 const MAGIC: [u8; 8] = *b"WRNLOG\r\n";
 const VERSION: u32 = 1;
 
@@ -146,6 +150,34 @@ pub(super) fn spare_path(dir: &Path, number: u64) -> PathBuf {
 
 pub(super) fn remove(path: &Path) -> Result<(), StorageError> {
     fs::remove_file(path).map_err(StorageError::io("remove", path))
+}
+
+/// Removes a released segment while the log runs.
+///
+/// A file system that discards freed blocks stops all writes for 40 ms to remove a segment, and a checkpoint removes many.
+/// So the file shrinks in steps, and each step is followed by a short pause. It loses its name first,
+/// because a start would take a short segment for a damaged one.
+#[expect(clippy::disallowed_methods, reason = "only a duration is measured")]
+pub(super) fn remove_in_steps(path: &Path) -> Result<(), StorageError> {
+    let file = File::options().write(true).open(path);
+    let draft = path.with_extension("tmp");
+    // A backup may have a hard link to the file.
+    let own =
+        fs::metadata(path).ok().filter(|file| fs::link_count(file) == 1 && file.len() > REMOVED_BYTES_MAX);
+    let (Ok(file), Some(metadata), Some(dir)) = (file, own, path.parent()) else { return remove(path) };
+    if fs::rename(path, &draft).is_err() {
+        return remove(path);
+    }
+    sync_dir(dir)?;
+    let (_sender, pause) = mpsc::channel::<()>();
+    for steps in (0..metadata.len() / REMOVED_BYTES_MAX).rev() {
+        let started = Instant::now();
+        if file.set_len(steps * REMOVED_BYTES_MAX).is_err() {
+            break;
+        }
+        let _ = pause.recv_timeout(started.elapsed().saturating_mul(2).min(PAUSE_MAX));
+    }
+    remove(&draft)
 }
 
 /// Creates segment `header.number` with `bytes` bytes, ready for its first record. Reuses `spare` if there is

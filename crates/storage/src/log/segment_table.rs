@@ -3,7 +3,7 @@
 use std::{
     collections::VecDeque,
     io,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
@@ -19,7 +19,12 @@ use super::{
     segment::{self, SegmentFiles, segment_path, spare_path},
     state::LogState,
 };
-use crate::{directory::sync_dir, error::StorageError, lock, marks::SharedMarks};
+use crate::{
+    directory::sync_dir, error::StorageError, lock, marks::SharedMarks, shared_buffers::SHARED_BYTES_MIN,
+};
+
+/// Removes a file that is not kept for reuse.
+type Remove = fn(&Path) -> Result<(), StorageError>;
 
 /// A segment that is complete and synced.
 #[derive(Debug)]
@@ -102,6 +107,11 @@ impl SegmentTable {
         !lock(&self.state).spares.is_empty()
     }
 
+    /// Returns the size of the pieces of a large body. Another record waits for about one of them.
+    pub(super) fn piece_bytes(&self) -> usize {
+        usize::try_from(self.segment_bytes / 4).unwrap_or(usize::MAX).clamp(SHARED_BYTES_MIN, 1 << 20)
+    }
+
     pub(super) fn take_spare(&self) -> Option<PathBuf> {
         lock(&self.state).spares.pop()
     }
@@ -119,7 +129,7 @@ impl SegmentTable {
     ///
     /// A segment in the middle is kept until all earlier ones are released, so that a gap always means a
     /// missing file.
-    pub(super) fn release(&self, up_to: &[LogPosition]) {
+    pub(super) fn release(&self, up_to: &[LogPosition], remove: Remove) {
         let _lock = lock(&self.release_lock);
         lock(&self.state).released.raise_all(up_to);
         let Some(last) = self.last_released() else { return };
@@ -130,7 +140,7 @@ impl SegmentTable {
             return;
         }
         while let Some(closed) = self.take_closed_up_to(last) {
-            if let Err(error) = self.discard(&closed) {
+            if let Err(error) = self.discard(&closed, remove) {
                 // The segment will be replayed again after a restart, which is harmless.
                 tracing::warn!("cannot release log segment {}: {error}", closed.number);
                 lock(&self.state).closed.push_front(closed);
@@ -154,7 +164,7 @@ impl SegmentTable {
     }
 
     /// Syncs the directory before the file is reused: the old name must never refer to new content.
-    fn discard(&self, closed: &ClosedSegment) -> Result<(), StorageError> {
+    fn discard(&self, closed: &ClosedSegment, remove: Remove) -> Result<(), StorageError> {
         // The disk may fail at the same place again, so a damaged file is not reused.
         let is_damaged = self.record_index.is_damaged(closed.number);
         self.record_index.forget_segment(closed.number);
@@ -166,7 +176,7 @@ impl SegmentTable {
             Err(error) => return Err(StorageError::io("read the metadata of", &path)(error)),
         };
         if is_damaged || bytes != self.segment_bytes || lock(&self.state).spares.len() >= self.spares_max {
-            segment::remove(&path)?;
+            remove(&path)?;
             return sync_dir(&self.dir);
         }
         let spare = spare_path(&self.dir, closed.number);

@@ -1,15 +1,26 @@
 //! The log's writer. It writes all pending records as one group, syncs once and reports them, while the next
 //! group collects.
+//!
+//! A body of 16 MiB keeps the disk busy for as long as a hundred syncs. So its sender asks the writer to write it ahead,
+//! and appends its record only afterwards. The writer takes turns between one piece of it and one group:
+//!
+//! ```text
+//! | piece | group | piece | piece | group | piece | group with the record, which refers to the pieces |
+//! ```
+//!
+//! A reference never leaves its segment, so segments are released and salvaged as without pieces. If the segment ends
+//! before the record has arrived, that contains its body like any other.
 #![expect(clippy::disallowed_methods, reason = "the log schedules its own syncs; no time is stored")]
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     panic::{AssertUnwindSafe, catch_unwind},
     path::PathBuf,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
+use bytes::Bytes;
 use warren_machine::{thread, time::Instant};
 
 use super::{
@@ -18,7 +29,7 @@ use super::{
     frame::Frame,
     handle::{APPEND_DELAY, AppendQueue, LogEnd, WakeReason},
     last_index::LastIndexes,
-    record::{BodyReference, PAYLOAD_BYTES_MAX, RECORD_HEADER_LEN, record_size, reference_size},
+    record::{BodyReference, Form, PAYLOAD_BYTES_MAX, RECORD_HEADER_LEN, record_size, reference_size},
     record_index::RecordPosition,
     segment::{self, SEGMENT_HEADER_LEN, SegmentHeader, segment_path},
     segment_table::{ClosedSegment, SegmentTable},
@@ -41,6 +52,12 @@ const REFERENCES_BYTES: u64 = 256 << 10;
 /// Size of the first segment of a run whose log is still smaller than that, so that an unused node needs little space.
 const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
 
+/// Pieces are synced after this many, because the next group would otherwise wait until the disk has flushed them all.
+const UNSYNCED_PIECES_MAX: u64 = 4;
+
+/// Time for which a large body leaves the segment open for the record of the body before it.
+const REFERENCE_WAIT: Duration = Duration::from_millis(50);
+
 pub(super) type OnSynced = Box<dyn Fn(&[LogPosition]) + Send>;
 type OnFailure = Box<dyn FnOnce(StorageError) + Send>;
 
@@ -62,6 +79,27 @@ pub struct LogWriter {
     unsynced_since: Option<Instant>,
     /// The damaged parts that recovery has skipped. The writer takes and overwrites them before its first append.
     skipped: SkippedParts,
+    large_bodies: VecDeque<LargeBody>,
+    /// How far the first of them is written.
+    progress: Option<Progress>,
+    /// The number of the last body that was written ahead, until its record has arrived or this time has passed.
+    awaited_reference: Option<(u64, Instant)>,
+}
+
+/// See [`super::ReadableLog::write_ahead`].
+pub(super) struct LargeBody {
+    pub(super) bytes: Bytes,
+    /// The number of the buffer.
+    pub(super) number: u64,
+    pub(super) then: Box<dyn FnOnce() + Send>,
+}
+
+#[derive(Clone, Copy)]
+struct Progress {
+    segment: u64,
+    written_bytes: usize,
+    /// Offset of the last piece, or 0.
+    last_piece: u64,
 }
 
 /// The segment being written.
@@ -118,6 +156,9 @@ impl LogWriter {
             scratch: Vec::new(),
             unsynced_since: None,
             skipped,
+            large_bodies: VecDeque::new(),
+            progress: None,
+            awaited_reference: None,
         })
     }
 
@@ -169,7 +210,8 @@ impl LogWriter {
     }
 
     pub(super) fn release(&self, up_to: &[LogPosition]) {
-        self.table.release(up_to);
+        // Not in steps: in the scratch copy of `warren check`, the segments are links to those of a node.
+        self.table.release(up_to, segment::remove);
     }
 
     fn guarded_run(mut self, queue: &AppendQueue, on_synced: &OnSynced) -> Result<(), StorageError> {
@@ -182,10 +224,20 @@ impl LogWriter {
         self.disk_activity.run(|| std::mem::take(&mut self.skipped).erase(&self.table.dir));
         let mut group = Vec::new();
         loop {
-            let sync_due = self.sync_due();
-            match queue.take(&mut group, sync_due.or_else(|| self.record_due())) {
+            let piece_due = self.piece_due();
+            // If each group is synced at once, only pieces can be unsynced here, and nothing waits for them.
+            let is_first = |due: &Instant| {
+                piece_due.is_none_or(|piece_due| self.options.sync != SyncPolicy::Always && *due <= piece_due)
+            };
+            let sync_due = self.sync_due().filter(is_first);
+            match queue.take(&mut group, sync_due.or(piece_due).or_else(|| self.record_due())) {
+                WakeReason::LargeBody(body) => {
+                    self.large_bodies.push_back(body);
+                    continue;
+                }
                 WakeReason::Appends => self.commit(&group, on_synced)?,
                 WakeReason::Due if sync_due.is_some() => self.sync()?,
+                WakeReason::Due if piece_due.is_some() => {}
                 WakeReason::Due => self.record_sync(),
                 WakeReason::SyncRequests(requests) => {
                     self.sync()?;
@@ -200,7 +252,63 @@ impl LogWriter {
                 WakeReason::Stopped => return self.finish(),
             }
             group.clear();
+            if self.piece_due().is_some_and(|due| due <= Instant::now()) {
+                self.continue_large_body()?;
+            }
         }
+    }
+
+    /// Returns when the next piece of a large body can be written.
+    fn piece_due(&self) -> Option<Instant> {
+        let body = self.large_bodies.front()?;
+        let ends_segment = self.progress.is_none() && !self.active.has_room(room_for(&body.bytes));
+        Some(self.awaited_reference.filter(|_| ends_segment).map_or_else(Instant::now, |(_, until)| until))
+    }
+
+    /// Writes one piece of the first large body, and tells its sender if no more will follow.
+    fn continue_large_body(&mut self) -> Result<(), StorageError> {
+        let Some(body) = self.large_bodies.pop_front() else { return Ok(()) };
+        self.progress = self.write_piece(&body)?;
+        if self.progress.is_some() {
+            self.large_bodies.push_front(body);
+        } else {
+            (body.then)();
+        }
+        let unsynced_pieces = (self.active.end - self.active.synced_end) / self.table.piece_bytes() as u64;
+        let is_due = self.options.sync == SyncPolicy::Always && unsynced_pieces >= UNSYNCED_PIECES_MAX;
+        if is_due { self.sync() } else { Ok(()) }
+    }
+
+    /// Returns `None` if the body is complete, or if its segment has no place for the rest.
+    fn write_piece(&mut self, body: &LargeBody) -> Result<Option<Progress>, StorageError> {
+        // A connection that ends does not wait for the pieces.
+        if self.active.shared_bodies.contains_key(&body.number) {
+            return Ok(None);
+        }
+        if self.progress.is_none() && !self.active.has_room(room_for(&body.bytes)) {
+            self.roll(room_for(&body.bytes))?;
+        }
+        let segment = self.active.header.number;
+        let before = self.progress.unwrap_or(Progress { segment, written_bytes: 0, last_piece: 0 });
+        let written_bytes = body.bytes.len().min(before.written_bytes + self.table.piece_bytes());
+        let bytes = body.bytes.slice(before.written_bytes..written_bytes);
+        let piece = Append { index: before.last_piece, body: bytes, ..Append::default() };
+        let len = payload_len(&piece)?;
+        if before.segment != segment
+            || !self.active.has_room(RECORD_HEADER_LEN as u64 + record_size(len.into()))
+        {
+            return Ok(None);
+        }
+        let mut frame = self.begin_frame();
+        let last_piece = self.active.end + frame.len();
+        frame.push(&piece, len, Form::Piece);
+        self.write_frame(frame)?;
+        if written_bytes < body.bytes.len() {
+            return Ok(Some(Progress { segment, written_bytes, last_piece }));
+        }
+        self.active.shared_bodies.insert(body.number, last_piece);
+        self.awaited_reference = Some((body.number, Instant::now() + REFERENCE_WAIT));
+        Ok(None)
     }
 
     fn commit(&mut self, group: &[Vec<Append>], on_synced: &OnSynced) -> Result<(), StorageError> {
@@ -243,7 +351,7 @@ impl LogWriter {
         let mut frame = self.begin_frame();
         for append in group.iter().flatten() {
             let len = payload_len(append)?;
-            let sharing = sharing_of_body(append);
+            let sharing = sharing_of(&append.body);
             let reference = sharing.and_then(|sharing| {
                 let offset = *self.active.shared_bodies.get(&sharing.number)?;
                 Some(BodyReference {
@@ -255,6 +363,8 @@ impl LogWriter {
             if let Some(reference) = reference
                 && self.active.has_room(frame.len() + reference_size(append))
             {
+                self.awaited_reference.take_if(|(number, _)| sharing.is_some_and(|it| it.number == *number));
+                self.note_position(append, frame.len())?;
                 frame.push_reference(append, reference);
             } else {
                 let size = record_size(u64::from(len));
@@ -267,10 +377,8 @@ impl LogWriter {
                 if let Some(Sharing { number, .. }) = sharing {
                     self.active.shared_bodies.insert(number, self.active.end + frame.len());
                 }
-                if READABLE_SHARDS.contains(&append.shard) {
-                    self.note_position(append, frame.len())?;
-                }
-                frame.push(append, len);
+                self.note_position(append, frame.len())?;
+                frame.push(append, len, Form::Whole);
             }
             self.active.last_indexes.raise(append.shard, append.index);
             self.unreported.raise(append.shard, append.index);
@@ -281,6 +389,9 @@ impl LogWriter {
     /// Remembers the position of a readable record at `offset_in_frame` in the current frame.
     fn note_position(&mut self, append: &Append, offset_in_frame: u64) -> Result<(), StorageError> {
         let Append { shard, index, .. } = *append;
+        if !READABLE_SHARDS.contains(&shard) {
+            return Ok(());
+        }
         if let Some(last) = self.last_indexes.get(shard).filter(|last| *last >= index) {
             return Err(StorageError::IndexNotIncreasing { shard, index, last });
         }
@@ -405,9 +516,10 @@ fn report_failure(queue: &AppendQueue, on_failure: &Mutex<Option<OnFailure>>, er
     }
 }
 
-/// Returns the identity of a body that other records may contain too. Readable records are always complete.
-fn sharing_of_body(append: &Append) -> Option<Sharing> {
-    if READABLE_SHARDS.contains(&append.shard) { None } else { sharing_of(&append.body) }
+/// Returns the space for a large body, and for the records that will probably come between its pieces.
+fn room_for(body: &[u8]) -> u64 {
+    let bytes = body.len() as u64;
+    bytes + (bytes / 8).max(REFERENCES_BYTES.min(bytes))
 }
 
 fn payload_len(append: &Append) -> Result<u32, StorageError> {

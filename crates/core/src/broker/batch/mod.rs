@@ -12,9 +12,10 @@
 //! 18  u8   priority
 //! 19  u8   length of the exchange name
 //! 20  u8   length of the routing key
-//! 21  u16  for dead letters: number of copies of the message; for half messages: number of checks
+//! 21  u16  number of copies that dead-lettering has made of the message
 //! 23  u8   number of automatic deaths
 //! 24  u64  due time, Unix milliseconds: only with flag 2
+//! 32  u16  number of checks: only with flag 2, in a half message
 //! ..  exchange name, routing key, content header payload (verbatim), body
 //! ```
 
@@ -23,10 +24,12 @@ use bytes::Bytes;
 use crate::protocol::wire::short;
 
 pub(super) const FIXED_LENGTH: usize = 24;
-/// Maximum length of the part before the exchange name.
+/// Maximum length of the part before the exchange name, except in a half message.
 pub const PREFIX_BYTES_MAX: usize = FIXED_LENGTH + 8;
 /// Position of the number of copies.
 const COPIES: std::ops::Range<usize> = 21..23;
+/// Position of the number of checks.
+const CHECKS: std::ops::Range<usize> = 32..34;
 const PERSISTENT: u16 = 1;
 const HAS_DUE_TIME: u16 = 2;
 const HAS_PRIORITY: u16 = 4;
@@ -46,16 +49,10 @@ pub enum Role {
     Named = 1,
     /// A delayed message that replaces the other messages with its ID.
     Replacement = 2,
-    /// Request to remove the delayed messages with an ID.
-    Cancel = 3,
     /// A transactional message that is not committed yet. Its due time is that of the next check.
     Half = 4,
     /// A half message whose checks were not answered.
     InDoubt = 5,
-    /// Request to route a half message.
-    Commit = 6,
-    /// Request to delete a half message.
-    Rollback = 7,
     /// A delayed message that is a dead letter of a queue with `dead-letter-strategy: at-least-once`. It keeps that
     /// guarantee until it is in a queue again.
     AtLeastOnce = 8,
@@ -69,27 +66,25 @@ impl Role {
         match number {
             1 => Self::Named,
             2 => Self::Replacement,
-            3 => Self::Cancel,
             4 => Self::Half,
             5 => Self::InDoubt,
-            6 => Self::Commit,
-            7 => Self::Rollback,
             8 => Self::AtLeastOnce,
             11 => Self::Undeliverable,
             _ => Self::Message,
         }
     }
 
-    /// Whether the record changes a stored message and is not stored itself.
+    /// Whether the record is a half message.
     #[must_use]
-    pub fn is_request(self) -> bool {
-        matches!(self, Self::Cancel | Self::Commit | Self::Rollback)
+    #[inline]
+    pub fn is_transactional(self) -> bool {
+        matches!(self, Self::Half | Self::InDoubt)
     }
 
-    /// Whether the record belongs to a transactional message.
-    #[must_use]
-    pub fn is_transactional(self) -> bool {
-        matches!(self, Self::Half | Self::InDoubt | Self::Commit | Self::Rollback)
+    /// Returns the length of the fields that only a record with a due time has.
+    #[inline]
+    fn due_length(self) -> usize {
+        if self.is_transactional() { CHECKS.end - FIXED_LENGTH } else { 8 }
     }
 }
 
@@ -122,7 +117,7 @@ impl Message<'_> {
     #[must_use]
     #[inline]
     pub fn length(&self) -> usize {
-        let due_length = if self.due_at_ms.is_some() { 8 } else { 0 };
+        let due_length = if self.due_at_ms.is_some() { self.role.due_length() } else { 0 };
         let names = short(self.exchange).0.len() + short(self.routing_key).0.len();
         FIXED_LENGTH + due_length + names + self.header.len() + self.body.len()
     }
@@ -139,7 +134,7 @@ impl Message<'_> {
     }
 
     /// Appends the part of the record before the exchange name.
-    #[inline]
+    #[inline(always)]
     pub fn encode_prefix(&self, out: &mut Vec<u8>) {
         let length = self.length();
         let flags = u16::from(self.persistent) * PERSISTENT
@@ -147,20 +142,23 @@ impl Message<'_> {
             + u16::from(self.priority.is_some()) * HAS_PRIORITY
             + u16::from(self.may_be_duplicate) * MAY_BE_DUPLICATE
             + ((self.role as u16) << 8);
-        out.extend_from_slice(&to_u32(length).to_le_bytes());
-        out.extend_from_slice(&to_u32(self.header.len()).to_le_bytes());
-        out.extend_from_slice(&self.enqueued_ms.to_le_bytes());
-        out.extend_from_slice(&flags.to_le_bytes());
-        out.extend_from_slice(&[
+        let mut fixed = [0; FIXED_LENGTH];
+        fixed[..4].copy_from_slice(&to_u32(length).to_le_bytes());
+        fixed[4..8].copy_from_slice(&to_u32(self.header.len()).to_le_bytes());
+        fixed[8..16].copy_from_slice(&self.enqueued_ms.to_le_bytes());
+        fixed[16..18].copy_from_slice(&flags.to_le_bytes());
+        fixed[18..21].copy_from_slice(&[
             self.priority.unwrap_or(0),
             short(self.exchange).1,
             short(self.routing_key).1,
-            0,
-            0,
-            self.automatic_deaths,
         ]);
+        fixed[23] = self.automatic_deaths;
+        out.extend_from_slice(&fixed);
         if let Some(due_at_ms) = self.due_at_ms {
             out.extend_from_slice(&due_at_ms.to_le_bytes());
+            if self.role.is_transactional() {
+                out.extend_from_slice(&0_u16.to_le_bytes());
+            }
         }
     }
 }
@@ -216,6 +214,20 @@ pub fn copies(bytes: &[u8]) -> u32 {
 pub fn set_copies(record: &mut [u8], copies: u32) {
     if let Some(field) = record.get_mut(COPIES) {
         field.copy_from_slice(&u16::try_from(copies).unwrap_or(u16::MAX).to_le_bytes());
+    }
+}
+
+/// Returns how often the half message at the start of `bytes` was checked; `None` for other messages.
+#[must_use]
+pub fn checks(bytes: &[u8]) -> Option<u32> {
+    read(bytes).filter(|(message, _)| message.role.is_transactional() && message.due_at_ms.is_some())?;
+    Some(u16::from_le_bytes(*bytes.get(CHECKS)?.first_chunk()?).into())
+}
+
+/// Sets the number for [`checks`] if the record is a half message. It can hold 16 bits.
+pub fn set_checks(record: &mut [u8], count: u32) {
+    if checks(record).is_some() {
+        record[CHECKS].copy_from_slice(&u16::try_from(count).unwrap_or(u16::MAX).to_le_bytes());
     }
 }
 
@@ -279,8 +291,8 @@ pub fn read(bytes: &[u8]) -> Option<(Message<'_>, usize)> {
     let due_at_ms = if flags & HAS_DUE_TIME == 0 {
         None
     } else {
-        let (due, after) = rest.split_first_chunk::<8>()?;
-        rest = after;
+        let due = rest.first_chunk::<8>()?;
+        rest = rest.get(Role::from_number(head[17]).due_length()..)?;
         Some(u64::from_le_bytes(*due))
     };
     let (exchange, rest) = rest.split_at_checked(usize::from(head[19]))?;
@@ -354,7 +366,8 @@ pub fn summarize(bytes: &[u8]) -> Option<RecordSummary> {
 pub fn body_length(bytes: &[u8]) -> u32 {
     let Some((head, _)) = bytes.split_first_chunk::<FIXED_LENGTH>() else { return 0 };
     let flags = u16::from_le_bytes([head[16], head[17]]);
-    let due_length = if flags & HAS_DUE_TIME == 0 { 0 } else { 8 };
+    let due_length =
+        if flags & HAS_DUE_TIME == 0 { 0 } else { to_u32(Role::from_number(head[17]).due_length()) };
     let fixed = to_u32(FIXED_LENGTH) + due_length + u32::from(head[19]) + u32::from(head[20]);
     u32_at(head, 0).saturating_sub(fixed).saturating_sub(u32_at(head, 4))
 }

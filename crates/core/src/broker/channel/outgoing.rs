@@ -12,12 +12,18 @@ use crate::broker::queue::SeqRange;
 /// Publishes that are confirmed when a queue has stored their batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PendingConfirms {
-    pub channel: ChannelId,
-    /// Publish numbers.
+    /// The channel whose publish numbers these are. `None` if the sender has numbered the messages for its own use.
+    pub channel: Option<ChannelId>,
     pub ranges: Vec<SeqRange>,
 }
 
 impl PendingConfirms {
+    /// Returns the confirm of one publish in confirm mode.
+    #[must_use]
+    pub fn of_one(channel: ChannelId, number: u64) -> Self {
+        Self { channel: Some(channel), ranges: vec![(number, 1)] }
+    }
+
     /// Splits the publishes of a batch into accepted and rejected ones. `rejected` contains ranges of
     /// positions in the batch: the first and the count, in ascending order.
     #[must_use]
@@ -111,9 +117,10 @@ impl OpenBatch {
         Self { target, channel, records, count: 0, persistent: 0, ranges: Vec::new() }
     }
 
+    #[inline]
     fn close(self) -> ClosedBatch {
         let Self { target, channel, records, count, persistent, ranges } = self;
-        let confirm = (!ranges.is_empty()).then_some(PendingConfirms { channel, ranges });
+        let confirm = (!ranges.is_empty()).then_some(PendingConfirms { channel: Some(channel), ranges });
         ClosedBatch { target, batch: Batch::new(records, count, persistent), confirm }
     }
 }
@@ -208,6 +215,7 @@ impl OutgoingBatches {
         }
     }
 
+    #[inline]
     fn open_batch(&mut self, channel: ChannelId, target: TargetQueue) -> usize {
         let share = PREALLOCATED_BYTES_MAX / (self.open.len() + 1);
         let records = Vec::with_capacity(self.expected_bytes.min(share));
@@ -244,21 +252,19 @@ impl OutgoingBatches {
         }
     }
 
-    /// Closes all batches and returns them in the order in which they were opened.
-    pub fn close_all(&mut self) -> impl Iterator<Item = ClosedBatch> + '_ {
+    /// Closes all batches and passes them to `send` in the order in which they were opened.
+    pub fn close_all(&mut self, mut send: impl FnMut(ClosedBatch)) {
         self.bytes = 0;
         self.index_by_key.clear();
-        let shared = self.shared.take();
-        let all = self.open.iter().chain(shared.as_ref().map(|(_, open)| open));
+        let all = self.open.iter().chain(self.shared.as_ref().map(|(_, open)| open));
         let longest = all.map(|open| open.records.len()).max().unwrap_or(0);
         // Decays slowly, so that a few short batches do not force the next long one to grow step by step.
         self.expected_bytes = (longest + longest / 8).max(self.expected_bytes - self.expected_bytes / 8);
-        let shared = shared.into_iter().flat_map(|(route, open)| {
+        if let Some((route, open)) = self.shared.take() {
             let closed = open.close();
-            (0..route.len())
-                .filter_map(move |at| Some(ClosedBatch { target: *route.get(at)?, ..closed.clone() }))
-        });
-        shared.chain(self.open.drain(..).map(OpenBatch::close))
+            route.iter().for_each(|target| send(ClosedBatch { target: *target, ..closed.clone() }));
+        }
+        self.open.drain(..).map(OpenBatch::close).for_each(send);
     }
 }
 
@@ -269,6 +275,12 @@ mod tests {
     use std::collections::BTreeMap;
 
     const CHANNEL: ChannelId = ChannelId { number: 1, epoch: 1 };
+
+    fn close(outgoing: &mut OutgoingBatches) -> std::vec::IntoIter<ClosedBatch> {
+        let mut all = Vec::new();
+        outgoing.close_all(|closed| all.push(closed));
+        all.into_iter()
+    }
 
     proptest! {
         #[test]
@@ -288,8 +300,7 @@ mod tests {
                     }
                 }
                 prop_assert_eq!(outgoing.bytes(), publishes.len());
-                let accepted: Vec<_> = outgoing
-                    .close_all()
+                let accepted: Vec<_> = close(&mut outgoing)
                     .map(|closed| (closed.target.id.0, closed.batch.records.to_vec()))
                     .collect();
                 let expected: Vec<_> = expected.into_iter().map(|((id, _), records)| (id, records)).collect();
@@ -312,7 +323,7 @@ mod tests {
                 })
                 .collect();
             let count = unnumbered + u32::try_from(numbers.len()).unwrap();
-            let channel = ChannelId { number: 3, epoch: 4 };
+            let channel = Some(ChannelId { number: 3, epoch: 4 });
             let mut confirm = PendingConfirms { channel, ranges: Vec::new() };
             numbers.iter().for_each(|number| push_range(&mut confirm.ranges, (*number, 1)));
             // Adjacent runs are allowed.
@@ -357,7 +368,7 @@ mod tests {
                 route.iter().for_each(|target| expected.entry(target.id.0).or_default().push(at));
             }
             let mut accepted = BTreeMap::<u64, Vec<u8>>::new();
-            for closed in outgoing.close_all() {
+            for closed in close(&mut outgoing) {
                 let numbers = closed.confirm.into_iter().flat_map(|confirm| confirm.ranges);
                 let numbers: Vec<_> = numbers.flat_map(|(first, count)| first..first + count).collect();
                 prop_assert_eq!(
@@ -381,7 +392,7 @@ mod tests {
             outgoing.append_to_all(CHANNEL, &route, false, None, |records| records.push(7));
         }
         assert_eq!(outgoing.bytes(), 2);
-        let addresses: Vec<_> = outgoing.close_all().map(|closed| closed.batch.records.as_ptr()).collect();
+        let addresses: Vec<_> = close(&mut outgoing).map(|closed| closed.batch.records.as_ptr()).collect();
         assert!(addresses.len() == 3 && addresses.iter().all(|address| *address == addresses[0]));
     }
 
@@ -391,13 +402,13 @@ mod tests {
             |number| TargetQueue { shard: 0, id: QueueId(number), durable: false, drops_duplicates: false };
         let mut outgoing = OutgoingBatches::default();
         outgoing.append(CHANNEL, target(0), false, None, |records| records.resize(8 << 20, 0));
-        assert_eq!(outgoing.close_all().count(), 1);
+        assert_eq!(close(&mut outgoing).count(), 1);
         for number in 0..100 {
             outgoing.append(CHANNEL, target(number), false, None, |records| records.resize(100, 0));
         }
         let allocated: usize = outgoing.open.iter().map(|open| open.records.capacity()).sum();
         assert!(allocated < 2 << 20, "{allocated} bytes are allocated");
-        let with_excess = outgoing.close_all().filter(|closed| closed.batch.has_excess_capacity).count();
+        let with_excess = close(&mut outgoing).filter(|closed| closed.batch.has_excess_capacity).count();
         assert_eq!(with_excess, 100, "queues must copy these batches");
     }
 }

@@ -68,8 +68,7 @@ impl Queue {
         self.seal_for_spill();
         let mut writes = Vec::new();
         let (mut writing, mut timed) = (0, 0);
-        let candidates =
-            self.kind.stream_mut().map(|stream| stream.spill_candidates(&self.states, bytes_to_free));
+        let candidates = self.kind.spill_candidates(&self.states, bytes_to_free);
         for at in candidates.unwrap_or_else(|| self.spill_candidates(bytes_to_free)) {
             if self.states.store.hot_bytes().saturating_sub(writing) <= bytes_to_keep {
                 break;
@@ -158,14 +157,12 @@ impl Queue {
     }
 
     /// Returns the segments with the next messages. Segments that only contain withheld messages are skipped, and
-    /// so are those that wait for the end of a migration. Otherwise the segments after them would be loaded, dropped and
+    /// so are those that wait for older messages. Otherwise the segments after them would be loaded, dropped and
     /// loaded again without end.
     fn next_segments(&self) -> impl Iterator<Item = SegmentPosition> {
         let is_in_turn = |at: &SegmentPosition| {
             let (lane, segment) = (self.states.lanes().get(at.lane), self.states.store.get(*at));
-            let waits = self.options.migration == super::MigrationState::InProgress
-                && !self.options.is_migrated_lane(lane.base());
-            !waits
+            !self.options.must_lane_wait(lane.base())
                 && segment
                     .is_some_and(|it| it.next_alive(self.states.marks(lane).cursor.max(it.first())).is_some())
         };
@@ -217,6 +214,7 @@ impl Queue {
 
 impl MessageStates {
     /// Returns whether a segment is in memory. Requests its chunk if it is not.
+    #[inline]
     pub(super) fn ensure_hot(&mut self, at: SegmentPosition, effects: &mut Vec<Effect>) -> bool {
         let Some(segment) = self.store.get(at) else { return false };
         let is_hot = segment.is_hot();

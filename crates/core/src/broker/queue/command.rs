@@ -5,22 +5,19 @@
 
 use bytes::Bytes;
 
-use super::admission::Way;
+use super::deletion::pending_deletion::PendingDeletion;
+use super::incoming::admission::Way;
 use super::kinds::Kind;
-use super::pending_deletion::PendingDeletion;
 use super::store::{Change, StoreState};
 use super::{
-    CommitKey, ConsumerId, ConsumerSpec, DeathReason, DueMessages, Effect, GetReply, Options, Queue,
-    SeqRange, Settlement,
+    CommitKey, ConsumerId, ConsumerSpec, DeathReason, DueMessages, Effect, Options, Queue, SeqRange,
+    Settlement,
 };
 use crate::broker::batch::Batch;
 use crate::broker::deduplication::{Id, Lifetime};
 use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
 use crate::broker::trace::Event;
-
-/// A command expires no more messages when its log record has this size. Each check of a half message adds a copy.
-const LOGGED_BYTES_PER_STEP: usize = 16 << 20;
 
 /// Maximum number of messages that one command expires, counts or drops in addition to its own. This takes a
 /// fraction of a millisecond.
@@ -31,8 +28,6 @@ pub(super) const MESSAGES_PER_STEP: u64 = if crate::HAS_SMALL_LIMITS { 80 } else
 pub enum QueueCommand {
     /// Enqueue messages that a client has published.
     Enqueue(Batch),
-    /// Execute the one cancellation, commit or rollback in this batch, and report its [`crate::broker::named::Failure`].
-    Resolve(Batch),
     /// Enqueue dead letters. They are not checked for duplicates.
     EnqueueDeadLetters(Batch),
     /// Enqueue messages that an operator moves or copies. They never push out others.
@@ -129,7 +124,6 @@ impl QueueCommand {
     pub(super) fn new_messages(&mut self) -> Option<&mut Batch> {
         match self {
             Self::Enqueue(batch)
-            | Self::Resolve(batch)
             | Self::EnqueueDeadLetters(batch)
             | Self::EnqueueMoved(batch)
             | Self::EnqueueHalfMessage(batch, _)
@@ -147,7 +141,9 @@ impl Queue {
         let (start, is_tick) = (effects.len(), matches!(command, QueueCommand::Tick));
         self.begin_command(now_ms, effects);
         let arrived = command.new_messages().map(|batch| {
-            *batch = self.adapt_batch(std::mem::take(batch));
+            if self.options.stores_all() {
+                *batch = self.adapt_batch(std::mem::take(batch));
+            }
             u64::from(batch.count)
         });
         // Enqueuing serves consumers and expires messages by itself.
@@ -155,7 +151,10 @@ impl Queue {
             self.counters.messages.publish += count;
             self.expire(now_ms, effects);
         }
-        self.execute(command, now_ms, effects);
+        match self.kind {
+            Kind::Stream(_) => self.execute_in_stream(command, now_ms, effects),
+            _ => self.execute(command, now_ms, effects),
+        }
         if arrived.is_none() {
             self.expire(now_ms, effects);
             self.serve_consumers(effects);
@@ -183,7 +182,7 @@ impl Queue {
         result
     }
 
-    #[inline]
+    #[inline(always)]
     fn begin_command(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
         self.consumers.set_time(now_ms);
         if let Some(start) = self.pending_start.take() {
@@ -195,14 +194,14 @@ impl Queue {
     }
 
     /// Enforces the limits, and puts the log record before the effects of the command, which begin at `start`.
-    #[inline]
+    #[inline(always)]
     fn finish_command(&mut self, start: usize, arrived: u64, now_ms: u64, effects: &mut Vec<Effect>) {
         // The limits follow the deliveries, because they may be 0.
         if self.are_deliveries_recovering {
             self.is_enforcing_limits = true;
         } else if self.is_enforcing_limits || self.dead_letters.has_many(&self.states) {
             self.enforce_limits(arrived, effects);
-        } else {
+        } else if self.states.limits().must_drop(self.states.limited_count()) {
             self.drop_excess(u64::MAX, effects);
         }
         if self.has_pending_deletion() {
@@ -210,14 +209,18 @@ impl Queue {
         }
         // The chunk that a replay waits for may have been deleted.
         self.history_replays.advance(&mut self.states, effects);
-        self.dead_letters.continue_sending(&mut self.states, effects);
+        if self.dead_letters.has_pending() {
+            self.dead_letters.continue_sending(&mut self.states, effects);
+        }
         if self.has_features() {
             self.after_command(now_ms, effects);
         }
         if let Some(changes) = self.states.store.take_changes() {
             effects.insert(start, Effect::Log(changes));
         }
-        effects.extend(self.states.store.take_obsolete_chunks().into_iter().map(Effect::DeleteChunk));
+        if self.states.store.has_obsolete_chunks() {
+            effects.extend(self.states.store.take_obsolete_chunks().into_iter().map(Effect::DeleteChunk));
+        }
         self.drop_idle_lanes();
         if self.has_pending_deletion() {
             self.continue_deletion(now_ms, effects);
@@ -234,25 +237,28 @@ impl Queue {
     }
 
     /// Followers would not know which lanes their leader has dropped, and tenants plan with the numbers of theirs.
-    #[inline]
+    #[inline(always)]
     pub(super) fn drop_idle_lanes(&mut self) {
         if !self.options.replicated && self.states.store.layout().tenants.is_none() {
             self.states.store.drop_idle_lanes();
         }
     }
 
-    fn execute(&mut self, command: QueueCommand, now_ms: u64, effects: &mut Vec<Effect>) {
+    #[inline(always)]
+    pub(super) fn execute(&mut self, command: QueueCommand, now_ms: u64, effects: &mut Vec<Effect>) {
         use QueueCommand as Command;
         match command {
-            Command::Tick => {}
+            Command::Tick | Command::SkipOffsets(_) | Command::Synced => {}
             Command::Enqueue(batch) if self.options.is_delay_queue => {
-                self.enqueue_with_requests(batch, now_ms, effects);
+                self.enqueue_waiting(batch, now_ms, effects);
             }
-            Command::Resolve(request) => self.execute_request(request, None, now_ms, effects),
             Command::Enqueue(batch) => self.admit(Way::Publish, batch, 0, now_ms, effects),
             Command::EnqueueDeadLetters(batch) => self.admit(Way::DeadLetter, batch, 0, now_ms, effects),
             Command::EnqueueMoved(batch) => self.admit(Way::Job, batch, 0, now_ms, effects),
-            Command::EnqueueRestored(batch, offset) => self.enqueue_restored(batch, offset, now_ms, effects),
+            Command::EnqueueRestored(batch, None) => self.enqueue_restored(batch, now_ms, effects),
+            Command::EnqueueRestored(Batch { count, records, .. }, Some(_)) => {
+                effects.push(Effect::PublishRejected { position: 0, count, records });
+            }
             Command::EnqueueHalfMessage(batch, key) => {
                 self.enqueue_committed(Way::Commit, key, batch, now_ms, effects);
             }
@@ -262,7 +268,6 @@ impl Queue {
             Command::EnqueueMigrated(batch, requeues) => {
                 self.enqueue_migrated(&batch, requeues, now_ms, effects);
             }
-            Command::SkipOffsets(count) => drop(self.skip_offsets(count)),
             Command::Commit(number) => self.commit(number, now_ms, effects),
             Command::Abort(number) => self.abort(number),
             Command::Forwarded(number, target) => {
@@ -284,23 +289,11 @@ impl Queue {
             Command::ConsumerLost(consumer) => self.lose_consumer(consumer, now_ms),
             Command::RecoverDeliveries(..) if !self.are_deliveries_recovering => {}
             Command::RecoverDeliveries(consumer, ranges) => self.recover_deliveries(consumer, &ranges),
-            Command::DeliveriesRecovered => {
-                self.are_deliveries_recovering = false;
-                self.with_stream(|stream, queue| stream.elect_all(queue, now_ms));
-            }
+            Command::DeliveriesRecovered => self.are_deliveries_recovering = false,
             Command::ConsumersRecovered => self.finish_consumer_recovery(now_ms),
-            Command::Credit(consumer, bytes) => {
-                self.change_consumer(consumer, |all| all.credit(consumer, bytes));
-            }
-            Command::Resume(consumer) => self.change_consumer(consumer, |all| all.resume(consumer)),
-            Command::SetPrefetch(consumer, prefetch) => {
-                self.change_consumer(consumer, |all| all.set_prefetch(consumer, prefetch));
-            }
-            // Clients of a stream get an error for these two.
-            Command::Get { .. } if self.options.is_stream() => {
-                effects.push(Effect::ReplyToGet(GetReply::Empty));
-            }
-            Command::Purge if self.options.is_stream() => {}
+            Command::Credit(consumer, bytes) => self.consumers.credit(consumer, bytes),
+            Command::Resume(consumer) => self.consumers.resume(consumer),
+            Command::SetPrefetch(consumer, prefetch) => self.consumers.set_prefetch(consumer, prefetch),
             Command::Get { no_ack } => {
                 self.mark_used(now_ms);
                 self.consumers.push_get(no_ack);
@@ -316,7 +309,6 @@ impl Queue {
             Command::Close => self.states.store.record(&Change::Closed),
             Command::Touch => self.mark_used(now_ms),
             Command::SetOptions(options) => self.change_options(*options, now_ms),
-            Command::Synced => self.kind.stream_mut().into_iter().for_each(|stream| stream.synced()),
             Command::ResumeDeadLetters => self.dead_letters.resume(),
             Command::DeadLettered(seqs, exit) => self.settle_dead_letters(seqs, exit, effects),
             Command::SettleClaimed(seqs, exit) => self.settle_claimed(&seqs, exit),
@@ -327,60 +319,16 @@ impl Queue {
         }
     }
 
-    #[inline]
-    pub(super) fn settle(
-        &mut self,
-        kind: Settlement,
-        id: ConsumerId,
-        ranges: &[SeqRange],
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) {
-        if self.with_stream(|stream, queue| stream.settle(queue, id, ranges, kind, now_ms)).is_none() {
-            self.counters.messages.ack += self.settle_deliveries(kind, id, ranges, now_ms, effects);
-        }
-    }
-
-    fn add_consumer(&mut self, spec: ConsumerSpec, now_ms: u64, effects: &mut Vec<Effect>) {
-        let id = spec.id;
-        self.pending_deletion = None;
-        self.set_had_consumer(true);
-        if self.options.is_stream() {
-            self.with_stream(|stream, queue| stream.add_consumer(queue, spec, now_ms, effects));
-        } else {
-            self.consumers.add(spec);
-        }
-        self.consumers.recover_unacked(id, self.promised_by(id));
-    }
-
-    pub(super) fn cancel_consumer(&mut self, id: ConsumerId, now_ms: u64) {
-        if self.options.auto_delete && self.consumers.may_return(id) {
-            self.consumers.remove(id);
-            return self.await_consumer(now_ms);
-        }
-        let is_stream = self.with_stream(|stream, queue| stream.cancel(queue, id, now_ms)).is_some();
-        if !is_stream && self.consumers.cancel(id, &self.options) {
-            self.check_last_consumer(now_ms);
-        }
-    }
-
     fn finish_consumer_recovery(&mut self, now_ms: u64) {
         if self.consumers.finish_recovery() {
             self.check_last_consumer(now_ms);
         } else {
             self.begin_grace_period(now_ms);
         }
-        self.with_stream(|stream, queue| stream.elect_all(queue, now_ms));
-    }
-
-    /// Makes a change after which the consumer may be able to receive more.
-    #[inline]
-    fn change_consumer(&mut self, id: ConsumerId, change: impl FnOnce(&mut super::QueueConsumers)) {
-        change(&mut self.consumers);
-        self.kind.stream_mut().into_iter().for_each(|stream| stream.wake(id));
     }
 
     /// Removes the ready messages, and forgets all IDs, so that purged messages can be published again.
+    #[inline(never)]
     fn purge(&mut self) {
         if let Some(groups) = self.kind.groups() {
             groups.all_states_changed(&mut self.states);
@@ -389,6 +337,7 @@ impl Queue {
         self.forget_ids(0);
     }
 
+    #[inline(never)]
     fn settle_dead_letters(&mut self, seqs: Vec<u64>, exit: Exit, effects: &mut Vec<Effect>) {
         if exit == Exit::DeadLettered && self.options.settings().is_traced {
             for seq in seqs.iter().filter(|seq| self.states.withheld().contains(seq)) {
@@ -400,80 +349,22 @@ impl Queue {
 
     /// Returns when the queue needs the next [`QueueCommand::Tick`], Unix milliseconds.
     #[must_use]
+    #[inline]
     pub fn next_due_at_ms(&mut self) -> Option<u64> {
         if self.are_deliveries_recovering {
             return None;
         }
         if self.is_enforcing_limits && self.can_enforce_limits()
-            || self.dead_letters.can_continue(&self.states)
+            || self.dead_letters.has_pending() && self.dead_letters.can_continue(&self.states)
         {
             return Some(0);
         }
-        // The next dead letters are sent when others have arrived, not at a certain time.
-        let [next_in_memory, next_ttl] = if self.dead_letters.must_wait(&self.states) {
-            [None, None]
-        } else {
-            [self.states.due_times.first(), self.states.next_ttl_expiry(&self.options)]
-        };
-        let of_messages = [next_in_memory, next_ttl, self.states.retries().first()].into_iter().flatten();
-        let others =
-            [self.due_loading.next_load_ms(&self.states), self.unused_expiry_ms(), self.features_due_at_ms()];
-        of_messages.map(|(due_at_ms, _)| due_at_ms).chain(others.into_iter().flatten()).min()
-    }
-
-    /// Expires due messages, up to the limit for one step.
-    pub(super) fn expire(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        if self.are_deliveries_recovering {
-            return;
-        }
-        self.states.end_retries(now_ms, effects);
-        self.due_loading.add_loaded_messages(&mut self.states);
-        let mut left = MESSAGES_PER_STEP;
-        self.has_overdue_messages = false;
-        while let Some(due) = self.states.due_times.first().filter(|(due_at_ms, _)| *due_at_ms <= now_ms) {
-            if self.is_step_over(&mut left) {
-                break;
-            }
-            self.states.due_times.remove(due);
-            self.expire_ready(due.1, now_ms, effects);
-        }
-        while let Some((_, seq)) =
-            self.states.next_ttl_expiry(&self.options).filter(|(due_at_ms, _)| *due_at_ms <= now_ms)
-        {
-            if self.is_step_over(&mut left) {
-                break;
-            }
-            // The segment has only the arrival time of its first message. The chunk contains that of this
-            // message.
-            if self.states.store.position(seq).is_some_and(|at| self.states.ensure_hot(at, effects)) {
-                self.expire_ready(seq, now_ms, effects);
-            }
-        }
-        self.due_loading.request_due(&self.states, self.memory_pressure, now_ms, effects);
-        if self.unused_expiry_ms().is_some_and(|due_at_ms| due_at_ms <= now_ms) {
-            self.pending_deletion = Some(Box::new(PendingDeletion::new(Effect::QueueExpired)));
-        }
-    }
-
-    /// Whether the step has reached its limit. In that case overdue messages remain.
-    fn is_step_over(&mut self, left: &mut u64) -> bool {
-        let is_record_full = self.options.is_delay_queue
-            && left.is_multiple_of(8)
-            && *left < MESSAGES_PER_STEP
-            && self.states.store.unlogged_bytes() > LOGGED_BYTES_PER_STEP;
-        self.has_overdue_messages = *left == 0 || is_record_full || self.dead_letters.must_wait(&self.states);
-        *left = left.saturating_sub(1);
-        self.has_overdue_messages
-    }
-
-    fn unused_expiry_ms(&self) -> Option<u64> {
-        let expires_ms =
-            self.options.expires_ms.filter(|_| self.consumers.len() == 0 && !self.has_pending_deletion())?;
-        Some(self.last_used_ms.saturating_add(expires_ms))
+        if self.has_due_times() || self.has_features() { self.first_due_time_ms() } else { None }
     }
 
     /// Performs one step towards the new limits. It may also drop as many messages as have just arrived, so
     /// that publishers cannot outpace it.
+    #[inline(never)]
     fn enforce_limits(&mut self, arrived: u64, effects: &mut Vec<Effect>) {
         self.states.count_older_bodies(effects);
         if !self.dead_letters.must_wait(&self.states) {
@@ -492,6 +383,7 @@ impl Queue {
     }
 
     /// Drops messages in the order of delivery until the limits are met, but at most `max`.
+    #[inline(never)]
     fn drop_excess(&mut self, mut max: u64, effects: &mut Vec<Effect>) {
         while max > 0 && self.states.limits().must_drop(self.states.limited_count()) {
             let of_tenant =
@@ -518,7 +410,7 @@ impl Queue {
         }
     }
 
-    fn check_last_consumer(&mut self, now_ms: u64) {
+    pub(super) fn check_last_consumer(&mut self, now_ms: u64) {
         if self.consumers.len() == 0 {
             self.mark_used(now_ms);
             if self.options.auto_delete {
@@ -527,23 +419,8 @@ impl Queue {
         }
     }
 
-    /// Makes messages unacknowledged that the previous leader delivered to a consumer.
-    pub(super) fn recover_deliveries(&mut self, consumer: ConsumerId, ranges: &[SeqRange]) {
-        if self.with_stream(|stream, queue| stream.recover_deliveries(queue, consumer, ranges)).is_some() {
-            return;
-        }
-        for (first, length) in ranges {
-            for seq in self.states.recover_range(*first, first.saturating_add(*length)) {
-                self.kind.keyed_mut().into_iter().for_each(|keyed| keyed.recover_delivery(&self.states, seq));
-            }
-        }
-        self.consumers.recover_unacked(consumer, ranges.iter().map(|(_, length)| length).sum());
-    }
-
+    #[inline(never)]
     fn chunk_loaded(&mut self, first: u64, chunk: &Bytes, now_ms: u64, effects: &mut Vec<Effect>) {
-        if let Some(stream) = self.kind.stream_mut() {
-            stream.chunk_loaded(&mut self.states, first);
-        }
         let Some(at) = self.states.store.load_chunk(first, chunk) else {
             return self.states.store.chunk_lost(first);
         };

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::ConsumerId;
-use super::due_loading::DueRequest;
+use super::expiry::due_loading::DueRequest;
 use super::store::Changes;
 use crate::broker::batch::Batch;
 use crate::broker::exit::Exit;
@@ -12,7 +12,7 @@ use crate::broker::ids::QueueId;
 use crate::broker::trace;
 use crate::broker::undeliverable::{ObjectName, Reason};
 
-/// Reason for dead-lettering a message, as in `x-death` (RabbitMQ: Dead Letter Exchanges).
+/// Reason for which a message is transferred to other queues. The first four appear in `x-death` (RabbitMQ: Dead Letter Exchanges).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DeathReason {
     /// The time to live ended.
@@ -25,6 +25,10 @@ pub enum DeathReason {
     DeliveryLimit,
     /// The message was left in a queue that has expired. It is not dead-lettered before its time, but undeliverable.
     QueueExpired,
+    /// Its delay in an exchange has ended.
+    Due,
+    /// It was a half message, and its producer has committed it.
+    Committed,
 }
 
 impl DeathReason {
@@ -38,6 +42,8 @@ impl DeathReason {
             Self::MaxLength => Exit::DropHead,
             Self::DeliveryLimit => Exit::Undeliverable(Reason::DeliveryLimit),
             Self::QueueExpired => Exit::QueueDeleted,
+            Self::Due => Exit::Due,
+            Self::Committed => Exit::Committed,
         }
     }
 
@@ -49,6 +55,8 @@ impl DeathReason {
             Self::Rejected => "rejected",
             Self::MaxLength => "maxlen",
             Self::DeliveryLimit => "delivery_limit",
+            Self::Due => "due",
+            Self::Committed => "committed",
         }
     }
 }

@@ -7,13 +7,11 @@
 //! A queue that drops duplicates is never migrated. Its successor would accept publishes before it has the old IDs and
 //! sequence numbers, and could not tell which of them are repetitions.
 
-use super::priorities::split_by_priority;
-use super::store::{Change, base_of};
-use super::{Effect, Options, Queue};
+use super::incoming::priorities::split_by_priority;
 use crate::broker::batch::Batch;
-
-/// Each priority needs two lanes, so a queue with a higher maximum cannot be migrated.
-pub const MIGRATED_PRIORITY_MAX: u8 = u8::MAX / 2;
+use crate::broker::queue::ranks::{LaneUse, MIGRATED_PRIORITY_MAX};
+use crate::broker::queue::store::Change;
+use crate::broker::queue::{Effect, Options, Queue};
 
 /// Progress of a migration from another queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,18 +28,20 @@ pub enum MigrationState {
 }
 
 impl Options {
-    /// Returns the lowest message number of the lane for this priority.
     #[inline]
-    pub(super) fn lane_base(&self, priority: u8, is_migrated: bool) -> u64 {
-        match self.migration {
-            MigrationState::None | MigrationState::Replaced if self.priorities.is_none() => 0,
-            MigrationState::None | MigrationState::Replaced => base_of(priority),
-            _ => base_of(priority.min(MIGRATED_PRIORITY_MAX) * 2 + u8::from(is_migrated)),
-        }
+    pub(super) fn is_successor(&self) -> bool {
+        matches!(self.migration, MigrationState::InProgress | MigrationState::Complete)
     }
 
-    pub(super) fn is_migrated_lane(&self, base: u64) -> bool {
-        super::store::priority_of(base) % 2 == 1
+    /// Whether messages will arrive that must be delivered before those that were published to this queue.
+    #[inline]
+    pub(super) fn awaits_older_messages(&self) -> bool {
+        self.migration == MigrationState::InProgress
+    }
+
+    #[inline]
+    pub(super) fn is_replaced(&self) -> bool {
+        self.migration == MigrationState::Replaced
     }
 }
 
@@ -61,8 +61,10 @@ impl Queue {
         };
         let mut changes = Vec::new();
         for (priority, part) in parts {
-            let (first, count) =
-                (self.states.store.next_seq(self.options.lane_base(priority, true)), part.count.into());
+            let (first, count) = (
+                self.states.store.next_seq(self.options.lane_base(LaneUse::OfPredecessor(priority))),
+                part.count.into(),
+            );
             changes.push(Change::append(first, part));
             changes.extend((requeues > 0).then_some(Change::Requeued((first, count), requeues)));
         }
@@ -72,5 +74,15 @@ impl Queue {
         }
         self.on_added(&changes, false, effects);
         self.expire(now_ms, effects);
+    }
+
+    /// In a predecessor: leaves all messages to the migration.
+    #[cold]
+    pub(super) fn turn_clients_away(&mut self, effects: &mut Vec<Effect>) {
+        self.consumers.suspend_clients();
+        while self.consumers.next_get().is_some() {
+            self.answer_empty(effects);
+            self.consumers.pop_get();
+        }
     }
 }

@@ -4,119 +4,92 @@
 //! follower and a restart share. Everything else in this folder is the leader: it decides what to change, and keeps what
 //! needs no log, such as the consumers and which messages they have. It is derived from the store after each recovery.
 //!
-//! - `command`, `effect`: requests to the queue and to its caller; `operations`: requests of operators
+//! - `command`, `effect`: requests to the queue and to its caller; begin with [`Queue::apply`]
 //! - `options`: settings from the declaration and policies
 //! - `store`: the messages and tables; `recovery`: replays them, and makes the queue a leader
+//! - `states`: which messages are ready, unacknowledged or withheld; length limits
 //! - `kinds`: ordinary queues, groups and tenants, streams, and the queues of exchanges
-//!
-//! New messages:
-//!
-//! - `admission`: their checks; `duplicates`, `producers`: IDs and sequence numbers
-//! - `charges`: storage outside the queue that limits them
-//! - `publishing`, `priorities`: their lanes; `commits`: transactions; `migration`: messages of a predecessor
-//!
-//! Messages in the queue:
-//!
-//! - `states`: which are ready, unacknowledged or withheld; length limits
-//! - `consumers`, `turns`, `prefetch`: consumer capacity and order; `throttle`: rate limits
-//! - `settling`: what follows a delivery; `promises`: settlements that another place decides
-//! - `due_times`, `due_loading`: expiry, and loading from the cold store before it
-//! - `dead_letters`: sends dead letters in order; `pending_deletion`: an automatic deletion that waits for them
-//! - `grace_period`: the time for which a replicated auto-delete queue waits for lost consumers
-//! - `history_replay`: copies of all messages for new bindings
+//! - `incoming`: new messages; `transactions`: those of commits
+//! - `ranks`: the lane for each message; `migration`: a queue that replaces another one
+//! - `consumers`: their capacity and order, and their settlements
+//! - `expiry`: due times and dead letters; `deletion`: queues that delete themselves
 //! - `cold_storage`: which messages leave memory
-//! - `poison`: lets operators take a message that consumers return again and again
-//! - `browse`, `counters`, `sizes`: views for operators; `obstacles`, `pace`: why the queue does not drain
+//! - `history_replay`: copies of all messages for new bindings
+//! - `operators`: their requests and views
 //! - `invariants`: what must hold after each command
 
-mod admission;
-mod browse;
-mod charges;
 mod cold_storage;
 mod command;
-mod commits;
 mod consumers;
-mod counters;
-mod dead_letters;
-mod due_loading;
-mod due_times;
-mod duplicates;
+mod deletion;
 mod effect;
-mod grace_period;
+mod expiry;
 mod history_replay;
+mod incoming;
 #[cfg(any(test, all(debug_assertions, feature = "small-limits")))]
 mod invariants;
 mod kinds;
 mod migration;
-mod obstacles;
-mod operations;
+mod operators;
 mod options;
-mod pace;
-mod pending_deletion;
-mod poison;
-mod prefetch;
-mod priorities;
-mod producers;
-mod promises;
-mod publishing;
+mod ranks;
 mod recovery;
-mod settling;
-mod sizes;
 mod states;
 mod store;
 #[cfg(test)]
 mod tests;
-mod throttle;
-mod turns;
+mod transactions;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use super::ids::ConsumerId;
 pub use super::settlement::{CommitSettlement, Settlement};
-pub use browse::{
-    BrowsePage, BrowseRequest, BrowsedMessage, MessageState, RecordLocation, first_before_ends,
-    is_before_ends,
-};
-pub use charges::{Charges, Usage};
 pub use cold_storage::{MemoryPressure, SPILL_BYTES_MIN};
 pub use command::QueueCommand;
-pub use commits::{CommitPart, ForwardedPart, Forwards, PartRefusal, Reserved};
 pub use consumers::ConsumerSpec;
-pub use due_loading::{DueMessages, DueRequest};
+pub use consumers::prefetch::SharedPrefetch;
 pub use effect::{DeathReason, Delivery, DeliveryEntry, Effect, GetReply, Notice};
+pub use expiry::due_loading::{DueMessages, DueRequest};
+pub use incoming::charges::{Charges, Usage};
+pub use incoming::priorities::Priorities;
+pub use incoming::producers::{ProducerInfo, ProducerStats};
 pub use kinds::{
     FeatureStats, GroupInfo, GroupStats, OffsetInfo, StreamStats, TenantInfo, TenantStats, WaitingStats,
 };
-pub use migration::{MIGRATED_PRIORITY_MAX, MigrationState};
-pub use obstacles::{LastReader, MostRequeued, Obstacles, SlowestConsumer, WaitReason};
-pub use operations::{Operation, OperationResult};
+pub use migration::MigrationState;
+pub use operators::browse::{
+    BrowsePage, BrowseRequest, BrowsedMessage, MessageState, RecordLocation, first_before_ends,
+    is_before_ends,
+};
+pub use operators::obstacles::{LastReader, MostRequeued, Obstacles, SlowestConsumer, WaitReason};
+pub use operators::operations::{Operation, OperationResult};
+pub use operators::poison::{LOOP_REQUEUES_MIN, POISON_REQUEUES_MIN};
+pub use operators::sizes::Sizes;
 pub use options::Options;
-pub use poison::{LOOP_REQUEUES_MIN, POISON_REQUEUES_MIN};
-pub use prefetch::SharedPrefetch;
-pub use priorities::Priorities;
-pub use producers::{ProducerInfo, ProducerStats};
-pub use promises::TransactionId;
-pub use sizes::Sizes;
+pub use ranks::MIGRATED_PRIORITY_MAX;
 pub use states::Delivered;
 pub use store::{
     Changes, ChunkData, ChunkWrite, CommitKey, Digest, SeqRange, chunk_fits, join_parts, part_count, record,
     records_in_chunk,
 };
+pub use transactions::commits::{CommitPart, ForwardedPart, Forwards, PartRefusal, Reserved};
+pub use transactions::promises::TransactionId;
 
 use super::counts::MessageCounts;
 use super::exit::{Exit, MessageFlow};
-use commits::PendingCommit;
 use consumers::QueueConsumers;
-use counters::Counters;
-use dead_letters::DeadLetters;
-use due_loading::DueLoading;
+use deletion::pending_deletion::PendingDeletion;
+use expiry::dead_letters::DeadLetters;
+use expiry::due_loading::DueLoading;
 use history_replay::HistoryReplays;
+use incoming::producers::ProducerWatch;
 use kinds::Kind;
-use pending_deletion::PendingDeletion;
-use producers::ProducerWatch;
+use operators::counters::Counters;
 use recovery::Start;
 use states::MessageStates;
-use store::Store;
+use store::{Change, Store};
+use transactions::commits::PendingCommit;
 
 /// Consumer ID for messages that were fetched with `basic.get`. The server of a remote or replicated queue replaces it
 /// with other IDs. A queue treats all IDs alike that belong to none of its consumers.
@@ -139,9 +112,9 @@ pub struct Queue {
     producers: Option<Box<ProducerWatch>>,
     /// Transactions that are decided and wait for the log, the oldest first.
     commits: Vec<PendingCommit>,
-    /// Reused buffer for deliveries.
-    served_slots: Vec<usize>,
-    poison: Option<Box<poison::PoisonClaims>>,
+    /// Present after the first message.
+    scratch: Option<Box<Scratch>>,
+    poison: Option<Box<operators::poison::PoisonClaims>>,
     last_used_ms: u64,
     pending_deletion: Option<Box<PendingDeletion>>,
     /// Memory pressure at the last call of [`Self::spill`].
@@ -157,6 +130,17 @@ pub struct Queue {
     pending_start: Option<Start>,
     /// The options ask for a layout that must wait until the queue is empty.
     is_layout_waiting: bool,
+}
+
+/// Memory that has content only during a command.
+#[derive(Debug, Default)]
+struct Scratch {
+    /// The changes that add messages.
+    added: Vec<Change>,
+    /// While new messages are offered to consumers: the number after the last one, and their records.
+    arriving: Option<(u64, Bytes)>,
+    /// The slots of the consumers that have got messages.
+    served_slots: Vec<usize>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -184,7 +168,7 @@ impl Queue {
     fn lead(mut store: Store, options: Options, delivered: Option<&Delivered>, now_ms: u64) -> Self {
         store.begin_leading(options.durable, now_ms);
         let states = MessageStates::new(store, &options, delivered, now_ms);
-        let are_tokens_in_doubt = options.migration != MigrationState::None && !states.store.has_tables();
+        let are_tokens_in_doubt = options.is_successor() && !states.store.has_tables();
         let pending_start = Some(Start { are_tokens_in_doubt });
         let mut queue = Self { states, last_used_ms: now_ms, pending_start, ..Self::default() };
         queue.consumers.set_single_active(options.single_active_consumer, options.is_quorum);
@@ -271,35 +255,6 @@ impl Queue {
     #[must_use]
     pub fn consumer_ids(&self) -> Vec<ConsumerId> {
         self.consumers.ids()
-    }
-
-    /// Whether a new consumer is allowed (AMQP 0-9-1, basic.consume, exclusive).
-    #[must_use]
-    pub fn may_consume(&self, exclusive: bool) -> bool {
-        let others = self.consumers.len() > 0;
-        self.options.is_stream()
-            || !(self.consumers.has_exclusive()
-                || exclusive && (others || self.options.single_active_consumer))
-    }
-
-    /// Whether a new consumer has the same partition index as those that it takes turns with, or like them none.
-    #[must_use]
-    pub fn fits_partition(&self, spec: &ConsumerSpec) -> bool {
-        let peer = match (self.kind.stream(), spec.stream.as_ref().and_then(|stream| stream.name.as_deref()))
-        {
-            (Some(stream), Some(name)) => stream.first_member(name),
-            _ if self.options.is_stream() => None,
-            _ => self.consumers.paces().next().map(|(id, ..)| id),
-        };
-        let index = |spec: &ConsumerSpec| spec.partition.as_ref().map(|partition| partition.index);
-        spec.is_recovered
-            || peer.and_then(|id| self.consumers.spec(id)).is_none_or(|peer| index(peer) == index(spec))
-    }
-
-    /// Returns the named consumers of a stream that wait behind others.
-    #[must_use]
-    pub fn standby_consumers(&self) -> Vec<ConsumerId> {
-        self.kind.stream().map(|stream| stream.standby_readers().collect()).unwrap_or_default()
     }
 
     /// Returns the active consumer of a queue with a single active consumer.
@@ -412,5 +367,10 @@ impl Queue {
     #[inline]
     fn has_ready_consumer(&self) -> bool {
         self.consumers.any_ready(&self.options)
+    }
+
+    #[inline]
+    fn scratch(&mut self) -> &mut Scratch {
+        self.scratch.get_or_insert_default()
     }
 }

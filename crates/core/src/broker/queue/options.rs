@@ -99,6 +99,6 @@ impl Options {
     /// RabbitMQ adds no header, and consumers that publish a message again would pass it on. A migration needs the counts.
     #[inline]
     pub(super) fn shows_requeues(&self) -> bool {
-        self.delivery_limit.is_some() || self.retry.is_some() || self.migration == MigrationState::Replaced
+        self.delivery_limit.is_some() || self.retry.is_some() || self.is_replaced()
     }
 }

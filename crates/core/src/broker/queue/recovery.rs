@@ -145,11 +145,7 @@ impl Queue {
         self.configure_throttle(now_ms);
         self.configure_kind(now_ms);
         self.configure_producers(now_ms);
-        // Promises come between the readers and the election, which removes a reader without unacknowledged messages. Its
-        // promised jobs would then go to the next consumer.
-        self.with_stream(|stream, queue| stream.restore_readers(&queue.states));
-        self.restore_promises();
-        self.with_stream(|stream, queue| stream.elect_all(queue, now_ms));
+        self.restore_holders(now_ms);
     }
 
     /// Returns the numbers of the unsettled, persistent messages of a chunk with this descriptor.
@@ -167,21 +163,6 @@ impl Queue {
     /// Removes the numbers of all messages that a recovering queue has got from chunks or the log.
     pub fn remove_recovered(&self, seqs: &mut SeqSet) {
         self.states.store.segments().for_each(|segment| seqs.remove(segment.first(), segment.end(), drop));
-    }
-
-    /// Whether the recovered state is that of a stream. This is known without the declaration.
-    #[must_use]
-    pub fn has_stream_state(&self) -> bool {
-        self.states.store.layout().is_stream
-    }
-
-    /// Leaves `count` offsets of a recovered stream unused. Returns the offset of its next message, or `None` if the
-    /// queue is no stream.
-    pub fn skip_offsets(&mut self, count: u64) -> Option<u64> {
-        let initial = self.options.settings().stream?.initial_offset;
-        let next = self.states.store.next_seq(0).max(initial).saturating_add(count);
-        self.states.store.record(&Change::SkipTo(next));
-        Some(next)
     }
 
     /// Starts the recovery of deliveries, which ends with [`super::QueueCommand::DeliveriesRecovered`].

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use crate::broker::ids::{ConnectionId, Home, NodeId, QueueId, node_of};
 
-use super::queues::Queues;
 use super::{Outcome, QueueEntry, Topology};
 
 impl Topology {
@@ -43,22 +42,6 @@ impl Topology {
         let is_there = |queue: &QueueEntry| queue.home == Home::Node(node);
         let outcome = self.migrate(|queues| queues.forget_predecessors(is_there));
         self.remove_queues(self.queue_ids_where(is_there), outcome)
-    }
-
-    /// Executes a step of migrations, and lets the names of the queues refer to the resulting successors.
-    pub(super) fn migrate(&mut self, step: impl FnOnce(&mut Queues) -> Outcome) -> Outcome {
-        let outcome = step(&mut self.queues);
-        self.version += u64::from(outcome.created);
-        let queues = outcome.new_queues.iter().chain(&outcome.changed_queues);
-        for successor in queues.filter(|queue| queue.successor.is_none()) {
-            if let Some(vhost) = self.vhosts.get_mut(&successor.vhost) {
-                vhost.replace_queue(successor);
-                if outcome.created {
-                    vhost.version = self.version;
-                }
-            }
-        }
-        outcome
     }
 
     /// Removes queues and adds that to `outcome`.

@@ -87,13 +87,6 @@ impl Topology {
         self.vhosts.contains_key(name)
     }
 
-    /// Returns the successor of a queue, if it has one. Messages that were routed before the migration go
-    /// there.
-    #[must_use]
-    pub fn successor_of(&self, id: QueueId) -> Option<&Arc<QueueEntry>> {
-        self.queues.get(self.queues.get(id)?.successor?)
-    }
-
     /// Finds a queue that `owner` may use.
     ///
     /// # Errors

@@ -10,10 +10,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::Topology;
 use super::queues::{Queues, is_replicated};
 use super::{Change, Outcome, QueueEntry};
 use crate::broker::arguments::QueueSettings;
 use crate::broker::ids::{Home, NodeId, QueueId};
+use crate::broker::queue;
 use crate::broker::queue::MIGRATED_PRIORITY_MAX;
 
 /// State of a successor's migration.
@@ -30,6 +32,23 @@ impl QueueEntry {
     #[must_use]
     pub fn needs_migration(&self) -> bool {
         self.lacks_replicas() && self.migration_obstacle().is_none()
+    }
+
+    /// Returns whether this is a successor that does not have all messages of its predecessor yet.
+    #[must_use]
+    pub fn awaits_older_messages(&self) -> bool {
+        self.migration_state() == queue::MigrationState::InProgress
+    }
+
+    /// Returns the queue's part in a migration.
+    #[must_use]
+    pub fn migration_state(&self) -> queue::MigrationState {
+        match self.migration {
+            None if self.successor.is_some() => queue::MigrationState::Replaced,
+            None => queue::MigrationState::None,
+            Some(migration) if migration.is_complete => queue::MigrationState::Complete,
+            Some(_) => queue::MigrationState::InProgress,
+        }
     }
 
     fn lacks_replicas(&self) -> bool {
@@ -102,6 +121,37 @@ impl QueueEntry {
             successor: Some(self.id),
             ..self.clone()
         }))
+    }
+}
+
+impl Topology {
+    /// Executes a step of migrations, and lets the names of the queues refer to the resulting successors.
+    pub(super) fn migrate(&mut self, step: impl FnOnce(&mut Queues) -> Outcome) -> Outcome {
+        let outcome = step(&mut self.queues);
+        self.version += u64::from(outcome.created);
+        let queues = outcome.new_queues.iter().chain(&outcome.changed_queues);
+        for successor in queues.filter(|queue| queue.successor.is_none()) {
+            if let Some(vhost) = self.vhosts.get_mut(&successor.vhost) {
+                vhost.replace_queue(successor);
+                if outcome.created {
+                    vhost.version = self.version;
+                }
+            }
+        }
+        outcome
+    }
+
+    /// Returns the successor of a queue, if it has one. Messages that were routed before the migration go
+    /// there.
+    #[must_use]
+    pub fn successor_of(&self, id: QueueId) -> Option<&Arc<QueueEntry>> {
+        self.queues.get(self.queues.get(id)?.successor?)
+    }
+
+    /// Returns the predecessor of a queue, unless it has none or has lost it with its node.
+    #[must_use]
+    pub fn predecessor_of(&self, queue: &QueueEntry) -> Option<&Arc<QueueEntry>> {
+        self.queues.predecessor(queue)
     }
 }
 

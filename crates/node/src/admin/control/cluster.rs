@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use tokio::sync::oneshot;
 use warren_core::broker::ids::{GroupId, NodeId};
@@ -14,8 +13,6 @@ use crate::cluster::inputs::ManagerInput;
 use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
 use crate::cluster::manager::cluster_status::{ClusterStatus, NodeStatus};
 use crate::cluster::upgrade;
-
-const MAJORITY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Handle for the cluster's status and commands.
 pub struct ClusterAdmin {
@@ -44,9 +41,7 @@ impl ClusterAdmin {
 
     /// Waits until this node has contact with a majority and knows all declarations, or is stopping.
     pub async fn wait_for_majority(&self) {
-        while !self.shared.is_up_to_date(self.shared.clock.now_ms()) && !self.shared.is_stopping() {
-            tokio::time::sleep(MAJORITY_POLL_INTERVAL).await;
-        }
+        let _ = self.shared.up_to_date().await;
     }
 
     /// Returns whether this node knows all declarations that were confirmed so far.

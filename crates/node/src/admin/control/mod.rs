@@ -30,7 +30,7 @@ use warren_core::protocol::reply_code::ReplyCode;
 use warren_machine::task;
 
 use super::logging::Logging;
-use super::message_jobs::handle::Messages;
+use super::messages::handle::Messages;
 use super::testing::TestControl;
 use crate::admin::Admin;
 use crate::base::events::topology::INTERNAL_USER;
@@ -193,7 +193,11 @@ impl Control {
     #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
     async fn apply_unchanged(&self, command: Command) -> Result<bool, ControlError> {
         let turn = self.admin.policy_turns.wait(&command).await;
-        policies::check_match_time(&self.shared, &command)?;
+        policies::check_match_time(
+            &self.shared.topology(),
+            self.shared.config.limits.policy_match_ms,
+            &command,
+        )?;
         let trace_stream = policies::missing_trace_stream(&command, &self.topology());
         // A request that is refused for lack of disk space must not have changed the policy.
         if let Some(stream) = &trace_stream {

@@ -12,7 +12,6 @@ use warren_core::broker::trace;
 use warren_machine::time::thread_cpu_time;
 
 use super::{Control, ControlError, QueueSpec};
-use crate::base::shared::Shared;
 use crate::lock;
 
 /// Matches of a name with a pattern between two checks of the time.
@@ -59,14 +58,17 @@ impl PolicyTurns {
 ///
 /// # Errors
 /// Names the limit, and the first name that takes too long by itself.
-pub(super) fn check_match_time(shared: &Shared, command: &Command) -> Result<(), ControlError> {
+pub(super) fn check_match_time(
+    topology: &Topology,
+    limit_ms: u64,
+    command: &Command,
+) -> Result<(), ControlError> {
     let (Command::SetPolicy { vhost, scope, name, .. } | Command::ClearPolicy { vhost, scope, name }) =
         command
     else {
         return Ok(());
     };
-    let limit_ms = shared.config.limits.policy_match_ms;
-    let (mut policies, objects) = shared.topology().policy_matches(vhost, *scope);
+    let (mut policies, objects) = topology.policy_matches(vhost, *scope);
     policies.remove(name);
     if let Command::SetPolicy { spec, .. } = command {
         // The faults of the policy are reported when the command is applied.
@@ -138,7 +140,8 @@ impl Control {
     ) -> Result<PolicyPreview, ControlError> {
         let policy = Policy::new(name, scope, spec.clone())?;
         check_match_time(
-            &self.shared,
+            &self.shared.topology(),
+            self.shared.config.limits.policy_match_ms,
             &Command::SetPolicy { vhost: vhost.to_owned(), scope, name: name.to_owned(), spec },
         )?;
         let (policies, objects) = self.shared.topology().policy_matches(vhost, scope);

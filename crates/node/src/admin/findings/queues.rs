@@ -66,7 +66,7 @@ const FORECAST_MS_MAX: u64 = 30 * 24 * 3_600_000;
 pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, report: &mut Report) {
     let dead_letter_targets = LazyCell::new(|| dead_letter_targets(topology, budgets));
     let shovel_sources = shovel_sources(topology);
-    for entry in topology.named_queues().filter(|entry| entry.migration.is_some_and(|it| !it.is_complete)) {
+    for entry in topology.named_queues().filter(|entry| entry.awaits_older_messages()) {
         report.add(FindingKind::SlowMigration, queue(entry), "", || slow_migration(entry));
     }
     for surveyed in &survey.queues {

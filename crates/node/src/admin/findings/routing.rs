@@ -13,7 +13,7 @@ use super::budget::{Budget, Budgets};
 use super::report::{Advice, Report, messages, queue};
 use super::survey::{Survey, SurveyedQueue, unrouted};
 use super::{FindingKind, ObjectType};
-use crate::admin::message_jobs::undeliverable::UndeliverableGroup;
+use crate::admin::messages::undeliverable::UndeliverableGroup;
 use crate::base::statistics::episodes::Episode;
 
 /// The way of a message that depends on its headers cannot be tried again, so only recent ones count.

@@ -8,7 +8,7 @@ use warren_core::broker::queue::{ConsumerId, FeatureStats, Obstacles};
 use warren_core::broker::topology::QueueEntry;
 use warren_core::broker::undeliverable::Reason;
 
-use crate::admin::message_jobs::undeliverable::UndeliverableGroup;
+use crate::admin::messages::undeliverable::UndeliverableGroup;
 use crate::base::statistics::episodes::{Episode, Habits};
 use crate::base::statistics::registry::ExchangeKey;
 use crate::base::statistics::{ConsumerDetails, NodeStats, QueueStats, RecentKeys};

@@ -18,6 +18,8 @@ use warren_core::broker::topology::QueueEntry;
 
 use super::inputs::ShardInput;
 use super::requests::Leadership;
+use crate::base::clock::Clock;
+use crate::base::signal::Signal;
 use crate::lock;
 use members::ClusterMembers;
 
@@ -34,6 +36,7 @@ pub(crate) struct ClusterState {
     groups: Box<dyn LocalGroups>,
     /// Until this time, Unix milliseconds, this node knows all metadata whose declaration was confirmed.
     up_to_date_until_ms: AtomicU64,
+    renewed: Signal,
     is_applying: AtomicBool,
     members: ArcSwap<ClusterMembers>,
     /// For each remote mailbox, whether too many dead letters wait for its leader or home node. If so,
@@ -56,6 +59,7 @@ impl ClusterState {
         Self {
             groups,
             up_to_date_until_ms: AtomicU64::new(0),
+            renewed: Signal::default(),
             is_applying: AtomicBool::new(false),
             members: ArcSwap::default(),
             dead_letter_backlogs: (0..layout.mailbox_count()).map(|_| AtomicBool::new(false)).collect(),
@@ -102,6 +106,11 @@ impl ClusterState {
         now_ms < self.up_to_date_until_ms()
     }
 
+    /// Waits until this node knows all metadata whose declaration was confirmed.
+    pub(crate) async fn up_to_date(&self, clock: &Clock) {
+        self.renewed.until(|| self.is_up_to_date(clock.now_ms())).await;
+    }
+
     pub(crate) fn up_to_date_until_ms(&self) -> u64 {
         self.up_to_date_until_ms.load(Ordering::Acquire)
     }
@@ -109,6 +118,7 @@ impl ClusterState {
     /// Only the metadata task may call this.
     pub(crate) fn set_up_to_date_until_ms(&self, until_ms: u64) {
         self.up_to_date_until_ms.store(until_ms, Ordering::Release);
+        self.renewed.raise();
     }
 
     /// Returns whether this node is busy with committed changes of the metadata.

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
+use crate::base::signal::Signal;
 use crate::lock;
 
 /// Value of [`SlotState::number`] while the connection is protected.
@@ -18,6 +19,7 @@ const PROTECTED: u64 = 0;
 pub(crate) struct ConnectionSlots {
     max: usize,
     table: Mutex<SlotTable>,
+    freed: Signal,
 }
 
 #[derive(Debug, Default)]
@@ -50,7 +52,7 @@ pub struct ConnectionSlot {
 
 impl ConnectionSlots {
     pub(crate) fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { max, table: Mutex::default() })
+        Arc::new(Self { max, table: Mutex::default(), freed: Signal::default() })
     }
 
     /// Takes a place for a new connection. Returns `None` if all places belong to protected connections.
@@ -71,6 +73,11 @@ impl ConnectionSlots {
     /// Returns whether there are no connections.
     pub(crate) fn is_empty(&self) -> bool {
         lock(&self.table).used == 0
+    }
+
+    /// Waits until there are no connections.
+    pub(crate) async fn emptied(&self) {
+        self.freed.until(|| self.is_empty()).await;
     }
 }
 
@@ -151,6 +158,7 @@ impl Drop for ConnectionSlot {
         // The place of a replaced connection already belongs to another one.
         if number == PROTECTED || table.replaceable.remove(&number).is_some() {
             table.used -= 1;
+            self.slots.freed.raise();
         }
     }
 }

@@ -18,7 +18,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use warren_core::broker::ids::{NodeId, TargetQueue};
@@ -27,14 +26,13 @@ use warren_storage::shared_buffers::{SHARED_CHUNK_BYTES, SHARING_QUEUES_MIN, sha
 
 use super::resource_alarm::Resource;
 use crate::base::shared::Shared;
+use crate::base::signal::Signal;
 use crate::lock;
 
 /// A message is written to the log, and to the cold store before the log is released.
 const WRITES_PER_COPY: u64 = 2;
 /// See [`margin_bytes`].
 const MARGIN_BYTES_MAX: u64 = 128 << 20;
-/// Interval at which a task that waits for room looks again.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A client's work that needs less than this is never refused. The alarms limit it, and their margin is far larger.
 const CHECKED_BYTES_MIN: u64 = 1 << 20;
 /// Number of the monitor's checks after which an idle disk of any node has been measured with a batch.
@@ -54,6 +52,7 @@ pub(crate) struct DiskBudget {
     rooms: Mutex<BTreeMap<NodeId, u64>>,
     /// The free space on the own disk that no checkpoint needs, minus what was admitted since its measurement.
     unclaimed_bytes: AtomicU64,
+    measured: Signal,
 }
 
 impl Default for DiskBudget {
@@ -65,6 +64,7 @@ impl Default for DiskBudget {
             returned_bytes: 0.into(),
             rooms: Mutex::default(),
             unclaimed_bytes: u64::MAX.into(),
+            measured: Signal::default(),
         }
     }
 }
@@ -85,6 +85,7 @@ impl DiskBudget {
         let smallest = rooms.values().copied().fold(room_bytes, u64::min);
         self.budget_bytes.store(smallest / (rooms.len() as u64 + 1), Ordering::Relaxed);
         self.unclaimed_bytes.store(unclaimed_bytes, Ordering::Relaxed);
+        self.measured.raise();
     }
 
     /// Whether the own disk has room for what a checkpoint writes before it releases the log.
@@ -119,9 +120,7 @@ impl DiskBudget {
 
     /// Waits until [`Self::has_room_for`] holds.
     pub(crate) async fn room_available(&self, copied_bytes: u64) {
-        while !self.has_room_for(copied_bytes) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        self.measured.until(|| self.has_room_for(copied_bytes)).await;
     }
 
     /// Like [`Self::has_room_for`], for work that the alarms stop too.
@@ -214,6 +213,7 @@ impl Returns {
             bytes = bytes.min((newly_logged * WRITES_PER_COPY).max(bytes / RETURNED_FRACTION_MIN));
         }
         budget.returned_bytes.fetch_add(bytes, Ordering::Relaxed);
+        budget.measured.raise();
     }
 }
 

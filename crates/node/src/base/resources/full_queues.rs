@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::maps::Set;
 
+use crate::base::signal::Signal;
 use crate::lock;
 
 /// The full queues of all shards of this node.
@@ -15,11 +16,16 @@ pub(crate) struct FullQueues {
     /// Number of full queues, by the lowest byte of their ID. Publishers check each batch, and those to other queues
     /// should not need the lock.
     counts: [AtomicUsize; 256],
+    relieved: Signal,
 }
 
 impl Default for FullQueues {
     fn default() -> Self {
-        Self { ids: Mutex::default(), counts: [const { AtomicUsize::new(0) }; 256] }
+        Self {
+            ids: Mutex::default(),
+            counts: [const { AtomicUsize::new(0) }; 256],
+            relieved: Signal::default(),
+        }
     }
 }
 
@@ -31,12 +37,17 @@ impl FullQueues {
             self.count(id).fetch_add(1, Ordering::Relaxed);
         } else if !is_full && ids.remove(&id) {
             self.count(id).fetch_sub(1, Ordering::Relaxed);
+            self.relieved.raise();
         }
     }
 
     #[inline]
     pub(crate) fn contains(&self, id: QueueId) -> bool {
         self.count(id).load(Ordering::Relaxed) > 0 && lock(&self.ids).contains(&id)
+    }
+
+    pub(crate) async fn capacity_available(&self, id: QueueId) {
+        self.relieved.until(|| !self.contains(id)).await;
     }
 
     #[inline]

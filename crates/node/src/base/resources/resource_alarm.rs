@@ -11,6 +11,7 @@ use warren_core::broker::ids::NodeId;
 use crate::base::events::emit::text;
 use crate::base::inputs::ClientInput;
 use crate::base::shared::Shared;
+use crate::base::signal::Signal;
 use crate::lock;
 
 /// An alarm ends when the value is better than its limit by a sixteenth, or by this if less. This avoids
@@ -49,6 +50,7 @@ pub(crate) struct ResourceAlarms {
     missing_majorities: Mutex<usize>,
     /// The alarms of other nodes.
     full_nodes: Mutex<BTreeSet<(Resource, NodeId)>>,
+    cleared: Signal,
 }
 
 impl ResourceAlarms {
@@ -56,6 +58,11 @@ impl ResourceAlarms {
     #[inline]
     pub(crate) fn any_active(&self) -> bool {
         self.bits.load(Ordering::Acquire) != 0
+    }
+
+    /// Waits until no alarm is on.
+    pub(crate) async fn cleared(&self) {
+        self.cleared.until(|| !self.any_active()).await;
     }
 
     /// Returns whether an alarm is on that may last for hours. That of the disk budget ends when the disks have caught up.
@@ -97,7 +104,11 @@ impl ResourceAlarms {
         } else {
             self.bits.fetch_and(!bit, Ordering::AcqRel)
         };
-        !on && before == bit
+        let was_last = !on && before == bit;
+        if was_last {
+            self.cleared.raise();
+        }
+        was_last
     }
 
     /// Counts a group that lost or regained its majority. Returns true if this ended the last alarm.

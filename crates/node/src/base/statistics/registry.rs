@@ -489,7 +489,7 @@ impl Statistics {
             DeathReason::Rejected => &mut counts.rejected,
             DeathReason::Expired => &mut counts.expired,
             DeathReason::DeliveryLimit => &mut counts.delivery_limit,
-            DeathReason::QueueExpired => return,
+            DeathReason::QueueExpired | DeathReason::Due | DeathReason::Committed => return,
         } = count;
         self.deaths.add(counts.to_array());
     }

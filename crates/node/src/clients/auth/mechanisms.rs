@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use warren_config::CertificateUser;
+use warren_config::Config;
 
 use super::login::{authenticate, authenticate_without_password};
 use super::{Identity, LoginError, LoginProtocol};
-use crate::base::shared::Shared;
 use crate::clients::Clients;
 use crate::clients::client_endpoint::ClientEndpoint;
 
@@ -17,11 +17,11 @@ const ANONYMOUS: &str = "ANONYMOUS";
 
 /// Returns the mechanisms that a client may use in addition to user name and password.
 pub(crate) fn additional_mechanisms(
-    shared: &Shared,
+    config: &Config,
     endpoint: &ClientEndpoint,
 ) -> impl Iterator<Item = &'static str> {
-    let external = certificate_name(shared, endpoint).map(|_| EXTERNAL);
-    let anonymous = shared.config.security.anonymous_user.as_ref().map(|_| ANONYMOUS);
+    let external = certificate_name(config, endpoint).map(|_| EXTERNAL);
+    let anonymous = config.security.anonymous_user.as_ref().map(|_| ANONYMOUS);
     external.into_iter().chain(anonymous)
 }
 
@@ -36,15 +36,15 @@ pub(crate) async fn authenticate_client(
     user: &str,
     password: &[u8],
 ) -> Result<Identity, LoginError> {
-    let shared = &clients.shared;
+    let config = &clients.shared.config;
     drop(clients.logins.reset.read().await);
     let source = endpoint.login_source();
     match mechanism {
-        EXTERNAL => match certificate_name(shared, endpoint) {
+        EXTERNAL => match certificate_name(config, endpoint) {
             Some(name) => authenticate_without_password(clients, &name, source),
             None => Err(LoginError::new("the certificate contains no user name")),
         },
-        ANONYMOUS => match &shared.config.security.anonymous_user {
+        ANONYMOUS => match &config.security.anonymous_user {
             Some(name) => authenticate_without_password(clients, name, source),
             None => Err(LoginError::new("anonymous login is disabled")),
         },
@@ -53,9 +53,9 @@ pub(crate) async fn authenticate_client(
 }
 
 /// Returns the user name in the client certificate.
-fn certificate_name(shared: &Shared, endpoint: &ClientEndpoint) -> Option<String> {
+fn certificate_name(config: &Config, endpoint: &ClientEndpoint) -> Option<String> {
     let certificate = endpoint.tls.as_ref()?.certificate.as_ref()?;
-    match shared.config.security.certificate_user {
+    match config.security.certificate_user {
         CertificateUser::CommonName => certificate.common_name.clone(),
         CertificateUser::Subject => Some(certificate.subject.clone()),
         CertificateUser::DnsName => certificate.dns_names.first().cloned(),

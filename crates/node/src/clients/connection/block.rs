@@ -15,9 +15,10 @@ use std::future::poll_fn;
 use std::time::Duration;
 
 use warren_core::broker::channel::unacked::Settlement;
+use warren_core::broker::named;
 use warren_core::protocol::connection::Connection;
 use warren_core::protocol::error::MethodId;
-use warren_core::protocol::inbound::{Input, LARGE_BODY_BYTES, LargePublish};
+use warren_core::protocol::inbound::{Input, LARGE_BODY_BYTES};
 
 use super::context::Context;
 use super::session::Session;
@@ -56,6 +57,11 @@ impl BlockState {
 
     pub(super) fn is_leaving(&self) -> bool {
         self.is_leaving
+    }
+
+    /// Whether an alarm has left any state that must end with it.
+    pub(super) fn is_affected(&self) -> bool {
+        self.next_check_ms.is_some() || self.is_notified || self.is_holding()
     }
 
     pub(super) fn is_holding(&self) -> bool {
@@ -122,6 +128,7 @@ impl BlockState {
 
 impl Session {
     /// Returns whether a parsed input may be handled during an alarm, and if so takes what it stores from the budget.
+    #[cold]
     pub(super) fn pass_alarm(&mut self, input: &Input<'_>) -> bool {
         let Self { context, connection, publisher, .. } = self;
         match input.publish() {
@@ -138,21 +145,13 @@ impl Session {
     }
 
     /// Keeps an input that [`Self::pass_alarm`] has refused, and blocks the connection.
+    #[cold]
     pub(super) fn hold(&mut self, input: Input<'_>) {
         if let Some(publish) = input.publish() {
             let bytes = publish.header.len() + publish.body.len();
             self.context.shared.resources.alarm_budget.spend(bytes as u64);
         }
-        let owned = match input {
-            Input::Publish(publish) => Input::LargePublish(Box::new(LargePublish::copy_of(&publish))),
-            Input::LargePublish(publish) => Input::LargePublish(publish),
-            Input::Method { channel, method } => Input::Method { channel, method },
-            other => {
-                debug_assert!(false, "only publishes and commits are held, not {other:?}");
-                return;
-            }
-        };
-        self.block_with(Box::new(owned));
+        self.block_with(Box::new(input.into_owned()));
     }
 
     fn block_with(&mut self, held: Box<Input<'static>>) {
@@ -170,19 +169,26 @@ impl Session {
             self.block_with(input);
             return false;
         }
-        // Publishes on open channels bypass the protocol machine, as in `handle_inputs`.
-        if self.connection.is_passed_through(&input) {
-            Box::pin(self.handle_unverified(*input)).await;
-        } else {
-            self.handle(*input).await;
-        }
-        // The frames of this publish are gone, and the cache must not learn those of the next input for it.
-        self.publisher.clear_cache();
+        self.handle_owned(*input).await;
         true
     }
 }
 
 impl Client {
+    /// During an alarm: whether the next input is a publish that must stay unread. Commits and rollbacks of transactional
+    /// messages free space, so they pass.
+    #[cold]
+    pub(super) fn must_wait_for_alarm(&mut self) -> bool {
+        let bytes = self.read.get(self.consumed..).unwrap_or_default();
+        let Session { context, connection, block, .. } = &mut self.session;
+        self.inbound.continues_with_publish(bytes)
+            && !block.may_read_publish(&context.shared, !self.inbound.is_between_inputs())
+            && self
+                .inbound
+                .continues_with_header(bytes, named::is_resolution)
+                .is_none_or(|passes| !passes && block.block(context, connection))
+    }
+
     /// Unblocks the connection when all alarms are over. Until then, checks periodically whether the client has closed
     /// its socket or has sent `connection.close`, and lets it try the budget.
     pub(super) async fn check_block(&mut self) {

@@ -29,6 +29,10 @@ impl BudgetShare {
         self.set_usage(context, Usage::default());
     }
 
+    pub(super) fn is_used(&self) -> bool {
+        !self.usage.is_empty()
+    }
+
     /// Reports the connection's usage if it differs much from the last report, or if that is old.
     pub(super) fn report(&mut self, context: &Context, usage: Usage) {
         if usage.differs_much_from(self.usage)
@@ -56,14 +60,22 @@ impl BudgetShare {
 }
 
 impl Client {
-    /// Reports the memory used for incomplete messages and open transactions, and requests permission to
-    /// continue. Called once per loop.
-    pub(super) async fn update_budget(&mut self) {
-        let Session { context, publisher, budget: share, block, .. } = &mut self.session;
+    /// Returns the memory for incomplete messages, open transactions, and large messages that wait for their shard.
+    #[inline]
+    pub(super) fn usage(&self) -> Usage {
+        let Session { publisher, block, .. } = &self.session;
         let unhandled_bytes = self.read.len() - self.consumed + block.held_large_bytes();
         let incomplete_bytes =
             self.inbound.incomplete_bytes() + publisher.transaction_bytes() + unhandled_bytes;
-        share.report(context, Usage::new(incomplete_bytes, publisher.sent_large_bytes()));
+        Usage::new(incomplete_bytes, publisher.sent_large_bytes())
+    }
+
+    /// Reports the memory used for incomplete messages and open transactions, and requests permission to
+    /// continue.
+    pub(super) async fn update_budget(&mut self) {
+        let usage = self.usage();
+        let Session { context, publisher, budget: share, block, .. } = &mut self.session;
+        share.report(context, usage);
         let budget = &context.shared.resources.large_message_budget;
         // A blocked client that leaves has sent all that it will send, so it completes its message at once.
         if share.usage.is_empty() || !budget.is_exceeded() || block.is_leaving() {

@@ -1,13 +1,14 @@
-//! Moves consumers to the successor when a queue is migrated to a replicated type. Clients do not notice the
-//! migration.
+//! Moves consumers and open transactions to the successor when a queue is migrated to a replicated type. Clients do not
+//! notice the migration.
 
 use std::sync::Arc;
 
 use warren_core::broker::arguments::Partition;
+use warren_core::broker::channel::transaction::QueuePublishes;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{ConsumerId, ConsumerSpec};
-use warren_core::broker::topology::QueueEntry;
+use warren_core::broker::topology::{QueueEntry, Topology};
 
 use super::session::Session;
 use crate::base::requests::{QueueRequest, QueueResponse};
@@ -96,5 +97,20 @@ impl Session {
         }
         let record = ConsumerRecord { queue: Arc::clone(successor), ..ConsumerRecord::clone(&record) };
         self.context.shared.statistics.consumers.insert(id, Arc::new(record));
+    }
+}
+
+/// Transactional publishes are routed when they are published; their queue may have been migrated since. Later ones
+/// have then been routed to the successor, which must get all of them as one batch.
+pub(super) fn retarget_publishes(topology: &Topology, publishes: &mut Vec<QueuePublishes>) {
+    for at in 0..publishes.len() {
+        let Some(successor) = publishes.get(at).and_then(|it| topology.successor_of(it.target.id)) else {
+            continue;
+        };
+        publishes[at].target = successor.target();
+        if let Some(later) = (at + 1..publishes.len()).find(|at| publishes[*at].target.id == successor.id) {
+            let later = publishes.remove(later);
+            publishes[at].append(&later);
+        }
     }
 }

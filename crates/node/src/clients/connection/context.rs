@@ -48,7 +48,7 @@ impl Context {
         Self {
             link,
             endpoint,
-            access: UserAccess::new(Arc::clone(&shared)),
+            access: UserAccess::new(Arc::clone(&shared.current_topology)),
             channels: Channels::default(),
             output: Output::new(&shared.live_config.load(), outbox_bytes),
             counters: SessionCounters::default(),

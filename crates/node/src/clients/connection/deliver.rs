@@ -42,6 +42,7 @@ impl Consumers {
         Some((number, context.channels.get_mut(number)?.consumers.remove(id)?))
     }
 
+    #[inline]
     pub(super) fn deliver(&mut self, context: &mut Context, delivery: &Delivery, timeouts: &mut AckTimeouts) {
         let Some(number) = self.channel_of(delivery.consumer) else { return };
         let Some(channel) = context.channels.get_mut(number) else { return };
@@ -113,7 +114,7 @@ impl Consumers {
     /// Returns credit to consumers that have used much of their window, now that all output is written.
     pub(super) fn credit(&mut self, context: &mut Context) {
         let Context { channels, shared, .. } = context;
-        for id in self.uncredited.drain(..) {
+        while let Some(id) = self.uncredited.pop() {
             let channel = self.numbers.get(&id).and_then(|number| channels.get_mut(*number));
             if let Some(consumer) = channel.and_then(|channel| channel.consumers.get_mut(id)) {
                 let bytes = std::mem::take(&mut consumer.uncredited_bytes);

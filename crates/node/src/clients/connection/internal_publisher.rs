@@ -150,6 +150,7 @@ impl PendingPublish {
                 ClientInput::Confirmed(confirm, is_accepted) => {
                     publisher.on_result(context, &confirm, is_accepted);
                 }
+                ClientInput::Failed(number, failure) => publisher.on_failure(number, failure),
                 ClientInput::QueueGone(gone) => publisher.on_queue_gone(context, &gone),
                 ClientInput::Close(error) => return Err(*error),
                 _ => {}

@@ -63,7 +63,7 @@ impl Session {
     }
 
     pub(super) fn offer_mechanisms(&mut self) {
-        for mechanism in auth::additional_mechanisms(&self.context.shared, &self.context.endpoint) {
+        for mechanism in auth::additional_mechanisms(&self.context.shared.config, &self.context.endpoint) {
             self.connection.offer_mechanism(mechanism);
         }
     }

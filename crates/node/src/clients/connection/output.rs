@@ -14,10 +14,11 @@ use warren_core::protocol::reply_code::ReplyCode;
 
 use super::counters::SessionCounters;
 use super::socket::Socket;
+use super::spare_buffer::{self, SPARE_BYTES};
 
-/// An empty output buffer is kept if its capacity is in this range. Smaller buffers are cheap to allocate,
-/// larger ones waste memory.
-const KEPT_BUFFER_BYTES: RangeInclusive<usize> = 4 * 1024..=256 * 1024;
+/// An empty output buffer is kept if its capacity is in this range. Smaller ones are borrowed, and larger ones waste
+/// memory.
+const KEPT_BUFFER_BYTES: RangeInclusive<usize> = SPARE_BYTES + 1..=256 * 1024;
 /// Stop reading when this many times `outbox_bytes` are queued.
 const QUEUED_OUTBOXES_MAX: usize = 4;
 /// Written bytes are removed from the front of the buffer when they exceed this limit and the unwritten rest.
@@ -166,13 +167,14 @@ impl Output {
     }
 
     /// Whether output is queued.
-    fn has_bytes(&self) -> bool {
+    #[inline]
+    pub(super) fn has_bytes(&self) -> bool {
         self.queued_bytes() > 0
     }
 
     /// Whether output is queued that may be written now.
     pub(super) fn wants_to_write(&self) -> bool {
-        self.sent_bytes < self.write_limit() && !self.is_broken
+        self.has_bytes() && self.sent_bytes < self.write_limit() && !self.is_broken
     }
 
     pub(super) fn mark_broken(&mut self) {
@@ -216,7 +218,21 @@ impl Output {
         }
     }
 
+    /// Prepares for frames that will probably be written in this turn.
+    #[inline]
+    pub(super) fn borrow_buffer(&mut self) {
+        spare_buffer::borrow(&mut self.frames.buf);
+    }
+
+    #[inline]
+    pub(super) fn release_unused_buffer(&mut self) {
+        if !self.has_bytes() {
+            self.compact_output();
+        }
+    }
+
     /// Writes as much as the socket accepts, without waiting. The log of the topology is synced up to `synced`.
+    #[inline]
     pub(super) fn flush(
         &mut self,
         socket: &mut Socket,
@@ -293,6 +309,7 @@ impl Output {
         Some(since_ms.saturating_add(self.send_timeout_ms))
     }
 
+    #[inline]
     fn compact_output(&mut self) {
         self.queued_delivery_bytes = self.queued_delivery_bytes.min(self.queued_bytes());
         self.queued_reply_bytes = self.queued_reply_bytes.min(self.queued_bytes());
@@ -306,7 +323,7 @@ impl Output {
             self.written = 0;
             self.frames.buf.clear();
             if !KEPT_BUFFER_BYTES.contains(&self.frames.buf.capacity()) {
-                self.frames.buf = Vec::new();
+                spare_buffer::release(&mut self.frames.buf);
             }
         } else if self.written > COMPACT_BYTES_MIN && self.written * 2 > self.frames.buf.len() {
             let written = std::mem::take(&mut self.written);

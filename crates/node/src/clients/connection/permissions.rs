@@ -11,7 +11,7 @@ use warren_core::broker::rights::Right;
 use warren_core::broker::topology::{Command, Destination, without_line_breaks};
 use warren_core::protocol::error::AmqpError;
 
-use crate::base::shared::Shared;
+use crate::base::current_topology::CurrentTopology;
 use crate::clients::auth::{Identity, ObjectKind, Place, Reader, VhostAccess, access_refused};
 
 /// Maximum number of cached permissions, as in RabbitMQ.
@@ -23,7 +23,7 @@ const RESERVED_PREFIX: &str = "amq.";
 /// The user and the vhost of a connection, and the cached permissions.
 #[derive(Debug)]
 pub(super) struct UserAccess {
-    shared: Arc<Shared>,
+    topology: Arc<CurrentTopology>,
     identity: Identity,
     /// Mechanism of the login.
     mechanism: &'static str,
@@ -38,9 +38,9 @@ pub(super) struct UserAccess {
 
 impl UserAccess {
     /// Creates the access of a client that has not logged in.
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
+    pub(super) fn new(topology: Arc<CurrentTopology>) -> Self {
         let (identity, vhost, granted) = (Identity::named(""), String::new(), Vec::new());
-        Self { shared, identity, mechanism: "", vhost, access: None, version: 0, granted }
+        Self { topology, identity, mechanism: "", vhost, access: None, version: 0, granted }
     }
 
     /// Sets the user. Permissions are looked up when needed.
@@ -75,7 +75,7 @@ impl UserAccess {
             return Ok(());
         };
         access.check_key(
-            &self.shared.topology(),
+            &self.topology.snapshot(),
             Right::Write,
             &self.vhost,
             exchange,
@@ -115,14 +115,14 @@ impl UserAccess {
         self.check_configure(ObjectKind::Exchange, &name)?;
         let messages = Place::new_exchange(&name, declare.kind.as_str(), &declare.arguments);
         if declare.arguments.contains_key(CHECK_QUEUE)
-            && self.shared.topology().exchange(&self.vhost, &name).is_none()
+            && self.topology.snapshot().exchange(&self.vhost, &name).is_none()
         {
             // Checks are copies of half messages, and are published through the default exchange.
             self.check_messages(connection, messages)?;
             self.check_write(ObjectKind::Exchange, "")?;
         }
         if let Some(alternate_exchange) = exchange_argument(&declare.arguments, "alternate-exchange")
-            && self.shared.topology().exchange(&self.vhost, &name).is_none()
+            && self.topology.snapshot().exchange(&self.vhost, &name).is_none()
         {
             self.check_messages(connection, messages)?;
             self.check_write(ObjectKind::Exchange, &alternate_exchange)?;
@@ -153,7 +153,7 @@ impl UserAccess {
         }
         self.check_configure(ObjectKind::Queue, &name)?;
         if let Some(dead_letter_exchange) = exchange_argument(&declare.arguments, "x-dead-letter-exchange")
-            && self.shared.topology().queue(&self.vhost, &name).is_none()
+            && self.topology.snapshot().queue(&self.vhost, &name).is_none()
         {
             self.check_read(ObjectKind::Queue, &name)?;
             self.check_write(ObjectKind::Exchange, &dead_letter_exchange)?;
@@ -184,7 +184,7 @@ impl UserAccess {
 
     /// Checks that this connection may read the messages in a place.
     pub(super) fn check_messages(&self, connection: ConnectionId, place: Place<'_>) -> Result<(), AmqpError> {
-        Reader::client(&self.identity, connection).check(&self.shared.topology(), &self.vhost, place)
+        Reader::client(&self.identity, connection).check(&self.topology.snapshot(), &self.vhost, place)
     }
 
     pub(super) fn check_configure(&mut self, kind: ObjectKind, name: &str) -> Result<(), AmqpError> {
@@ -219,12 +219,12 @@ impl UserAccess {
 
     /// Looks the user's access up again if the topology has changed.
     fn refresh_permissions(&mut self) {
-        let version = self.shared.topology_version();
+        let version = self.topology.version();
 
         if self.access.is_some() && self.version == version {
             return;
         }
-        let access = VhostAccess::of(&self.identity, &self.vhost, &self.shared.topology());
+        let access = VhostAccess::of(&self.identity, &self.vhost, &self.topology.snapshot());
         if !self.access.as_ref().is_some_and(|previous| previous.is_same(&access)) {
             self.granted.clear();
         }

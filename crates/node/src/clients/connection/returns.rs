@@ -50,7 +50,7 @@ impl Context {
     /// Handles publishes whose queue was deleted while they were in flight. Those that have no other queue are
     /// unroutable, as if they had been published a moment later.
     pub(super) fn on_queue_gone(&mut self, UnplacedBatch { queue, batch, confirm }: &UnplacedBatch) {
-        let id = confirm.channel;
+        let Some(id) = confirm.channel else { return };
         let numbers = confirm.ranges.iter().flat_map(|(first, count)| *first..first + count);
         // Messages from before `confirm.select` come first, and have no publish number.
         let unnumbered = (batch.count as usize).saturating_sub(numbers.clone().count());
@@ -62,7 +62,7 @@ impl Context {
             if is_returned {
                 self.return_unroutable(id.number, Some(number), &message);
             }
-            // The confirm of a half message or its commit promises that the exchange has executed it.
+            // The confirm of a half message promises that its exchange has it.
             let must_repeat = is_unroutable
                 && !is_returned
                 && (message.role.is_transactional() || self.has_other_way(&message, *queue));

@@ -9,7 +9,7 @@ use warren_core::broker::channel::{Channel, ChannelId};
 use warren_core::broker::ids::QueueId;
 use warren_core::protocol::connection::{Connection, Event, Limits};
 use warren_core::protocol::error::{AmqpError, MethodId, Scope, precondition_failed};
-use warren_core::protocol::inbound::{InboundError, Input};
+use warren_core::protocol::inbound::{InboundError, Input, LARGE_BODY_BYTES};
 use warren_core::protocol::negotiation::server_properties;
 
 use super::block::BlockState;
@@ -47,6 +47,8 @@ pub(super) struct Session {
     pub(super) migrated_queues: Vec<QueueId>,
     /// The connection has or had a direct-reply consumer.
     pub(super) has_reply_consumer: bool,
+    /// The next turn includes the [upkeep](super::upkeep), whatever the time.
+    pub(super) needs_upkeep: bool,
     pub(super) was_open: bool,
     pub(super) is_released: bool,
     pub(super) was_closed_by_client: bool,
@@ -87,6 +89,7 @@ impl Session {
             slot: None,
             migrated_queues: Vec::new(),
             has_reply_consumer: false,
+            needs_upkeep: true,
             was_open: false,
             is_released: false,
             was_closed_by_client: false,
@@ -121,8 +124,8 @@ impl Session {
         self.connection.on_bytes_received(self.context.steady_ms);
     }
 
-    /// Returns the next time at which the session, or its task (`other_ms`), must act.
-    pub(super) fn next_timeout(&self, other_ms: Option<u64>) -> Option<tokio::time::Instant> {
+    /// Returns the next steady time at which the session, or its task (`other_ms`), must act.
+    pub(super) fn next_timeout_ms(&self, other_ms: Option<u64>) -> Option<u64> {
         let times_ms = [
             other_ms,
             self.ack_timeouts.check_at_ms(),
@@ -138,7 +141,7 @@ impl Session {
         let clock = &self.context.shared.clock;
         let first =
             times_ms.into_iter().flatten().min().map(|at_ms| at_ms.saturating_sub(clock.advanced_ms()));
-        steady_times_ms.into_iter().flatten().chain(first).min().map(|at_ms| clock.instant_of_steady(at_ms))
+        steady_times_ms.into_iter().flatten().chain(first).min()
     }
 
     pub(super) fn check_timeouts(&mut self) {
@@ -223,6 +226,21 @@ impl Session {
         self.release_if_failed().await;
         self.refresh_time();
         frame_max
+    }
+
+    /// Handles an input that has left the read buffer. Returns the maximum frame size if it was negotiated now.
+    pub(super) async fn handle_owned(&mut self, input: Input<'static>) -> Option<u32> {
+        if !self.connection.is_passed_through(&input) {
+            return self.handle(input).await;
+        }
+        // Publishes on open channels bypass the protocol machine. Small ones share a batch with others.
+        match input.publish().filter(|publish| publish.body.len() < LARGE_BODY_BYTES) {
+            Some(publish) => Box::pin(self.handle_unverified(Input::Publish(publish))).await,
+            None => Box::pin(self.handle_unverified(input)).await,
+        }
+        // The frames of this publish are gone, and the cache must not learn those of the next input for it.
+        self.publisher.clear_cache();
+        None
     }
 
     /// Updates the clock after an operation that may have waited. Nothing was read from the client during
@@ -318,7 +336,7 @@ impl Session {
     }
 
     /// Handles publishes and settlements, which bypass the protocol machine. Never waits.
-    #[inline]
+    #[inline(always)]
     pub(super) fn handle_fast_path(&mut self, input: Input<'_>) -> Result<(), AmqpError> {
         match input {
             Input::Publish(publish) => self.publisher.publish(&mut self.context, &publish),
@@ -404,6 +422,10 @@ impl Session {
         }
     }
 
+    pub(super) fn must_close(&self) -> bool {
+        self.forced_close.is_some()
+    }
+
     pub(super) async fn force_close(&mut self, error: &AmqpError) {
         let Context { link, endpoint, .. } = &self.context;
         tracing::info!(connection = link.id, peer = %endpoint.peer, %error, "connection closed by the broker");
@@ -419,12 +441,16 @@ impl Session {
         }
     }
 
-    /// Handles everything in the mailbox. Returns false if it was empty.
-    pub(super) fn drain_mailbox(&mut self) -> bool {
-        let mut inputs = std::mem::take(&mut self.inputs);
+    /// Handles everything in the mailbox.
+    pub(super) fn drain_mailbox(&mut self) {
+        let (mut inputs, check_at_ms) = (std::mem::take(&mut self.inputs), self.ack_timeouts.check_at_ms());
         self.context.link.mailbox.take(&mut inputs);
-        let has_inputs = !inputs.is_empty();
+        self.context.output.borrow_buffer();
         for input in inputs.drain(..) {
+            self.needs_upkeep |= !matches!(
+                input,
+                ClientInput::Deliver(_) | ClientInput::Confirmed(..) | ClientInput::Reply { .. }
+            );
             match input {
                 ClientInput::Deliver(delivery) => {
                     self.consumers.deliver(&mut self.context, &delivery, &mut self.ack_timeouts);
@@ -438,7 +464,9 @@ impl Session {
                 ClientInput::Confirmed(confirm, accepted) => {
                     self.publisher.on_result(&mut self.context, &confirm, accepted);
                 }
+                ClientInput::Failed(number, failure) => self.publisher.on_failure(number, failure),
                 ClientInput::QueueGone(gone) => self.publisher.on_queue_gone(&mut self.context, &gone),
+                ClientInput::BodyWritten => self.publisher.on_body_written(),
                 ClientInput::CommitArrived(has_arrived) => {
                     self.publisher.pending_commit().iter_mut().for_each(|commit| commit.finish(has_arrived));
                 }
@@ -465,7 +493,7 @@ impl Session {
                     self.ack_timeouts.add_request(reply, self.context.now_ms);
                 }
                 ClientInput::StreamPosition(..) => {}
-                // These only wake the task, whose loop checks the state itself.
+                // These only cause an upkeep, which checks the state itself.
                 ClientInput::QueueMigrated(_)
                 | ClientInput::MetadataSynced
                 | ClientInput::AlarmsCleared
@@ -474,7 +502,8 @@ impl Session {
             }
         }
         self.inputs = inputs;
-        has_inputs
+        self.needs_upkeep |= self.ack_timeouts.check_at_ms() != check_at_ms;
+        self.context.output.release_unused_buffer();
     }
 
     /// Writes as much as the socket accepts, without waiting.

@@ -11,6 +11,7 @@ use crate::base::requests::QueueRequest;
 use crate::base::shared::Shared;
 
 impl Context {
+    #[inline]
     pub(super) fn settle(
         &mut self,
         number: u16,
@@ -68,19 +69,25 @@ impl Context {
     }
 
     /// Sends the settlements of all channels to the queues.
+    #[inline]
     pub(super) fn send_settled(&mut self) {
-        let Self { channels, shared, .. } = self;
-        for channel in channels.iter_mut().filter(|channel| channel.unacked.has_settled()) {
-            let is_limited = channel.shared_prefetch.is_limited();
-            for settled in channel.unacked.take_settled() {
-                if is_limited {
-                    channel.consumers.record_turn(settled.source.consumer);
-                }
-                let shard = shared.shard(settled.source.target);
-                shard.push(ShardInput::settle(settled));
-            }
-            resume_consumers(channel, shared);
+        for channel in self.channels.iter_mut().filter(|channel| channel.unacked.has_settled()) {
+            send_settled(channel, &self.shared);
         }
+    }
+}
+
+fn send_settled(channel: &mut Channel, shared: &Shared) {
+    let is_limited = channel.shared_prefetch.is_limited();
+    for settled in channel.unacked.take_settled() {
+        if is_limited {
+            channel.consumers.record_turn(settled.source.consumer);
+        }
+        let shard = shared.shard(settled.source.target);
+        shard.push(ShardInput::settle(settled));
+    }
+    if is_limited {
+        resume_consumers(channel, shared);
     }
 }
 

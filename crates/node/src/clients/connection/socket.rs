@@ -63,10 +63,21 @@ impl Socket {
     }
 
     /// Reads available bytes once.
-    // A polled read, unlike `try_read`, learns from a short read that the socket is empty.
     pub(super) fn poll_read(&mut self, into: &mut Vec<u8>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         match self {
             Self::Plain(socket) => pin!(socket.read_buf(into)).poll(cx),
+            Self::Buffered(stream) => stream.poll_read(into, cx),
+        }
+    }
+
+    /// Like [`Self::poll_read`], but only [`Self::poll_read_ready`] makes sure that the task is woken.
+    #[inline]
+    pub(super) fn try_read(&mut self, into: &mut Vec<u8>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        match self {
+            Self::Plain(socket) => match warren_machine::net::try_read(socket, into) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => Poll::Pending,
+                result => Poll::Ready(result),
+            },
             Self::Buffered(stream) => stream.poll_read(into, cx),
         }
     }

@@ -22,6 +22,7 @@ use crate::base::clock::Clock;
 use crate::base::inputs::{ClientInput, ShardInput};
 use crate::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::base::resources::large_message_budget::Usage;
+use crate::base::shared::shutdown_error;
 use crate::clients::Shared;
 
 /// Limit for each script.
@@ -138,7 +139,7 @@ fn small_changes_of_incomplete_data_are_reported_once_a_second() {
 }
 
 fn clients(shared: &Arc<Shared>) -> Arc<Clients> {
-    Arc::new(Clients::new(Arc::clone(shared), None))
+    Arc::new(Clients::new(Arc::clone(shared), None, None))
 }
 
 fn slot(shared: &Arc<Shared>) -> Arc<ConnectionSlot> {
@@ -153,7 +154,7 @@ async fn incomplete_frame_causes_no_busy_loop() {
     let (mut peer, socket, origin) = connected().await;
     let polls = AtomicU64::new(0);
     let slot = slot(&shared);
-    let mut client = pin!(run(clients(&shared), socket, origin, slot));
+    let mut client = std::pin::pin!(run(clients(&shared), socket, origin, slot));
     let counted = poll_fn(|cx| {
         polls.fetch_add(1, Ordering::Relaxed);
         client.as_mut().poll(cx)
@@ -228,7 +229,9 @@ async fn slow_reader_of_a_delivery_misses_no_heartbeats() {
     peer.write_all(&opening(1).buf).await.unwrap();
     while client.session.context.channels.get(2).is_none() {
         poll_fn(|cx| client.socket.poll_read_ready(cx)).await.unwrap();
-        client.read_and_handle().await;
+        poll_fn(|cx| Poll::Ready(client.read_socket(cx))).await;
+        client.handle_inputs();
+        client.handle_deferred().await;
     }
     let Client { mut session, mut socket, .. } = client;
     session.context.output.frames.buf = vec![7; 64 << 20];
@@ -441,7 +444,9 @@ async fn transactions_of_a_closed_connection_leave_the_memory_budget() {
         peer.write_all(&out.buf).await.unwrap();
         while client.session.publisher.transaction_bytes() == 0 {
             poll_fn(|cx| client.socket.poll_read_ready(cx)).await.unwrap();
-            client.read_and_handle().await;
+            poll_fn(|cx| Poll::Ready(client.read_socket(cx))).await;
+            client.handle_inputs();
+            client.handle_deferred().await;
         }
         client.update_budget().await;
         assert!(shared.resources.large_message_budget.bytes() > 0);
@@ -489,7 +494,9 @@ async fn timeout_after_basic_cancel_closes_the_channel() {
         send(peer, AMQPClass::Basic(basic::AMQPMethod::Cancel(cancel))).await;
         assert_eq!(next_method(peer).await, BASIC_CANCEL_OK);
         pass_consumer_timeout(&shared, now_ms, peer).await;
-        assert_eq!([next_method(peer).await, next_method(peer).await], [TX_SELECT_OK, CHANNEL_CLOSE]);
+        // If the task is still busy with the cancellation, it sees the time before the request, and does not answer that.
+        let first = next_method(peer).await;
+        assert_eq!(if first == TX_SELECT_OK { next_method(peer).await } else { first }, CHANNEL_CLOSE);
     })
     .await;
 }

@@ -47,6 +47,7 @@ impl GroupTask {
                 self.raft.receive(from, &messages, self.now_ms);
             }
             GroupInput::LogSynced(index) => self.raft.log_synced(index),
+            GroupInput::BodyWritten => self.raft.body_written(),
             GroupInput::Snapshot(from, piece) => self.handle_snapshot_piece(from, piece),
             GroupInput::Link(node, state) => self.link_changed(node, state),
             GroupInput::Topology { changed, deleted } => {

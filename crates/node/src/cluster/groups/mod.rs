@@ -212,7 +212,9 @@ impl GroupTask {
         if due_ms.is_some_and(|due_ms| due_ms <= now_ms) {
             return tokio::task::yield_now().await;
         }
-        let due = due_ms.map(|due_ms| self.shared.clock.instant_of(due_ms));
+        if let (Stage::Replica(_), Some(due_ms)) = (&self.stage, due_ms) {
+            timer.postpone(&self.shared.clock, due_ms);
+        }
         poll_fn(|cx| {
             let mut is_ready = self.mailbox.poll_filled(cx).is_ready();
             match &mut self.stage {
@@ -223,7 +225,7 @@ impl GroupTask {
                 Stage::Replica(replica) => is_ready |= replica.mailbox.poll_filled(cx).is_ready(),
                 Stage::AwaitsMetadata(_) | Stage::Loading => {}
             }
-            if is_ready { Poll::Ready(()) } else { timer.poll(due, cx) }
+            if is_ready { Poll::Ready(()) } else { timer.poll(&self.shared.clock, due_ms, cx) }
         })
         .await;
     }
@@ -375,8 +377,7 @@ impl GroupTask {
             Stage::Replica(replica) => replica.next_due_ms(now_ms),
             Stage::Leader(leader) => leader.next_due_ms(now_ms),
         };
-        // Aligned, so that all groups send their messages together.
-        let tick = self.raft.group.next_tick_ms().map(|due_ms| due_ms.next_multiple_of(self.raft.tick_ms()));
+        let tick = self.raft.group.next_tick_ms();
         let is_behind = match &self.stage {
             Stage::AwaitsMetadata(_) => !self.raft.group.is_restoring(),
             Stage::Loading => false,

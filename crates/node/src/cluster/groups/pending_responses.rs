@@ -87,6 +87,7 @@ impl PendingResponses {
             | Response::ConsumerCancelled(_)
             | Response::DeliveriesReturned => true,
             Response::Rejected(..)
+            | Response::Failed(..)
             | Response::PublishesDone(..)
             | Response::NotLeader
             | Response::ResendFrom(_)

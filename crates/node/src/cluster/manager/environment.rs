@@ -30,6 +30,10 @@ pub(crate) trait Environment: Send + Sync + 'static {
     fn raise_version(&self, version: ClusterVersion) -> impl Future<Output = Result<(), String>> + Send;
     /// Returns the node's time.
     fn now_ms(&self) -> u64;
+    /// Returns the pause of work that is repeated at this interval, see [`crate::base::clock::Clock::until_next`].
+    fn until_next(&self, interval: std::time::Duration) -> std::time::Duration {
+        interval
+    }
     /// Returns how long the node's disk has recently delayed writes and syncs; 0 if it is fast or idle.
     fn disk_delay_ms(&self) -> u64;
     /// Returns whether this node knows all confirmed declarations.

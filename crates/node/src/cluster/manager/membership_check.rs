@@ -42,7 +42,7 @@ impl<E: Environment> LocalNode<E> {
             match self.own_membership_status().await {
                 MembershipStatus::Member => {
                     self.find_moved_nodes(options).await;
-                    sleep(CHECK_INTERVAL).await;
+                    sleep(self.environment.until_next(CHECK_INTERVAL)).await;
                 }
                 // Another node can answer before the leader's notice arrives. A requested departure is no failure.
                 MembershipStatus::Removed if self.is_leaving() => return self.finish_leaving().await,

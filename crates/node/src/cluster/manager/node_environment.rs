@@ -144,6 +144,10 @@ impl Environment for NodeEnvironment {
         self.shared.clock.now_ms()
     }
 
+    fn until_next(&self, interval: Duration) -> Duration {
+        self.shared.clock.until_next(interval)
+    }
+
     fn disk_delay_ms(&self) -> u64 {
         self.shared.statistics.disk_delay_ms()
     }
@@ -181,8 +185,7 @@ impl Environment for NodeEnvironment {
         let topology = self.shared.topology();
         // Remaining messages of migrated queues are counted by `unmigrated_queues`.
         let is_migrated = |queue: &QueueEntry| {
-            let successor = topology.successor_of(queue.id);
-            successor.and_then(|successor| successor.migration).is_some_and(|migration| migration.is_complete)
+            topology.successor_of(queue.id).is_some_and(|it| !it.awaits_older_messages())
         };
         let is_needed = |queue: &&Arc<QueueEntry>| queue.durable && queue.home == home && !is_migrated(queue);
         topology.all_queues().iter().filter(is_needed).count() as u64

@@ -43,7 +43,7 @@ impl<E: Environment> Manager<E> {
                 );
             }
             was_limited_by_zones = capacity.is_limited_by_zones();
-            sleep(CHECK_INTERVAL).await;
+            sleep(environment.until_next(CHECK_INTERVAL)).await;
         }
     }
 

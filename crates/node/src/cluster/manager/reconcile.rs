@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout};
 use warren_core::broker::ids::{METADATA_GROUP, NodeId};
 use warren_replication::MembersChange;
 
@@ -20,7 +20,7 @@ use crate::cluster::manager::planner::{ClusterView, NodeIntent, NodeView, PlanSt
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const ACTIVE_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval for checking which nodes are responsive.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval for checking whether the other nodes know this node's current address.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -58,10 +58,13 @@ impl<E: Environment> Manager<E> {
 
     /// Waits until there may be work, or `at_most` has passed.
     async fn wait_for_work(&self, at_most: Duration) {
-        let (deadline, reachable) = (Instant::now() + at_most, self.local.reachable_nodes());
-        while Instant::now() < deadline && self.local.reachable_nodes() == reachable {
-            let next = deadline.min(Instant::now() + POLL_INTERVAL);
-            if timeout_at(next, self.wake_up.notified()).await.is_ok() {
+        let reachable = self.local.reachable_nodes();
+        for _ in 0..self.local.environment.until_next(at_most).as_millis().div_ceil(POLL_INTERVAL.as_millis())
+        {
+            let pause = self.local.environment.until_next(POLL_INTERVAL);
+            if timeout(pause, self.wake_up.notified()).await.is_ok()
+                || self.local.reachable_nodes() != reachable
+            {
                 return;
             }
         }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use warren_core::broker::batch::mark_as_duplicates;
 use warren_core::broker::ids::QueueId;
+use warren_core::broker::named::Failure;
 
 use crate::base::requests::{PublishSource, QueueRequest, ReplyTo};
 use crate::cluster::queue_requests::ForwardedRequest;
@@ -25,6 +26,7 @@ pub(super) struct PendingRequest {
     pub(super) rejected: Vec<(u32, u32)>,
     /// The queue has rejected all messages of a publisher, because it is deleted.
     pub(super) is_queue_gone: bool,
+    pub(super) failure: Option<Failure>,
     pub(super) reply: ReplyTo,
     bytes: usize,
     /// A closing connection waits until this is dropped.
@@ -44,6 +46,7 @@ impl PendingRequest {
             request: operation,
             rejected: Vec::new(),
             is_queue_gone: false,
+            failure: None,
             reply,
             bytes: bytes + REQUEST_OVERHEAD_BYTES,
             waiters: Vec::new(),
@@ -55,7 +58,7 @@ impl PendingRequest {
     fn is_recorded(&self) -> bool {
         matches!(
             self.request,
-            QueueRequest::Publish { .. } | QueueRequest::Resolve { .. } | QueueRequest::Settle { .. }
+            QueueRequest::Publish { .. } | QueueRequest::ChangeWaiting { .. } | QueueRequest::Settle { .. }
         ) || self.request.effective_commit().is_some()
     }
 
@@ -138,9 +141,7 @@ impl InFlight {
     /// Keeps `waiter` until the present publishes of a connection are complete.
     pub(super) fn await_publishes(&mut self, publisher: u32, waiter: &Arc<oneshot::Sender<()>>) {
         for pending in self.requests.values_mut() {
-            if pending.request.publish_count() > 0
-                && pending.request.batch().is_some_and(|batch| batch.publisher == publisher)
-            {
+            if pending.request.publisher() == Some(publisher) {
                 pending.waiters.push(Arc::clone(waiter));
             }
         }
@@ -191,6 +192,7 @@ impl InFlight {
                     batch.records = mark_as_duplicates(&batch.records);
                     // The next server executes the request again and may have another result.
                     pending.rejected.clear();
+                    pending.failure = None;
                 }
                 QueueRequest::ReplayHistory { is_repeated, .. } => *is_repeated = true,
                 _ => {}

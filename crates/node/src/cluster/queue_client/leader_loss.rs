@@ -238,9 +238,7 @@ impl QueueClient {
             (QueueRequest::Publish { batch, .. }, mut tickets @ ReplyTo::Tickets(_)) => {
                 tickets.refuse_dead_letters(queue, &batch, &[(0, batch.count)]);
             }
-            (_, ReplyTo::Publisher(client, confirm)) => {
-                client.mailbox.push(ClientInput::Confirmed(confirm, false));
-            }
+            (_, reply @ (ReplyTo::Publisher(..) | ReplyTo::Tickets(_))) => reply.complete(false),
             // Without a server, the consumer receives nothing anyway.
             (QueueRequest::Suspend(_) | QueueRequest::Cancel(_), reply) => {
                 reply.respond(QueueResponse::Done);

@@ -125,11 +125,11 @@ impl QueueClient {
     }
 
     async fn wait(&mut self, timer: &mut Timer) {
-        let due = self.next_due_ms().map(|due_ms| self.shared.clock.instant_of(due_ms));
-        let Self { requests, control, .. } = self;
+        let due_ms = self.next_due_ms();
+        let Self { shared, requests, control, .. } = self;
         poll_fn(|cx| {
             let is_filled = requests.poll_filled(cx).is_ready() | control.poll_filled(cx).is_ready();
-            if is_filled { Poll::Ready(()) } else { timer.poll(due, cx) }
+            if is_filled { Poll::Ready(()) } else { timer.poll(&shared.clock, due_ms, cx) }
         })
         .await;
     }

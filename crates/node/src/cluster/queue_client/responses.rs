@@ -35,6 +35,11 @@ impl QueueClient {
                     pending.rejected = positions;
                 }
             }
+            Response::Failed(number, failure) => {
+                if let Some(pending) = self.in_flight.get_mut(number) {
+                    pending.failure = Some(failure);
+                }
+            }
             Response::QueueGone(number) => {
                 if let Some(pending) = self.in_flight.get_mut(number) {
                     pending.is_queue_gone = true;
@@ -100,6 +105,7 @@ impl QueueClient {
         } else if let Some(batch) = pending.request.batch().filter(|_| pending.is_queue_gone) {
             pending.reply.report_gone(pending.queue, batch.clone());
         } else {
+            pending.failure.into_iter().for_each(|failure| pending.reply.report_failure(failure));
             pending.reply.report(pending.request.result_count(), &pending.rejected);
         }
     }

@@ -60,11 +60,11 @@ impl QueueServer {
     }
 
     async fn wait(&mut self, timer: &mut Timer) {
-        let due = self.next_due_ms().map(|due_ms| self.shared.clock.instant_of(due_ms));
-        let Self { mailbox, sessions, .. } = self;
+        let due_ms = self.next_due_ms();
+        let Self { shared, mailbox, sessions, .. } = self;
         poll_fn(|cx| {
             let is_filled = mailbox.poll_filled(cx).is_ready() | sessions.poll(cx).is_ready();
-            if is_filled { Poll::Ready(()) } else { timer.poll(due, cx) }
+            if is_filled { Poll::Ready(()) } else { timer.poll(&shared.clock, due_ms, cx) }
         })
         .await;
     }

@@ -1,5 +1,6 @@
 //! Reads and writes one connection to another node.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::io::{Error, ErrorKind, IoSlice};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -8,14 +9,15 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::Notify;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use super::LinkContext;
-use super::fragments::{FRAGMENT_BYTES_MAX, ReceiveBuffer, fragment_header};
+use super::fragments::{FRAGMENT_BYTES_MAX, Overtaking, ReceiveBuffer, fragment_header};
 use super::link_handshake::Stream;
 use super::node::Peer;
 use crate::base::mailbox::Mailbox;
 use crate::cluster::peer::PeerMessage;
+use crate::cluster::queue_requests::QueueHome;
 use crate::cluster::transport::wire::{FrameBuffer, SLICES_MAX, decode, encode};
 
 /// Approximate size of a write that combines several frames.
@@ -24,6 +26,9 @@ const WRITE_BYTES: usize = 128 * 1024;
 /// Size of a read. It grows while reads fill the buffer.
 const READ_BYTES_MIN: usize = 16 * 1024;
 const READ_BYTES_MAX: usize = 256 * 1024;
+
+/// Messages that were taken from the outbox and are not written yet, with their size.
+type Backlog = VecDeque<(PeerMessage, usize)>;
 
 /// A connection to another node, shared with its senders.
 #[derive(Debug)]
@@ -77,7 +82,7 @@ impl Connection {
         // `try_join!` polls them in turns. With a fixed order, a busy direction could use up the task's budget each time.
         let Err(reason) = tokio::try_join!(
             self.read(context, peer, reader),
-            self.write(context.options.ping_interval, writer),
+            self.write(ticks(context), writer),
             self.watch(context)
         );
         reason
@@ -113,11 +118,9 @@ impl Connection {
         }
     }
 
-    async fn write(&self, ping_every: Duration, mut writer: WriteHalf<Stream>) -> Result<Infallible, Error> {
+    async fn write(&self, mut tick: Interval, mut writer: WriteHalf<Stream>) -> Result<Infallible, Error> {
         let (mut priority, mut normal, mut frames) = (Vec::new(), Vec::new(), FrameBuffer::default());
-        let mut tick = tokio::time::interval(ping_every);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut is_quiet = true;
+        let (mut backlog, mut is_quiet) = (Backlog::new(), true);
         loop {
             tokio::select! {
                 biased;
@@ -137,8 +140,9 @@ impl Connection {
                 return Err(self.end_reason());
             }
             is_quiet &= !self.encode_priority_messages(&mut priority, &mut frames) & normal.is_empty();
+            backlog.extend(normal.drain(..));
             let mut sent = SentBytes::default();
-            for (message, weight) in normal.drain(..) {
+            while let Some((message, weight)) = backlog.pop_front() {
                 let is_large = weight > FRAGMENT_BYTES_MAX;
                 if is_large || frames.len() >= WRITE_BYTES {
                     write_out(&mut frames, &mut writer).await?;
@@ -148,11 +152,11 @@ impl Connection {
                     self.encode_priority_messages(&mut priority, &mut frames);
                 }
                 encode(Some(&message), &mut frames);
-                sent.bytes += weight;
-                sent.forwarded_bytes += if matches!(message, PeerMessage::Requests(_)) { weight } else { 0 };
+                sent.add(&message, weight);
+                let home = message.home();
                 drop(message);
                 if is_large {
-                    self.write_fragmented(&mut frames, &mut priority, &mut writer).await?;
+                    self.write_fragmented(&mut frames, home, &mut backlog, &mut writer).await?;
                 }
             }
             write_out(&mut frames, &mut writer).await?;
@@ -166,17 +170,40 @@ impl Connection {
         self.forwarded_bytes.fetch_sub(sent.forwarded_bytes, Ordering::AcqRel);
     }
 
-    /// Writes a large message in fragments. Priority messages are sent between them.
+    /// Writes a large message for `home` in fragments. Priority messages and small ones for other homes go between them.
     async fn write_fragmented(
         &self,
         frames: &mut FrameBuffer,
-        priority: &mut Vec<PeerMessage>,
+        home: Option<QueueHome>,
+        backlog: &mut Backlog,
         writer: &mut WriteHalf<Stream>,
     ) -> Result<(), Error> {
-        let (mut remaining, mut priority_frames) = (frames.len(), FrameBuffer::default());
+        let (mut remaining, mut between) = (frames.len(), FrameBuffer::default());
+        let (mut overtaking, mut later) = (Overtaking::behind(home), Vec::from(std::mem::take(backlog)));
         while remaining > 0 {
-            self.encode_priority_messages(priority, &mut priority_frames);
-            write_out(&mut priority_frames, writer).await?;
+            self.encode_priority_messages(&mut Vec::new(), &mut between);
+            if later.is_empty() {
+                self.outbox.take(&mut later);
+            }
+            if self.reason.get().is_some() {
+                return Err(self.end_reason());
+            }
+            let mut sent = SentBytes::default();
+            for (message, weight) in later.drain(..) {
+                if overtaking.allows(&message, weight) {
+                    encode(Some(&message), &mut between);
+                    sent.add(&message, weight);
+                } else {
+                    backlog.push_back((message, weight));
+                }
+                // Heartbeats must not wait for many small messages either.
+                if between.len() >= WRITE_BYTES {
+                    write_out(&mut between, writer).await?;
+                    self.encode_priority_messages(&mut Vec::new(), &mut between);
+                }
+            }
+            write_out(&mut between, writer).await?;
+            self.subtract_sent(sent);
             let bytes = remaining.min(FRAGMENT_BYTES_MAX);
             writer.write_all(&fragment_header(bytes)).await?;
             write(frames, bytes, writer).await?;
@@ -199,8 +226,7 @@ impl Connection {
     /// so that pauses of this process itself are ignored.
     async fn watch(&self, context: &LinkContext) -> Result<Infallible, Error> {
         let every = context.options.ping_interval;
-        let mut tick = tokio::time::interval(every);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tick = ticks(context);
         let mut silence = Duration::ZERO;
         loop {
             tokio::select! {
@@ -225,11 +251,25 @@ impl Connection {
     }
 }
 
+fn ticks(context: &LinkContext) -> Interval {
+    let every = context.options.ping_interval;
+    let mut ticks = tokio::time::interval_at(Instant::now() + context.options.clock.until_next(every), every);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    ticks
+}
+
 /// Size of the messages that have left the outbox.
 #[derive(Default)]
 struct SentBytes {
     bytes: usize,
     forwarded_bytes: usize,
+}
+
+impl SentBytes {
+    fn add(&mut self, message: &PeerMessage, bytes: usize) {
+        self.bytes += bytes;
+        self.forwarded_bytes += if matches!(message, PeerMessage::Requests(_)) { bytes } else { 0 };
+    }
 }
 
 /// Reports the lost link when dropped.

@@ -3,10 +3,13 @@
 //! A fragment is a frame whose length has the highest bit set. The concatenated fragments form a normal
 //! frame.
 
+use std::collections::BTreeSet;
 use std::io::{Error, ErrorKind};
 
 use bytes::{Buf, Bytes, BytesMut};
 
+use crate::cluster::peer::PeerMessage;
+use crate::cluster::queue_requests::QueueHome;
 use crate::cluster::transport::wire::FRAME_HEADER_BYTES;
 
 /// Larger messages are split. A heartbeat waits for this many bytes, which is 20 ms at 100 Mbit/s. If it waited for an
@@ -18,6 +21,31 @@ const FRAGMENT_FLAG: u32 = 1 << 31;
 /// Returns the header of a fragment.
 pub(super) fn fragment_header(bytes: usize) -> [u8; FRAME_HEADER_BYTES] {
     (u32::try_from(bytes).unwrap_or(0) | FRAGMENT_FLAG).to_le_bytes()
+}
+
+/// Decides which messages may pass a large one. It must see all later messages, in their order.
+pub(super) struct Overtaking {
+    /// The homes of the messages that wait.
+    waiting: BTreeSet<QueueHome>,
+}
+
+impl Overtaking {
+    pub(super) fn behind(home: Option<QueueHome>) -> Self {
+        Self { waiting: home.into_iter().collect() }
+    }
+
+    /// A message without a home never passes, because it may build on any other: a proposal to delete a queue must not
+    /// arrive before the last publishes for it.
+    pub(super) fn allows(&mut self, message: &PeerMessage, bytes: usize) -> bool {
+        if let PeerMessage::Leadership(groups) = message {
+            self.waiting.extend(groups.iter().map(|(group, _)| QueueHome::Group(*group)));
+        }
+        let Some(home) = message.home() else { return false };
+        if bytes > FRAGMENT_BYTES_MAX {
+            self.waiting.insert(home);
+        }
+        !self.waiting.contains(&home)
+    }
 }
 
 /// Received bytes, and the fragments of an incomplete message.
@@ -81,4 +109,21 @@ fn is_fragment(buffer: &BytesMut) -> bool {
 
 fn head(buffer: &BytesMut) -> Option<u32> {
     buffer.first_chunk::<FRAME_HEADER_BYTES>().copied().map(u32::from_le_bytes)
+}
+
+#[test]
+fn only_small_messages_of_other_homes_pass_a_large_one() {
+    let of_group = |group| PeerMessage::Raft(group, Vec::new());
+    let mut overtaking = Overtaking::behind(of_group(1).home());
+    for (message, bytes, passes) in [
+        (of_group(1), 10, false),
+        (of_group(2), 10, true),
+        (of_group(2), FRAGMENT_BYTES_MAX + 1, false),
+        (of_group(2), 10, false),
+        (PeerMessage::Leadership(vec![(3, 1)]), 10, false),
+        (of_group(3), 10, false),
+        (of_group(4), 10, true),
+    ] {
+        assert_eq!(overtaking.allows(&message, bytes), passes, "{message:?}");
+    }
 }

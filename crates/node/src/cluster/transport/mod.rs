@@ -44,6 +44,7 @@ use warren_machine::net::TcpListener;
 use warren_machine::task;
 use warren_storage::log::PAYLOAD_BYTES_MAX;
 
+use crate::base::clock::Clock;
 use crate::cluster::handle::Peers;
 use crate::cluster::peer::{LinkState, PeerMessage};
 use crate::cluster::transport::handshake::PeerIdentity;
@@ -78,6 +79,8 @@ pub(crate) struct LinkOptions {
     pub(crate) drop_above_bytes: usize,
     /// Maximum message size. A larger message closes the link.
     pub(crate) message_bytes_max: usize,
+    /// The heartbeats of links follow this clock, like all regular work of the node.
+    pub(crate) clock: Clock,
     /// Interval of heartbeats on an idle link.
     pub(crate) ping_interval: Duration,
     /// Time without received data after which a node counts as unresponsive.
@@ -98,7 +101,8 @@ impl LinkOptions {
             forwarded_bytes_max: 8 << 20,
             drop_above_bytes: 48 << 20,
             message_bytes_max: LINK_MESSAGE_BYTES_MAX,
-            ping_interval: Duration::from_millis(250),
+            clock: Clock::start(),
+            ping_interval: Duration::from_millis(200),
             unresponsive_after: Duration::from_millis(750),
             link_timeout: Duration::from_secs(3),
             connect_timeout: Duration::from_secs(2),

@@ -94,7 +94,7 @@ impl Slot {
 impl Shard {
     /// Runs `work`, which offers messages of this source to a queue, under the charges of the queue. Also returns whether
     /// these have left no room.
-    #[inline]
+    #[inline(always)]
     pub(super) fn with_charges<T>(
         &mut self,
         id: QueueId,
@@ -112,7 +112,7 @@ impl Shard {
     }
 
     /// Returns `None` if no account limits these messages.
-    #[inline]
+    #[inline(always)]
     fn charges(&self, id: QueueId, source: PublishSource) -> Option<Charges> {
         let slot = self.slots.get(&id).filter(|slot| slot.takes_commands())?;
         let account = &slot.meter.account;
@@ -149,7 +149,7 @@ impl Shard {
             let slot = self.slots.get(id).filter(|slot| slot.takes_commands());
             if let Some(bytes_max) = slot.and_then(|slot| slot.queue.unexpired_id_bytes(now_ms)) {
                 self.for_queue(*id, |shard| {
-                    drop(shard.apply(*id, QueueCommand::ForgetIds(bytes_max), now_ms));
+                    shard.apply(*id, QueueCommand::ForgetIds(bytes_max), now_ms);
                 });
             }
         }

@@ -19,6 +19,7 @@ use warren_machine::sometimes;
 
 use super::Shard;
 use super::deletion::WaitingDeletions;
+use super::half_messages::CommitConfirms;
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::inputs::{ReservationRequest, ShardInput, TransactionInput};
 use crate::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
@@ -40,6 +41,7 @@ pub(super) struct Commits {
     /// Requests of [`QueueRequest::AwaitCommit`]: the deciding queue and the token.
     awaited: Vec<(QueueId, u64, ReplyTo)>,
     pub(super) deletions: WaitingDeletions,
+    pub(super) confirms: CommitConfirms,
 }
 
 impl Commits {
@@ -59,8 +61,21 @@ impl Commits {
         self.held_back_bytes
     }
 
+    pub(super) fn holds_back(&self) -> bool {
+        !self.held_back.is_empty()
+    }
+
     pub(super) fn has_unsent_forwards(&self) -> bool {
         !self.unsent_forwards.is_empty()
+    }
+
+    /// Whether nothing waits for the arrival of committed messages.
+    #[inline]
+    pub(super) fn is_idle(&self) -> bool {
+        self.unsent_forwards.is_empty()
+            && self.awaited.is_empty()
+            && self.deletions.is_empty()
+            && self.confirms.is_empty()
     }
 
     pub(super) fn await_forwards(&mut self, id: QueueId, token: u64, reply_to: ReplyTo) {
@@ -125,7 +140,7 @@ impl Shard {
         now_ms: u64,
     ) -> Result<Vec<(QueueId, Reserved)>, CommitRefusal> {
         while let Some(id) = self.deleted_target(&commit) {
-            commit.forward_deleted(&self.shared, id)?;
+            commit.forward_deleted(&self.shared.topology(), id)?;
         }
         self.reserve(commit, now_ms)
     }
@@ -189,9 +204,9 @@ impl Shard {
             true => queue.check_commit(&part, now_ms, effects).map(|()| None),
             false => queue.reserve(part, forwards, now_ms, effects).map(Some),
         };
-        let (decided, _) =
-            self.with_charges(id, PublishSource::Publisher, |shard| shard.run_on_queue(id, now_ms, decide));
-        match decided.map(|(result, _)| result) {
+        let (decided, _) = self
+            .with_charges(id, PublishSource::Publisher, |shard| shard.run_on_queue(id, None, now_ms, decide));
+        match decided {
             Some(Ok(reserved)) => Ok(reserved),
             Some(Err(PartRefusal::Returned)) => Err(CommitRefusal::Returned(id)),
             Some(Err(PartRefusal::OutOfOrder)) => Err(CommitRefusal::OutOfOrder(id)),

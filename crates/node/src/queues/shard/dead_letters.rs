@@ -17,8 +17,8 @@ use warren_machine::sometimes;
 use super::log::take_up_to;
 use super::pending_transfers::{PendingTransfer, PendingTransfers};
 use super::undeliverable::UndeliverableMessages;
-use super::{Shard, Slot, undeliverable};
-use crate::base::requests::{Leadership, PublishSource, ReplyTo};
+use super::{Shard, Slot};
+use crate::base::requests::{Leadership, PublishSource};
 use crate::base::resources::disk_budget;
 use crate::base::resources::disk_budget::copied_bytes;
 use crate::base::shared::Shared;
@@ -92,6 +92,25 @@ impl Transfers {
             || self.undeliverable.is_waiting()
     }
 
+    /// Whether there is nothing to send or to report.
+    #[inline]
+    pub(super) fn is_idle(&self) -> bool {
+        self.pending.is_empty()
+            && self.batches.is_empty()
+            && self.uncommitted.is_empty()
+            && !self.undeliverable.is_waiting()
+            && self.undeliverable.next_report_ms().is_none()
+    }
+
+    /// Whether [`Shard::retry_blocked_transfers`] has anything to look at.
+    #[inline]
+    pub(super) fn has_paused_sources(&self) -> bool {
+        !(self.blocked.is_empty()
+            && self.sent_while_full.is_empty()
+            && self.paused_checks.is_empty()
+            && self.closing.is_empty())
+    }
+
     /// Adds a message that its targets treat as a dead letter.
     pub(super) fn add(
         &mut self,
@@ -128,87 +147,13 @@ impl Shard {
         }
     }
 
-    /// Handles messages that a full queue has refused. It dead-letters them if its overflow mode asks for it.
-    /// Otherwise their publishers get a nack, and dead letters return to their sources. That is also so if its charges
-    /// have left no room, because the dead letters would use the storage that was refused.
-    pub(super) fn refuse(
-        &mut self,
-        id: QueueId,
-        runs: Vec<Bytes>,
-        source: PublishSource,
-        has_no_room: bool,
-        reply_to: ReplyTo,
-        now_ms: u64,
-    ) {
-        let tickets = match reply_to {
-            ReplyTo::Tickets(tickets) if source.is_final() => tickets,
-            reply_to => {
-                self.log.reject(reply_to);
-                Vec::new()
-            }
-        };
-        let passes_on = |slot: &&Slot| {
-            slot.entry.settings.overflow == Overflow::RejectPublishDlx
-                && slot.entry.settings.dead_letter_exchange.is_some()
-                && !source.is_operator()
-                && !has_no_room
-        };
-        let records = runs.into_iter().flat_map(batch::split_records);
-        let Some(queue) =
-            self.slots.get(&id).map(Box::as_ref).filter(passes_on).map(|slot| Arc::clone(&slot.entry))
-        else {
-            let returned =
-                tickets.into_iter().zip(records).filter_map(|(ticket, record)| Some((ticket?, record)));
-            return returned.for_each(|(ticket, record)| ticket.refuse(id, record));
-        };
-        let mut tickets = tickets.into_iter();
-        for record in records {
-            // A dead letter stays in its source until the next targets have stored it.
-            let ticket = tickets.next().flatten().inspect(|ticket| ticket.mark_passed_on());
-            // Routing each of many copies that will fail anyway would delay all other queues of the shard.
-            let is_excess = batch::copies(&record) > 1
-                && self.transfers.pending.refused_bytes() + size_of::<PendingTransfer>() + record.len()
-                    > self.shared.config.limits.mailbox_bytes;
-            if let Some(ticket) = ticket.clone().filter(|_| is_excess) {
-                self.fail_refused(&queue, record, Reason::TooManyCopies, ticket);
-                continue;
-            }
-            let (source, reason) = (Arc::clone(&queue), DeathReason::MaxLength);
-            self.transfers.pending.push(PendingTransfer { source, reason, record, ticket, seq: None });
-            // No queue has these messages, so their memory is limited. Above the limit they are transferred now.
-            while self.has_too_many_refused() {
-                self.transfer_next(now_ms);
-            }
-        }
-    }
-
-    /// Ends a dead letter that a full queue cannot pass on. It returns to its source if that keeps it, for example
-    /// because it has promised at-least-once. Others end here, because returning many copies would delay the shard.
-    ///
-    /// The ticket of a dead letter from another node or group has no sender. Only its source knows whether to keep it, so
-    /// it always returns. If it ended here, the source would take it for stored, and remove the last copy.
-    fn fail_refused(&mut self, queue: &Arc<QueueEntry>, record: Bytes, reason: Reason, ticket: Arc<Ticket>) {
-        let is_persistent = batch::summarize(&record).is_some_and(|summary| summary.persistent);
-        let is_kept =
-            |sender: &QueueEntry| undeliverable::is_kept(&self.shared, sender, &ticket, is_persistent);
-        if ticket.sender().is_none_or(is_kept) {
-            ticket.refuse(queue.id, record);
-        } else {
-            self.transfers.undeliverable.give_up(&self.shared, queue, reason, &ticket);
-        }
-    }
-
-    fn has_too_many_refused(&self) -> bool {
-        self.transfers.pending.refused_bytes() > self.shared.config.limits.mailbox_bytes
-    }
-
     /// Transfers pending messages until the round has done enough work for them.
     pub(super) fn transfer_pending(&mut self, now_ms: u64) {
         self.transfers.round_work = 0;
         while self.transfers.round_work < ROUND_WORK_MAX && !self.transfers.pending.is_empty() {
             match self.transfers.pending.next_turn() {
                 Some(id) if self.is_waiting_for_target(id) => {}
-                Some(id) => drop(self.apply(id, QueueCommand::ResumeDeadLetters, now_ms)),
+                Some(id) => _ = self.apply(id, QueueCommand::ResumeDeadLetters, now_ms),
                 None => self.transfer_next(now_ms),
             }
             self.transfers.round_work += 1;
@@ -253,10 +198,6 @@ impl Shard {
     /// Resumes the dead letters of queues whose targets have capacity again.
     pub(super) fn retry_blocked_transfers(&mut self, now_ms: u64) {
         self.resume_checks();
-        let Transfers { closing, sent_while_full, blocked, .. } = &self.transfers;
-        if closing.is_empty() && sent_while_full.is_empty() && blocked.is_empty() {
-            return;
-        }
         // The deletion may have been refused.
         self.transfers
             .closing
@@ -330,7 +271,7 @@ impl Shard {
     ///
     /// The source keeps the message until the ticket completes, and only then logs its removal. A crash in between
     /// leaves it in both queues. The other order, removal first, would leave it in neither.
-    fn transfer_next(&mut self, now_ms: u64) {
+    pub(super) fn transfer_next(&mut self, now_ms: u64) {
         let is_overloaded = self.has_too_many_refused();
         let Some(pending) = self.transfers.pending.pop() else { return };
         self.for_queue(pending.source.id, |shard| shard.transfer(pending, is_overloaded, now_ms));
@@ -349,11 +290,7 @@ impl Shard {
             // A policy has removed the dead-letter exchange since the message died.
             match (seq, ticket) {
                 (Some(seq), _) => {
-                    drop(self.apply(
-                        source.id,
-                        QueueCommand::DeadLettered(vec![*seq], reason.exit()),
-                        now_ms,
-                    ));
+                    self.apply(source.id, QueueCommand::DeadLettered(vec![*seq], reason.exit()), now_ms);
                 }
                 (None, Some(ticket)) => Arc::clone(ticket).refuse(source.id, record.clone()),
                 (None, None) => {}
@@ -489,8 +426,7 @@ impl Shard {
     ) -> Result<u32, Reason> {
         let before = match message.reason {
             DeathReason::Rejected => 1,
-            _ if message.source.settings.features().transactions.is_some() => 0,
-            _ if message.source.delay_queue_of.is_some() => batch::copies(&message.record),
+            DeathReason::Due | DeathReason::Committed => batch::copies(&message.record),
             _ => batch::copies(&message.record).max(1),
         };
         let after = before.saturating_mul(u32::try_from(targets).unwrap_or(u32::MAX));

@@ -77,7 +77,7 @@ impl Shard {
             }
         }
         if result.is_ok() && condition.only_closes {
-            if self.apply(id, QueueCommand::Close, now_ms).is_some() {
+            if self.apply(id, QueueCommand::Close, now_ms) {
                 self.note_closed(id);
             }
             // A queue that opened again after a crash could confirm messages while its deletion is being committed.
@@ -148,7 +148,7 @@ impl Shard {
         let keeps_leftovers = condition.is_automatic && slot.queue.keeps_leftovers();
         let has_messages = counts.ready + counts.delayed + counts.dead_lettering > 0;
         // The predecessor's messages would go with the queue.
-        let expects_more = slot.entry.migration.is_some_and(|migration| !migration.is_complete);
+        let expects_more = slot.entry.awaits_older_messages();
         if condition.if_empty && has_messages || keeps_leftovers && (has_messages || expects_more) {
             return Err(DeleteError::NotEmpty);
         }
@@ -165,7 +165,7 @@ impl Shard {
         if slot.queue.is_broken() {
             slot.queue = TrackedQueue::new(Queue::default());
         }
-        slot.retain_counts(&self.shared, true);
+        slot.retain_counts(&self.shared.statistics, true);
         self.shared.statistics.count_churn(|churn| churn.queue_deleted += 1);
         self.clean_up_deleted(id, *slot);
     }

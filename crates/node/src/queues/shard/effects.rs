@@ -25,8 +25,8 @@ pub(super) struct Applied {
 
 impl Shard {
     /// Executes effects in order.
-    pub(super) fn execute_effects(&mut self, id: QueueId, effects: &mut Vec<Effect>, now_ms: u64) -> Applied {
-        let (mut applied, mut kept_dead_letters) = (Applied::default(), Vec::new());
+    pub(super) fn execute_effects(&mut self, id: QueueId, applied: &mut Applied, now_ms: u64) {
+        let (mut effects, mut kept_dead_letters) = (std::mem::take(&mut self.effects), Vec::new());
         for effect in effects.drain(..) {
             match effect {
                 Effect::Deliver(delivery) => {
@@ -121,10 +121,10 @@ impl Shard {
                 Effect::QueueExpired => self.shared.metadata.push(MetadataInput::DropQueue(id, Some(now_ms))),
             }
         }
+        self.effects = effects;
         if !kept_dead_letters.is_empty() {
             self.keep_dead_letters(id, &kept_dead_letters);
         }
-        applied
     }
 
     #[inline]

@@ -11,14 +11,14 @@ use warren_core::broker::batch::{self, Batch, Message};
 use warren_core::broker::deduplication::{Id, transient_id};
 use warren_core::broker::ids::{QueueId, TargetQueue};
 use warren_core::broker::maps::Map;
-use warren_core::broker::named::Failure;
+use warren_core::broker::named::{self, Failure};
 use warren_core::broker::queue::QueueCommand;
+use warren_core::broker::topology::Topology;
 
 use super::log::ShardLog;
 use crate::base::inputs::ShardInput;
 use crate::base::mailbox::Mailbox;
 use crate::base::requests::{DedupRequest, PublishSource, ReplyTo};
-use crate::base::shared::Shared;
 use crate::base::ticket::{Origin, Ticket};
 use crate::queues::transfer::TransferBatches;
 
@@ -42,8 +42,7 @@ pub(super) struct PassedMessage {
 type Form<'a> = (Message<'a>, Vec<TargetQueue>);
 
 /// Returns the forms of a message with those of their targets that still exist.
-pub(super) fn forms<'a>(shared: &Shared, batch: &'a Batch, request: &DedupRequest) -> Vec<Form<'a>> {
-    let topology = shared.topology();
+pub(super) fn forms<'a>(topology: &Topology, batch: &'a Batch, request: &DedupRequest) -> Vec<Form<'a>> {
     let existing = |id: &QueueId| Some(topology.queue_by_id(*id)?.target());
     let targets = request.targets.iter().map(|ids| ids.iter().filter_map(existing).collect());
     batch::messages(&batch.records).zip(targets).collect()
@@ -51,7 +50,9 @@ pub(super) fn forms<'a>(shared: &Shared, batch: &'a Batch, request: &DedupReques
 
 /// Whether all queues of a message were deleted since it was routed.
 fn is_orphaned(request: &DedupRequest, forms: &[Form<'_>]) -> bool {
-    request.targets.iter().any(|ids| !ids.is_empty()) && forms.iter().all(|(_, targets)| targets.is_empty())
+    request.cancellation.is_none()
+        && request.targets.iter().any(|ids| !ids.is_empty())
+        && forms.iter().all(|(_, targets)| targets.is_empty())
 }
 
 impl ExchangeDedup {
@@ -62,12 +63,14 @@ impl ExchangeDedup {
         request: &DedupRequest,
         forms: &[Form<'_>],
         has_seen: impl Fn(&Id) -> bool,
-        mut publisher: ReplyTo,
+        publisher: ReplyTo,
         log: &mut ShardLog,
     ) -> Option<PassedMessage> {
-        let is_durable = forms
-            .iter()
-            .any(|(message, targets)| message.persistent && targets.iter().any(|target| target.durable));
+        // Delayed messages are always persistent, and so is their cancellation.
+        let is_durable = request.cancellation.is_some()
+            || forms
+                .iter()
+                .any(|(message, targets)| message.persistent && targets.iter().any(|target| target.durable));
         let durable_key = request.id.as_deref().map(|id| (queue, Id::from(id)));
         let transient_key = request.id.as_deref().filter(|_| !is_durable).map(|id| (queue, transient_id(id)));
         for key in durable_key.iter().chain(&transient_key) {
@@ -86,7 +89,7 @@ impl ExchangeDedup {
             return None;
         }
         if request.is_returned {
-            log.reject(publisher.split_off(Failure::RESULTS, &[(Failure::NotFound.position(), 1)]));
+            publisher.report_failure(Failure::Unroutable);
         }
         // A single node forgets an ID together with its message. The next leader of a group must know all of them.
         let (key, is_id_durable) = (transient_key.or(durable_key), is_durable || log.is_group());
@@ -98,11 +101,13 @@ impl ExchangeDedup {
         &mut self,
         passed: PassedMessage,
         forms: &[Form<'_>],
+        cancellation: Option<(TargetQueue, named::Request)>,
         shard: &Arc<Mailbox<ShardInput>>,
         log: &mut ShardLog,
         batches: &mut TransferBatches,
     ) {
-        let target_count = forms.iter().map(|(_, targets)| targets.len()).sum();
+        let target_count = forms.iter().map(|(_, targets)| targets.len()).sum::<usize>()
+            + usize::from(cancellation.is_some());
         if target_count == 0 {
             // The ID is not recorded, so that the message can be sent again when a queue is bound.
             return log.confirm_at(None, passed.publisher);
@@ -110,6 +115,9 @@ impl ExchangeDedup {
         self.last_number += 1;
         let ticket = Ticket::new(shard, Origin::Deduplication(self.last_number));
         ticket.split_target(target_count);
+        if let Some((target, request)) = cancellation {
+            batches.add_request(target, request, &ticket);
+        }
         for (message, targets) in forms {
             batches.add(PublishSource::Publisher, targets, message, 0, Some(&ticket));
         }

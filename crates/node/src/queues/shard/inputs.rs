@@ -8,7 +8,6 @@ use warren_core::broker::batch::{self, Batch};
 use warren_core::broker::deduplication::Id;
 use warren_core::broker::exit::Exit;
 use warren_core::broker::ids::QueueId;
-use warren_core::broker::named::Failure;
 use warren_core::broker::queue::{
     ConsumerSpec, Operation, OperationResult, Queue, QueueCommand, QueueCounts,
 };
@@ -46,6 +45,7 @@ fn finished_transfer(input: &ShardInput) -> Option<((QueueId, Exit), u64)> {
 impl Shard {
     /// Handles inputs in order, and stops after about `messages_left` messages. Consecutive finished transfers of a
     /// queue are settled with one log record.
+    #[inline]
     pub(super) fn handle_all(
         &mut self,
         inputs: &mut Drain<'_, ShardInput>,
@@ -71,9 +71,14 @@ impl Shard {
 
     pub(super) fn handle_input(&mut self, input: ShardInput, now_ms: u64) {
         match input {
+            ShardInput::Request(id, request, reply_to) if self.takes_all_requests(id) => {
+                let outer = self.current_queue.replace(id);
+                self.execute(id, request, reply_to, now_ms);
+                self.current_queue = outer;
+            }
             input if self.must_wait(&input) => self.commits.hold_back(input),
             ShardInput::Request(id, request, reply_to) => {
-                self.for_queue(id, |shard| shard.execute(id, request, reply_to, now_ms));
+                self.for_queue(id, |shard| shard.execute_unless_refused(id, request, reply_to, now_ms));
             }
             ShardInput::Transferred(origin, outcome) => self.transferred(origin, outcome, now_ms),
             ShardInput::Refused(refusal) => {
@@ -82,12 +87,12 @@ impl Shard {
             ShardInput::Keep(copy, ticket) => {
                 self.transfers.undeliverable.add_missing(&self.shared, *copy, ticket, now_ms);
             }
-            ShardInput::Command(id, command) => drop(self.apply(id, command, now_ms)),
+            ShardInput::Command(id, command) => _ = self.apply(id, command, now_ms),
             ShardInput::Reserve(request) => self.reserve_for_transactions_task(*request, now_ms),
             ShardInput::FinishCommit(commands) => self.finish_commit(commands, now_ms),
             ShardInput::Create(entry) => {
                 self.for_queue(entry.id, |shard| {
-                    let queue = declared_queue(&shard.shared, &entry, now_ms);
+                    let queue = declared_queue(shard.shared.cluster.as_deref(), &entry, now_ms);
                     shard.insert(entry, queue);
                 });
                 self.shared.statistics.count_churn(|churn| churn.queue_created += 1);
@@ -116,7 +121,15 @@ impl Shard {
         }
     }
 
-    fn execute(&mut self, id: QueueId, request: QueueRequest, reply_to: ReplyTo, now_ms: u64) {
+    /// Whether the queue runs, and has no part in an open commit.
+    #[inline]
+    fn takes_all_requests(&self, id: QueueId) -> bool {
+        let is_free = |slot: &Slot| slot.takes_commands() && !slot.queue.has_reservations();
+        !self.commits.holds_back() && self.slots.get(&id).is_some_and(|slot| is_free(slot))
+    }
+
+    #[inline(never)]
+    fn execute_unless_refused(&mut self, id: QueueId, request: QueueRequest, reply_to: ReplyTo, now_ms: u64) {
         let accepted = match self.slots.get(&id).filter(|slot| !slot.takes_commands()) {
             Some(slot) if slot.is_closed => answer_for_closed_queue(request, reply_to, &mut self.log),
             Some(slot) => {
@@ -129,7 +142,12 @@ impl Shard {
             }
             None => Some((request, reply_to)),
         };
-        let Some((request, reply_to)) = accepted else { return };
+        if let Some((request, reply_to)) = accepted {
+            self.execute(id, request, reply_to, now_ms);
+        }
+    }
+
+    fn execute(&mut self, id: QueueId, request: QueueRequest, reply_to: ReplyTo, now_ms: u64) {
         let mut apply = |command| {
             self.apply(id, command, now_ms);
             QueueResponse::Done
@@ -145,7 +163,9 @@ impl Shard {
                 }
                 return self.publish(id, batch, source, reply_to, now_ms);
             }
-            QueueRequest::Resolve { batch } => return self.resolve(id, batch, reply_to, now_ms),
+            QueueRequest::ChangeWaiting { request, .. } => {
+                return self.change_waiting(id, &request, reply_to, now_ms);
+            }
             QueueRequest::Settle { consumer, kind, ranges } => {
                 apply(QueueCommand::Settle(kind, consumer, ranges))
             }
@@ -195,6 +215,7 @@ impl Shard {
             }
             QueueRequest::Delete(condition) => return self.delete(id, condition, reply_to, now_ms),
             QueueRequest::Counts => QueueResponse::Counts(self.counts(id, now_ms)),
+            QueueRequest::AwaitCounts(goal) => return self.await_counts(id, goal, reply_to, now_ms),
             QueueRequest::MessageBytes => {
                 QueueResponse::MessageBytes(self.slots.get(&id).map_or(0, |slot| slot.queue.sizes().bytes))
             }
@@ -203,12 +224,22 @@ impl Shard {
                 let has_seen = |message_id: &Id| {
                     slots.get(&id).is_some_and(|slot| slot.queue.has_seen_id(message_id, now_ms))
                 };
-                let forms = exchange_dedup::forms(shared, &batch, &check);
+                let forms = exchange_dedup::forms(&shared.topology(), &batch, &check);
                 let routed = check.targets.iter().flatten().count() as u64;
                 let existing = forms.iter().flat_map(|(_, targets)| targets).count() as u64;
                 shared.count_refused(RefusalReason::QueueDeleted, "", None, routed - existing);
                 if let Some(message) = exchange_dedup.check(id, &check, &forms, has_seen, reply_to, log) {
-                    exchange_dedup.transfer(message, &forms, mailbox, log, &mut transfers.batches);
+                    let cancellation = check.cancellation.and_then(|(id, request)| {
+                        Some((shared.topology().queue_by_id(id)?.target(), request))
+                    });
+                    exchange_dedup.transfer(
+                        message,
+                        &forms,
+                        cancellation,
+                        mailbox,
+                        log,
+                        &mut transfers.batches,
+                    );
                 } else {
                     shared.count_refused(RefusalReason::Duplicate, "", None, existing);
                 }
@@ -235,6 +266,7 @@ impl Shard {
         reply_to.respond(response);
     }
 
+    #[inline(never)]
     fn execute_for_operator(
         &mut self,
         id: QueueId,
@@ -280,6 +312,7 @@ impl Shard {
         reply_to.respond(response);
     }
 
+    #[inline(always)]
     fn publish(
         &mut self,
         id: QueueId,
@@ -317,17 +350,21 @@ impl Shard {
             PublishSource::Restore { first_offset } => QueueCommand::EnqueueRestored(batch, first_offset),
             PublishSource::Publisher => QueueCommand::Enqueue(batch),
         };
-        let (applied, has_no_room) = self.with_charges(id, source, |shard| shard.apply(id, command, now_ms));
-        if let Some(batch) = dead_letters.filter(|_| applied.is_none()) {
+        let mut applied = Applied::default();
+        let (is_applied, has_no_room) = self.with_charges(id, source, |shard| {
+            shard.apply_for_sender(id, command, Some(&mut applied), now_ms)
+        });
+        if let Some(batch) = dead_letters.filter(|_| !is_applied) {
             return reply_to.refuse_dead_letters(id, &batch, &[(0, count)]);
         }
         // The queue has stopped, or was deleted. Moved messages stay in their source.
-        let Some(Applied { log_index, rejected, committed }) = applied else {
+        if !is_applied {
             if source == PublishSource::Publisher {
                 self.shared.count_refused_by(RefusalReason::QueueStopped, id, count.into());
             }
             return self.log.reject(reply_to);
-        };
+        }
+        let Applied { log_index, rejected, .. } = applied;
         if !rejected.is_empty() {
             let (positions, records): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
             if source == PublishSource::Publisher {
@@ -345,51 +382,27 @@ impl Shard {
         {
             self.log.hurry_up_to(index);
         }
-        self.confirm(id, log_index, committed, reply_to);
-    }
-
-    fn resolve(&mut self, id: QueueId, request: Batch, mut reply_to: ReplyTo, now_ms: u64) {
-        self.memory.batch_received(request.records.len());
-        let resolve = |shard: &mut Self| shard.apply(id, QueueCommand::Resolve(request), now_ms);
-        let (applied, _) = self.with_charges(id, PublishSource::Publisher, resolve);
-        // The exchange was deleted, so the request cannot be executed, and its publisher must not rely on it.
-        let Some(Applied { log_index, rejected, committed }) = applied else {
-            self.shared.count_refused(RefusalReason::QueueDeleted, "", None, 1);
-            return self.log.reject(reply_to);
-        };
-        for (position, _) in rejected {
-            self.log.reject(reply_to.split_off(Failure::RESULTS, &[position]));
-        }
-        self.confirm(id, log_index, committed, reply_to);
-    }
-
-    /// Confirms when the log has the record `log_index`, and the `committed` half messages have reached their targets.
-    fn confirm(&mut self, id: QueueId, log_index: Option<u64>, committed: Vec<u64>, reply_to: ReplyTo) {
-        if committed.is_empty() {
-            self.log.confirm_at(log_index, reply_to);
-        } else {
-            if self.log.is_group() {
-                // The outcome is replicated while the half message may still be read from disk.
-                self.log.hurry();
-            }
-            self.commit_confirms.hold(id, committed, log_index, reply_to);
-        }
+        self.log.confirm_at(log_index, reply_to);
     }
 
     /// All targets of a transfer have responded.
+    #[inline(never)]
     fn transferred(&mut self, origin: Origin, outcome: TransferOutcome, now_ms: u64) {
         match origin {
             Origin::Queue(id, seq, exit) => self.settle_transferred(id, vec![seq], exit, now_ms),
             Origin::Forward { source, number, target } => {
-                drop(self.apply(source, QueueCommand::Forwarded(number, target), now_ms));
+                self.apply(source, QueueCommand::Forwarded(number, target), now_ms);
             }
             Origin::Deduplication(number) => {
                 let Some((record_id, publishers)) = self.exchange_dedup.finish(number) else { return };
                 if outcome != TransferOutcome::Stored {
                     return publishers.for_each(|publisher| self.log.reject(publisher));
                 }
-                let recorded = record_id.and_then(|(id, command)| self.apply(id, command, now_ms));
-                let index = recorded.and_then(|applied| applied.log_index);
+                let mut recorded = Applied::default();
+                if let Some((id, command)) = record_id {
+                    self.apply_for_sender(id, command, Some(&mut recorded), now_ms);
+                }
+                let index = recorded.log_index;
                 publishers.for_each(|publisher| self.log.confirm_at(index, publisher));
             }
             Origin::HistoryReplay(number) => self.history_replays.respond(number),
@@ -398,7 +411,7 @@ impl Shard {
     }
 
     fn settle_transferred(&mut self, id: QueueId, seqs: Vec<u64>, exit: Exit, now_ms: u64) {
-        if matches!(exit, Exit::DeadLettered | Exit::Due | Exit::Committed) {
+        if exit == Exit::DeadLettered {
             self.shared.statistics.count_confirmed_dead_letters(seqs.len() as u64);
         }
         self.apply(id, QueueCommand::DeadLettered(seqs, exit), now_ms);
@@ -416,14 +429,15 @@ impl Shard {
         let operate = |queue: &mut Queue, effects: &mut _| {
             queue.operate(operation, records, now_ms, &to_unix_ms, effects)
         };
-        Some(self.run_on_queue(id, now_ms, operate)?.0)
+        self.run_on_queue(id, None, now_ms, operate)
     }
 
     fn counts(&mut self, id: QueueId, now_ms: u64) -> Option<QueueCounts> {
-        self.apply(id, QueueCommand::Touch, now_ms)?;
-        self.slots.get(&id).map(|slot| slot.queue.counts())
+        let is_applied = self.apply(id, QueueCommand::Touch, now_ms);
+        self.slots.get(&id).filter(|_| is_applied).map(|slot| slot.queue.counts())
     }
 
+    #[inline(never)]
     fn consume(
         &mut self,
         id: QueueId,
@@ -447,6 +461,7 @@ impl Shard {
         Ok(())
     }
 
+    #[inline(never)]
     fn purge(&mut self, id: QueueId, now_ms: u64) -> Option<u64> {
         let slot = self.slots.get(&id)?;
         let counts = slot.queue.counts();
@@ -456,6 +471,7 @@ impl Shard {
     }
 
     /// Applies changed settings to some queues. A policy may change all queues at once, so this takes several rounds.
+    #[inline(never)]
     pub(super) fn reconfigure(&mut self, now_ms: u64) {
         for _ in 0..QUEUES_PER_ROUND {
             match self.reconfigurations.pop_front() {

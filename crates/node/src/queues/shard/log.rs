@@ -184,6 +184,7 @@ impl ShardLog {
     /// This is the promise of a confirm. A publisher forgets its message when it gets one, so after a confirm that
     /// preceded the sync, a power failure would leave no copy anywhere. A dead letter's source is a publisher in this
     /// sense: it settles the message when its ticket completes.
+    #[inline]
     pub(super) fn confirm_at(&mut self, index: Option<u64>, reply_to: ReplyTo) {
         debug_assert!(
             index.is_none_or(|index| index <= self.index),
@@ -238,7 +239,9 @@ impl ShardLog {
 
     /// Confirms or rejects messages whose outcome is known.
     pub(crate) fn send_results(&mut self) {
-        self.results.drain(..).for_each(|(reply_to, is_stored)| reply_to.complete(is_stored));
+        if !self.results.is_empty() {
+            self.results.drain(..).for_each(|(reply_to, is_stored)| reply_to.complete(is_stored));
+        }
     }
 }
 

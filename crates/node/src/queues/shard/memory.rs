@@ -136,30 +136,45 @@ impl MemoryAccount {
 }
 
 impl Shard {
-    /// Keeps memory within its limit. If consumers are fast, publishers are paused until they catch up.
-    /// Otherwise the coldest messages are spilled, and publishers are paused only if the disk or the log
-    /// cannot keep up.
-    pub(super) fn spill(&mut self, now_ms: u64) {
-        let memory = &mut self.memory;
-        let is_over_limit = memory.queues.is_over_limit();
-        if !is_over_limit {
-            memory.largest_batch_bytes = 0;
-            memory.consumer_speed.reset(now_ms);
+    /// The last step of a round: checkpoints, the memory limit, and writes to the cold store.
+    #[inline]
+    pub(super) fn manage_memory(&mut self, now_ms: u64) {
+        if self.memory.checkpoint.is_some() {
+            self.work_on_checkpoint();
         }
-        let wait_for_consumers =
-            is_over_limit && memory.consumer_speed.is_worth_waiting(now_ms, memory.queues.hot_bytes());
-        if is_over_limit && !wait_for_consumers {
-            for (id, chunks) in memory.queues.spill(&mut self.slots, QueueMemory::pressure, now_ms) {
-                self.store_spilled(id, chunks);
-                self.update_slot(id);
-            }
+        let wait_for_memory = if self.memory.queues.is_over_limit() {
+            self.spill(now_ms)
+        } else {
+            self.memory.largest_batch_bytes = 0;
+            self.memory.consumer_speed.reset(now_ms);
+            false
+        };
+        let wait_for_log = self.log.unsynced_bytes() + self.commits.held_back_bytes() > UNSYNCED_BYTES_MAX;
+        self.mailbox.set_paused(wait_for_memory || wait_for_log);
+        if !self.memory.chunks_to_delete.is_empty() {
+            self.delete_settled_chunks();
+        }
+        if self.cold.has_writes() {
+            self.send_cold_writes();
+        }
+    }
+
+    /// Brings memory back to its limit, and returns whether publishers must pause. They do if consumers are fast enough to
+    /// catch up. Otherwise the coldest messages are spilled, and publishers pause only if the disk cannot keep up.
+    #[inline(never)]
+    fn spill(&mut self, now_ms: u64) -> bool {
+        let memory = &mut self.memory;
+        if memory.consumer_speed.is_worth_waiting(now_ms, memory.queues.hot_bytes()) {
+            return true;
+        }
+        for (id, chunks) in memory.queues.spill(&mut self.slots, QueueMemory::pressure, now_ms) {
+            self.store_spilled(id, chunks);
+            self.update_slot(id);
         }
         let memory = &self.memory;
         // Memory that cannot be spilled must not pause publishers indefinitely.
         let expected_bytes = memory.queues.hot_bytes().saturating_add(memory.largest_batch_bytes);
-        let wait_for_disk = expected_bytes > memory.hard_limit_bytes() && memory.queues.spilling_chunks() > 0;
-        let wait_for_log = self.log.unsynced_bytes() + self.commits.held_back_bytes() > UNSYNCED_BYTES_MAX;
-        self.mailbox.set_paused(wait_for_consumers || wait_for_disk || wait_for_log);
+        expected_bytes > memory.hard_limit_bytes() && memory.queues.spilling_chunks() > 0
     }
 
     fn store_spilled(&mut self, id: QueueId, chunks: Vec<ChunkWrite>) {
@@ -266,6 +281,7 @@ impl Shard {
     }
 
     /// Writes one round of the checkpoint.
+    #[inline(never)]
     pub(super) fn work_on_checkpoint(&mut self) {
         let Some(mut checkpoint) = self.memory.checkpoint.take() else { return };
         if !checkpoint.writer.is_complete() {

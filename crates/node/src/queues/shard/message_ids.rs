@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::maps::Map;
+use warren_core::broker::queue::QueueCommand;
 
-use super::Slot;
-use crate::base::shared::Shared;
+use super::{Shard, Slot};
 
 /// Memory for the message IDs of a shard, which is part of the node's total.
 pub(super) struct MessageIdAccount {
@@ -22,6 +22,10 @@ impl MessageIdAccount {
         Self { node_bytes, bytes: 0, has_warned: false }
     }
 
+    pub(super) fn is_used(&self) -> bool {
+        self.bytes > 0
+    }
+
     pub(super) fn queue_changed(&mut self, before: usize, after: usize) {
         self.bytes = self.bytes + after - before;
         self.node_bytes.fetch_add(after, Ordering::Relaxed);
@@ -31,19 +35,19 @@ impl MessageIdAccount {
     /// If the node has too many message IDs, the queues with most of them forget the oldest. A shard always keeps
     /// its share of the limit, so that others cannot take it. The total is therefore less than twice the limit.
     /// Returns these queues and the bytes that each may keep.
-    pub(super) fn limits(
+    fn limits(
         &mut self,
-        shared: &Shared,
+        limit_bytes: usize,
+        share_bytes: usize,
         slots: &Map<QueueId, Box<Slot>>,
     ) -> Vec<(QueueId, usize)> {
-        let limit_bytes = shared.config.memory.message_ids_bytes;
         let (bytes, node_bytes) = (self.bytes, self.node_bytes.load(Ordering::Relaxed));
-        if node_bytes <= limit_bytes || bytes <= shared.share_of(limit_bytes) {
+        if node_bytes <= limit_bytes || bytes <= share_bytes {
             return Vec::new();
         }
         // Slightly more than necessary, because it takes time to find the queues.
         let excess_bytes = node_bytes - limit_bytes / 8 * 7;
-        let mut bytes_left = bytes.saturating_sub(excess_bytes).max(shared.share_of(limit_bytes) / 8 * 7);
+        let mut bytes_left = bytes.saturating_sub(excess_bytes).max(share_bytes / 8 * 7);
         if !std::mem::replace(&mut self.has_warned, true) {
             tracing::warn!(
                 limit_bytes,
@@ -64,6 +68,18 @@ impl MessageIdAccount {
             bytes_left -= bytes.min(&bytes_max);
         }
         limits
+    }
+}
+
+impl Shard {
+    #[inline(never)]
+    pub(super) fn limit_message_ids(&mut self, now_ms: u64) {
+        let limit_bytes = self.shared.config.memory.message_ids_bytes;
+        for (id, bytes_max) in
+            self.message_ids.limits(limit_bytes, self.shared.share_of(limit_bytes), &self.slots)
+        {
+            self.apply(id, QueueCommand::ForgetIds(bytes_max), now_ms);
+        }
     }
 }
 

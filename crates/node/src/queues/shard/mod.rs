@@ -11,6 +11,7 @@
 //! - `dead_letters`: dead letters and other transfers between queues
 //! - `transfer_routing`: their new headers and targets
 //! - `pending_transfers`: messages that wait for their transfer
+//! - `refusals`: messages that a full queue does not take
 //! - `undeliverable`: messages whose transfer has failed
 //! - `commits`: the shard's part of a `tx.commit`, and the messages that it forwards
 //! - `promises`: the outcome of a transaction that settles messages in several places
@@ -20,13 +21,14 @@
 //! - `history_replay`: recent messages for new bindings
 //! - `half_messages`: checks and commits of transactional messages
 //! - `reports`: traces and notices for operators
-//! - `statistics`: queue statistics
+//! - `statistics`: queue statistics; `awaited_counts`: requests that wait for a state of their queue
 //! - `deletion`: queues that agree to their deletion
 //! - `stopped`: queues that have stopped after a panic
 //! - `memory`: spilling to the cold store, and checkpoints
 //! - `record`: format of queue records in the log
 //! - `log`: records, and what waits until they are durable
 
+mod awaited_counts;
 mod charges;
 mod commits;
 mod dead_letters;
@@ -43,6 +45,7 @@ mod options;
 mod pending_transfers;
 mod promises;
 pub(crate) mod record;
+mod refusals;
 mod reports;
 mod statistics;
 mod stopped;
@@ -68,10 +71,10 @@ use warren_core::broker::topology::{QueueEntry, VhostQueue};
 pub(crate) use self::transfer_routing::route;
 use super::cold::ColdLink;
 use super::spill::TrackedQueue;
-use crate::base::containment::{QueueStop, contain, planted_panic};
-use crate::base::inputs::{ClientInput, ClientLink, DueReply, ShardInput};
+use crate::base::containment::{contain, planted_panic};
+use crate::base::inputs::{ClientLink, DueReply, ShardInput};
 use crate::base::mailbox::Mailbox;
-use crate::base::requests::{QueueResponse, ReplyTo};
+use crate::base::requests::ReplyTo;
 use crate::base::shared::Shared;
 use crate::base::timer::Timer;
 use dead_letters::Transfers;
@@ -135,7 +138,6 @@ pub(crate) struct Shard {
     consumers: Map<ConsumerId, Arc<ClientLink>>,
     timers: BTreeSet<(u64, QueueId)>,
     timer: Timer,
-    commit_confirms: half_messages::CommitConfirms,
     commits: commits::Commits,
     transfers: Transfers,
     exchange_dedup: ExchangeDedup,
@@ -156,6 +158,8 @@ pub(crate) struct Shard {
 /// Reply channels of the requests that are answered between rounds.
 #[derive(Default)]
 struct Requesters {
+    /// The oldest first.
+    counts: Vec<awaited_counts::AwaitedCounts>,
     next_due: Option<DueReply>,
     stop: Option<oneshot::Sender<()>>,
 }
@@ -187,7 +191,6 @@ impl Shard {
             consumers: Map::default(),
             timers: BTreeSet::new(),
             timer: Timer::default(),
-            commit_confirms: half_messages::CommitConfirms::default(),
             commits: commits::Commits::default(),
             transfers: Transfers::default(),
             exchange_dedup: ExchangeDedup::default(),
@@ -227,7 +230,7 @@ impl Shard {
             is_stopped: false,
             is_closed: false,
         };
-        slot.restore_stop(&self.shared);
+        slot.restore_stop(&self.shared.stopped_parts, &self.shared.config);
         let is_closed = slot.queue.is_closed();
         self.slots.insert(id, Box::new(slot));
         if is_closed {
@@ -246,15 +249,16 @@ impl Shard {
             self.wait(now_ms).await;
             self.mailbox.take(&mut inputs);
             let mut inputs = inputs.drain(..);
-            now_ms = self.round(&mut inputs);
-            while inputs.len() > 0 {
-                tokio::task::yield_now().await;
+            loop {
                 now_ms = self.round(&mut inputs);
+                if inputs.len() == 0 {
+                    break;
+                }
+                tokio::task::yield_now().await;
             }
             if self.requesters.next_due.is_some() {
                 self.answer_next_due(now_ms);
             }
-            tokio::task::consume_budget().await;
         }
         let lost = self.slots.values().filter(|slot| slot.takes_commands() && !slot.entry.survives_restart());
         lost.for_each(|slot| slot.log_dropped_messages());
@@ -285,6 +289,7 @@ impl Shard {
     }
 
     /// Handles as many inputs as one round may contain, and all due work. Returns the time of the round.
+    #[inline(always)]
     fn round(&mut self, inputs: &mut Drain<'_, ShardInput>) -> u64 {
         let now_ms = self.shared.clock.now_ms();
         self.process_inputs(inputs, ROUND_MESSAGES_MAX, now_ms);
@@ -293,6 +298,7 @@ impl Shard {
     }
 
     /// First part of a round: handles inputs with about `messages_max` messages at most, and due timers.
+    #[inline(always)]
     pub(crate) fn process_inputs(
         &mut self,
         inputs: &mut Drain<'_, ShardInput>,
@@ -301,11 +307,17 @@ impl Shard {
     ) {
         self.contained(|shard| {
             shard.handle_all(inputs, messages_max, now_ms);
-            shard.reconfigure(now_ms);
-            shard.retry_blocked_transfers(now_ms);
-            shard.tick(now_ms);
-            for (id, bytes_max) in shard.message_ids.limits(&shard.shared, &shard.slots) {
-                shard.apply(id, QueueCommand::ForgetIds(bytes_max), now_ms);
+            if !shard.reconfigurations.is_empty() {
+                shard.reconfigure(now_ms);
+            }
+            if shard.transfers.has_paused_sources() {
+                shard.retry_blocked_transfers(now_ms);
+            }
+            if shard.timers.first().is_some_and(|(tick_at_ms, _)| *tick_at_ms <= now_ms) {
+                shard.tick(now_ms);
+            }
+            if shard.message_ids.is_used() {
+                shard.limit_message_ids(now_ms);
             }
         });
     }
@@ -316,60 +328,24 @@ impl Shard {
         self.contained(|shard| input.take().into_iter().for_each(|input| shard.handle_input(input, now_ms)));
     }
 
-    /// Runs `work` again after each panic, without the queue that has caused it. A panic that belongs to no queue stops
-    /// all of them, unless the shard belongs to a group, or they have all stopped already: then the caller gets it.
+    /// Runs `work` again after each panic, without the queue that has caused it.
+    #[inline(always)]
     fn contained(&mut self, mut work: impl FnMut(&mut Self)) {
         while let Err(reason) = contain(|| work(self)) {
-            match self.current_queue.take() {
-                Some(id) => self.stop_queue(id, &reason),
-                None if self.log.is_group() || self.slots.values().all(|slot| slot.queue.is_broken()) => {
-                    std::panic::resume_unwind(Box::new(reason));
-                }
-                None => self.queue_ids().into_iter().for_each(|id| self.stop_queue(id, &reason)),
-            }
+            self.stop_after_panic(reason);
         }
-        self.stop_panicked_queues();
+        if self.memory.queues.has_panics() {
+            self.stop_panicked_queues();
+        }
     }
 
     /// Runs work whose panic stops this queue.
-    #[inline]
+    #[inline(always)]
     fn for_queue<T>(&mut self, id: QueueId, work: impl FnOnce(&mut Self) -> T) -> T {
         let outer = self.current_queue.replace(id);
         let result = work(self);
         self.current_queue = outer;
         result
-    }
-
-    /// Stops the queues that have panicked while they were spilled or written.
-    fn stop_panicked_queues(&mut self) {
-        self.memory.queues.take_panics().into_iter().for_each(|(id, reason)| self.stop_queue(id, &reason));
-    }
-
-    fn stop_queue(&mut self, id: QueueId, reason: &str) {
-        let stopped = &self.shared.stopped_parts;
-        let stop = match stopped.queue(id) {
-            // The leader steps down and loads the queue again. Once is enough, or reading it could cause one election after
-            // the other.
-            None if self.log.is_group() => QueueStop::Intact,
-            _ => QueueStop::Broken,
-        };
-        self.has_panicked |= stopped.queue(id) != Some(QueueStop::Broken);
-        let entry = self.slots.get(&id).map(|slot| Arc::clone(&slot.entry));
-        if let Some(entry) = entry.or_else(|| self.shared.topology().queue_by_id(id).cloned()) {
-            stopped.add_queue(&entry, stop, reason);
-        }
-        let Some(slot) = self.slots.get_mut(&id) else { return };
-        slot.is_stopped = true;
-        slot.queue.mark_broken();
-        slot.pending_gets.drain(..).for_each(|reply_to| _ = reply_to.respond(QueueResponse::Stopped));
-        for consumer in contain(|| slot.queue.consumer_ids()).unwrap_or_default() {
-            if let Some(client) = self.consumers.remove(&consumer) {
-                client.mailbox.push(ClientInput::ConsumerCancelled(consumer));
-            }
-        }
-        self.transfers.pending.take_back(id);
-        self.commit_confirms.reject(id, &mut self.log);
-        self.update_slot(id);
     }
 
     /// For groups: whether the state of the shard must be discarded, because a panic has interrupted its work.
@@ -378,6 +354,7 @@ impl Shard {
     }
 
     /// Returns the time of the next round if no input arrives, in Unix milliseconds. It may be in the past.
+    #[inline(always)]
     pub(crate) fn next_round_ms(&self, now_ms: u64) -> Option<u64> {
         let has_more_work = !self.reconfigurations.is_empty()
             || !self.transfers.pending.is_empty()
@@ -388,7 +365,9 @@ impl Shard {
         let timer_ms = self.timers.first().map(|(tick_at_ms, _)| *tick_at_ms);
         let memory_ms = self.memory.next_check_ms(now_ms);
         let appends_ms = self.log.due_at_ms();
-        timer_ms.into_iter().chain(memory_ms).chain(appends_ms).chain(self.transfer_retry_ms(now_ms)).min()
+        let counts_ms = self.requesters.counts.first().map(|awaited| awaited.until_ms);
+        let others = memory_ms.into_iter().chain(appends_ms).chain(counts_ms);
+        others.chain(timer_ms).chain(self.transfer_retry_ms(now_ms)).min()
     }
 
     /// Waits for inputs or due work after the round of `now_ms`.
@@ -398,14 +377,22 @@ impl Shard {
             return tokio::task::yield_now().await;
         }
         let Self { shared, mailbox, timer, .. } = self;
-        poll_fn(|cx| match mailbox.poll_filled(cx) {
-            Poll::Ready(()) => Poll::Ready(()),
-            Poll::Pending => timer.poll(round_ms.map(|round_ms| shared.clock.instant_of(round_ms)), cx),
+        let mut has_slept = false;
+        poll_fn(|cx| {
+            if mailbox.poll_filled(cx).is_ready() || timer.poll(&shared.clock, round_ms, cx).is_ready() {
+                return Poll::Ready(());
+            }
+            has_slept = true;
+            Poll::Pending
         })
         .await;
+        if !has_slept {
+            tokio::task::consume_budget().await;
+        }
     }
 
     /// Sends one tick to each queue whose timer has fired. Queues with more work continue in the next round.
+    #[inline(never)]
     fn tick(&mut self, now_ms: u64) {
         let due = self.timers.iter().take_while(|(tick_at_ms, _)| *tick_at_ms <= now_ms);
         for id in due.map(|(_, id)| *id).collect::<Vec<_>>() {
@@ -413,47 +400,56 @@ impl Shard {
         }
     }
 
-    /// Applies a command and executes its effects. Returns `None` if the queue does not exist, or takes no commands.
-    fn apply(&mut self, id: QueueId, command: QueueCommand, now_ms: u64) -> Option<Applied> {
-        Some(self.run_on_queue(id, now_ms, |queue, effects| queue.apply(command, now_ms, effects))?.1)
+    /// Applies a command and executes its effects. Returns false if the queue does not exist, or takes no commands.
+    #[inline]
+    fn apply(&mut self, id: QueueId, command: QueueCommand, now_ms: u64) -> bool {
+        self.apply_for_sender(id, command, None, now_ms)
+    }
+
+    /// Like [`Self::apply`], and collects the results for the sender of the command's messages.
+    fn apply_for_sender(
+        &mut self,
+        id: QueueId,
+        command: QueueCommand,
+        applied: Option<&mut Applied>,
+        now_ms: u64,
+    ) -> bool {
+        self.run_on_queue(id, applied, now_ms, |queue, effects| queue.apply(command, now_ms, effects))
+            .is_some()
     }
 
     /// Lets a queue work, and executes its effects. Returns `None` if it does not exist or has stopped. A panic is caught
     /// here already, so that the caller can still answer its requester.
-    #[inline]
+    #[inline(always)]
     fn run_on_queue<T>(
         &mut self,
         id: QueueId,
+        applied: Option<&mut Applied>,
         now_ms: u64,
         work: impl FnOnce(&mut Queue, &mut Vec<Effect>) -> T,
-    ) -> Option<(T, Applied)> {
-        let result = contain(|| self.run_on_slot(id, now_ms, work));
+    ) -> Option<T> {
+        let result = contain(|| {
+            let slot = self.slots.get_mut(&id).filter(|slot| slot.takes_commands())?;
+            let evicted_before = undeliverable::evicted(slot);
+            let result = work(&mut slot.queue, &mut self.effects);
+            let evicted = undeliverable::evicted(slot) - evicted_before;
+            if evicted > 0 {
+                self.transfers.undeliverable.report_evicted(&self.shared, &slot.entry, evicted);
+            }
+            if !self.effects.is_empty() {
+                planted_panic("queue", &self.effects);
+                if slot.entry.settings.features().is_traced && slot.queue.has_features() {
+                    slot.trace(&self.shared, &mut self.transfers, &self.effects, now_ms);
+                }
+                match applied {
+                    Some(applied) => self.execute_effects(id, applied, now_ms),
+                    None => self.execute_effects(id, &mut Applied::default(), now_ms),
+                }
+            }
+            self.update_slot(id);
+            Some(result)
+        });
         result.map_err(|reason| self.stop_queue(id, &reason)).ok().flatten()
-    }
-
-    #[inline]
-    fn run_on_slot<T>(
-        &mut self,
-        id: QueueId,
-        now_ms: u64,
-        work: impl FnOnce(&mut Queue, &mut Vec<Effect>) -> T,
-    ) -> Option<(T, Applied)> {
-        let slot = self.slots.get_mut(&id).filter(|slot| slot.takes_commands())?;
-        let mut effects = std::mem::take(&mut self.effects);
-        let evicted_before = undeliverable::evicted(slot);
-        let result = work(&mut slot.queue, &mut effects);
-        planted_panic("queue", &effects);
-        let evicted = undeliverable::evicted(slot) - evicted_before;
-        if evicted > 0 {
-            self.transfers.undeliverable.report_evicted(&self.shared, &slot.entry, evicted);
-        }
-        if slot.queue.has_features() && slot.entry.settings.features().is_traced && !effects.is_empty() {
-            slot.trace(&self.shared, &mut self.transfers, &effects, now_ms);
-        }
-        let applied = self.execute_effects(id, &mut effects, now_ms);
-        self.effects = effects;
-        self.update_slot(id);
-        Some((result, applied))
     }
 
     /// Updates the queue's timer and its memory usage.
@@ -489,26 +485,42 @@ impl Shard {
     }
 
     /// Second part of a round: writes the log, and sends replies and confirms.
+    #[inline(always)]
     pub(crate) fn finish_round(&mut self, now_ms: u64) {
         self.contained(|shard| shard.write_and_reply(now_ms));
     }
 
+    #[inline(always)]
     fn write_and_reply(&mut self, now_ms: u64) {
-        self.transfer_pending(now_ms);
-        self.continue_commits(now_ms);
-        self.send_undeliverable(now_ms);
-        self.send_transfers(now_ms);
-        self.commit_confirms.release(&self.slots, &mut self.log);
+        if self.has_work_for_other_queues() {
+            self.work_for_other_queues(now_ms);
+        }
+        if !self.requesters.counts.is_empty() {
+            self.answer_awaited_counts(now_ms);
+        }
         self.log.flush_if_due(now_ms);
-
         self.log.send_results();
-        self.work_on_checkpoint();
-        self.spill(now_ms);
-        self.delete_settled_chunks();
-        self.send_cold_writes();
+        self.manage_memory(now_ms);
         if cfg!(debug_assertions) {
             self.check_invariants();
         }
+    }
+
+    /// Whether dead letters, due messages or the messages of commits are in flight.
+    #[inline]
+    fn has_work_for_other_queues(&self) -> bool {
+        !self.transfers.is_idle() || !self.commits.is_idle()
+    }
+
+    #[inline(never)]
+    fn work_for_other_queues(&mut self, now_ms: u64) {
+        self.transfer_pending(now_ms);
+        if !self.commits.is_idle() {
+            self.continue_commits(now_ms);
+        }
+        self.send_undeliverable(now_ms);
+        self.send_transfers(now_ms);
+        self.commits.confirms.release(&self.slots, &mut self.log);
     }
 
     /// A queue that has changed without [`Self::update_slot`] would miss its timer, or never be spilled.
@@ -548,23 +560,6 @@ impl Shard {
 
     pub(crate) fn queue_count(&self) -> usize {
         self.slots.len()
-    }
-
-    /// Adds the counters of all queues to the node's totals, before the shard is dropped.
-    pub(crate) fn retain_all_counts(&self) {
-        self.slots
-            .values()
-            .filter(|slot| !slot.is_stopped)
-            .for_each(|slot| slot.retain_counts(&self.shared, false));
-    }
-
-    /// Returns a digest of each queue's contents. `read` returns chunks that are only in the cold store.
-    #[cfg(test)]
-    pub(crate) fn digests(
-        &self,
-        read: &dyn Fn(QueueId, u64) -> Option<bytes::Bytes>,
-    ) -> std::collections::BTreeMap<QueueId, Option<warren_core::broker::queue::Digest>> {
-        self.slots.iter().map(|(id, slot)| (*id, slot.queue.digest(|first| read(*id, first)))).collect()
     }
 
     /// Records which messages were never delivered, so that a restart does not mark them as redelivered.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use warren_core::broker::arguments::QueueType;
 use warren_core::broker::ids::Home;
-use warren_core::broker::queue::{MigrationState, Options, Priorities};
+use warren_core::broker::queue::{Options, Priorities};
 use warren_core::broker::topology::QueueEntry;
 
 pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
@@ -38,11 +38,6 @@ pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
         id_cache_size: entry.settings.id_cache_size,
         paused: entry.paused,
         features,
-        migration: match entry.migration {
-            None if entry.successor.is_some() => MigrationState::Replaced,
-            None => MigrationState::None,
-            Some(migration) if migration.is_complete => MigrationState::Complete,
-            Some(_) => MigrationState::InProgress,
-        },
+        migration: entry.migration_state(),
     }
 }

@@ -53,13 +53,14 @@ impl Shard {
         now_ms: u64,
     ) {
         let applied = self.apply(id, QueueCommand::EndPromise { token, is_committed }, now_ms);
-        self.respond_about_promise(id, applied.map(|_| QueueResponse::Done), reply_to);
+        self.respond_about_promise(id, applied.then_some(QueueResponse::Done), reply_to);
     }
 
     pub(super) fn abandon(&mut self, id: QueueId, token: u64, reply_to: ReplyTo, now_ms: u64) {
-        let result = self.run_on_queue(id, now_ms, |queue, effects| queue.abandon(token, now_ms, effects));
-        let response = result
-            .map(|(has_failed, _)| if has_failed { QueueResponse::Done } else { QueueResponse::Decided });
+        let result =
+            self.run_on_queue(id, None, now_ms, |queue, effects| queue.abandon(token, now_ms, effects));
+        let response =
+            result.map(|has_failed| if has_failed { QueueResponse::Done } else { QueueResponse::Decided });
         self.respond_about_promise(id, response, reply_to);
     }
 

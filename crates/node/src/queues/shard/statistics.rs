@@ -4,12 +4,12 @@ use warren_core::broker::exit::Exit;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::maps::Map;
 
-use super::Slot;
 use super::inputs::send_reply;
+use super::{Shard, Slot};
 use crate::base::clock::Clock;
 use crate::base::containment::contain;
 use crate::base::inputs::{QueueStatsReplyTo, QueueStatsRequest};
-use crate::base::shared::Shared;
+use crate::base::statistics::Statistics;
 use crate::base::statistics::{QueueConsumers, QueueHead, QueueStats, TotalsByType, type_index};
 
 /// Sends statistics of the requested queues. Queues of other shards are omitted.
@@ -78,15 +78,30 @@ impl Slot {
     }
 
     /// Adds the counters of a queue that was deleted or has moved to another node to this node's totals.
-    pub(super) fn retain_counts(&self, shared: &Shared, is_deleted: bool) {
+    pub(super) fn retain_counts(&self, statistics: &Statistics, is_deleted: bool) {
         let mut flow = self.queue.flow();
         if is_deleted {
             flow.leave(Exit::QueueDeleted, flow.remaining());
         }
-        shared.statistics.add_deleted_queue(
-            self.entry.settings.queue_type,
-            &self.queue.message_counts(),
-            &flow,
-        );
+        statistics.add_deleted_queue(self.entry.settings.queue_type, &self.queue.message_counts(), &flow);
+    }
+}
+
+impl Shard {
+    /// Adds the counters of all queues to the node's totals, before the shard is dropped.
+    pub(crate) fn retain_all_counts(&self) {
+        self.slots
+            .values()
+            .filter(|slot| !slot.is_stopped)
+            .for_each(|slot| slot.retain_counts(&self.shared.statistics, false));
+    }
+
+    /// Returns a digest of each queue's contents. `read` returns chunks that are only in the cold store.
+    #[cfg(test)]
+    pub(crate) fn digests(
+        &self,
+        read: &dyn Fn(QueueId, u64) -> Option<bytes::Bytes>,
+    ) -> std::collections::BTreeMap<QueueId, Option<warren_core::broker::queue::Digest>> {
+        self.slots.iter().map(|(id, slot)| (*id, slot.queue.digest(|first| read(*id, first)))).collect()
     }
 }

@@ -7,22 +7,25 @@
 //! messages stay where a restart finds them; see `queues/broken.rs`. The leader of a group does not continue at all:
 //! it proposes nothing of that round, and loads the committed state again, in which the queue is stopped but intact.
 
+use std::sync::Arc;
+
+use warren_config::Config;
+use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{Operation, OperationResult};
 
-use super::{ShardLog, Slot};
-use crate::base::containment::QueueStop;
+use super::{Shard, ShardLog, Slot};
+use crate::base::containment::StoppedParts;
+use crate::base::containment::{QueueStop, contain};
+use crate::base::inputs::ClientInput;
 use crate::base::requests::{
     ConsumeError, DeleteError, OperatorRequest, QueueRequest, QueueResponse, ReplyTo,
 };
-use crate::base::shared::Shared;
 
 impl Slot {
     /// Stops a new slot if its queue has stopped before, or if the operator has excluded it.
-    pub(super) fn restore_stop(&mut self, shared: &Shared) {
-        let (stopped, entry) = (&shared.stopped_parts, &self.entry);
-        if shared.config.recovery.is_without_queue(&entry.vhost, &entry.name)
-            && stopped.queue(entry.id).is_none()
-        {
+    pub(super) fn restore_stop(&mut self, stopped: &StoppedParts, config: &Config) {
+        let entry = &self.entry;
+        if config.recovery.is_without_queue(&entry.vhost, &entry.name) && stopped.queue(entry.id).is_none() {
             stopped.add_queue(entry, QueueStop::Intact, "recovery.without_queues names it");
         }
         let stop = stopped.queue(entry.id);
@@ -60,7 +63,7 @@ impl Slot {
                 }
                 _ => return Some((request, reply_to)),
             },
-            QueueRequest::Deduplicate { .. } | QueueRequest::Resolve { .. } => {
+            QueueRequest::Deduplicate { .. } | QueueRequest::ChangeWaiting { .. } => {
                 log.reject(reply_to);
                 return None;
             }
@@ -79,5 +82,56 @@ impl Slot {
                 .map_or(OperationResult::NotFound, OperationResult::Offsets);
         }
         OperationResult::Conflict("the queue has stopped: `warren health` says why".to_owned())
+    }
+}
+
+impl Shard {
+    /// A panic that belongs to no queue stops all of them, unless the shard belongs to a group, or they have all stopped
+    /// already: then the caller gets it.
+    #[cold]
+    pub(super) fn stop_after_panic(&mut self, reason: String) {
+        match self.current_queue.take() {
+            Some(id) => self.stop_queue(id, &reason),
+            None if self.log.is_group() || self.slots.values().all(|slot| slot.queue.is_broken()) => {
+                std::panic::resume_unwind(Box::new(reason));
+            }
+            None => self.queue_ids().into_iter().for_each(|id| self.stop_queue(id, &reason)),
+        }
+    }
+
+    /// Stops the queues that have panicked while they were spilled or written.
+    #[cold]
+    pub(super) fn stop_panicked_queues(&mut self) {
+        self.memory.queues.take_panics().into_iter().for_each(|(id, reason)| self.stop_queue(id, &reason));
+    }
+
+    #[cold]
+    pub(super) fn stop_queue(&mut self, id: QueueId, reason: &str) {
+        // The interrupted command may have left some.
+        self.effects.clear();
+        let stopped = &self.shared.stopped_parts;
+        let stop = match stopped.queue(id) {
+            // The leader steps down and loads the queue again. Once is enough, or reading it could cause one election after
+            // the other.
+            None if self.log.is_group() => QueueStop::Intact,
+            _ => QueueStop::Broken,
+        };
+        self.has_panicked |= stopped.queue(id) != Some(QueueStop::Broken);
+        let entry = self.slots.get(&id).map(|slot| Arc::clone(&slot.entry));
+        if let Some(entry) = entry.or_else(|| self.shared.topology().queue_by_id(id).cloned()) {
+            stopped.add_queue(&entry, stop, reason);
+        }
+        let Some(slot) = self.slots.get_mut(&id) else { return };
+        slot.is_stopped = true;
+        slot.queue.mark_broken();
+        slot.pending_gets.drain(..).for_each(|reply_to| _ = reply_to.respond(QueueResponse::Stopped));
+        for consumer in contain(|| slot.queue.consumer_ids()).unwrap_or_default() {
+            if let Some(client) = self.consumers.remove(&consumer) {
+                client.mailbox.push(ClientInput::ConsumerCancelled(consumer));
+            }
+        }
+        self.transfers.pending.take_back(id);
+        self.commits.confirms.reject(id, &mut self.log);
+        self.update_slot(id);
     }
 }

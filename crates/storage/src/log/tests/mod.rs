@@ -4,6 +4,7 @@ mod completeness;
 mod crash;
 mod damage;
 mod failure;
+mod large_bodies;
 mod model;
 mod reading;
 mod recycle;

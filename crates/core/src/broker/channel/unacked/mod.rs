@@ -114,6 +114,7 @@ impl Unacked {
 
     /// Returns the index of a source for [`Self::deliver`]. It is valid until this function is called for
     /// another source.
+    #[inline]
     pub fn source(&mut self, source: DeliverySource) -> u32 {
         let at = self.sources.iter().rposition(|other| *other == source).unwrap_or_else(|| {
             if self.sources.len() >= self.sources_limit.max(SOURCES_BEFORE_CLEANUP) {
@@ -269,6 +270,7 @@ impl Unacked {
 
     /// Settles one tag, or with `multiple` all tags up to it; 0 then means all. Returns how many deliveries
     /// were settled, or `None` if the tag is unknown.
+    #[inline]
     pub fn settle(&mut self, tag: u64, multiple: bool, settlement: Settlement) -> Option<u64> {
         self.settle_as::<false>(tag, multiple, settlement)
     }
@@ -283,7 +285,7 @@ impl Unacked {
         debug_assert_eq!(self.returned_queue(), None);
         let uncommitted = std::mem::take(&mut self.uncommitted);
         uncommitted.into_iter().for_each(|(entry, settlement)| self.add_settled(entry, 1, settlement));
-        self.take_settled()
+        self.take_settled().collect()
     }
 
     /// Makes the deliveries that the transaction settled unacknowledged again.
@@ -311,7 +313,9 @@ impl Unacked {
             self.settle_up_to::<TX>(u64::MAX, settlement);
             return Some(before - self.count);
         }
-        let at = self.entries.binary_search_by_key(&tag, |entry| entry.tag).ok()?;
+        let is_oldest = self.entries.front()?.tag == tag;
+        let at =
+            if is_oldest { 0 } else { self.entries.binary_search_by_key(&tag, |entry| entry.tag).ok()? };
         if self.entries.get(at)?.has_flag(SETTLED) {
             return None;
         }
@@ -423,11 +427,13 @@ impl Unacked {
     }
 
     /// Returns the settlements for the queues since the last call.
-    pub fn take_settled(&mut self) -> Vec<SettledDeliveries> {
+    #[inline]
+    pub fn take_settled(&mut self) -> std::vec::Drain<'_, SettledDeliveries> {
         if self.entries.is_empty() && self.uncommitted.is_empty() {
             self.sources.clear();
         }
-        std::mem::take(&mut self.settled)
+        self.settled.shrink_to(SETTLEMENTS_SEARCHED_MAX);
+        self.settled.drain(..)
     }
 
     /// Whether [`Self::take_settled`] would return settlements.

@@ -143,7 +143,7 @@ fn deliveries_outside_the_prefetch_free_no_place() {
     assert_eq!(unacked.deliver_outside_prefetch(basic_get, 200), 3);
     assert_eq!(unacked.settle(3, false, Ack), Some(1));
     assert_eq!(unacked.take_freed_places(), 0);
-    assert_eq!(unacked.take_settled()[0].source, source_of(0));
+    assert_eq!(unacked.take_settled().next().unwrap().source, source_of(0));
     assert_eq!(unacked.settle(0, true, Ack), Some(2));
     assert_eq!(unacked.take_freed_places(), 2);
 }
@@ -158,13 +158,14 @@ fn unused_sources_are_removed() {
         let source = unacked.source(source_of(consumer));
         let tag = unacked.deliver(source, consumer);
         assert_eq!(unacked.settle(tag, false, Ack), Some(1));
-        assert_eq!(unacked.take_settled()[0].source, source_of(consumer));
+        assert_eq!(unacked.take_settled().next().unwrap().source, source_of(consumer));
         assert!(unacked.sources().len() <= SOURCES_BEFORE_CLEANUP, "{} sources", unacked.sources().len());
     }
     assert_eq!(unacked.take_freed_places(), 100_000);
     assert_eq!(unacked.commit()[0].source, source_of(0));
     assert_eq!(unacked.settle(1, false, Ack), Some(1));
-    assert_eq!((unacked.take_settled()[0].source, unacked.take_freed_places()), (source_of(7), 1));
+    let source = unacked.take_settled().next().unwrap().source;
+    assert_eq!((source, unacked.take_freed_places()), (source_of(7), 1));
 }
 
 #[test]
@@ -180,7 +181,7 @@ fn deliveries_are_requeued_to_their_own_source() {
     unacked.take_settled();
     assert!(unacked.sources().len() < 1000);
     unacked.settle_all(Requeue);
-    let settled = unacked.take_settled();
+    let settled = Vec::from_iter(unacked.take_settled());
     assert_eq!(settled.len(), 500);
     for SettledDeliveries { source, ranges, .. } in settled {
         assert_eq!(ranges, [(source.consumer, 1)]);
@@ -191,7 +192,7 @@ fn deliveries_are_requeued_to_their_own_source() {
 fn sources_stay_while_a_transaction_needs_them() {
     let mut unacked = unacked(1);
     assert_eq!(unacked.settle_in_transaction(1, false, Ack), Some(1));
-    assert!(unacked.take_settled().is_empty());
+    assert!(unacked.take_settled().next().is_none());
     assert_eq!(unacked.commit()[0].ranges, [(100, 1)]);
 }
 

@@ -5,19 +5,26 @@
 //! active one, and an auto-delete queue is not deleted.
 //!
 //! - `single_active`: the single active consumer, and partitions
+//! - `turns`, `prefetch`: the order of consumers, and the capacity that they share; `throttle`: rate limits
+//! - `settling`: the end of a delivery; `pace`: how fast each consumer settles
 
+pub(super) mod pace;
+pub(super) mod prefetch;
+pub(super) mod settling;
 mod single_active;
+pub(super) mod throttle;
+pub(super) mod turns;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
+use self::pace::{Pace, Progress};
+use self::prefetch::SharedPrefetch;
+use self::throttle::Throttle;
+use self::turns::Turns;
 use super::effect::DeliveryEntry;
-use super::pace::{Pace, Progress};
-use super::prefetch::SharedPrefetch;
 use super::store::Segment;
-use super::throttle::Throttle;
-use super::turns::Turns;
 use super::{Options, WaitReason};
 use crate::broker::arguments::{Partition, StreamConsumer};
 use crate::broker::ids::ConsumerId;
@@ -178,9 +185,8 @@ pub(super) struct QueueConsumers {
     /// Whether the active consumer is replaced by one with a higher priority. It first receives no more
     /// messages, until all its deliveries are settled.
     yields_to_priority: bool,
-    is_yielding: bool,
-    /// The active consumer has just got its partition, and waits until no message is unacknowledged.
-    is_taking_over: bool,
+    /// Slot of the next active consumer, while a handover lasts.
+    successor: Option<usize>,
     /// Consumers from before a leader change may still be registered. One of them may be the active one.
     are_recovering: bool,
     /// A consumer ended during this recovery.
@@ -216,13 +222,13 @@ impl QueueConsumers {
 
     /// Returns why no consumer can receive a message, or `None` if one can.
     pub(super) fn reason_if_full(&self, now_ms: u64) -> Option<WaitReason> {
-        if self.is_taking_over {
+        if self.successor.is_some() && !self.is_active_busy() {
             return Some(WaitReason::Handover);
         }
         let slots = self.slots.iter().enumerate();
         let serving = slots.filter(|(slot, _)| !self.single_active || self.active == Some(*slot));
         let serving = serving.filter_map(|(_, consumer)| consumer.as_ref());
-        if !self.is_yielding && serving.clone().any(QueueConsumer::has_capacity) {
+        if self.successor.is_none() && serving.clone().any(QueueConsumer::has_capacity) {
             return None;
         }
         let has_prefetch = |it: &QueueConsumer| it.prefetch_left() > 0 && it.spec.shared.has_capacity();
@@ -280,11 +286,11 @@ impl QueueConsumers {
             pace: Pace::default(),
             spec,
         });
-        if self.single_active && self.active.is_none() && (!self.are_recovering || was_active) {
-            self.activate(Some(slot));
+        if self.single_active && self.active.is_none() && self.are_recovering && was_active {
+            self.active = Some(slot);
         }
         self.wake(slot);
-        self.yield_if_replaced();
+        self.choose_successor();
     }
 
     /// Removes a consumer. Returns whether the queue must check now if it was the last one.
@@ -319,12 +325,8 @@ impl QueueConsumers {
             self.leave_channel(channel_of(&consumer.spec));
             self.free.push(slot);
         }
-        if self.active == Some(slot) {
-            self.active = None;
-            self.activate_next();
-        } else {
-            self.yield_if_replaced();
-        }
+        self.active.take_if(|active| *active == slot);
+        self.choose_successor();
         true
     }
 
@@ -340,6 +342,7 @@ impl QueueConsumers {
 
     /// Records that messages of this consumer were settled. With a shared prefetch the channel decides which
     /// consumer continues, because its consumers take turns across queues.
+    #[inline]
     pub(super) fn release(&mut self, id: ConsumerId, count: u64) {
         let Some(slot) = self.by_id.get(&id).copied() else { return };
         let Some(Some(consumer)) = self.slots.get_mut(slot) else { return };
@@ -348,9 +351,7 @@ impl QueueConsumers {
             self.progress.settled += count;
         }
         consumer.unacked = consumer.unacked.saturating_sub(count);
-        if self.is_yielding {
-            self.yield_if_replaced();
-        } else if !consumer.spec.shared.is_limited() {
+        if !consumer.spec.shared.is_limited() {
             self.wake(slot);
         }
     }
@@ -434,6 +435,7 @@ impl QueueConsumers {
     }
 
     /// Returns the consumer whose turn it is. Removes consumers without capacity from the turns.
+    #[inline]
     pub(super) fn next_ready(&mut self) -> Option<usize> {
         if self.throttle.room(false) == 0 {
             return self.next_without_acks();
@@ -472,11 +474,10 @@ impl QueueConsumers {
             let max = if is_alone { consumer.prefetch_left().min(self.throttle.room(no_ack)) } else { 1 };
             if consumer.pending.is_empty() {
                 served.push(slot);
-                consumer
-                    .pending
-                    .reserve(usize::try_from(max.min(hint).min(RESERVED_ENTRIES_MAX)).unwrap_or(0));
+                consumer.pending =
+                    Vec::with_capacity(usize::try_from(max.min(hint).min(RESERVED_ENTRIES_MAX)).unwrap_or(0));
             }
-            self.throttle.count(consumer.take(max, source, self.progress), no_ack);
+            self.throttle.count(consumer.take(max.min(hint), source, self.progress), no_ack);
             if !is_alone {
                 self.turns.end_turn(slot, priority);
             }

@@ -1,32 +1,27 @@
 //! Chooses the single active consumer (RabbitMQ: Single Active Consumer), and hands over to another one.
 //!
-//! A consumer that is replaced while it is still there *yields*: it gets no more messages, and its successor starts when
-//! it has settled those that it has. Otherwise the two would work on consecutive messages at the same time.
+//! Every change is a handover: the *successor* is chosen at once, no consumer gets messages from then on, and the successor
+//! starts when the earlier ones are settled. Otherwise two consumers would work on consecutive messages at the same time.
 
 use super::{ConsumerId, QueueConsumer, QueueConsumers};
 use crate::broker::arguments::Partition;
 
 impl QueueConsumers {
+    /// Must precede the first consumer.
     pub(in crate::broker::queue) fn set_single_active(
         &mut self,
         single_active: bool,
         yields_to_priority: bool,
     ) {
         self.yields_to_priority = yields_to_priority;
-        if self.single_active != single_active {
-            self.single_active = single_active;
-            self.activate(None);
-            self.activate_next();
-        }
+        self.single_active = single_active;
     }
 
     /// Starts or ends the recovery of consumers. After its end one of them is active.
     pub(in crate::broker::queue) fn set_recovering(&mut self, are_recovering: bool) {
+        debug_assert!(!are_recovering || self.len() == 0, "a recovery begins before the first consumer");
         self.are_recovering = are_recovering;
-        if self.active.is_none() {
-            self.activate_next();
-        }
-        self.yield_if_replaced();
+        self.choose_successor();
     }
 
     pub(in crate::broker::queue) fn are_recovering(&self) -> bool {
@@ -41,11 +36,11 @@ impl QueueConsumers {
 
     /// Returns the single active consumer.
     pub(in crate::broker::queue) fn active(&self) -> Option<ConsumerId> {
-        Some(self.slots.get(self.active?)?.as_ref()?.spec.id)
+        Some(self.slots.get(self.active.or(self.successor)?)?.as_ref()?.spec.id)
     }
 
     pub(super) fn is_active(&self, slot: usize) -> bool {
-        !self.single_active || self.active == Some(slot) && !self.is_yielding && !self.is_taking_over
+        !self.single_active || self.active == Some(slot) && self.successor.is_none()
     }
 
     fn occupied(&self) -> impl Iterator<Item = (usize, &QueueConsumer)> {
@@ -62,54 +57,62 @@ impl QueueConsumers {
             .or_else(|| self.occupied().max_by_key(|(_, it)| rank(it)).map(|(slot, _)| slot))
     }
 
-    /// Lets the active consumer yield to one with a higher priority, or to the one that its partition now belongs to.
-    /// Waits until consumer recovery has ended, because not all consumers are known before.
-    pub(super) fn yield_if_replaced(&mut self) {
-        let Some(active) = self.active.filter(|_| !self.are_recovering) else { return };
-        let Some(Some(consumer)) = self.slots.get(active) else { return };
-        let is_replaced = if consumer.spec.partition.is_some() {
-            self.preferred() != Some(active)
-        } else {
-            self.yields_to_priority
-                && self.occupied().any(|(_, other)| other.spec.priority > consumer.spec.priority)
-        };
-        let is_free = consumer.unacked == 0;
-        let was_yielding = std::mem::replace(&mut self.is_yielding, is_replaced);
-        if is_replaced {
-            self.leave_turns(active);
-            if is_free {
-                self.activate_next();
+    /// Whether the active consumer must yield to one with a higher priority, or to the one that its partition now belongs to.
+    fn is_replaced(&self, active: usize) -> bool {
+        let Some(consumer) = &self.slots[active] else { return true };
+        if consumer.spec.partition.is_some() {
+            return self.preferred() != Some(active);
+        }
+        self.yields_to_priority
+            && self.occupied().any(|(_, other)| other.spec.priority > consumer.spec.priority)
+    }
+
+    /// Begins, changes or abandons a handover after the consumers have changed. During their recovery, not all are known.
+    pub(super) fn choose_successor(&mut self) {
+        if !self.single_active || self.are_recovering {
+            return;
+        }
+        match self.active {
+            Some(active) if !self.is_replaced(active) => {
+                if self.successor.take().is_some() {
+                    self.wake(active);
+                }
             }
-        } else if was_yielding {
-            self.wake(active);
+            former => {
+                self.successor = self.preferred();
+                former.into_iter().for_each(|slot| self.leave_turns(slot));
+            }
         }
-    }
-
-    pub(super) fn activate_next(&mut self) {
-        if self.single_active && !self.are_recovering {
-            self.activate(self.preferred());
-        }
-    }
-
-    pub(super) fn activate(&mut self, slot: Option<usize>) {
-        let has_partition =
-            |slot: usize| self.slots[slot].as_ref().is_some_and(|it| it.spec.partition.is_some());
-        (self.active, self.is_yielding, self.is_taking_over) = (slot, false, slot.is_some_and(has_partition));
-        slot.into_iter().for_each(|slot| self.wake(slot));
     }
 
     /// Prepares a round of deliveries. `unacked` counts the messages of the whole queue.
-    ///
-    /// A worker that leaves cancels its consumers, and then settles or returns what it still has. If the next worker of a
-    /// partition started at the cancellation, it would overtake these messages. The queue has forgotten the cancelled
-    /// consumer, and a new leader has never known it, so the next worker waits for all unacknowledged messages.
     #[inline]
     pub(in crate::broker::queue) fn begin_round(&mut self, unacked: u64) {
         self.throttle.begin_round(unacked, self.progress.now_ms);
-        if self.is_taking_over && unacked == 0 {
-            self.is_taking_over = false;
-            self.active.into_iter().for_each(|slot| self.wake(slot));
+        if let Some(successor) = self.successor {
+            self.continue_handover(successor, unacked);
         }
+    }
+
+    /// Activates the successor if the messages before it are settled.
+    ///
+    /// A worker that leaves cancels its consumers, and then settles or returns what it still has. If the next worker of a
+    /// partition started at the cancellation, it would overtake these messages. The queue has forgotten the cancelled
+    /// consumer, and a new leader has never known it, so the next worker waits for all unacknowledged messages. Other
+    /// successors wait only for a consumer that is still there, as in RabbitMQ.
+    #[cold]
+    fn continue_handover(&mut self, successor: usize, unacked: u64) {
+        let has_partition = self.slots[successor].as_ref().is_some_and(|it| it.spec.partition.is_some());
+        let must_wait = self.is_active_busy() || has_partition && unacked > 0;
+        if !must_wait {
+            self.active = self.successor.take();
+            self.wake(successor);
+        }
+    }
+
+    /// Whether the active consumer has unacknowledged messages.
+    pub(super) fn is_active_busy(&self) -> bool {
+        self.active.and_then(|slot| self.slots[slot].as_ref()).is_some_and(|active| active.unacked > 0)
     }
 
     /// Activates a consumer that has deliveries of the previous leader.
@@ -119,7 +122,6 @@ impl QueueConsumers {
     pub(super) fn activate_holder(&mut self, slot: usize) {
         if self.single_active && self.are_recovering {
             self.active.replace(slot).into_iter().for_each(|before| self.leave_turns(before));
-            self.is_taking_over = false;
             self.wake(slot);
         }
     }

@@ -1,6 +1,8 @@
 //! The ordinary kind of queue: ready messages go to consumers and `basic.get` in the order of their numbers, and leave
 //! when they are settled. It supports all options except those that select another kind.
 
+use bytes::Bytes;
+
 use crate::broker::batch;
 
 use crate::broker::exit::Exit;
@@ -12,21 +14,26 @@ impl Queue {
     /// Answers `basic.get` requests, then delivers to consumers.
     #[inline]
     pub(super) fn serve_in_order(&mut self, effects: &mut Vec<Effect>) {
-        self.answer_gets(effects);
-        if !self.options.paused {
+        if self.consumers.next_get().is_some() {
+            self.answer_gets(effects);
+        }
+        if self.states.ready() > 0 && !self.options.paused {
             self.deliver_ready(effects);
         }
     }
 
     /// Delivers ready messages until there are none left, no consumer has capacity, or a chunk must be loaded
     /// first.
+    #[inline(never)]
     fn deliver_ready(&mut self, effects: &mut Vec<Effect>) {
         while self.states.ready() > 0 && self.consumers.next_ready().is_some() {
             let Some((at, seq)) = self.states.next_deliverable(&self.options) else { return };
             if !self.states.ensure_hot(at, effects) {
                 return;
             }
-            self.states.read_ahead(at, effects);
+            if self.states.ready() > 1 {
+                self.states.read_ahead(at, effects);
+            }
             if !self.deliver_from(at, seq, effects) {
                 return;
             }
@@ -36,8 +43,9 @@ impl Queue {
     /// Delivers messages of one segment, starting with `seq`, as far as consumers have capacity. Returns
     /// false if nothing was delivered.
     fn deliver_from(&mut self, at: SegmentPosition, seq: u64, effects: &mut Vec<Effect>) -> bool {
-        let mut served = std::mem::take(&mut self.served_slots);
+        let mut served = std::mem::take(&mut self.scratch().served_slots);
         let start = self.states.marks_of(at.lane).cursor;
+        let is_sealed = self.states.store.get(at).is_some_and(|segment| !segment.is_open());
         let Some((first, span)) = self.states.assign_to_consumers(&mut self.consumers, at, seq, &mut served)
         else {
             return false;
@@ -46,8 +54,10 @@ impl Queue {
             self.send_deliveries(at, span, start, &served, effects);
         }
         served.clear();
-        self.served_slots = served;
-        self.states.unload_behind_cursor(&self.options, first);
+        self.scratch().served_slots = served;
+        if is_sealed {
+            self.states.unload_behind_cursor(&self.options, first);
+        }
         span.count > 0
     }
 
@@ -62,7 +72,19 @@ impl Queue {
         effects: &mut Vec<Effect>,
     ) {
         let Some(segment) = self.states.store.get(at) else { return };
-        let data = segment.share(span.from, span.to);
+        // An open segment would copy the records, which the publisher's batch still has.
+        let is_whole_batch = |(end, records): &mut (u64, Bytes)| {
+            segment.is_open()
+                && *end == segment.end()
+                && span.to as usize == segment.bytes().len()
+                && (span.to - span.from) as usize == records.len()
+        };
+        let arrived = self
+            .scratch
+            .as_mut()
+            .and_then(|it| it.arriving.take_if(is_whole_batch))
+            .map(|(_, records)| records);
+        let mut data = arrived.unwrap_or_else(|| segment.share(span.from, span.to));
         // A round delivers either new messages, which moves the cursor, or requeued ones.
         let cursor = self.states.marks_of(at.lane).cursor;
         let all_no_ack = cursor > start && served.iter().all(|slot| self.consumers.is_no_ack(*slot));
@@ -81,7 +103,9 @@ impl Queue {
             self.states.uncount_deliveries(&entries, &data);
             if !entries.is_empty() {
                 self.count_delivered(at, start, &entries, is_no_ack);
-                effects.push(Effect::Deliver(Delivery { consumer: id, data: data.clone(), entries }));
+                // The first clone of a buffer allocates.
+                let data = if several { data.clone() } else { std::mem::take(&mut data) };
+                effects.push(Effect::Deliver(Delivery { consumer: id, data, entries }));
             }
         }
         if several && self.consumers.has_shared_channel() {
@@ -89,8 +113,9 @@ impl Queue {
         }
         if all_no_ack {
             self.states.settle_deliveries(start, cursor, Exit::NoAck);
+        } else if !no_ack.is_empty() {
+            self.states.settle_each(no_ack);
         }
-        self.states.settle_each(no_ack);
     }
 
     /// Counts deliveries from one segment. `start` is the cursor of its lane before the delivery.
@@ -106,6 +131,7 @@ impl Queue {
     }
 
     /// Answers pending `basic.get` requests until a chunk must be loaded.
+    #[inline(never)]
     fn answer_gets(&mut self, effects: &mut Vec<Effect>) {
         while let Some(no_ack) = self.consumers.next_get() {
             let is_allowed = !self.options.paused && self.consumers.throttle.room(no_ack) > 0;
@@ -119,7 +145,7 @@ impl Queue {
         }
     }
 
-    pub(super) fn answer_empty(&mut self, effects: &mut Vec<Effect>) {
+    pub(in crate::broker::queue) fn answer_empty(&mut self, effects: &mut Vec<Effect>) {
         self.counters.messages.get_empty += 1;
         effects.push(Effect::ReplyToGet(GetReply::Empty));
     }

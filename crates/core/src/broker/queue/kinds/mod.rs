@@ -7,7 +7,10 @@
 //! | `keyed` | as groups and tenants allow | expires | `x-message-group-header`, `x-tenant-header` |
 //! | `stream` | each consumer reads all | has no due time | `x-queue-type: stream` |
 //! | `waiting` | none | is routed, or checked | the internal queue of an exchange |
+//!
+//! `holders` has the consumers and deliveries of all kinds.
 
+mod holders;
 mod in_order;
 mod keyed;
 mod stream;
@@ -15,14 +18,17 @@ mod waiting;
 
 use serde::{Deserialize, Serialize};
 
+use super::states::MessageStates;
+use super::store::SegmentPosition;
 use super::store::{Change, Layout};
-use super::{DeathReason, Effect, MigrationState, ProducerStats, Queue};
+use super::{DeathReason, Effect, ProducerStats, Queue};
+use super::{LastReader, Options};
+use crate::broker::batch::{self, Batch, Message};
 use crate::broker::trace::Event;
 pub(super) use keyed::TenantShares;
 pub use keyed::{GroupInfo, GroupStats, TenantInfo, TenantStats};
 use keyed::{Groups, KeyedDelivery, Tenants, is_stalled};
 use stream::Stream;
-pub(super) use stream::offset_of;
 pub use stream::{OffsetInfo, StreamStats};
 use waiting::FailedResolutions;
 pub use waiting::WaitingStats;
@@ -49,12 +55,12 @@ impl Kind {
     }
 
     #[inline]
-    pub(super) fn stream(&self) -> Option<&Stream> {
+    fn stream(&self) -> Option<&Stream> {
         if let Self::Stream(stream) = self { Some(stream) } else { None }
     }
 
     #[inline]
-    pub(super) fn stream_mut(&mut self) -> Option<&mut Stream> {
+    fn stream_mut(&mut self) -> Option<&mut Stream> {
         if let Self::Stream(stream) = self { Some(stream) } else { None }
     }
 
@@ -70,6 +76,38 @@ impl Kind {
     #[inline]
     pub(super) fn tenants_mut(&mut self) -> Option<&mut Tenants> {
         self.keyed_mut()?.tenants_mut()
+    }
+
+    /// Notes new messages. `is_synced` says that the log has them already.
+    #[inline(always)]
+    pub(super) fn note_added(
+        &mut self,
+        options: &Options,
+        first: u64,
+        batch: &Batch,
+        is_synced: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Self::Stream(stream) = self else { return };
+        stream.add(first, batch);
+        // A group delivers nothing before its commit anyway.
+        if options.durable && !is_synced && !options.replicated {
+            stream.hide_until_synced(first, effects);
+        }
+    }
+
+    /// Returns the segments that should leave memory first, unless that follows from the queue's cursor.
+    pub(super) fn spill_candidates(
+        &mut self,
+        states: &MessageStates,
+        bytes: usize,
+    ) -> Option<Vec<SegmentPosition>> {
+        Some(self.stream_mut()?.spill_candidates(states, bytes))
+    }
+
+    /// Returns the consumer that is furthest behind, if each has its own cursor.
+    pub(super) fn last_reader(&self, states: &MessageStates, now_ms: u64) -> Option<LastReader> {
+        self.stream()?.last_reader(states, now_ms)
     }
 }
 
@@ -148,29 +186,42 @@ impl Queue {
         }
     }
 
-    /// Delivers ready messages as far as consumers have capacity.
+    /// Returns new messages as this queue stores them: persistent if it stores all, and in a stream without a due time.
+    /// Every way into the queue passes here.
     #[inline]
+    pub(super) fn adapt_batch(&self, batch: Batch) -> Batch {
+        let messages = batch::messages(&batch.records);
+        if self.options.is_stream() && messages.clone().any(|message| message.due_at_ms.is_some()) {
+            let kept = messages.map(|message| Message { due_at_ms: None, persistent: true, ..message });
+            return Batch { publisher: batch.publisher, ..Batch::of(kept) };
+        }
+        drop(messages);
+        if self.options.stores_all() { batch.into_persistent() } else { batch }
+    }
+
+    /// Delivers ready messages as far as consumers have capacity.
+    #[inline(always)]
     pub(super) fn serve_consumers(&mut self, effects: &mut Vec<Effect>) {
         if self.has_overdue_messages || self.are_deliveries_recovering {
             return;
         }
-        if self.options.migration == MigrationState::Replaced {
-            self.consumers.suspend_clients();
-            while self.consumers.next_get().is_some() {
-                self.answer_empty(effects);
-                self.consumers.pop_get();
-            }
+        if self.options.is_replaced() {
+            self.turn_clients_away(effects);
         }
         self.consumers.begin_round(self.states.unacked());
-        match std::mem::take(&mut self.kind) {
+        match self.kind {
             Kind::InOrder => self.serve_in_order(effects),
-            Kind::Keyed(mut keyed) => {
-                keyed.serve(self, effects);
-                self.kind = Kind::Keyed(keyed);
-            }
+            Kind::Keyed(_) => self.serve_by_key(effects),
             // The readers of a stream take their turns once, at the end of the command.
-            kind @ (Kind::Stream(_) | Kind::Waiting(_)) => self.kind = kind,
+            Kind::Stream(_) | Kind::Waiting(_) => {}
         }
+    }
+
+    #[inline(never)]
+    fn serve_by_key(&mut self, effects: &mut Vec<Effect>) {
+        let mut kind = std::mem::take(&mut self.kind);
+        kind.keyed_mut().into_iter().for_each(|keyed| keyed.serve(self, effects));
+        self.kind = kind;
     }
 
     /// Handles a message whose time has come. Unacknowledged messages do not expire (RabbitMQ: Time-To-Live).
@@ -180,11 +231,13 @@ impl Queue {
             Kind::Waiting(_) if self.options.settings().transactions.is_some() => {
                 self.check_half_message(seq, now_ms, effects);
             }
-            // A delayed message leaves its exchange in the same way as a dead letter.
-            Kind::InOrder | Kind::Keyed(_) | Kind::Waiting(_) => {
-                if self.options.is_delay_queue && self.options.replicated {
+            Kind::Waiting(_) => {
+                if self.options.replicated {
                     self.log_release(seq);
                 }
+                self.dead_letters.remove_ready(&mut self.states, seq, DeathReason::Due, effects);
+            }
+            Kind::InOrder | Kind::Keyed(_) => {
                 self.states.trace(&self.options, Event::Expired, seq, effects);
                 self.dead_letters.remove_ready(&mut self.states, seq, DeathReason::Expired, effects);
             }
@@ -255,26 +308,13 @@ impl Queue {
         self.consumers.throttle.next_token_ms().or_else(of_tenants).filter(|_| is_waiting)
     }
 
-    /// Returns the stored offsets of a stream, also of one that has not executed a command yet.
-    #[must_use]
-    pub fn stream_offsets(&self, now_ms: u64) -> Option<Vec<OffsetInfo>> {
-        let idle = Stream::default();
-        self.options.is_stream().then(|| self.kind.stream().unwrap_or(&idle).offsets(&self.states, now_ms))
-    }
-
-    /// Whether the stream can store an offset under this name.
-    #[must_use]
-    pub fn accepts_consumer_name(&self, name: &str) -> bool {
-        stream::accepts_name(self.states.store.tables(), name)
-    }
-
     fn may_deliver(&self) -> bool {
         !self.options.paused && !self.are_deliveries_recovering
     }
 
     /// Lets the stream work on the rest of the queue. Returns `None` if the queue is of another kind.
     #[inline]
-    pub(super) fn with_stream<T>(&mut self, work: impl FnOnce(&mut Stream, &mut Self) -> T) -> Option<T> {
+    fn with_stream<T>(&mut self, work: impl FnOnce(&mut Stream, &mut Self) -> T) -> Option<T> {
         self.kind.stream()?;
         let mut kind = std::mem::take(&mut self.kind);
         let result = kind.stream_mut().map(|stream| work(stream, self));

@@ -33,7 +33,10 @@ pub(super) struct Cursors {
 impl Cursors {
     #[inline]
     fn find(&self, base: u64) -> Result<usize, usize> {
-        self.lanes.binary_search_by_key(&base, |(base, _)| *base)
+        match *self.lanes {
+            [(first, _), ..] if first == base => Ok(0),
+            _ => self.lanes.binary_search_by_key(&base, |(base, _)| *base),
+        }
     }
 
     pub(super) fn undelivered(&self) -> SeqSet {

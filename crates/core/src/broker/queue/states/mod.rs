@@ -30,7 +30,7 @@ mod withheld;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::due_times::DueTimes;
+use super::expiry::due_times::DueTimes;
 use super::store::{Lanes, Segment, SegmentPosition, Store};
 use super::{Effect, MessageState, Options, SeqRange};
 use crate::broker::batch::{self, Batch};
@@ -114,6 +114,7 @@ impl MessageStates {
 
     /// Whether all unsettled messages in `from..to` are unacknowledged. Clients can send wrong ranges, which
     /// must not settle ready messages.
+    #[inline]
     pub(super) fn is_all_unacked(&self, from: u64, to: u64) -> bool {
         to <= self.cursor(from)
             && (from >= to

@@ -8,9 +8,9 @@ use super::cursors::{Cursors, LaneMarks};
 use super::{MessageStates, Requeued, remove_due_time};
 use crate::broker::exit::Exit;
 use crate::broker::queue::consumers::{MessageSource, QueueConsumers, take_plain_run};
-use crate::broker::queue::due_times::DueTimes;
+use crate::broker::queue::expiry::due_times::DueTimes;
 use crate::broker::queue::store::{Lane, Segment, SegmentPosition, StoreState};
-use crate::broker::queue::{DeliveryEntry, MigrationState, Options};
+use crate::broker::queue::{DeliveryEntry, Options};
 
 /// Maximum number of withheld messages that are skipped to find the oldest ready one.
 const HEADS_SEARCHED_MAX: usize = 256;
@@ -109,23 +109,25 @@ impl MessageSource for RequeuedMessages<'_> {
 
 impl MessageStates {
     /// Returns the next message that may be delivered, and its segment.
+    #[inline(always)]
     pub(in crate::broker::queue) fn next_deliverable(
         &mut self,
         options: &Options,
     ) -> Option<(SegmentPosition, u64)> {
-        if options.migration == MigrationState::InProgress {
-            return self.next_ready_in(|lane| options.is_migrated_lane(lane.base()));
+        if options.awaits_older_messages() {
+            return self.next_ready_in(|lane| !options.must_lane_wait(lane.base()));
         }
         self.next_ready()
     }
 
     /// Returns the next ready message and its segment.
+    #[inline]
     pub(in crate::broker::queue) fn next_ready(&mut self) -> Option<(SegmentPosition, u64)> {
         self.next_ready_in(|_| true)
     }
 
     /// Returns the next ready message in the lanes for which `accepts` returns true.
-    #[inline]
+    #[inline(always)]
     fn next_ready_in(&mut self, accepts: impl Fn(&Lane) -> bool) -> Option<(SegmentPosition, u64)> {
         let lanes = self.lanes();
         let requeued = self.requeued.iter().find(|seq| accepts(lanes.containing(*seq)));
@@ -155,6 +157,7 @@ impl MessageStates {
     }
 
     /// Returns the next message of a lane that was never delivered. Moves the cursor past withheld messages.
+    #[inline(always)]
     fn next_undelivered(&mut self, lane: usize) -> Option<(SegmentPosition, u64)> {
         loop {
             let (at, seq) = self.first_undelivered(lane)?;
@@ -198,6 +201,7 @@ impl MessageStates {
     }
 
     /// Assigns requeued or new messages to consumers. Also returns the first number of the segment.
+    #[inline]
     pub(in crate::broker::queue) fn assign_to_consumers(
         &mut self,
         consumers: &mut QueueConsumers,

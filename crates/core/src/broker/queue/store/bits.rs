@@ -13,7 +13,15 @@ impl BitSet {
         self.words.get(word_of(at)).is_some_and(|word| word >> (at % 64) & 1 == 1)
     }
 
+    /// Clears all bits, and keeps the memory for a few.
+    #[inline]
+    pub(super) fn clear(&mut self) {
+        self.words.clear();
+        self.words.shrink_to(4);
+    }
+
     /// Sets the bits `from..to` and returns how many of them were clear.
+    #[inline]
     pub(crate) fn set_range(&mut self, from: u32, to: u32) -> u32 {
         if from >= to {
             return 0;
@@ -37,6 +45,7 @@ impl BitSet {
     }
 
     /// Returns the first clear bit in `from..to`.
+    #[inline]
     pub(super) fn next_clear(&self, from: u32, to: u32) -> Option<u32> {
         let mut at = from;
         while at < to {

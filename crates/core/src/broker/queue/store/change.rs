@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::names::NameEntry;
+use super::names::NameHash;
 use super::{CommitKey, Forward, Layout, Promise, SeqRange, Store, StoredOffset, StoredReader};
 use crate::broker::arguments::Rate;
 use crate::broker::batch::Batch;
 use crate::broker::codec;
 use crate::broker::deduplication::{Id, Lifetime};
 use crate::broker::ids::{ConsumerId, QueueId};
+use crate::broker::named::Resolution;
 use crate::broker::seq_set::SeqSet;
 use crate::broker::token_bucket::{Bucket, BucketKey};
 
@@ -75,7 +76,7 @@ pub(crate) enum Change {
     /// offset in the log, which would otherwise make the consumer process the committed messages again.
     AdvanceOffset(String, StoredOffset),
     /// A half message was committed or rolled back at a time. The first outcome is final.
-    Outcome(NameEntry, u64),
+    Outcome(NameHash, Resolution, u64),
     /// Forgets the outcomes that are too old at this time. Clients may then use their IDs again, and a new leader whose
     /// clock is behind must not apply an old outcome to a new half message.
     ForgetOutcomes(u64),
@@ -276,8 +277,8 @@ impl Store {
                 let stored = self.tables_mut().offsets.entry(name.clone()).or_insert(*new);
                 *stored = (*stored).max(*new);
             }
-            Change::Outcome([hash @ .., role], at_ms) => {
-                self.tables_mut().outcomes.insert(*hash, *role, *at_ms);
+            Change::Outcome(hash, resolution, at_ms) => {
+                self.tables_mut().outcomes.insert(hash.0, *resolution, *at_ms);
             }
             Change::ForgetOutcomes(at_ms) => self.tables_mut().outcomes.forget_old(*at_ms),
             Change::Release { seq, number } => self.tables_mut().release(*seq, *number),
@@ -356,7 +357,7 @@ pub(super) fn examples() -> Vec<Change> {
         Change::TenantLane(b"t".to_vec(), Some(8)),
         Change::SetOffset("gone".to_owned(), None),
         Change::AdvanceOffset("name".to_owned(), offset),
-        Change::Outcome([16; 12], 17_000),
+        Change::Outcome(NameHash([16; 11]), Resolution::Rollback, 17_000),
         Change::ForgetOutcomes(18_000),
         Change::Release { seq: 19, number: 20 },
         Change::Rejected(21),

@@ -97,6 +97,11 @@ impl Store {
         std::mem::take(&mut self.obsolete_chunks)
     }
 
+    #[inline]
+    pub(crate) fn has_obsolete_chunks(&self) -> bool {
+        !self.obsolete_chunks.is_empty()
+    }
+
     /// Loads a chunk from the cold store into its segment. Returns `None` if they do not match.
     pub(crate) fn load_chunk(&mut self, first: u64, chunk: &Bytes) -> Option<SegmentPosition> {
         let at = self.position_of_first(first)?;

@@ -1,8 +1,8 @@
-//! Lanes: one for the messages of each priority or tenant. Most queues have one lane.
+//! Lanes: the sequences in which a queue keeps its messages. Order holds within each. Most queues have one lane.
 //!
-//! The upper eight bits of a message number contain the inverted priority. Ascending numbers are therefore the order of
-//! delivery, also for chunks, due times and requeued messages. Lanes are created on first use. A queue without
-//! priorities uses the first one, whose numbers begin with 0.
+//! A lane is named by its *rank*, from 255 down to 0. The upper eight bits of a message number contain the inverted rank, so
+//! ascending numbers go from the highest rank to the lowest, also for chunks, due times and requeued messages. Lanes are
+//! created on first use. The store does not know what they are for; `queue/ranks.rs` decides that.
 
 use std::collections::VecDeque;
 
@@ -25,7 +25,7 @@ pub(crate) struct SegmentPosition {
     pub(crate) index: usize,
 }
 
-/// Messages of one priority, in segments sorted by message number.
+/// A sequence of messages, in segments sorted by message number.
 #[derive(Debug, Default)]
 pub(crate) struct Lane {
     pub(super) segments: VecDeque<Segment>,
@@ -69,6 +69,7 @@ impl Lane {
     }
 
     /// Returns the index of the first segment that ends after a message number.
+    #[inline]
     pub(crate) fn position_from(&self, seq: u64) -> usize {
         if self.segments.front().is_none_or(|first| seq < first.end()) {
             return 0;
@@ -77,11 +78,10 @@ impl Lane {
     }
 
     /// Returns the first unsettled message from `from` on, and the index of its segment.
+    #[inline]
     pub(crate) fn next_alive(&self, from: u64) -> Option<(usize, u64)> {
-        let start = self.position_from(from);
-        self.segments.range(start..).enumerate().find_map(|(at, segment)| {
-            segment.next_alive(from.max(segment.first)).map(|seq| (start + at, seq))
-        })
+        (self.position_from(from)..self.segments.len())
+            .find_map(|at| Some((at, self.segments[at].next_alive(from)?)))
     }
 
     /// Keeps an empty last segment for the next batch. Returns false if the segment cannot be reused.
@@ -100,10 +100,10 @@ impl Lane {
     }
 }
 
-/// The lanes of a queue, the highest priority first.
+/// The lanes of a queue, the highest rank first.
 #[derive(Debug, Default)]
 pub(crate) struct Lanes {
-    /// The only lane, or the one for priority 255.
+    /// The only lane, or the one for rank 255.
     first: Lane,
     others: Vec<Lane>,
     /// All message numbers belong to the first lane, because they are the offsets of a stream.
@@ -159,9 +159,9 @@ impl Lanes {
         self.get(self.lane_of(seq))
     }
 
-    /// Returns the lane for this priority if it exists.
-    pub(crate) fn find(&self, priority: u8) -> Option<&Lane> {
-        let base = base_of(priority);
+    /// Returns the lane for this rank if it exists.
+    pub(crate) fn find(&self, rank: u8) -> Option<&Lane> {
+        let base = base_of(rank);
         Some(self.containing(base)).filter(|lane| lane.base == base)
     }
 
@@ -227,7 +227,7 @@ impl Lanes {
     }
 
     /// Drops the lanes of an empty queue if there are many. Returns their segments.
-    #[inline]
+    #[cold]
     pub(super) fn drop_idle(&mut self) -> Vec<Segment> {
         let mut dropped = Vec::new();
         if self.others.len() > IDLE_LANES_MAX {
@@ -241,11 +241,11 @@ impl Lanes {
     }
 }
 
-/// Returns the lowest message number of a priority.
-pub(crate) fn base_of(priority: u8) -> u64 {
-    u64::from(u8::MAX - priority) << COUNT_BITS
+/// Returns the lowest message number of a rank.
+pub(crate) fn base_of(rank: u8) -> u64 {
+    u64::from(u8::MAX - rank) << COUNT_BITS
 }
 
-pub(crate) fn priority_of(seq: u64) -> u8 {
+pub(crate) fn rank_of(seq: u64) -> u8 {
     !seq.to_be_bytes()[0]
 }

@@ -69,6 +69,7 @@ impl Store {
         self.get(at).filter(|segment| segment.first == first).map(|_| at)
     }
 
+    #[inline]
     pub(crate) fn segment_of(&self, seq: u64) -> Option<&Segment> {
         self.position(seq).and_then(|at| self.get(at))
     }
@@ -87,7 +88,7 @@ impl Store {
     }
 
     /// Adds a batch at its numbers. A segment before the last one may stay open, because a replay often continues it.
-    #[inline]
+    #[inline(never)]
     pub(super) fn insert(&mut self, first: u64, batch: &Batch, is_passing: bool) {
         let (lane, length) = (self.lanes.lane_or_new(first), batch.records.len());
         let is_stream = self.layout().is_stream;
@@ -168,6 +169,7 @@ impl Store {
     }
 
     /// Removes the messages in `from..to`, which must be in one lane. Returns whether a restart may have had any.
+    #[inline(never)]
     pub(super) fn remove(&mut self, from: u64, to: u64) -> bool {
         let lane = self.lanes.lane_of(from);
         let state = self.lanes.get_mut(lane);
@@ -274,7 +276,7 @@ impl Store {
     /// leader of a replicated queue must not call this.
     #[inline]
     pub(crate) fn drop_idle_lanes(&mut self) {
-        if self.alive == 0 {
+        if self.lanes.count() > 1 && self.alive == 0 {
             self.hot_bytes -= self.lanes.drop_idle().iter().map(Segment::hot_bytes).sum::<usize>();
         }
     }

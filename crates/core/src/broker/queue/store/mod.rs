@@ -59,7 +59,7 @@ pub use chunk::{ChunkData, chunk_fits, join_parts, part_count, records_in_chunk}
 pub use cold::ChunkWrite;
 pub use digest::Digest;
 pub(super) use due_index::{DueIndex, DuePosition, DueTime};
-pub(super) use lanes::{Lane, Lanes, SegmentPosition, base_of, priority_of, start_of_lane};
+pub(super) use lanes::{Lane, Lanes, SegmentPosition, base_of, rank_of, start_of_lane};
 pub(super) use names::NameHash;
 pub(super) use producers::{Producer, Producers};
 pub(super) use segment::{
@@ -117,7 +117,7 @@ struct Reservation {
 
 impl Store {
     /// Applies a change, and adds it to the log record of the current command if a restart needs it.
-    #[inline]
+    #[inline(always)]
     pub(super) fn record(&mut self, change: &Change) {
         if self.apply(change)
             && self.is_durable

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::{BitSet, Segment, SegmentPosition, Store, to_u32, to_usize};
@@ -18,7 +19,7 @@ const SETTLED_ENTRIES_MIN: usize = 32;
 pub(crate) type NameEntry = [u8; 12];
 
 /// 88 bits of SHA-256. Among a billion IDs, two are equal with a probability of 2 in a billion.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct NameHash(pub(super) [u8; 11]);
 
 impl NameHash {

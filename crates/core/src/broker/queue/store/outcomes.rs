@@ -5,12 +5,13 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 
 use crate::broker::maps::Map;
+use crate::broker::named::Resolution;
 
 const REMEMBERED_S: u32 = 24 * 3600;
 const OUTCOMES_MAX: usize = if crate::HAS_SMALL_LIMITS { 10_000 } else { 1_000_000 };
 
-/// The hash of an ID, the role of its request, and the time in Unix seconds.
-type Outcome = ([u8; 11], u8, u32);
+/// The hash of an ID, its outcome, and the time in Unix seconds.
+type Outcome = ([u8; 11], Resolution, u32);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(from = "VecDeque<Outcome>")]
@@ -18,17 +19,17 @@ pub(super) struct Outcomes {
     /// The oldest first.
     entries: VecDeque<Outcome>,
     #[serde(skip)]
-    by_hash: Map<[u8; 11], u8>,
+    by_hash: Map<[u8; 11], Resolution>,
 }
 
 impl From<VecDeque<Outcome>> for Outcomes {
     fn from(entries: VecDeque<Outcome>) -> Self {
-        Self { by_hash: entries.iter().map(|(hash, role, _)| (*hash, *role)).collect(), entries }
+        Self { by_hash: entries.iter().map(|(hash, resolution, _)| (*hash, *resolution)).collect(), entries }
     }
 }
 
 impl Outcomes {
-    pub(super) fn get(&self, hash: &[u8; 11]) -> Option<u8> {
+    pub(super) fn get(&self, hash: &[u8; 11]) -> Option<Resolution> {
         self.by_hash.get(hash).copied()
     }
 
@@ -44,9 +45,9 @@ impl Outcomes {
         }
     }
 
-    pub(super) fn insert(&mut self, hash: [u8; 11], role: u8, now_ms: u64) {
-        self.entries.push_back((hash, role, to_seconds(now_ms)));
-        self.by_hash.insert(hash, role);
+    pub(super) fn insert(&mut self, hash: [u8; 11], resolution: Resolution, now_ms: u64) {
+        self.entries.push_back((hash, resolution, to_seconds(now_ms)));
+        self.by_hash.insert(hash, resolution);
         self.forget_old(now_ms);
     }
 }
@@ -59,8 +60,8 @@ fn to_seconds(ms: u64) -> u32 {
 fn outcomes_are_limited_by_number_and_by_age() {
     let hash = |number: usize| *format!("{number:11}").as_bytes().first_chunk().unwrap();
     let mut outcomes = Outcomes::default();
-    (0..=OUTCOMES_MAX).for_each(|number| outcomes.insert(hash(number), 6, number as u64));
-    assert_eq!((outcomes.get(&hash(0)), outcomes.get(&hash(1))), (None, Some(6)));
+    (0..=OUTCOMES_MAX).for_each(|number| outcomes.insert(hash(number), Resolution::Commit, number as u64));
+    assert_eq!((outcomes.get(&hash(0)), outcomes.get(&hash(1))), (None, Some(Resolution::Commit)));
     outcomes.forget_old(u64::from(REMEMBERED_S + 2) * 1000);
-    assert_eq!((outcomes.get(&hash(1999)), outcomes.get(&hash(2000))), (None, Some(6)));
+    assert_eq!((outcomes.get(&hash(1999)), outcomes.get(&hash(2000))), (None, Some(Resolution::Commit)));
 }

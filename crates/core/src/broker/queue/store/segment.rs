@@ -246,6 +246,7 @@ impl Segment {
     }
 
     /// Copies a batch to the end of an open segment.
+    #[inline]
     pub(super) fn append(&mut self, records: &[u8]) {
         let SegmentData::Open(bytes) = &mut self.data else { return };
         let base = bytes.len();
@@ -253,6 +254,7 @@ impl Segment {
         self.index(records, base);
     }
 
+    #[inline]
     fn index(&mut self, records: &[u8], base: usize) {
         let mut at = 0;
         while let Some(record) = records.get(at..).and_then(batch::summarize) {
@@ -284,6 +286,7 @@ impl Segment {
     }
 
     /// Empties an open segment whose messages are all settled, and keeps a little memory for the next ones.
+    #[inline]
     pub(super) fn reuse(&mut self, first: u64) {
         let SegmentData::Open(bytes) = &mut self.data else { return };
         let mut bytes = std::mem::take(bytes);
@@ -292,10 +295,13 @@ impl Segment {
         offsets.clear();
         bytes.shrink_to(IDLE_SEGMENT_BYTES_MAX);
         offsets.shrink_to(IDLE_SEGMENT_BYTES_MAX / 16);
-        *self = Self { data: SegmentData::Open(bytes), offsets, ..Self::open(first) };
+        let mut settled = std::mem::take(&mut self.settled);
+        settled.clear();
+        *self = Self { data: SegmentData::Open(bytes), offsets, settled, ..Self::open(first) };
     }
 
     /// Settles the messages of this segment in `from..to`. Returns how many were unsettled.
+    #[inline]
     pub(super) fn settle(&mut self, from: u64, to: u64) -> u32 {
         let (from, to) = (self.position(from), self.position(to));
         let newly_settled = self.settled.set_range(from, to);
@@ -342,6 +348,7 @@ impl Segment {
     }
 
     /// Returns the first unsettled message from `from` on.
+    #[inline]
     pub(crate) fn next_alive(&self, from: u64) -> Option<u64> {
         self.settled.next_clear(self.position(from), self.span).map(|at| self.first + u64::from(at))
     }
@@ -352,6 +359,7 @@ impl Segment {
     }
 
     /// Returns the offset of a record in [`Self::bytes`], and its length.
+    #[inline]
     pub(crate) fn locate(&self, seq: u64) -> Option<(u32, u32)> {
         let position = u32::try_from(seq.checked_sub(self.first)?).ok()?;
         let at = if self.positions.is_empty() {
@@ -451,6 +459,7 @@ impl Segment {
     }
 
     /// Returns the memory usage in bytes.
+    #[inline]
     pub(crate) fn hot_bytes(&self) -> usize {
         let data = match &self.data {
             SegmentData::Open(bytes) => bytes.capacity(),
@@ -521,6 +530,7 @@ impl Segment {
         alive.filter_map(|seq| Some((self.message(seq)?.due_at_ms?, seq)))
     }
 
+    #[inline]
     pub(crate) fn position(&self, seq: u64) -> u32 {
         u32::try_from(seq.saturating_sub(self.first)).unwrap_or(u32::MAX).min(self.span)
     }

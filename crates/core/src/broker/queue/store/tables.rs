@@ -10,9 +10,9 @@ use super::ids::Ids;
 use super::outcomes::Outcomes;
 use super::{NameHash, Producers};
 use crate::broker::arguments::{KeySettings, Rate};
-use crate::broker::batch::Role;
 use crate::broker::codec;
 use crate::broker::ids::{ConsumerId, QueueId};
+use crate::broker::named::Resolution;
 use crate::broker::seq_set::SeqSet;
 use crate::broker::settlement::CommitSettlement;
 use crate::broker::token_bucket::{Bucket, BucketKey};
@@ -187,8 +187,8 @@ impl Tables {
         self.offsets.get(name).copied()
     }
 
-    pub(crate) fn outcome(&self, hash: NameHash) -> Option<Role> {
-        self.outcomes.get(&hash.0).map(Role::from_number)
+    pub(crate) fn outcome(&self, hash: NameHash) -> Option<Resolution> {
+        self.outcomes.get(&hash.0)
     }
 
     pub(crate) fn has_old_outcomes(&self, now_ms: u64) -> bool {

@@ -164,10 +164,10 @@ fn a_spilled_message_expires_at_its_time() {
         queue.publish_segments(&[5]);
         queue.spill(ALL);
         queue.finish_writes(ALL);
-        assert!(queue.queue.states.due_times.len() == 0, "distant due times must be only in the cold store");
+        assert!(queue.queue.states.due_times.is_empty(), "distant due times must be only in the cold store");
         assert_eq!(
             queue.queue.next_due_at_ms(),
-            Some(now_ms + HOUR_MS - crate::broker::queue::due_loading::LOAD_AHEAD_MS)
+            Some(now_ms + HOUR_MS - crate::broker::queue::expiry::due_loading::LOAD_AHEAD_MS)
         );
         queue.advance(HOUR_MS - 1);
         queue.answer_loads();

@@ -4,7 +4,7 @@ use super::test_queue::{ExpectedState, TestQueue, message};
 use super::{Options, test_queue};
 use crate::broker::batch::Message;
 use crate::broker::queue::DeathReason;
-use crate::broker::queue::dead_letters::DEAD_LETTERS_IN_FLIGHT_MAX;
+use crate::broker::queue::expiry::dead_letters::DEAD_LETTERS_IN_FLIGHT_MAX;
 
 const ALL: usize = usize::MAX;
 
@@ -28,7 +28,7 @@ fn delayed_messages_leave_in_the_order_of_their_due_times() {
     assert_eq!(numbers(&queue), [1, 3]);
     queue.advance(200);
     assert_eq!(numbers(&queue), [1, 3, 2, 0]);
-    assert!(queue.dead_letters.iter().all(|(_, reason)| *reason == DeathReason::Expired));
+    assert!(queue.dead_letters.iter().all(|(_, reason)| *reason == DeathReason::Due));
     queue.complete_dead_letters(4);
     assert_eq!(queue.seqs(ExpectedState::Ready), [4]);
     assert_eq!(queue.queue.next_due_at_ms(), Some(1000 + (1 << 40)));

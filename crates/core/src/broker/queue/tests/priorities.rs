@@ -4,7 +4,7 @@ use super::test_queue::{ExpectedState, TestQueue, message};
 
 use super::{Options, bodies, test_queue};
 use crate::broker::batch::Message;
-use crate::broker::queue::store::priority_of;
+use crate::broker::queue::store::rank_of;
 use crate::broker::queue::{BASIC_GET_CONSUMER, DeathReason, GetReply, Priorities, Queue, Settlement};
 
 const ALL: usize = usize::MAX;
@@ -47,7 +47,7 @@ fn get_all(queue: &mut TestQueue) -> Vec<u8> {
 
 fn hot(queue: &TestQueue) -> Vec<u8> {
     let hot = queue.queue.states.store.segments().filter(|segment| segment.is_hot());
-    hot.map(|segment| priority_of(segment.first())).collect()
+    hot.map(|segment| rank_of(segment.first())).collect()
 }
 
 #[test]
@@ -121,9 +121,9 @@ fn a_length_limit_drops_the_message_that_is_next() {
     let mut queue = by_priority(Options { max_length: Some(3), dead_letters: true, ..Options::default() });
     publish(&mut queue, &[0, 5, 5, 0]);
     assert_eq!(queue.dead_letters.len(), 1);
-    assert_eq!((priority_of(queue.dead_letters[0].0), queue.dead_letters[0].1), (5, DeathReason::MaxLength));
+    assert_eq!((rank_of(queue.dead_letters[0].0), queue.dead_letters[0].1), (5, DeathReason::MaxLength));
     publish(&mut queue, &[9]);
-    assert_eq!(priority_of(queue.dead_letters[1].0), 9, "the new message itself must be dropped");
+    assert_eq!(rank_of(queue.dead_letters[1].0), 9, "the new message itself must be dropped");
     assert_eq!(get_all(&mut queue), [5, 0, 0]);
 }
 
@@ -152,7 +152,7 @@ fn message_expiration_applies_to_each_priority() {
     let high = Message { priority: Some(9), ..low };
     queue.publish(&[low, high, Message { due_at_ms: None, ..high }, Message { due_at_ms: None, ..low }]);
     queue.advance(10);
-    let priorities: Vec<_> = queue.dead_letters.iter().map(|(seq, _)| priority_of(*seq)).collect();
+    let priorities: Vec<_> = queue.dead_letters.iter().map(|(seq, _)| rank_of(*seq)).collect();
     assert_eq!(priorities, [9, 0]);
     assert_eq!(queue.queue.counts().ready, 2);
 }
@@ -214,7 +214,7 @@ fn a_message_with_high_priority_overtakes_a_loading_backlog() {
     queue.apply(super::QueueCommand::Get { no_ack: false });
     assert_eq!((queue.get_replies.len(), queue.loads.len()), (0, 1));
     publish(&mut queue, &[7]);
-    assert!(matches!(queue.get_replies.pop(), Some(GetReply::Message { seq, .. }) if priority_of(seq) == 7));
+    assert!(matches!(queue.get_replies.pop(), Some(GetReply::Message { seq, .. }) if rank_of(seq) == 7));
     queue.answer_loads();
     assert_eq!(get_all(&mut queue), [0; 5]);
 }
@@ -260,7 +260,7 @@ fn a_batch_is_logged_once_per_priority() {
     let batch = super::Batch::parse(records.into()).unwrap();
     queue.apply(super::QueueCommand::Enqueue(batch), 1000, &mut effects);
     let appended = super::disk::records(&effects).flat_map(|changes| changes.appended());
-    let logged = appended.map(|(first, batch)| (priority_of(first), batch.count));
+    let logged = appended.map(|(first, batch)| (rank_of(first), batch.count));
     assert_eq!(logged.collect::<Vec<_>>(), [(4, 3), (200, 2)]);
 }
 

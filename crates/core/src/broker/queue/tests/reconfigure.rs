@@ -4,7 +4,7 @@ use super::test_queue::{ExpectedState, TestQueue};
 use super::{Options, bodies, dead_lettering_queue, default_queue, test_queue};
 use crate::broker::arguments::Overflow;
 use crate::broker::queue::command::MESSAGES_PER_STEP;
-use crate::broker::queue::dead_letters::DEAD_LETTERS_IN_FLIGHT_MAX;
+use crate::broker::queue::expiry::dead_letters::DEAD_LETTERS_IN_FLIGHT_MAX;
 use crate::broker::queue::{DeathReason, Effect, GetReply, QueueCommand, Settlement};
 
 impl TestQueue {

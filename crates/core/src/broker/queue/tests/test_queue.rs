@@ -1,6 +1,7 @@
 //! A queue with simulated consumers, clock, log and cold store.
 
 use crate::broker::exit::Exit;
+use crate::broker::queue::ranks::LaneUse;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -256,7 +257,7 @@ impl TestQueue {
 
     /// Returns the number that the next message with this priority gets.
     pub(super) fn next_seq(&self, priority: u8) -> u64 {
-        self.queue.states.store.next_seq(self.options.lane_base(priority, false))
+        self.queue.states.store.next_seq(self.options.lane_base(LaneUse::Own(priority)))
     }
 
     /// Publishes a batch of persistent messages with these one-byte bodies.

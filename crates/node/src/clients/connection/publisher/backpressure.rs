@@ -11,13 +11,12 @@ use crate::base::shared::Shared;
 /// do not wait behind heavy ones.
 const EXTRA_FRACTION: usize = 1024;
 
-/// Interval at which a connection checks whether a full queue has capacity again.
-const QUEUE_CHECK_INTERVAL_MS: u64 = 20;
 /// Longest time that a connection waits for a full queue before it may send more. Queues need no client to dead-letter
 /// their messages, but a change of limits may concern millions of them, and other nodes may fail.
 const QUEUE_WAIT_MAX_MS: u64 = 10_000;
 
 /// A receiver that is over its limit.
+#[derive(Clone)]
 pub(super) enum FullReceiver {
     /// The shard of a queue.
     Shard(TargetQueue),
@@ -34,6 +33,14 @@ impl FullReceiver {
             Self::Shard(target) => shared.shard(*target).has_capacity(),
             Self::Queue(id, until_ms) => !shared.resources.full_queues.contains(*id) || *until_ms <= now_ms,
             Self::Requester(requester, until_ms) => requester.has_capacity() || *until_ms <= now_ms,
+        }
+    }
+
+    pub(super) async fn capacity_available(&self, shared: &Shared) {
+        match self {
+            Self::Shard(target) => shared.shard(*target).capacity_available().await,
+            Self::Requester(requester, _) => requester.capacity_available().await,
+            Self::Queue(id, _) => shared.resources.full_queues.capacity_available(*id).await,
         }
     }
 }
@@ -53,6 +60,7 @@ impl FullReceivers {
         self.receivers.is_empty()
     }
 
+    #[cold]
     pub(super) fn add(&mut self, receiver: FullReceiver) {
         let is_known = |known: &FullReceiver| match (known, &receiver) {
             (FullReceiver::Shard(one), FullReceiver::Shard(other)) => one.shard == other.shard,
@@ -82,6 +90,7 @@ impl FullReceivers {
     }
 
     /// Notes that `bytes` were sent to the shard of a queue.
+    #[inline]
     pub(super) fn note_sent(&mut self, shared: &Shared, target: TargetQueue, bytes: usize) {
         self.add_queue_if_full(shared, target);
         if shared.shard(target).has_capacity() {
@@ -105,20 +114,14 @@ impl FullReceivers {
         }
     }
 
-    /// Waits until the first full receiver has capacity. Pending if there is none.
-    pub(super) async fn capacity_available(&self, shared: &Shared) {
-        match self.receivers.first() {
-            Some(FullReceiver::Shard(target)) => shared.shard(*target).capacity_available().await,
-            Some(FullReceiver::Requester(requester, _)) => requester.capacity_available().await,
-            Some(FullReceiver::Queue(..)) | None => std::future::pending().await,
-        }
+    pub(super) fn first(&self) -> Option<&FullReceiver> {
+        self.receivers.first()
     }
 
     /// When to check the full receivers again even if none signals capacity.
-    pub(super) fn check_at_ms(&self, now_ms: u64) -> Option<u64> {
+    pub(super) fn check_at_ms(&self) -> Option<u64> {
         let until_ms = |receiver: &FullReceiver| match receiver {
-            FullReceiver::Requester(_, until_ms) => Some(*until_ms),
-            FullReceiver::Queue(..) => Some(now_ms + QUEUE_CHECK_INTERVAL_MS),
+            FullReceiver::Requester(_, until_ms) | FullReceiver::Queue(_, until_ms) => Some(*until_ms),
             FullReceiver::Shard(_) => None,
         };
         self.receivers.iter().filter_map(until_ms).min()

@@ -88,6 +88,7 @@ impl PublishCache {
     }
 
     /// Adds the current publish to the cache if it has a template.
+    #[inline]
     pub(super) fn learn(&mut self, template: impl FnOnce() -> Option<FrameTemplate>) {
         let Some(publish) = self.pending.take() else { return };
         self.loss = (self.loss + LEARNING_COST).min(LOSS_MAX);
@@ -150,7 +151,7 @@ impl Publisher {
     ) -> usize {
         // These bytes were read before this check, so their publisher cannot depend on a later topology
         // change.
-        if self.cache.publishes.is_empty() || self.cache.version != context.shared.topology_version() {
+        if self.cache.version != context.shared.topology_version() {
             return 0;
         }
         // Each publish must be checked for whether it could overtake them.
@@ -169,6 +170,11 @@ impl Publisher {
         }
         self.count_cached_publishes(context);
         bytes.len() - rest.len()
+    }
+
+    #[inline]
+    pub(in crate::clients::connection) fn has_cached(&self) -> bool {
+        !self.cache.publishes.is_empty()
     }
 
     #[inline]

@@ -3,8 +3,8 @@
 
 use warren_core::broker::batch::Batch;
 use warren_core::broker::channel::ChannelId;
-use warren_core::broker::channel::outgoing::PendingConfirms;
 use warren_core::broker::deduplication::has_passed_exchange;
+use warren_core::broker::named::Request;
 use warren_core::broker::topology::DedupCheck;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
 use warren_core::protocol::properties;
@@ -44,28 +44,31 @@ impl Publisher {
             return Ok(());
         }
         let is_returned = publish.mandatory && route.is_unroutable();
-        let confirm = if is_returned {
-            self.mandatory_requests.begin(queue, message, channel_id, confirm).confirm
-        } else {
-            confirm.map(|confirm| PendingConfirms { channel: channel_id, ranges: vec![(confirm, 1)] })
-        };
+        let confirm = self.confirm_for(is_returned.then_some(message), channel_id, confirm);
         let headers = properties::headers(message.header);
         let id = check.deduplication.message_id(Some(headers)).filter(|_| !route.waiting.is_only_request());
         // A message that returns has the ID of its first publish, but it may be the only copy that is left.
         let id = id.filter(|_| !has_passed_exchange(headers, publish.exchange));
+        let cancellation = route
+            .waiting
+            .request()
+            .zip(route.info.own_delay_queue)
+            .map(|(action, queue)| (queue.id, Request::of(action, delayed.header, false)));
+        let delay_queues = if cancellation.is_some() { &[] } else { &route.info.delay_queues[..] };
         let without_targets = (*message, &[][..]);
-        let forms = [(*message, &*route.targets), (*delayed, &*route.info.delay_queues)];
+        let forms = [(*message, &*route.targets), (*delayed, delay_queues)];
         // A message that may be returned stays in memory until the response, so its size must count for back-pressure.
         let forms = forms
             .iter()
             .filter(|(_, targets)| !targets.is_empty())
-            .chain(is_returned.then_some(&without_targets));
+            .chain((is_returned || cancellation.is_some()).then_some(&without_targets));
         let mut batch = Batch::of(forms.clone().map(|(message, _)| *message));
         batch.publisher = super::publisher_id(context);
         let check = Box::new(DedupRequest {
             id: id.map(|id| id.to_vec()),
             id_expires_at_ms: check.deduplication.expires_at_ms(Some(headers), context.now_ms),
             targets: forms.map(|(_, targets)| targets.iter().map(|target| target.id).collect()).collect(),
+            cancellation,
             is_returned,
         });
         let targets = route.targets.iter().chain(&route.info.delay_queues).copied().collect();

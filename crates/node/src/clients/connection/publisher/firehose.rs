@@ -7,16 +7,20 @@
 //! The copy of a private message, such as a reply, goes only to the exclusive queues of the connection that may see it.
 
 use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
+use warren_core::broker::batch::Batch;
 use warren_core::broker::batch::{self, Message};
 use warren_core::broker::channel::ChannelId;
+use warren_core::broker::channel::outgoing::ClosedBatch;
 use warren_core::broker::ids::{ConnectionId, QueueId, TargetQueue};
 use warren_core::broker::queue::Delivery;
 use warren_core::broker::rights::private_to;
+use warren_core::broker::trace::{Entry, Event};
 use warren_core::protocol::properties::{Properties, encode_header};
 use warren_core::protocol::wire::truncate;
 use warren_core::protocol::{properties, table};
 
 use super::Publisher;
+use super::send_batch;
 use crate::base::events::tracing::TRACE_EXCHANGE;
 use crate::clients::connection::context::Context;
 
@@ -39,21 +43,50 @@ impl Watchers {
 }
 
 impl Publisher {
-    /// Updates the tracing state of the vhost. Called once per read.
+    /// Writes the first entry of a message's trace.
+    #[cold]
+    pub(super) fn trace_published(&mut self, context: &Context, message: &Message<'_>) {
+        let (shared, vhost) = (&context.shared, context.access.vhost());
+        let is_private =
+            private_to(&shared.topology(), vhost, message.exchange, message.routing_key).is_some();
+        let Some(target) = shared.trace_stream(vhost).filter(|_| !is_private) else { return };
+        let entry = Entry::new(
+            Event::Published,
+            None,
+            Some(*message),
+            context.shared.clock.to_unix_ms(context.now_ms),
+        );
+        entry.send(context.now_ms, |entry| {
+            if context.shared.pass_alarm_for_node(entry.length()) {
+                let batch = ClosedBatch { target, batch: Batch::of([*entry]), confirm: None };
+                send_batch(context, &mut self.full_receivers, batch);
+            }
+        });
+    }
+
+    /// Updates the tracing state of the vhost. Called once per turn.
     #[inline]
     pub(in crate::clients::connection) fn check_tracing(&mut self, context: &mut Context) {
-        // The vhost is known only after the handshake.
+        let version = context.shared.events.tracing.version() + context.shared.events.taps.version();
+        if self.watchers.version != Some(version) {
+            self.update_watchers(context, version);
+        }
+    }
+
+    #[cold]
+    fn update_watchers(&mut self, context: &mut Context, version: u64) {
         let (events, vhost) = (&context.shared.events, context.access.vhost());
-        let version = Some(events.tracing.version() + events.taps.version()).filter(|_| !vhost.is_empty());
-        if version != self.watchers.version {
-            let watchers = Watchers {
-                version,
-                is_traced: events.tracing.is_on(vhost),
-                is_tapped: events.taps.watches(vhost),
-            };
-            if std::mem::replace(&mut self.watchers, watchers).any() != watchers.any() {
-                self.clear_routes(context);
-            }
+        // The vhost is known only after the handshake.
+        if vhost.is_empty() {
+            return;
+        }
+        let watchers = Watchers {
+            version: Some(version),
+            is_traced: events.tracing.is_on(vhost),
+            is_tapped: events.taps.watches(vhost),
+        };
+        if std::mem::replace(&mut self.watchers, watchers).any() != watchers.any() {
+            self.clear_routes(context);
         }
     }
 

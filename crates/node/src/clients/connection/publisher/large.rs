@@ -1,12 +1,24 @@
 //! Large publishes, whose bodies are not copied.
+//!
+//! The records of a shard reach the log in their order, so all its queues would wait while a body of many megabytes is
+//! written. The log therefore writes such a body first, in pieces, and only its own connection waits for that.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_core::broker::batch::{Batch, Message, PREFIX_BYTES_MAX};
 use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::outgoing::{ClosedBatch, PendingConfirms};
 use warren_core::broker::ids::TargetQueue;
-use warren_core::protocol::inbound::LARGE_PUBLISH_HEADROOM;
+use warren_core::protocol::error::AmqpError;
+use warren_core::protocol::inbound::{LARGE_PUBLISH_HEADROOM, LargePublish};
+use warren_storage::ReadableLog;
 use warren_storage::shared_buffers::share;
+
+use super::Publisher;
+use crate::base::inputs::ClientInput;
+use crate::base::refused_publishes::RefusalReason;
+use crate::clients::connection::context::Context;
 
 const _: () =
     assert!(PREFIX_BYTES_MAX <= LARGE_PUBLISH_HEADROOM, "a record's header must fit before a received body");
@@ -33,25 +45,52 @@ impl PreparedPublish {
         Self { channel, targets: targets.to_vec(), persistent: message.persistent, number, prefix }
     }
 
-    /// Builds the record in the receive buffer. Returns its size, and a batch for each target.
-    pub(super) fn into_batches(self, mut bytes: Vec<u8>) -> (usize, impl Iterator<Item = ClosedBatch>) {
-        let Self { channel, targets, persistent, number, prefix } = self;
-        let start = LARGE_PUBLISH_HEADROOM.saturating_sub(prefix.len());
+    /// Builds the record in the receive buffer.
+    fn record(&self, mut bytes: Vec<u8>) -> Bytes {
+        let start = LARGE_PUBLISH_HEADROOM.saturating_sub(self.prefix.len());
         if let Some(headroom) = bytes.get_mut(start..LARGE_PUBLISH_HEADROOM) {
-            headroom.copy_from_slice(&prefix);
+            headroom.copy_from_slice(&self.prefix);
         }
-        let records = share(Bytes::from(bytes).slice(start..), targets.len());
-        let length = records.len();
-        let batches = targets.into_iter().map(move |target| {
-            let confirm = number.map(|number| PendingConfirms { channel, ranges: vec![(number, 1)] });
-            let batch = Batch {
-                records: records.clone(),
-                count: 1,
-                persistent: persistent.into(),
-                ..Batch::default()
-            };
-            ClosedBatch { target, batch, confirm }
-        });
-        (length, batches)
+        share(Bytes::from(bytes).slice(start..), self.targets.len())
+    }
+}
+
+impl Publisher {
+    pub(in crate::clients::connection) fn publish_large(
+        &mut self,
+        context: &mut Context,
+        publish: LargePublish,
+    ) -> Result<(), AmqpError> {
+        let sent = self.check_and_send(context, &publish.publish(), true);
+        let sent = sent.inspect_err(|_| context.count_refused(RefusalReason::ChannelClosed, 1))?;
+        let Some(prepared) = sent else { return Ok(()) };
+        let mut records = prepared.record(publish.into_bytes());
+        let PreparedPublish { channel, targets, persistent, number, .. } = *prepared;
+        self.sent_large_bytes += records.len();
+        // Earlier publishes must keep their place.
+        self.send_batches(context);
+        let is_logged_here =
+            |target: &TargetQueue| target.durable && target.shard < context.shared.layout.shards;
+        if let Some(log) = context.clients.log.as_ref().filter(|log| log.is_large(&records))
+            && persistent
+            // A publisher that repeats its message for a full queue would keep the disk busy for nothing.
+            && !self.was_refused
+            && targets.iter().any(is_logged_here)
+        {
+            let link = Arc::clone(&context.link);
+            records = log.write_ahead(records, Box::new(move || link.mailbox.push(ClientInput::BodyWritten)));
+            self.order.hold_for_log();
+        }
+        let batch = Batch { records, count: 1, persistent: persistent.into(), ..Batch::default() };
+        for target in targets {
+            let confirm = number.map(|number| PendingConfirms::of_one(channel, number));
+            let closed = ClosedBatch { target, batch: batch.clone(), confirm };
+            self.order.send_direct(context, &mut self.full_receivers, closed);
+        }
+        Ok(())
+    }
+
+    pub(in crate::clients::connection) fn on_body_written(&mut self) {
+        self.order.on_body_written();
     }
 }

@@ -37,11 +37,9 @@ use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::outgoing::{ClosedBatch, OutgoingBatches, PendingConfirms};
 use warren_core::broker::channel::routes::RouteCache;
 use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::rights::private_to;
-use warren_core::broker::trace::{Entry, Event};
 use warren_core::protocol::error::{AmqpError, precondition_failed};
 use warren_core::protocol::frame_templates::FrameTemplate;
-use warren_core::protocol::inbound::{LargePublish, Publish};
+use warren_core::protocol::inbound::Publish;
 use warren_core::protocol::properties::Properties;
 use warren_core::protocol::reply_code::ReplyCode;
 use warren_storage::shared_buffers::{SHARED_BYTES_MIN, share};
@@ -49,9 +47,9 @@ use warren_storage::shared_buffers::{SHARED_BYTES_MIN, share};
 use self::backpressure::{FullReceiver, FullReceivers};
 use self::cache::PublishCache;
 pub(crate) use self::headers::check_properties;
-use self::headers::{due_at_ms, rewrite_header, routing_headers};
+use self::headers::{RoutingHeaders, due_at_ms, rewrite_header, routing_headers};
 use self::large::PreparedPublish;
-use self::named::{MandatoryRequests, REQUEST_CHANNEL, Waiting};
+use self::named::MandatoryRequests;
 use self::order::PublishOrder;
 use self::routing::{PublishRoute, RouteParts, Router};
 use self::transaction::OpenTransactions;
@@ -91,6 +89,8 @@ pub(super) struct Publisher {
     full_receivers: FullReceivers,
     /// Bytes of large messages sent since a shard last had capacity.
     sent_large_bytes: usize,
+    /// The last result from a queue was a nack.
+    was_refused: bool,
     watchers: firehose::Watchers,
 }
 
@@ -105,17 +105,21 @@ struct RoutedPublish<'a> {
 }
 
 impl Publisher {
-    /// Prepares the publishes of one read. Returns whether they may use the cache.
-    pub(super) fn begin_turn(&mut self, context: &Context) -> bool {
+    /// Prepares the publishes of one read.
+    pub(super) fn begin_turn(&mut self, context: &Context) {
         self.router.begin_turn();
         self.unverified.check_declarations(context);
-        self.unverified.version().is_none()
     }
 
     /// Whether this node was not up to date at the beginning of the turn.
     #[inline]
     pub(super) fn is_unverified(&self) -> bool {
         self.unverified.version().is_some()
+    }
+
+    /// Whether confirms wait until this node is up to date.
+    pub(super) fn has_unverified(&self) -> bool {
+        !self.unverified.is_empty()
     }
 
     /// Whether routing has taken so long that other tasks must have their turn.
@@ -145,9 +149,15 @@ impl Publisher {
     }
 
     /// Waits until the first full receiver has capacity, or held messages can be sent. Pending if there are none.
-    pub(super) async fn capacity_available(&self, context: &Context) {
-        if !self.order.can_release() {
-            self.full_receivers.capacity_available(&context.shared).await;
+    pub(super) fn capacity_available(&self, context: &Context) -> impl Future<Output = ()> + use<> {
+        let can_release = self.order.can_release();
+        let first = self.full_receivers.first().map(|first| (first.clone(), Arc::clone(&context.shared)));
+        async move {
+            match first {
+                _ if can_release => {}
+                Some((receiver, shared)) => receiver.capacity_available(&shared).await,
+                None => std::future::pending().await,
+            }
         }
     }
 
@@ -164,7 +174,7 @@ impl Publisher {
     /// Returns when backpressure, unverified publishes or a pending commit must be checked without an input.
     pub(super) fn check_at_ms(&self, now_ms: u64) -> Option<u64> {
         let commit_ms = self.pending_commit.as_deref().map(PendingCommit::check_at_ms);
-        [self.full_receivers.check_at_ms(now_ms), self.unverified.check_at_ms(now_ms), commit_ms]
+        [self.full_receivers.check_at_ms(), self.unverified.check_at_ms(now_ms), commit_ms]
             .into_iter()
             .flatten()
             .min()
@@ -214,10 +224,10 @@ impl Publisher {
     /// A queue has stored or rejected messages.
     pub(super) fn on_result(&mut self, context: &mut Context, confirm: &PendingConfirms, is_accepted: bool) {
         self.order.on_result(confirm);
-        if confirm.channel == REQUEST_CHANNEL {
-            self.mandatory_requests.on_result(context, confirm, is_accepted);
-        } else {
-            context.on_confirmed(confirm.channel, &confirm.ranges, is_accepted);
+        self.was_refused = !is_accepted;
+        match confirm.channel {
+            Some(channel) => context.on_confirmed(channel, &confirm.ranges, is_accepted),
+            None => self.mandatory_requests.on_result(context, confirm, is_accepted),
         }
     }
 
@@ -232,28 +242,10 @@ impl Publisher {
         self.mandatory_requests.has_unnumbered(channel)
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn publish(&mut self, context: &mut Context, publish: &Publish<'_>) -> Result<(), AmqpError> {
         let sent = self.check_and_send(context, publish, false);
         sent.map(drop).inspect_err(|_| context.count_refused(RefusalReason::ChannelClosed, 1))
-    }
-
-    pub(super) fn publish_large(
-        &mut self,
-        context: &mut Context,
-        publish: LargePublish,
-    ) -> Result<(), AmqpError> {
-        let sent = self.check_and_send(context, &publish.publish(), true);
-        if let Some(prepared) =
-            sent.inspect_err(|_| context.count_refused(RefusalReason::ChannelClosed, 1))?
-        {
-            let (bytes, batches) = prepared.into_batches(publish.into_bytes());
-            self.sent_large_bytes += bytes;
-            // Earlier publishes must keep their place.
-            self.send_batches(context);
-            batches.for_each(|batch| self.order.send_direct(context, &mut self.full_receivers, batch));
-        }
-        Ok(())
     }
 
     /// If `is_large`, the message may be returned instead of copied into a batch.
@@ -266,17 +258,19 @@ impl Publisher {
         if publish.immediate {
             return Err(AmqpError::connection(ReplyCode::NotImplemented, "immediate=true"));
         }
-        let properties = Properties::parse(publish.header).map_err(|error| error.to_amqp_error())?;
-        let keys = properties.headers.map(routing_headers).transpose();
-        let (keys, header_error) = keys.map_or_else(|error| (None, Some(error)), |keys| (keys, None));
-        let keys = keys.unwrap_or_default();
-        let route = self.router.route(context, !self.watchers.any(), publish, &properties, &keys)?;
+        // The properties are large, so they stay where they were parsed.
+        let properties = Properties::parse(publish.header);
+        let properties = properties.as_ref().map_err(|error| error.to_amqp_error())?;
+        let (parsed, no_keys) =
+            (routing_headers(properties.headers.unwrap_or_default()), RoutingHeaders::default());
+        let keys = parsed.as_ref().unwrap_or(&no_keys);
+        let route = self.router.route(context, !self.watchers.any(), publish, properties, keys)?;
         // Report permission and missing-exchange errors before header errors, as RabbitMQ does.
-        header_error.map_or(Ok(()), Err)?;
-        let due_at_ms = due_at_ms(&properties, context.now_ms)?;
-        check_user_id(context, &properties)?;
+        parsed.as_ref().map_err(AmqpError::clone)?;
+        let due_at_ms = due_at_ms(properties, context.now_ms)?;
+        check_user_id(context, properties)?;
         let reply_name = context.reply_name(publish.channel, properties.reply_to)?;
-        let new_header = rewrite_header(publish.header, &properties, keys.has_bcc, reply_name.as_deref())?;
+        let new_header = rewrite_header(publish.header, properties, keys.has_bcc, reply_name.as_deref())?;
         let new_header =
             route.undelayed_header(new_header.as_deref().unwrap_or(publish.header)).or(new_header);
         let message = Message {
@@ -301,7 +295,7 @@ impl Publisher {
         let routed = RoutedPublish { publish, message: &message, delayed: &message, route: &route };
         let prepared = if let Some(waiting) = route.waiting() {
             // The delay queue needs the BCC keys for routing after the delay.
-            let delayed_header = rewrite_header(publish.header, &properties, false, reply_name.as_deref())?;
+            let delayed_header = rewrite_header(publish.header, properties, false, reply_name.as_deref())?;
             let header = delayed_header.as_deref().unwrap_or(publish.header);
             let delayed = waiting.record(&Message { header, ..message });
             self.send(context, RoutedPublish { delayed: &delayed, ..routed }, false)?
@@ -333,33 +327,13 @@ impl Publisher {
         Ok(prepared)
     }
 
-    /// Writes the first entry of a message's trace.
-    fn trace_published(&mut self, context: &Context, message: &Message<'_>) {
-        let (shared, vhost) = (&context.shared, context.access.vhost());
-        let is_private =
-            private_to(&shared.topology(), vhost, message.exchange, message.routing_key).is_some();
-        let Some(target) = shared.trace_stream(vhost).filter(|_| !is_private) else { return };
-        let entry = Entry::new(
-            Event::Published,
-            None,
-            Some(*message),
-            context.shared.clock.to_unix_ms(context.now_ms),
-        );
-        entry.send(context.now_ms, |entry| {
-            if context.shared.pass_alarm_for_node(entry.length()) {
-                let batch = ClosedBatch { target, batch: Batch::of([*entry]), confirm: None };
-                send_batch(context, &mut self.full_receivers, batch);
-            }
-        });
-    }
-
     fn send(
         &mut self,
         context: &mut Context,
         routed: RoutedPublish<'_>,
         is_large: bool,
     ) -> Result<Option<Box<PreparedPublish>>, AmqpError> {
-        let RoutedPublish { publish, message, delayed, route } = routed;
+        let RoutedPublish { publish, message, route, .. } = routed;
         if let PublishRoute::Uncached(uncached) = route
             && let Some(check) = &uncached.info.dedup_check
         {
@@ -410,36 +384,28 @@ impl Publisher {
         if is_large && message.header.as_ptr() == publish.header.as_ptr() {
             // The targets share one record. Each that stores all messages would copy it to mark it as persistent, so
             // a fan-out to many quorum queues would need the memory for as many copies.
-            let persistent =
-                message.persistent || targets.len() > 1 && any_stores_all(&context.shared, targets);
+            let persistent = message.persistent || any_stores_all(&context.shared, targets);
             let message = Message { persistent, ..*message };
             prepared = Some(Box::new(PreparedPublish::of(&message, channel_id, targets, number)));
-        } else if let ([target], true) =
-            (delay_queues, publish.mandatory && route.waiting().is_some_and(Waiting::is_only_request))
-        {
-            let request = self.mandatory_requests.begin(*target, delayed, channel_id, number);
-            self.send_batches(context);
-            self.order.send_direct(context, &mut self.full_receivers, request);
-            return Ok(None);
         } else {
-            for target in delay_queues {
-                self.outgoing.append(channel_id, *target, delayed.persistent, number, |records| {
-                    delayed.encode(records);
-                });
-            }
             if let Some(route) = route.route(&channel.routes) {
                 self.outgoing.append_to_all(channel_id, route, message.persistent, number, encode);
             }
         }
-        self.send_replies(
-            &context.shared,
-            context.clients.cluster.as_deref(),
-            context.access.vhost(),
-            replies,
-            message.enqueued_ms,
-            encode,
-        );
+        if !replies.is_empty() {
+            self.send_replies(
+                &context.shared,
+                context.clients.cluster.as_deref(),
+                context.access.vhost(),
+                replies,
+                message.enqueued_ms,
+                encode,
+            );
+        }
         let is_stored = !targets.is_empty() || !delay_queues.is_empty();
+        if let Some(waiting) = route.waiting() {
+            self.send_waiting(context, routed, waiting, channel_id, number);
+        }
         if is_unroutable && publish.mandatory {
             context.return_unroutable(publish.channel, number, message);
         }
@@ -453,6 +419,7 @@ impl Publisher {
     }
 
     /// Sends a reply, encoded by `encode`, to its receivers. Notes one that is full, if any.
+    #[inline(never)]
     fn send_replies(
         &mut self,
         shared: &Shared,
@@ -497,16 +464,15 @@ impl Publisher {
         let Self { outgoing, order, full_receivers, .. } = self;
         // The first batches have the same records, one for each queue of a fanout.
         let sharing_queues = outgoing.sharing_queues();
-        let mut records = Bytes::new();
-        for (position, mut closed) in outgoing.close_all().enumerate() {
+        let (mut position, mut records) = (0, None);
+        outgoing.close_all(|mut closed| {
             if position < sharing_queues && closed.batch.records.len() >= SHARED_BYTES_MIN {
-                if position == 0 {
-                    records = share(closed.batch.records, sharing_queues);
-                }
-                closed.batch.records = records.clone();
+                let own = closed.batch.records;
+                closed.batch.records = records.get_or_insert_with(|| share(own, sharing_queues)).clone();
             }
+            position += 1;
             order.send_direct(context, full_receivers, closed);
-        }
+        });
     }
 
     /// Sends earlier settlements before the next publish. Otherwise a client could not acknowledge a message
@@ -518,6 +484,7 @@ impl Publisher {
     }
 
     /// Sends everything collected from earlier inputs: first messages, then settlements.
+    #[inline(always)]
     pub(super) fn send_pending(&mut self, context: &mut Context) {
         if !self.outgoing.is_empty() {
             self.send_batches(context);
@@ -539,19 +506,30 @@ fn publisher_id(context: &Context) -> u32 {
     u32::try_from((context.link.id ^ context.link.id >> 32) & 0xffff_ffff).unwrap_or(0)
 }
 
-/// Sends a batch to its shard, and notes the shard if it is full.
 fn send_batch(context: &Context, full: &mut FullReceivers, closed: ClosedBatch) {
-    let ClosedBatch { target, mut batch, confirm } = closed;
-    batch.publisher = publisher_id(context);
-    let bytes = batch.records.len();
-    let request = match confirm.as_ref().is_some_and(|confirm| confirm.channel == REQUEST_CHANNEL) {
-        true => QueueRequest::Resolve { batch },
-        false => QueueRequest::publish(batch, PublishSource::Publisher),
-    };
+    send_now(context, full, closed.target, publish_request(context, closed.batch), closed.confirm);
+}
+
+#[inline(always)]
+fn publish_request(context: &Context, batch: Batch) -> QueueRequest {
+    QueueRequest::publish(Batch { publisher: publisher_id(context), ..batch }, PublishSource::Publisher)
+}
+
+/// Sends a request to its shard, and notes the shard if it is full.
+#[inline(always)]
+fn send_now(
+    context: &Context,
+    full: &mut FullReceivers,
+    target: TargetQueue,
+    request: QueueRequest,
+    confirm: Option<PendingConfirms>,
+) {
+    let bytes = request.message_bytes();
     context.shared.send_messages(target, request, reply_to(context, confirm));
     full.note_sent(&context.shared, target, bytes);
 }
 
+#[inline(always)]
 fn reply_to(context: &Context, confirm: Option<PendingConfirms>) -> ReplyTo {
     confirm.map_or(ReplyTo::None, |confirm| ReplyTo::Publisher(Arc::clone(&context.link), confirm))
 }
@@ -562,7 +540,7 @@ fn text(bytes: &[u8]) -> &str {
 }
 
 /// Refuses a message whose copies would not fit on the disks.
-#[inline]
+#[inline(always)]
 fn check_disk_budget(
     context: &Context,
     publish: &Publish<'_>,

@@ -1,14 +1,16 @@
 //! Publishes that store or change a message under an ID: named delayed messages and transactional messages.
 
+use super::{Publisher, RoutedPublish, publisher_id};
+use crate::base::requests::QueueRequest;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use warren_core::broker::arguments::describe_object;
 use warren_core::broker::batch::{Batch, Message, Role};
-use warren_core::broker::channel::outgoing::{ClosedBatch, PendingConfirms};
+use warren_core::broker::channel::outgoing::PendingConfirms;
 use warren_core::broker::channel::{Channel, ChannelId};
 use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::named::{Failure, InvalidHeader};
+use warren_core::broker::named::{Action, Failure, Intent, InvalidHeader, Request};
 use warren_core::broker::topology::RouteInfo;
 use warren_core::broker::{batch, delay, named};
 use warren_core::protocol::error::{AmqpError, precondition_failed};
@@ -18,10 +20,6 @@ use warren_core::protocol::reply_code::ReplyCode;
 
 use super::text;
 use crate::clients::connection::context::Context;
-
-/// Marks the results of mandatory requests among the confirms. Clients cannot publish on this channel.
-pub(super) const REQUEST_CHANNEL: ChannelId = ChannelId { number: 0, epoch: 0 };
-const RESULTS: u64 = Failure::RESULTS as u64;
 
 /// The meaning of a publish for the internal queues of exchanges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,12 +31,21 @@ pub(super) enum Waiting {
     /// The half message waits in this queue, with this time until its first check.
     Half(TargetQueue, u64),
     /// The publish is only a request to this queue.
-    Request(TargetQueue, Role),
+    Request(TargetQueue, Action),
 }
 
 impl Waiting {
     pub(super) fn is_only_request(self) -> bool {
         matches!(self, Self::Request(..))
+    }
+
+    /// Returns the action if the internal queue gets a request instead of the message.
+    pub(super) fn request(self) -> Option<Action> {
+        match self {
+            Self::Request(_, action) => Some(action),
+            Self::UndelayedReplacement => Some(Action::Cancel),
+            Self::Delayed(_) | Self::Half(..) => None,
+        }
     }
 
     /// Reads the headers that name a message.
@@ -55,37 +62,40 @@ impl Waiting {
         let invalid = |InvalidHeader { name, reason }| {
             precondition_failed(format!("invalid header '{}' for {}: {reason}", text(name), exchange()))
         };
-        let mut role =
-            if has_action { named::transaction_role(headers).map_err(invalid)? } else { Role::Message };
-        if !role.is_request() && routed.own_delay_queue.is_some() {
-            // A half message gets this role with its commit, when it is too late to refuse it.
-            let delay_role = named::delay_role(headers).map_err(invalid)?;
-            if role == Role::Message {
-                role = delay_role;
+        let ordinary = Intent::Store(Role::Message);
+        let mut intent =
+            if has_action { named::transaction_intent(headers).map_err(invalid)? } else { ordinary };
+        if matches!(intent, Intent::Store(_)) && routed.own_delay_queue.is_some() {
+            // For a half message these headers take effect with its commit, when it is too late to refuse it.
+            let delay_intent = named::delay_intent(headers).map_err(invalid)?;
+            if intent == ordinary {
+                intent = delay_intent;
             }
         }
-        if role == Role::Message {
-            return Ok(Self::Delayed(role));
+        if intent == ordinary {
+            return Ok(Self::Delayed(Role::Message));
         }
         let is_in_transaction =
             context.channels.get(publish.channel).is_some_and(|channel| channel.transaction.is_some());
-        if is_in_transaction && (role.is_request() || role == Role::Replacement) {
+        if is_in_transaction && matches!(intent, Intent::Request(_) | Intent::Store(Role::Replacement)) {
             let text = format!("messages in {} cannot be changed on a channel in tx mode", exchange());
             return Err(AmqpError::connection(ReplyCode::NotImplemented, text));
         }
-        if role.is_transactional() {
-            let missing = || precondition_failed(format!("{} has no transaction-check-queue", exchange()));
-            return match half_queue.find(context, publish.exchange) {
-                Some((queue, _)) if role.is_request() => Ok(Self::Request(queue, role)),
-                Some((queue, Some(timeout_ms))) => Ok(Self::Half(queue, timeout_ms)),
-                _ => Err(missing()),
-            };
-        }
-        Ok(match (role, routed.own_delay_queue) {
-            (Role::Cancel, Some(queue)) => Self::Request(queue, role),
-            (Role::Replacement, _) if routed.delay_queues.is_empty() => Self::UndelayedReplacement,
-            _ => Self::Delayed(role),
-        })
+        let mut half_queue = || half_queue.find(context, publish.exchange);
+        let waiting = match intent {
+            Intent::Request(Action::Cancel) => {
+                routed.own_delay_queue.map(|queue| Self::Request(queue, Action::Cancel))
+            }
+            Intent::Request(action) => half_queue().map(|(queue, _)| Self::Request(queue, action)),
+            Intent::Store(Role::Half) => {
+                half_queue().and_then(|(queue, timeout_ms)| Some(Self::Half(queue, timeout_ms?)))
+            }
+            Intent::Store(Role::Replacement) if routed.delay_queues.is_empty() => {
+                Some(Self::UndelayedReplacement)
+            }
+            Intent::Store(role) => Some(Self::Delayed(role)),
+        };
+        waiting.ok_or_else(|| precondition_failed(format!("{} has no transaction-check-queue", exchange())))
     }
 
     /// Changes the route of an ordinary message. `is_returned` means that it is mandatory and would reach no queue.
@@ -105,11 +115,9 @@ impl Waiting {
                 routed.history_targets = 0;
                 routed.delay_queues =
                     Vec::from_iter((self.is_only_request() || !is_returned).then_some(queue));
-                // Transactions are deduplicated by their own IDs. The path through deduplication cannot report the
-                // reasons of a mandatory cancellation.
-                routed
-                    .dedup_check
-                    .take_if(|_| is_mandatory || !matches!(self, Self::Request(_, Role::Cancel)));
+                // Half messages are deduplicated by their own IDs. A cancellation takes the path of the messages, because
+                // each change of the path makes the connection wait. But that path cannot report a failure.
+                routed.dedup_check.take_if(|_| is_mandatory || self.request() != Some(Action::Cancel));
             }
         }
     }
@@ -118,9 +126,8 @@ impl Waiting {
     pub(super) fn record<'a>(self, message: &Message<'a>) -> Message<'a> {
         let (role, delay_ms) = match self {
             Self::Delayed(role) => (role, delay::delay_ms(properties::headers(message.header)).unwrap_or(0)),
-            Self::UndelayedReplacement => (Role::Cancel, 0),
             Self::Half(_, timeout_ms) => (Role::Half, timeout_ms),
-            Self::Request(_, role) => (role, 0),
+            Self::UndelayedReplacement | Self::Request(..) => return *message,
         };
         Message { role, ..delay::delay_message(message, delay_ms) }
     }
@@ -154,73 +161,86 @@ impl LastHalfQueue {
     }
 }
 
-/// Requests that are returned to their publisher if they fail, see [`Failure`].
-#[derive(Default)]
-pub(super) struct MandatoryRequests {
-    last_number: u64,
-    pending: BTreeMap<u64, MandatoryRequest>,
+impl Publisher {
+    /// Sends a message or a request to the internal queues of exchanges. `number` is its publish number in confirm mode.
+    #[inline(never)]
+    pub(super) fn send_waiting(
+        &mut self,
+        context: &Context,
+        RoutedPublish { publish, delayed, route, .. }: RoutedPublish<'_>,
+        waiting: Waiting,
+        channel: ChannelId,
+        number: Option<u64>,
+    ) {
+        for target in route.delay_queues() {
+            let Some(action) = waiting.request() else {
+                self.outgoing
+                    .append(channel, *target, delayed.persistent, number, |records| delayed.encode(records));
+                continue;
+            };
+            let request = Request::of(action, delayed.header, publish.mandatory && waiting.is_only_request());
+            let confirm = self.confirm_for(request.is_mandatory.then_some(delayed), channel, number);
+            let held_bytes = if request.is_mandatory { delayed.length() } else { 0 };
+            let request =
+                QueueRequest::ChangeWaiting { request, publisher: publisher_id(context), held_bytes };
+            // The request must not pass the message that it is about.
+            self.send_batches(context);
+            self.order.send_request(context, &mut self.full_receivers, *target, request, confirm);
+        }
+    }
+
+    /// Returns the confirm for one publish to an internal queue. `returned` is the message if that queue may return it.
+    pub(super) fn confirm_for(
+        &mut self,
+        returned: Option<&Message<'_>>,
+        channel: ChannelId,
+        number: Option<u64>,
+    ) -> Option<PendingConfirms> {
+        let Some(message) = returned else {
+            return number.map(|number| PendingConfirms::of_one(channel, number));
+        };
+        let confirm = self.order.own_confirm();
+        let request =
+            MandatoryRequest { record: Batch::of([*message]).records, channel, number, failure: None };
+        self.mandatory_requests.0.insert(confirm.ranges[0].0, request);
+        Some(confirm)
+    }
+
+    pub(in crate::clients::connection) fn on_failure(&mut self, own_number: u64, failure: Failure) {
+        if let Some(request) = self.mandatory_requests.0.get_mut(&own_number) {
+            request.failure = Some(failure);
+        }
+    }
 }
 
+/// Publishes that are returned if their internal queue reports a [`Failure`], by the connection's own numbers.
+#[derive(Default)]
+pub(super) struct MandatoryRequests(BTreeMap<u64, MandatoryRequest>);
+
 struct MandatoryRequest {
-    records: Bytes,
-    /// The publish; without ranges if its channel has no confirms.
-    confirm: PendingConfirms,
-    /// For each position of the result: whether the queue has accepted it.
-    results: [Option<bool>; Failure::RESULTS as usize],
+    record: Bytes,
+    channel: ChannelId,
+    /// The publish number in confirm mode.
+    number: Option<u64>,
+    failure: Option<Failure>,
 }
 
 impl MandatoryRequests {
-    /// Returns the batch for a request. `number` is its publish number in confirm mode.
-    pub(super) fn begin(
-        &mut self,
-        target: TargetQueue,
-        request: &Message<'_>,
-        channel: ChannelId,
-        number: Option<u64>,
-    ) -> ClosedBatch {
-        let batch = Batch::of([*request]);
-        let confirm =
-            PendingConfirms { channel, ranges: number.into_iter().map(|number| (number, 1)).collect() };
-        self.last_number += 1;
-        self.pending.insert(
-            self.last_number,
-            MandatoryRequest { records: batch.records.clone(), confirm, results: Default::default() },
-        );
-        let ranges = vec![(self.last_number * RESULTS, RESULTS)];
-        ClosedBatch { target, batch, confirm: Some(PendingConfirms { channel: REQUEST_CHANNEL, ranges }) }
-    }
-
     pub(super) fn has_unnumbered(&self, channel: ChannelId) -> bool {
-        self.pending
-            .values()
-            .any(|request| request.confirm.channel == channel && request.confirm.ranges.is_empty())
+        self.0.values().any(|request| request.channel == channel && request.number.is_none())
     }
 
-    /// Records results, and returns their request when it has all of them.
-    fn complete(&mut self, confirm: &PendingConfirms, is_accepted: bool) -> Option<MandatoryRequest> {
-        let number = confirm.ranges.first()?.0 / RESULTS;
-        let results = &mut self.pending.get_mut(&number)?.results;
-        for record in confirm.ranges.iter().flat_map(|(first, count)| *first..first + count) {
-            results[usize::try_from(record % RESULTS).ok()?] = Some(is_accepted);
-        }
-        if results.contains(&None) { None } else { self.pending.remove(&number) }
-    }
-
-    pub(super) fn on_result(&mut self, context: &mut Context, confirm: &PendingConfirms, is_accepted: bool) {
-        let Some(MandatoryRequest { records, confirm, results }) = self.complete(confirm, is_accepted) else {
-            return;
-        };
-        let ChannelId { number, epoch } = confirm.channel;
-        let publish = confirm.ranges.first().map(|(publish, _)| *publish);
+    pub(super) fn on_result(&mut self, context: &mut Context, confirm: &PendingConfirms, is_executed: bool) {
+        let request = confirm.ranges.first().and_then(|(own_number, _)| self.0.remove(own_number));
+        let Some(MandatoryRequest { record, channel: id, number, failure }) = request else { return };
         let is_awaited =
-            |channel: &Channel| channel.epoch == epoch && channel.confirms.is_some() == publish.is_some();
-        let is_awaited = context.channels.get(number).is_some_and(is_awaited);
-        let Some((request, _)) = batch::read(&records).filter(|_| is_awaited) else { return };
-        let result = Failure::of_results(results.map(|result| result == Some(true)));
-        if let Some(Err(failure)) = result {
-            context.return_message(number, publish, failure.reply_text(request.role), &request);
+            |channel: &Channel| channel.epoch == id.epoch && channel.confirms.is_some() == number.is_some();
+        let is_awaited = context.channels.get(id.number).is_some_and(is_awaited);
+        let Some((message, _)) = batch::read(&record).filter(|_| is_awaited) else { return };
+        if let Some(failure) = failure.filter(|_| is_executed) {
+            context.return_message(id.number, number, failure.reply_text(), &message);
         }
-        let is_accepted = result.is_some_and(|result| result.is_ok() || !request.role.is_transactional());
-        context.on_confirmed(confirm.channel, &confirm.ranges, is_accepted);
+        let is_accepted = is_executed && failure.is_none_or(Failure::is_confirmed);
+        context.on_confirmed(id, number.map(|number| (number, 1)).as_slice(), is_accepted);
     }
 }

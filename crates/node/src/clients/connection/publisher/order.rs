@@ -20,12 +20,11 @@ use warren_core::broker::maps::{Map, Set};
 
 use super::backpressure::FullReceivers;
 use super::{Publisher, publisher_id, reply_to, send_batch};
+use super::{publish_request, send_now};
 use crate::base::inputs::ShardInput;
 use crate::base::requests::QueueRequest;
 use crate::clients::connection::context::Context;
 
-/// Marks results that no client waits for. Clients cannot publish on this channel.
-const UNCONFIRMED_CHANNEL: ChannelId = ChannelId { number: 0, epoch: 1 };
 /// A connection whose detours never all complete waits for them when they have gone to this number of queues.
 const PATHS_MAX: usize = 100_000;
 
@@ -34,18 +33,20 @@ pub(super) struct PublishOrder {
     /// For the target queues of incomplete detours: the internal queue on their path.
     paths: Map<QueueId, QueueId>,
     /// The confirm numbers of incomplete detours and empty batches.
-    awaited: Set<(ChannelId, u64)>,
+    awaited: Set<(Option<ChannelId>, u64)>,
     /// The mailboxes for other nodes and groups that direct messages may not have passed yet.
     direct_shards: Vec<u16>,
     /// All mailboxes for other nodes and groups that have got messages of this connection.
     remote_shards: BTreeSet<u16>,
-    /// Present while the connection waits: the messages of the one publish that has changed a path.
+    /// Present while the connection waits: the messages of the one publish that has changed a path, or is large.
     held: Option<Vec<Held>>,
+    /// The held message is large, and the log is writing its body.
+    awaits_log: bool,
     last_number: u64,
 }
 
 enum Held {
-    Direct(ClosedBatch),
+    Direct(TargetQueue, QueueRequest, Option<PendingConfirms>),
     Detour(Detour),
 }
 
@@ -88,7 +89,7 @@ impl PublishOrder {
 
     /// Whether the held messages can be sent now.
     pub(super) fn can_release(&self) -> bool {
-        self.is_holding() && !self.has_detours()
+        self.is_holding() && !self.has_detours() && !self.awaits_log
     }
 
     /// Whether a direct message for this queue could overtake a detour.
@@ -101,12 +102,36 @@ impl PublishOrder {
         self.held.get_or_insert_default();
     }
 
+    /// Holds the next message until [`Self::on_body_written`].
+    pub(super) fn hold_for_log(&mut self) {
+        self.hold();
+        self.awaits_log = true;
+    }
+
+    pub(super) fn on_body_written(&mut self) {
+        self.awaits_log = false;
+    }
+
+    #[inline(always)]
     pub(super) fn send_direct(&mut self, context: &Context, full: &mut FullReceivers, batch: ClosedBatch) {
+        self.send_request(context, full, batch.target, publish_request(context, batch.batch), batch.confirm);
+    }
+
+    /// Sends or holds a request that goes directly to its queue.
+    #[inline(always)]
+    pub(super) fn send_request(
+        &mut self,
+        context: &Context,
+        full: &mut FullReceivers,
+        target: TargetQueue,
+        request: QueueRequest,
+        confirm: Option<PendingConfirms>,
+    ) {
         if let Some(held) = &mut self.held {
-            return held.push(Held::Direct(batch));
+            return held.push(Held::Direct(target, request, confirm));
         }
-        self.note_direct(context, batch.target);
-        send_batch(context, full, batch);
+        self.note_direct(context, target);
+        send_now(context, full, target, request, confirm);
     }
 
     /// Notes a message that goes directly to its queue.
@@ -153,13 +178,15 @@ impl PublishOrder {
 
     /// Returns the confirm by which [`Self::on_result`] recognises the result of one message.
     fn await_result(&mut self, confirm: Option<PendingConfirms>) -> PendingConfirms {
-        self.last_number += 1;
-        let confirm = confirm.unwrap_or_else(|| PendingConfirms {
-            channel: UNCONFIRMED_CHANNEL,
-            ranges: vec![(self.last_number, 1)],
-        });
+        let confirm = confirm.unwrap_or_else(|| self.own_confirm());
         self.awaited.extend(confirm.ranges.iter().map(|(number, _)| (confirm.channel, *number)));
         confirm
+    }
+
+    /// Returns a confirm that belongs to no channel, for a result that the connection itself needs.
+    pub(super) fn own_confirm(&mut self) -> PendingConfirms {
+        self.last_number += 1;
+        PendingConfirms { channel: None, ranges: vec![(self.last_number, 1)] }
     }
 
     #[inline]
@@ -180,7 +207,9 @@ impl PublishOrder {
         self.paths.clear();
         for held in self.held.take().into_iter().flatten() {
             match held {
-                Held::Direct(batch) => self.send_direct(context, full, batch),
+                Held::Direct(target, request, confirm) => {
+                    self.send_request(context, full, target, request, confirm);
+                }
                 Held::Detour(detour) => self.send_detour(context, full, detour),
             }
         }

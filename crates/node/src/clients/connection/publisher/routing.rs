@@ -61,6 +61,15 @@ impl PublishRoute {
         }
     }
 
+    /// Returns the internal queues of exchanges that the publish goes to.
+    pub(super) fn delay_queues(&self) -> &[TargetQueue] {
+        match self {
+            Self::Cached(_) => &[],
+            Self::Transactional(queue, _) => std::slice::from_ref(queue),
+            Self::Uncached(route) => &route.info.delay_queues,
+        }
+    }
+
     /// Returns the content header payload for the targets, if a delayed exchange changes it.
     #[inline]
     pub(super) fn undelayed_header(&self, header: &[u8]) -> Option<Vec<u8>> {
@@ -69,6 +78,7 @@ impl PublishRoute {
         is_undelayed.then(|| named::undelayed_header(header)).flatten()
     }
 
+    #[inline(always)]
     pub(super) fn parts<'a>(&'a self, routes: &'a RouteCache) -> RouteParts<'a> {
         match self {
             Self::Cached(_) => {
@@ -168,6 +178,7 @@ impl Router {
         Ok(PublishRoute::instead_of(index, waiting, is_returned))
     }
 
+    #[inline(never)]
     fn find_route(
         &mut self,
         context: &mut Context,

@@ -33,6 +33,7 @@ impl Publisher {
         let (targets, delay_queues) = (&route.targets[..], &route.info.delay_queues[..]);
         let is_plain = targets.len() - route.info.history_targets + delay_queues.len() > 1
             && matches!(delayed.role, Role::Message | Role::Named)
+            && route.waiting.request().is_none()
             && !publish.exchange.is_empty()
             && self.unverified.version().is_none()
             && !self.order.is_holding();
@@ -61,7 +62,7 @@ impl Publisher {
             self.order.note_direct(context, *target);
             self.full_receivers.note_sent(&shared, *target, message.length());
         }
-        let publisher = reply_to(context, Some(PendingConfirms { channel, ranges: vec![(number, 1)] }));
+        let publisher = reply_to(context, Some(PendingConfirms::of_one(channel, number)));
         task::spawn(async move {
             let arrived = transfers.store(&shared, || shared.stopped(), STOP_GRACE_PERIOD).await;
             publisher.complete(arrived.into_iter().all(Arrived::has_left));

@@ -4,7 +4,6 @@
 use amq_protocol::protocol::{AMQPClass, tx};
 use warren_core::broker::batch;
 use warren_core::broker::channel::ChannelId;
-use warren_core::broker::channel::transaction::QueuePublishes;
 use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::maps::Map;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
@@ -15,7 +14,7 @@ use super::{Publisher, RoutedPublish, publisher_id};
 use crate::base::commit::CommitRefusal;
 use crate::base::connections::replies::ReplyRoute;
 use crate::base::refused_publishes::RefusalReason;
-use crate::base::shared::Shared;
+use crate::clients::connection::consumer_migration::retarget_publishes;
 use crate::clients::connection::context::{Context, channel_not_open};
 use crate::clients::connection::declare::unimplemented;
 use crate::clients::connection::pending_commit::PendingCommit;
@@ -131,14 +130,14 @@ impl Publisher {
             verify_transaction(context, *version).await?;
         }
         if let Some(queue) = context.channel(number)?.unacked.returned_queue() {
-            return Err(CommitRefusal::Returned(queue).into_error(&context.shared));
+            return Err(CommitRefusal::Returned(queue).into_error(&context.shared.topology()));
         }
         let now_ms = context.shared.clock.now_ms();
         let replies = self.end_transaction(context, number)?;
         let channel = context.channel(number)?;
         let content = channel.transaction.as_deref_mut().map(|transaction| transaction.finish(now_ms));
         let (mut content, settled) = (content.unwrap_or_default(), channel.unacked.commit());
-        retarget_publishes(&context.shared, &mut content.publishes);
+        retarget_publishes(&context.shared.topology(), &mut content.publishes);
         content.publishes.iter_mut().for_each(|publishes| publishes.batch.publisher = publisher_id(context));
         let served: Vec<_> = settled.iter().map(|settled| settled.source.consumer).collect();
         let targets: Vec<_> = content.publishes.iter().map(|publishes| publishes.target).collect();
@@ -225,22 +224,6 @@ fn transaction_too_large(bytes_max: usize) -> AmqpError {
         "the open transactions of the connection exceed {bytes_max} bytes (limits.transaction_bytes_max)"
     );
     precondition_failed(text)
-}
-
-/// Transactional publishes are routed when they are published; their queue may have been migrated since. Later ones
-/// have then been routed to the successor, which must get all of them as one batch.
-fn retarget_publishes(shared: &Shared, publishes: &mut Vec<QueuePublishes>) {
-    let topology = shared.topology();
-    for at in 0..publishes.len() {
-        let Some(successor) = publishes.get(at).and_then(|it| topology.successor_of(it.target.id)) else {
-            continue;
-        };
-        publishes[at].target = successor.target();
-        if let Some(later) = (at + 1..publishes.len()).find(|at| publishes[*at].target.id == successor.id) {
-            let later = publishes.remove(later);
-            publishes[at].append(&later);
-        }
-    }
 }
 
 fn begin_transactions(context: &mut Context, number: u16) -> Result<(), AmqpError> {

@@ -57,6 +57,10 @@ impl UnverifiedPublishes {
         self.version
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.ranges.is_empty()
+    }
+
     /// Adds a publish if it was routed with possibly outdated declarations. Its confirm waits for one result more
     /// than it has queues.
     pub(super) fn add(&mut self, channel: ChannelId, number: u64) {
@@ -119,18 +123,13 @@ impl UnverifiedPublishes {
 /// 541 if their route may have been wrong, or if the wait takes too long.
 pub(super) async fn verify_transaction(context: &Context, version: u64) -> Result<(), AmqpError> {
     let timeout_ms = context.shared.config.cluster.as_ref().map_or(0, |config| config.leader_timeout_ms);
-    let until_ms = context.now_ms.saturating_add(timeout_ms.saturating_mul(COMMIT_TIMEOUT_FACTOR));
-    loop {
-        let now_ms = context.shared.clock.now_ms();
-        let is_up_to_date = context.shared.is_up_to_date(now_ms);
-        if is_up_to_date && context.shared.topology().is_unchanged_since(context.access.vhost(), version) {
-            return Ok(());
-        }
-        if is_up_to_date || now_ms >= until_ms {
-            let text = "cannot commit: this node was disconnected from the cluster and may have missed \
-                        declarations; repeat the transaction";
-            return Err(AmqpError::temporary(text));
-        }
-        tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)).await;
+    let time_limit = Duration::from_millis(timeout_ms.saturating_mul(COMMIT_TIMEOUT_FACTOR));
+    let is_up_to_date =
+        matches!(tokio::time::timeout(time_limit, context.shared.up_to_date()).await, Ok(Ok(())));
+    if is_up_to_date && context.shared.topology().is_unchanged_since(context.access.vhost(), version) {
+        return Ok(());
     }
+    let text = "cannot commit: this node was disconnected from the cluster and may have missed declarations; \
+                repeat the transaction";
+    Err(AmqpError::temporary(text))
 }

@@ -164,7 +164,8 @@ fn acknowledgements_survive_a_change_of_leader_and_other_messages_are_redelivere
     session.request(&cluster, next, queue, settle(5, Settlement::Ack, &[(deliveries[0].0, 1)]));
     cluster.answers.clear();
     session.request(&cluster, next, queue, consume(5, true));
-    cluster.advance(300);
+    // Deliveries wait for the end of the old lease: one election timeout and one tick.
+    cluster.advance(450);
     let again = delivered(&cluster.answers[&node]);
     assert_eq!(again.iter().map(|(_, body, _)| body.as_str()).collect::<Vec<_>>(), ["b", "c"]);
     assert!(again.iter().all(|(.., redelivered)| *redelivered));

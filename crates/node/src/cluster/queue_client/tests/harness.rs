@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
-use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::outgoing::PendingConfirms;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::NodeId;
@@ -60,7 +59,7 @@ impl TestClient {
 
     pub(super) fn publish(&self, ids: std::ops::Range<u64>) {
         let ranges = vec![(ids.start, ids.end - ids.start)];
-        let confirm = PendingConfirms { channel: ChannelId::default(), ranges };
+        let confirm = PendingConfirms { channel: None, ranges };
         let reply_to = ReplyTo::Publisher(Arc::clone(&self.client), confirm);
         self.request(ShardInput::publish(QUEUE, batch(ids, true), reply_to));
     }
@@ -162,7 +161,7 @@ fn messages_are_persistent_in_groups_and_unchanged_on_home_nodes() {
 fn publishes_contain_their_source() {
     let mut test = TestClient::new(QueueHome::Node(2), "");
     let client = || Arc::clone(&test.client);
-    let confirm = |number| PendingConfirms { channel: ChannelId::default(), ranges: vec![(number, 1)] };
+    let confirm = |number| PendingConfirms { channel: None, ranges: vec![(number, 1)] };
     let reply_tos = [
         ReplyTo::Publisher(client(), confirm(1)),
         ReplyTo::Publisher(client(), confirm(2)),
@@ -462,9 +461,14 @@ fn deliveries_in_flight_to_a_closed_client_are_requeued() {
 fn a_message_for_deduplication_is_repeated_under_a_new_number_and_marked() {
     let mut test = TestClient::new(QueueHome::Group(1), "");
     test.announce_leader(2, 1);
-    let confirm = PendingConfirms { channel: ChannelId::default(), ranges: vec![(7, 1)] };
-    let check =
-        Box::new(DedupRequest { id: None, id_expires_at_ms: 0, targets: Vec::new(), is_returned: false });
+    let confirm = PendingConfirms { channel: None, ranges: vec![(7, 1)] };
+    let check = Box::new(DedupRequest {
+        id: None,
+        id_expires_at_ms: 0,
+        targets: Vec::new(),
+        cancellation: None,
+        is_returned: false,
+    });
     let request = QueueRequest::Deduplicate { batch: batch(0..1, true), check };
     test.request(ShardInput::Request(QUEUE, request, ReplyTo::Publisher(Arc::clone(&test.client), confirm)));
     for (number, response) in [(1, Response::ResendFrom(1)), (2, Response::Done(2, 2))] {

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
-use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::outgoing::PendingConfirms;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::{Home, QueueId, TargetQueue};
@@ -55,10 +54,15 @@ fn a_history_waits_for_a_leader_and_is_marked_when_it_is_repeated() {
 #[test]
 fn the_rejection_of_a_former_leader_does_not_count_for_repeated_deduplication() {
     let mut test = TestClient::new(QueueHome::Group(1), "");
-    let check =
-        DedupRequest { id: None, id_expires_at_ms: 0, targets: vec![vec![QUEUE]], is_returned: false };
+    let check = DedupRequest {
+        id: None,
+        id_expires_at_ms: 0,
+        targets: vec![vec![QUEUE]],
+        cancellation: None,
+        is_returned: false,
+    };
     let request = QueueRequest::Deduplicate { batch: batch(0..1, true), check: Box::new(check) };
-    let confirm = PendingConfirms { channel: ChannelId::default(), ranges: vec![(0, 1)] };
+    let confirm = PendingConfirms { channel: None, ranges: vec![(0, 1)] };
     test.request(ShardInput::Request(QUEUE, request, ReplyTo::Publisher(Arc::clone(&test.client), confirm)));
     for (term, response) in [(1, Response::Rejected(1, vec![(0, 1)])), (2, Response::Done(2, 2))] {
         test.announce_leader(1, term);
@@ -300,7 +304,7 @@ fn closing_connections_do_not_wait_for_a_new_leader() {
 #[test]
 fn a_dead_node_is_treated_like_a_broken_link() {
     let mut test = TestClient::new(QueueHome::Node(2), "");
-    let confirm = PendingConfirms { channel: ChannelId::default(), ranges: vec![(0, 1)] };
+    let confirm = PendingConfirms { channel: None, ranges: vec![(0, 1)] };
     let reply_to = ReplyTo::Publisher(Arc::clone(&test.client), confirm);
     test.request(ShardInput::publish(QUEUE, batch(0..1, true), reply_to));
     test.round(0);

@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::oneshot;
 use warren_config::Config;
 use warren_core::broker::batch::{self, Batch, Message};
-use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::outgoing::PendingConfirms;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::{MailboxLayout, NodeId, QueueId};
@@ -208,7 +207,7 @@ impl TestGroup {
     pub(in crate::cluster) fn publish(&mut self, count: u64) {
         let first = self.messages;
         self.messages += count;
-        let confirm = PendingConfirms { channel: ChannelId::default(), ranges: vec![(first, count)] };
+        let confirm = PendingConfirms { channel: None, ranges: vec![(first, count)] };
         let reply_to = ReplyTo::Publisher(Arc::clone(&self.client), confirm);
         let batch = batch(first..first + count, first.is_multiple_of(2));
         self.queues().push(ShardInput::publish(QUEUE, batch, reply_to));

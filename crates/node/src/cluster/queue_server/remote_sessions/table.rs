@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use warren_core::broker::codec;
 use warren_core::broker::ids::NodeId;
+use warren_core::broker::named::Failure;
 
 use crate::cluster::queue_requests::SessionId;
 
@@ -28,6 +29,8 @@ pub(crate) struct SessionRecord {
     pub(crate) completed_below: u64,
     /// Rejected messages of requests from `completed_below` on. A repeated request must get the same result.
     pub(crate) rejected: BTreeMap<u64, BatchRanges>,
+    /// The mandatory publishes from `completed_below` on that must be returned.
+    pub(crate) failures: BTreeMap<u64, Failure>,
     /// The attempt since which no leader has taken the session's deliveries back; `None` if it has no valid ones.
     pub(crate) holds_since: Option<u64>,
 }
@@ -51,6 +54,8 @@ impl SessionTable {
         known.last_number = known.last_number.max(row.last_number);
         known.completed_below = known.completed_below.max(row.completed_below);
         known.holds_since = row.holds_since;
+        known.failures.extend(row.failures);
+        known.failures = known.failures.split_off(&known.completed_below);
         known.rejected.extend(row.rejected);
         known.rejected = known.rejected.split_off(&known.completed_below);
     }
@@ -81,7 +86,8 @@ mod tests {
 
     fn row(session: u64, last_number: u64, completed_below: u64, with_rejections: &[u64]) -> SessionRecord {
         let rejected = with_rejections.iter().map(|number| (*number, vec![(0, 1), (5, 2)])).collect();
-        SessionRecord { session, last_number, completed_below, rejected, holds_since: Some(2) }
+        let failures = [(last_number, Failure::NoHalfMessage)].into();
+        SessionRecord { session, last_number, completed_below, rejected, failures, holds_since: Some(2) }
     }
 
     fn mark(node: NodeId, row: &SessionRecord) -> Vec<u8> {

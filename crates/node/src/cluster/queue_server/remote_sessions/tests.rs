@@ -6,6 +6,7 @@ use bytes::Bytes;
 use warren_core::broker::batch::{self, Batch, Message};
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
+use warren_core::broker::named::{Action, Failure, Request};
 use warren_core::broker::queue::{ConsumerSpec, Delivery, DeliveryEntry, QueueCommand};
 
 use super::{ROUND_BYTES_MAX, RemoteSessions, SessionTable};
@@ -95,6 +96,25 @@ fn the_next_leader_repeats_a_rejection() {
     let received = responses_at(&mut next, 0);
     assert!(
         matches!(&received[..], [Response::Rejected(1, positions), Response::Done(1, 2)] if *positions == [(0, 1)]),
+        "{received:?}"
+    );
+}
+
+#[test]
+fn the_next_leader_repeats_a_failure_that_was_not_confirmed_yet() {
+    let request = Request { action: Action::Cancel, id: vec![1], is_mandatory: true };
+    let requests = vec![QueueRequest::ChangeWaiting { request, publisher: 0, held_bytes: 0 }];
+    let mut first = next(&[]);
+    first.receive(request_batch(1, 1, 1, requests.clone()));
+    let [ShardInput::Request(.., reply_to)] = &take(&mut first)[..] else { panic!("one request") };
+    reply_to.report_failure(Failure::NoDelayedMessage);
+    let mut second = next(&[first.marks().unwrap()]);
+    assert!(responses_at(&mut first, 0).is_empty());
+    second.receive(request_batch(2, 1, 1, requests));
+    assert!(take(&mut second).is_empty());
+    let received = responses_at(&mut second, 0);
+    assert!(
+        matches!(received[..], [Response::Failed(1, Failure::NoDelayedMessage), Response::Done(1, 1)]),
         "{received:?}"
     );
 }

@@ -12,6 +12,7 @@ use warren_core::broker::batch::{Batch, Message};
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::codec::DecodeError;
 use warren_core::broker::ids::QueueId;
+use warren_core::broker::named::{self, Action, Failure};
 use warren_core::broker::queue::{
     CommitKey, CommitPart, CommitSettlement, ConsumerSpec, Delivery, DeliveryEntry, ForwardedPart, GetReply,
     QueueCounts, TransactionId,
@@ -22,6 +23,7 @@ use warren_core::broker::undeliverable::ObjectName;
 use super::*;
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::connections::replies::RemoteReply;
+use crate::base::requests::Goal;
 use crate::base::requests::{
     ConsumeError, DedupRequest, DeleteCondition, DeleteError, Leadership, PublishSource, QueueRequest,
     QueueResponse,
@@ -138,7 +140,9 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
         source,
         leadership: (source == PublishSource::DeadLetters).then_some(Leadership { group: 3, term: 300 }),
     });
-    let publish = prop_oneof![4 => publish, 1 => Just(QueueRequest::Resolve { batch: batch(&[1]) })];
+    let request = named::Request { action: Action::Cancel, id: vec![1], is_mandatory: true };
+    let change = QueueRequest::ChangeWaiting { request, publisher: 0, held_bytes: 0 };
+    let publish = prop_oneof![4 => publish, 1 => Just(change)];
     let delete = any::<(bool, bool, Option<u64>)>().prop_map(|(if_unused, if_empty, idle_since_ms)| {
         QueueRequest::Delete(DeleteCondition {
             if_unused,
@@ -154,6 +158,7 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
                 id: id.map(Vec::from),
                 id_expires_at_ms,
                 targets: vec![vec![QueueId(3)]],
+                cancellation: None,
                 is_returned,
             };
             QueueRequest::Deduplicate { batch: batch(&[1]), check: Box::new(check) }
@@ -211,6 +216,7 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
         Just(QueueRequest::Purge),
         Just(QueueRequest::Counts),
         Just(QueueRequest::MessageBytes),
+        Just(QueueRequest::AwaitCounts(Goal::CommitsArrived(7))),
         Just(QueueRequest::EndPromise { token: 9, is_committed: true }),
         Just(QueueRequest::Abandon(9)),
         Just(QueueRequest::Noop),
@@ -273,6 +279,7 @@ fn responses() -> impl Strategy<Value = Response> {
         delivery,
         (any::<u64>(), vec(any::<(u32, u32)>(), 0..5))
             .prop_map(|(number, positions)| Response::Rejected(number, positions)),
+        any::<u64>().prop_map(|number| Response::Failed(number, Failure::NoHalfMessage)),
         any::<(u64, u64)>().prop_map(|(first, last)| Response::Done(first, last)),
         any::<(u64, u64)>().prop_map(|(first, last)| Response::PublishesDone(first, last)),
         (any::<u64>(), replies()).prop_map(|(number, reply)| Response::Reply(number, reply)),

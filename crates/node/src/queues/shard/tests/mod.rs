@@ -9,6 +9,7 @@ use warren_core::broker::batch::{Batch, Message, Role};
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::deduplication::Deduplication;
 use warren_core::broker::ids::MailboxLayout;
+use warren_core::broker::named::{self, Action, Resolution};
 use warren_core::broker::queue::{BASIC_GET_CONSUMER, CommitPart, CommitSettlement, ForwardedPart, Options};
 use warren_core::broker::topology::{self, Topology};
 use warren_core::broker::undeliverable::ObjectName;
@@ -20,6 +21,7 @@ use super::*;
 use crate::base::clock::Clock;
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::inputs::{MetadataInput, ReservationRequest, TransactionInput};
+use crate::base::requests::QueueResponse;
 use crate::base::requests::{DeleteCondition, Leadership, PublishSource, QueueRequest};
 use crate::base::ticket::{Origin, Ticket, TransferOutcome};
 use crate::queues::cold::{ColdThreads, SteppedColdThreads};
@@ -297,11 +299,16 @@ impl TestShard {
 
     /// Returns the log index for which the confirm waits.
     fn request(&mut self, id: QueueId, role: Role, body: &[u8], now_ms: u64) -> Option<u64> {
-        self.shard
-            .apply(id, QueueCommand::Enqueue(request(role, "id", body, now_ms)), now_ms)
-            .unwrap()
-            .log_index
+        let (command, mut applied) =
+            (QueueCommand::Enqueue(request(role, "id", body, now_ms)), Applied::default());
+        assert!(self.shard.apply_for_sender(id, command, Some(&mut applied), now_ms));
+        applied.log_index
     }
+}
+
+fn change(queue: QueueId, action: Action, id: &str, reply_to: ReplyTo) -> ShardInput {
+    let request = named::Request { action, id: id.into(), is_mandatory: false };
+    ShardInput::Request(queue, QueueRequest::ChangeWaiting { request, publisher: 0, held_bytes: 0 }, reply_to)
 }
 
 fn request(role: Role, id: &str, body: &[u8], now_ms: u64) -> Batch {
@@ -332,8 +339,7 @@ fn commits_are_confirmed_with_their_outcomes_and_settled_with_one_log_record() {
     for name in ["a", "b", "c"] {
         test.shard.apply(id, QueueCommand::Enqueue(request(Role::Half, name, b"", NOW_MS)), NOW_MS);
         let reply_to = ReplyTo::Tickets(vec![Some(Ticket::new(&confirms, Origin::Task(0)))]);
-        test.shard
-            .handle(ShardInput::publish(id, request(Role::Commit, name, b"", NOW_MS), reply_to), NOW_MS);
+        test.shard.handle(change(id, Action::Resolve(Resolution::Commit), name, reply_to), NOW_MS);
     }
     let outcomes_index = test.shard.log.last_index();
     (0..3).for_each(|_| test.round(NOW_MS));
@@ -365,7 +371,16 @@ fn transaction_checks_wait_for_the_log() {
 fn a_leader_needs_a_majority_to_answer_that_an_id_is_unknown() {
     let (mut test, _) = TestShard::new();
     let id = test.add_half_queue();
-    assert!(test.request(id, Role::Cancel, b"", NOW_MS) > Some(test.shard.log.synced_index()));
+    let confirms = Arc::new(Mailbox::new(usize::MAX));
+    test.round(NOW_MS);
+    test.shard.log.synced(test.shard.log.last_index());
+    let reply_to = ReplyTo::Tickets(vec![Some(Ticket::new(&confirms, Origin::Task(0)))]);
+    test.shard.handle(change(id, Action::Cancel, "id", reply_to), NOW_MS);
+    for is_confirmed in [false, true] {
+        test.round(NOW_MS);
+        assert_eq!(!confirms.is_empty(), is_confirmed);
+        test.shard.log.synced(test.shard.log.last_index());
+    }
 }
 
 #[test]
@@ -373,7 +388,7 @@ fn an_idle_exchange_forgets_outcomes_after_a_day() {
     let (mut test, _) = TestShard::new();
     let id = test.add_half_queue();
     test.request(id, Role::Half, b"", NOW_MS);
-    test.request(id, Role::Rollback, b"", NOW_MS);
+    test.shard.handle(change(id, Action::Resolve(Resolution::Rollback), "id", ReplyTo::None), NOW_MS);
     for (hours, ready) in [(23, 0), (25, 1)] {
         test.request(id, Role::Half, b"", NOW_MS + hours * 3_600_000);
         assert_eq!(test.counts(id), (ready, 0));
@@ -498,7 +513,7 @@ fn the_commit_of_a_half_message_is_refused_if_its_exchange_is_deleted_before_it_
     let (id, confirms) = (test.add_half_queue(), Arc::new(Mailbox::new(usize::MAX)));
     test.request(id, Role::Half, b"", NOW_MS);
     let reply_to = ReplyTo::Tickets(vec![Some(Ticket::new(&confirms, Origin::Task(0)))]);
-    test.shard.handle(ShardInput::publish(id, request(Role::Commit, "id", b"", NOW_MS), reply_to), NOW_MS);
+    test.shard.handle(change(id, Action::Resolve(Resolution::Commit), "id", reply_to), NOW_MS);
     let delete = QueueRequest::Delete(DeleteCondition::default());
     test.shard.handle(ShardInput::Request(id, delete, ReplyTo::None), NOW_MS);
     test.round(NOW_MS);

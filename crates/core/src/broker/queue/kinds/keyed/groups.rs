@@ -4,14 +4,14 @@
 //! from the messages again.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 
 use serde::{Deserialize, Serialize};
 
+use super::parked::Parked;
 use crate::broker::arguments::KeySettings;
 use crate::broker::maps::{HashState, Map, Set};
-use crate::broker::queue::operations::first_by_key;
+use crate::broker::queue::operators::operations::first_by_key;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::SegmentPosition;
 use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, Queue, WaitReason};
@@ -25,9 +25,9 @@ pub(in crate::broker::queue) struct Groups {
     hasher: HashState,
     groups: Map<GroupId, Group>,
     /// The messages that are parked, returned, in a retry delay or claimed. The first one of a group is its *head*.
-    waiting: BTreeSet<(GroupId, u64)>,
-    /// The group of each waiting or unacknowledged message, so that a settlement need not read the message.
-    members: Map<u64, GroupId>,
+    waiting: Parked,
+    /// The group of each unacknowledged message, so that a settlement need not read the message.
+    unacked: Map<u64, GroupId>,
     /// Messages that wait only until the consumer of their group has capacity.
     deferred: Map<ConsumerId, Set<u64>>,
     /// Time of the current command.
@@ -107,27 +107,25 @@ impl Groups {
             return Self { settings, ..old };
         }
         states.watch.reset_changed(true);
-        let (hasher, groups, waiting, members, deferred) = Default::default();
-        Self { settings, hasher, groups, waiting, members, deferred, now_ms: 0 }
+        let (hasher, groups, waiting, unacked, deferred) = Default::default();
+        Self { settings, hasher, groups, waiting, unacked, deferred, now_ms: 0 }
     }
 
-    fn head(&self, id: GroupId) -> Option<u64> {
-        self.waiting.range((id, 0)..=(id, u64::MAX)).next().map(|(_, seq)| *seq)
+    fn group_of(&self, seq: u64) -> Option<GroupId> {
+        self.unacked.get(&seq).copied().or_else(|| self.waiting.key_of(seq))
     }
 
     fn add_waiting(&mut self, id: GroupId, seq: u64) -> &mut Group {
-        self.members.insert(seq, id);
         let group = self.groups.entry(id).or_default();
-        group.waiting += u32::from(self.waiting.insert((id, seq)));
+        group.waiting += u32::from(self.waiting.insert(id, seq));
         group
     }
 
     /// Returns false if the message was not waiting.
     fn remove_waiting(&mut self, id: GroupId, seq: u64) -> bool {
-        let was_waiting = self.waiting.remove(&(id, seq));
+        let was_waiting = self.waiting.remove(seq).is_some();
         if let Some(group) = self.groups.get_mut(&id).filter(|_| was_waiting) {
             group.waiting -= 1;
-            self.members.remove(&seq);
         }
         was_waiting
     }
@@ -138,7 +136,7 @@ impl Groups {
             (group.consumer, group.since_ms) = (consumer, self.now_ms);
         }
         group.unacked += 1;
-        self.members.insert(seq, id);
+        self.unacked.insert(seq, id);
     }
 
     /// Decides whether a message in memory may be delivered now. Otherwise its group keeps it.
@@ -155,14 +153,15 @@ impl Groups {
         let id = self.hasher.hash_one(key);
         if !is_ready && queue.states.is_unacked(seq) {
             // The previous leader has delivered it. No consumer gets more of the group until it is settled.
-            if !self.members.contains_key(&seq) {
+            if self.group_of(seq).is_none() {
                 self.add_unacked(id, seq, BASIC_GET_CONSUMER);
             }
             return None;
         }
         let idle = Group::default();
         let group = self.groups.get(&id).unwrap_or(&idle);
-        let is_next = is_ready && (group.waiting == 0 || self.head(id).is_none_or(|head| seq <= head));
+        let is_next =
+            is_ready && (group.waiting == 0 || self.waiting.first(id).is_none_or(|head| seq <= head));
         // Messages that have failed twice are always tried alone. Otherwise each of several bad messages in a row would
         // cost the good ones behind them another failure, and so would each change of the leader.
         let failures_min = queue.options.delivery_limit.unwrap_or(u64::MAX).clamp(1, 2);
@@ -212,7 +211,7 @@ impl Groups {
 
     /// Must accompany a purge, which does not report each message.
     pub(in crate::broker::queue) fn all_states_changed(&self, states: &mut MessageStates) {
-        self.waiting.iter().for_each(|(_, seq)| states.watch.state_changed(*seq));
+        self.waiting.seqs().for_each(|seq| states.watch.state_changed(seq));
     }
 
     /// Follows the changed states of messages. Returns whether there were any.
@@ -221,13 +220,13 @@ impl Groups {
         while let Some(seq) = states.watch.pop_changed() {
             has_changes = true;
             let has_left = states.has_left(seq);
-            let Some(&id) = self.members.get(&seq).filter(|_| has_left || !states.is_unacked(seq)) else {
+            let Some(id) = self.group_of(seq).filter(|_| has_left || !states.is_unacked(seq)) else {
                 continue;
             };
             if !self.remove_waiting(id, seq)
                 && let Some(group) = self.groups.get_mut(&id)
             {
-                self.members.remove(&seq);
+                self.unacked.remove(&seq);
                 group.unacked -= 1;
                 group.is_draining = group.unacked > 0 && (group.is_draining || !has_left);
                 // A dead letter is still in the store.
@@ -254,7 +253,7 @@ impl Groups {
             return;
         };
         if group.waiting > 0 {
-            self.head(id).into_iter().for_each(|head| states.watch.examine(head));
+            self.waiting.first(id).into_iter().for_each(|head| states.watch.examine(head));
         } else if group.unacked == 0 {
             self.groups.remove(&id);
         }
@@ -302,7 +301,7 @@ impl Groups {
         let is_blocked = |(id, group): &(&GroupId, &Group)| {
             group.unacked >= self.settings.unacked_max
                 || group.is_draining
-                || self.head(**id).is_some_and(|head| states.withheld().contains(&head))
+                || self.waiting.first(**id).is_some_and(|head| states.withheld().contains(&head))
         };
         let largest = stalled.then(|| self.largest(1).pop()).flatten();
         GroupStats {

@@ -6,9 +6,10 @@
 
 use std::ops::Range;
 
-use super::tenants::{LEVELS, TenantId};
+use super::tenants::TenantId;
 use super::{Choice, KeyedDelivery, NoChoice};
 use crate::broker::maps::Set;
+use crate::broker::queue::ranks::LEVELS;
 use crate::broker::queue::store::{Lanes, base_of};
 use crate::broker::queue::{Effect, Queue};
 

@@ -7,9 +7,11 @@
 //!
 //! - `groups`: the order within each group
 //! - `tenants`: the lanes and limits of tenants; `levels`: the turn of the lanes that they share
+//! - `parked`: the messages that wait for their group or tenant
 
 mod groups;
 mod levels;
+mod parked;
 mod tenants;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -19,9 +21,7 @@ use crate::broker::arguments::{KeySettings, Rate};
 use crate::broker::maps::Map;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{SegmentPosition, to_u32};
-use crate::broker::queue::{
-    BASIC_GET_CONSUMER, ConsumerId, Delivery, DeliveryEntry, Effect, MigrationState, Options, Queue,
-};
+use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, Delivery, DeliveryEntry, Effect, Options, Queue};
 use groups::Admission;
 use levels::{LevelTurn, levels};
 use tenants::{TenantId, Verdict};
@@ -163,7 +163,7 @@ impl KeyedDelivery {
         }
         // The first lane has the messages of a predecessor, which are older than all others.
         self.round.push_back(Turn::Lane(0));
-        if queue.options.migration == MigrationState::InProgress {
+        if queue.options.awaits_older_messages() {
             return;
         }
         let lanes = queue.states.lanes();

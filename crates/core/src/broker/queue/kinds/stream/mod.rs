@@ -5,10 +5,12 @@
 //!
 //! A stream has no time to live, dead letters, priorities, groups or tenants, and its declaration refuses them.
 //!
+//! - `commands`: those that a stream executes differently
 //! - `reader`: the position of one consumer, and its deliveries
 //! - `names`: named consumers and their stored offsets
 //! - `retention`: deletes old messages, and chooses those that leave memory
 
+mod commands;
 mod names;
 mod reader;
 mod retention;
@@ -24,7 +26,6 @@ use crate::broker::queue::store::{Change, SegmentPosition};
 use crate::broker::queue::{ConsumerId, ConsumerSpec, Effect, LastReader, Queue, SeqRange, Settlement};
 use names::Names;
 pub use names::OffsetInfo;
-pub(in crate::broker::queue) use names::accepts_name;
 use reader::Reader;
 use retention::Retention;
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::Refusal;
 use crate::broker::batch::{Batch, Message, Role};
 use crate::broker::exit::Exit;
-use crate::broker::named::Failure;
+use crate::broker::named::{Failure, Intent, Resolution};
 use crate::broker::queue::kinds::Kind;
 use crate::broker::queue::store::{Change, NameHash};
 use crate::broker::queue::{DeathReason, Effect, Notice, OperationResult, Queue};
@@ -41,21 +41,23 @@ impl Queue {
     pub(super) fn resolve(
         &mut self,
         hash: NameHash,
-        resolution: Role,
+        resolution: Resolution,
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
         let half = self.states.store.named(hash).next();
         match (self.states.store.tables().outcome(hash), half.filter(|seq| self.states.is_ready(*seq))) {
             (Some(outcome), _) if outcome == resolution => {}
-            (Some(_), _) => return Err(self.fail_resolution(Failure::Conflict, now_ms, effects)),
-            (None, None) => return Err(self.fail_resolution(Failure::NotFound, now_ms, effects)),
+            (Some(outcome), _) => {
+                return Err(self.fail_resolution(Failure::AlreadyResolved(outcome), now_ms, effects));
+            }
+            (None, None) => return Err(self.fail_resolution(Failure::NoHalfMessage, now_ms, effects)),
             (None, Some(seq)) => {
-                self.states.store.record(&Change::Outcome(hash.entry(resolution), now_ms));
-                if resolution == Role::Commit {
+                self.states.store.record(&Change::Outcome(hash, resolution, now_ms));
+                if resolution == Resolution::Commit {
                     let number = self.states.store.issue_stamp();
                     self.states.store.record(&Change::Release { seq, number });
-                    self.dead_letters.send_later(&mut self.states, seq, DeathReason::Expired);
+                    self.dead_letters.send_later(&mut self.states, seq, DeathReason::Committed);
                 } else {
                     self.states.discard_ready(seq, Exit::RolledBack);
                 }
@@ -90,14 +92,20 @@ impl Queue {
         else {
             return;
         };
-        let checks = batch::copies(&record);
+        let checks = batch::checks(&record).unwrap_or(0);
         if settings.check_queue.is_some() && u64::from(checks) < settings.checks_max {
             let due_at_ms = Some(now_ms.saturating_add(settings.check_interval_ms));
-            self.replace_waiting(seq, &Message { due_at_ms, ..half }, checks + 1, now_ms, effects);
+            self.replace_waiting(
+                seq,
+                &Message { due_at_ms, ..half },
+                |record| batch::set_checks(record, checks + 1),
+                now_ms,
+                effects,
+            );
             effects.push(Effect::Check(record, checks + 1));
         } else {
             let in_doubt = Message { due_at_ms: Some(NEVER_MS), role: Role::InDoubt, ..half };
-            self.replace_waiting(seq, &in_doubt, checks, now_ms, effects);
+            self.replace_waiting(seq, &in_doubt, |record| batch::set_checks(record, checks), now_ms, effects);
             let id = String::from_utf8_lossy(named::id_of(&half).unwrap_or_default()).into_owned();
             effects.push(Effect::Notify(Box::new(Notice::InDoubt(id))));
         }
@@ -115,7 +123,7 @@ impl Queue {
         }
         let count = records.len() as u64;
         for (_, record) in records {
-            let checks = batch::copies(&record).max(1);
+            let checks = batch::checks(&record).unwrap_or(0).max(1);
             effects.push(Effect::Check(record, checks));
         }
         OperationResult::Done(count)
@@ -125,9 +133,11 @@ impl Queue {
     /// `x-delay-id` and replace others. Its publisher may have no permission for other exchanges.
     pub(in crate::broker::queue) fn delay_committed(&mut self, batch: &Batch) -> Batch {
         let Some((mut message, _)) = batch::read(&batch.records) else { return Batch::default() };
-        let role = named::delay_role(properties::headers(message.header));
         let is_own = self.options.settings().exchange.as_deref().map(str::as_bytes) == Some(message.exchange);
-        message.role = role.ok().filter(|role| is_own && !role.is_request()).unwrap_or_default();
+        message.role = match named::delay_intent(properties::headers(message.header)) {
+            Ok(Intent::Store(role)) if is_own => role,
+            _ => Role::Message,
+        };
         if let Some(hash) = NameHash::of(&message).filter(|_| message.role == Role::Replacement) {
             self.removable(hash)
                 .into_iter()

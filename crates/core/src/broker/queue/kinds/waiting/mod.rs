@@ -1,8 +1,7 @@
 //! The internal queue of an exchange, in which delayed messages and half messages wait, and the requests that change them.
 //! It has no consumers and no options of its own.
 //!
-//! A request is a publish to the exchange, and travels in a batch with the messages, so that a cancellation cannot pass
-//! the message that it cancels. It is never stored. Each takes effect at once, without reading the disk.
+//! A [`Request`] takes effect at once, without reading the disk.
 //!
 //! - `half_messages`: commits, rollbacks and checks
 
@@ -15,19 +14,11 @@ pub(in crate::broker::queue) use half_messages::FailedResolutions;
 
 use crate::broker::batch::{self, Batch, Message, Role};
 use crate::broker::exit::{Exit, MessageFlow};
-use crate::broker::named::Failure;
-use crate::broker::queue::admission::Way;
+use crate::broker::named::{Action, Failure, Refusal, Request};
+use crate::broker::queue::incoming::admission::Way;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Change, NameHash, Segment};
 use crate::broker::queue::{DeathReason, Effect, OperationResult, Queue};
-
-/// Reason why a request has no effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Refusal {
-    Failed(Failure),
-    /// It is not known yet whether the message has left, or a replacement has no room. The request should be repeated.
-    Undecided,
-}
 
 /// Returns an operator's result for [`Refusal::Undecided`].
 fn undecided() -> OperationResult {
@@ -67,8 +58,8 @@ impl WaitingStats {
 }
 
 impl Queue {
-    /// Enqueues the messages of a publisher, and executes the requests among them.
-    pub(in crate::broker::queue) fn enqueue_with_requests(
+    /// Enqueues the messages of a publisher, some of which may replace others.
+    pub(in crate::broker::queue) fn enqueue_waiting(
         &mut self,
         mut rest: Batch,
         now_ms: u64,
@@ -77,87 +68,79 @@ impl Queue {
         let count = rest.count;
         while rest.count > 0 {
             let position = count - rest.count;
-            let run =
-                rest.split_while(|message| matches!(message.role, Role::Message | Role::Named | Role::Half));
+            let run = rest.split_while(|message| message.role != Role::Replacement);
             if run.count > 0 {
                 self.admit(Way::Publish, run, position, now_ms, effects);
                 continue;
             }
             let mut is_first = true;
-            let request = rest.split_while(|_| std::mem::take(&mut is_first));
-            self.execute_request(request, Some(position), now_ms, effects);
+            let replacement = rest.split_while(|_| std::mem::take(&mut is_first));
+            if self.enqueue_replacement(replacement, now_ms, effects).is_none() {
+                effects.push(Effect::PublishRejected { position, count: 1, records: Bytes::new() });
+            }
         }
     }
 
-    /// Executes a request or a replacement. `position` is that in its batch of publishes. A mandatory request comes alone
-    /// and has none, and its publisher learns the reason of a failure.
-    pub(in crate::broker::queue) fn execute_request(
+    /// Enqueues one message in the place of those with its ID. Returns `None` if it is refused.
+    fn enqueue_replacement(&mut self, batch: Batch, now_ms: u64, effects: &mut Vec<Effect>) -> Option<()> {
+        // A replacement is stored even if no message has its ID, so it needs room like any other.
+        let (message, _) = batch::read(&batch.records).filter(|_| self.room_bytes() > 0)?;
+        for seq in self.removable(NameHash::of(&message)?).ok()? {
+            self.states.discard_ready(seq, Exit::Replaced);
+        }
+        self.use_room(batch.records.len());
+        self.enqueue(batch, now_ms, effects);
+        Some(())
+    }
+
+    /// Cancels, commits or rolls back the messages with an ID, and appends the effects. The result holds only when all records
+    /// so far are synced: a repeated request logs nothing, and relies on the record of the first one.
+    ///
+    /// # Errors
+    /// If the request has had no effect.
+    pub fn change_waiting(
         &mut self,
-        request: Batch,
-        position: Option<u32>,
+        request: &Request,
         now_ms: u64,
         effects: &mut Vec<Effect>,
-    ) {
-        let Some((message, _)) = batch::read(&request.records) else { return };
-        let Some(hash) = NameHash::of(&message) else { return };
-        let (is_reported, position) = (position.is_none(), position.unwrap_or(0));
-        let result = match message.role {
-            Role::Cancel => self.cancel_waiting(hash, is_reported),
-            // A replacement is stored even if no message has its ID, so it needs room like any other.
-            Role::Replacement if self.room_bytes() == 0 => Err(Refusal::Undecided),
-            Role::Replacement => self
-                .removable(hash)
-                .map(|seqs| seqs.into_iter().for_each(|seq| self.states.discard_ready(seq, Exit::Replaced))),
-            Role::Commit | Role::Rollback => self.resolve(hash, message.role, now_ms, effects),
-            _ => Ok(()),
-        };
-        self.verify_leadership(result);
-        let rejected = match result {
-            Ok(()) => None,
-            Err(Refusal::Failed(failure)) if is_reported => Some(failure.position()),
-            // A publisher must be able to repeat a cancellation.
-            Err(Refusal::Failed(_)) if message.role == Role::Cancel => None,
-            Err(_) => Some(position),
-        };
-        effects.extend(rejected.map(|position| Effect::PublishRejected {
-            position,
-            count: 1,
-            records: Bytes::new(),
-        }));
-        if result.is_ok() && message.role == Role::Replacement {
-            self.use_room(request.records.len());
-            self.enqueue(request, now_ms, effects);
-        }
-        // The confirm of a repeated request waits for the first one.
-        effects.push(Effect::DuplicatesDropped);
+    ) -> Result<(), Refusal> {
+        self.answer(now_ms, effects, |queue, effects| queue.execute_request(request, now_ms, effects))
     }
 
-    /// A leader that was replaced does not know the newest messages. An empty log record makes its answer wait for a
-    /// majority.
-    fn verify_leadership(&mut self, result: Result<(), Refusal>) {
-        if self.options.replicated && result == Err(Refusal::Failed(Failure::NotFound)) {
+    fn execute_request(
+        &mut self,
+        request: &Request,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        let hash = NameHash::new(&request.id);
+        let result = match request.action {
+            Action::Cancel => self.cancel_waiting(hash, request.is_mandatory),
+            Action::Resolve(resolution) => self.resolve(hash, resolution, now_ms, effects),
+        };
+        // A leader that was replaced does not know the newest messages. An empty log record makes its answer wait for a
+        // majority.
+        if self.options.replicated
+            && matches!(result, Err(Refusal::Failed(Failure::NoDelayedMessage | Failure::NoHalfMessage)))
+        {
             self.states.store.record(&Change::Nothing);
         }
+        result
     }
 
     pub(in crate::broker::queue) fn request_by_operator(
         &mut self,
-        role: Role,
-        id: &str,
+        action: Action,
+        id: String,
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) -> OperationResult {
-        let hash = NameHash::new(id.as_bytes());
-        let result = if role == Role::Cancel {
-            self.cancel_waiting(hash, true)
-        } else {
-            self.resolve(hash, role, now_ms, effects)
-        };
-        self.verify_leadership(result);
-        match result {
+        match self.execute_request(&Request { action, id: id.into(), is_mandatory: true }, now_ms, effects) {
             Ok(()) => OperationResult::Done(1),
-            Err(Refusal::Failed(Failure::NotFound)) => OperationResult::NotFound,
-            Err(Refusal::Failed(failure)) => OperationResult::Conflict(failure.reply_text(role).to_owned()),
+            Err(Refusal::Failed(failure @ Failure::AlreadyResolved(_))) => {
+                OperationResult::Conflict(failure.reply_text().to_owned())
+            }
+            Err(Refusal::Failed(_)) => OperationResult::NotFound,
             Err(Refusal::Undecided) => undecided(),
         }
     }
@@ -178,16 +161,16 @@ impl Queue {
             .map_or_else(|_| undecided(), OperationResult::NeedsRecords)
     }
 
-    /// Removes the messages with an ID. With `is_reported`, success promises that no consumer gets them.
-    fn cancel_waiting(&mut self, hash: NameHash, is_reported: bool) -> Result<(), Refusal> {
+    /// Removes the messages with an ID. With `is_mandatory`, success promises that no consumer gets them.
+    fn cancel_waiting(&mut self, hash: NameHash, is_mandatory: bool) -> Result<(), Refusal> {
         let mut cancelled = Vec::new();
         for seq in self.removable(hash)? {
-            if !is_reported || !self.may_have_left(seq).ok_or(Refusal::Undecided)? {
+            if !is_mandatory || !self.may_have_left(seq).ok_or(Refusal::Undecided)? {
                 cancelled.push(seq);
             }
         }
         cancelled.iter().for_each(|seq| self.states.discard_ready(*seq, Exit::Cancelled));
-        if cancelled.is_empty() { Err(Refusal::Failed(Failure::NotFound)) } else { Ok(()) }
+        if cancelled.is_empty() { Err(Refusal::Failed(Failure::NoDelayedMessage)) } else { Ok(()) }
     }
 
     /// Logs that a delayed message is about to leave, if it has an ID. Returns whether that is new.
@@ -228,7 +211,7 @@ impl Queue {
         }
         let segment = self.states.store.segment_of(seq)?;
         if let Some(record) = segment.record(seq) {
-            return Some(self.may_have_sent(seq, DeathReason::Expired, record));
+            return Some(self.may_have_sent(seq, DeathReason::Due, record));
         }
         segment
             .next_unloaded()
@@ -237,18 +220,18 @@ impl Queue {
     }
 
     /// Replaces a ready message by a copy with another due time. Both changes are in the record of one command, so a
-    /// crash leaves exactly one of the two.
+    /// crash leaves exactly one of the two. `set_count` writes the number of copies or checks into the new record.
     fn replace_waiting(
         &mut self,
         seq: u64,
         message: &Message<'_>,
-        copies: u32,
+        set_count: impl FnOnce(&mut [u8]),
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) {
         let mut record = Vec::new();
         message.encode(&mut record);
-        batch::set_copies(&mut record, copies);
+        set_count(&mut record);
         self.states.discard_ready(seq, Exit::Rescheduled);
         self.add_messages(Batch::new(record, 1, 1), now_ms, effects);
     }
@@ -263,12 +246,17 @@ impl Queue {
         effects: &mut Vec<Effect>,
     ) -> bool {
         let due_at_ms = Some(now_ms.saturating_add(delay_ms.min(half_messages::NEVER_MS)) + 1);
-        let may_have_left = || {
-            self.may_have_left(seq).unwrap_or_else(|| self.may_have_sent(seq, DeathReason::Expired, record))
-        };
+        let may_have_left =
+            || self.may_have_left(seq).unwrap_or_else(|| self.may_have_sent(seq, DeathReason::Due, record));
         let is_waiting = self.states.is_ready(seq) && !may_have_left();
         let Some((message, _)) = batch::read(record).filter(|_| is_waiting) else { return false };
-        self.replace_waiting(seq, &Message { due_at_ms, ..message }, batch::copies(record), now_ms, effects);
+        self.replace_waiting(
+            seq,
+            &Message { due_at_ms, ..message },
+            |new| batch::set_copies(new, batch::copies(record)),
+            now_ms,
+            effects,
+        );
         true
     }
 }

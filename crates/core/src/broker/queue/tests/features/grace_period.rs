@@ -2,7 +2,7 @@
 
 use super::stored_queue::{Incident, StoredQueue};
 use super::{Numbered, Options};
-use crate::broker::queue::grace_period::GRACE_PERIOD_MS;
+use crate::broker::queue::deletion::grace_period::GRACE_PERIOD_MS;
 use crate::broker::queue::tests::test_queue::consumer;
 use crate::broker::queue::{ConsumerSpec, Effect, QueueCommand, Settlement};
 

@@ -9,7 +9,7 @@ use super::{Numbered, options};
 use crate::broker::arguments::{Features, RetrySettings, RetryType, TransactionSettings};
 use crate::broker::batch::Role;
 use crate::broker::ids::QueueId;
-use crate::broker::named::Failure;
+use crate::broker::named::{Action, Failure, Intent, Refusal, Request, Resolution};
 use crate::broker::queue::{
     CommitKey, DeathReason, Effect, Operation, OperationResult, Options, QueueCommand, Settlement,
 };
@@ -34,30 +34,39 @@ fn message(role: Role, id: u64, number: u64, delay_ms: u64) -> Numbered {
     Numbered { role, delay_ms: Some(delay_ms), ..Numbered::padded(number) }.with_text(name, id)
 }
 
+const COMMIT: Action = Action::Resolve(Resolution::Commit);
+const ROLLBACK: Action = Action::Resolve(Resolution::Rollback);
+
 /// Sends a mandatory request.
-fn request(stored: &mut StoredQueue, role: Role, id: u64) -> Result<(), Failure> {
-    let rejected = stored.rejected_by(QueueCommand::Resolve(stored.batch([message(role, id, 1, 0)])));
-    Failure::of_results([0, 1, 2].map(|position| !rejected.contains(&position))).unwrap()
+fn request(stored: &mut StoredQueue, action: Action, id: u64) -> Result<(), Failure> {
+    let request = Request { action, id: id.to_string().into(), is_mandatory: true };
+    stored.change_waiting(&request).map_err(|refusal| match refusal {
+        Refusal::Failed(failure) => failure,
+        Refusal::Undecided => panic!("{request:?} must be decided"),
+    })
 }
 
-fn steps(roles: [Role; 3]) -> impl Strategy<Value = Vec<(Role, u64, u64, Incident)>> {
-    prop::collection::vec((prop::sample::select(roles.to_vec()), 0..12u64, 1..8000u64, incident()), 1..150)
+fn steps(intents: [Intent; 3]) -> impl Strategy<Value = Vec<(Intent, u64, u64, Incident)>> {
+    prop::collection::vec((prop::sample::select(intents.to_vec()), 0..12u64, 1..8000u64, incident()), 1..150)
 }
 
 proptest! {
     #[test]
-    fn delayed_messages_agree_with_a_map(steps in steps([Role::Named, Role::Replacement, Role::Cancel])) {
+    fn delayed_messages_agree_with_a_map(
+        steps in steps([Intent::Store(Role::Named), Intent::Store(Role::Replacement), Intent::Request(Action::Cancel)]),
+    ) {
         let mut stored = exchange(None);
         // ID and due time of each message.
         let mut waiting = BTreeMap::new();
-        let last = (Role::Cancel, 99, 0, Incident::Wait(10_000));
-        for (number, (role, id, delay_ms, incident)) in (0..).zip(steps.into_iter().chain([last])) {
-            let removed = waiting.extract_if(.., |_, (other, _)| role != Role::Named && *other == id).count();
-            if role == Role::Cancel {
-                prop_assert_eq!(request(&mut stored, role, id).is_ok(), removed > 0);
-            } else {
+        let last = (Intent::Request(Action::Cancel), 99, 0, Incident::Wait(10_000));
+        for (number, (intent, id, delay_ms, incident)) in (0..).zip(steps.into_iter().chain([last])) {
+            let removes = intent != Intent::Store(Role::Named);
+            let removed = waiting.extract_if(.., |_, (other, _)| removes && *other == id).count();
+            if let Intent::Store(role) = intent {
                 waiting.insert(number, (id, stored.now_ms + delay_ms));
                 prop_assert!(stored.publish([message(role, id, number, delay_ms)]).is_empty());
+            } else {
+                prop_assert_eq!(request(&mut stored, Action::Cancel, id).is_ok(), removed > 0);
             }
             stored.undergo(incident);
             // Messages that are due just after a crash may have left before it, and cannot be cancelled.
@@ -71,23 +80,25 @@ proptest! {
     }
 
     #[test]
-    fn exactly_the_committed_messages_leave(steps in steps([Role::Half, Role::Commit, Role::Rollback])) {
-        let (mut stored, mut transactions) = (transactional_exchange(), BTreeMap::new());
-        for (number, (role, id, _, incident)) in (0..).zip(steps) {
-            if role == Role::Half {
-                transactions.entry(id).or_insert((number, None));
-                prop_assert!(stored.publish([message(role, id, number, 100)]).is_empty());
+    fn exactly_the_committed_messages_leave(
+        steps in steps([Intent::Store(Role::Half), Intent::Request(COMMIT), Intent::Request(ROLLBACK)]),
+    ) {
+        let (mut stored, mut transactions) = (transactional_exchange(), BTreeMap::<_, (_, Option<_>)>::new());
+        for (number, (intent, id, _, incident)) in (0..).zip(steps) {
+            if let Intent::Request(action @ Action::Resolve(wanted)) = intent {
+                let outcome = transactions.get_mut(&id).map(|(_, outcome)| *outcome.get_or_insert(wanted));
+                let failure = outcome.map_or(Failure::NoHalfMessage, Failure::AlreadyResolved);
+                let expected = if outcome == Some(wanted) { Ok(()) } else { Err(failure) };
+                prop_assert_eq!(request(&mut stored, action, id), expected);
             } else {
-                let outcome = transactions.get_mut(&id).map(|(_, outcome)| *outcome.get_or_insert(role));
-                let failure = if outcome.is_some() { Failure::Conflict } else { Failure::NotFound };
-                let expected = if outcome == Some(role) { Ok(()) } else { Err(failure) };
-                prop_assert_eq!(request(&mut stored, role, id), expected);
+                transactions.entry(id).or_insert((number, None));
+                prop_assert!(stored.publish([message(Role::Half, id, number, 100)]).is_empty());
             }
             stored.undergo(incident);
         }
         (0..5).for_each(|_| stored.wait(100));
         let with = |wanted| transactions.values().filter(move |(_, outcome)| *outcome == wanted);
-        let committed: BTreeSet<_> = with(Some(Role::Commit)).map(|(number, _)| number).collect();
+        let committed: BTreeSet<_> = with(Some(Resolution::Commit)).map(|(number, _)| number).collect();
         prop_assert_eq!(stored.sent.iter().collect::<BTreeSet<_>>(), committed);
         prop_assert_eq!(stored.stats().waiting.unwrap().in_doubt, with(None).count() as u64);
         prop_assert_eq!(stored.queue.states.store.alive(), with(None).count() as u64);
@@ -95,31 +106,22 @@ proptest! {
 }
 
 #[test]
-fn half_messages_and_resolutions_of_one_batch_take_effect_in_order() {
-    use Role::{Commit, Half, Rollback};
+fn the_first_of_two_half_messages_with_one_id_in_a_batch_counts() {
     let mut stored = transactional_exchange();
-    let steps = [
-        (Half, 1),
-        (Half, 2),
-        (Half, 1),
-        (Commit, 3),
-        (Half, 3),
-        (Commit, 3),
-        (Rollback, 2),
-        (Half, 2),
-        (Commit, 2),
-        (Commit, 1),
-    ];
-    let messages = (0..).zip(steps).map(|(number, (role, id))| message(role, id, number, 100));
-    assert_eq!(stored.publish(messages), [3, 8]);
-    assert_eq!(stored.sent, [4, 0]);
+    assert!(
+        stored
+            .publish((0..).zip([1, 2, 1]).map(|(number, id)| message(Role::Half, id, number, 100)))
+            .is_empty()
+    );
+    assert_eq!([2, 1, 1].map(|id| request(&mut stored, COMMIT, id)), [Ok(()); 3]);
+    assert_eq!(stored.sent, [1, 0]);
 }
 
 /// Returns an exchange that has been idle since it rolled back the ID 7, a day and a second ago.
 fn exchange_with_an_old_outcome() -> StoredQueue {
     let mut stored = transactional_exchange();
     stored.publish([message(Role::Half, 7, 1, 100)]);
-    assert_eq!(request(&mut stored, Role::Rollback, 7), Ok(()));
+    assert_eq!(request(&mut stored, ROLLBACK, 7), Ok(()));
     stored.now_ms += 24 * 3_600_000 + 1000;
     stored
 }
@@ -132,7 +134,7 @@ fn an_old_outcome_stays_forgotten_after_a_crash_even_if_the_clock_is_behind() {
         stored.now_ms -= behind_ms;
         stored.undergo(Incident::Crash);
         stored.wait(100);
-        assert_eq!(request(&mut stored, Role::Commit, 7), Ok(()), "{behind_ms} ms behind");
+        assert_eq!(request(&mut stored, COMMIT, 7), Ok(()), "{behind_ms} ms behind");
         stored.wait(0);
         assert_eq!(stored.sent, [2]);
     }
@@ -142,7 +144,7 @@ fn an_old_outcome_stays_forgotten_after_a_crash_even_if_the_clock_is_behind() {
 fn an_amqp_transaction_may_use_the_id_of_an_old_outcome() {
     let mut stored = exchange_with_an_old_outcome();
     assert!(stored.commit([message(Role::Half, 7, 2, 100)]));
-    assert_eq!(request(&mut stored, Role::Commit, 7), Ok(()));
+    assert_eq!(request(&mut stored, COMMIT, 7), Ok(()));
     assert_eq!(stored.sent, [2]);
 }
 
@@ -197,8 +199,8 @@ fn a_new_leader_answers_cancellations_without_reading_the_disk() {
 
     // The leader fails before the target has answered.
     stored.change_leader();
-    let results = [100, 300, 60_000].map(|id| request(&mut stored, Role::Cancel, id));
-    assert_eq!(results, [Err(Failure::NotFound), Ok(()), Ok(())]);
+    let results = [100, 300, 60_000].map(|id| request(&mut stored, Action::Cancel, id));
+    assert_eq!(results, [Err(Failure::NoDelayedMessage), Ok(()), Ok(())]);
     stored.apply(QueueCommand::DeliveriesRecovered);
     stored.wait(60_000);
     assert_eq!(stored.sent, [100]);
@@ -219,8 +221,8 @@ fn a_message_that_a_job_may_have_moved_cannot_be_cancelled() {
     stored.inspect(Operation::PrepareMove(seqs.clone()));
     stored.apply(QueueCommand::ReleaseClaims(seqs));
 
-    let results = [0, 1, 2, 3].map(|id| request(&mut stored, Role::Cancel, id));
-    assert_eq!(results, [Ok(()), Err(Failure::NotFound), Err(Failure::NotFound), Ok(())]);
+    let results = [0, 1, 2, 3].map(|id| request(&mut stored, Action::Cancel, id));
+    assert_eq!(results, [Ok(()), Err(Failure::NoDelayedMessage), Err(Failure::NoDelayedMessage), Ok(())]);
     assert!(stored.sent.is_empty(), "the delays have not ended");
     stored.wait(60_000);
     assert_eq!(stored.sent, [1, 2]);
@@ -232,7 +234,7 @@ fn a_due_message_that_a_handover_holds_back_is_no_repetition() {
     stored.publish((0..3).map(|id| message(Role::Named, id, id, 100)));
     stored.now_ms += 100;
     stored.apply(QueueCommand::Tick);
-    stored.queue.postpone_dead_letters(&[(1, DeathReason::Expired), (2, DeathReason::Expired)]);
+    stored.queue.postpone_dead_letters(&[(1, DeathReason::Due), (2, DeathReason::Due)]);
     stored.hand_over(0);
     assert_eq!([0, 1, 2].map(|seq| stored.queue.states.may_have_left(seq)), [true, false, false]);
 }
@@ -249,7 +251,7 @@ fn checks_are_counted_across_crashes() {
 }
 
 /// Checks that the index finds exactly the remaining messages, after most of each segment have left.
-fn check_index_of_ids(mut stored: StoredQueue, role: Role, removal: Role) {
+fn check_index_of_ids(mut stored: StoredQueue, role: Role, removal: Action) {
     const COUNT: u64 = 10_000;
     let small = |role, id| Numbered { padding: 0, ..message(role, id, id, 3_600_000) };
     for first in (0..COUNT).step_by(500) {
@@ -262,7 +264,7 @@ fn check_index_of_ids(mut stored: StoredQueue, role: Role, removal: Role) {
     stored.undergo(Incident::Spill);
     // Each segment keeps some of its messages.
     for round in 1..=16 {
-        assert!(stored.publish((round..COUNT).step_by(20).map(|id| small(removal, id))).is_empty());
+        (round..COUNT).step_by(20).for_each(|id| assert_eq!(request(&mut stored, removal, id), Ok(())));
     }
     [Incident::Checkpoint, Incident::Checkpoint, Incident::Crash]
         .into_iter()
@@ -278,12 +280,12 @@ fn check_index_of_ids(mut stored: StoredQueue, role: Role, removal: Role) {
 
 #[test]
 fn ids_are_found_while_delayed_messages_arrive_and_leave() {
-    check_index_of_ids(exchange(None), Role::Named, Role::Cancel);
+    check_index_of_ids(exchange(None), Role::Named, Action::Cancel);
 }
 
 #[test]
 fn ids_are_found_while_half_messages_arrive_and_leave() {
-    check_index_of_ids(transactional_exchange(), Role::Half, Role::Rollback);
+    check_index_of_ids(transactional_exchange(), Role::Half, ROLLBACK);
 }
 
 #[test]
@@ -311,17 +313,14 @@ fn an_operator_cannot_bring_back_a_half_message_that_is_pending_or_resolved() {
     for command in [QueueCommand::EnqueueMoved, |batch| QueueCommand::EnqueueRestored(batch, None)] {
         let mut stored = transactional_exchange();
         stored.publish((0..3).map(|id| message(Role::Half, id, id, 100)));
-        assert_eq!(
-            [request(&mut stored, Role::Rollback, 0), request(&mut stored, Role::Commit, 1)],
-            [Ok(()); 2]
-        );
+        assert_eq!([request(&mut stored, ROLLBACK, 0), request(&mut stored, COMMIT, 1)], [Ok(()); 2]);
         stored.wait(0);
         let roles = [Role::Half, Role::InDoubt, Role::Half, Role::Half, Role::Half, Role::Half];
         let halves =
             roles.into_iter().zip([0, 1, 3, 3, 2, 4]).map(|(role, id)| message(role, id, 10 + id, 100));
         stored.apply(command(stored.batch(halves)));
         assert_eq!(stored.queue.states.store.alive(), 3);
-        (2..5).for_each(|id| assert_eq!(request(&mut stored, Role::Commit, id), Ok(())));
+        (2..5).for_each(|id| assert_eq!(request(&mut stored, COMMIT, id), Ok(())));
         stored.wait(0);
         assert_eq!(stored.sent, [1, 2, 13, 14]);
     }

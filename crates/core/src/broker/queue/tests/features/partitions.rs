@@ -42,7 +42,8 @@ proptest! {
     ) {
         let (mut stored, mut workers, mut acked) = (partition(is_stream), std::collections::BTreeSet::new(), Vec::new());
         stored.publish((0..200).map(Numbered::new));
-        for (id, acks) in steps { if !workers.contains(&id) && stored.received.iter().any(|held| held.consumer == id) {
+        for (id, acks) in steps {
+            if !workers.contains(&id) && stored.received.iter().any(|held| held.consumer == id) {
                 // The ID of a cancelled consumer is not used again.
                 continue;
             } else if workers.insert(id) {
@@ -52,6 +53,10 @@ proptest! {
                 stored.apply(QueueCommand::Cancel(id));
             }
             let owner = workers.iter().nth(usize::from(index) % workers.len().max(1));
+            // The owner has all that its prefetch allows, unless another worker still has messages.
+            if owner.is_some_and(|owner| stored.received.iter().all(|held| held.consumer == *owner)) {
+                prop_assert_eq!(stored.received.len(), 2);
+            }
             let old: Vec<_> = stored.received.iter().map(|held| held.number).collect();
             for _ in 0..acks {
                 acked.extend(stored.ack_next());

@@ -8,7 +8,7 @@ use super::together::{forwards, settling};
 use crate::broker::arguments::StreamStart;
 use crate::broker::batch::Batch;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::promises::QUESTION_DELAY_MS;
+use crate::broker::queue::transactions::promises::QUESTION_DELAY_MS;
 use crate::broker::queue::{
     CommitPart, CommitSettlement, Effect, Forwards, PartRefusal, QueueCommand, Settlement, TransactionId,
 };

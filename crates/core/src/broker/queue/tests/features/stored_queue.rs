@@ -10,6 +10,7 @@ use super::{Numbered, number_of};
 use crate::broker::arguments::StreamConsumer;
 use crate::broker::batch::Batch;
 use crate::broker::exit::Exit;
+use crate::broker::named::{Refusal, Request};
 use crate::broker::queue::tests::disk;
 use crate::broker::queue::tests::test_queue::{consumer, load_due_messages, read_chunk, store_chunk};
 use crate::broker::queue::{
@@ -80,6 +81,13 @@ impl StoredQueue {
         let mut effects = Vec::new();
         self.queue.apply(command, self.now_ms, &mut effects);
         self.finish_command(effects);
+    }
+
+    pub(super) fn change_waiting(&mut self, request: &Request) -> Result<(), Refusal> {
+        let mut effects = Vec::new();
+        let result = self.queue.change_waiting(request, self.now_ms, &mut effects);
+        self.finish_command(effects);
+        result
     }
 
     fn finish_command(&mut self, effects: Vec<Effect>) {

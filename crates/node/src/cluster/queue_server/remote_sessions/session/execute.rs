@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::outgoing::PendingConfirms;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
@@ -55,7 +54,9 @@ impl RemoteSession {
                 self.responses.completed.push(number);
             }
             QueueRequest::Noop => self.responses.completed.push(number),
-            request if request.batch().is_some() => self.publish(number, queue, request, send),
+            request if request.batch().is_some() || request.result_count() > 0 => {
+                self.publish(number, queue, request, send);
+            }
             request if request.has_response() => {
                 let (reply_to, response) = if let QueueRequest::Consume(spec) = &request {
                     self.consumers.add(spec.id, queue, spec.no_ack);
@@ -86,8 +87,7 @@ impl RemoteSession {
         let reply_to = if request.has_dead_letters() {
             self.dead_letters.begin(number, first, 0..count, request.is_at_least_once())
         } else {
-            let confirm =
-                PendingConfirms { channel: ChannelId::default(), ranges: vec![(first, count.into())] };
+            let confirm = PendingConfirms { channel: None, ranges: vec![(first, count.into())] };
             ReplyTo::Publisher(Arc::clone(&self.link), confirm)
         };
         send(ShardInput::Request(queue, request, reply_to));

@@ -287,11 +287,18 @@ impl RemoteSession {
         } else if let Some(positions) = self.progress.rejected(number) {
             self.responses.push(Response::Rejected(number, positions.clone()));
         }
+        self.report_failure(number);
         let is_publish =
-            matches!(request.operation, QueueRequest::Publish { .. } | QueueRequest::Resolve { .. });
+            matches!(request.operation, QueueRequest::Publish { .. } | QueueRequest::ChangeWaiting { .. });
         let completed =
             if is_publish { &mut self.responses.completed_publishes } else { &mut self.responses.completed };
         completed.push(number);
+    }
+
+    fn report_failure(&mut self, number: u64) {
+        self.responses
+            .others
+            .extend(self.progress.failure(number).map(|failure| Response::Failed(number, failure)));
     }
 
     /// Sends dead letters again that a previous leader's queue had rejected, because their fate is unknown.
@@ -401,6 +408,13 @@ impl RemoteSession {
                         self.publishes.resolve(first, count, accepted);
                     }
                 }
+                // The shard reports this in the round that executes the request, so the same entry has both. The next leader
+                // would otherwise confirm a repeated cancellation that has come too late.
+                ClientInput::Failed(first, failure) => {
+                    if let Some(number) = self.publishes.request_of(first) {
+                        self.progress.set_failure(number, failure);
+                    }
+                }
                 // The messages are logged as rejected. If this response is lost with its leader, their publisher gets a nack.
                 ClientInput::QueueGone(gone) => {
                     for (first, count) in gone.confirm.ranges {
@@ -418,6 +432,7 @@ impl RemoteSession {
                 ClientInput::Reply { .. }
                 | ClientInput::MetadataSynced
                 | ClientInput::ContinueLargeMessage
+                | ClientInput::BodyWritten
                 | ClientInput::AlarmsCleared
                 | ClientInput::NextDue(_)
                 | ClientInput::DeliveriesReturned(..)
@@ -446,6 +461,7 @@ impl RemoteSession {
                 self.responses.push(Response::Rejected(number, positions.clone()));
                 self.progress.set_rejected(number, positions);
             }
+            self.report_failure(number);
             self.responses.completed_publishes.push(number);
         }
     }

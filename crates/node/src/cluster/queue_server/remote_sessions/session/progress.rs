@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use warren_core::broker::named::Failure;
+
 use crate::cluster::queue_requests::SessionId;
 use crate::cluster::queue_server::remote_sessions::table::{BatchRanges, SessionRecord};
 use crate::queues::shard::take_up_to;
@@ -20,6 +22,9 @@ pub(super) struct SessionProgress {
     rejected: BTreeMap<u64, BatchRanges>,
     /// The rejected messages that the group has already logged.
     marked_rejections: BTreeMap<u64, BatchRanges>,
+    /// Failures by request, kept until the session knows the result: those that the group has logged, and the others.
+    marked_failures: BTreeMap<u64, Failure>,
+    failures: BTreeMap<u64, Failure>,
     /// See [`SessionRecord::holds_since`].
     holds_since: Option<u64>,
     needs_mark: bool,
@@ -27,11 +32,12 @@ pub(super) struct SessionProgress {
 
 impl SessionProgress {
     pub(super) fn from_record(record: SessionRecord) -> Self {
-        let SessionRecord { last_number, completed_below, rejected, holds_since, .. } = record;
+        let SessionRecord { last_number, completed_below, rejected, failures, holds_since, .. } = record;
         Self {
             last_number,
             completed_below,
             marked_rejections: rejected.clone(),
+            marked_failures: failures,
             rejected,
             holds_since,
             ..Self::default()
@@ -56,6 +62,8 @@ impl SessionProgress {
         self.advance_to(number.saturating_sub(1));
         if number > self.completed_below {
             self.completed_below = number;
+            self.failures = self.failures.split_off(&number);
+            self.marked_failures = self.marked_failures.split_off(&number);
             self.rejected = self.rejected.split_off(&number);
             self.marked_rejections = self.marked_rejections.split_off(&number);
         }
@@ -71,6 +79,14 @@ impl SessionProgress {
 
     pub(super) fn take_rejected(&mut self, number: u64) -> BatchRanges {
         self.rejected.remove(&number).unwrap_or_default()
+    }
+
+    pub(super) fn failure(&self, number: u64) -> Option<Failure> {
+        self.failures.get(&number).or_else(|| self.marked_failures.get(&number)).copied()
+    }
+
+    pub(super) fn set_failure(&mut self, number: u64, failure: Failure) {
+        self.failures.insert(number, failure);
     }
 
     /// Revokes the logged rejections of a request, if there are any.
@@ -114,7 +130,9 @@ impl SessionProgress {
             all.filter(|(number, positions)| self.is_unmarked(*number, positions)).collect();
         self.marked_rejections.extend(rejected.clone());
         let Self { last_number, completed_below, holds_since, .. } = *self;
-        Some(SessionRecord { session, last_number, completed_below, rejected, holds_since })
+        let failures = std::mem::take(&mut self.failures);
+        self.marked_failures.extend(&failures);
+        Some(SessionRecord { session, last_number, completed_below, rejected, failures, holds_since })
     }
 
     /// Returns whether the group has not logged these rejections yet.

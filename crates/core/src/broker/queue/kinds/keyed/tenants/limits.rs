@@ -15,6 +15,7 @@ use crate::broker::arguments::Rate;
 use crate::broker::maps::{Map, Set};
 use crate::broker::queue::WaitReason;
 use crate::broker::queue::kinds::keyed::PARKED_MAX;
+use crate::broker::queue::kinds::keyed::parked::Parked;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Change, Store};
 use crate::broker::token_bucket::{Bucket, BucketKey};
@@ -35,9 +36,8 @@ pub(in crate::broker::queue) enum Verdict {
 }
 
 #[derive(Debug, Default)]
-struct Parked {
-    messages: BTreeSet<(TenantId, u64)>,
-    tenant_of: Map<u64, TenantId>,
+struct WaitingTenants {
+    messages: Parked,
     /// The tenants of these messages that wait for a token, by its time, and those that wait for a settlement.
     awaiting_token: BTreeSet<(u64, TenantId)>,
     awaiting_settlement: Set<TenantId>,
@@ -45,19 +45,14 @@ struct Parked {
     settled: Vec<TenantId>,
 }
 
-impl Parked {
-    fn first(&self, tenant: TenantId) -> Option<u64> {
-        self.messages.range((tenant, 0)..=(tenant, u64::MAX)).next().map(|(_, seq)| *seq)
-    }
-
+impl WaitingTenants {
     /// Makes the first message of a tenant a candidate, and forgets those before it that have expired or were removed.
     fn wake(&mut self, states: &mut MessageStates, tenant: TenantId) {
-        while let Some(seq) = self.first(tenant) {
+        while let Some(seq) = self.messages.first(tenant) {
             if !states.has_left(seq) {
                 return states.watch.examine(seq);
             }
-            self.messages.remove(&(tenant, seq));
-            self.tenant_of.remove(&seq);
+            self.messages.remove(seq);
         }
     }
 }
@@ -74,7 +69,7 @@ pub(in crate::broker::queue) struct TenantLimits {
     unacked: Map<TenantId, u32>,
     /// The tenant of each unacknowledged message in a shared lane, so that a settlement need not read the message.
     holders: Map<u64, TenantId>,
-    parked: Parked,
+    parked: WaitingTenants,
     now_ms: u64,
     cleaned_ms: u64,
     /// Why tenants had to wait in the last round: the time of the first next token, and whether one was at its limit.
@@ -161,16 +156,15 @@ impl TenantLimits {
     /// Decides about a ready message.
     #[inline]
     pub(in crate::broker::queue) fn admit(&mut self, tenant: TenantId, seq: u64) -> Verdict {
-        let is_behind = self.parked.first(tenant).is_some_and(|first| first < seq);
+        let is_behind = self.parked.messages.first(tenant).is_some_and(|first| first < seq);
         if !is_behind && self.allow(tenant) {
             return Verdict::Allowed;
         }
         // The other half is left for message groups.
-        if self.parked.messages.len() >= PARKED_MAX / 2 && !self.parked.tenant_of.contains_key(&seq) {
+        if self.parked.messages.len() >= PARKED_MAX / 2 && self.parked.messages.key_of(seq).is_none() {
             return Verdict::Blocks;
         }
-        self.parked.messages.insert((tenant, seq));
-        self.parked.tenant_of.insert(seq, tenant);
+        self.parked.messages.insert(tenant, seq);
         if is_behind {
             // The first message decides what the tenant waits for.
         } else if self.is_at_unacked_max(tenant) {
@@ -185,8 +179,7 @@ impl TenantLimits {
     /// Forgets a message that is delivered, gone, or waits for something else. Returns whether it was parked.
     #[inline]
     pub(in crate::broker::queue) fn unpark(&mut self, states: &mut MessageStates, seq: u64) -> bool {
-        let Some(tenant) = self.parked.tenant_of.remove(&seq) else { return false };
-        self.parked.messages.remove(&(tenant, seq));
+        let Some(tenant) = self.parked.messages.remove(seq) else { return false };
         self.parked.wake(states, tenant);
         true
     }

@@ -1,6 +1,6 @@
 //! Fair queues: each tenant gets a lane, and the lanes take turns.
 //!
-//! Lanes are named by their priority, which has no other meaning here. Each costs memory, chunks and work per round, so
+//! Each lane costs memory, chunks and work per round, so
 //! there are only 120 for single tenants. All further tenants share the *levels*: lanes that take 1, 2, 4, 8, ... messages
 //! of each of them, and that are served from the first to the last.
 //!
@@ -25,7 +25,7 @@ mod placement;
 pub(in crate::broker::queue) use limits::{TenantId, Verdict};
 
 use std::cmp::Reverse;
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
@@ -33,20 +33,15 @@ use crate::broker::arguments::{KeySettings, Rate};
 use crate::broker::batch::Message;
 use crate::broker::maps::Map;
 use crate::broker::queue::WaitReason;
-use crate::broker::queue::operations::first_by_key;
+use crate::broker::queue::operators::operations::first_by_key;
+use crate::broker::queue::ranks::{LEVELS, OWN_LANES};
 use crate::broker::queue::states::MessageStates;
-use crate::broker::queue::store::{BitSet, Lane, SegmentPosition, base_of, priority_of};
+use crate::broker::queue::store::{BitSet, Lane, SegmentPosition, base_of, rank_of};
 use limits::TenantLimits;
 use placement::Span;
 
-/// The priorities of the lanes for single tenants. Simulated clients have only a few tenants.
-const OWN_LANES: RangeInclusive<u8> = if crate::HAS_SMALL_LIMITS && !cfg!(test) { 8..=9 } else { 8..=127 };
-/// The priorities of the levels. The highest one is the first level, and has the lowest message numbers.
-pub(super) const LEVELS: RangeInclusive<u8> = 128..=151;
 /// Limits the memory for tenants with messages. Further ones share a lane, and only a hash of their names is kept.
 const TENANTS_MAX: usize = 100_000;
-/// The lane for all tenants above [`TENANTS_MAX`].
-const OVERFLOW_LANE: u8 = 7;
 /// Tenants without messages are forgotten when there are this many, or twice as many as after the last time.
 const CLEANUP_TENANTS_MIN: usize = 1024;
 const RATE_WINDOW_MS: u64 = 5000;
@@ -66,7 +61,7 @@ pub(in crate::broker::queue) struct Tenants {
     cleanup_in: usize,
     /// The own lane that a tenant has taken last.
     last_taken: u8,
-    /// By the priority of the lane.
+    /// By the rank of the lane.
     usage: Vec<LaneUsage>,
     window_start_ms: u64,
     pub(in crate::broker::queue) limits: TenantLimits,
@@ -170,7 +165,7 @@ impl Tenants {
     }
 
     fn owner(&self, seq: u64) -> Option<TenantId> {
-        self.usage[usize::from(priority_of(seq))].owner.as_ref().map(|(id, _)| *id)
+        self.usage[usize::from(rank_of(seq))].owner.as_ref().map(|(id, _)| *id)
     }
 
     /// Identifies the turn of a lane that is no level. An own lane has a new one when another tenant takes it.
@@ -182,7 +177,7 @@ impl Tenants {
     pub(super) fn has_none_in_earlier_levels(&self, states: &MessageStates, seq: u64) -> bool {
         let message = states.store.segment_of(seq).and_then(|segment| segment.message(seq));
         let tenant = message.and_then(|message| self.by_name.get(&self.settings.key.name(&message)[..]));
-        let is_earlier = |span: &&Span| priority_of(span.seqs.start) > priority_of(seq);
+        let is_earlier = |span: &&Span| rank_of(span.seqs.start) > rank_of(seq);
         tenant.is_some_and(|tenant| {
             !tenant.spans.is_empty()
                 && !tenant.spans.iter().filter(is_earlier).any(|span| span.has_messages(states))
@@ -209,7 +204,7 @@ impl Tenants {
     }
 
     pub(super) fn count_delivery(&mut self, seq: u64, tenant: Option<TenantId>, needs_ack: bool) {
-        self.usage[usize::from(priority_of(seq))].counts[1] += 1;
+        self.usage[usize::from(rank_of(seq))].counts[1] += 1;
         tenant.into_iter().for_each(|tenant| self.limits.take_token(tenant));
         if needs_ack {
             self.begin_delivery(seq, tenant);
@@ -217,7 +212,7 @@ impl Tenants {
     }
 
     pub(super) fn begin_delivery(&mut self, seq: u64, tenant: Option<TenantId>) {
-        let usage = &mut self.usage[usize::from(priority_of(seq))];
+        let usage = &mut self.usage[usize::from(rank_of(seq))];
         usage.unacked += 1;
         let shared_seq = usage.owner.is_none().then_some(seq);
         tenant.into_iter().for_each(|tenant| self.limits.begin_delivery(tenant, shared_seq));
@@ -225,7 +220,7 @@ impl Tenants {
 
     pub(in crate::broker::queue) fn end_delivery(&mut self, seq: u64) {
         self.limits.end_delivery(self.owner(seq), seq);
-        let usage = &mut self.usage[usize::from(priority_of(seq))];
+        let usage = &mut self.usage[usize::from(rank_of(seq))];
         usage.unacked = usage.unacked.saturating_sub(1);
     }
 
@@ -243,7 +238,7 @@ impl Tenants {
 
     /// Returns the number of messages in a lane that are not delivered.
     fn waiting_in(&self, lane: &Lane) -> u64 {
-        lane.alive().saturating_sub(self.usage[usize::from(priority_of(lane.base()))].unacked.into())
+        lane.alive().saturating_sub(self.usage[usize::from(rank_of(lane.base()))].unacked.into())
     }
 
     /// Estimates the number of tenants with a backlog in the levels. It is at least the number in the first level.
@@ -254,7 +249,7 @@ impl Tenants {
 
     /// Estimates the backlog of the largest tenant in a lane.
     fn largest_backlog(&self, lane: &Lane) -> u64 {
-        let level = Some(priority_of(lane.base())).filter(|level| LEVELS.contains(level));
+        let level = Some(rank_of(lane.base())).filter(|level| LEVELS.contains(level));
         self.waiting_in(lane).min(level.map_or(u64::MAX, |level| 2 * level_size(level) - 1))
     }
 
@@ -269,7 +264,7 @@ impl Tenants {
         }
         let open = tenant.spans.iter().filter(|span| span.has_messages(states));
         let in_lane = |span: &Span| {
-            states.lanes().find(priority_of(span.seqs.start)).map_or(0, |lane| self.waiting_in(lane))
+            states.lanes().find(rank_of(span.seqs.start)).map_or(0, |lane| self.waiting_in(lane))
         };
         open.map(|span| span.count.min(in_lane(span))).reduce(|sum, count| sum + count)
     }
@@ -279,7 +274,7 @@ impl Tenants {
         states: &'q MessageStates,
         limit: u64,
     ) -> TenantShares<'q> {
-        let unshared = states.lanes().iter().filter(|lane| !LEVELS.contains(&priority_of(lane.base())));
+        let unshared = states.lanes().iter().filter(|lane| !LEVELS.contains(&rank_of(lane.base())));
         let busy =
             unshared.filter(|lane| self.waiting_in(lane) > 0).count() as u64 + self.tenants_in_levels(states);
         TenantShares { states, tenants: self, share: limit / busy.max(1), counts: Map::default() }
@@ -308,7 +303,7 @@ impl Tenants {
         let tenant = self.by_name.get(name.as_bytes()).filter(|tenant| tenant.spans.is_empty())?;
         let is_for_tenants = |lane: u8| OWN_LANES.contains(&lane) || LEVELS.contains(&lane);
         let has_others =
-            states.lanes().iter().any(|lane| lane.alive() > 0 && !is_for_tenants(priority_of(lane.base())));
+            states.lanes().iter().any(|lane| lane.alive() > 0 && !is_for_tenants(rank_of(lane.base())));
         states.lanes().find(tenant.lane).filter(|_| !has_others).map(|lane| lane.base()..lane.next_seq())
     }
 

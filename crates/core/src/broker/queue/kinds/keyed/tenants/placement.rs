@@ -2,12 +2,11 @@
 
 use std::ops::Range;
 
-use super::{
-    CLEANUP_TENANTS_MIN, LEVELS, OVERFLOW_LANE, OWN_LANES, TENANTS_MAX, Tenant, Tenants, level_size,
-};
+use super::{CLEANUP_TENANTS_MIN, TENANTS_MAX, Tenant, Tenants, level_size};
 use crate::broker::batch::{self, Batch};
+use crate::broker::queue::ranks::{LEVELS, OVERFLOW_LANE, OWN_LANES};
 use crate::broker::queue::states::MessageStates;
-use crate::broker::queue::store::{BitSet, Change, base_of, priority_of};
+use crate::broker::queue::store::{BitSet, Change, base_of, rank_of};
 
 /// The set of the hashes of tenants in the overflow lane takes at most 128 KiB.
 const OVERFLOW_HASH_BITS: u32 = 20;
@@ -23,14 +22,14 @@ impl Span {
     /// Whether one of the messages may still be there, or is about to be added.
     pub(super) fn has_messages(&self, states: &MessageStates) -> bool {
         let Range { start, end } = self.seqs;
-        let lane = states.lanes().find(priority_of(start));
+        let lane = states.lanes().find(rank_of(start));
         lane.is_none_or(|lane| {
             lane.next_seq() < end || lane.next_alive(start).is_some_and(|(_, seq)| seq < end)
         }) || states.store.reserved().any(|seqs| seqs.start < end && start < seqs.end)
     }
 }
 
-/// The lanes while a batch is distributed, by priority.
+/// The lanes while a batch is distributed, by rank.
 struct Distribution([LaneState; *LEVELS.end() as usize + 1]);
 
 #[derive(Clone, Copy, Default)]
@@ -50,7 +49,7 @@ impl Distribution {
         for (seq, count) in
             alive.chain(states.store.reserved().map(|seqs| (seqs.start, seqs.end - seqs.start)))
         {
-            if let Some(lane) = lanes.get_mut(usize::from(priority_of(seq))) {
+            if let Some(lane) = lanes.get_mut(usize::from(rank_of(seq))) {
                 lane.load += count;
             }
         }
@@ -58,9 +57,9 @@ impl Distribution {
     }
 
     /// Counts a message, and returns its number.
-    fn add(&mut self, states: &MessageStates, priority: u8) -> u64 {
-        let lane = &mut self.0[usize::from(priority)];
-        let seq = if lane.next_seq == 0 { states.store.next_seq(base_of(priority)) } else { lane.next_seq };
+    fn add(&mut self, states: &MessageStates, rank: u8) -> u64 {
+        let lane = &mut self.0[usize::from(rank)];
+        let seq = if lane.next_seq == 0 { states.store.next_seq(base_of(rank)) } else { lane.next_seq };
         (lane.load, lane.next_seq) = (lane.load + 1, seq + 1);
         seq
     }
@@ -137,7 +136,7 @@ impl Tenants {
         let seq = lanes.add(states, tenant.lane);
         match tenant.spans.last_mut() {
             _ if !LEVELS.contains(&tenant.lane) => {}
-            Some(span) if priority_of(span.seqs.start) == tenant.lane => {
+            Some(span) if rank_of(span.seqs.start) == tenant.lane => {
                 (span.seqs.start, span.seqs.end) = (span.seqs.start.min(seq), span.seqs.end.max(seq + 1));
                 span.count += 1;
             }

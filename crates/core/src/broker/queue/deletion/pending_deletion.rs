@@ -1,0 +1,93 @@
+//! Delays the automatic deletion of a queue until its dead letters, and the transactions that it has decided, have arrived.
+//!
+//! Dead letters that arise later are not awaited. Otherwise a queue with a TTL or a length limit would stay for as
+//! long as it has publishers.
+//!
+//! Frameworks delay messages in durable queues with a time to live, a dead-letter exchange and `x-expires`. Such a queue
+//! may expire before its last messages. These *leftovers* become undeliverable before the queue asks for its deletion.
+
+use crate::broker::queue::command::MESSAGES_PER_STEP;
+use crate::broker::queue::states::MessageStates;
+use crate::broker::queue::{DeathReason, Effect, Queue};
+
+#[derive(Debug)]
+pub(in crate::broker::queue) struct PendingDeletion {
+    /// Requests the deletion.
+    pub(in crate::broker::queue) effect: Effect,
+    /// Numbers of the awaited dead letters; `None` until they are known.
+    awaited: Option<Vec<u64>>,
+}
+
+impl PendingDeletion {
+    pub(in crate::broker::queue) fn new(effect: Effect) -> Self {
+        Self { effect, awaited: None }
+    }
+
+    /// Whether the awaited dead letters are known.
+    pub(in crate::broker::queue) fn has_started(&self) -> bool {
+        self.awaited.is_some()
+    }
+
+    /// Returns whether the dead letters that the queue had at the first call have arrived.
+    pub(in crate::broker::queue) fn advance(&mut self, states: &MessageStates) -> bool {
+        let awaited = self.awaited.get_or_insert_with(|| states.dead_letters().collect());
+        while awaited.pop_if(|seq| !states.withheld().contains(seq)).is_some() {}
+        awaited.is_empty() && states.store.tables().forward_numbers().is_none()
+    }
+}
+
+impl Queue {
+    /// Whether the queue has agreed to its deletion. Its owner must then give it no more commands.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.states.store.tables().is_closed()
+    }
+
+    /// Whether the queue is empty before it asks for its deletion.
+    #[must_use]
+    pub fn keeps_leftovers(&self) -> bool {
+        self.options.durable && self.options.dead_letters && self.options.expires_ms.is_some()
+    }
+
+    /// Hands over the next leftovers like dead letters. The command for their arrival continues with further ones.
+    pub(in crate::broker::queue) fn give_up_leftovers(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+        if !self.keeps_leftovers()
+            || self.are_deliveries_recovering
+            || self.may_have_overdue_dead_letters(now_ms)
+        {
+            return;
+        }
+        for _ in 0..MESSAGES_PER_STEP {
+            if self.dead_letters.must_wait(&self.states) {
+                return;
+            }
+            let next = self.states.next_ready().or_else(|| self.states.end_first_retry(0..u64::MAX, effects));
+            let Some((_, seq)) = next else { return };
+            self.dead_letters.remove_ready(&mut self.states, seq, DeathReason::QueueExpired, effects);
+        }
+    }
+
+    /// Requests the pending deletion if its dead letters have arrived.
+    pub(in crate::broker::queue) fn continue_deletion(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+        let Some(mut deletion) = self.pending_deletion.take() else { return };
+        let are_known = deletion.has_started() || !self.may_have_overdue_dead_letters(now_ms);
+        let has_leftovers = self.keeps_leftovers() && self.states.store.alive() > 0;
+        if are_known && !has_leftovers && deletion.advance(&self.states) {
+            // The queue expires again if the request has no effect.
+            self.last_used_ms = now_ms;
+            effects.push(deletion.effect);
+        } else {
+            self.pending_deletion = Some(deletion);
+        }
+    }
+
+    /// Whether messages may still be ready although they have expired or exceed a limit. They wait for a later step
+    /// or for their chunk.
+    fn may_have_overdue_dead_letters(&self, now_ms: u64) -> bool {
+        self.options.dead_letters
+            && (self.has_overdue_messages
+                || self.is_outpaced()
+                || self.due_loading.is_behind(now_ms)
+                || self.states.store.segments().any(|segment| segment.is_loading() && segment.must_be_read()))
+    }
+}

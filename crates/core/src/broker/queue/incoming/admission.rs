@@ -1,0 +1,298 @@
+//! The one sequence of checks for new messages, whichever way they come.
+//!
+//! A [`Gate`] judges each message: first its sequence number, then its ID, then the limits. The order matters. A
+//! repetition of a stored message must be confirmed even if the queue is full, or its publisher would repeat it without
+//! end. A refused message must not use up its ID or number, or its repetition would be dropped as a duplicate.
+//!
+//! The gate changes nothing. A publish stores each run of accepted messages at once (`publishing`). A transaction passes
+//! the gate as a whole, and stores them when it is logged (`commits`).
+//!
+//! [`Way::rules`] is the table of `docs/reference/ways-into-a-queue.md`. Two questions decide a row. Can the sender be
+//! refused and keep the message? Then a tenant's share applies. Does the sender repeat messages whose fate it does not
+//! know? Only then a known ID or sequence number shows a duplicate. A dead letter or a moved message with a known ID may
+//! well be the only copy that is left.
+//!
+//! A migration has no row here: the messages of a predecessor have passed all checks there, and are always stored.
+
+use super::producers::sequence_of;
+use crate::broker::batch::{self, Batch, Message};
+use crate::broker::deduplication::Id;
+use crate::broker::maps::{Map, Set};
+use crate::broker::queue::kinds::TenantShares;
+use crate::broker::queue::store::NameHash;
+use crate::broker::queue::{Queue, SeqRange};
+use crate::broker::seq_set::SeqSet;
+
+/// How messages reach a queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::broker::queue) enum Way {
+    /// From a client. A shovel is a client too, possibly of another broker.
+    Publish,
+    /// From `tx.commit`.
+    Transaction,
+    /// From a `tx.commit` that another place has decided, after this queue had agreed.
+    DecidedTransaction,
+    /// A dead letter, or a message whose delay has ended.
+    DeadLetter,
+    /// A half message that its producer has committed.
+    Commit,
+    /// An operator's move, copy or redrive.
+    Job,
+    /// From a backup. A tenant's share does not apply: it was checked when the messages first arrived, and a tenant may
+    /// have had the queue to itself then.
+    Restore,
+}
+
+/// The fate of a message for which a length limit leaves no room.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::broker::queue) enum WhenFull {
+    /// `x-overflow` decides: it pushes out the oldest message, or is refused.
+    Overflow,
+    /// A message for a full queue is refused, also with `drop-head`, so that no message is lost.
+    Refuse,
+    /// A message for a full queue is stored. With `drop-head` it pushes out the oldest message.
+    Store,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(in crate::broker::queue) struct Rules {
+    pub(in crate::broker::queue) when_full: WhenFull,
+    /// With `reject-publish`, a tenant that has more than its share of the limit is refused.
+    pub(in crate::broker::queue) limits_tenants: bool,
+    /// Deduplication and producer sequences drop repeated messages.
+    pub(in crate::broker::queue) drops_duplicates: bool,
+}
+
+impl Way {
+    #[inline]
+    pub(in crate::broker::queue) const fn rules(self) -> Rules {
+        let (when_full, limits_tenants, drops_duplicates) = match self {
+            Self::Publish | Self::Transaction => (WhenFull::Overflow, true, true),
+            Self::DecidedTransaction => (WhenFull::Store, false, true),
+            Self::DeadLetter => (WhenFull::Overflow, false, false),
+            Self::Job => (WhenFull::Refuse, true, false),
+            Self::Restore => (WhenFull::Refuse, false, false),
+            Self::Commit => (WhenFull::Store, false, false),
+        };
+        Rules { when_full, limits_tenants, drops_duplicates }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::broker::queue) enum Verdict {
+    Accepted,
+    RepeatedNumber,
+    /// The queue knows the ID of the message, or that of a half message is pending or resolved. The message's sequence
+    /// number counts as received.
+    RepeatedId,
+    TooManyProducers,
+    Full,
+    /// The tenant of the message has more than its share of the length limit.
+    AboveShare,
+    /// The [`crate::broker::queue::Charges`] of the queue leave no room.
+    NoRoom,
+}
+
+/// The IDs and sequence numbers of accepted messages that are not in the store yet.
+#[derive(Debug, Default)]
+pub(in crate::broker::queue) struct Claims {
+    /// For each ID, whether its message is durable.
+    ids: Map<Id, bool>,
+    half_messages: Set<NameHash>,
+    numbers: Map<Box<[u8]>, SeqSet>,
+}
+
+impl Claims {
+    pub(in crate::broker::queue) fn is_empty(&self) -> bool {
+        self.ids.is_empty() && self.half_messages.is_empty() && self.numbers.is_empty()
+    }
+
+    /// Whether a message of the batch repeats a claimed ID or number.
+    pub(in crate::broker::queue) fn are_repeated_in(&self, queue: &Queue, batch: &Batch) -> bool {
+        !self.is_empty()
+            && batch::messages(&batch.records).any(|message| {
+                queue.id_of(&message).is_some_and(|id| self.ids.contains_key(&id))
+                    || sequence_of(&message).is_ok_and(|(name, number)| self.has_number(name, number))
+                    || !self.half_messages.is_empty()
+                        && NameHash::of(&message).is_some_and(|hash| self.half_messages.contains(&hash))
+            })
+    }
+
+    fn has_number(&self, producer: &[u8], number: u64) -> bool {
+        self.numbers.get(producer).is_some_and(|numbers| numbers.contains(number, number + 1))
+    }
+}
+
+/// Judges consecutive messages as if it had stored those that it accepts.
+pub(in crate::broker::queue) struct Gate<'q> {
+    queue: &'q Queue,
+    rules: Rules,
+    now_ms: u64,
+    /// Messages that the same transaction removes.
+    settled: &'q [SeqRange],
+    /// The number and body size of the messages that count towards the limits; `None` if no limit applies.
+    usage: Option<(u64, u64)>,
+    shares: Option<TenantShares<'q>>,
+    /// See [`crate::broker::queue::Charges::room_bytes`].
+    room_bytes: u64,
+    /// The number of further producers that the queue can take.
+    producer_room: u64,
+    claims: Claims,
+}
+
+impl Queue {
+    /// Whether a gate could do anything but accept.
+    #[inline]
+    pub(in crate::broker::queue) fn has_checks(&self, way: Way) -> bool {
+        self.options.drops_duplicates() || self.may_refuse(way) || self.states.limits().charges().is_some()
+    }
+
+    /// Whether a length limit can refuse messages that come this way.
+    #[inline]
+    fn may_refuse(&self, way: Way) -> bool {
+        match way.rules().when_full {
+            WhenFull::Overflow => self.states.limits().may_reject(),
+            WhenFull::Refuse => {
+                self.options.max_length.or(self.options.max_length_bytes).is_some()
+                    && !self.options.is_stream()
+            }
+            WhenFull::Store => false,
+        }
+    }
+
+    /// `producers_max` is the result of [`Self::make_room_for_producers`].
+    pub(in crate::broker::queue) fn gate<'q>(
+        &'q self,
+        way: Way,
+        producers_max: u64,
+        settled: &'q [SeqRange],
+        now_ms: u64,
+    ) -> Gate<'q> {
+        let (rules, may_reject) = (way.rules(), self.states.limits().may_reject());
+        let usage = self.may_refuse(way).then(|| match may_reject {
+            true => {
+                let ((count, bytes), charged) =
+                    (self.states.usage_with_reservations(), self.charged_dead_letters());
+                (count.saturating_add(charged.messages), bytes.saturating_add(charged.bytes))
+            }
+            // With `drop-head` an estimate that is too low would lose messages. So the queue counts as full while some
+            // of them are not counted or still migrating.
+            false => self
+                .states
+                .usage_with_claims()
+                .filter(|_| !self.options.awaits_older_messages())
+                .unwrap_or((u64::MAX, u64::MAX)),
+        });
+        let tenants =
+            self.kind.tenants().filter(|_| rules.limits_tenants && may_reject).zip(self.options.max_length);
+        let shares = tenants.map(|(tenants, limit)| tenants.shares(&self.states, limit));
+        let producer_room = producers_max.saturating_sub(self.states.store.tables().producers().count());
+        Gate {
+            queue: self,
+            rules,
+            now_ms,
+            settled,
+            usage,
+            shares,
+            room_bytes: self.room_bytes(),
+            producer_room,
+            claims: Claims::default(),
+        }
+    }
+}
+
+impl Gate<'_> {
+    /// Removes the longest run from the start of `rest` whose messages get the same verdict. The gate has then also
+    /// seen the message after it, so the next run needs a new one.
+    pub(in crate::broker::queue) fn split_run(mut self, rest: &mut Batch) -> (Batch, Verdict) {
+        let mut first = None;
+        let run = rest.split_while(|message| {
+            let verdict = self.judge(message);
+            *first.get_or_insert(verdict) == verdict
+        });
+        (run, first.unwrap_or(Verdict::Accepted))
+    }
+
+    pub(in crate::broker::queue) fn into_claims(self) -> Claims {
+        self.claims
+    }
+
+    pub(in crate::broker::queue) fn judge(&mut self, message: &Message<'_>) -> Verdict {
+        let (queue, options) = (self.queue, &self.queue.options);
+        let checks_numbers = self.rules.drops_duplicates && options.settings().producers.is_some();
+        let sequence = checks_numbers.then(|| sequence_of(message).ok()).flatten();
+        if let Some(verdict) = sequence.and_then(|(name, number)| self.judge_number(message, name, number)) {
+            return verdict;
+        }
+        let id = self.rules.drops_duplicates.then(|| queue.id_of(message)).flatten();
+        // The first resolution of a half message is final, so a second one with its ID could never be resolved. That is
+        // also true if an operator brings it.
+        let half = options.settings().transactions.as_ref().and_then(|_| NameHash::of(message));
+        let is_repeated_half =
+            |hash| self.claims.half_messages.contains(&hash) || queue.knows_half_message(hash);
+        let is_durable = options.durable && message.persistent;
+        let verdict = if id.as_ref().is_some_and(|id| self.is_repeated_id(message, id, is_durable))
+            || half.is_some_and(is_repeated_half)
+        {
+            Verdict::RepeatedId
+        } else if self.room_bytes == 0 {
+            Verdict::NoRoom
+        } else {
+            self.judge_limits(message)
+        };
+        if verdict == Verdict::Accepted {
+            self.room_bytes = self.room_bytes.saturating_sub(message.length() as u64);
+            self.claims.ids.extend(id.map(|id| (id, is_durable)));
+            self.claims.half_messages.extend(half);
+        }
+        if let Some((name, number)) =
+            sequence.filter(|_| matches!(verdict, Verdict::Accepted | Verdict::RepeatedId))
+        {
+            self.claim_number(name, number);
+        }
+        verdict
+    }
+
+    fn judge_number(&self, message: &Message<'_>, name: &[u8], number: u64) -> Option<Verdict> {
+        if self.claims.has_number(name, number) || self.queue.has_number(name, number) {
+            return (!self.queue.options.is_returning(message)).then_some(Verdict::RepeatedNumber);
+        }
+        let has_no_room = self.producer_room == 0 && self.rules.when_full != WhenFull::Store;
+        (has_no_room && self.is_new_producer(name)).then_some(Verdict::TooManyProducers)
+    }
+
+    fn is_new_producer(&self, name: &[u8]) -> bool {
+        !self.claims.numbers.contains_key(name)
+            && self.queue.states.store.tables().producers().get(name).is_none()
+    }
+
+    fn claim_number(&mut self, name: &[u8], number: u64) {
+        if let Some(numbers) = self.claims.numbers.get_mut(name) {
+            return numbers.insert(number, number + 1);
+        }
+        self.producer_room = self.producer_room.saturating_sub(self.is_new_producer(name).into());
+        self.claims.numbers.entry(name.into()).or_default().insert(number, number + 1);
+    }
+
+    /// A persistent message is no duplicate of a transient one: its confirm promises that it survives a restart, which
+    /// the first copy would not.
+    fn is_repeated_id(&self, message: &Message<'_>, id: &Id, is_durable: bool) -> bool {
+        let first =
+            self.claims.ids.get(id).copied().or_else(|| self.queue.find_id(id, self.settled, self.now_ms));
+        first.is_some_and(|is_first_durable| is_first_durable || !is_durable)
+            && !self.queue.options.is_returning(message)
+    }
+
+    fn judge_limits(&mut self, message: &Message<'_>) -> Verdict {
+        let Some((count, bytes)) = self.usage else { return Verdict::Accepted };
+        let with_message = (count.saturating_add(1), bytes.saturating_add(message.body.len() as u64));
+        if self.queue.states.limits().exceeded_by(with_message.0, with_message.1) {
+            return Verdict::Full;
+        }
+        if self.shares.as_mut().is_some_and(|shares| !shares.take(message)) {
+            return Verdict::AboveShare;
+        }
+        self.usage = Some(with_message);
+        Verdict::Accepted
+    }
+}

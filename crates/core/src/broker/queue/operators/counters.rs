@@ -1,0 +1,73 @@
+//! Counters of a queue, updated once per batch.
+
+use crate::broker::counts::MessageCounts;
+use crate::broker::queue::MostRequeued;
+
+/// Time over which consumer capacity is measured.
+const WINDOW_MS: u64 = 5_000;
+
+/// Message counters and consumer capacity since the queue was created or recovered.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::broker::queue) struct Counters {
+    pub(in crate::broker::queue) messages: MessageCounts,
+    /// Time of the last activity, Unix milliseconds.
+    pub(in crate::broker::queue) active_ms: u64,
+    pub(in crate::broker::queue) most_requeued: Option<MostRequeued>,
+    /// Start of the measuring window, and the time in it during which a consumer could receive messages.
+    window_start_ms: u64,
+    ready_ms: u64,
+    /// Set while a consumer can receive messages.
+    ready_since_ms: Option<u64>,
+    /// Consumer capacity in the previous window.
+    previous_capacity: f32,
+}
+
+impl Counters {
+    /// Records after a command whether a consumer can receive messages.
+    #[inline]
+    pub(in crate::broker::queue) fn record(&mut self, is_ready: bool, now_ms: u64) {
+        self.active_ms = now_ms;
+        if is_ready != self.ready_since_ms.is_some() {
+            self.ready_ms = self.ready_ms_at(now_ms);
+            self.ready_since_ms = is_ready.then_some(now_ms);
+        }
+        if now_ms >= self.window_start_ms + WINDOW_MS {
+            self.previous_capacity = self.capacity_at(now_ms);
+            (self.window_start_ms, self.ready_ms) = (now_ms, 0);
+            self.ready_since_ms = self.ready_since_ms.map(|_| now_ms);
+        }
+    }
+
+    fn ready_ms_at(&self, now_ms: u64) -> u64 {
+        let since_ms = self.ready_since_ms.map_or(now_ms, |since_ms| since_ms.max(self.window_start_ms));
+        self.ready_ms + now_ms.saturating_sub(since_ms)
+    }
+
+    /// Returns the fraction of time in which a consumer could receive messages.
+    #[expect(clippy::cast_precision_loss, reason = "a window has few milliseconds")]
+    pub(in crate::broker::queue) fn capacity_at(&self, now_ms: u64) -> f32 {
+        let window_ms = now_ms.saturating_sub(self.window_start_ms);
+        if window_ms < WINDOW_MS / 5 && self.window_start_ms > 0 {
+            return self.previous_capacity;
+        }
+        if window_ms == 0 { 0.0 } else { (self.ready_ms_at(now_ms) as f32 / window_ms as f32).min(1.0) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn consumer_capacity_is_the_fraction_of_time_with_capacity() {
+        let mut counters = Counters::default();
+        counters.record(true, 10_000);
+        counters.record(false, 12_000);
+        assert!((counters.capacity_at(14_000) - 0.5).abs() < 0.01, "{}", counters.capacity_at(14_000));
+        counters.record(true, 15_000);
+        assert!((counters.previous_capacity - 0.4).abs() < 0.01, "{}", counters.previous_capacity);
+        counters.record(true, 20_000);
+        assert!((counters.previous_capacity - 1.0).abs() < 0.01, "{}", counters.previous_capacity);
+        assert_eq!(counters.active_ms, 20_000);
+    }
+}

@@ -1,0 +1,166 @@
+//! Requests of operators for the features of a queue, and their execution. They travel between nodes as JSON.
+
+use bytes::Bytes;
+
+use serde::{Deserialize, Serialize};
+
+use crate::broker::arguments::StreamStart;
+use crate::broker::named::{Action, Resolution};
+use crate::broker::queue::{Effect, FeatureStats, GroupInfo, OffsetInfo, ProducerInfo, Queue, TenantInfo};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Operation {
+    Statistics,
+    /// Find the message numbers that a search for this arrival time and tenant must examine.
+    Locate {
+        since_ms: Option<u64>,
+        tenant: Option<String>,
+    },
+    Offsets,
+    /// Store or delete the offset of a named consumer. A time is rounded down to the start of its segment.
+    SetOffset(String, Option<StreamStart>),
+    /// List up to this number of groups, those with most parked messages first.
+    Groups(usize),
+    /// List up to this number of tenants, those with most ready messages first.
+    Tenants(usize),
+    /// List up to this number of producers, those with most missing numbers first.
+    Producers(usize),
+    Producer(String),
+    ForgetProducer(String),
+    /// End the retry delays of the messages with these numbers.
+    ReleaseRetries(Vec<u64>),
+    /// Remove the delayed messages with this ID.
+    Cancel(String),
+    Commit(String),
+    Rollback(String),
+    /// Give the delayed messages with this ID a new delay in milliseconds.
+    Reschedule(String, u64),
+    /// Send a check for the half message with this ID.
+    Check(String),
+    /// A job is about to move these delayed messages, which it has claimed. It must wait for the result.
+    PrepareMove(Vec<u64>),
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum OperationResult {
+    /// This number of messages or entries has changed.
+    Done(u64),
+    NotFound,
+    /// The current state does not allow the operation, for this reason.
+    Conflict(String),
+    /// The operation must be repeated with the records of these messages, because they may be on disk.
+    NeedsRecords(Vec<u64>),
+    Range(std::ops::Range<u64>),
+    Statistics(Box<FeatureStats>),
+    Offsets(Vec<OffsetInfo>),
+    Groups(Vec<GroupInfo>),
+    Tenants(Vec<TenantInfo>),
+    Producers(Vec<ProducerInfo>),
+}
+
+impl Queue {
+    /// Executes an operation and appends its effects. `records` answer [`OperationResult::NeedsRecords`].
+    /// `to_unix_ms` converts the times in the result.
+    pub fn operate(
+        &mut self,
+        operation: Operation,
+        records: Vec<(u64, Bytes)>,
+        now_ms: u64,
+        to_unix_ms: &dyn Fn(u64) -> u64,
+        effects: &mut Vec<Effect>,
+    ) -> OperationResult {
+        let result = self.answer(now_ms, effects, |queue, effects| {
+            queue.execute_operation(operation, records, now_ms, to_unix_ms, effects)
+        });
+        result.unwrap_or(OperationResult::NotFound)
+    }
+
+    fn execute_operation(
+        &mut self,
+        operation: Operation,
+        records: Vec<(u64, Bytes)>,
+        now_ms: u64,
+        to_unix_ms: &dyn Fn(u64) -> u64,
+        effects: &mut Vec<Effect>,
+    ) -> Option<OperationResult> {
+        use OperationResult as Result;
+        Some(match operation {
+            Operation::Statistics => Result::Statistics(self.feature_stats(now_ms, to_unix_ms)?),
+            Operation::Locate { since_ms, tenant } => {
+                let all = since_ms.map_or(0, |since_ms| self.first_offset_since(since_ms))..u64::MAX;
+                let of_tenant = tenant.and_then(|name| self.kind.tenants()?.seqs_of(&self.states, &name));
+                Result::Range(of_tenant.unwrap_or(all))
+            }
+            Operation::Offsets => Result::Offsets(self.stream_offsets(now_ms)?),
+            Operation::SetOffset(name, start) => self.set_offset(name, start, now_ms)?,
+            Operation::Groups(count) => Result::Groups(self.kind.groups()?.list(count, to_unix_ms)),
+            Operation::Tenants(count) => {
+                Result::Tenants(self.kind.tenants()?.list(&self.states, count, now_ms))
+            }
+            Operation::Producers(count) => Result::Producers(self.list_producers(count, now_ms, to_unix_ms)?),
+            Operation::Producer(name) => {
+                Result::Producers(vec![self.describe_producer(name.as_bytes(), now_ms, to_unix_ms)?])
+            }
+            Operation::ForgetProducer(name) => {
+                self.forget_producer(name.into()).then_some(Result::Done(1))?
+            }
+            Operation::ReleaseRetries(seqs) => Result::Done(
+                seqs.into_iter().filter(|seq| self.states.shorten_retry(*seq, now_ms)).count() as u64,
+            ),
+            Operation::Cancel(id) => self.request_by_operator(Action::Cancel, id, now_ms, effects),
+            Operation::Commit(id) => {
+                self.request_by_operator(Action::Resolve(Resolution::Commit), id, now_ms, effects)
+            }
+            Operation::Rollback(id) => {
+                self.request_by_operator(Action::Resolve(Resolution::Rollback), id, now_ms, effects)
+            }
+            Operation::Reschedule(id, _) | Operation::Check(id) if records.is_empty() => {
+                self.find_waiting(&id)
+            }
+            Operation::Reschedule(_, delay_ms) => {
+                let waiting = records
+                    .iter()
+                    .filter(|(seq, record)| self.reschedule(*seq, record, delay_ms, now_ms, effects));
+                Result::Done(waiting.count() as u64)
+            }
+            Operation::Check(_) => self.check_now(records, effects),
+            Operation::PrepareMove(seqs) => self.prepare_move(seqs),
+        })
+    }
+}
+
+/// Returns the `count` items with the lowest keys, in order. There may be a million others.
+pub(in crate::broker::queue) fn first_by_key<T, K: Ord>(
+    items: impl Iterator<Item = T>,
+    count: usize,
+    key: impl Fn(&T) -> K,
+) -> Vec<T> {
+    // No item from this key on is among the first ones.
+    let (mut first, mut end) = (Vec::new(), None);
+    items.for_each(|item| {
+        if end.as_ref().is_none_or(|end| key(&item) < *end) {
+            first.push(item);
+            if first.len() / 2 > count {
+                end = Some(key(first.select_nth_unstable_by_key(count, &key).1));
+                first.truncate(count);
+            }
+        }
+    });
+    first.sort_unstable_by_key(key);
+    first.truncate(count);
+    first
+}
+
+#[cfg(test)]
+proptest::proptest! {
+    #[test]
+    fn the_first_items_are_those_of_a_sorted_list(
+        mut items in proptest::collection::vec(0..50u8, 0..200),
+        count in 0..30usize,
+    ) {
+        let first = first_by_key(items.iter().copied(), count, |item| *item);
+        items.sort_unstable();
+        items.truncate(count);
+        assert_eq!(first, items);
+    }
+}

@@ -1,0 +1,265 @@
+//! The work of a connection that ordinary messages do not cause: methods, timeouts, alarms, back-pressure, statistics, closing.
+//!
+//! A turn includes the upkeep in three cases:
+//!
+//! - Something unusual has happened: any method or input of the mailbox except publishes, settlements, deliveries and
+//!   confirms.
+//! - The last upkeep has left something unfinished ([`Client::has_unfinished_work`]).
+//! - The one deadline has passed that the last upkeep has stored. Messages only move timeouts further away, so it may be
+//!   early but is never late.
+//!
+//! A new feature adds its step and its timeout here, and costs the other turns nothing. Debug builds check in each turn
+//! that no upkeep was forgotten.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use warren_core::protocol::error::{AmqpError, MethodId};
+use warren_core::protocol::inbound::{InboundError, Input};
+
+use super::session::Session;
+use super::{Client, IDLE_AFTER_MS, READ_BYTES_MIN, block};
+use crate::base::shared::shutdown_error;
+
+/// After this time, output is written before further requests are handled.
+const HANDLING_TIME_MAX_MS: u64 = 1000;
+
+/// An input whose handling may have to wait.
+pub(super) enum Deferred {
+    Input(Input<'static>),
+    Invalid(InboundError),
+    /// A publish or settlement on this channel has failed.
+    Failed(u16, AmqpError, MethodId),
+}
+
+/// The step that follows an upkeep.
+enum Next {
+    Wait,
+    /// Work is left that would not wake the task.
+    Turn,
+    /// The connection has ended for this reason.
+    End(String),
+}
+
+impl Client {
+    #[inline]
+    pub(super) fn is_upkeep_due(&self) -> bool {
+        let context = &self.session.context;
+        let at_ms = self.upkeep_at_ms.unwrap_or(u64::MAX);
+        let is_due = self.session.needs_upkeep
+            || at_ms <= context.steady_ms
+            || context.output.has_bytes()
+            || context.output.is_full_of_held_returns()
+            || context.counters.is_report_due(context.now_ms);
+        debug_assert!(is_due || !self.has_unfinished_work(), "work has begun without an upkeep");
+        is_due
+    }
+
+    /// Whether each turn must check if the connection can continue.
+    fn has_unfinished_work(&self) -> bool {
+        let session = &self.session;
+        !session.connection.is_running()
+            || !session.may_read()
+            || self.has_unhandled_inputs
+            || session.context.output.has_bytes()
+            || session.block.is_affected()
+            || session.publisher.has_unverified()
+            || session.ack_timeouts.has_request()
+            || session.budget.is_used()
+            || !self.usage().is_empty()
+    }
+
+    /// Completes a turn that needs the upkeep, and prepares the next one. Returns the reason if the connection has ended.
+    pub(super) async fn keep_up(&mut self) -> Option<String> {
+        if self.deferred.is_some() {
+            self.handle_deferred().await;
+            self.finish_turn();
+        }
+        match self.do_due_work().await {
+            Next::End(reason) => return Some(reason),
+            Next::Wait if self.session.needs_upkeep => self.wait().await,
+            Next::Wait | Next::Turn => {}
+        }
+        tokio::task::consume_budget().await;
+        if self.session.needs_upkeep {
+            self.resume().await;
+        }
+        None
+    }
+
+    /// Handles the deferred input, and continues with those behind it.
+    pub(super) async fn handle_deferred(&mut self) {
+        let until_ms = self.session.context.now_ms + HANDLING_TIME_MAX_MS;
+        while let Some(deferred) = self.deferred.take() {
+            match *deferred {
+                Deferred::Input(input) => {
+                    if let Some(frame_max) = self.session.handle_owned(input).await {
+                        self.inbound.set_frame_max(frame_max);
+                    }
+                }
+                Deferred::Invalid(error) => {
+                    self.session.close_for_inbound_error(&error).await;
+                    self.session.release_if_failed().await;
+                }
+                Deferred::Failed(channel, error, cause) => {
+                    self.session.close_with_error(channel, &error, cause).await;
+                }
+            }
+            if self.session.context.now_ms < until_ms {
+                self.handle_inputs();
+            } else {
+                self.finish_inputs();
+                self.has_unhandled_inputs = true;
+            }
+        }
+    }
+
+    /// Waits like a turn, and also for room in the socket and in full receivers.
+    async fn wait(&mut self) {
+        let mut capacity = pin!(self.session.publisher.capacity_available(&self.session.context));
+        poll_fn(|cx| {
+            if self.poll_work(cx).is_ready() || capacity.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(());
+            }
+            let output = &mut self.session.context.output;
+            let writable =
+                if output.wants_to_write() { self.socket.poll_write_ready(cx) } else { Poll::Pending };
+            writable.map(|result| result.unwrap_or_else(|_| output.mark_broken()))
+        })
+        .await;
+    }
+
+    /// Before a read: ends the waits whose reasons have passed, and handles the input that they have kept back.
+    async fn resume(&mut self) {
+        let Session { publisher, context, .. } = &mut self.session;
+        context.read_clock();
+        publisher.check_tracing(context);
+        publisher.check_backpressure(context);
+        self.check_block().await;
+        self.update_budget().await;
+        let has_bytes = self.consumed < self.read.len();
+        if !(has_bytes || self.has_unhandled_inputs || self.session.block.is_holding())
+            || !self.session.may_read()
+        {
+            return;
+        }
+        if has_bytes && self.session.context.now_ms < self.takes_turns_until_ms {
+            self.wait_for_routing_turn().await;
+        }
+        self.session.publisher.begin_turn(&self.session.context);
+        if self.session.handle_held().await {
+            self.handle_inputs();
+            self.handle_deferred().await;
+        }
+    }
+
+    /// Waits behind the other connections with expensive routing, and then until all other tasks have run. If all
+    /// these connections were ready to run, other users would wait for each of them.
+    async fn wait_for_routing_turn(&mut self) {
+        let permit = self.session.context.clients.routing_turns.acquire().await;
+        tokio::task::yield_now().await;
+        // The permit is not kept during the turn, which may wait for other things.
+        drop(permit);
+        self.session.refresh_time();
+    }
+
+    /// At the end of a turn: does all that is due, and plans the next upkeep.
+    async fn do_due_work(&mut self) -> Next {
+        self.session.needs_upkeep = true;
+        self.session.close_if_forced().await;
+        self.session.close_if_token_expired().await;
+        self.continue_commit().await;
+        self.drop_incomplete_if_closed();
+        let Session { context, connection, publisher, block, .. } = &mut self.session;
+        if publisher.verify(context) {
+            block.block_for_missing_majority(context, connection);
+        }
+        self.session.check_timeouts();
+        self.session.check_deliveries().await;
+        self.session.migrate_consumers().await;
+        if self.session.was_closed_by_client
+            && !self.session.connection.is_closed()
+            && !self.answer_close().await
+        {
+            return Next::End("the connection ended while its messages were in flight".to_owned());
+        }
+        self.session.flush(&mut self.socket);
+        if self.session.ack_timeouts.has_request() && !self.has_unread_input() {
+            self.session.ack_timeouts.answer_request(self.session.context.now_ms);
+        }
+        if self.session.context.counters.is_report_due(self.session.context.now_ms) {
+            self.session.report_counters();
+        }
+        if let Some(reason) = self.session.end_reason(self.is_socket_ended) {
+            return Next::End(reason);
+        }
+        if !self.is_stop_sent && self.session.context.shared.is_stopping() {
+            self.is_stop_sent = true;
+            // The node waits only for connections that are not released, and this one still has output.
+            self.session.close_connection(&shutdown_error(), (0, 0)).await;
+            return Next::Turn;
+        }
+        // Some of the steps above handle the mailbox while they wait.
+        if self.session.must_close() {
+            return Next::Turn;
+        }
+        if self.session.may_read() && std::mem::take(&mut self.has_unhandled_inputs) {
+            // After expensive routing, the next turn begins with a yield.
+            if !self.session.publisher.is_turn_over() {
+                tokio::task::yield_now().await;
+            }
+            return Next::Turn;
+        }
+        self.release_buffers();
+        let idle_at_ms = (!self.has_released_buffers).then_some(self.active_ms + IDLE_AFTER_MS);
+        self.upkeep_at_ms = self.session.next_timeout_ms(idle_at_ms);
+        self.session.needs_upkeep = self.has_unfinished_work();
+        Next::Wait
+    }
+
+    /// Writes `connection.close-ok` when all earlier publishes have their results. Returns false if the client leaves or
+    /// the node stops before.
+    ///
+    /// Clients without confirms take `close-ok` to mean that their messages are stored. Those for a group without a
+    /// majority are only in the memory of this node, and its restart would lose them. The mailboxes of local queues need
+    /// no wait, because a stop empties them. `cluster::passing_states` tests this.
+    async fn answer_close(&mut self) -> bool {
+        if let Some(mut answered) = self.session.publisher.await_remote(&self.session.context) {
+            self.session.flush(&mut self.socket);
+            let interval = Duration::from_millis(block::CHECK_INTERVAL_MS);
+            while tokio::time::timeout(interval, &mut answered).await.is_err() {
+                if self.session.context.shared.is_stopping() || self.socket.is_half_closed().await {
+                    return false;
+                }
+            }
+            self.session.refresh_time();
+        }
+        let Session { connection, context, .. } = &mut self.session;
+        connection.close_ok(&mut context.output.frames);
+        context.output.frames.seal();
+        true
+    }
+
+    /// Whether the client has sent something that this task will handle soon. An advance of the time waits for it:
+    /// a test that publishes without a confirm and then skips an hour expects its message to be an hour old.
+    fn has_unread_input(&self) -> bool {
+        self.session.may_read() && (self.has_unhandled_inputs || self.socket.has_unread_bytes())
+    }
+
+    /// Frees the buffers of an idle connection, except those that hold bytes.
+    fn release_buffers(&mut self) {
+        if self.has_released_buffers || self.session.context.now_ms < self.active_ms + IDLE_AFTER_MS {
+            return;
+        }
+        self.has_released_buffers = true;
+        if self.consumed == self.read.len() {
+            self.read = Vec::new();
+            (self.consumed, self.read_bytes) = (0, READ_BYTES_MIN);
+        }
+        self.socket.release_buffers();
+        self.inbound.release_memory();
+        self.session.release_buffers();
+    }
+}

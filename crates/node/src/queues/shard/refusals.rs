@@ -1,0 +1,98 @@
+//! Messages that a full queue refuses: they get a nack, return to their sources, or become dead letters.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use warren_core::broker::arguments::Overflow;
+use warren_core::broker::batch;
+use warren_core::broker::ids::QueueId;
+use warren_core::broker::queue::DeathReason;
+use warren_core::broker::topology::QueueEntry;
+use warren_core::broker::undeliverable::Reason;
+
+use super::pending_transfers::PendingTransfer;
+use super::{Shard, Slot, undeliverable};
+use crate::base::requests::{PublishSource, ReplyTo};
+use crate::base::ticket::Ticket;
+
+impl Shard {
+    /// Handles messages that a full queue has refused. It dead-letters them if its overflow mode asks for it.
+    /// Otherwise their publishers get a nack, and dead letters return to their sources. That is also so if its charges
+    /// have left no room, because the dead letters would use the storage that was refused.
+    pub(super) fn refuse(
+        &mut self,
+        id: QueueId,
+        runs: Vec<Bytes>,
+        source: PublishSource,
+        has_no_room: bool,
+        reply_to: ReplyTo,
+        now_ms: u64,
+    ) {
+        let tickets = match reply_to {
+            ReplyTo::Tickets(tickets) if source.is_final() => tickets,
+            reply_to => {
+                self.log.reject(reply_to);
+                Vec::new()
+            }
+        };
+        let passes_on = |slot: &&Slot| {
+            slot.entry.settings.overflow == Overflow::RejectPublishDlx
+                && slot.entry.settings.dead_letter_exchange.is_some()
+                && !source.is_operator()
+                && !has_no_room
+        };
+        let records = runs.into_iter().flat_map(batch::split_records);
+        let Some(queue) =
+            self.slots.get(&id).map(Box::as_ref).filter(passes_on).map(|slot| Arc::clone(&slot.entry))
+        else {
+            let returned =
+                tickets.into_iter().zip(records).filter_map(|(ticket, record)| Some((ticket?, record)));
+            return returned.for_each(|(ticket, record)| ticket.refuse(id, record));
+        };
+        let mut tickets = tickets.into_iter();
+        for record in records {
+            // A dead letter stays in its source until the next targets have stored it.
+            let ticket = tickets.next().flatten().inspect(|ticket| ticket.mark_passed_on());
+            // Routing each of many copies that will fail anyway would delay all other queues of the shard.
+            let is_excess = batch::copies(&record) > 1
+                && self.transfers.pending.refused_bytes() + size_of::<PendingTransfer>() + record.len()
+                    > self.shared.config.limits.mailbox_bytes;
+            if let Some(ticket) = ticket.clone().filter(|_| is_excess) {
+                self.fail_refused(&queue, record, Reason::TooManyCopies, ticket);
+                continue;
+            }
+            let (source, reason) = (Arc::clone(&queue), DeathReason::MaxLength);
+            self.transfers.pending.push(PendingTransfer { source, reason, record, ticket, seq: None });
+            // No queue has these messages, so their memory is limited. Above the limit they are transferred now.
+            while self.has_too_many_refused() {
+                self.transfer_next(now_ms);
+            }
+        }
+    }
+
+    /// Ends a dead letter that a full queue cannot pass on. It returns to its source if that keeps it, for example
+    /// because it has promised at-least-once. Others end here, because returning many copies would delay the shard.
+    ///
+    /// The ticket of a dead letter from another node or group has no sender. Only its source knows whether to keep it, so
+    /// it always returns. If it ended here, the source would take it for stored, and remove the last copy.
+    pub(super) fn fail_refused(
+        &mut self,
+        queue: &Arc<QueueEntry>,
+        record: Bytes,
+        reason: Reason,
+        ticket: Arc<Ticket>,
+    ) {
+        let is_persistent = batch::summarize(&record).is_some_and(|summary| summary.persistent);
+        let is_kept =
+            |sender: &QueueEntry| undeliverable::is_kept(&self.shared, sender, &ticket, is_persistent);
+        if ticket.sender().is_none_or(is_kept) {
+            ticket.refuse(queue.id, record);
+        } else {
+            self.transfers.undeliverable.give_up(&self.shared, queue, reason, &ticket);
+        }
+    }
+
+    pub(super) fn has_too_many_refused(&self) -> bool {
+        self.transfers.pending.refused_bytes() > self.shared.config.limits.mailbox_bytes
+    }
+}
