@@ -8,6 +8,8 @@ WORKDIR /source
 COPY . .
 # Shown by `warren --version`.
 ARG WARREN_COMMIT
+# 1 for profile-guided optimisation, which doubles the time of the build.
+ARG WARREN_PGO
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/root/.cache/warren \
     scripts/package /packages

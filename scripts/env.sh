@@ -101,6 +101,9 @@ build_warren() {
     cargo build --profile "$WARREN_PROFILE" --locked --package warren "$@"
 }
 
+# Prints the path of the program that brokers are started from: the built one, unless scripts/bench was given another.
+broker_program() { echo "${WARREN_BENCH_BIN:-$CARGO_TARGET_DIR/$WARREN_PROFILE/warren}"; }
+
 # Prints the number of cores that this process may use.
 count_cores() { nproc 2>/dev/null || getconf _NPROCESSORS_ONLN; }
 
@@ -171,7 +174,7 @@ run_biome() {
 # (the process ID), address and management. Further arguments are a command that executes the broker, such as taskset.
 start_broker() {
     : >"$1/broker.log"
-    "${@:2}" "$CARGO_TARGET_DIR/$WARREN_PROFILE/warren" server --bind 127.0.0.1:0 --management-bind 127.0.0.1:0 \
+    "${@:2}" "$(broker_program)" server --bind 127.0.0.1:0 --management-bind 127.0.0.1:0 \
         --metrics-bind 127.0.0.1:0 --data-dir "$1/data" --log warn \
         >"$1/broker.log" 2>&1 &
     broker=$!
