@@ -9,7 +9,7 @@
 //! ```
 //!
 //! A reference never leaves its segment, so segments are released and salvaged as without pieces. If the segment ends
-//! before the record has arrived, that contains its body like any other.
+//! before the record has arrived, the record contains its whole body, like any other.
 #![expect(clippy::disallowed_methods, reason = "the log schedules its own syncs; no time is stored")]
 
 use std::{
@@ -80,7 +80,7 @@ pub struct LogWriter {
     /// The damaged parts that recovery has skipped. The writer takes and overwrites them before its first append.
     skipped: SkippedParts,
     large_bodies: VecDeque<LargeBody>,
-    /// How far the first of them is written.
+    /// How far the first large body is written.
     progress: Option<Progress>,
     /// The number of the last body that was written ahead, until its record has arrived or this time has passed.
     awaited_reference: Option<(u64, Instant)>,
@@ -281,7 +281,7 @@ impl LogWriter {
 
     /// Returns `None` if the body is complete, or if its segment has no place for the rest.
     fn write_piece(&mut self, body: &LargeBody) -> Result<Option<Progress>, StorageError> {
-        // A connection that ends does not wait for the pieces.
+        // The segment may have the body already: a connection that ends sends its record without waiting for the pieces.
         if self.active.shared_bodies.contains_key(&body.number) {
             return Ok(None);
         }
