@@ -7,7 +7,7 @@
 //!
 //! - `group`: a member of a group, for the task that runs it; `options`: its options
 //! - `ticks`: the passing of time
-//! - `step`: events: ticks, messages, connections; `work`: the resulting work
+//! - `step`: events: messages, connections; `work`: the resulting work
 //! - `entries`: the group's log on this member; `raft_storage`: the same log for the `raft` crate
 //! - `record`: the group's records in the node's log; `persistent_state`: recovery from them
 //! - `log_writer`: writes these records and waits for their sync

@@ -1,4 +1,4 @@
-//! Events of a member: ticks, messages and changes of connections.
+//! Events of a member: messages and changes of connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 

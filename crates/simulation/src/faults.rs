@@ -34,6 +34,7 @@ pub(crate) struct Faults {
     upgraded: usize,
     /// Number of memory alarms that have begun, once for each node whose publishers they block.
     memory_alarms: usize,
+    paused: BTreeSet<NodeId>,
 }
 
 impl Run {
@@ -51,13 +52,24 @@ impl Run {
                 TrapEffect::HoldUp { ms } if ms <= HARMLESS_MS => {}
                 TrapEffect::HoldUp { ms } => self.model.suffers(Harm::Separation, 1 << node, ms),
                 TrapEffect::StallDisk { ms } => self.model.suffers(Harm::Refusals, 1 << node, ms),
-                TrapEffect::Pause | TrapEffect::Isolate => self.model.suffers(Harm::Separation, 1 << node, 0),
+                TrapEffect::Pause => self.note_pause(node),
+                TrapEffect::Isolate => self.model.suffers(Harm::Separation, 1 << node, 0),
                 TrapEffect::Crash { .. } => self.model.suffers(Harm::End, 1 << node, 0),
             }
         }
         for node in self.expected_nodes().filter(|node| self.machines.is_ending(*node)) {
             self.model.suffers(Harm::End, 1 << node, 0);
         }
+    }
+
+    /// Two paused nodes can be the majority of a group. The other nodes then end their links to its leader, but cannot
+    /// replace it. To that leader, it is they that were cut off.
+    ///
+    /// docs/reference/clusters.md: "The link to the node of a consumer breaks"
+    fn note_pause(&mut self, node: NodeId) {
+        self.faults.paused.insert(node);
+        let nodes = if self.faults.paused.len() > 1 { (1 << self.setup.nodes) - 1 } else { 1 << node };
+        self.model.suffers(Harm::Separation, nodes, 0);
     }
 
     /// Returns what a fault does to which nodes.
@@ -133,6 +145,8 @@ impl Run {
         self.model.suffers(harm, nodes, if let Fault::StallDisk { ms, .. } = fault { ms } else { 0 });
         self.machines.inject(fault);
         match fault {
+            Fault::Pause { node, is_paused: true } => self.note_pause(node),
+            Fault::Pause { node, is_paused: false } => _ = self.faults.paused.remove(&node),
             Fault::Crash { loses_power: true, .. } | Fault::Outage { loses_power: true, .. }
                 if self.setup.limits.is_sync_relaxed =>
             {
@@ -188,6 +202,7 @@ impl Run {
         // A client finds out that a host has lost its power only when it sends something.
         self.connections.iter_mut().for_each(Connection::send_heartbeat);
         self.start_all().await;
+        self.faults.paused.clear();
         self.model.healed();
     }
 
@@ -204,6 +219,7 @@ impl Run {
         self.heal().await;
         self.inject(fault).await;
         self.abandon(self.setup.nodes - 1);
+        self.faults.paused.clear();
         self.model.healed();
     }
 
@@ -218,6 +234,7 @@ impl Run {
             self.notice_faults();
             self.start_all().await;
         }
+        self.faults.paused.clear();
         self.model.healed();
     }
 

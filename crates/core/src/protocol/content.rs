@@ -21,7 +21,7 @@ pub const LARGE_BODY_BYTES: usize = 256 * 1024;
 
 /// Bytes reserved at the beginning of the buffer, where the receiver can add a header without copying the
 /// message.
-pub const LARGE_PUBLISH_HEADROOM: usize = 32;
+pub const LARGE_PUBLISH_HEADROOM: usize = 34;
 
 /// Reserved memory is at most this many times the received bytes. This limits reallocations, and a peer
 /// cannot claim memory by announcing a large body.

@@ -44,7 +44,7 @@ pub enum Input<'a> {
         /// The body size in bytes.
         size: u64,
     },
-    /// A complete publish with a large body.
+    /// A complete publish in a buffer of its own: one with a large body, or a copy from [`Self::into_owned`].
     LargePublish(Box<LargePublish>),
     /// `basic.ack`. `multiple` settles all deliveries up to and including the tag.
     Ack { channel: u16, tag: u64, multiple: bool },

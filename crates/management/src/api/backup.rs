@@ -1,4 +1,4 @@
-//! The requests of `warren backup` and `warren restore`. They keep no state, see `node::admin::message_jobs::backup`.
+//! The requests of `warren backup` and `warren restore`. They keep no state, see `node::admin::messages::backup`.
 
 use axum::Router;
 use axum::extract::rejection::QueryRejection;

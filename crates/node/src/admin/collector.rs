@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use warren_core::broker::ids::METADATA_GROUP;
 use warren_core::broker::queue::ConsumerId;
-use warren_core::broker::topology::QueueEntry;
+use warren_core::broker::topology::{QueueEntry, Topology};
 
 use super::findings::Finding;
 use crate::admin::Admin;
@@ -22,7 +22,7 @@ use crate::base::statistics::model::{
 };
 use crate::base::statistics::queues::{ANSWER_TIMEOUT, own_queue_stats, own_queue_totals};
 use crate::base::statistics::registry::{ExchangeKey, TotalsByType};
-use crate::base::statistics::{ConnectionState, ConsumerRecord, HistoryOf};
+use crate::base::statistics::{ConnectionState, ConsumerRecord, HistoryOf, Statistics};
 use crate::cluster::inputs::{GroupControl, GroupStatus};
 use crate::shovels::status::ShovelStatus;
 
@@ -75,7 +75,7 @@ pub(crate) async fn respond(admin: &Admin, request: StatsRequest) -> StatsRespon
     match request {
         StatsRequest::Queues { vhost, name } => {
             let with_consumers = name.is_some();
-            let queues = declared_queues(shared, vhost.as_deref(), name.as_deref());
+            let queues = declared_queues(&shared.topology(), vhost.as_deref(), name.as_deref());
             let mut stats = own_queue_stats(shared, &queues, with_consumers).await;
             for queue in &mut stats {
                 queue.active_ms = shared.clock.to_unix_ms(queue.active_ms);
@@ -92,7 +92,7 @@ pub(crate) async fn respond(admin: &Admin, request: StatsRequest) -> StatsRespon
         StatsRequest::Tap(spec) => {
             StatsResponse::Tap(shared.events.taps.take(spec, shared.clock.steady_ms()))
         }
-        StatsRequest::Exchanges => StatsResponse::Exchanges(exchange_stats(shared)),
+        StatsRequest::Exchanges => StatsResponse::Exchanges(exchange_stats(&shared.statistics)),
         StatsRequest::Node => StatsResponse::Node(Box::new(node_stats(admin).await)),
         StatsRequest::Vhosts { name } => StatsResponse::Vhosts(vhost_stats(shared, name.as_deref())),
         StatsRequest::History { of, spans } => {
@@ -125,11 +125,10 @@ fn history(shared: &Shared, of: HistoryOf, spans: Spans) -> Option<Series> {
 
 /// Returns declared queues that clients can name, which excludes internal ones.
 pub(crate) fn declared_queues(
-    shared: &Shared,
+    topology: &Topology,
     vhost: Option<&str>,
     name: Option<&str>,
 ) -> Vec<Arc<QueueEntry>> {
-    let topology = shared.topology();
     match (vhost, name) {
         (Some(vhost), Some(name)) => topology.queue(vhost, name).cloned().into_iter().collect(),
         (Some(vhost), None) => topology.queues(vhost),
@@ -160,13 +159,13 @@ pub(super) fn consumer_details(
     wanted.map(|record| record.details(name, now_ms)).collect()
 }
 
-pub(crate) fn exchange_stats(shared: &Shared) -> Vec<ExchangeStats> {
+pub(crate) fn exchange_stats(statistics: &Statistics) -> Vec<ExchangeStats> {
     let stats = |(key, counts): (ExchangeKey, _)| {
-        let rates = shared.statistics.histories().exchange_rates(&key);
-        let unroutable_keys = shared.statistics.unroutable_keys(&key);
+        let rates = statistics.histories().exchange_rates(&key);
+        let unroutable_keys = statistics.unroutable_keys(&key);
         ExchangeStats { vhost: key.0.into(), name: key.1.into(), counts, rates, unroutable_keys }
     };
-    shared.statistics.exchanges().into_iter().map(stats).collect()
+    statistics.exchanges().into_iter().map(stats).collect()
 }
 
 fn vhost_stats(shared: &Shared, only: Option<&str>) -> Vec<VhostStats> {

@@ -46,7 +46,7 @@ pub(crate) async fn answer(admin: Arc<Admin>, request: Opaque) -> AdminResponse 
             admin.shared.current_topology.run_aside(respond).await
         }
         Some(NodeRequest::CloseConnection { id, reason }) => {
-            Opaque::of(&close_own_connection(&admin.shared, id, &reason))
+            Opaque::of(&close_own_connection(&admin.shared.connections, id, &reason))
         }
         Some(NodeRequest::Storage) => Opaque::of(&storage::own_report(&admin)),
         None => return AdminResponse::reject("unknown request; the node runs another version"),

@@ -59,6 +59,8 @@ pub(crate) enum ClientInput {
     },
     /// Changes of the topology became durable.
     MetadataSynced,
+    /// This node knows all declarations again, after a time in which it may have missed some.
+    UpToDate,
     /// Memory is available again: continue receiving the large message.
     ContinueLargeMessage,
     /// The log has written the body of a large message, which can now go to its queues.

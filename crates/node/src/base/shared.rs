@@ -117,6 +117,15 @@ impl Shared {
         self.current_topology.snapshot()
     }
 
+    /// Waits until the topology fulfils a condition, or the node stops.
+    pub(crate) async fn topology_with(&self, condition: impl Fn(&Topology) -> bool) {
+        tokio::select! {
+            biased;
+            () = self.current_topology.until(condition) => {}
+            () = self.stopped() => {}
+        }
+    }
+
     /// Changes the topology without a metadata task.
     #[cfg(test)]
     pub(crate) fn change_topology<T>(&self, change: impl FnOnce(&mut Topology) -> T) -> T {
@@ -385,9 +394,7 @@ impl Shared {
         // Fails if the shutdown has begun already.
         let _ = self.stopping.set(());
         // A client that registers later checks the flag itself.
-        for client in &self.connections.links {
-            client.mailbox.push(ClientInput::Stopping);
-        }
+        self.connections.notify_all(|| ClientInput::Stopping);
     }
 
     pub(crate) fn is_stopping(&self) -> bool {

@@ -18,7 +18,7 @@ use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 
 /// Links to other nodes.
 pub(crate) trait Peers: fmt::Debug + Send + Sync {
-    /// Sends a message. Messages to a node keep their order, except prioritized ones
+    /// Sends a message. Messages with the same [home](PeerMessage::home) keep their order, except prioritized ones
     /// ([`PeerMessage::is_prioritized`]). A message that cannot be sent is dropped, and all tasks are then
     /// notified that the link is down.
     fn send(&self, to: NodeId, message: PeerMessage);

@@ -34,6 +34,9 @@ pub(crate) enum GroupInput {
     Topology {
         changed: Vec<Arc<QueueEntry>>,
         deleted: Vec<QueueId>,
+        /// The metadata index that the node has applied. It travels with the queues, because a group that knew the index
+        /// but not yet the queue would confirm publishes for it as if it had been deleted.
+        index: u64,
     },
     /// Writes the complete state to the cold store. Replies when the data was handed over; [`Self::Flushed`]
     /// follows when it is durable.

@@ -29,10 +29,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use warren_config::Config;
 use warren_core::broker::batch::Role;
 use warren_core::broker::ids::{GroupId, QueueId};
 use warren_core::broker::queue::{BrowseRequest, Queue, RecordLocation, records_in_chunk};
-use warren_core::broker::topology::QueueEntry;
+use warren_core::broker::topology::{QueueEntry, Topology};
 use warren_core::broker::{batch, codec};
 use warren_machine::fs::{Existing, File};
 use warren_machine::{fs, task};
@@ -285,7 +286,7 @@ fn read_parts(file: &mut impl Read) -> io::Result<Vec<Bytes>> {
 
 /// Returns whether rescued messages still wait to be published. Until then the cluster is not complete,
 /// although all replicas may be in sync.
-pub(crate) async fn is_unfinished(shared: &Shared, cluster: &Cluster) -> bool {
+pub(crate) async fn is_unfinished(config: &Config, cluster: &Cluster) -> bool {
     // The flag is read first, because `run` clears it only after it has counted the files. In the other order, both could
     // be read as empty while a rescue begins.
     if !cluster.state.has_diverged.load(Ordering::SeqCst)
@@ -293,7 +294,7 @@ pub(crate) async fn is_unfinished(shared: &Shared, cluster: &Cluster) -> bool {
     {
         return false;
     }
-    list(shared.config.node.data_dir.join(FOLDER)).await.iter().any(|path| is_waiting(path))
+    list(config.node.data_dir.join(FOLDER)).await.iter().any(|path| is_waiting(path))
 }
 
 fn is_waiting(path: &Path) -> bool {
@@ -378,7 +379,8 @@ async fn publish(shared: &Shared, path: &Path) -> io::Result<()> {
         }
         let (mut parts, mut sent) = (parts.into_iter(), Vec::new());
         let mut kept: Vec<_> = parts.by_ref().take(usize::from(target.is_none())).collect();
-        let target = target.get_or_insert_with(|| kept.first().and_then(|header| find_queue(shared, header)));
+        let target = target
+            .get_or_insert_with(|| kept.first().and_then(|header| find_queue(&shared.topology(), header)));
         let mut transfers = TaskTransfers::new(PublishSource::Transfer);
         for record in parts.map(|record| batch::mark_as_duplicates(&record)) {
             if let Some(((message, _), queue)) = batch::read(&record).zip(target.as_ref()) {
@@ -423,9 +425,8 @@ async fn publish(shared: &Shared, path: &Path) -> io::Result<()> {
 }
 
 /// Returns the queue that a file's header names, or one that was declared with its name since.
-fn find_queue(shared: &Shared, header: &[u8]) -> Option<Arc<QueueEntry>> {
+fn find_queue(topology: &Topology, header: &[u8]) -> Option<Arc<QueueEntry>> {
     let (id, vhost, name): Header = codec::decode(VERSION, header).ok()?;
-    let topology = shared.topology();
     let same = topology.queue_by_id(id).filter(|queue| (&*queue.vhost, &*queue.name) == (&*vhost, &*name));
     same.or_else(|| topology.queue(&vhost, &name)).cloned()
 }

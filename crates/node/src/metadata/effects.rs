@@ -114,7 +114,7 @@ impl Effects {
         for (number, group) in (1..).zip(&cluster.groups) {
             // Groups without changes may still wait for the index.
             let (changed, deleted) = by_group.remove(&number).unwrap_or_default();
-            group.push(GroupInput::Topology { changed, deleted });
+            group.push(GroupInput::Topology { changed, deleted, index });
         }
         cluster.set_metadata_index(index);
         cluster.queue_server.push(QueueServerInput::MetadataApplied);

@@ -31,6 +31,7 @@ use super::reply::CommandReplyTo;
 use super::row_log::RowLog;
 use super::snapshot_transfer::Snapshots;
 use super::worker::{Spawn, Worker};
+use crate::base::inputs::ClientInput;
 use crate::base::inputs::MetadataInput;
 use crate::base::requests::PendingResponse;
 use crate::base::shared::Shared;
@@ -239,7 +240,14 @@ impl MetadataGroup {
         let leader = self.leader();
         let is_applying = self.execution.as_ref().is_some_and(|it| !it.is_overdue(self.now_ms));
         self.cluster.state.set_applying(is_applying);
+        let lease_end_ms = self.cluster.state.up_to_date_until_ms();
         self.propagation.round(&self.raft.group, &self.state, leader, is_applying, self.now_ms);
+        // The clock is read after the renewal: a connection may have seen the old lease end during this round.
+        if lease_end_ms < self.cluster.state.up_to_date_until_ms()
+            && lease_end_ms <= self.shared.clock.now_ms()
+        {
+            self.shared.connections.notify_all(|| ClientInput::UpToDate);
+        }
         self.row_log.close_batch();
         self.row_log.store_synced();
         self.raft.release_log();

@@ -84,8 +84,8 @@ impl CleanStop {
     }
 }
 
-/// Returns a function that reads the batches of a record in the node's log. Messages that several queues share are not
-/// in its payload.
+/// Returns a function that reads the batches of a record in the node's log. Large messages, and those that several
+/// queues share, are not in its payload.
 pub(crate) fn batches_of_entry(entry: &Entry<'_>) -> impl Fn(&[u8]) -> Option<Batch> {
     |part| match entry.shared_body {
         Some(records) if part.is_empty() => Batch::parse(records.clone()),

@@ -23,12 +23,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use warren_core::broker::batch::{self, Message};
 use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::topology::{QueueEntry, VhostQueue};
+use warren_core::broker::topology::{QueueEntry, Topology, VhostQueue};
 use warren_core::broker::undeliverable::{ObjectName, Reason};
 
 use super::transfer::TaskTransfers;
 use crate::base::refused_publishes::RefusalReason;
 use crate::base::requests::PublishSource;
+use crate::base::resources::Resources;
 use crate::base::shared::Shared;
 use crate::base::ticket::{MissingCopy, TransferOutcome};
 
@@ -114,12 +115,12 @@ impl RoutedTransfers {
     /// Asks the account of the vhost whether a message of this size may be sent to these queues.
     fn admit(
         &mut self,
-        shared: &Shared,
+        resources: &Resources,
         queues: &[&Arc<QueueEntry>],
         bytes: u64,
     ) -> Result<(), RefusalReason> {
         let Some(first) = queues.first() else { return Ok(()) };
-        let (account, count) = (shared.resources.storage.of(&first.vhost), queues.len() as u64);
+        let (account, count) = (resources.storage.of(&first.vhost), queues.len() as u64);
         let (copies, room_bytes) = match self.purpose {
             Purpose::Publish | Purpose::Copy => (count, account.room_bytes()),
             Purpose::Move | Purpose::Relief => (count - 1, account.room_for_copies_bytes()),
@@ -148,10 +149,11 @@ impl RoutedTransfers {
         forms: &[Form<'_>],
         copies: u32,
     ) {
-        let found: Vec<_> = forms.iter().map(|(targets, _)| existing_queues(shared, targets)).collect();
+        let found: Vec<_> =
+            forms.iter().map(|(targets, _)| existing_queues(&shared.topology(), targets)).collect();
         let queues: Vec<_> = found.iter().flatten().filter(|queue| !queue.is_history()).collect();
         let bytes = forms.first().map_or(0, |(_, message)| message.length() as u64);
-        if let Err(reason) = self.admit(shared, &queues, bytes) {
+        if let Err(reason) = self.admit(&shared.resources, &queues, bytes) {
             if self.purpose == Purpose::Publish {
                 queues
                     .iter()
@@ -270,7 +272,6 @@ impl Copies {
 }
 
 /// A queue that was deleted after the routing, a moment ago, counts as if it had not matched.
-fn existing_queues(shared: &Shared, targets: &[TargetQueue]) -> Vec<Arc<QueueEntry>> {
-    let topology = shared.topology();
+fn existing_queues(topology: &Topology, targets: &[TargetQueue]) -> Vec<Arc<QueueEntry>> {
     targets.iter().filter_map(|target| topology.queue_by_id(target.id).cloned()).collect()
 }

@@ -5,21 +5,16 @@
 //! many are in flight. Incoming snapshots are written by the cold store's write thread.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use bytes::Bytes;
-use warren_machine::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use warren_machine::sync::mpsc::{Receiver, Sender, channel};
 use warren_machine::thread::JoinHandle;
 use warren_machine::{sometimes, thread};
 use warren_storage::{ColdStore, SnapshotRestore, SnapshotScope, StorageError};
 
 use crate::lock;
 use crate::queues::cold::WriteRequest;
-
-/// Interval at which an idle thread checks whether the node stops.
-const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Result of a requested piece.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,53 +29,66 @@ pub(crate) enum Piece {
 
 type OnPiece = Box<dyn Fn(Piece) + Send>;
 
+/// Input of the thread that reads a snapshot.
+#[derive(Debug)]
+enum Demand {
+    NextPiece,
+    Stop,
+}
+
 /// An outgoing snapshot. Dropping it aborts the snapshot.
 #[derive(Debug)]
 pub(crate) struct SnapshotLink {
-    requests: Sender<()>,
+    requests: Sender<Demand>,
 }
 
 impl SnapshotLink {
     /// Requests the next piece.
     pub(crate) fn next(&self) {
         // If the thread has ended, it has already reported that.
-        let _ = self.requests.send(());
+        let _ = self.requests.send(Demand::NextPiece);
+    }
+}
+
+impl Drop for SnapshotLink {
+    fn drop(&mut self) {
+        let _ = self.requests.send(Demand::Stop);
     }
 }
 
 /// Request to the write thread: take a snapshot after all previous writes.
 pub(crate) struct SnapshotRequest {
     scope: SnapshotScope,
-    requested: Receiver<()>,
+    requests: Sender<Demand>,
+    requested: Receiver<Demand>,
     on_piece: OnPiece,
 }
 
 impl SnapshotRequest {
     pub(crate) fn new(scope: SnapshotScope, on_piece: OnPiece) -> (SnapshotLink, Self) {
         let (requests, requested) = channel();
-        (SnapshotLink { requests }, Self { scope, requested, on_piece })
+        (SnapshotLink { requests: requests.clone() }, Self { scope, requests, requested, on_piece })
     }
 }
 
 /// Threads that read snapshots. They are stopped on drop.
 #[derive(Default)]
 pub(crate) struct SnapshotThreads {
-    stops: Arc<AtomicBool>,
-    threads: Vec<JoinHandle<()>>,
+    threads: Vec<(JoinHandle<()>, Sender<Demand>)>,
 }
 
 impl SnapshotThreads {
     /// Starts a thread, and returns when it has taken its snapshot.
     pub(crate) fn start(&mut self, store: &Arc<ColdStore>, request: SnapshotRequest) {
-        self.threads.retain(|thread| !thread.is_finished());
+        self.threads.retain(|(thread, _)| !thread.is_finished());
         let (ready, is_ready) = channel();
-        let SnapshotRequest { scope, requested, on_piece } = request;
+        let SnapshotRequest { scope, requests, requested, on_piece } = request;
         let on_piece = Arc::new(Mutex::new(on_piece));
         let report = move |piece: Piece| lock(&on_piece)(piece);
         let report_failure = report.clone();
-        let (store, stops) = (Arc::clone(store), Arc::clone(&self.stops));
+        let store = Arc::clone(store);
         let thread = thread::Builder::new().name("cold-snapshot".to_owned()).spawn(move || {
-            let read = || serve(&store, scope, ready, &requested, &stops, &report);
+            let read = || serve(&store, scope, ready, &requested, &report);
             match catch_unwind(AssertUnwindSafe(read)) {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => report(Piece::Failed(error.to_string())),
@@ -88,7 +96,7 @@ impl SnapshotThreads {
             }
         });
         match thread {
-            Ok(thread) => self.threads.push(thread),
+            Ok(thread) => self.threads.push((thread, requests)),
             Err(error) => return report_failure(Piece::Failed(format!("cannot start a thread: {error}"))),
         }
         // Fails if no snapshot was taken. The thread reports the reason.
@@ -98,8 +106,8 @@ impl SnapshotThreads {
 
 impl Drop for SnapshotThreads {
     fn drop(&mut self) {
-        self.stops.store(true, Ordering::Release);
-        for thread in self.threads.drain(..) {
+        for (thread, requests) in self.threads.drain(..) {
+            let _ = requests.send(Demand::Stop);
             if thread.join().is_err() {
                 tracing::error!("a thread that reads a snapshot panicked");
             }
@@ -111,24 +119,17 @@ fn serve(
     store: &ColdStore,
     scope: SnapshotScope,
     ready: Sender<()>,
-    requested: &Receiver<()>,
-    stops: &AtomicBool,
+    requested: &Receiver<Demand>,
     report: &impl Fn(Piece),
 ) -> Result<(), StorageError> {
     let mut snapshot = store.snapshot(scope)?;
     drop(ready);
-    while !stops.load(Ordering::Acquire) {
-        match requested.recv_timeout(STOP_POLL_INTERVAL) {
-            Ok(()) => match snapshot.next_piece()? {
-                Some(piece) => report(Piece::Rows(piece.into())),
-                None => {
-                    report(Piece::End);
-                    return Ok(());
-                }
-            },
-            Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => return Ok(()),
-        }
+    while let Ok(Demand::NextPiece) = requested.recv() {
+        let Some(piece) = snapshot.next_piece()? else {
+            report(Piece::End);
+            break;
+        };
+        report(Piece::Rows(piece.into()));
     }
     Ok(())
 }
@@ -176,7 +177,7 @@ impl RestoreLink {
 #[cfg(test)]
 pub(crate) struct SimulatedSnapshot {
     pieces: std::collections::VecDeque<Piece>,
-    requested: Receiver<()>,
+    requested: Receiver<Demand>,
     on_piece: OnPiece,
 }
 
@@ -198,7 +199,7 @@ impl SimulatedSnapshot {
 
     /// Hands out a piece if one was requested.
     pub(crate) fn step(&mut self) -> bool {
-        let Ok(()) = self.requested.try_recv() else { return false };
+        let Ok(Demand::NextPiece) = self.requested.try_recv() else { return false };
         self.pieces.pop_front().map(&self.on_piece).is_some()
     }
 
@@ -210,6 +211,7 @@ impl SimulatedSnapshot {
 #[cfg(test)]
 mod tests {
     use std::path::Path;
+    use std::time::Duration;
 
     use warren_core::broker::ids::QueueId;
     use warren_storage::SNAPSHOT_PIECE_BYTES;

@@ -39,8 +39,8 @@ pub(crate) const BATCH_BYTES: usize = 256 * 1024;
 #[derive(Default)]
 pub(crate) struct TransferBatches {
     batches: Vec<TransferBatch>,
-    /// By target: position of the batch that takes the next message.
-    open: Map<QueueId, usize>,
+    /// By target: position of its last batch. Only that one may take the next message.
+    last: Map<QueueId, usize>,
     /// Capacity for the first batch, so that it is not copied while it grows: a little more than the last one needed.
     expected_bytes: usize,
 }
@@ -49,13 +49,18 @@ pub(crate) struct TransferBatch {
     target: TargetQueue,
     source: PublishSource,
     leadership: Option<Leadership>,
-    records: Vec<u8>,
-    /// Replaces `records` if the bytes exist already: for one large message that all its targets share, or a transaction.
-    shared_record: Option<Bytes>,
-    /// Sent instead of messages. It is in the same list, so that it cannot pass the message that it cancels.
-    request: Option<named::Request>,
+    content: Content,
     persistent: u32,
     tickets: Vec<Option<Arc<Ticket>>>,
+}
+
+enum Content {
+    /// Records to which more can be added.
+    Open(Vec<u8>),
+    /// Records that exist already: one large message that all its targets share, or those of a transaction.
+    Complete(Bytes),
+    /// A request is in the list of the messages, so that it cannot pass the one that it cancels.
+    Request(named::Request),
 }
 
 impl TransferBatches {
@@ -92,28 +97,19 @@ impl TransferBatches {
         });
         for target in targets {
             let fits = |at: &usize| shared_record.is_none() && self.batches[*at].takes_more(source);
-            let at = self.open.get(&target.id).copied().filter(fits).unwrap_or(self.batches.len());
+            let at = self.last.get(&target.id).copied().filter(fits).unwrap_or(self.batches.len());
             if at == self.batches.len() {
                 let expected_bytes =
                     if source.is_commit() { 0 } else { std::mem::take(&mut self.expected_bytes) };
                 let capacity = expected_bytes.max(message.length());
-                let records = Vec::with_capacity(if shared_record.is_some() { 0 } else { capacity });
-                let (tickets, shared_record) = (Vec::new(), shared_record.clone());
-                self.batches.push(TransferBatch {
-                    target: *target,
-                    source,
-                    leadership: None,
-                    records,
-                    shared_record,
-                    request: None,
-                    persistent: 0,
-                    tickets,
-                });
-                self.open.insert(target.id, at);
+                let content = shared_record
+                    .clone()
+                    .map_or_else(|| Content::Open(Vec::with_capacity(capacity)), Content::Complete);
+                self.push(TransferBatch::new(source, *target, content));
             }
             let batch = &mut self.batches[at];
-            if shared_record.is_none() {
-                encode(&mut batch.records);
+            if let Content::Open(records) = &mut batch.content {
+                encode(records);
             }
             batch.persistent += u32::from(message.persistent);
             batch.tickets.push(next_ticket());
@@ -128,24 +124,24 @@ impl TransferBatches {
         batch: Batch,
         ticket: &Arc<Ticket>,
     ) {
-        self.open.remove(&target.id);
-        self.batches.push(TransferBatch {
-            target,
-            source,
-            leadership: None,
-            records: Vec::new(),
-            shared_record: Some(batch.records),
-            request: None,
+        self.push(TransferBatch {
             persistent: batch.persistent,
             tickets: (0..batch.count).map(|_| Some(Arc::clone(ticket))).collect(),
+            ..TransferBatch::new(source, target, Content::Complete(batch.records))
         });
     }
 
     /// Adds a publisher's request for the internal queue of an exchange; the ticket must already count it.
     pub(crate) fn add_request(&mut self, target: TargetQueue, request: named::Request, ticket: &Arc<Ticket>) {
-        self.add_batch(PublishSource::Publisher, target, Batch::default(), ticket);
-        let added = self.batches.last_mut().expect("a batch was added");
-        (added.request, added.tickets) = (Some(request), vec![Some(Arc::clone(ticket))]);
+        self.push(TransferBatch {
+            tickets: vec![Some(Arc::clone(ticket))],
+            ..TransferBatch::new(PublishSource::Publisher, target, Content::Request(request))
+        });
+    }
+
+    fn push(&mut self, batch: TransferBatch) {
+        self.last.insert(batch.target.id, self.batches.len());
+        self.batches.push(batch);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -153,26 +149,41 @@ impl TransferBatches {
     }
 
     pub(crate) fn take(&mut self) -> Vec<TransferBatch> {
-        self.open.clear();
-        if let Some(first) = self.batches.first() {
-            self.expected_bytes = first.records.len().min(BATCH_BYTES) / 8 * 9;
+        self.last.clear();
+        if let Some(TransferBatch { content: Content::Open(records), .. }) = self.batches.first() {
+            self.expected_bytes = records.len().min(BATCH_BYTES) / 8 * 9;
         }
         std::mem::take(&mut self.batches)
     }
 }
 
 impl TransferBatch {
+    fn new(source: PublishSource, target: TargetQueue, content: Content) -> Self {
+        Self { target, source, leadership: None, content, persistent: 0, tickets: Vec::new() }
+    }
+
+    fn records(&self) -> &[u8] {
+        match &self.content {
+            Content::Open(records) => records,
+            Content::Complete(records) => records,
+            Content::Request(_) => &[],
+        }
+    }
+
     pub(crate) fn source(&self) -> PublishSource {
         self.source
     }
 
     fn disk_bytes(&self, shared: &Shared) -> u64 {
-        let of_shared = |record| disk_budget::batch_bytes(shared, self.target, record);
-        self.shared_record.as_ref().map_or(self.records.len() as u64, of_shared)
+        match &self.content {
+            Content::Complete(records) => disk_budget::batch_bytes(shared, self.target, records),
+            Content::Open(_) | Content::Request(_) => self.records().len() as u64,
+        }
     }
 
     fn takes_more(&self, source: PublishSource) -> bool {
-        self.source == source && self.shared_record.is_none() && self.records.len() < BATCH_BYTES
+        self.source == source
+            && matches!(&self.content, Content::Open(records) if records.len() < BATCH_BYTES)
     }
 
     pub(crate) fn target(&self) -> TargetQueue {
@@ -181,7 +192,7 @@ impl TransferBatch {
 
     /// Returns the source and the size of each message that is still in a queue.
     pub(crate) fn source_queues(&self) -> impl Iterator<Item = (QueueId, usize)> {
-        let messages = batch::messages(self.shared_record.as_deref().unwrap_or(&self.records));
+        let messages = batch::messages(self.records());
         messages.zip(&self.tickets).filter_map(|(message, ticket)| match ticket.as_ref()?.origin() {
             Origin::Queue(queue, ..) => Some((queue, message.length())),
             _ => None,
@@ -195,11 +206,12 @@ impl TransferBatch {
 
     pub(crate) fn send(self, shared: &Shared) {
         let count = u32::try_from(self.tickets.len()).unwrap_or(u32::MAX);
-        let mut batch = Batch::new(self.records, count, self.persistent);
-        batch.records = self.shared_record.unwrap_or(batch.records);
-        let request = match self.request {
-            Some(request) => QueueRequest::ChangeWaiting { request, publisher: 0, held_bytes: 0 },
-            None => QueueRequest::Publish { batch, source: self.source, leadership: self.leadership },
+        let Self { source, leadership, persistent, .. } = self;
+        let publish = |batch| QueueRequest::Publish { batch, source, leadership };
+        let request = match self.content {
+            Content::Open(records) => publish(Batch::new(records, count, persistent)),
+            Content::Complete(records) => publish(Batch { records, count, persistent, ..Batch::default() }),
+            Content::Request(request) => QueueRequest::ChangeWaiting { request, publisher: 0, held_bytes: 0 },
         };
         shared.send_messages(self.target, request, ReplyTo::Tickets(self.tickets));
     }

@@ -105,7 +105,7 @@ impl<'a> End<'a> {
     /// Records a failure and reconnects after a delay. Returns its description, as an error if the shovel must end.
     pub(super) fn fail(&mut self, error: &str) -> Result<String, String> {
         let error = self.describe(error);
-        self.worker.record_failure(self.shared, error.clone());
+        self.worker.record_failure(&self.shared.clock, error.clone());
         let uptime = Duration::from_millis(self.shared.clock.now_ms().saturating_sub(self.opened_ms));
         if self.is_open() && uptime > RECONNECT_DELAY_MAX {
             self.note_progress();

@@ -112,10 +112,11 @@ pub(crate) async fn run<F: Future<Output = BTreeMap<ShovelKey, ShovelStatus>>>(
             missing.retain(|key, _| !running.contains_key(key));
         }
         missing.into_iter().for_each(|(key, shovel)| shovels.start(key, shovel));
-        let _ = tokio::time::timeout(
-            shovels.clients.shared.clock.until_next(CHECK_INTERVAL),
-            shovels.changed.notified(),
-        )
-        .await;
+        if lock(&shovels.workers).is_empty() && shared.topology().shovels().next().is_none() {
+            shared.topology_with(|topology| topology.shovels().next().is_some()).await;
+            continue;
+        }
+        let _ =
+            tokio::time::timeout(shared.clock.until_next(CHECK_INTERVAL), shovels.changed.notified()).await;
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::io::DuplexStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
-use warren_core::broker::topology::User;
+use warren_core::broker::topology::{Topology, User};
 use warren_core::protocol::uri::AmqpUri;
 use warren_machine::net::TcpStream;
 use warren_machine::task;
@@ -32,7 +32,8 @@ pub(super) async fn open(
     owner: Option<&str>,
 ) -> Result<Pin<Box<dyn ByteStream>>, OpenError> {
     let Some((host, port)) = uri.address() else {
-        let identity = if uri.has_password() { None } else { Some(identity_of(&clients.shared, owner)?) };
+        let identity =
+            if uri.has_password() { None } else { Some(identity_of(&clients.shared.topology(), owner)?) };
         return Ok(Box::pin(open_pipe(clients, identity)?));
     };
     let socket = TcpStream::connect((host, port)).await?;
@@ -64,9 +65,9 @@ fn check_local_login(shared: &Shared, user: &str, owner: Option<&str>) -> Result
     ))
 }
 
-fn identity_of(shared: &Shared, owner: Option<&str>) -> Result<Identity, String> {
+fn identity_of(topology: &Topology, owner: Option<&str>) -> Result<Identity, String> {
     let Some(owner) = owner else { return Ok(Identity::unrestricted(INTERNAL_USER)) };
-    let mut found = shared.topology().user(owner).map(Identity::of);
+    let mut found = topology.user(owner).map(Identity::of);
     // Administrators could give themselves this tag, without which messages of other users cannot be moved.
     if let Some(administrator) = found.as_mut().filter(|identity| identity.has_tag("administrator")) {
         administrator.tags.push("impersonator".to_owned());

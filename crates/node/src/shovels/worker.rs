@@ -17,6 +17,7 @@ use super::forwarder::Forwarder;
 use super::sharing::SharedConnections;
 use super::status::{ShovelState, ShovelStatus};
 use super::transport;
+use crate::base::clock::Clock;
 use crate::base::events::topology::INTERNAL_USER;
 use crate::base::shared::Shared;
 use crate::clients::Clients;
@@ -113,7 +114,7 @@ impl Worker {
     async fn forward_with_retries(&self, shared: &Arc<Shared>) {
         let delay = self.shovel.settings().reconnect_delay;
         while let Err(error) = self.forward(shared).await {
-            self.record_failure(shared, error);
+            self.record_failure(&shared.clock, error);
             if delay.is_zero() || self.unless_stopped(sleep(delay)).await.is_none() {
                 break;
             }
@@ -122,11 +123,11 @@ impl Worker {
         (status.pending, status.refused, status.problem) = (0, 0, None);
     }
 
-    pub(super) fn record_failure(&self, shared: &Shared, error: String) {
+    pub(super) fn record_failure(&self, clock: &Clock, error: String) {
         let mut status = self.status();
         if status.state != ShovelState::Terminated || status.last_error.as_ref() != Some(&error) {
             tracing::warn!(vhost = status.vhost, name = status.name, error, "shovel failed");
-            (status.state, status.since_ms) = (ShovelState::Terminated, shared.clock.now_unix_ms());
+            (status.state, status.since_ms) = (ShovelState::Terminated, clock.now_unix_ms());
         }
         status.last_error = Some(error);
     }

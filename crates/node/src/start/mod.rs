@@ -23,9 +23,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 use warren_config::Config;
 use warren_core::broker::ids::{METADATA_GROUP, MailboxLayout};
 use warren_core::broker::topology::Command;
+use warren_core::broker::topology::Topology;
 use warren_machine::task;
 use warren_storage::{ColdOptions, DirectoryLock, LogHandle, StorageError};
 
@@ -65,6 +67,7 @@ use peer_setup::PeerSetup;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time to wait for a majority of the cluster before clients are accepted without one.
 const MAJORITY_TIMEOUT_MS: u64 = 5_000;
+const METADATA_REMINDER_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Socket for AMQP clients that does not accept connections yet.
 struct ClientSocket {
@@ -220,7 +223,8 @@ impl Node {
         if !is_initial {
             node.wait_for_metadata().await;
         }
-        if (is_initial || node.is_up_to_date_creator()) && node.is_unconfigured() {
+        let is_up_to_date = node.shared.is_up_to_date(node.shared.clock.now_ms());
+        if (is_initial || node.is_creator() && is_up_to_date) && node.is_unconfigured() {
             if is_initial {
                 upgrade::raise(&node.shared, warren_storage::newest_version())
                     .await
@@ -265,53 +269,41 @@ impl Node {
         topology.vhosts().is_empty() && topology.users().iter().all(|user| *user.name == **default_user)
     }
 
-    /// Returns whether this node created the cluster and has applied all metadata. It must then create the
-    /// defaults, because an interrupted first start may have left none.
-    fn is_up_to_date_creator(&self) -> bool {
-        let now_ms = self.shared.clock.now_ms();
-        let creator = self.cluster_member.as_ref().filter(|member| member.membership.is_founder);
-        creator.is_some_and(|member| member.cluster.state.is_up_to_date(now_ms))
+    /// Returns whether this node created the cluster. Once it has applied all metadata, it must create the defaults,
+    /// because an interrupted first start may have left none.
+    fn is_creator(&self) -> bool {
+        self.cluster_member.as_ref().is_some_and(|member| member.membership.is_founder)
     }
 
     /// Waits until the node has received the cluster's metadata. Before that, no user could log in.
     async fn wait_for_metadata(&self) {
-        let mut waited = 0_u32;
-        while !self.has_metadata() && !self.is_up_to_date_creator() && !self.shared.is_stopping() {
-            if waited.is_multiple_of(100) {
-                tracing::info!("waiting for the cluster's metadata before accepting clients");
+        let mut reminders = tokio::time::interval(METADATA_REMINDER_INTERVAL);
+        loop {
+            tokio::select! {
+                biased;
+                () = self.shared.current_topology.until(has_metadata) => break,
+                _ = self.shared.up_to_date(), if self.is_creator() => break,
+                () = self.shared.stopped() => break,
+                _ = reminders.tick() => tracing::info!("waiting for the cluster's metadata before accepting clients"),
             }
-            waited += 1;
-            tokio::time::sleep(Duration::from_millis(50)).await;
         }
         self.wait_until_up_to_date().await;
-    }
-
-    /// A vhost is sufficient: there may be no users, because they are imported later or were deleted.
-    fn has_metadata(&self) -> bool {
-        let topology = self.shared.topology();
-        !topology.users().is_empty() || !topology.vhosts().is_empty()
     }
 
     /// Waits until a restarted node has applied the latest metadata. Without a majority, continues after a
     /// timeout, because clients may only need queues of this node.
     async fn wait_until_up_to_date(&self) {
         let Some(cluster) = &self.shared.cluster else { return };
-        let mut until_ms = self.shared.clock.now_ms() + MAJORITY_TIMEOUT_MS;
-        loop {
-            let now_ms = self.shared.clock.now_ms();
-            if cluster.is_up_to_date(now_ms) || self.shared.is_stopping() {
-                return;
-            }
-            if cluster.is_applying() {
-                // The node is catching up, and would confirm nothing yet.
-                until_ms = now_ms + MAJORITY_TIMEOUT_MS;
-            } else if now_ms > until_ms {
+        let mut version = self.shared.topology_version();
+        while timeout(Duration::from_millis(MAJORITY_TIMEOUT_MS), self.shared.up_to_date()).await.is_err() {
+            let before = std::mem::replace(&mut version, self.shared.topology_version());
+            // A node that is catching up would confirm nothing yet, so it gets more time.
+            if before == version && !cluster.is_applying() {
                 return tracing::warn!(
                     "no majority of the cluster found: accepting clients, but replicated queues are \
                      unavailable"
                 );
             }
-            tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
@@ -388,7 +380,7 @@ impl Node {
         for shard in self.shared.local_shards() {
             let (reply, done) = oneshot::channel();
             shard.push(ShardInput::Stop(reply));
-            let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, done).await;
+            let _ = timeout(SHUTDOWN_TIMEOUT, done).await;
         }
         self.stop_groups().await;
         let Self { log, cold, scrubber, failure, _directory: directory, .. } = self;
@@ -415,12 +407,11 @@ impl Node {
     /// queues, so it comes before they stop. In a cluster, jobs first get time to follow the leaders that have moved.
     async fn cancel_jobs(&self) {
         if self.shared.cluster.is_some() {
-            let handed_over = ends_in_time(|| self.admin.message_jobs.are_running());
             // The remaining jobs are on queues that stay on this node.
-            let _ = tokio::time::timeout(JOB_HANDOVER_TIMEOUT, handed_over).await;
+            let _ = timeout(JOB_HANDOVER_TIMEOUT, self.admin.message_jobs.all_ended()).await;
         }
         self.admin.message_jobs.list().iter().for_each(|job| job.cancel());
-        if !ends_in_time(|| self.admin.message_jobs.are_running()).await {
+        if timeout(SHUTDOWN_TIMEOUT, self.admin.message_jobs.all_ended()).await.is_err() {
             tracing::warn!(
                 "some message jobs did not stop in time: messages in transfer may be in two queues"
             );
@@ -430,7 +421,7 @@ impl Node {
     /// Waits until all clients have disconnected. Their tasks send `connection.close`.
     async fn wait_for_clients(&self) {
         let links = &self.shared.connections.links;
-        if !ends_in_time(|| !links.is_empty()).await {
+        if timeout(SHUTDOWN_TIMEOUT, self.shared.connections.all_ended()).await.is_err() {
             tracing::warn!(connections = links.len(), "some clients did not close their connections in time");
         }
     }
@@ -459,12 +450,7 @@ fn watch_disk_stalls(
     })
 }
 
-/// Waits while `is_busy`. Returns false after [`SHUTDOWN_TIMEOUT`].
-async fn ends_in_time(is_busy: impl Fn() -> bool) -> bool {
-    let ended = async {
-        while is_busy() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await.is_ok()
+/// A vhost is sufficient: there may be no users, because they are imported later or were deleted.
+fn has_metadata(topology: &Topology) -> bool {
+    !topology.users().is_empty() || !topology.vhosts().is_empty()
 }

@@ -169,7 +169,11 @@ impl ReadableLog for LogHandle {
 
     fn write_ahead(&self, body: Bytes, then: Box<dyn FnOnce() + Send>) -> Bytes {
         let ((bytes, number), queue) = (identify(body), &self.running.queue);
-        lock(&queue.state).large_bodies.push_back(LargeBody { bytes: bytes.clone(), number, then });
+        let mut state = lock(&queue.state);
+        if !state.is_stopped {
+            state.large_bodies.push_back(LargeBody { bytes: bytes.clone(), number, then });
+        }
+        drop(state);
         queue.wake.notify_all();
         bytes
     }
@@ -312,7 +316,11 @@ impl AppendQueue {
     pub(super) fn end(&self, end: LogEnd) {
         let mut state = lock(&self.state);
         (state.is_stopped, state.is_urgent, state.end) = (true, false, Some(end));
-        let dropped = (std::mem::take(&mut state.pending), std::mem::take(&mut state.sync_requests));
+        let dropped = (
+            std::mem::take(&mut state.pending),
+            std::mem::take(&mut state.sync_requests),
+            std::mem::take(&mut state.large_bodies),
+        );
         drop(state);
         drop(dropped);
     }

@@ -354,6 +354,9 @@ impl Recovery<'_> {
                             let reason = "the record with the message of this one is damaged";
                             let lost = LostRecords::One(header.entry(&payload, None));
                             self.salvage_or_fail(StorageError::corrupt(path, offset, reason), lost)?;
+                            // Its index may be used again, so the record must stay lost if its body becomes readable.
+                            self.table.record_index.note_damage(segment);
+                            self.skipped.add(segment, offset + RECORD_HEADER_LEN as u64..scanned.end);
                         }
                     }
                 }

@@ -216,3 +216,14 @@ fn preallocate(file: &File, bytes: u64) -> io::Result<()> {
         done => Ok(done?),
     }
 }
+
+#[test]
+fn a_removal_in_steps_leaves_the_link_of_a_backup_intact() {
+    let (dir, bytes) = (tempfile::tempdir().unwrap(), 2 * REMOVED_BYTES_MAX + 1);
+    let (paths, backup) = ([1, 2].map(|number| segment_path(dir.path(), number)), dir.path().join("backup"));
+    paths.iter().for_each(|path| fs::open_private(path, Existing::Keep).unwrap().set_len(bytes).unwrap());
+    fs::hard_link(&paths[0], &backup).unwrap();
+    paths.iter().for_each(|path| remove_in_steps(path).unwrap());
+    assert_eq!(fs::metadata(&backup).unwrap().len(), bytes);
+    assert_eq!(list(dir.path()).unwrap(), [backup]);
+}

@@ -24,8 +24,8 @@ use bytes::Bytes;
 use crate::protocol::wire::short;
 
 pub(super) const FIXED_LENGTH: usize = 24;
-/// Maximum length of the part before the exchange name, except in a half message.
-pub const PREFIX_BYTES_MAX: usize = FIXED_LENGTH + 8;
+/// Maximum length of the part before the exchange name.
+pub const PREFIX_BYTES_MAX: usize = CHECKS.end;
 /// Position of the number of copies.
 const COPIES: std::ops::Range<usize> = 21..23;
 /// Position of the number of checks.

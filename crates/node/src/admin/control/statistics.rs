@@ -17,6 +17,7 @@ use crate::admin::collector::{StatsRequest, StatsResponse};
 use crate::admin::findings::Finding;
 use crate::admin::node_requests::{NodeRequest, read_response};
 use crate::admin::{Admin, collector};
+use crate::base::connections::Connections;
 use crate::base::events::taps::{TapSpec, Tapped};
 use crate::base::inputs::ClientInput;
 use crate::base::shared::Shared;
@@ -166,7 +167,7 @@ impl ClusterStatistics {
     /// Returns all declared queues of the cluster.
     #[must_use]
     pub fn declared_queues(&self) -> Vec<Arc<QueueEntry>> {
-        collector::declared_queues(&self.shared, None, None)
+        collector::declared_queues(&self.shared.topology(), None, None)
     }
 
     /// Returns statistics of those `queues` that this node leads.
@@ -190,7 +191,7 @@ impl ClusterStatistics {
     /// Returns the messages that clients of this node published, by exchange.
     #[must_use]
     pub fn own_exchange_stats(&self) -> Vec<ExchangeStats> {
-        let mut all = collector::exchange_stats(&self.shared);
+        let mut all = collector::exchange_stats(&self.shared.statistics);
         all.iter_mut().for_each(|stats| self.control.redact_exchange(stats));
         all
     }
@@ -292,7 +293,7 @@ impl ClusterStatistics {
     }
 
     async fn find_queues(&self, vhost: Option<&str>, name: Option<&str>) -> Vec<QueueInfo> {
-        let entries = collector::declared_queues(&self.shared, vhost, name);
+        let entries = collector::declared_queues(&self.shared.topology(), vhost, name);
         let request = StatsRequest::Queues { vhost: vhost.map(str::to_owned), name: name.map(str::to_owned) };
         let responses = self.query_nodes(request).await.value;
         let answered: BTreeSet<NodeId> = responses.iter().map(|(node, _)| *node).collect();
@@ -477,7 +478,7 @@ impl ClusterStatistics {
     pub async fn close_connection(&self, id: ConnectionId, reason: &str) -> Option<bool> {
         let Some(cluster) = self.admin.cluster.as_ref().filter(|cluster| cluster.own_node() != node_of(id))
         else {
-            return Some(close_own_connection(&self.shared, id, reason));
+            return Some(close_own_connection(&self.shared.connections, id, reason));
         };
         let responses = cluster
             .request_all(NodeRequest::CloseConnection { id, reason: reason.to_owned() }.to(None))
@@ -489,8 +490,8 @@ impl ClusterStatistics {
 
 /// Closes a connection of this node with RabbitMQ's reply code for operators. Returns false if there is no
 /// such connection.
-pub(crate) fn close_own_connection(shared: &Shared, id: ConnectionId, reason: &str) -> bool {
-    let Some(client) = shared.connections.links.get(&id) else { return false };
+pub(crate) fn close_own_connection(connections: &Connections, id: ConnectionId, reason: &str) -> bool {
+    let Some(client) = connections.links.get(&id) else { return false };
     let error = AmqpError::connection(ReplyCode::ConnectionForced, reason);
     client.mailbox.push(ClientInput::Close(Box::new(error)));
     true

@@ -191,11 +191,11 @@ async fn search_messages(
                 return Ok(result);
             }
             result.scanned += 1;
-            let Some(message) = read_message(shared, &found.record) else { continue };
+            let Some(message) = read_message(&shared.clock, &found.record) else { continue };
             if search.filter.matches(found.seq, &message) {
                 let body_bytes = search.body_bytes_max.min(message.body.len());
                 bytes += body_bytes + message.header.len();
-                result.messages.push(found_message(shared, &found, &message, body_bytes, is_exchange));
+                result.messages.push(found_message(&shared.clock, &found, &message, body_bytes, is_exchange));
             }
         }
     }
@@ -204,15 +204,15 @@ async fn search_messages(
 }
 
 /// Returns a message with times of the system clock, as operators know them.
-fn read_message<'r>(shared: &Shared, record: &'r [u8]) -> Option<batch::Message<'r>> {
+fn read_message<'r>(clock: &Clock, record: &'r [u8]) -> Option<batch::Message<'r>> {
     let (mut message, _) = batch::read(record)?;
-    message.enqueued_ms = shared.clock.to_unix_ms(message.enqueued_ms);
-    message.due_at_ms = message.due_at_ms.map(|due_at_ms| shared.clock.to_unix_ms(due_at_ms));
+    message.enqueued_ms = clock.to_unix_ms(message.enqueued_ms);
+    message.due_at_ms = message.due_at_ms.map(|due_at_ms| clock.to_unix_ms(due_at_ms));
     Some(message)
 }
 
 fn found_message(
-    shared: &Shared,
+    clock: &Clock,
     found: &pages::PageMessage,
     message: &batch::Message<'_>,
     shown_bytes: usize,
@@ -242,7 +242,7 @@ fn found_message(
         body: message.body.get(..shown_bytes).unwrap_or_default().to_vec(),
         body_bytes: message.body.len() as u64,
         undeliverable: found.undeliverable.clone().map(|mut description| {
-            description.due_at_ms = description.due_at_ms.map(|due_at_ms| shared.clock.to_unix_ms(due_at_ms));
+            description.due_at_ms = description.due_at_ms.map(|due_at_ms| clock.to_unix_ms(due_at_ms));
             description
         }),
     }

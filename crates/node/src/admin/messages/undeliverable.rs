@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use warren_core::broker::queue::BrowseRequest;
-use warren_core::broker::topology::{QueueEntry, VhostQueue};
+use warren_core::broker::topology::{QueueEntry, Topology, VhostQueue};
 use warren_core::broker::undeliverable::{Reason, SourceKind, Undeliverable};
 
 use super::filter::MessageFilter;
@@ -29,8 +29,8 @@ pub(super) fn is_queue_for_them(queue: &QueueEntry) -> bool {
 }
 
 /// Returns the permissions of the user who sent a filter; `None` for the broker itself.
-pub(super) fn access_of(shared: &Shared, vhost: &str, filter: &MessageFilter) -> Option<VhostAccess> {
-    Some(VhostAccess::of(&filter.requester.as_ref()?.identity(), vhost, &shared.topology()))
+pub(super) fn access_of(topology: &Topology, vhost: &str, filter: &MessageFilter) -> Option<VhostAccess> {
+    Some(VhostAccess::of(&filter.requester.as_ref()?.identity(), vhost, topology))
 }
 
 /// The undeliverable messages with the same source and reason.

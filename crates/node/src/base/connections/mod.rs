@@ -13,7 +13,8 @@ use std::sync::Arc;
 use warren_core::broker::ids::ConnectionId;
 
 use super::concurrent_map::ConcurrentMap;
-use super::inputs::ClientLink;
+use super::inputs::{ClientInput, ClientLink};
+use super::signal::Signal;
 use registry::ConnectionRegistry;
 use replies::Replies;
 
@@ -24,6 +25,7 @@ pub(crate) struct Connections {
     pub(crate) registry: ConnectionRegistry,
     /// Channels that wait for direct replies.
     pub(crate) replies: Replies,
+    removed: Signal,
 }
 
 impl Connections {
@@ -31,5 +33,17 @@ impl Connections {
     pub(crate) fn remove(&self, id: ConnectionId) {
         self.registry.unregister(id);
         self.links.remove(&id);
+        self.removed.raise();
+    }
+
+    /// Waits until no connection is left.
+    pub(crate) async fn all_ended(&self) {
+        self.removed.until(|| self.links.is_empty()).await;
+    }
+
+    pub(crate) fn notify_all(&self, input: impl Fn() -> ClientInput) {
+        for client in &self.links {
+            client.mailbox.push(input());
+        }
     }
 }

@@ -162,9 +162,7 @@ impl Shared {
     /// Notifies all clients that the last alarm has ended, and refills the budget for the next one.
     pub(crate) fn unblock_publishers(&self) {
         self.resources.alarm_budget.refill();
-        for client in &self.connections.links {
-            client.mailbox.push(ClientInput::AlarmsCleared);
-        }
+        self.connections.notify_all(|| ClientInput::AlarmsCleared);
     }
 
     /// Handles the report of another node, or with `None` the end of the link to it.

@@ -24,7 +24,7 @@ use super::context::Context;
 use super::session::Session;
 use super::{Client, READ_BYTES_MAX};
 use crate::base::refused_publishes::RefusalReason;
-use crate::base::shared::Shared;
+use crate::base::resources::Resources;
 
 /// How often a blocked connection is checked for a closed socket or a pending `connection.close`.
 pub(super) const CHECK_INTERVAL_MS: u64 = 1000;
@@ -82,8 +82,8 @@ impl BlockState {
 
     /// Whether a publish may be read during an alarm, to compare it with the budget. Once that is used up, the messages
     /// of further clients stay in their sockets. One that `has_begun` is completed, because it is in memory anyway.
-    pub(super) fn may_read_publish(&self, shared: &Shared, has_begun: bool) -> bool {
-        self.is_leaving && (has_begun || !shared.resources.alarm_budget.is_used_up())
+    pub(super) fn may_read_publish(&self, resources: &Resources, has_begun: bool) -> bool {
+        self.is_leaving && (has_begun || !resources.alarm_budget.is_used_up())
     }
 
     /// Returns the size of a held message if it is large. It counts as incomplete, so that it cannot keep a memory
@@ -96,8 +96,8 @@ impl BlockState {
     /// Whether the connection must end without its remaining input, because its client has gone and the budget is too
     /// small. If such connections waited, they would take the places of consumers, and keep their exclusive queues and
     /// unacknowledged messages.
-    pub(super) fn must_drop_input(&self, shared: &Shared) -> bool {
-        self.is_gone && self.next_check_ms.is_some() && shared.resources.alarms.is_lasting()
+    pub(super) fn must_drop_input(&self, resources: &Resources) -> bool {
+        self.is_gone && self.next_check_ms.is_some() && resources.alarms.is_lasting()
     }
 
     /// Blocks the connection if an alarm is on. Called before a publish is read.
@@ -182,7 +182,7 @@ impl Client {
         let bytes = self.read.get(self.consumed..).unwrap_or_default();
         let Session { context, connection, block, .. } = &mut self.session;
         self.inbound.continues_with_publish(bytes)
-            && !block.may_read_publish(&context.shared, !self.inbound.is_between_inputs())
+            && !block.may_read_publish(&context.shared.resources, !self.inbound.is_between_inputs())
             && self
                 .inbound
                 .continues_with_header(bytes, named::is_resolution)

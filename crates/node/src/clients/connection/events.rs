@@ -5,10 +5,11 @@ use amq_protocol::types::AMQPValue;
 use crate::base::events::emit::{EventFields, number, text};
 use crate::base::shared::Shared;
 use crate::base::statistics::{ConnectionRecord, ConsumerRecord};
+use warren_config::Config;
 
 pub(super) fn emit_connection_created(shared: &Shared, record: &ConnectionRecord) {
     shared.emit_event("connection.created", || {
-        let mut fields = connection_fields(shared, record);
+        let mut fields = connection_fields(&shared.config, record);
         fields.extend([
             ("peer_host", text(&record.peer.ip().to_string())),
             ("peer_port", number(record.peer.port().into())),
@@ -28,7 +29,7 @@ pub(super) fn emit_connection_created(shared: &Shared, record: &ConnectionRecord
 }
 
 pub(super) fn emit_connection_closed(shared: &Shared, record: &ConnectionRecord) {
-    shared.emit_event("connection.closed", || connection_fields(shared, record));
+    shared.emit_event("connection.closed", || connection_fields(&shared.config, record));
 }
 
 /// Emits `channel.created` or `channel.closed`.
@@ -63,10 +64,10 @@ pub(super) fn emit_consumer_event(shared: &Shared, event: &str, consumer: &Consu
     });
 }
 
-fn connection_fields(shared: &Shared, record: &ConnectionRecord) -> EventFields {
+fn connection_fields(config: &Config, record: &ConnectionRecord) -> EventFields {
     vec![
         ("name", text(&record.name())),
-        ("node", text(&shared.config.node.name)),
+        ("node", text(&config.node.name)),
         ("user", text(&record.user)),
         ("vhost", text(&record.vhost)),
         ("user_who_performed_action", text(&record.user)),

@@ -172,7 +172,7 @@ impl PendingPublish {
     async fn wait(&self) {
         let Context { link, shared, .. } = &self.context;
         let filled = link.mailbox.wait_until_filled();
-        match self.publisher.check_at_ms(self.context.now_ms) {
+        match self.publisher.check_at_ms() {
             // After the timeout, the declarations are checked again.
             Some(at_ms) => drop(tokio::time::timeout_at(shared.clock.instant_of(at_ms), filled).await),
             None => filled.await,
@@ -182,6 +182,6 @@ impl PendingPublish {
 
 impl Drop for PendingPublish {
     fn drop(&mut self) {
-        self.context.shared.connections.links.remove(&self.context.link.id);
+        self.context.shared.connections.remove(self.context.link.id);
     }
 }

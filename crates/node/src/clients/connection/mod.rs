@@ -191,6 +191,14 @@ impl Client {
             }
             self.finish_turn();
             if self.is_upkeep_due() {
+                // A timeout must not be judged while the heartbeat or acknowledgement lies unread in the socket.
+                if !may_be_readable
+                    && !self.session.must_close()
+                    && self.upkeep_at_ms.is_some_and(|at_ms| at_ms <= self.session.context.steady_ms)
+                {
+                    may_be_readable = true;
+                    continue;
+                }
                 return Poll::Ready(());
             }
             may_be_readable = ready!(self.poll_work(cx));
@@ -219,12 +227,10 @@ impl Client {
     #[inline(always)]
     fn poll_work(&mut self, cx: &mut task::Context<'_>) -> Poll<bool> {
         let reads = !self.is_reading_paused();
-        let Context { shared, link, output, .. } = &mut self.session.context;
-        if !output.is_broken() && self.socket.poll_drain(cx).is_err() {
-            output.mark_broken();
-            self.session.needs_upkeep = true;
+        if !self.drain_socket(cx) {
             return Poll::Ready(true);
         }
+        let Context { shared, link, .. } = &self.session.context;
         // After an error, the next read finds it again, or the end of the stream.
         if reads && self.socket.poll_read_ready(cx).is_ready() {
             return Poll::Ready(true);
@@ -234,6 +240,18 @@ impl Client {
         }
         let upkeep_at_ms = self.upkeep_at_ms.map(|at_ms| at_ms.saturating_add(shared.clock.advanced_ms()));
         self.timer.poll(&shared.clock, upkeep_at_ms, cx).map(|()| false)
+    }
+
+    /// Sends the bytes that the socket has buffered, as far as it can. Returns false if that breaks the connection.
+    #[inline(always)]
+    fn drain_socket(&mut self, cx: &mut task::Context<'_>) -> bool {
+        let output = &mut self.session.context.output;
+        if !output.is_broken() && self.socket.poll_drain(cx).is_err() {
+            output.mark_broken();
+            self.session.needs_upkeep = true;
+            return false;
+        }
+        true
     }
 
     /// Discards input until the client closes the socket. Clients may still write after `connection.close`;

@@ -129,7 +129,7 @@ impl Session {
         let times_ms = [
             other_ms,
             self.ack_timeouts.check_at_ms(),
-            self.publisher.check_at_ms(self.context.now_ms),
+            self.publisher.check_at_ms(),
             self.block.check_at_ms(),
         ];
         let steady_times_ms = [
@@ -191,7 +191,9 @@ impl Session {
 
     /// Returns the reason if the connection has ended and its output is written or cannot be.
     pub(super) fn end_reason(&mut self, socket_ended: bool) -> Option<String> {
-        if socket_ended || self.context.output.is_stuck() || self.block.must_drop_input(&self.context.shared)
+        if socket_ended
+            || self.context.output.is_stuck()
+            || self.block.must_drop_input(&self.context.shared.resources)
         {
             return Some("the peer closed the socket".to_owned());
         }
@@ -458,6 +460,7 @@ impl Session {
                         && let Some(number) = self.consumers.channel_of(delivery.consumer)
                     {
                         self.publisher.trace_delivery(&self.context, number, &delivery);
+                        self.needs_upkeep |= self.publisher.is_waiting();
                     }
                 }
 
@@ -496,6 +499,7 @@ impl Session {
                 // These only cause an upkeep, which checks the state itself.
                 ClientInput::QueueMigrated(_)
                 | ClientInput::MetadataSynced
+                | ClientInput::UpToDate
                 | ClientInput::AlarmsCleared
                 | ClientInput::ContinueLargeMessage
                 | ClientInput::Stopping => {}

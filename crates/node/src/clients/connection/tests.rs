@@ -174,8 +174,14 @@ async fn incomplete_frame_causes_no_busy_loop() {
 // the last one is done, and heartbeats that were not read during that time must not count as missed.
 #[tokio::test]
 async fn output_is_written_between_slow_requests() {
+    assert_output_between_requests(Socket::Plain).await;
+    assert_output_between_requests(Socket::buffered).await;
+}
+
+async fn assert_output_between_requests(wrap: fn(TcpStream) -> Socket) {
     let (shared, now_ms) = node();
-    let (mut peer, socket, origin) = connected().await;
+    let (mut peer, Socket::Plain(socket), origin) = connected().await else { unreachable!() };
+    let socket = wrap(socket);
     let mut out = opening(1);
     out.method(1, &purge());
     out.method(2, &purge());
@@ -191,6 +197,23 @@ async fn output_is_written_between_slow_requests() {
         }
     })
     .await;
+}
+
+#[tokio::test]
+async fn unread_heartbeats_count_when_the_mailbox_wakes_a_late_task() {
+    let (shared, now_ms) = node();
+    let (mut peer, socket, origin) = connected().await;
+    let mut client = std::pin::pin!(run(clients(&shared), socket, origin, slot(&shared)));
+    let mut out = opening(1);
+    out.method(1, &tx_select());
+    peer.write_all(&out.buf).await.unwrap();
+    play(client.as_mut(), async { while next_method(&mut peer).await != TX_SELECT_OK {} }).await;
+    // The task does not run while its client sends and the time passes.
+    send(&mut peer, tx_select()).await;
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    now_ms.fetch_add(10_000, Ordering::Relaxed);
+    shared.connections.notify_all(|| ClientInput::UpToDate);
+    play(client, async { assert_eq!(next_method(&mut peer).await, TX_SELECT_OK) }).await;
 }
 
 /// Reads until `queue.purge-ok` arrives.

@@ -9,7 +9,7 @@
 //!   early but is never late.
 //!
 //! A new feature adds its step and its timeout here, and costs the other turns nothing. Debug builds check in each turn
-//! that no upkeep was forgotten.
+//! that no unfinished work has begun without an upkeep.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -80,7 +80,8 @@ impl Client {
         match self.do_due_work().await {
             Next::End(reason) => return Some(reason),
             Next::Wait if self.session.needs_upkeep => self.wait().await,
-            Next::Wait | Next::Turn => {}
+            // The next method may take seconds, and a socket with TLS has only buffered the replies so far.
+            Next::Wait | Next::Turn => _ = poll_fn(|cx| Poll::Ready(self.drain_socket(cx))).await,
         }
         tokio::task::consume_budget().await;
         if self.session.needs_upkeep {
@@ -245,7 +246,8 @@ impl Client {
     /// Whether the client has sent something that this task will handle soon. An advance of the time waits for it:
     /// a test that publishes without a confirm and then skips an hour expects its message to be an hour old.
     fn has_unread_input(&self) -> bool {
-        self.session.may_read() && (self.has_unhandled_inputs || self.socket.has_unread_bytes())
+        self.session.publisher.is_writing_ahead()
+            || self.session.may_read() && (self.has_unhandled_inputs || self.socket.has_unread_bytes())
     }
 
     /// Frees the buffers of an idle connection, except those that hold bytes.

@@ -33,11 +33,7 @@ impl GroupTask {
     pub(super) fn handle_input(&mut self, input: GroupInput) {
         match input {
             GroupInput::Requests(requests) => match &mut self.stage {
-                Stage::Leader(leader) => {
-                    self.forwarded_metadata_index =
-                        self.forwarded_metadata_index.max(requests.metadata_index);
-                    leader.receive(requests);
-                }
+                Stage::Leader(leader) => leader.receive(requests),
                 Stage::AwaitsMetadata(_) | Stage::Loading | Stage::Replica(_) => {
                     self.responses.push(not_leader(&requests));
                 }
@@ -50,9 +46,10 @@ impl GroupTask {
             GroupInput::BodyWritten => self.raft.body_written(),
             GroupInput::Snapshot(from, piece) => self.handle_snapshot_piece(from, piece),
             GroupInput::Link(node, state) => self.link_changed(node, state),
-            GroupInput::Topology { changed, deleted } => {
+            GroupInput::Topology { changed, deleted, index } => {
                 changed.into_iter().for_each(|entry| self.change_queue(entry));
                 deleted.into_iter().for_each(|id| self.delete_queue(id));
+                self.metadata_index = index;
             }
             GroupInput::Checkpoint(reply) => self.checkpoints.request(reply),
             GroupInput::Flushed(reply) => {

@@ -406,7 +406,7 @@ impl Leader {
         self.shard.log().flush();
         // Propose at once. Under load, every round adds records, and the backlog would never be empty.
         self.propose(group, metadata_index);
-        if !self.backlog.is_empty() || self.shard.log().has_appends() {
+        if !self.has_proposed_all() {
             return None;
         }
         let (reply, done) = oneshot::channel();
@@ -535,7 +535,11 @@ impl Leader {
     /// Returns whether all recorded changes are committed.
     pub(super) fn is_all_committed(&mut self) -> bool {
         self.shard.log().flush();
-        self.backlog.is_empty() && self.proposed.is_empty() && !self.shard.log().has_appends()
+        self.has_proposed_all() && self.proposed.is_empty()
+    }
+
+    pub(super) fn has_proposed_all(&mut self) -> bool {
+        self.backlog.is_empty() && !self.shard.log().has_appends()
     }
 
     pub(super) fn queues(&self) -> usize {

@@ -19,13 +19,10 @@ use crate::queues::restore::restore_queue;
 impl GroupTask {
     /// Moves to the stage that matches the node's role and the applied metadata.
     pub(super) fn update_stage(&mut self, metadata_index: u64) {
-        let group = &self.raft.group;
-        // A diverged replica is loaded for the rescue of its messages.
-        let is_loadable = !group.is_installing_snapshot() && group.damage() != Damage::State;
+        if self.may_load(metadata_index) {
+            return self.load_replica();
+        }
         match &mut self.stage {
-            Stage::AwaitsMetadata(needed) if *needed <= metadata_index && is_loadable => {
-                self.load_replica();
-            }
             Stage::AwaitsMetadata(_) | Stage::Loading => {}
             Stage::Replica(replica) => {
                 // Entries from before this leadership have all been emitted by now, so this replica is
@@ -45,6 +42,15 @@ impl GroupTask {
                 }
             }
         }
+    }
+
+    /// Whether the queues wait to be loaded, and nothing is missing for that.
+    pub(super) fn may_load(&self, metadata_index: u64) -> bool {
+        let group = &self.raft.group;
+        // A diverged replica is loaded for the rescue of its messages.
+        matches!(self.stage, Stage::AwaitsMetadata(needed) if needed <= metadata_index)
+            && !group.is_installing_snapshot()
+            && group.damage() != Damage::State
     }
 
     fn become_leader(&mut self, term: u64) {

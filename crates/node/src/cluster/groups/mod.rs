@@ -69,9 +69,6 @@ use crate::cluster::queue_server::remote_sessions::NodeResponses;
 use crate::cluster::raft_driver::{OnFailure, RaftDriver};
 use crate::queues::cold::ColdLink;
 
-/// Interval for checking whether missing metadata has arrived.
-const METADATA_POLL_INTERVAL_MS: u64 = 5;
-
 /// Task of one group on this node.
 pub(crate) struct GroupTask {
     shared: Arc<Shared>,
@@ -93,8 +90,6 @@ pub(crate) struct GroupTask {
     /// Whether the group begins again without data after the removal, with this node as the only member.
     recreates_group: bool,
     next_greeting_ms: u64,
-    /// Highest metadata index required by a session.
-    forwarded_metadata_index: u64,
     /// With their deadlines.
     stop_requests: Vec<(u64, oneshot::Sender<()>)>,
     responses: Vec<NodeResponses>,
@@ -153,6 +148,7 @@ impl GroupTask {
             now_ms,
         )?;
         raft.skip_entries(&params.shared.config.recovery);
+        let metadata_index = params.cluster.metadata_index();
         Ok(Self {
             shared: params.shared,
             cluster: params.cluster,
@@ -162,13 +158,12 @@ impl GroupTask {
             queues: params.queues.into_iter().map(|entry| (entry.id, entry)).collect(),
             stage: Stage::AwaitsMetadata(params.metadata_index),
             load_attempt: 0,
-            metadata_index: 0,
+            metadata_index,
             checkpoints: Checkpoints::default(),
             snapshots: Snapshots::default(),
             removal: None,
             recreates_group: false,
             next_greeting_ms: 0,
-            forwarded_metadata_index: 0,
             stop_requests: Vec::new(),
             responses: Vec::new(),
             inputs: Vec::new(),
@@ -233,17 +228,12 @@ impl GroupTask {
     /// Runs one round: processes all inputs and due work.
     pub(crate) fn round(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
-        // The metadata task sends a group its new queues first, and publishes the index afterwards. So the index must
-        // be read before the inputs are taken. In the other order, a declaration could arrive in between: this round
-        // would know the index but not the queue, and confirm publishes for it as if it had been deleted.
-        let metadata_index = self.cluster.metadata_index();
         let mut inputs = std::mem::take(&mut self.inputs);
         self.mailbox.take(&mut inputs);
         for input in inputs.drain(..) {
             self.handle_input(input);
         }
         self.inputs = inputs;
-        self.metadata_index = metadata_index;
         if self.raft.has_failed() {
             return;
         }
@@ -378,16 +368,21 @@ impl GroupTask {
             Stage::Leader(leader) => leader.next_due_ms(now_ms),
         };
         let tick = self.raft.group.next_tick_ms();
-        let is_behind = match &self.stage {
-            Stage::AwaitsMetadata(_) => !self.raft.group.is_restoring(),
-            Stage::Loading => false,
-            Stage::Replica(replica) => replica.has_pending_entries(),
-            Stage::Leader(_) => self.forwarded_metadata_index > self.cluster.metadata_index(),
+        // The last steps of a round can leave work for the first steps of the next one.
+        let metadata_index = self.replay_metadata_index();
+        let has_work = match &mut self.stage {
+            Stage::AwaitsMetadata(_) | Stage::Loading => {
+                self.may_load(metadata_index) || self.checkpoints.has_waiting()
+            }
+            Stage::Replica(replica) => replica.can_replay(metadata_index) || self.checkpoints.has_waiting(),
+            Stage::Leader(leader) => self.checkpoints.has_waiting() && leader.has_proposed_all(),
         };
-        let is_behind = is_behind || self.checkpoints.has_waiting();
-        // Groups are not notified of metadata changes that do not concern them.
-        let next_poll = is_behind.then_some(now_ms + METADATA_POLL_INTERVAL_MS);
-        let all = [stage, tick, next_poll, self.stop_requests.first().map(|(deadline_ms, _)| *deadline_ms)];
+        let all = [
+            stage,
+            tick,
+            has_work.then_some(now_ms),
+            self.stop_requests.first().map(|(deadline_ms, _)| *deadline_ms),
+        ];
         all.into_iter().flatten().min()
     }
 

@@ -114,6 +114,14 @@ impl Replica {
         Ok(())
     }
 
+    /// Whether an entry waits only for the next round. Missing metadata and free memory arrive as inputs.
+    pub(super) fn can_replay(&self, metadata_index: u64) -> bool {
+        let has_metadata = |next: &CommittedEntry| {
+            entry::decode(&next.data).is_none_or(|(needed, _)| needed <= metadata_index)
+        };
+        self.pending_entries.front().is_some_and(has_metadata) && !self.is_full()
+    }
+
     fn is_full(&self) -> bool {
         self.memory.spilling_chunks() > 0
             && self.memory.hot_bytes() > self.memory.limit_bytes().saturating_mul(2)

@@ -207,7 +207,7 @@ impl Environment for NodeEnvironment {
     }
 
     async fn is_rescuing(&self) -> bool {
-        rescue::is_unfinished(&self.shared, &self.cluster).await
+        rescue::is_unfinished(&self.shared.config, &self.cluster).await
     }
 
     fn groups_of_partitions(&self) -> Vec<Vec<GroupId>> {

@@ -8,6 +8,7 @@ pub(crate) mod remote_sessions;
 mod tests;
 
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
@@ -15,14 +16,10 @@ use crate::base::inputs::{ShardInput, TransactionInput};
 use crate::base::mailbox::Mailbox;
 use crate::base::requests::QueueRequest;
 use crate::base::shared::Shared;
-use crate::base::timer::Timer;
 use crate::cluster::handle::{Cluster, QueueServerInput};
 use crate::cluster::peer::{LinkState, PeerMessage};
 use crate::cluster::queue_requests::QueueHome;
 use crate::cluster::queue_server::remote_sessions::{RemoteSessions, SessionTable};
-
-/// Interval for checking whether overloaded shards accept messages again.
-const BACKPRESSURE_CHECK_MS: u64 = 20;
 
 pub(crate) struct QueueServer {
     shared: Arc<Shared>,
@@ -30,7 +27,6 @@ pub(crate) struct QueueServer {
     mailbox: Arc<Mailbox<QueueServerInput>>,
     sessions: RemoteSessions,
     accepts_messages: bool,
-    now_ms: u64,
     inputs: Vec<QueueServerInput>,
 }
 
@@ -43,35 +39,36 @@ impl QueueServer {
             cluster,
             sessions: RemoteSessions::new(home, SessionTable::default()),
             accepts_messages: true,
-            now_ms: 0,
             inputs: Vec::new(),
         }
     }
 
     /// Runs until the runtime shuts down.
     pub(crate) async fn run(mut self) {
-        let mut timer = Timer::default();
         loop {
-            self.wait(&mut timer).await;
-            let now_ms = self.shared.clock.now_ms();
-            self.round(now_ms);
+            self.wait().await;
+            self.round();
             tokio::task::consume_budget().await;
         }
     }
 
-    async fn wait(&mut self, timer: &mut Timer) {
-        let due_ms = self.next_due_ms();
-        let Self { shared, mailbox, sessions, .. } = self;
+    /// Waits for an input, or until overloaded shards accept messages again.
+    async fn wait(&mut self) {
+        let Self { shared, mailbox, sessions, accepts_messages, .. } = self;
+        let mut capacity = pin!(async {
+            for shard in shared.local_shards() {
+                shard.capacity_available().await;
+            }
+        });
         poll_fn(|cx| {
             let is_filled = mailbox.poll_filled(cx).is_ready() | sessions.poll(cx).is_ready();
-            if is_filled { Poll::Ready(()) } else { timer.poll(&shared.clock, due_ms, cx) }
+            if is_filled || !*accepts_messages && capacity.as_mut().poll(cx).is_ready() {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
         })
         .await;
-    }
-
-    /// Returns when [`Self::round`] must run even without inputs.
-    pub(crate) fn next_due_ms(&self) -> Option<u64> {
-        (!self.accepts_messages).then_some(self.now_ms + BACKPRESSURE_CHECK_MS)
     }
 
     /// Returns whether shards have sent something for [`Self::round`] to forward.
@@ -81,8 +78,7 @@ impl QueueServer {
     }
 
     /// Handles all inputs.
-    pub(crate) fn round(&mut self, now_ms: u64) {
-        self.now_ms = now_ms;
+    pub(crate) fn round(&mut self) {
         let mut inputs = std::mem::take(&mut self.inputs);
         self.mailbox.take(&mut inputs);
         inputs.drain(..).for_each(|input| self.handle_input(input));

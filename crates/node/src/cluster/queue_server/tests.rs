@@ -50,7 +50,7 @@ impl TestServer {
 
     fn notify(&mut self, input: QueueServerInput) {
         self.queue_server.cluster.queue_server.push(input);
-        self.queue_server.round(5);
+        self.queue_server.round();
     }
 
     fn shard(&self) -> Vec<ShardInput> {
@@ -60,7 +60,7 @@ impl TestServer {
     }
 
     fn responses(&mut self) -> Vec<Response> {
-        self.queue_server.round(6);
+        self.queue_server.round();
         let received = std::mem::take(&mut *self.peers.responses.lock().unwrap());
         assert!(received.iter().all(|(node, responses)| (*node, responses.session) == (2, 70)));
         let all = received.into_iter().flat_map(|(_, batch)| batch.responses);
@@ -230,7 +230,7 @@ fn unsettled_messages_are_requeued_before_other_consumers_continue() {
         panic!()
     };
     reply.respond(QueueResponse::Done);
-    server.queue_server.round(7);
+    server.queue_server.round();
     let inputs = server.shard();
     let [
         ShardInput::Request(
@@ -255,7 +255,7 @@ fn unsettled_messages_are_requeued_before_other_consumers_continue() {
         ready: 0,
     };
     got.respond(QueueResponse::Get(Some(message)));
-    server.queue_server.round(8);
+    server.queue_server.round();
     let inputs = server.shard();
     assert!(
         matches!(inputs.as_slice(), [ShardInput::Request(QueueId(5), QueueRequest::Settle { consumer: 0, kind: Settlement::Withdraw, ranges }, ReplyTo::None)] if ranges == &[(20, 1)])
@@ -271,8 +271,11 @@ fn sessions_are_notified_when_shards_are_overloaded() {
     server.forward(1, 0, Vec::new());
     server.shared.local_shards()[0].set_paused(true);
     assert!(matches!(server.responses()[..], [Response::AcceptsMessages(false)]));
-    assert_eq!(server.queue_server.next_due_ms(), Some(6 + super::BACKPRESSURE_CHECK_MS));
+    let is_woken =
+        |server: &mut TestServer| futures_util::FutureExt::now_or_never(server.queue_server.wait()).is_some();
+    assert!(!is_woken(&mut server));
     server.shared.local_shards()[0].set_paused(false);
+    assert!(is_woken(&mut server));
     assert!(server.responses().is_empty());
-    assert_eq!(server.queue_server.next_due_ms(), None);
+    assert!(!is_woken(&mut server));
 }

@@ -39,7 +39,7 @@ pub(super) struct Connection {
     pub(super) outbox: Mailbox<(PeerMessage, usize)>,
     /// Size of all messages in `outbox`, including those being written.
     pub(super) outbox_bytes: AtomicUsize,
-    /// Size of the forwarded requests among them.
+    /// Size of the forwarded requests among them, except a large one that is being written.
     pub(super) forwarded_bytes: AtomicUsize,
     /// Reason why the connection must close.
     reason: OnceLock<&'static str>,
@@ -156,6 +156,9 @@ impl Connection {
                 let home = message.home();
                 drop(message);
                 if is_large {
+                    // Otherwise this one request could exceed the limit, and no small ones would be sent to pass it.
+                    self.forwarded_bytes
+                        .fetch_sub(std::mem::take(&mut sent.forwarded_bytes), Ordering::AcqRel);
                     self.write_fragmented(&mut frames, home, &mut backlog, &mut writer).await?;
                 }
             }
@@ -171,6 +174,9 @@ impl Connection {
     }
 
     /// Writes a large message for `home` in fragments. Priority messages and small ones for other homes go between them.
+    ///
+    /// The small ones get half of the link at most. Otherwise they could hold up the large one for seconds, and behind it
+    /// the messages without a home, which renew the lease for the metadata.
     async fn write_fragmented(
         &self,
         frames: &mut FrameBuffer,
@@ -179,17 +185,19 @@ impl Connection {
         writer: &mut WriteHalf<Stream>,
     ) -> Result<(), Error> {
         let (mut remaining, mut between) = (frames.len(), FrameBuffer::default());
-        let (mut overtaking, mut later) = (Overtaking::behind(home), Vec::from(std::mem::take(backlog)));
+        let (mut overtaking, mut later) = (Overtaking::behind(home), std::mem::take(backlog));
         while remaining > 0 {
             self.encode_priority_messages(&mut Vec::new(), &mut between);
-            if later.is_empty() {
-                self.outbox.take(&mut later);
-            }
+            let mut new = Vec::new();
+            self.outbox.take(&mut new);
+            later.extend(new);
             if self.reason.get().is_some() {
                 return Err(self.end_reason());
             }
             let mut sent = SentBytes::default();
-            for (message, weight) in later.drain(..) {
+            while sent.bytes < FRAGMENT_BYTES_MAX
+                && let Some((message, weight)) = later.pop_front()
+            {
                 if overtaking.allows(&message, weight) {
                     encode(Some(&message), &mut between);
                     sent.add(&message, weight);
@@ -209,6 +217,7 @@ impl Connection {
             write(frames, bytes, writer).await?;
             remaining -= bytes;
         }
+        backlog.append(&mut later);
         frames.clear(READ_BYTES_MAX);
         Ok(())
     }

@@ -34,8 +34,7 @@ impl Overtaking {
         Self { waiting: home.into_iter().collect() }
     }
 
-    /// A message without a home never passes, because it may build on any other: a proposal to delete a queue must not
-    /// arrive before the last publishes for it.
+    /// A message without a home never passes, because it may build on any other.
     pub(super) fn allows(&mut self, message: &PeerMessage, bytes: usize) -> bool {
         if let PeerMessage::Leadership(groups) = message {
             self.waiting.extend(groups.iter().map(|(group, _)| QueueHome::Group(*group)));

@@ -103,7 +103,7 @@ impl LinkOptions {
             message_bytes_max: LINK_MESSAGE_BYTES_MAX,
             clock: Clock::start(),
             ping_interval: Duration::from_millis(200),
-            unresponsive_after: Duration::from_millis(750),
+            unresponsive_after: Duration::from_millis(800),
             link_timeout: Duration::from_secs(3),
             connect_timeout: Duration::from_secs(2),
             retry_delay: (Duration::from_millis(50), Duration::from_secs(1)),

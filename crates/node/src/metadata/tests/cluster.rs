@@ -423,7 +423,7 @@ impl MetadataCluster {
             let mut inputs = Vec::new();
             group.take(&mut inputs);
             for input in inputs {
-                let GroupInput::Topology { changed, deleted } = input else { continue };
+                let GroupInput::Topology { changed, deleted, .. } = input else { continue };
                 node.group_queues.extend(changed.iter().map(|queue| queue.id));
                 node.group_queues.retain(|id| !deleted.contains(id));
             }

@@ -10,7 +10,7 @@ use warren_core::broker::arguments::Overflow;
 use warren_core::broker::batch::{self, Message};
 use warren_core::broker::ids::{QueueId, TargetQueue};
 use warren_core::broker::queue::{DeathReason, QueueCommand};
-use warren_core::broker::topology::QueueEntry;
+use warren_core::broker::topology::{QueueEntry, Topology};
 use warren_core::broker::undeliverable::Reason;
 use warren_machine::sometimes;
 
@@ -357,7 +357,11 @@ impl Shard {
                 // If the only target of a dead letter is gone, a retry may look for another. That would be wrong if
                 // other queues have the message, if it has a delay, or if a full queue passes it on.
                 if targets.len() != 1 || count > 1 || pending.ticket.is_some() {
-                    name_targets(&self.shared, &ticket, targets.iter().chain(transfer.delay_queues()));
+                    name_targets(
+                        &self.shared.topology(),
+                        &ticket,
+                        targets.iter().chain(transfer.delay_queues()),
+                    );
                 }
                 let key = seq.and_then(|seq| self.slots.get(&source.id)?.queue.commit_key(source.id, seq));
                 let of_dead_letters = PublishSource::of_dead_letters(ticket.is_at_least_once());
@@ -503,8 +507,7 @@ impl Shard {
     }
 }
 
-fn name_targets<'a>(shared: &Shared, ticket: &Ticket, targets: impl Iterator<Item = &'a TargetQueue>) {
-    let topology = shared.topology();
+fn name_targets<'a>(topology: &Topology, ticket: &Ticket, targets: impl Iterator<Item = &'a TargetQueue>) {
     let queues = targets.filter_map(|target| topology.queue_by_id(target.id));
     ticket.name_targets(queues.map(|queue| (queue.id, queue.object_name())));
 }

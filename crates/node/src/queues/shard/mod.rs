@@ -434,7 +434,7 @@ impl Shard {
             let result = work(&mut slot.queue, &mut self.effects);
             let evicted = undeliverable::evicted(slot) - evicted_before;
             if evicted > 0 {
-                self.transfers.undeliverable.report_evicted(&self.shared, &slot.entry, evicted);
+                self.transfers.undeliverable.report_evicted(&self.shared.statistics, &slot.entry, evicted);
             }
             if !self.effects.is_empty() {
                 planted_panic("queue", &self.effects);

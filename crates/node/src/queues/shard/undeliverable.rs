@@ -27,6 +27,7 @@ use crate::base::inputs::MetadataInput;
 use crate::base::requests::PublishSource;
 use crate::base::resources::storage_accounts::charged_queue;
 use crate::base::shared::Shared;
+use crate::base::statistics::Statistics;
 use crate::base::ticket::{MissingCopy, Origin, Refusal, Ticket};
 use crate::queues::transfer::TransferBatches;
 
@@ -230,8 +231,8 @@ impl UndeliverableMessages {
     }
 
     /// Counts and logs messages that the limits have removed from a queue for undeliverable messages.
-    pub(super) fn report_evicted(&mut self, shared: &Shared, queue: &Arc<QueueEntry>, count: u64) {
-        shared.statistics.count_undeliverable(0, count);
+    pub(super) fn report_evicted(&mut self, statistics: &Statistics, queue: &Arc<QueueEntry>, count: u64) {
+        statistics.count_undeliverable(0, count);
         self.reports.add(queue.id, || Source::of(queue), Event::Evicted, count);
     }
 }

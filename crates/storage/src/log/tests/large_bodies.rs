@@ -71,11 +71,17 @@ fn a_damaged_piece_costs_only_its_record() {
     let (dir, options) = (tempfile::tempdir().unwrap(), options(SEGMENT_BYTES));
     let dir = dir.path().join("log");
     let log = TestLog::start(recover(&dir, &options, false).unwrap().1);
-    log.append(vec![write_ahead(&log, large_record(2, 1)), record(1, 9)]);
+    // Salvage overwrites damage with zeros, which repairs this body.
+    let zeros = Append { body: vec![0; BODY_BYTES].into(), ..large_record(2, 1) };
+    log.append(vec![write_ahead(&log, zeros), record(1, 9)]);
     drop(log);
     let mut image = DirectoryImage::take(&dir);
     image.last()[BODY_BYTES / 2] ^= 1;
     image.restore(&dir);
     assert!(matches!(recover(&dir, &options, false), Err(StorageError::Corrupt { .. })));
-    assert_eq!(recover(&dir, &options, true).unwrap().0, [owned(&record(1, 9))]);
+    for _ in 0..2 {
+        let (entries, writer) = recover(&dir, &options, true).unwrap();
+        assert!(entries == [owned(&record(1, 9))]);
+        drop(TestLog::start(writer));
+    }
 }

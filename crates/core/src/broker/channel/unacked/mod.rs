@@ -250,7 +250,8 @@ impl Unacked {
     /// Notes that a queue has taken back all deliveries of a consumer so far, because it has lost contact with this node.
     ///
     /// The queue may give the same messages to that consumer again, and then cannot tell which delivery a commit means.
-    /// A settlement outside of a transaction still goes to the queue, where it can save a repetition.
+    /// An acknowledgement or rejection outside of a transaction still goes to the queue, where it can save a repetition.
+    /// A requeue does not: the queue would apply it to the new delivery, and hand out a message that the client still holds.
     pub fn mark_returned(&mut self, queue: QueueId, consumer: ConsumerId) {
         let is_concerned = |source: &DeliverySource| source.target.id == queue && source.consumer == consumer;
         for entry in self.entries.iter_mut().chain(self.uncommitted.iter_mut().map(|(entry, _)| entry)) {
@@ -409,18 +410,21 @@ impl Unacked {
     /// Adds `length` consecutive messages, starting with `entry`, to the settlements.
     fn add_settled(&mut self, entry: UnackedDelivery, length: u64, settlement: Settlement) {
         self.freed_places += if entry.has_flag(OUTSIDE_PREFETCH) { 0 } else { length };
+        let is_void = entry.has_flag(RETURNED) && !matches!(settlement, Settlement::Ack | Settlement::Reject);
         let Some(source) = self.sources.get(entry.source_index()).copied() else { return };
         // A queue must receive its settlements in order, because a freed prefetch place could let a message
         // overtake others.
         let mut open = self.settled.iter_mut().rev().take(SETTLEMENTS_SEARCHED_MAX);
         let last = open.find(|settled| settled.source.target.id == source.target.id);
         match last.filter(|settled| settled.source == source && settled.settlement == settlement) {
+            Some(_) if is_void => {}
             Some(settled) => match settled.ranges.last_mut() {
                 Some((first, count)) if *first + *count == entry.seq => *count += length,
                 Some(_) | None => settled.ranges.push((entry.seq, length)),
             },
             None => {
-                let ranges = vec![(entry.seq, length)];
+                // Also without messages, a settlement resumes the consumers that wait for the shared prefetch.
+                let ranges = if is_void { Vec::new() } else { vec![(entry.seq, length)] };
                 self.settled.push(SettledDeliveries { source, settlement, ranges });
             }
         }

@@ -187,7 +187,7 @@ impl Queue {
     }
 
     /// Returns new messages as this queue stores them: persistent if it stores all, and in a stream without a due time.
-    /// Every way into the queue passes here.
+    /// A queue that does not store all messages is no stream either, so it may skip this.
     #[inline]
     pub(super) fn adapt_batch(&self, batch: Batch) -> Batch {
         let messages = batch::messages(&batch.records);

@@ -44,6 +44,11 @@ pub(crate) async fn run(admin: Arc<Admin>) {
                 .entry(queue.id)
                 .or_insert_with(|| task::spawn(retry_and_pause(Arc::clone(&admin), Arc::clone(queue))));
         }
+        if passes.is_empty() {
+            let version = topology.version();
+            drop(topology);
+            shared.topology_with(|topology| topology.version() != version).await;
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use warren_core::broker::batch::{Message, Role};
 use warren_core::broker::dead_letter::death_queues;
-use warren_core::broker::topology::QueueEntry;
+use warren_core::broker::topology::{QueueEntry, Topology};
 use warren_core::broker::undeliverable::Undeliverable;
 use warren_core::broker::{batch, named};
 use warren_core::protocol::{properties, unframed};
@@ -92,7 +92,7 @@ pub(crate) fn prepare_restore(
         saved.arrived_ms = saved.arrived_ms.min(clock.to_unix_ms(now_ms));
         saved.undeliverable.iter_mut().for_each(|it| it.at_ms = it.at_ms.min(clock.to_unix_ms(now_ms)));
         let mut message = to_message(clock, queue, &saved, restarts_ttl, now_ms);
-        if is_delayed_at_least_once(shared, queue, &saved) {
+        if is_delayed_at_least_once(&shared.topology(), queue, &saved) {
             message.role = Role::AtLeastOnce;
         }
         // Each batch names the offset of its first message, so it must end at a gap in the offsets.
@@ -153,11 +153,10 @@ fn belongs_in(saved: &SavedMessage<'_>, queue: &QueueEntry) -> bool {
 
 /// Whether a message had [`Role::AtLeastOnce`], which the file does not say. Only the broker's own dead letters count
 /// their copies, so a publisher cannot get that role with an `x-death` header.
-fn is_delayed_at_least_once(shared: &Shared, queue: &QueueEntry, saved: &SavedMessage<'_>) -> bool {
+fn is_delayed_at_least_once(topology: &Topology, queue: &QueueEntry, saved: &SavedMessage<'_>) -> bool {
     if queue.delay_queue_of.is_none() || saved.has_id || saved.copies == 0 {
         return false;
     }
-    let topology = shared.topology();
     let last = death_queues(properties::headers(saved.header)).next();
     let source = last.and_then(|name| topology.queue(&queue.vhost, std::str::from_utf8(name).ok()?));
     source.is_some_and(|source| source.settings.is_at_least_once)

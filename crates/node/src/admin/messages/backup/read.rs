@@ -20,6 +20,7 @@ use warren_core::broker::{batch, named};
 use crate::admin::messages::found_message::{decode_bytes, encode_bytes};
 use crate::admin::messages::pages::{FIRST_PAGE, MessagePages};
 use crate::admin::messages::queue_access::{AccessError, QueueAccess};
+use crate::base::clock::Clock;
 use crate::base::containment::QueueStop;
 use crate::base::shared::Shared;
 
@@ -116,7 +117,7 @@ pub(crate) async fn read(
     }
     match request {
         ReadRequest::Page { position, bytes_max } if position.queue == queue.entry.id => {
-            read_page(shared, queue, position, bytes_max).await
+            read_page(&shared.clock, queue, position, bytes_max).await
         }
         ReadRequest::Part { queue: id, seq, start } if id == queue.entry.id => {
             let mut pages = MessagePages::new(queue, FIRST_PAGE);
@@ -130,12 +131,12 @@ pub(crate) async fn read(
 }
 
 async fn read_page(
-    shared: &Shared,
+    clock: &Clock,
     queue: QueueAccess,
     mut position: ReadPosition,
     bytes_max: usize,
 ) -> Result<RecordPage, String> {
-    let (now_ms, is_exchange) = (shared.clock.now_ms(), queue.entry.delay_queue_of.is_some());
+    let (now_ms, is_exchange) = (clock.now_ms(), queue.entry.delay_queue_of.is_some());
     let messages_max = if is_exchange { EXCHANGE_MESSAGES_MAX } else { FIRST_PAGE.messages_max };
     let request = BrowseRequest { from: position.from, messages_max, ..FIRST_PAGE };
     let mut pages = MessagePages::new(queue, request);
@@ -179,7 +180,7 @@ async fn read_page(
             break;
         };
         position.from = next;
-        if shared.clock.now_ms() >= now_ms + PAGE_TIME_MS {
+        if clock.now_ms() >= now_ms + PAGE_TIME_MS {
             break;
         }
         pages.rewind_to(once(next));

@@ -307,7 +307,7 @@ impl JobRun<'_> {
                 continue;
             }
             yielding.yield_if_due(message.record.len()).await;
-            let content = read_message(self.shared, &message.record);
+            let content = read_message(&self.shared.clock, &message.record);
             if !content.is_some_and(|content| self.spec.filter.matches(message.seq, &content)) {
                 continue;
             }

@@ -38,7 +38,7 @@ pub(super) fn start_job(
 ) -> Result<MessagesResponse, MessagesResponse> {
     let shared = &admin.shared;
     prepare_filter(&mut spec.filter, &queue).map_err(MessagesResponse::Rejected)?;
-    transfers::check_destination(shared, &spec)?;
+    transfers::check_destination(&shared.topology(), &spec)?;
     let job = admin.message_jobs.begin(shared.own_node(), spec, shared.clock.now_ms());
     let job = job.map_err(MessagesResponse::Rejected)?;
     let position = JobPosition::start_of(queue.entry.id);
@@ -49,7 +49,7 @@ pub(super) fn start_job(
 pub(super) fn finish_empty_job(admin: &Admin, mut spec: JobSpec) -> Result<JobStatus, MessagesResponse> {
     let shared = &admin.shared;
     spec.filter.prepare().map_err(MessagesResponse::Rejected)?;
-    transfers::check_destination(shared, &spec)?;
+    transfers::check_destination(&shared.topology(), &spec)?;
     let now_ms = shared.clock.now_ms();
     let job =
         admin.message_jobs.begin(shared.own_node(), spec, now_ms).map_err(MessagesResponse::Rejected)?;
@@ -82,6 +82,9 @@ fn spawn_job(
     position: JobPosition,
 ) -> MessagesResponse {
     let (status, admin) = (status(admin, &job), Arc::clone(admin));
-    task::spawn(async move { job::run(&admin, queue, &job, position).await });
+    task::spawn(async move {
+        job::run(&admin, queue, &job, position).await;
+        admin.message_jobs.task_ended();
+    });
     MessagesResponse::Job(Box::new(status))
 }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::SetOnce;
 
 use crate::admin::messages::requests::{JobSpec, JobState, JobStatus};
+use crate::base::signal::Signal;
 use crate::lock;
 
 /// Maximum number of concurrent jobs, in total and of one user. The first job of a vhost may exceed the total, so that
@@ -20,6 +21,7 @@ const FINISHED_JOBS_MAX: usize = 200;
 pub(crate) struct MessageJobs {
     last_number: AtomicU64,
     all: Mutex<VecDeque<Arc<MessageJob>>>,
+    ended: Signal,
 }
 
 #[derive(Debug)]
@@ -78,6 +80,16 @@ impl MessageJobs {
 
     pub(crate) fn get(&self, id: &str) -> Option<Arc<MessageJob>> {
         lock(&self.all).iter().find(|job| job.status().id == id).cloned()
+    }
+
+    /// The task of a job calls this when the job has ended or has been handed over.
+    pub(super) fn task_ended(&self) {
+        self.ended.raise();
+    }
+
+    /// Waits until no job is running.
+    pub(crate) async fn all_ended(&self) {
+        self.ended.until(|| !self.are_running()).await;
     }
 
     /// Returns whether a job is running.

@@ -13,7 +13,7 @@ use warren_core::broker::batch::Message;
 use warren_core::broker::dead_letter::death_queues;
 use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::rights::Right;
-use warren_core::broker::topology::{RouteError, RouteQuery, VhostQueue, remove_repeated_keys};
+use warren_core::broker::topology::{RouteError, RouteQuery, Topology, VhostQueue, remove_repeated_keys};
 use warren_core::broker::undeliverable::{Reason, SourceKind, Undeliverable};
 use warren_core::broker::{batch, delay};
 use warren_core::protocol::properties::Properties;
@@ -66,7 +66,7 @@ pub(super) struct SentRetries {
 impl<'a> Retries<'a> {
     /// Finds the targets of the messages.
     pub(super) async fn plan(shared: &'a Shared, spec: &'a JobSpec, messages: &'a [PageMessage]) -> Self {
-        let access = access_of(shared, &spec.name.vhost, &spec.filter);
+        let access = access_of(&shared.topology(), &spec.name.vhost, &spec.filter);
         let mut retries = Self { shared, spec, access, planned: Vec::new(), failure: None };
         let mut yielding = Yielding::new(&shared.clock);
         for message in messages {
@@ -147,7 +147,7 @@ impl<'a> Retries<'a> {
         match description
             .queue
             .as_ref()
-            .map(|queue| transfers::queue(self.shared, &self.spec.name.vhost, queue))
+            .map(|queue| transfers::queue(&self.shared.topology(), &self.spec.name.vhost, queue))
         {
             // The only target of a dead letter may have been replaced by a queue with another name.
             Some(Err(_))
@@ -235,7 +235,9 @@ impl<'a> Retries<'a> {
         if self.spec.action == JobAction::AutomaticRetry && description.reason == Reason::Cycle {
             let headers = properties.headers.unwrap_or_default();
             let is_visited = |name: String| death_queues(headers).any(|queue| queue == name.as_bytes());
-            retry.targets.retain(|target| !queue_name(self.shared, *target).is_some_and(is_visited));
+            retry
+                .targets
+                .retain(|target| !queue_name(&self.shared.topology(), *target).is_some_and(is_visited));
         }
         let key = keys.first().copied().unwrap_or_default();
         // Exchange history alone is not enough, because it may drop the message.
@@ -265,8 +267,7 @@ impl Retry<'_> {
 }
 
 /// Returns the name of a target, unless it is an internal queue or was deleted.
-fn queue_name(shared: &Shared, target: TargetQueue) -> Option<String> {
-    let topology = shared.topology();
+fn queue_name(topology: &Topology, target: TargetQueue) -> Option<String> {
     let entry = topology.queue_by_id(target.id)?;
     let named = topology.queue(&entry.vhost, &entry.name)?;
     (named.id == target.id).then(|| named.name.to_string())

@@ -5,7 +5,7 @@ use warren_core::broker::batch::Message;
 use warren_core::broker::deduplication::with_former_place;
 use warren_core::broker::delay;
 use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::topology::{QueueEntry, RouteError, RouteInfo, RouteQuery};
+use warren_core::broker::topology::{QueueEntry, RouteError, RouteInfo, RouteQuery, Topology};
 use warren_core::broker::undeliverable::ObjectName;
 use warren_core::protocol::properties::Properties;
 use warren_core::protocol::table;
@@ -25,13 +25,13 @@ pub(super) fn check_name_lengths(exchange: &str, key: &str) -> Result<(), String
 }
 
 /// Checks that a job's destination exists.
-pub(super) fn check_destination(shared: &Shared, spec: &JobSpec) -> Result<(), MessagesResponse> {
+pub(super) fn check_destination(topology: &Topology, spec: &JobSpec) -> Result<(), MessagesResponse> {
     let vhost = &spec.name.vhost;
     match spec.action.destination() {
         Some(TransferDestination::Queue(name)) => {
-            queue(shared, vhost, name).map(drop).map_err(MessagesResponse::NotFound)
+            queue(topology, vhost, name).map(drop).map_err(MessagesResponse::NotFound)
         }
-        Some(TransferDestination::Exchange(name, key)) => match shared.topology().exchange(vhost, name) {
+        Some(TransferDestination::Exchange(name, key)) => match topology.exchange(vhost, name) {
             None => Err(MessagesResponse::NotFound(format!("no exchange '{name}' in vhost '{vhost}'"))),
             Some(exchange) if exchange.internal => {
                 Err(MessagesResponse::NotFound(internal_exchange(vhost, name)))
@@ -63,7 +63,7 @@ pub(super) fn prepare_transfer(
     let properties = Properties::parse(original.header).unwrap_or_default();
     let (mut exchange, mut key) = (text(original.exchange), text(original.routing_key));
     let targets = match to {
-        TransferDestination::Queue(name) => queue(shared, vhost, name)?,
+        TransferDestination::Queue(name) => queue(&shared.topology(), vhost, name)?,
         TransferDestination::Exchange(name, new_key) => {
             exchange.clone_from(name);
             new_key.iter().for_each(|new_key| key.clone_from(new_key));
@@ -72,7 +72,7 @@ pub(super) fn prepare_transfer(
         TransferDestination::FirstDeathQueue => {
             let death = first_death(&properties).ok_or_else(no_death_header)?;
             (exchange, key) = (death.exchange, death.key);
-            queue(shared, vhost, &death.queue)?
+            queue(&shared.topology(), vhost, &death.queue)?
         }
         TransferDestination::FirstDeathExchange => {
             let death = first_death(&properties).ok_or_else(no_death_header)?;
@@ -90,7 +90,7 @@ pub(super) fn prepare_transfer(
     // A client can forge `x-death` with names of any length.
     check_name_lengths(&exchange, &key)?;
     let time_to_live_ms = original.due_at_ms.map(|due_at_ms| due_at_ms.saturating_sub(original.enqueued_ms));
-    let marked = is_remembered(shared, source, original)
+    let marked = is_remembered(&shared.topology(), source, original)
         .then(|| with_former_place(original.header, &source.name, original.exchange))
         .flatten();
     let message = Message {
@@ -108,8 +108,7 @@ pub(super) fn prepare_transfer(
 }
 
 /// Whether the message's queue or exchange may take it for a duplicate if it comes back.
-fn is_remembered(shared: &Shared, source: &QueueEntry, message: &Message<'_>) -> bool {
-    let topology = shared.topology();
+fn is_remembered(topology: &Topology, source: &QueueEntry, message: &Message<'_>) -> bool {
     let exchange = topology.exchange(&source.vhost, &text(message.exchange));
     source.drops_duplicates() || exchange.is_some_and(|exchange| exchange.deduplication.is_some())
 }
@@ -122,8 +121,7 @@ fn no_death_header() -> String {
     "a message has no headers about its first death (x-first-death-queue, x-death)".to_owned()
 }
 
-pub(super) fn queue(shared: &Shared, vhost: &str, name: &str) -> Result<Vec<TargetQueue>, String> {
-    let topology = shared.topology();
+pub(super) fn queue(topology: &Topology, vhost: &str, name: &str) -> Result<Vec<TargetQueue>, String> {
     let entry = topology.queue(vhost, name);
     entry.map(|entry| vec![entry.target()]).ok_or_else(|| format!("no queue '{name}' in vhost '{vhost}'"))
 }

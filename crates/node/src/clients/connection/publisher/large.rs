@@ -75,6 +75,8 @@ impl Publisher {
             && persistent
             // A publisher that repeats its message for a full queue would keep the disk busy for nothing.
             && !self.was_refused
+            // A held message would also wait for the detours, whose queues may be unavailable.
+            && !self.order.has_detours()
             && targets.iter().any(is_logged_here)
         {
             let link = Arc::clone(&context.link);
@@ -88,6 +90,11 @@ impl Publisher {
             self.order.send_direct(context, &mut self.full_receivers, closed);
         }
         Ok(())
+    }
+
+    /// Whether a message is held only until the log has its body.
+    pub(in crate::clients::connection) fn is_writing_ahead(&self) -> bool {
+        self.order.is_holding() && !self.order.has_detours()
     }
 
     pub(in crate::clients::connection) fn on_body_written(&mut self) {

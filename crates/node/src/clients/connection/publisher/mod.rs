@@ -37,6 +37,7 @@ use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::outgoing::{ClosedBatch, OutgoingBatches, PendingConfirms};
 use warren_core::broker::channel::routes::RouteCache;
 use warren_core::broker::ids::TargetQueue;
+use warren_core::broker::topology::Topology;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
 use warren_core::protocol::frame_templates::FrameTemplate;
 use warren_core::protocol::inbound::Publish;
@@ -172,9 +173,9 @@ impl Publisher {
     }
 
     /// Returns when backpressure, unverified publishes or a pending commit must be checked without an input.
-    pub(super) fn check_at_ms(&self, now_ms: u64) -> Option<u64> {
+    pub(super) fn check_at_ms(&self) -> Option<u64> {
         let commit_ms = self.pending_commit.as_deref().map(PendingCommit::check_at_ms);
-        [self.full_receivers.check_at_ms(), self.unverified.check_at_ms(now_ms), commit_ms]
+        [self.full_receivers.check_at_ms(), self.unverified.check_at_ms(), commit_ms]
             .into_iter()
             .flatten()
             .min()
@@ -384,13 +385,11 @@ impl Publisher {
         if is_large && message.header.as_ptr() == publish.header.as_ptr() {
             // The targets share one record. Each that stores all messages would copy it to mark it as persistent, so
             // a fan-out to many quorum queues would need the memory for as many copies.
-            let persistent = message.persistent || any_stores_all(&context.shared, targets);
+            let persistent = message.persistent || any_stores_all(&context.shared.topology(), targets);
             let message = Message { persistent, ..*message };
             prepared = Some(Box::new(PreparedPublish::of(&message, channel_id, targets, number)));
-        } else {
-            if let Some(route) = route.route(&channel.routes) {
-                self.outgoing.append_to_all(channel_id, route, message.persistent, number, encode);
-            }
+        } else if let Some(route) = route.route(&channel.routes) {
+            self.outgoing.append_to_all(channel_id, route, message.persistent, number, encode);
         }
         if !replies.is_empty() {
             self.send_replies(
@@ -494,8 +493,7 @@ impl Publisher {
 }
 
 /// Whether one of the queues stores messages whatever their delivery mode.
-fn any_stores_all(shared: &Shared, targets: &[TargetQueue]) -> bool {
-    let topology = shared.topology();
+fn any_stores_all(topology: &Topology, targets: &[TargetQueue]) -> bool {
     let mut queues = targets.iter().filter_map(|target| topology.queue_by_id(target.id));
     queues.any(|queue| queue.settings.queue_type != QueueType::Classic)
 }

@@ -14,8 +14,6 @@ use warren_core::protocol::error::AmqpError;
 use crate::base::shared::Shared;
 use crate::clients::connection::context::Context;
 
-/// Interval at which a session with unverified publishes checks whether the node is up to date.
-const CHECK_INTERVAL_MS: u64 = 20;
 /// Commits fail after the leader timeout multiplied by this.
 const COMMIT_TIMEOUT_FACTOR: u64 = 4;
 
@@ -25,6 +23,8 @@ pub(super) struct UnverifiedPublishes {
     /// The topology version with which messages are routed now; `None` while this node is up to date.
     version: Option<u64>,
     ranges: Vec<UnverifiedRange>,
+    /// When the publishes have waited too long, Unix milliseconds.
+    timeout_at_ms: Option<u64>,
     alarm: Option<MissingMajority>,
 }
 
@@ -85,13 +85,16 @@ impl UnverifiedPublishes {
     /// their messages rejected after a timeout, as without a majority for their queues. Returns true when the
     /// connection must be blocked.
     pub(super) fn verify(&mut self, context: &mut Context) -> bool {
+        self.timeout_at_ms = None;
         if self.ranges.is_empty() {
             return false;
         }
         let is_up_to_date = context.shared.is_up_to_date(context.now_ms);
         if let (false, Some(cluster)) = (is_up_to_date, &context.shared.cluster) {
             let Some(config) = &context.shared.config.cluster else { return false };
-            if context.now_ms < cluster.up_to_date_until_ms().saturating_add(config.leader_timeout_ms) {
+            let timeout_at_ms = cluster.up_to_date_until_ms().saturating_add(config.leader_timeout_ms);
+            if context.now_ms < timeout_at_ms {
+                self.timeout_at_ms = Some(timeout_at_ms);
                 return false;
             }
             if config.minority == Minority::Block {
@@ -111,8 +114,9 @@ impl UnverifiedPublishes {
         false
     }
 
-    pub(super) fn check_at_ms(&self, now_ms: u64) -> Option<u64> {
-        (!self.ranges.is_empty()).then_some(now_ms + CHECK_INTERVAL_MS)
+    /// Returns when [`Self::verify`] must run if no `ClientInput::UpToDate` arrives before.
+    pub(super) fn check_at_ms(&self) -> Option<u64> {
+        self.timeout_at_ms
     }
 }
 

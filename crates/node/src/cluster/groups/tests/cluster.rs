@@ -295,7 +295,7 @@ impl TestCluster {
         let index = self.metadata_index;
         for (number, node) in &self.nodes {
             let (changed, deleted) = (changed.clone(), deleted.clone());
-            self.send_input(*number, GroupInput::Topology { changed, deleted });
+            self.send_input(*number, GroupInput::Topology { changed, deleted, index });
             node.cluster.set_metadata_index(index);
         }
     }

@@ -89,3 +89,20 @@ async fn heartbeats_overtake_a_large_message() {
     assert_eq!(two.next_event().await, PeerEvent::Message(1, 1, 60 << 20));
     assert_eq!(two.next_event().await, PeerEvent::Message(1, 2, 10));
 }
+
+#[tokio::test]
+async fn small_messages_share_the_link_with_a_large_one() {
+    let (one, mut two) = pair(&secret("a secret")).await;
+    let sizes = 10_000..11_000;
+    one.send(2, 1, 2 << 20);
+    sizes.clone().for_each(|bytes| one.links.send(2, entries(bytes)));
+    let mut events = Vec::new();
+    while events.len() <= sizes.len() {
+        events.push(two.next_event().await);
+    }
+    let passed = events.iter().position(|event| *event == PeerEvent::Message(1, 1, 2 << 20)).unwrap();
+    assert!((150..300).contains(&passed), "{passed} have passed");
+    events.remove(passed);
+    assert!(events.into_iter().eq(sizes.map(|bytes| PeerEvent::Raft(1, bytes))));
+    until("the outbox is empty", || one.links.outbox_bytes(2) == 0).await;
+}

@@ -431,6 +431,7 @@ impl RemoteSession {
                 // Only for connections.
                 ClientInput::Reply { .. }
                 | ClientInput::MetadataSynced
+                | ClientInput::UpToDate
                 | ClientInput::ContinueLargeMessage
                 | ClientInput::BodyWritten
                 | ClientInput::AlarmsCleared
