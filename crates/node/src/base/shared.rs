@@ -118,7 +118,7 @@ impl Shared {
     }
 
     /// Waits until the topology fulfils a condition, or the node stops.
-    pub(crate) async fn topology_with(&self, condition: impl Fn(&Topology) -> bool) {
+    pub(crate) async fn await_topology(&self, condition: impl Fn(&Topology) -> bool) {
         tokio::select! {
             biased;
             () = self.current_topology.until(condition) => {}

@@ -31,8 +31,7 @@ use super::reply::CommandReplyTo;
 use super::row_log::RowLog;
 use super::snapshot_transfer::Snapshots;
 use super::worker::{Spawn, Worker};
-use crate::base::inputs::ClientInput;
-use crate::base::inputs::MetadataInput;
+use crate::base::inputs::{ClientInput, MetadataInput};
 use crate::base::requests::PendingResponse;
 use crate::base::shared::Shared;
 use crate::base::timer::Timer;
@@ -242,6 +241,7 @@ impl MetadataGroup {
         self.cluster.state.set_applying(is_applying);
         let lease_end_ms = self.cluster.state.up_to_date_until_ms();
         self.propagation.round(&self.raft.group, &self.state, leader, is_applying, self.now_ms);
+        // Connections hold their confirms back after the end of a lease, and wait for this notice.
         // The clock is read after the renewal: a connection may have seen the old lease end during this round.
         if lease_end_ms < self.cluster.state.up_to_date_until_ms()
             && lease_end_ms <= self.shared.clock.now_ms()

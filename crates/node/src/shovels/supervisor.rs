@@ -113,7 +113,7 @@ pub(crate) async fn run<F: Future<Output = BTreeMap<ShovelKey, ShovelStatus>>>(
         }
         missing.into_iter().for_each(|(key, shovel)| shovels.start(key, shovel));
         if lock(&shovels.workers).is_empty() && shared.topology().shovels().next().is_none() {
-            shared.topology_with(|topology| topology.shovels().next().is_some()).await;
+            shared.await_topology(|topology| topology.shovels().next().is_some()).await;
             continue;
         }
         let _ =

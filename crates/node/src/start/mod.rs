@@ -26,8 +26,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use warren_config::Config;
 use warren_core::broker::ids::{METADATA_GROUP, MailboxLayout};
-use warren_core::broker::topology::Command;
-use warren_core::broker::topology::Topology;
+use warren_core::broker::topology::{Command, Topology};
 use warren_machine::task;
 use warren_storage::{ColdOptions, DirectoryLock, LogHandle, StorageError};
 

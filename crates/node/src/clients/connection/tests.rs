@@ -208,7 +208,7 @@ async fn unread_heartbeats_count_when_the_mailbox_wakes_a_late_task() {
     out.method(1, &tx_select());
     peer.write_all(&out.buf).await.unwrap();
     play(client.as_mut(), async { while next_method(&mut peer).await != TX_SELECT_OK {} }).await;
-    // The task does not run while its client sends and the time passes.
+    // The task does not run while its client sends and the time passes. The sleep lets the runtime notice the bytes.
     send(&mut peer, tx_select()).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     now_ms.fetch_add(10_000, Ordering::Relaxed);

@@ -156,7 +156,8 @@ impl Connection {
                 let home = message.home();
                 drop(message);
                 if is_large {
-                    // Otherwise this one request could exceed the limit, and no small ones would be sent to pass it.
+                    // A large request stops counting now. It could fill `forwarded_bytes_max` alone, and the queue
+                    // clients would then hold back the small requests that should pass it.
                     self.forwarded_bytes
                         .fetch_sub(std::mem::take(&mut sent.forwarded_bytes), Ordering::AcqRel);
                     self.write_fragmented(&mut frames, home, &mut backlog, &mut writer).await?;

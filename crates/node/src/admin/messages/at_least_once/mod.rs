@@ -47,7 +47,7 @@ pub(crate) async fn run(admin: Arc<Admin>) {
         if passes.is_empty() {
             let version = topology.version();
             drop(topology);
-            shared.topology_with(|topology| topology.version() != version).await;
+            shared.await_topology(|topology| topology.version() != version).await;
         }
     }
 }
