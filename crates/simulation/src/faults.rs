@@ -202,6 +202,10 @@ impl Run {
         // A client finds out that a host has lost its power only when it sends something.
         self.connections.iter_mut().for_each(Connection::send_heartbeat);
         self.start_all().await;
+        self.note_healed();
+    }
+
+    fn note_healed(&mut self) {
         self.faults.paused.clear();
         self.model.healed();
     }
@@ -219,8 +223,7 @@ impl Run {
         self.heal().await;
         self.inject(fault).await;
         self.abandon(self.setup.nodes - 1);
-        self.faults.paused.clear();
-        self.model.healed();
+        self.note_healed();
     }
 
     /// Lets the next [`Self::heal`] start the last node too.
@@ -234,8 +237,7 @@ impl Run {
             self.notice_faults();
             self.start_all().await;
         }
-        self.faults.paused.clear();
-        self.model.healed();
+        self.note_healed();
     }
 
     /// Returns whether some nodes have the next release, and whether all have it.

@@ -28,6 +28,15 @@ pub enum Settlement {
     Migrate,
 }
 
+impl Settlement {
+    /// Whether a client is done with the message, so that it will not be delivered again.
+    #[inline]
+    #[must_use]
+    pub fn is_final(self) -> bool {
+        matches!(self, Self::Ack | Self::Reject)
+    }
+}
+
 /// Deliveries that a transaction settles in the same way.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommitSettlement {
@@ -44,6 +53,6 @@ impl CommitSettlement {
     /// Whether the messages will not be delivered again.
     #[must_use]
     pub fn is_final(&self) -> bool {
-        matches!(self.kind, Settlement::Ack | Settlement::Reject)
+        self.kind.is_final()
     }
 }

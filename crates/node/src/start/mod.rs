@@ -293,11 +293,13 @@ impl Node {
     /// timeout, because clients may only need queues of this node.
     async fn wait_until_up_to_date(&self) {
         let Some(cluster) = &self.shared.cluster else { return };
-        let mut version = self.shared.topology_version();
-        while timeout(Duration::from_millis(MAJORITY_TIMEOUT_MS), self.shared.up_to_date()).await.is_err() {
+        let (mut version, mut stuck_ms) = (self.shared.topology_version(), 0);
+        let step_ms = MAJORITY_TIMEOUT_MS / 20;
+        while timeout(Duration::from_millis(step_ms), self.shared.up_to_date()).await.is_err() {
             let before = std::mem::replace(&mut version, self.shared.topology_version());
             // A node that is catching up would confirm nothing yet, so it gets more time.
-            if before == version && !cluster.is_applying() {
+            stuck_ms = if before == version && !cluster.is_applying() { stuck_ms + step_ms } else { 0 };
+            if stuck_ms >= MAJORITY_TIMEOUT_MS {
                 return tracing::warn!(
                     "no majority of the cluster found: accepting clients, but replicated queues are \
                      unavailable"

@@ -410,7 +410,7 @@ impl Unacked {
     /// Adds `length` consecutive messages, starting with `entry`, to the settlements.
     fn add_settled(&mut self, entry: UnackedDelivery, length: u64, settlement: Settlement) {
         self.freed_places += if entry.has_flag(OUTSIDE_PREFETCH) { 0 } else { length };
-        let is_void = entry.has_flag(RETURNED) && !matches!(settlement, Settlement::Ack | Settlement::Reject);
+        let is_void = entry.has_flag(RETURNED) && !settlement.is_final();
         let Some(source) = self.sources.get(entry.source_index()).copied() else { return };
         // A queue must receive its settlements in order, because a freed prefetch place could let a message
         // overtake others.

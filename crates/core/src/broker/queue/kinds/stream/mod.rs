@@ -142,7 +142,7 @@ impl Stream {
         settlement: Settlement,
         now_ms: u64,
     ) {
-        let requeues = !matches!(settlement, Settlement::Ack | Settlement::Reject);
+        let requeues = !settlement.is_final();
         let Some(reader) = self.readers.get_mut(&id) else { return };
         let count = reader.settle(ranges, requeues);
         reader.log_passed(queue);

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use warren_core::broker::channel::outgoing::PendingConfirms;
-use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::QueueCommand;
 
@@ -43,7 +42,7 @@ impl RemoteSession {
                 // leader or link, and were requeued then. The next leader of a group still accepts their ack
                 // or reject, unless another consumer has them by now. A home node ignores it, like the
                 // ack of a cancelled consumer.
-                let is_final = matches!(kind, Settlement::Ack | Settlement::Reject);
+                let is_final = kind.is_final();
                 if !others.is_empty() && is_final && !self.is_stateless() {
                     send(ShardInput::Command(queue, QueueCommand::SettleReturned(kind, others)));
                 }
