@@ -25,6 +25,8 @@ const DIFFERENCE_MS_MIN: u64 = 1000;
 const KEPT_DIFFERENCE_MS_MIN: u64 = 5000;
 /// A longer pause between two readings makes their comparison useless.
 const READING_MS_MAX: u64 = 100;
+/// Age that the time which another node has reported may have when this one starts its clock.
+const REPORT_AGE_MS_MAX: u64 = 20;
 const EARLY_US: u64 = 1000;
 /// Sector of the state file with the node's time and its difference from the system clock.
 const TIME: u32 = 0;
@@ -34,7 +36,7 @@ const TIME: u32 = 0;
 pub(crate) struct Clock {
     started: Instant,
     started_uptime_us: u64,
-    started_ms: u64,
+    started_us: u64,
     shared: Arc<ClockState>,
     /// Simulated time, Unix milliseconds.
     #[cfg(test)]
@@ -65,7 +67,7 @@ impl Clock {
     /// Creates a clock that agrees with the system clock.
     #[must_use]
     pub(crate) fn start() -> Self {
-        Self::start_at(unix_ms(), ClockState::default())
+        Self::start_at(unix_us(), ClockState::default())
     }
 
     /// Continues the time of the cluster, if a running node has reported it, or of the node's last run, which is
@@ -75,10 +77,15 @@ impl Clock {
     /// When the file cannot be opened.
     pub(crate) fn resume(dir: &Path, cluster_now_ms: Option<u64>) -> Result<Self, StorageError> {
         let file = StateFile::open(dir.join("CLOCK"))?;
-        let (unix_ms, last) = (unix_ms(), file.read(TIME));
+        let (last, unix_us) = (file.read(TIME), unix_us());
+        let unix_ms = unix_us / 1000;
         let resumed = || last.map(|[now_ms, ahead_ms]| resumed_ms(unix_ms, now_ms, ahead_ms.cast_signed()));
-        let now_ms = cluster_now_ms.or_else(resumed).unwrap_or(unix_ms);
-        let clock = Self::start_at(now_ms, ClockState { file: Some(file), ..ClockState::default() });
+        let now_ms = cluster_now_ms
+            .map(|reported_ms| joined_ms(unix_ms, reported_ms))
+            .or_else(resumed)
+            .unwrap_or(unix_ms);
+        let state = ClockState { file: Some(file), ..ClockState::default() };
+        let clock = Self::start_at(now_ms * 1000 + unix_us % 1000, state);
         let ahead_ms = unix_ms.wrapping_sub(now_ms).cast_signed();
         clock.shared.ahead_ms.store(ahead_ms, Ordering::Relaxed);
         if ahead_ms.unsigned_abs() >= KEPT_DIFFERENCE_MS_MIN {
@@ -91,12 +98,12 @@ impl Clock {
         Ok(clock)
     }
 
-    fn start_at(started_ms: u64, shared: ClockState) -> Self {
+    fn start_at(started_us: u64, shared: ClockState) -> Self {
         let started = Instant::now();
         Self {
             started,
             started_uptime_us: uptime_us(),
-            started_ms,
+            started_us,
             shared: Arc::new(shared),
             #[cfg(test)]
             simulated_ms: None,
@@ -112,7 +119,7 @@ impl Clock {
     /// Returns the creation time, Unix milliseconds.
     #[must_use]
     pub(crate) fn started_ms(&self) -> u64 {
-        self.started_ms
+        self.started_us / 1000
     }
 
     /// Returns the current time in Unix milliseconds.
@@ -155,7 +162,7 @@ impl Clock {
         if let Some(simulated_ms) = self.simulated_ms {
             return simulated_ms.load(Ordering::Relaxed) * 1000;
         }
-        self.started_ms * 1000 + uptime_us().saturating_sub(self.started_uptime_us)
+        self.started_us + uptime_us().saturating_sub(self.started_uptime_us)
     }
 
     /// Returns the instant at which [`Self::now_ms`] reaches `at_ms`; an instant in the past if it already
@@ -177,12 +184,13 @@ impl Clock {
     #[inline]
     pub(super) fn running_ms_at(&self, at_ms: u64) -> u64 {
         let suspended_ms = self.shared.suspended_ms.load(Ordering::Relaxed);
-        at_ms.saturating_sub(self.started_ms + suspended_ms + self.advanced_ms())
+        at_ms.saturating_sub(self.started_ms() + suspended_ms + self.advanced_ms())
     }
 
     /// Returns the instant for a result of [`Self::running_ms_at`].
     pub(super) fn instant_after(&self, running_ms: u64) -> TimerInstant {
-        for_timers(self.started + Duration::from_millis(running_ms).min(MAX_DELAY))
+        let fraction = Duration::from_micros(self.started_us % 1000);
+        for_timers(self.started + Duration::from_millis(running_ms).min(MAX_DELAY).saturating_sub(fraction))
     }
 
     /// Converts a time of the node to the system clock's time.
@@ -206,7 +214,7 @@ impl Clock {
     /// Compares the node's time with the clocks of the system. Returns the first change since the last call.
     pub(crate) fn follow(&self) -> Option<ClockChange> {
         let now_ms = self.steady_ms();
-        let (unix_ms, counted_ms) = (unix_ms(), to_ms(self.started.elapsed()));
+        let (unix_ms, counted_ms) = (unix_us() / 1000, to_ms(self.started.elapsed()));
         if self.steady_ms() > now_ms + READING_MS_MAX {
             return None;
         }
@@ -214,7 +222,7 @@ impl Clock {
     }
 
     fn compare(&self, now_ms: u64, unix_ms: u64, counted_ms: u64) -> Option<ClockChange> {
-        let suspended_ms = self.suspended_after(now_ms - self.started_ms, counted_ms);
+        let suspended_ms = self.suspended_after(now_ms - self.started_ms(), counted_ms);
         let before_ms = self.shared.suspended_ms.swap(suspended_ms, Ordering::Relaxed);
         if suspended_ms > before_ms {
             return Some(ClockChange::Suspended(suspended_ms - before_ms));
@@ -265,8 +273,17 @@ fn resumed_ms(unix_ms: u64, last_ms: u64, ahead_ms: i64) -> u64 {
     now_ms.max(last_ms)
 }
 
-fn unix_ms() -> u64 {
-    to_ms(unix_time())
+/// Returns the time of a node that starts while others of its cluster run.
+///
+/// A report is always a little old. If that explains its difference from the system clock, the system clock is the better
+/// source. Otherwise each start would lose a few milliseconds, and the heartbeats of the nodes would wake each other
+/// one after the other instead of together.
+fn joined_ms(unix_ms: u64, reported_ms: u64) -> u64 {
+    if unix_ms.wrapping_sub(reported_ms) <= REPORT_AGE_MS_MAX { unix_ms } else { reported_ms }
+}
+
+fn unix_us() -> u64 {
+    u64::try_from(unix_time().as_micros()).unwrap_or(u64::MAX)
 }
 
 fn to_ms(duration: Duration) -> u64 {
@@ -303,6 +320,11 @@ mod tests {
         assert_eq!(clock.compare(start + HOUR_MS + 200, start + HOUR_MS + 200, 200), None);
         let after = clock.instant_of(start + 2 * HOUR_MS);
         assert_eq!(before - after, Duration::from_millis(HOUR_MS));
+    }
+
+    #[test]
+    fn a_joining_node_does_not_lose_the_time_that_the_report_took() {
+        assert_eq!([997, 1003, 1500].map(|unix_ms| joined_ms(unix_ms, 1000)), [1000, 1003, 1000]);
     }
 
     #[test]

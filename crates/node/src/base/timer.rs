@@ -57,7 +57,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_timer_fires_at_the_earliest_requested_time() {
         let (start, clock) = (tokio::time::Instant::now(), Clock::start());
-        let offset_ms = (clock.instant_after(0) - start).as_millis();
+        let offset_ms = (clock.instant_after(1) - start).as_millis();
         let mut timer = Timer::default();
         let at = |ms| Some(clock.started_ms() + ms);
         for (deadlines, fires_at_ms) in
@@ -75,7 +75,7 @@ mod tests {
             .await;
             poll_fn(|cx| timer.poll(&clock, last, cx)).await;
             // Timers round up to whole milliseconds.
-            assert!((fires_at_ms..=fires_at_ms + 2).contains(&(start.elapsed().as_millis() - offset_ms)));
+            assert!((fires_at_ms..=fires_at_ms + 2).contains(&(start.elapsed().as_millis() + 1 - offset_ms)));
         }
     }
 }

@@ -28,7 +28,7 @@ use crate::cluster::repair::restart_for_repair;
 /// Maximum time before the first pass. A node that is restarted often must be scrubbed too.
 const FIRST_PASS_DELAY: Duration = Duration::from_secs(60);
 /// Time between two updates of the statistics.
-const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Each read counts as at least this number of bytes, because a disk is limited by their number too.
 const READ_BYTES_MIN: u64 = 32 * 1024;
 

@@ -16,7 +16,7 @@ use warren_machine::{sync::Condvar, time::Instant};
 use super::metrics::DiskCounters;
 use crate::lock;
 
-/// Maximum interval between checks.
+/// Maximum interval between checks of a running operation.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(300);
 
 /// Writes and syncs count towards the disk's delay for this time after their end.
@@ -101,12 +101,15 @@ impl DiskActivity {
     /// Until [`Self::stop`], calls `on_stall` with true when an operation takes longer than `limit`, and with
     /// false when it has finished.
     pub(super) fn watch(&self, limit: Duration, on_stall: impl Fn(bool)) {
-        let check_interval = (limit / 10).min(CHECK_INTERVAL_MAX);
+        let busy_interval = (limit / 10).min(CHECK_INTERVAL_MAX);
+        let mut check_interval = busy_interval;
         let mut operation = WatchedOperation::default();
         let mut is_stalled = false;
         while !self.is_stopped_within(check_interval) {
             let since_ms = self.operation_since_ms.load(Ordering::Relaxed);
             let busy = operation.busy_for(since_ms, self.now_ms(), check_interval);
+            // An operation that has not begun yet cannot reach the limit soon.
+            check_interval = if since_ms == 0 { limit / 3 } else { busy_interval };
             if busy > limit {
                 // The operation may never end, and must count as a delay all the same.
                 self.record_delay(busy);
