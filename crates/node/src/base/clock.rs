@@ -54,6 +54,13 @@ struct ClockState {
     file: Option<StateFile>,
 }
 
+/// The time of another node, at some moment after `asked`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReportedTime {
+    pub(crate) now_ms: u64,
+    pub(crate) asked: TimerInstant,
+}
+
 /// A change that [`Clock::follow`] has noticed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClockChange {
@@ -75,13 +82,13 @@ impl Clock {
     ///
     /// # Errors
     /// When the file cannot be opened.
-    pub(crate) fn resume(dir: &Path, cluster_now_ms: Option<u64>) -> Result<Self, StorageError> {
+    pub(crate) fn resume(dir: &Path, report: Option<ReportedTime>) -> Result<Self, StorageError> {
         let file = StateFile::open(dir.join("CLOCK"))?;
         let (last, unix_us) = (file.read(TIME), unix_us());
         let unix_ms = unix_us / 1000;
         let resumed = || last.map(|[now_ms, ahead_ms]| resumed_ms(unix_ms, now_ms, ahead_ms.cast_signed()));
-        let now_ms = cluster_now_ms
-            .map(|reported_ms| joined_ms(unix_ms, reported_ms))
+        let now_ms = report
+            .map(|it| joined_ms(unix_ms, it.now_ms, to_ms(it.asked.elapsed()) + 1))
             .or_else(resumed)
             .unwrap_or(unix_ms);
         let state = ClockState { file: Some(file), ..ClockState::default() };
@@ -277,9 +284,10 @@ fn resumed_ms(unix_ms: u64, last_ms: u64, ahead_ms: i64) -> u64 {
 ///
 /// A report is always a little old. If that explains its difference from the system clock, the system clock is the better
 /// source. Otherwise each start would lose a few milliseconds, and the heartbeats of the nodes would wake each other
-/// one after the other instead of together.
-fn joined_ms(unix_ms: u64, reported_ms: u64) -> u64 {
-    if unix_ms.wrapping_sub(reported_ms) <= REPORT_AGE_MS_MAX { unix_ms } else { reported_ms }
+/// one after the other instead of together. A system clock that is further ahead is wrong, and would give a rate limit extra
+/// tokens when this node becomes its leader.
+fn joined_ms(unix_ms: u64, reported_ms: u64, age_ms_max: u64) -> u64 {
+    if unix_ms.wrapping_sub(reported_ms) <= age_ms_max.min(REPORT_AGE_MS_MAX) { unix_ms } else { reported_ms }
 }
 
 fn unix_us() -> u64 {
@@ -324,7 +332,7 @@ mod tests {
 
     #[test]
     fn a_joining_node_does_not_lose_the_time_that_the_report_took() {
-        assert_eq!([997, 1003, 1500].map(|unix_ms| joined_ms(unix_ms, 1000)), [1000, 1003, 1000]);
+        assert_eq!([997, 1003, 1012].map(|unix_ms| joined_ms(unix_ms, 1000, 3)), [1000, 1003, 1000]);
     }
 
     #[test]
@@ -353,7 +361,11 @@ mod tests {
         assert!((30 * HOUR_MS..30 * HOUR_MS + 60_000).contains(&ahead_ms), "{ahead_ms}");
         assert!(second.to_unix_ms(second.now_ms()).abs_diff(now_ms) < 60_000);
         // The time of running nodes comes first.
-        let third = Clock::resume(dir.path(), Some(now_ms - HOUR_MS)).unwrap();
+        let third = Clock::resume(
+            dir.path(),
+            Some(ReportedTime { now_ms: now_ms - HOUR_MS, asked: TimerInstant::now() }),
+        )
+        .unwrap();
         assert!((now_ms - HOUR_MS..now_ms - HOUR_MS + 60_000).contains(&third.now_ms()));
         assert!(third.to_unix_ms(third.now_ms()).abs_diff(now_ms) < 60_000);
     }

@@ -161,7 +161,7 @@ impl Node {
         let layout = peers
             .as_ref()
             .map_or_else(|| MailboxLayout::single_node(shards), |peers| peers.mailbox_layout(shards));
-        let clock = Clock::resume(directory.path(), peers.as_ref().and_then(|peers| peers.cluster_now_ms))?;
+        let clock = Clock::resume(directory.path(), peers.as_ref().and_then(|peers| peers.cluster_time))?;
         let member = peers.as_ref().map(|peers| (peers.membership.clone(), peers.addresses.clone()));
         let recovery_clock = clock.clone();
         let load = move || {

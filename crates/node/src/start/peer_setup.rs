@@ -5,6 +5,7 @@ use warren_core::broker::ids::MailboxLayout;
 use warren_machine::net::TcpListener;
 
 use super::failure::StartError;
+use crate::base::clock::ReportedTime;
 use crate::clients::bound_socket::ListenError;
 use crate::cluster::formation::membership::Membership;
 use crate::cluster::formation::{
@@ -24,7 +25,7 @@ pub(super) struct PeerSetup {
     /// Addresses at which other nodes and clients reach this node.
     pub(super) addresses: NodeAddresses,
     /// Time of a running node of the cluster.
-    pub(super) cluster_now_ms: Option<u64>,
+    pub(super) cluster_time: Option<ReportedTime>,
 }
 
 impl PeerSetup {
@@ -63,8 +64,8 @@ impl PeerSetup {
             never = listen => match never {},
         };
         let membership = joined.map_err(StartError::Cluster)?;
-        let cluster_now_ms = cluster_time(&membership, cluster, &addresses, &seeds).await;
-        Ok(Some(Self { membership, listener, options, addresses, cluster_now_ms }))
+        let cluster_time = cluster_time(&membership, cluster, &addresses, &seeds).await;
+        Ok(Some(Self { membership, listener, options, addresses, cluster_time }))
     }
 
     /// Checks with the other members that this node's log is complete.

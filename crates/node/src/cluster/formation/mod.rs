@@ -14,6 +14,7 @@ use warren_config::{ClusterConfig, Config};
 use warren_core::broker::ids::{FIRST_NODE, NodeId};
 use warren_storage::Log;
 
+use crate::base::clock::ReportedTime;
 use crate::base::cluster::placement::Placement;
 use crate::cluster::formation::membership::{KnownMember, Membership};
 use crate::cluster::manager::admin_requests::{
@@ -306,19 +307,20 @@ async fn check_still_member(
     Ok(known)
 }
 
-/// Returns the time of a running node of the cluster, in milliseconds. Returns `None` if none responds.
+/// Returns the time of a running node of the cluster. Returns `None` if none responds.
 pub(crate) async fn cluster_time(
     own: &Membership,
     cluster: &ClusterConfig,
     addresses: &NodeAddresses,
     seeds: &impl SeedTransport,
-) -> Option<u64> {
+) -> Option<ReportedTime> {
     for address in other_addresses(own, cluster, addresses) {
+        let asked = Instant::now();
         let response = ask_within(MEMBER_TIMEOUT, seeds, &address, &AdminRequest::Identify).await;
         if let Some(AdminResponse::Identity(other)) = response
             && other.cluster == own.cluster
         {
-            return Some(other.now_ms);
+            return Some(ReportedTime { now_ms: other.now_ms, asked });
         }
     }
     None

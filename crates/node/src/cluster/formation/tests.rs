@@ -343,7 +343,7 @@ async fn a_starting_node_learns_the_time_of_a_running_node_of_its_cluster() {
     ] {
         let cluster = config.cluster.as_ref().unwrap();
         let script = ScriptedSeeds::of(answers);
-        assert_eq!(cluster_time(&own, cluster, &addresses(), &script).await, expected);
+        assert_eq!(cluster_time(&own, cluster, &addresses(), &script).await.map(|it| it.now_ms), expected);
     }
 }
 
