@@ -203,11 +203,11 @@ impl LargeChunks {
         sync::write(&self.write_lock)
     }
 
-    /// Keeps the current files of these queues.
+    /// Keeps the current files of these queues. Returns them in the order of their keys.
     pub(super) fn pin(&self, queues: &[u64]) -> Result<Vec<PinnedChunk>, StorageError> {
         let all_keys = lock(&self.keys);
         let keys_of = |queue: &u64| all_keys.range((*queue, 0)..=(*queue, u64::MAX));
-        let keys: Vec<_> = queues.iter().flat_map(keys_of).copied().collect();
+        let keys: BTreeSet<_> = queues.iter().flat_map(keys_of).copied().collect();
         drop(all_keys);
         keys.into_iter().map(|key| self.pin_one(key)).collect()
     }
@@ -352,22 +352,25 @@ impl LargeChunks {
         if !lock(&self.keys).contains(&(queue, first)) {
             return Ok(None);
         }
-        let path = self.path(queue, first);
-        let bytes = match fs::read(&path) {
-            // The chunk was deleted after the lookup.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            read => read.map_err(StorageError::read(&path, 0))?,
-        };
-        let parts = bytes.split_first_chunk();
-        if !parts.is_some_and(|(header, chunk)| header_matches(header, crc32c(chunk))) {
-            return Err(StorageError::corrupt(&path, 0, "the chunk does not match its checksum"));
-        }
-        Ok(Some(Bytes::from(bytes).slice(HEADER_BYTES..)))
+        read_file(&self.path(queue, first))
     }
 
     fn path(&self, queue: u64, first: u64) -> PathBuf {
         self.dir.join(format!("{queue:016x}-{first:016x}.chunk"))
     }
+}
+
+pub(super) fn read_file(path: &Path) -> Result<Option<Bytes>, StorageError> {
+    let bytes = match fs::read(path) {
+        // The chunk was deleted after the lookup.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        read => read.map_err(StorageError::read(path, 0))?,
+    };
+    let parts = bytes.split_first_chunk();
+    if !parts.is_some_and(|(header, chunk)| header_matches(header, crc32c(chunk))) {
+        return Err(StorageError::corrupt(path, 0, "the chunk does not match its checksum"));
+    }
+    Ok(Some(Bytes::from(bytes).slice(HEADER_BYTES..)))
 }
 
 fn key_of(path: &Path) -> Option<(u64, u64)> {

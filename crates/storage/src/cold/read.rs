@@ -16,11 +16,15 @@ impl ColdStore {
         if let Some(chunk) = self.large_chunks.get(queue, first_seq)? {
             return Ok(Some(chunk));
         }
-        let Some(stored) = self.engine.get(Family::Data, &keys::chunk(queue, first_seq))? else {
-            return Ok(None);
-        };
+        self.engine
+            .get(Family::Data, &keys::chunk(queue, first_seq))?
+            .map(|stored| self.unpack(stored))
+            .transpose()
+    }
+
+    pub(super) fn unpack(&self, stored: Vec<u8>) -> Result<Bytes, StorageError> {
         let damaged = || StorageError::corrupt(&self.dir, 0, "a chunk cannot be decompressed");
-        Ok(Some(compression::decompress(stored).ok_or_else(damaged)?.into()))
+        Ok(compression::decompress(stored).ok_or_else(damaged)?.into())
     }
 
     /// Returns all rows of the topology, ordered by key.

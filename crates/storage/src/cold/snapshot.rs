@@ -16,9 +16,16 @@ use std::{
     iter::Peekable,
 };
 
+use bytes::Bytes;
 use warren_machine::fs::File;
 
-use super::{ColdStore, batch::Family, engine::View, keys, large_chunks::PinnedChunk};
+use super::{
+    ColdStore,
+    batch::Family,
+    engine::View,
+    keys,
+    large_chunks::{PinnedChunk, read_file},
+};
 use crate::error::StorageError;
 
 /// Size of a piece in bytes; it may be exceeded by one row.
@@ -129,6 +136,19 @@ impl ColdStore {
 }
 
 impl ColdSnapshot<'_> {
+    /// Like [`ColdStore::get_chunk`], for a snapshot that is not read in pieces.
+    ///
+    /// # Errors
+    /// When the store cannot be read.
+    pub fn get_chunk(&self, queue: u64, number: u64) -> Result<Option<Bytes>, StorageError> {
+        if let Ok(at) = self.large.binary_search_by_key(&(queue, number), PinnedChunk::key) {
+            return read_file(self.large[at].path());
+        }
+        let key = keys::chunk(queue, number);
+        let row = self.view.rows(Family::Data, Some((key.to_vec(), [&key[..], &[0]].concat()))).next();
+        row.map(|row| self.store.unpack(row?.1.into())).transpose()
+    }
+
     /// Returns the next piece, or `None` after the last one.
     ///
     /// # Errors

@@ -8,11 +8,14 @@ use std::{
     path::Path,
 };
 
+use super::{salvage::files, unfinished::file_number};
 use crate::{error::StorageError, state_file::StateFile};
 
 pub(super) const STATE_FILE: &str = "STATE";
 /// Sector with the number and size of the manifest.
 const MANIFEST: u32 = 0;
+/// Sector with the highest number of a table at that time.
+const LAST_TABLE: u32 = 1;
 
 /// Returns whether the directory has contained a store.
 pub(super) fn has_store(dir: &Path) -> bool {
@@ -52,7 +55,14 @@ pub(super) fn record(dir: &Path, state_file: &StateFile) -> Result<(), StorageEr
     let bytes = manifest.metadata().map_err(StorageError::io("read the manifest in", dir))?.len();
     // RocksDB may just be writing to it. After a power failure it must not be shorter than recorded.
     manifest.sync_data().map_err(StorageError::io("sync the manifest in", dir))?;
+    let last_table = files(dir, "sst")?.iter().filter_map(|table| file_number(table)).max();
+    state_file.write(LAST_TABLE, [last_table.unwrap_or(0), 0])?;
     state_file.write(MANIFEST, [number, bytes])
+}
+
+/// Returns the highest number of a table at the last [`record`]. Only later tables can belong to an interrupted flush.
+pub(super) fn last_table(dir: &Path) -> Option<u64> {
+    StateFile::open(dir.join(STATE_FILE)).ok()?.read(LAST_TABLE).map(|[number, _]| number)
 }
 
 /// Returns the number of the current manifest, and its file.

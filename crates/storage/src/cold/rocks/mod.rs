@@ -2,7 +2,7 @@
 //!
 //! - `options`: RocksDB options
 //! - `manifest`: detects a lost or truncated list of files
-//! - `salvage`, `blob_file`, `pending_parts`: copies the readable part of a damaged store to a new one
+//! - `salvage`, `blob_file`, `pending_parts`, `unfinished`: copies the readable part of a damaged store to a new one
 //! - `compaction`: frees the space of deleted chunks
 
 mod blob_file;
@@ -11,6 +11,7 @@ mod manifest;
 mod options;
 mod pending_parts;
 mod salvage;
+mod unfinished;
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -173,6 +174,12 @@ impl Engine for Rocks {
                 }
             }
         }
+        if batch.operations().any(|(family, _)| family == Family::Data) {
+            let mark = self.db.latest_sequence_number().to_be_bytes();
+            for family in [Family::Default, Family::Data] {
+                writes.put_cf(families[family as usize], unfinished::MARK_KEY, mark);
+            }
+        }
         self.db.write_without_wal(writes).map_err(rocksdb_error("write"))?;
         self.note_deleted(batch.deleted_chunks());
         Ok(())
@@ -225,6 +232,13 @@ impl Engine for Rocks {
 struct RocksSnapshot<'d> {
     rocks: &'d Rocks,
     snapshot: Snapshot<'d>,
+}
+
+impl Drop for RocksSnapshot<'_> {
+    /// Compactions could not free the chunks of this snapshot, so the next one must cover all keys again.
+    fn drop(&mut self) {
+        *crate::lock(&self.rocks.deleted_chunks) = DeletedChunks::default();
+    }
 }
 
 impl View for RocksSnapshot<'_> {

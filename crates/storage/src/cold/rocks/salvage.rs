@@ -19,6 +19,7 @@ use warren_machine::private::{Existing, open_private};
 
 use super::options::BLOB_BYTES_MIN;
 use super::pending_parts::PendingParts;
+use super::unfinished::{families_agree, file_number, is_complete};
 use super::{Rocks, blob_file, locations, manifest, rocksdb_error};
 use crate::cold::damage::{ColdLosses, PartCount};
 use crate::cold::engine::{ColdRows, Engine, View};
@@ -102,7 +103,7 @@ impl Rocks {
     }
 
     /// Returns the rows in a column family whose keys have this prefix.
-    fn rows_at(&self, (family, prefix): &(Family, &[u8])) -> ColdRows<'_> {
+    pub(super) fn rows_at(&self, (family, prefix): &(Family, &[u8])) -> ColdRows<'_> {
         self.rows(*family, Some((prefix.to_vec(), end_of(prefix))))
     }
 }
@@ -136,18 +137,55 @@ fn rebuild(
     options: &ColdOptions,
     part_count: PartCount,
 ) -> Result<(), StorageError> {
-    create_dir(tables_dir)?;
-    link_files(dir, tables_dir, "sst")?;
+    repair_tables(dir, tables_dir, options)?;
     let mut pending = PendingParts::default();
     let is_outdated = copy_readable(dir, tables_dir, new_dir, options, part_count, &mut pending)?;
     let large_chunks = dir.join("large");
     if large_chunks.is_dir() {
-        link_files(&large_chunks, &new_dir.join("large"), "chunk")?;
+        link_files(&files(&large_chunks, "chunk")?, &new_dir.join("large"))?;
     }
     let is_readable = |old: Rocks| old.rows_at(&(Family::Default, b"")).all(|row| row.is_ok());
     let are_group_rows_outdated = tables_dir.join("lost").exists()
         && !manifest::check(dir).and_then(|()| Rocks::open_damaged(dir, options)).is_ok_and(is_readable);
     pending.write(new_dir, is_outdated, are_group_rows_outdated)
+}
+
+/// Lets RocksDB build a store in `tables_dir` from the tables of `dir`, without those that are [unfinished](super::unfinished).
+fn repair_tables(dir: &Path, tables_dir: &Path, options: &ColdOptions) -> Result<(), StorageError> {
+    let repair = |tables: &[PathBuf]| {
+        remove_dir(tables_dir)?;
+        create_dir(tables_dir)?;
+        link_files(tables, tables_dir)?;
+        if tables.is_empty() {
+            return Ok(());
+        }
+        DB::repair(&options.database(), tables_dir).map_err(rocksdb_error("repair"))
+    };
+    let mut tables = files(dir, "sst")?;
+    // With an intact list of files the damage is elsewhere, and a table without its end may be that damage.
+    let has_list = manifest::check(dir).is_ok() && DB::list_cf(&options.database(), dir).is_ok();
+    let Some(last_known) = manifest::last_table(dir).filter(|_| !has_list) else { return repair(&tables) };
+    let is_new = |table: &Path| file_number(table) > Some(last_known);
+    tables.retain(|table| !is_new(table) || is_complete(table));
+    repair(&tables)?;
+    let open = || Rocks::open_damaged(tables_dir, options);
+    let agrees = || open().as_ref().is_ok_and(families_agree);
+    if agrees() || tables_dir.join("lost").exists() {
+        return Ok(());
+    }
+    // Only a store tells its highest sequence number, so each new table becomes one for a moment.
+    let sequence = |table: &PathBuf| {
+        Some(repair(std::slice::from_ref(table)).and_then(|()| open()).ok()?.db.latest_sequence_number())
+    };
+    tables.sort_by_cached_key(|table| is_new(table).then(|| sequence(table)));
+    for kept in (1..tables.len()).rev().take(Family::ALL.len() - 1).take_while(|kept| is_new(&tables[*kept]))
+    {
+        repair(&tables[..kept])?;
+        if agrees() {
+            return Ok(());
+        }
+    }
+    repair(&tables)
 }
 
 fn replace_store(dir: &Path, new_dir: &Path) -> Result<(), StorageError> {
@@ -169,7 +207,6 @@ fn copy_readable(
     if list(tables_dir)?.is_empty() {
         return Ok(true);
     }
-    DB::repair(&options.database(), tables_dir).map_err(rocksdb_error("repair"))?;
     let listed = manifest::check(dir).and_then(|()| Rocks::open_damaged(dir, options));
     let old: Vec<_> = listed.into_iter().chain([Rocks::open_damaged(tables_dir, options)?]).collect();
     let mut is_outdated = false;
@@ -286,14 +323,14 @@ pub(super) fn files(dir: &Path, extension: &str) -> Result<Vec<PathBuf>, Storage
 }
 
 /// Links files to another directory. Copies them if the file system has no links.
-fn link_files(from: &Path, to: &Path, extension: &str) -> Result<(), StorageError> {
-    for path in files(from, extension)? {
+fn link_files(files: &[PathBuf], to: &Path) -> Result<(), StorageError> {
+    for path in files {
         let Some(name) = path.file_name() else { continue };
         let target = to.join(name);
-        if fs::hard_link(&path, &target).is_err() {
+        if fs::hard_link(path, &target).is_err() {
             let copy =
-                || io::copy(&mut fs::File::open(&path)?, &mut open_private(&target, Existing::Truncate)?);
-            copy().map_err(StorageError::io("copy", &path))?;
+                || io::copy(&mut fs::File::open(path)?, &mut open_private(&target, Existing::Truncate)?);
+            copy().map_err(StorageError::io("copy", path))?;
         }
     }
     sync_dir(to)
@@ -420,6 +457,41 @@ mod tests {
         ];
         for (name, damage) in damages {
             assert_eq!(salvage(name, damage), [""; 0], "{name}");
+        }
+    }
+
+    #[test]
+    fn an_interrupted_flush_is_left_out() {
+        // One bit for each table that was complete at the crash. The next one has only its first half.
+        for (complete, list_file) in [0, 0b1, 0b1_0000, 0b1_0001, 0b1111, 0b1_0111, 0b1_1110_u32]
+            .into_iter()
+            .zip(["CURRENT", "MANIFEST"].into_iter().cycle())
+        {
+            let lost = salvage(&format!("tables {complete:05b}"), |dir| {
+                let later = dir.with_extension("later");
+                create_dir(&later).unwrap();
+                for file in list(dir).unwrap().into_iter().filter(|file| file.is_file()) {
+                    fs::copy(&file, later.join(file.file_name().unwrap())).unwrap();
+                }
+                let (store, mut batch) =
+                    (Rocks::open(&later, &ColdOptions::default()).unwrap(), ColdBatch::new());
+                batch.put_metadata(&keys::queue(1), b"later");
+                batch.put_queue(1, b"later");
+                batch.put_chunk(1, 9, b"descriptor", b"1 later");
+                batch.delete_chunk(3, 1);
+                store.write(&batch).and_then(|()| store.flush()).unwrap();
+                drop(store);
+                for (table, bit) in Family::ALL.map(|family| newest_table(&later, family)).iter().zip(0..) {
+                    let (bytes, copy) = (fs::read(table).unwrap(), dir.join(table.file_name().unwrap()));
+                    if complete >> bit & 1 == 1 {
+                        fs::write(copy, bytes).unwrap();
+                    } else if bit == complete.trailing_ones() {
+                        fs::write(copy, &bytes[..bytes.len() / 2]).unwrap();
+                    }
+                }
+                damage_file(&only(dir, list_file), |bytes| bytes[0] ^= 1);
+            });
+            assert_eq!(lost, [""; 0], "tables {complete:05b}");
         }
     }
 
