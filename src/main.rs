@@ -138,7 +138,7 @@ fn run_server(server: ServerArgs) -> Result<(), String> {
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     let (config, effective) = settings::for_server(&server)?;
-    let logging = Arc::new(logging::start(&config)?);
+    let logging = Arc::new(logging::start(&config, server.demo.is_some())?);
     rabbitmq::warn_about_ignored_settings(server.acts_as_rabbitmq);
     let start_threads = |builder: &mut tokio::runtime::Builder| {
         builder.enable_all().build().map_err(|error| format!("cannot start threads: {error}"))
@@ -199,7 +199,7 @@ async fn serve(
     let mut hangup = signal(SignalKind::hangup()).map_err(signal_error)?;
     // After the signals are caught, so that none of them leaves the directory behind.
     let _directory = temporary::Directory::create(&config)?;
-    let (is_temporary, is_demo) = (config.node.is_temporary, server.is_demo);
+    let (is_temporary, is_demo) = (config.node.is_temporary, server.demo.is_some());
     systemd::status("recovering data from disk");
     let tls = settings::load_certificates(&config, server.config.as_deref())?;
     let definitions = match is_demo {
@@ -252,7 +252,7 @@ async fn serve(
     }
     // The web UI's address is the last line on a terminal.
     let _ = logging.output.flush(FLUSH_TIMEOUT);
-    announce(&node, &config, is_demo).await?;
+    announce(&node, &config, server.demo).await?;
     let status = format!("accepting clients on {}", config.listener.bind);
     systemd::ready(&status);
     let mut reload = Reload { server, effective, logging, tls };
@@ -329,16 +329,19 @@ async fn exit_on_signal<T>(
 }
 
 /// Prints how to reach the node, and opens the shop of a demo.
-async fn announce(node: &Node, config: &Config, is_demo: bool) -> Result<(), String> {
+async fn announce(node: &Node, config: &Config, demo: Option<settings::Demo>) -> Result<(), String> {
     let Some(&(amqp, _)) = node.addresses().first() else { return Ok(()) };
-    if config.node.is_temporary && !is_demo {
+    if config.node.is_temporary && demo.is_none() {
         temporary::print_addresses(config, amqp);
         return Ok(());
     }
     print_addresses(node, config);
-    if is_demo {
-        start_demo_traffic(&temporary::amqp_url(config, amqp))?;
+    if let Some(has_incident) = demo.map(|demo| demo == settings::Demo::Incident) {
+        start_demo_traffic(node.control(), &temporary::amqp_url(config, amqp), has_incident)?;
         print_line("a small shop is taking orders; Ctrl-C ends it and deletes its data");
+        if has_incident {
+            print_line("three of its clients have faults, which the overview names within a minute");
+        }
     }
     print_web_ui(node, config).await;
     Ok(())

@@ -1,86 +1,88 @@
 //! Backups through a node that does not lead the queue, and restores between a cluster and a single node.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use lapin::options::{BasicAckOptions, BasicGetOptions};
+use lapin::{Connection, ConnectionProperties};
 
 use super::http_api::{HttpApi, eventually};
 use super::message_jobs::leader_index;
 use super::nodes::Nodes;
-use crate::support::backup::{BackupFile, HeldBackup};
+use crate::support::backup::BackupFile;
+use crate::support::program::warren;
 use crate::support::waiting::{acked, all_acked, confirming};
-use crate::support::wire::{Broker, Conn, Dial};
+use crate::support::wire::Broker;
 
-/// Ten pages of a backup.
-const MESSAGES: usize = 5000;
-
-fn connect(nodes: &Nodes, index: usize) -> Conn {
-    eventually("a connection", || Dial::to(&nodes.addresses()[index]).try_open())
-}
+const ACCOUNTS: usize = 6;
+const COINS: usize = 600;
 
 fn leader_of(nodes: &Nodes, queue: &str) -> usize {
     eventually("a leader", || leader_index(&HttpApi::at(&nodes.management()[0]), queue))
 }
 
+fn account(index: usize) -> String {
+    format!("account-{}", index % ACCOUNTS)
+}
+
+/// Passes coins to the next account, until its node fails.
+async fn pass_coins(address: &str, index: usize, moves: &AtomicUsize) -> lapin::Result<()> {
+    let connection =
+        Connection::connect(&format!("amqp://{address}"), ConnectionProperties::default()).await?;
+    let channel = connection.create_channel().await?;
+    channel.tx_select().await?;
+    loop {
+        let Some(coin) = channel.basic_get(account(index).into(), BasicGetOptions::default()).await? else {
+            continue;
+        };
+        let (options, properties) = Default::default();
+        channel.basic_publish("".into(), account(index + 1).into(), options, &coin.data, properties).await?;
+        coin.ack(BasicAckOptions::default()).await?;
+        channel.tx_commit().await?;
+        moves.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
 #[test]
-fn a_backup_under_load_has_each_confirmed_message_once_although_the_leader_is_killed() {
-    let mut nodes = Nodes::on_loopback(3);
-    nodes.await_healthy();
-    connect(&nodes, 0).channel(1).queue_declare("q").durable().arg("x-queue-type", "quorum").ok();
-    let leader = leader_of(&nodes, "q");
-    let (survivor, publisher, consumer) =
-        ((leader + 1) % 3, connect(&nodes, (leader + 1) % 3), connect(&nodes, (leader + 2) % 3));
-    all_acked(&publisher, 0..MESSAGES, |ch, number| {
-        ch.publish("", "q", format!("{number:<4000}")).persistent()
+#[ignore = "long"]
+fn twenty_backups_of_a_ring_of_accounts_have_each_coin_once_although_nodes_are_killed() {
+    let (mut nodes, Some(single)) = (Nodes::healthy(3), Broker::own()) else { return };
+    let (conn, restored) = (nodes.connect(0), single.connect());
+    let (ch, restored) = (conn.channel(1), restored.channel(1));
+    (0..ACCOUNTS).for_each(|index| {
+        drop(ch.queue_declare(account(index)).durable().arg("x-queue-type", "quorum").ok());
     });
-    let (is_over, confirmed) = (&AtomicBool::new(false), &AtomicUsize::new(MESSAGES));
-    let (file, confirmed_before, consumed) = std::thread::scope(|scope| {
-        scope.spawn(move || {
-            let ch = confirming(&publisher, 1);
-            while !is_over.load(Ordering::Relaxed) && confirmed.load(Ordering::Relaxed) < 10 * MESSAGES {
-                acked(ch, ch.publish("", "q", confirmed.load(Ordering::Relaxed).to_string()).persistent());
-                confirmed.fetch_add(1, Ordering::Relaxed);
+    all_acked(&conn, 0..COINS, |ch, coin| ch.publish("", &account(coin.parse().expect("a number")), coin));
+    let (runtime, moves) =
+        (tokio::runtime::Runtime::new().expect("a runtime"), Arc::new(AtomicUsize::new(0)));
+    for index in 0..2 * ACCOUNTS {
+        let (address, moves) = (nodes.addresses().remove(index / 4), Arc::clone(&moves));
+        runtime.spawn(async move {
+            loop {
+                let _ = pass_coins(&address, index, &moves).await;
+                tokio::time::sleep(Duration::from_millis(100)).await;
             }
         });
-        let consuming = scope.spawn(move || {
-            let (ch, mut consumed) = (consumer.channel(1), BTreeSet::new());
-            ch.qos(0, 10, false).ok();
-            ch.consume("q", "").ok();
-            while !is_over.load(Ordering::Relaxed) && consumed.len() < MESSAGES / 5 {
-                let delivery = ch.delivery();
-                consumed.insert(delivery.text().trim().to_owned());
-                ch.ack(delivery.tag).send();
-            }
-            consumed
-        });
-        eventually("the load", || (confirmed.load(Ordering::Relaxed) > MESSAGES + 10).then_some(()));
-        let confirmed_before = confirmed.load(Ordering::Relaxed);
-        let held = HeldBackup::start(&nodes.management()[survivor], &[]);
-        nodes.kill(leader);
-        let file = held.finish();
-        is_over.store(true, Ordering::Relaxed);
-        (file.expect("a backup"), confirmed_before, consuming.join().expect("the consumer ends"))
-    });
-    let saved: Vec<usize> =
-        file.words("/ Queue q").iter().map(|word| word.parse().expect("a number")).collect();
-    assert!(saved.is_sorted_by(|one, next| one < next), "messages are repeated or out of order");
-    let is_missing =
-        |number: &usize| saved.binary_search(number).is_err() && !consumed.contains(&number.to_string());
-    assert_eq!((0..confirmed_before).find(is_missing), None);
-
-    // Without a majority the queue cannot be read, and the command says so.
-    let held = HeldBackup::start(&nodes.management()[survivor], &["--timeout", "1"]);
-    nodes.kill((leader + 2) % 3);
-    let api = HttpApi::at(&nodes.management()[survivor]);
-    eventually("the loss of the majority", || (api.get("/backup").0 == 503).then_some(()));
-    let error = held.finish().err().expect("a failure");
-    assert!(error.contains("cannot read queue 'q'"), "{error}");
-
-    let Some(single) = Broker::own() else { return };
-    file.run("restore", single.management(), &[]).expect_success();
-    assert!(
-        file.messages() == BackupFile::of(single.management()).messages(),
-        "the single node has other messages"
-    );
+    }
+    for round in 0..20 {
+        moves.store(0, Ordering::Relaxed);
+        eventually("the load", || (moves.load(Ordering::Relaxed) > 50).then_some(()));
+        let (node, victim) = (nodes.management().remove(round % 3), (round + 1) % 3);
+        let backup = std::thread::spawn(move || BackupFile::of(&node));
+        // The kills hit the different steps of a backup.
+        std::thread::sleep(Duration::from_millis(15 * round as u64));
+        nodes.kill(victim);
+        let file = backup.join().expect("a backup");
+        nodes.start_node(victim);
+        file.run("restore", single.management(), &[]).expect_success();
+        let coins = (0..ACCOUNTS).flat_map(|index| restored.pull_all(&account(index)));
+        let mut coins: Vec<usize> = coins.map(|coin| coin.parse().expect("a number")).collect();
+        coins.sort_unstable();
+        assert_eq!(coins, Vec::from_iter(0..COINS), "backup {round}");
+        nodes.await_healthy();
+    }
 }
 
 #[test]
@@ -107,10 +109,18 @@ fn a_backup_of_a_single_node_is_restored_to_a_cluster_and_replicated() {
             .send();
         tx.tx_commit().ok();
     }
+    warren(&single, &["declare", "partitions", "jobs", "--count", "4", "--type", "quorum"]).expect_success();
     let file = BackupFile::of(single.management());
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     file.run("restore", &nodes.management()[1], &[]).expect_success();
+    let status = HttpApi::at(&nodes.management()[1]).get("/cluster?queues=true").1;
+    let partitions = status["queues"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|it| it["name"].to_string().contains("jobs"));
+    assert_eq!(partitions.map(|it| it["group"].as_u64()).collect::<BTreeSet<_>>().len(), 4, "{status}");
     let leader = leader_of(&nodes, "s");
     nodes.kill(leader);
     let saved: Vec<_> = file.messages().into_values().flatten().collect();

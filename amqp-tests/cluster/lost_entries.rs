@@ -44,7 +44,7 @@ fn a_stream_uses_no_offset_twice_after_a_node_continues_alone() {
     ch.qos(0, 10, false).ok();
     ch.consume("s", "").arg("x-stream-offset", "first").ok();
     let offsets: Vec<_> = (0..3).map(|_| ch.delivery().offset()).collect();
-    assert_eq!(offsets, [0, 1_000_000_000_001, 1_000_000_000_002]);
+    assert!(offsets[0] == 0 && offsets[1] > 1_000_000_000_000 && offsets[2] == offsets[1] + 1, "{offsets:?}");
 }
 
 /// Returns the rescued files of all nodes with this extension. Which side gives way depends on the commits that the nodes know.

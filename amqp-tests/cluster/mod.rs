@@ -13,7 +13,7 @@
 //! - `partitions`: cut and slow connections. Skipped if network namespaces are not available
 //! - `panics`: planted bugs in declarations, queues and groups
 //! - `upgrades`: nodes of different releases
-//! - `minority`: nodes without a majority
+//! - `minority`: nodes without a majority; `service`: nodes that send their clients away
 //! - `passing_states`: requests just after a crash, and to a node that is behind
 //! - `declarations`: queues declared on one node and used on another
 //! - `queue_migration`: existing queues that a policy replicates; `mirroring`: transient and auto-delete ones
@@ -55,6 +55,7 @@ mod queue_migration;
 mod rabbitmq_tools;
 mod reply_to;
 mod returns;
+mod service;
 mod shovels;
 mod slow_disks;
 mod small_disk;

@@ -15,8 +15,8 @@ use super::program;
 use crate::support::broker::send_signal;
 use crate::support::wire::{Conn, Dial};
 
-const CLIENT_PORT: u16 = 5672;
-const PEER_PORT: u16 = 25682;
+pub(super) const CLIENT_PORT: u16 = 5672;
+pub(super) const PEER_PORT: u16 = 25682;
 const MANAGEMENT_PORT: u16 = 15672;
 const METRICS_PORT: u16 = 15692;
 

@@ -1,5 +1,6 @@
 //! `warren backup` and `warren restore` on a single node: the contents, the guarantees, and the rules of a restore.
 
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
@@ -176,11 +177,10 @@ fn a_backup_ends_at_the_last_message_of_each_lane_and_changes_nothing() {
 }
 
 #[test]
-fn messages_that_move_during_a_backup_are_not_missed() {
+fn messages_that_move_during_a_backup_are_saved_where_they_were() {
     let Some((old, new)) = two_brokers() else { return };
     let (conn, api) = (old.connect(), HttpApi::of(&old));
     let ch = conn.channel(1);
-    // By their names, and with exchanges first, all targets would be read before their source `z`.
     ch.queue_declare("a").durable().ok();
     ch.queue_declare("events").durable().arg("x-queue-type", "stream").ok();
     delayed_exchange(ch, "later").ok();
@@ -202,28 +202,52 @@ fn messages_that_move_during_a_backup_are_not_missed() {
     ch.await_ready("a", u32::try_from(MANY).expect("a few"));
     api.await_queue("zz", json!({"flow": {"undeliverable": 1}}));
     let file = held.finish().expect("a backup");
-    for source in ["/ Queue a", "/ Queue events", "/ Delayed later"] {
-        assert_eq!(file.words(source), numbers(0..MANY), "{source}");
-    }
-    assert_eq!(file.words("/ AtLeastOnce "), ["0"]);
+    assert_eq!(Vec::from_iter(file.messages().into_keys()), ["/ Queue z", "/ Queue zz"]);
+    assert_eq!(file.words("/ Queue z"), numbers(0..MANY));
     file.run("restore", new.management(), &[]).expect_success();
 }
 
 #[test]
-fn only_real_cycles_are_named() {
+fn each_restore_gives_new_offsets_to_new_messages() {
     let Some(broker) = Broker::own() else { return };
-    let conn = broker.connect();
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
     let ch = conn.channel(1);
-    for (queue, next) in
-        [("work", "retry"), ("retry", "wait"), ("wait", "work"), ("one", "two"), ("two", "work")]
-    {
-        let declare = ch.queue_declare(queue).durable().arg("x-dead-letter-exchange", "amq.direct");
-        declare.arg("x-dead-letter-routing-key", next).ok();
-        ch.queue_bind(queue, "amq.direct", queue).ok();
+    ch.queue_declare("s").durable().arg("x-queue-type", "stream").ok();
+    fill(&conn, "s", 0..2);
+    assert_eq!(api.put("/queues/%2F/s/offsets/billing", &json!({"offset": 1})).0, 204);
+    let (file, mut offsets) = (BackupFile::of(broker.management()), Vec::new());
+    for _ in 0..3 {
+        fill(&conn, "s", 2..4);
+        offsets.extend(read_stream(&conn, "s", 4)[2..].iter().map(|(offset, _)| *offset));
+        api.await_queue("s/offsets", json!([{"name": "billing", "lag": 3}]));
+        ch.queue_delete("s").ok();
+        file.run("restore", broker.management(), &[]).expect_success();
     }
-    let warning = BackupFile::new().run("backup", broker.management(), &[]).expect_success().err;
-    let names = ["work", "retry", "wait", "one", "two"].map(|name| warning.contains(&format!("'{name}'")));
-    assert!(warning.lines().count() == 1 && names == [true, true, true, false, false], "{warning}");
+    assert!(offsets.is_sorted_by(|one, next| one < next), "{offsets:?}");
+}
+
+#[test]
+fn a_copy_of_the_data_directory_gives_new_offsets_but_a_restart_does_not() {
+    let Some(mut broker) = Broker::own() else { return };
+    broker.connect().channel(1).queue_declare("s").durable().arg("x-queue-type", "stream").ok();
+    for script in ["", "", r#"cp -a "$0" "$0.copy" && rm -r "$0" && mv "$0.copy" "$0""#, ""] {
+        broker.kill();
+        assert!(
+            Command::new("sh")
+                .args(["-c", script])
+                .arg(broker.data_dir())
+                .status()
+                .is_ok_and(|it| it.success())
+        );
+        broker.restart();
+        fill(&broker.connect(), "s", 0..1);
+    }
+    let offsets: Vec<_> =
+        read_stream(&broker.connect(), "s", 4).into_iter().map(|(offset, _)| offset).collect();
+    assert!(
+        matches!(offsets[..], [0, 1, third @ (1_000_000_000..), fourth] if fourth == third + 1),
+        "{offsets:?}"
+    );
 }
 
 #[test]
@@ -265,7 +289,7 @@ fn delayed_messages_that_are_rescheduled_meanwhile_are_saved_once() {
 }
 
 #[test]
-fn a_queue_that_cannot_be_read_to_its_end_fails_the_backup() {
+fn a_backup_outlasts_the_deletion_of_a_queue_but_fails_at_damage() {
     let Some(mut broker) = Broker::own_with(SMALL_NODE) else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
@@ -275,8 +299,7 @@ fn a_queue_that_cannot_be_read_to_its_end_fails_the_backup() {
     fill(&conn, "deleted", 0..MANY);
     let held = HeldBackup::start(broker.management(), &[]);
     ch.queue_delete("deleted").ok();
-    let error = held.finish().err().expect("a failure");
-    assert!(error.contains("cannot read queue 'deleted' in vhost '/'"), "{error}");
+    assert_eq!(held.finish().expect("a backup").words("/ Queue deleted"), numbers(0..MANY));
 
     let mut dice = crate::support::setup::Dice(1);
     let body: Vec<_> = (0..5 << 20).map(|_| dice.below(256).to_le_bytes()[0]).collect();
@@ -297,18 +320,26 @@ fn a_queue_that_cannot_be_read_to_its_end_fails_the_backup() {
 }
 
 #[test]
-fn a_backup_continues_after_a_restart_and_keeps_to_its_rate() {
+fn a_backup_to_a_pipe_fails_after_a_restart_and_one_to_a_file_begins_again() {
     let Some(mut broker) = Broker::own_with(SMALL_NODE) else { return };
     let conn = broker.connect();
     conn.channel(1).queue_declare("q").durable().ok();
     fill(&conn, "q", 0..MANY);
     let held = HeldBackup::start(broker.management(), &[]);
+    let file = BackupFile::new();
+    let slow = piped(broker.management(), &["backup", &file.path, "--rate", "2"])
+        .spawn()
+        .expect("the program starts");
+    eventually("the unfinished file", || std::fs::read_dir(file.dir.path()).ok()?.next().map(drop));
     broker.kill();
-    broker.restart();
-    assert_eq!(held.finish().expect("a backup").words("/ Queue q"), numbers(0..MANY));
     let started = Instant::now();
-    BackupFile::new().run("backup", broker.management(), &["--rate", "3"]).expect_success();
-    assert!(started.elapsed() >= Duration::from_secs(2), "6 MB took {:?}", started.elapsed());
+    broker.restart();
+    let error = held.finish().err().expect("a failure");
+    assert!(error.contains("no longer has this backup"), "{error}");
+    let output = slow.wait_with_output().expect("the program ends");
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(file.words("/ Queue q"), numbers(0..MANY));
+    assert!(started.elapsed() >= Duration::from_secs(3), "6 MB took {:?}", started.elapsed());
 }
 
 #[test]
@@ -366,8 +397,7 @@ fn vhosts_are_selected_and_renamed_and_need_permissions() {
     api.put("/users/ann", &json!({"password": "secret", "tags": "monitoring"}));
     api.put("/permissions/prod/ann", &json!({"configure": ".*", "write": ".*", "read": ".*"}));
     let (ann, name) = (api.with_login("ann", "secret"), json!({"vhost": "prod", "queue": "q"}));
-    assert_eq!(ann.get("/backup").0, 401);
-    for path in ["/backup/messages", "/restore/check", "/restore/messages?vhost=prod&queue=q"] {
+    for path in ["/backup", "/backup/messages", "/restore/check", "/restore/messages?vhost=prod&queue=q"] {
         assert_eq!(ann.post(path, &json!({"name": name})).0, 401);
     }
 }
@@ -393,7 +423,7 @@ fn shovels_and_the_own_password_are_restored_after_the_messages() {
     let conn = new.connect();
     file.run("restore", new.management(), &[]).expect_success();
     run(&[("WARREN_NODE", new.management())], &["resume", "in", "-p", "earlier"], "").expect_success();
-    assert_eq!(read_stream(&conn, "s", MANY + 1).pop(), Some((600, "shovelled".to_owned())));
+    assert_eq!(read_stream(&conn, "s", MANY + 1)[MANY].1, "shovelled");
 }
 
 #[test]
@@ -424,7 +454,7 @@ fn due_times_stay_unless_the_ttl_is_restarted() {
     assert!(notes.contains("2 messages have expired"), "{notes}");
     assert_eq!(notes.contains("1 delayed messages are overdue"), !file.words("/ Delayed later").is_empty());
     assert_eq!((ch.pull_soon("dead").text().as_str(), ch.counts("ttl").0), ("own", 0));
-    assert_eq!(read_stream(&conn, "events", MANY + 1).pop(), Some((600, "overdue".to_owned())));
+    assert_eq!(read_stream(&conn, "events", MANY + 1)[MANY].1, "overdue");
     ch.consume("ttl", "").no_ack().ok();
     file.run("restore", new.management(), &["--queues", "^(q|ttl)$", "--restart-ttl"]).expect_success();
     assert_eq!([waiting.delivery().text(), ch.delivery().text()], ["own", "of the queue"]);

@@ -159,6 +159,10 @@ fn the_demo_has_retries_delays_a_stream_and_a_dead_letter() {
         ("/queues/%2F/order-events", "/message_stats/ack"),
         ("/queues/%2F/invoices.waiting", "/messages"),
         ("/queues/%2F/mails", "/message_stats/ack"),
+        ("/queues/%2F/tracking", "/message_stats/ack"),
+        ("/failures", "/0/count"),
+        ("/undeliverable", "/0/count"),
+        ("/jobs", "/0/done"),
     ] {
         eventually(&format!("{field} of {path}"), || {
             assert_eq!(api.post("/test/clock", &json!({"advance_ms": 1000})).0, 200);
@@ -166,7 +170,7 @@ fn the_demo_has_retries_delays_a_stream_and_a_dead_letter() {
         });
     }
     assert!(number("/exchanges/%2F/shop.later", "/messages_delayed") > 0);
-    assert_eq!(number("/overview", "/object_totals/connections"), 5);
+    assert_eq!(number("/overview", "/object_totals/connections"), 8, "six clients and a shovel");
     drop(demo);
     assert_eq!(entries(dir.path()), 0);
 }

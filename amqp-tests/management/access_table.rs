@@ -141,7 +141,9 @@ fn each_path_admits_its_users_and_shows_messages_only_to_readers() {
     };
     let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
     let mut problems = Vec::new();
-    for row in rows() {
+    let plan = api.post("/backup", &json!({"vhost": VHOST, "queues": "^plain$"})).1;
+    for mut row in rows() {
+        row.body = row.body.replace("POSITION", &plan["sources"][0]["position"].to_string()).leak();
         let path = row.path_with(|name, value| value.map_or_else(|| usual_value(name), str::to_owned));
         let url = format!("http://{}{path}", broker.management());
         for user in admitted("anyone") {

@@ -3,6 +3,7 @@
 mod access;
 mod access_table;
 mod connections;
+mod failures;
 mod fuzz;
 mod http;
 mod logins;

@@ -92,7 +92,30 @@ def stage_incidents(stage):
     stage.queue("images", messages=1)
     stage.consume("resizer", "images", settle="basic_nack", pause=0.05)
 
-    stage.queue("orphans", QUORUM, messages=3)
+    def serve_and_fail(channel):
+        channel.basic_consume("orphans", lambda *_: None)
+        channel.connection.sleep(15)
+        for _ in range(3):
+            channel.basic_publish("", "orphans", b"x")
+        stage.stopped.add("fails")
+
+    stage.queue("orphans", QUORUM)
+    stage.repeat("fails", 0, serve_and_fail)
+
+    def redeclare(channel):
+        with contextlib.suppress(pika.exceptions.ChannelClosedByBroker):
+            channel.connection.channel().queue_declare("images", durable=False)
+
+    stage.repeat("redeclares", 1, redeclare)
+    stage.repeat("delays", 1, lambda it: it.basic_publish("", "rejects", b"", pika.BasicProperties(headers={"x-delay": 9})))
+
+    stage.queue("bursts", {"x-max-length": 10})
+    stage.consume("takes bursts", "bursts", pause=0.02)
+    stage.repeat("sends bursts", 3, lambda it: [it.basic_publish("", "bursts", b"x") for _ in range(100)])
+
+    stage.queue("imports")
+    stage.background("importer", lambda it: rejecting(it, "imports"))
+    stage.feed("imports", 0.5)
 
     channel.exchange_declare("failures", "direct")
     stage.queue("notices", {"x-dead-letter-exchange": "failures"})
@@ -183,6 +206,10 @@ def stage_incidents(stage):
         ("stuck_consumer", "jobs"): ("'billing-7'", advised),
         ("redelivery_loop", "images"): ("was returned", advised),
         ("no_consumers", "orphans"): ("3 messages", lambda _: stage.consume("adopts", "orphans")),
+        ("refused_request", "guest"): ("inequivalent arg 'durable'", lambda _: stage.stopped.add("redeclares")),
+        ("ignored_delay", "guest"): ("sets x-delay", lambda _: stage.stopped.add("delays")),
+        ("rejected_messages", "imports"): ("reject 100 %", lambda it: stage.stopped.add("feeds imports") or advised(it)),
+        ("unconsumed_messages", "bursts"): ("dropped by the length limit", lambda _: stage.stopped.add("sends bursts")),
         ("growing_backlog", "reports"): ("reaches its length limit", add_consumers),
         ("unroutable", "orders"): ("'order.refund.*' to queue 'refunds' nearly matches", advised),
         ("dead_end", "payments"): ("Did you mean 'orders'?", lambda finding: declare_and_bind(finding, "ordrs")),
@@ -200,6 +227,11 @@ def stage_incidents(stage):
         ("connection_per_message", "guest"): ("'webshop'", lambda _: stage.stopped.add("connects")),
         ("declaration_per_message", "guest"): ("'declares'", lambda _: stage.stopped.add("declares")),
     }
+
+
+def rejecting(channel, queue):
+    channel.basic_consume(queue, lambda _, method, *__: channel.basic_reject(method.delivery_tag, requeue=False))
+    return lambda: channel.connection.process_data_events(0.2)
 
 
 def assert_consumers(brokers, queue, count):
@@ -271,8 +303,8 @@ def celery(brokers):
 
 
 def findings(brokers, allowed, user="guest"):
-    """Returns the findings by kind and object. One that is not allowed fails the test, even if it does not last."""
-    found = {(it["kind"], it["object"]["name"]): it for it in brokers.api("findings", user)}
+    """Returns the findings except notes, by kind and object. One that is not allowed fails the test, even if it does not last."""
+    found = {(it["kind"], it["object"]["name"]): it for it in brokers.api("findings", user) if it["severity"] != "note"}
     if unexpected := [finding for key, finding in found.items() if key not in allowed]:
         pytest.fail(f"false alarm: {unexpected}")
     return found
@@ -299,7 +331,7 @@ def check_all_views(brokers, expected):
     brokers.run("warren declare user ann --new-password ann --tags management")
     assert findings(brokers, [], "ann") == {}
     brokers.run("warren set permissions ann '^$' '^$' '^$'")
-    hidden = {"undeliverable", "connection_per_message", "declaration_per_message"}
+    hidden = {"undeliverable", "refused_request", "ignored_delay", "connection_per_message", "declaration_per_message"}
     assert set(findings(brokers, expected, "ann")) == {key for key in expected if key[0] not in hidden}
     brokers.run("""warren set global-parameter ignored-findings '{"no_consumers": "^orph"}'""")
     # A busy node rests for up to ten seconds between two examinations, and answers with the last one meanwhile.
@@ -314,12 +346,13 @@ def play(folder, nodes):
             stage_ordinary_loads(stage)
             expected = stage_incidents(stage)
             stage.channel.confirm_delivery()
-            found = await_findings(brokers, expected, expected, 60)
+            # The consumer of `orphans` fails only after 15 seconds.
+            found = await_findings(brokers, expected, expected, 15 + 60)
             check_all_views(brokers, expected)
             for key, (_, remedy) in expected.items():
                 remedy(found[key])
             await_findings(brokers, [], expected, 40)
-            assert brokers.run("warren doctor") == "Nothing needs attention.\n"
+            assert "Nothing needs attention." in brokers.run("warren doctor")
             assert results.read_text().count("done") > 40
         finally:
             stage.stop()

@@ -49,7 +49,7 @@ EXAMPLE_FAILS = {
 }
 # Operations that need another object than the example of their parameter.
 OTHER_OBJECTS = {
-    "/offsets": {"queue": "history"},
+    "}/offsets": {"queue": "history"},
     "/message-groups": {"queue": "steps"},
     "/tenants": {"queue": "work"},
     "/producers": {"queue": "invoices"},
@@ -218,6 +218,8 @@ def example_request(shop, path, method):
         request |= {"media_type": media_type, "body": content["example"]}
     if path == "/api/login" and method == "post":
         request["body"] = {"username": LOGIN[0], "password": LOGIN[1]}
+    if path == "/api/backup/messages":
+        request["body"] = {**request["body"], "position": shop.call("POST", "backup", {"queues": "^orders$"})["sources"][0]["position"]}
     return shop.schema[path][method].Case(path_parameters=shop.example_path(path, method), **request)
 
 

@@ -198,7 +198,8 @@ def test_each_job_has_one_result_during_a_rolling_restart(tmp_path):
         for node in [1, 2, 0, None, None]:
             eventually(check_prefetch_is_full)
             if node == 0:
-                brokers.run("warren cluster drain node1")
+                for group in brokers.api("cluster")["groups"]:
+                    eventually(lambda: brokers.run(f"warren cluster transfer {group['group']} node2"), 60)
             elif node:
                 restart(node)
             check_prefetch_is_full()

@@ -33,7 +33,6 @@ try:
             driver.save_screenshot(f"{folder}/{name}-dark.png")
 
         screen.one("main svg")
-        # The page stays open meanwhile, because the browser itself samples the number of connections.
         time.sleep(TRAFFIC_S)
         screen.size(1280, 676)
         save("overview")

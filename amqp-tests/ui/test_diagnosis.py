@@ -2,6 +2,8 @@
 
 import json
 
+import pika
+import pytest
 from test_features import check_layout
 from test_safety import MARKUP, is_safe
 
@@ -54,6 +56,26 @@ def test_an_exchange_shows_only_its_own_findings(screen, channel, queue, unique)
     screen.open("exchanges", "/", "amq.default")
     screen.refreshed()
     assert not screen.has("order.plcaed")
+
+
+def test_a_queue_with_a_finding_is_marked_and_a_button_applies_the_remedy(screen, api, vhost):
+    arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "failed"}
+    api("PUT", "queues", vhost, "marked", body={"durable": True, "arguments": arguments})
+    screen.open("queues", query="?name=marked")
+    screen.until(lambda: "warning" in screen.row("marked").text, "the mark")
+    screen.open("queues", vhost, "marked")
+    screen.click("Declare the queue")
+    screen.click("Apply")
+    screen.until(lambda: api("GET", "queues", vhost, "failed"), "the queue")
+
+
+def test_the_page_of_failures_says_why_a_channel_was_closed(screen, channel):
+    with pytest.raises(pika.exceptions.ChannelClosedByBroker):
+        channel.connection.channel().queue_declare(MARKUP, passive=True)
+    screen.open("failures", query="?name=not+found")
+    screen.wait_for(f"no queue '{MARKUP}'")
+    assert is_safe(screen)
+    check_layout(screen)
 
 
 def test_many_findings_are_folded_and_a_command_is_copied(screen):

@@ -110,13 +110,15 @@ def test_names_that_are_path_steps_are_rejected(fresh):
         assert "use the command line" in call(fresh, "core/api.js", f"m.path('queues', '/', '{name}', 'contents')")
 
 
-def test_a_chart_with_one_value_or_a_short_history_spans_its_frame(fresh):
-    script = """import(new URL('../core/view.js', new URL(arguments[0], location))).then((view) => [[0], [0, 5000], [0, 60000]].map((times) => {
-        const points = times.map((t) => ({ t: Date.now() + t, v: 5 }));
-        const root = document.body.appendChild(document.createElement('div'));
-        view.render(root, m.chart({ title: 'Test', unit: 'count', seconds: 3600, series: [{ name: 'n', color: 1, points }] }));
-        const share = root.querySelector('g').getBBox().width / root.querySelector('.grid').getBBox().width;
-        view.render(root);
-        return share;
-    }))"""
-    assert all(share > 0.95 for share in call(fresh, "parts/chart.js", script))
+def test_charts_share_their_time_axis_and_draw_only_measured_times(fresh):
+    script = """Promise.all(['view', 'samples'].map((name) => import(new URL(`../core/${name}.js`, new URL(arguments[0], location)))))
+        .then(([view, samples]) => [0, 0.5, 2].map((age) => {
+            const { from, to } = samples.timeAxis();
+            const points = [to - age * (to - from), to].map((t) => ({ t, v: 5 }));
+            const root = document.body.appendChild(document.createElement('div'));
+            view.render(root, m.chart({ title: 'Test', unit: 'count', series: [{ name: 'n', color: 1, points }] }));
+            const share = root.querySelector('g').getBBox().width / root.querySelector('.grid').getBBox().width;
+            view.render(root);
+            return share;
+        }))"""
+    assert [round(share, 1) for share in call(fresh, "parts/chart.js", script)] == [0, 0.5, 1]

@@ -27,6 +27,7 @@ def test_rates_and_depth_change_while_messages_flow(screen, queue, traffic):
     label = lambda: screen.one("figure.chart svg").get_attribute("aria-label")
     assert label().startswith("Message rates: Publish ")
     screen.until(lambda: "Publish 0/s" not in label(), "the rate in the chart")
+    screen.until(lambda: queue in screen.one("section[aria-label='Busiest queues']").text, "the queue among the busiest")
 
 
 def test_charts_draw_lines_and_are_read_with_the_keyboard(screen, queue, traffic):

@@ -34,7 +34,7 @@ enum ClusterCommand {
         /// Also show replicated queues
         #[arg(long)]
         queues: bool,
-        /// Wait until all nodes are up and all replicas are in sync; fails after this time
+        /// Wait until all nodes are up, and have their replicas in sync; fails after this time
         #[arg(long, value_name = "SECONDS")]
         wait: Option<u64>,
         /// With --wait: also wait for this number of nodes
@@ -85,11 +85,11 @@ enum ClusterCommand {
     ///
     /// Enables its new features. Afterwards no node can return to the previous release. Also for a single node.
     FinalizeUpgrade,
-    /// Transfers all leaders of a node to other nodes until it restarts
+    /// Moves the leaders and clients of a node to other nodes until it restarts
     Drain {
         /// Name or number [default: the connected node]
         node: Option<String>,
-        /// Allow the node to lead groups again
+        /// Allow the node to serve clients and lead groups again
         #[arg(long)]
         end: bool,
     },
@@ -164,10 +164,14 @@ fn wait_until_in_sync(client: &ApiClient, timeout: Duration, nodes: usize) -> Re
             Ok(status) if status.nodes.len() < nodes => {
                 CliError::usage(format!("the cluster has only {} of {nodes} nodes", status.nodes.len()))
             }
-            Ok(status) if status.is_complete() => return Ok(()),
+            Ok(status) if status.is_complete() && !status.is_moving_replicas => return Ok(()),
             Ok(status) => {
                 table = status_lines(&status, Output::Text, None);
-                CliError::usage("not all nodes are up and in sync")
+                CliError::usage(if status.is_complete() {
+                    "replicas are still being moved"
+                } else {
+                    "not all nodes are up and in sync"
+                })
             }
             Err(problem) => problem,
         };

@@ -178,6 +178,7 @@ mod tests {
             requested_replicas: 0,
         };
         ClusterStatus {
+            is_moving_replicas: false,
             cluster: "00000000000000aa".to_owned(),
             reporting_node: 1,
             replicas: 3,

@@ -1,14 +1,21 @@
-//! `warren doctor`, `why` and `route`: what is wrong, why a queue is waiting, and where a message would go.
+//! `warren doctor`, `failures`, `why` and `route`: what is wrong, why clients were refused or closed,
+//! why a queue is waiting, and where a message would go.
 
 use clap::Args;
 use serde_json::{Map, Value};
 use warren_core::broker::readable::count;
+use warren_node::statistics::FailureReason;
 
 use super::access::{Access, Output, VhostAccess};
 use super::declare::argument;
 use super::error::CliError;
 use super::http::encode_segment;
-use super::output::{field_text, items, print_cells, print_json, print_line, print_rows, shown_text};
+use super::output::{
+    field, field_text, items, print_cells, print_json, print_line, print_rows, print_warning, shown_text,
+};
+
+/// `warren why` names this number of consumers with unacknowledged messages.
+const HOLDERS_MAX: usize = 5;
 
 #[derive(Args, Debug)]
 pub(crate) struct Doctor {
@@ -18,6 +25,20 @@ pub(crate) struct Doctor {
     /// Only critical findings
     #[arg(long)]
     critical: bool,
+    #[command(flatten)]
+    access: Access,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Failures {
+    /// Only failures whose client name, user, host, queue or exchange contains this text
+    name: Option<String>,
+    /// Only failures in this virtual host
+    #[arg(long, short = 'V', value_name = "VHOST")]
+    vhost: Option<String>,
+    /// Only failures with this reason, such as missed_heartbeats
+    #[arg(long, value_name = "REASON", value_parser = parse_reason)]
+    reason: Option<String>,
     #[command(flatten)]
     access: Access,
 }
@@ -44,14 +65,23 @@ pub(crate) struct Route {
 }
 
 pub(crate) fn doctor(Doctor { vhost, critical, access }: &Doctor) -> Result<(), CliError> {
-    let path = vhost
-        .as_ref()
-        .map_or_else(|| "findings".to_owned(), |vhost| format!("findings/{}", encode_segment(vhost)));
-    let mut findings = access.client()?.list(&path)?;
+    let node = access.client()?;
+    let mut findings = node.list(&path_in("findings", vhost.as_deref()))?;
     findings.retain(|finding| !critical || finding["severity"] == "critical");
+    let urgent = findings.iter().filter(|finding| finding["severity"] != "note").count() as u64;
     match access.output {
-        Output::Text if findings.is_empty() => print_line("Nothing needs attention."),
-        Output::Text => findings.iter().for_each(print_finding),
+        Output::Text => {
+            findings.iter().for_each(print_finding);
+            if urgent == 0 {
+                print_line("Nothing needs attention.");
+            }
+            if !critical && let Some(last) = node.list(&path_in("failures", vhost.as_deref()))?.first() {
+                print_line(&format!(
+                    "The last failure of a client: {}; see `warren failures`.",
+                    shown_text(last, "last_ms")
+                ));
+            }
+        }
         output => {
             let columns = [
                 "severity",
@@ -66,10 +96,71 @@ pub(crate) fn doctor(Doctor { vhost, critical, access }: &Doctor) -> Result<(), 
             print_rows(&findings, &columns, false, output);
         }
     }
-    if findings.is_empty() {
+    if urgent == 0 {
         return Ok(());
     }
-    Err(CliError::new(CliError::UNHEALTHY, count(findings.len() as u64, "finding")))
+    Err(CliError::new(CliError::UNHEALTHY, count(urgent, "finding")))
+}
+
+fn parse_reason(name: &str) -> Result<String, String> {
+    let reason = serde_json::from_value::<FailureReason>(name.into());
+    reason.map(|_| name.to_owned()).map_err(|error| error.to_string().replace("variant", "reason"))
+}
+
+fn path_in(list: &str, vhost: Option<&str>) -> String {
+    vhost.map_or_else(|| list.to_owned(), |vhost| format!("{list}/{}", encode_segment(vhost)))
+}
+
+pub(crate) fn failures(Failures { name, vhost, reason, access }: &Failures) -> Result<(), CliError> {
+    const NAMES: [&str; 4] = ["user_provided_name", "user", "peer_host", "object.name"];
+    let node = access.client()?;
+    let mut rows = node.list(&path_in("failures", vhost.as_deref()))?;
+    // Only monitoring users can list the nodes.
+    for silent in node.list("nodes").iter().flatten().filter(|it| it["running"] == false) {
+        print_warning(&format!(
+            "node '{}' does not answer, so its failures are missing",
+            field_text(silent, "name")
+        ));
+    }
+    rows.retain(|row| {
+        reason.as_ref().is_none_or(|reason| row["reason"] == *reason)
+            && name
+                .as_ref()
+                .is_none_or(|name| NAMES.iter().any(|field| field_text(row, field).contains(name)))
+    });
+    match access.output {
+        Output::Text if rows.is_empty() => print_line("No failures found."),
+        // The latest one stays on the screen.
+        Output::Text => rows.iter().rev().for_each(print_failure),
+        output => {
+            let columns =
+                [&["reason", "count", "first_ms", "last_ms", "node", "vhost"][..], &NAMES, &["text", "hint"]];
+            print_rows(&rows, &columns.concat(), false, output);
+        }
+    }
+    Ok(())
+}
+
+fn print_failure(failure: &Value) {
+    let text = |name: &str| shown_text(failure, name);
+    let times = match failure["count"].as_u64() {
+        Some(times @ 2..) => format!("{}, first {}, last ", count(times, "time"), text("first_ms")),
+        _ => String::new(),
+    };
+    print_line(&format!("{}: {times}{}", text("reason"), text("last_ms")));
+    let parts = [
+        ("client", "user_provided_name"),
+        ("user", "user"),
+        ("host", "peer_host"),
+        (&*text("object.type"), "object.name"),
+        ("vhost", "vhost"),
+        ("node", "node"),
+    ]
+    .map(|(label, path)| Some(format!("{label} '{}'", field(failure, path).as_str()?)));
+    print_line(&format!("  {}", parts.into_iter().flatten().collect::<Vec<_>>().join(", ")));
+    print_line(&format!("  {}", text("text")));
+    print_line(&format!("  Hint: {}", text("hint")));
+    print_line("");
 }
 
 fn print_finding(finding: &Value) {
@@ -78,6 +169,8 @@ fn print_finding(finding: &Value) {
     let place = vhost.map(|vhost| format!(" in vhost '{vhost}'")).unwrap_or_default();
     let [severity, kind, object_type, name, since] =
         ["severity", "kind", "object.type", "object.name", "since"].map(text);
+    // The name is that of a user or a host, and the summary has that of the client.
+    let object_type = if object_type == "client" { "a client of" } else { &object_type };
     print_line(&format!(
         "{}: {object_type} '{name}'{place} ({kind}, since {since})",
         severity.to_uppercase()
@@ -115,20 +208,59 @@ pub(crate) fn why(Why { queue: name, scope }: &Why) -> Result<(), CliError> {
         Value::Null if queue["type"] == "stream" => {
             "The stream is not waiting. It keeps messages that were read.".to_owned()
         }
-        Value::Null if ready == "0" => "The queue is not waiting: no message is ready.".to_owned(),
+        Value::Null if ready == "0" => "No message is ready for delivery.".to_owned(),
         Value::Null => "The queue is not waiting: it is delivering.".to_owned(),
         _ => text("waiting_for.text"),
     });
     if !queue["waiting_for"].is_null() {
         print_line(&format!("Remedy: {}", text("waiting_for.remedy")));
     }
-    let [vhost, name] = [&scope.vhost, name].map(|part| encode_segment(part));
-    let findings = node.list(&format!("findings/{vhost}?object_type=queue&name={name}"))?;
+    print_holders(&queue);
+    let (mut findings, mention) =
+        (node.list(&path_in("findings", Some(&scope.vhost)))?, format!("queue '{name}'"));
+    findings.retain(|it| {
+        it["object"]["type"] == "queue" && it["object"]["name"] == *name
+            || field_text(it, "evidence").contains(&mention)
+    });
     if !findings.is_empty() {
         print_line("");
     }
     findings.iter().for_each(print_finding);
     Ok(())
+}
+
+/// Says which clients have the unacknowledged messages of a queue, those with the oldest first.
+fn print_holders(queue: &Value) {
+    let unacked = |row: &Value| row["messages_unacknowledged"].as_u64().unwrap_or(0);
+    if unacked(queue) == 0 {
+        return;
+    }
+    print_line(
+        "Unacknowledged messages stay with their client until it settles them, closes its channel or times out:",
+    );
+    let mut holders: Vec<_> = items(&queue["consumer_details"]).iter().filter(|it| unacked(it) > 0).collect();
+    holders.sort_by_key(|it| std::cmp::Reverse(it["oldest_unacknowledged_age_ms"].as_u64()));
+    holders.truncate(HOLDERS_MAX);
+    for holder in &holders {
+        let [tag, channel, age, prefetch] =
+            ["consumer_tag", "channel_details.name", "oldest_unacknowledged_age_ms", "prefetch_count"]
+                .map(|name| shown_text(holder, name));
+        let name = holder["channel_details"]["user_provided_name"].as_str().unwrap_or(&tag);
+        let limit =
+            if prefetch == "0" { "no prefetch limit".to_owned() } else { format!("prefetch {prefetch}") };
+        print_line(&format!(
+            "  {} with '{name}' at {channel}, the oldest for {age}; {limit}",
+            unacked(holder)
+        ));
+    }
+    // Consumers and queues are counted at different moments, so a small difference means nothing.
+    let named: u64 = holders.into_iter().map(unacked).sum();
+    let others = unacked(queue).saturating_sub(named);
+    if others > named.div_ceil(10) {
+        print_line(&format!(
+            "  {others} others: just delivered, with further or cancelled consumers, after basic.get, or in transactions; see `warren list channels`"
+        ));
+    }
 }
 
 pub(crate) fn route(Route { exchange, key, headers, scope }: &Route) -> Result<(), CliError> {

@@ -9,7 +9,7 @@ const INDENT: usize = 17;
 
 const GROUPS: [(&str, &str); 7] = [
     ("Run a broker", "server demo config check"),
-    ("See what happens", "status doctor why top list route tail health"),
+    ("See what happens", "status doctor failures why top list route tail health"),
     ("Manage objects", "declare set delete pause resume close"),
     ("Work with messages", "publish get peek move copy redrive purge undeliverable"),
     ("Streams, delays and transactions", "offsets producers delayed transactions"),

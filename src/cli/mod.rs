@@ -7,7 +7,7 @@
 //! - `private_file`: the files that commands write
 //! - `list`, `declare`, `delete`, `messages`, `positions`, `waiting`, `undeliverable`, `definitions`, `migrate`,
 //!   `status`, `log_level`: the subcommands
-//! - `diagnosis`: `warren doctor`, `why` and `route`; `watch`: `warren tail` and `top`
+//! - `diagnosis`: `warren doctor`, `failures`, `why` and `route`; `watch`: `warren tail` and `top`
 //! - `backup`: `warren backup` and `warren restore`
 //! - `cluster`, `cluster_table`: `warren cluster`
 //! - `rabbitmq`: the programs of RabbitMQ's container image, and the translation of its configuration
@@ -63,11 +63,16 @@ pub(crate) enum ClientCommand {
     /// Runs health checks; the exit code is 5 if one fails
     #[command(after_help = "Examples:\n  warren health\n  warren health local-alarms port-listener/5672")]
     Health(status::Health),
-    /// Says what needs attention, and what to do; the exit code is 5 if there is anything
+    /// Says what needs attention, and what to do; the exit code is 5 if there is anything but notes
     #[command(
         after_help = "Examples:\n  warren doctor\n  warren doctor --vhost prod --critical --output json"
     )]
     Doctor(diagnosis::Doctor),
+    /// Says why clients were refused, and why their channels and connections were closed
+    #[command(
+        after_help = "Examples:\n  warren failures\n  warren failures checkout --reason missed_heartbeats"
+    )]
+    Failures(diagnosis::Failures),
     /// Says why a queue does not deliver its messages
     #[command(after_help = "Examples:\n  warren why orders")]
     Why(diagnosis::Why),
@@ -245,6 +250,7 @@ pub(crate) fn run(command: ClientCommand, mut program: Command) -> Result<(), Cl
         ClientCommand::Status(args) => status::status(&args),
         ClientCommand::Health(args) => status::health(&args),
         ClientCommand::Doctor(args) => diagnosis::doctor(&args),
+        ClientCommand::Failures(args) => diagnosis::failures(&args),
         ClientCommand::Why(args) => diagnosis::why(&args),
         ClientCommand::Route(args) => diagnosis::route(&args),
         ClientCommand::Tail(args) => watch::tail(&args),
@@ -352,7 +358,11 @@ mod tests {
     /// Returns the arguments that a shell and then the parser make of each advised command with this name in it.
     fn parse_advised_commands(name: &str) -> Vec<Vec<(String, String)>> {
         use clap::CommandFactory;
-        let commands = AdvisedCommand::all(|field| if field == "id" { "17" } else { name });
+        let commands = AdvisedCommand::all(|field| match field {
+            "id" => "17",
+            "failure" => "not_found",
+            _ => name,
+        });
         let lines: Vec<_> = commands.iter().map(|command| command.line().unwrap().to_string()).collect();
         let script = format!("warren() {{ printf '%s\\t' warren \"$@\"; echo; }}\n{}", lines.join("\n"));
         let output = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();

@@ -54,9 +54,9 @@ pub(crate) fn status(access: &Access) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Counts the findings, if there are any.
+/// Counts the findings that need action, if there are any.
 fn findings_text(node: &ApiClient) -> Option<String> {
-    let count = node.list("findings").ok()?.len();
+    let count = node.list("findings").ok()?.iter().filter(|finding| finding["severity"] != "note").count();
     (count > 0).then(|| format!("{count}; see `warren doctor`"))
 }
 

@@ -1,6 +1,6 @@
 //! Logging of this process: lines on standard error, and the same lines for the exchange `amq.rabbitmq.log`.
 
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Write};
 
 use tracing::Subscriber;
 use tracing_subscriber::filter::{FilterExt, LevelFilter};
@@ -19,11 +19,13 @@ const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 /// Filters name these crates as parts of the program: `warren::node` stands for the modules of `warren_node`.
 const CRATES: [&str; 4] = ["config", "management", "node", "storage"];
 
-/// Starts logging as configured.
-pub(crate) fn start(config: &Config) -> Result<Logging, String> {
+/// Starts logging as configured. The log of a demo is only in its web UI.
+pub(crate) fn start(config: &Config, is_demo: bool) -> Result<Logging, String> {
     let is_json = config.logging.format == LogFormat::Json;
     let lines = LogLines::new(is_json);
-    let output = LogOutput::start(std::io::stderr(), is_json)
+    let to: Box<dyn Write + Send> =
+        if is_demo { Box::new(std::io::sink()) } else { Box::new(std::io::stderr()) };
+    let output = LogOutput::start(to, is_json)
         .map_err(|error| format!("cannot start the thread of the log: {error}"))?;
     let stderr_layer = fmt::layer().with_ansi(std::io::stderr().is_terminal()).with_writer(output.clone());
     let exchange_layer = fmt::layer().with_ansi(false).with_writer(lines.clone());

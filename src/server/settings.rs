@@ -47,10 +47,16 @@ pub(crate) struct ServerArgs {
     temporary: bool,
     /// Set by `warren demo`.
     #[arg(skip)]
-    pub(crate) is_demo: bool,
+    pub(crate) demo: Option<Demo>,
     /// Values that were set through the control socket. They win over all others.
     #[arg(skip)]
     pub(crate) overrides: Vec<Overlay>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Demo {
+    Healthy,
+    Incident,
 }
 
 /// Options of `warren demo`.
@@ -62,6 +68,9 @@ pub(crate) struct DemoArgs {
     /// Address and port of the web UI [default: 127.0.0.1:15672, or a free port if that is in use]
     #[arg(long, value_name = "HOST:PORT")]
     management_bind: Option<String>,
+    /// Let three clients of the shop fail, for `warren doctor` and the web UI to find
+    #[arg(long)]
+    incident: bool,
 }
 
 impl From<DemoArgs> for ServerArgs {
@@ -75,9 +84,8 @@ impl From<DemoArgs> for ServerArgs {
         Self {
             bind: demo.bind.or_else(|| if_free(5672)),
             management_bind: demo.management_bind.or_else(|| if_free(15672)),
-            log: Some("warn".to_owned()),
             temporary: true,
-            is_demo: true,
+            demo: Some(if demo.incident { Demo::Incident } else { Demo::Healthy }),
             ..Self::default()
         }
     }
@@ -152,7 +160,7 @@ pub(crate) fn for_server(server: &ServerArgs) -> Result<(Config, EffectiveConfig
         overlay("--log", "logging.filter", server.log.clone()),
         overlay("--log-format", "logging.format", server.log_format.clone()),
         // In a container, visitors of the demo do not come from loopback, and `guest` would be refused.
-        overlay("warren demo", "security.loopback_users", server.is_demo.then(|| "[]".to_owned())),
+        overlay("warren demo", "security.loopback_users", server.demo.map(|_| "[]".to_owned())),
     ];
     let translated = if server.acts_as_rabbitmq { rabbitmq::overlays()? } else { Vec::new() };
     let options: Vec<_> = options.into_iter().flatten().chain(server.overrides.clone()).collect();

@@ -51,6 +51,8 @@ pub struct ClusterConfig {
     pub minority: Minority,
     /// Time without a leader before publishers are blocked or rejected.
     pub leader_timeout_ms: u64,
+    /// Time without a majority after which the node closes the clients that it cannot serve; 0 means never.
+    pub isolation_timeout_s: u64,
     /// Maximum number of leadership transfers per second for balancing.
     pub leader_moves_per_second: u32,
     /// Maximum number of groups whose membership changes at the same time.
@@ -132,6 +134,7 @@ impl ClusterConfig {
             election_timeout_ms: election_ms.next_multiple_of(tick_ms).into(),
             minority: section.choice("minority", &[("block", Minority::Block), ("nack", Minority::Nack)])?,
             leader_timeout_ms: section.number("leader_timeout_ms", 100..=3_600_000)?,
+            isolation_timeout_s: section.number("isolation_timeout_s", 0..=86_400)?,
             leader_moves_per_second: section.number("leader_moves_per_second", 1..=1000)?,
             member_changes_max: section.number("member_changes_max", 1..=256)?,
             drain_timeout_ms: section.number("drain_timeout_ms", 0..=600_000)?,

@@ -2,9 +2,10 @@
 //! whether the node is ready for clients.
 
 use axum::Router;
+use axum::extract::State;
 use axum::routing::get;
 use tokio::runtime::Handle;
-use warren_node::HttpListener;
+use warren_node::{Control, HttpListener};
 
 use super::http::{ApiError, HttpServer};
 
@@ -13,9 +14,13 @@ const ALIVE: &str = "/healthz";
 /// Path for readiness probes.
 const READY: &str = "/readyz";
 
-/// Returns the routes of a node that is ready.
-pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
-    Router::new().route(ALIVE, get(ok)).route(READY, get(ok))
+/// Returns the routes of a running node.
+pub(super) fn routes<S: Clone + Send + Sync + 'static>(control: fn(&S) -> &Control) -> Router<S> {
+    let ready = move |State(state): State<S>| {
+        let reason = control(&state).cluster().out_of_service();
+        std::future::ready(reason.map_or(Ok("ok\n"), |reason| Err(ApiError::unavailable(reason))))
+    };
+    Router::new().route(ALIVE, get(ok)).route(READY, get(ready))
 }
 
 async fn ok() -> &'static str {

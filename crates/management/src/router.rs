@@ -32,7 +32,7 @@ pub(super) fn routes() -> Router<Api> {
         .merge(api::routes())
         .merge(definitions::routes())
         .merge(ui::routes())
-        .merge(health::routes())
+        .merge(health::routes(|api: &Api| &api.control))
 }
 
 async fn not_found() -> impl IntoResponse {

@@ -45,9 +45,10 @@ pub use admin::logging::{
     ClientLineLimit, LogFilter, LogOutput, Logging, OutputLine, RecentLine, TextFields,
 };
 pub use admin::messages::backup::BackupSource;
-pub use admin::messages::backup::plan::BackupPlan;
-pub use admin::messages::backup::read::ReadPosition;
+pub use admin::messages::backup::begin::{BackupPlan, PlannedSource};
+pub use admin::messages::backup::requests::{BackupId, ReadPosition};
 pub use admin::messages::backup::saved_message::{SAVED_BYTES_MAX, SavedMessage};
+pub use admin::messages::backup::selection::BackupSelection;
 pub use admin::messages::filter::MessageFilter;
 pub use admin::messages::found_message::FoundMessage;
 pub use admin::messages::handle::{

@@ -94,6 +94,11 @@ impl PersistentState {
         self.state.has_unhandled_loss = true;
     }
 
+    /// Sets [`Group::has_unhandled_loss`](super::Group::has_unhandled_loss), and changes nothing else.
+    pub fn suspect_loss(&mut self) {
+        self.state.has_unhandled_loss = true;
+    }
+
     /// Returns the latest term that this node knows, and the index of its last entry. A member that knows of a loss
     /// votes as if it had all entries, so it reports the highest possible position.
     #[must_use]

@@ -35,7 +35,7 @@ const DIALOGUE_MS: u64 = 15_000 * SLOWNESS;
 type MethodId = (u16, u16);
 const CHANNEL_CLOSE: MethodId = (20, 40);
 const DELIVER: MethodId = (60, 60);
-const ACK: MethodId = (60, 80);
+pub(crate) const ACK: MethodId = (60, 80);
 
 #[derive(Debug)]
 pub(crate) enum Failure {
@@ -63,6 +63,7 @@ pub(crate) async fn hold(subject: Subject, [node, other]: [NodeId; 2], number: u
             Subject::Heartbeats => heartbeats(node).await,
             Subject::ConsumerTimeout => consumer_timeout(name, node).await,
             Subject::SlowRate => slow_rate(name, node).await,
+            Subject::Backup(handover) => Box::pin(crate::backups::ring(name, handover, node, other)).await,
         }
     })
     .await
@@ -238,22 +239,27 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    async fn open(node: NodeId) -> Outcome<Self> {
+    pub(crate) async fn open(node: NodeId) -> Outcome<Self> {
         Self::log_in(node, USER, 0).await
     }
 
     async fn log_in(node: NodeId, user: &str, heartbeat_s: u16) -> Outcome<Self> {
+        let mut client = Self::connect(node, user, heartbeat_s).await?;
+        client.call(&Encoder::method(85, 10).u8(0)).await.map(|()| client)
+    }
+
+    /// Opens the channel without selecting confirms.
+    pub(crate) async fn connect(node: NodeId, user: &str, heartbeat_s: u16) -> Outcome<Self> {
         let mut client = Self { socket: TcpStream::connect(address(node, Port::Amqp)).await?, deliveries: 0 };
         for (frames, answer) in wire::handshake(user, heartbeat_s).into_iter().zip([10, 30, 41]) {
             client.send(&frames).await?;
             client.expect((10, answer)).await?;
         }
         client.call(&Encoder::method(20, 10).short("")).await?;
-        client.call(&Encoder::method(85, 10).u8(0)).await?;
         Ok(client)
     }
 
-    async fn send(&mut self, frames: &[u8]) -> Outcome {
+    pub(crate) async fn send(&mut self, frames: &[u8]) -> Outcome {
         Ok(self.socket.write_all(frames).await?)
     }
 
@@ -281,7 +287,7 @@ impl Client {
     }
 
     /// Deliveries may come in between.
-    async fn expect(&mut self, wanted: MethodId) -> Outcome {
+    pub(crate) async fn expect(&mut self, wanted: MethodId) -> Outcome {
         loop {
             match self.next_method().await? {
                 (answer, _) if answer == wanted => return Ok(()),
@@ -292,16 +298,27 @@ impl Client {
     }
 
     /// Sends a request whose answer is the next method of its class.
-    async fn call(&mut self, method: &Encoder) -> Outcome {
+    pub(crate) async fn call(&mut self, method: &Encoder) -> Outcome {
         self.send(&wire::method(method)).await?;
         let mut fields = Decoder(&method.0);
         self.expect((fields.u16(), fields.u16() + 1)).await
     }
 
     /// A queue that is not exclusive is durable.
-    async fn declare(&mut self, name: &str, is_exclusive: bool, arguments: &Table) -> Outcome {
+    pub(crate) async fn declare(&mut self, name: &str, is_exclusive: bool, arguments: &Table) -> Outcome {
         let flags = if is_exclusive { 0b100 } else { 0b10 };
         self.call(&Encoder::method(50, 10).u16(0).short(name).u8(flags).table(arguments)).await
+    }
+
+    /// Returns the body of the next message, which must have one frame.
+    pub(crate) async fn get(&mut self, queue: &str) -> Outcome<Option<Vec<u8>>> {
+        self.send(&wire::method(&get(queue))).await?;
+        match self.next_method().await? {
+            ((60, 71), _) => drop(self.next_frame().await?),
+            ((60, 72), _) => return Ok(None),
+            (answer, fields) => return Err(unexpected(answer, &fields)),
+        }
+        Ok(Some(self.next_frame().await?.1))
     }
 
     async fn consume(&mut self, queue: &str, no_ack: bool) -> Outcome {

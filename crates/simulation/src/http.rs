@@ -19,6 +19,12 @@ pub(crate) struct Request {
 
 /// Returns status and body, or `None` if the connection has failed.
 pub(crate) async fn send(request: Request) -> Option<(u16, Value)> {
+    let (status, body) = exchange(request).await?;
+    Some((status, if body.is_empty() { Value::Null } else { serde_json::from_slice(&body).ok()? }))
+}
+
+/// Like [`send`], for a response that need not be JSON.
+pub(crate) async fn exchange(request: Request) -> Option<(u16, Vec<u8>)> {
     let Request { node, method, path, body } = request;
     let mut socket = TcpStream::connect(address(node, Port::Http)).await.ok()?;
     let login = base64::engine::general_purpose::STANDARD.encode(format!("{USER}:{USER}"));
@@ -32,9 +38,11 @@ pub(crate) async fn send(request: Request) -> Option<(u16, Value)> {
         socket.write_all(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes()).await;
     let mut response = Vec::new();
     let _ = socket.read_to_end(&mut response).await;
-    let response = String::from_utf8(response).ok()?;
-    tracing::trace!(target: "client", "{response}");
-    let (head, body) = response.split_once("\r\n\r\n")?;
-    let body = if body.is_empty() { Value::Null } else { serde_json::from_str(body).ok()? };
-    Some((head.split(' ').nth(1)?.parse().ok()?, body))
+    tracing::trace!(target: "client", "{}", String::from_utf8_lossy(&response));
+    let body = response.split_off(4 + response.windows(4).position(|it| it == b"\r\n\r\n")?);
+    let head = String::from_utf8(response).ok()?;
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
+    length
+        .is_none_or(|length| length.parse() == Ok(body.len()))
+        .then_some((head.split(' ').nth(1)?.parse().ok()?, body))
 }

@@ -208,6 +208,16 @@ pub(crate) enum Subject {
     Heartbeats,
     ConsumerTimeout,
     SlowRate,
+    Backup(Handover),
+}
+
+/// How a worker passes a message to the next queue.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Handover {
+    Transaction,
+    /// It publishes, awaits the confirm, and then acknowledges.
+    Confirm,
+    DeadLetter,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -23,8 +23,10 @@ pub(super) use restore::{Restore, restore};
 pub(super) use save::{Backup, backup};
 
 use super::error::CliError;
+use super::http::reason;
 use super::http::{ApiClient, encode_segment};
 
+const PAGES_PATH: &str = "backup/messages";
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The options that both commands have.
@@ -57,21 +59,36 @@ impl Selection {
     /// Sends a request that changes nothing, or nothing more if it is repeated. Repeats it while the node or a leader is
     /// missing. Returns the body of the response.
     fn call(&self, node: &ApiClient, method: &str, path: &str, body: &Value) -> Result<Vec<u8>, CliError> {
-        let (started, body) = (Instant::now(), if body.is_null() { String::new() } else { body.to_string() });
-        loop {
-            let error = match node.request_bytes(method, path, body.as_bytes()) {
-                Ok(Ok(bytes)) => return Ok(bytes),
-                Ok(Err(response)) if response.status == StatusCode::SERVICE_UNAVAILABLE => {
-                    node.rejection(method, path, &response)
-                }
-                Ok(Err(response)) => return Err(node.rejection(method, path, &response)),
-                Err(error) => error,
-            };
-            if started.elapsed() >= Duration::from_secs(self.timeout) {
-                return Err(error);
+        call_within(Duration::from_secs(self.timeout), node, method, path, body)
+    }
+}
+
+fn call_within(
+    timeout: Duration,
+    node: &ApiClient,
+    method: &str,
+    path: &str,
+    body: &Value,
+) -> Result<Vec<u8>, CliError> {
+    let (started, body) = (Instant::now(), if body.is_null() { String::new() } else { body.to_string() });
+    loop {
+        let asked = Instant::now();
+        let error = match node.request_bytes(method, path, body.as_bytes()) {
+            Ok(Ok(bytes)) => return Ok(bytes),
+            Ok(Err(response)) if response.status == StatusCode::SERVICE_UNAVAILABLE => {
+                CliError::new(CliError::UNREACHABLE, reason(&response.body))
             }
-            std::thread::sleep(RETRY_INTERVAL);
+            Ok(Err(response)) if response.status == StatusCode::NOT_FOUND && path == PAGES_PATH => {
+                return Err(CliError::new(CliError::NOT_FOUND, reason(&response.body)));
+            }
+            Ok(Err(response)) => return Err(node.rejection(method, path, &response)),
+            Err(error) => error,
+        };
+        if started.elapsed() >= timeout {
+            return Err(error);
         }
+        // The start of a backup holds all queues, so attempts that fail slowly must leave them time.
+        std::thread::sleep(RETRY_INTERVAL.max(8 * asked.elapsed()).min(timeout / 2));
     }
 }
 

@@ -7,6 +7,8 @@
 //! The bindings of streams wait too, or clients and the events of the import itself would take the saved offsets. But
 //! overdue and expired messages need these bindings as soon as they are restored. The file has the streams of a vhost
 //! before its other sources, so the bindings are imported between the two.
+//!
+//! As soon as a stream has its messages, it skips the offsets of the messages that came after the backup.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek};
@@ -16,7 +18,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 use warren_management::definitions::Boundary;
-use warren_node::{BackupSource, MessageSource, RestoreOutcome, SavedMessage};
+use warren_node::{BackupSource, MessageSource, QueueName, RestoreOutcome, SavedMessage};
 
 use super::file::{Block, Contents, FileReader};
 use super::progress::ProgressBar;
@@ -125,13 +127,27 @@ pub(crate) fn restore(restore: &Restore) -> Result<(), CliError> {
         let paused = node.call("PUT", &format!("{}/pause", queue_path(&source.name)), None);
         failures.extend(paused.err().map(|error| format!("{} is not paused: {}", source.name, error.text)));
     }
-    let mut bind_streams = |vhost: &str| {
-        if let Some(bindings) = bindings.remove(vhost) {
+    let streams = targets.iter().enumerate().filter_map(|(at, it)| Some((at, &it.as_ref()?.source)));
+    let mut streams: Vec<_> =
+        streams.filter(|(_, it)| it.is_stream).map(|(at, it)| (at, it.name.clone())).collect();
+    let mut skip_offsets = |before: usize| {
+        let restored = streams.extract_if(.., |(at, _)| *at < before);
+        restored.filter_map(|(_, name)| restore.skip_offsets(&node, &name).err()).collect::<Vec<_>>()
+    };
+    let mut finish_streams = |at: usize, next: &BackupSource| {
+        failures.extend(skip_offsets(at));
+        if !next.is_stream
+            && let Some(bindings) = bindings.remove(&next.name.vhost)
+        {
             failures.extend(import(&json!({"bindings": bindings}))?);
         }
         Ok(())
     };
-    let sent = restore.send_messages(&node, &mut reader, &mut targets, length, &mut bind_streams);
+    let sent = restore.send_messages(&node, &mut reader, &mut targets, length, &mut finish_streams);
+    // Also after a file that was cut short, because the operator may keep what was restored.
+    if sent.as_ref().err().is_none_or(|error| error.code != CliError::UNREACHABLE) {
+        failures.extend(skip_offsets(usize::MAX));
+    }
     if checked.is_none() {
         restore.report_late(&targets);
     }
@@ -260,16 +276,14 @@ impl Restore {
         reader: &mut FileReader<impl Read>,
         targets: &mut Targets,
         length: Option<u64>,
-        bind_streams: &mut dyn FnMut(&str) -> Result<(), CliError>,
+        finish_streams: &mut dyn FnMut(usize, &BackupSource) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
         let mut progress = ProgressBar::new("restoring", || length);
         let unreadable = |reason| CliError::usage(format!("{}: {reason}", self.file.display()));
         while let Some(block) = reader.next_block().map_err(unreadable)? {
             let Some(target) = &mut targets[block.source] else { continue };
             target.count(&block);
-            if !target.source.is_stream {
-                bind_streams(&target.source.name.vhost)?;
-            }
+            finish_streams(block.source, &target.source)?;
             if target.failure.is_none() {
                 self.send_block(node, &block, target, &mut progress)?;
             }
@@ -315,6 +329,12 @@ impl Restore {
             }
             std::thread::sleep(ALARM_CHECK_INTERVAL);
         }
+    }
+
+    fn skip_offsets(&self, node: &ApiClient, name: &QueueName) -> Result<(), String> {
+        let skipped = self.selection.call(node, "POST", "restore/offsets", &json!({"name": name}));
+        let remedy = "delete it, and restore it again";
+        skipped.map(drop).map_err(|error| format!("{name} may use offsets twice: {}; {remedy}", error.text))
     }
 
     fn set_offsets(&self, node: &ApiClient, source: &BackupSource) -> Result<(), String> {

@@ -13,6 +13,7 @@
 //! `src/cli/mod.rs` passes each row through a shell and the real parser, and `crates/tidy` refuses commands with
 //! placeholders in other files.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use super::printable::is_harmful;
@@ -35,7 +36,7 @@ macro_rules! commands {
             #[must_use]
             pub fn line(self) -> Option<CommandLine> {
                 match self {
-                    $(Self::$name $({ $($field),+ })? => fill($template, &[$($((stringify!($field), $field)),+)?]),)+
+                    $(Self::$name $({ $($field),+ })? => fill(stringify!($name), $template, &[$($((stringify!($field), $field)),+)?]),)+
                 }
             }
         }
@@ -54,6 +55,7 @@ commands! {
     ListExchanges { vhost } "list exchanges --vhost={vhost}",
     ListShovels { vhost } "list shovels --vhost={vhost}",
     ListConnections { host } "list connections --filter=peer_host={host}",
+    ListFailures { failure } "failures --reason={failure}",
     ListChannelsByUnacked { vhost } "list channels --vhost={vhost} --sort=-messages_unacknowledged",
     ListQueueSettings { vhost, name }
         "list queues --vhost={vhost} --filter=name={name} --columns=name,arguments,effective_policy_definition",
@@ -67,6 +69,7 @@ commands! {
     ListProducers { vhost, queue } "producers --vhost={vhost} -- {queue}",
     ListOffsets { vhost, stream } "offsets list --vhost={vhost} -- {stream}",
     Why { vhost, queue } "why --vhost={vhost} -- {queue}",
+    Pause { vhost, queue } "pause --vhost={vhost} -- {queue}",
     Peek { vhost, queue } "peek --vhost={vhost} -- {queue}",
     Route { vhost, exchange, key } "route --vhost={vhost} -- {exchange} {key}",
     Publish { vhost, queue } "publish --vhost={vhost} -- '' {queue} hello",
@@ -85,24 +88,35 @@ commands! {
 
 /// A line that is safe to paste into a shell. Only [`AdvisedCommand::line`] makes one that is not empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CommandLine(String);
+pub struct CommandLine {
+    text: String,
+    steps: Vec<CommandStep>,
+}
+
+/// A command as data, for the buttons of the web UI: its fields, and its name as the field `command`.
+pub type CommandStep = BTreeMap<String, String>;
 
 impl CommandLine {
     /// Returns a line that runs `next` if this one has succeeded.
     #[must_use]
     pub fn then(self, next: &Self) -> Self {
-        Self(format!("{self} && {next}"))
+        Self { text: format!("{self} && {next}"), steps: [&*self.steps, &next.steps].concat() }
+    }
+
+    #[must_use]
+    pub fn into_steps(self) -> Vec<CommandStep> {
+        self.steps
     }
 }
 
 impl fmt::Display for CommandLine {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        to.write_str(&self.0)
+        to.write_str(&self.text)
     }
 }
 
 /// Replaces the placeholders of a template, each of which ends a word. The default vhost is left out.
-fn fill(template: &str, fields: &[(&str, &str)]) -> Option<CommandLine> {
+fn fill(command: &str, template: &str, fields: &[(&str, &str)]) -> Option<CommandLine> {
     let mut words = vec!["warren".to_owned()];
     for word in template.split(' ') {
         let Some((prefix, field)) = word.strip_suffix('}').and_then(|word| word.split_once('{')) else {
@@ -114,7 +128,9 @@ fn fill(template: &str, fields: &[(&str, &str)]) -> Option<CommandLine> {
             words.push(format!("{prefix}{}", quote(value)?));
         }
     }
-    Some(CommandLine(words.join(" ")))
+    let step =
+        fields.iter().copied().chain([("command", command)]).map(|(key, value)| (key.into(), value.into()));
+    Some(CommandLine { text: words.join(" "), steps: vec![step.collect()] })
 }
 
 /// Quotes one word for sh, bash, zsh and fish.

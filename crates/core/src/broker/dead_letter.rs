@@ -65,6 +65,14 @@ pub fn automatic_deaths_after(message: &Message<'_>, death: &Death<'_>) -> u8 {
     message.automatic_deaths.saturating_add(u8::from(!is_repeated))
 }
 
+/// Returns how often a message has left a queue for a reason before, according to its header `x-death`.
+#[must_use]
+pub fn death_count(message: &Message<'_>, queue: &str, reason: DeathReason) -> i64 {
+    let death = Death { queue, reason, at_ms: 0, routing_key: None };
+    let event = events(properties::headers(message.header)).find(|event| death.is_in(event));
+    event.and_then(|event| table::find(event, b"count")?.as_i64()).unwrap_or(0)
+}
+
 /// Returns the queues that a dead letter must not return to, sorted (RabbitMQ: Dead Letter Exchanges, Automatic
 /// Dead-lettering Cycles).
 #[must_use]

@@ -7,7 +7,8 @@ use super::named;
 use crate::protocol::properties::{self, Edit, Properties};
 use crate::protocol::table::{self, Field};
 
-const X_DELAY: &[u8] = b"x-delay";
+/// The header with the delay in milliseconds.
+pub const X_DELAY: &[u8] = b"x-delay";
 const BCC: &[u8] = b"BCC";
 
 /// Returns the delay in milliseconds, or `None` if `x-delay` is missing, not a number or not above 0.

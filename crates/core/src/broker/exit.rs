@@ -78,6 +78,7 @@ const EXPECTED: [(Exit, &str); 18] = [
 ];
 const EXITS: usize = EXPECTED.len() + Reason::ALL.len();
 const ENTERED: &str = "entered";
+const FAILED: &str = "failed";
 
 impl Exit {
     fn all() -> impl Iterator<Item = Self> {
@@ -109,6 +110,8 @@ impl Exit {
 pub struct MessageFlow {
     entered: u64,
     exits: [u64; EXITS],
+    /// Messages that consumers have given up, and that leave as dead letters or as undeliverable.
+    failed: u64,
 }
 
 impl MessageFlow {
@@ -138,6 +141,17 @@ impl MessageFlow {
         self.exits[exit.index()]
     }
 
+    /// Counts rejections, and returns beyond the delivery limit, whose exit is not known yet.
+    pub fn fail(&mut self, count: u64) {
+        self.failed += count;
+    }
+
+    /// Returns the number of messages that consumers have given up, wherever these went.
+    #[must_use]
+    pub fn rejections(&self) -> u64 {
+        self.failed + self.count(Exit::Rejected)
+    }
+
     /// Returns the number of messages that have entered and not left.
     #[must_use]
     pub fn remaining(&self) -> u64 {
@@ -151,6 +165,7 @@ impl MessageFlow {
 
     pub fn add(&mut self, other: &Self) {
         self.entered += other.entered;
+        self.failed += other.failed;
         self.exits.iter_mut().zip(other.exits).for_each(|(sum, count)| *sum += count);
     }
 }
@@ -158,14 +173,19 @@ impl MessageFlow {
 impl From<MessageFlow> for BTreeMap<String, u64> {
     fn from(flow: MessageFlow) -> Self {
         let exits = flow.exits().map(|(exit, count)| (exit.name(), count));
-        exits.chain([(ENTERED, flow.entered)]).map(|(name, count)| (name.to_owned(), count)).collect()
+        let failed = (flow.failed > 0).then_some((FAILED, flow.failed));
+        exits
+            .chain(failed)
+            .chain([(ENTERED, flow.entered)])
+            .map(|(name, count)| (name.to_owned(), count))
+            .collect()
     }
 }
 
 impl From<BTreeMap<String, u64>> for MessageFlow {
     fn from(counts: BTreeMap<String, u64>) -> Self {
         let count = |name: &str| counts.get(name).copied().unwrap_or(0);
-        let mut flow = Self { entered: count(ENTERED), ..Self::default() };
+        let mut flow = Self { entered: count(ENTERED), failed: count(FAILED), ..Self::default() };
         Exit::all().for_each(|exit| flow.leave(exit, count(exit.name())));
         flow
     }

@@ -74,7 +74,7 @@ impl Reason {
             Self::NoExchange => {
                 "the exchange does not exist: declare it, or correct the dead-letter exchange"
             }
-            Self::NoRoute => "no queue matches the routing key: bind a queue to the exchange",
+            Self::NoRoute => "no queue matches the routing key: bind a queue to the exchange with that key",
             Self::Cycle => {
                 "the message would return to a queue that has dead-lettered it: give that queue room or \
                  consumers, or bind a queue outside the cycle"

@@ -61,6 +61,23 @@ pub fn is_supported(header: &[u8; 8]) -> bool {
     matches!(*header, PROTOCOL_HEADER | PROTOCOL_HEADER_0_9)
 }
 
+/// Names the protocol of a client with these first bytes, unless it is supported.
+#[must_use]
+pub fn other_protocol(header: &[u8; 8]) -> Option<&'static str> {
+    let begins_with = |words: &[&str]| words.iter().any(|word| header.starts_with(word.as_bytes()));
+    Some(match header {
+        _ if is_supported(header) => return None,
+        [b'A', b'M', b'Q', b'P', _, 1, 0, 0] => "AMQP 1.0",
+        [b'A', b'M', b'Q', b'P', ..] => "another version of AMQP",
+        [0x16, 3, ..] => "TLS",
+        [0x10, _, _, _, b'M', b'Q', ..] | [0x10, _, _, _, _, b'M', b'Q', _] => "MQTT",
+        _ if begins_with(&["CONNECT\n", "CONNECT\r", "STOMP"]) => "STOMP",
+        _ if begins_with(&["GET ", "HEAD ", "POST ", "PUT ", "OPTIONS "]) => "HTTP",
+        _ if begins_with(&["PROXY ", "\r\n\r\n\0"]) => "the PROXY protocol",
+        _ => "an unknown protocol",
+    })
+}
+
 /// Checks the client's `connection.tune-ok` against the offer.
 ///
 /// # Errors

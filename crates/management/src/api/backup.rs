@@ -1,37 +1,56 @@
-//! The requests of `warren backup` and `warren restore`. They keep no state, see `node::admin::messages::backup`.
+//! The requests of `warren backup` and `warren restore`. See `node::admin::messages::backup`.
 
 use axum::Router;
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{Query, Request};
+use axum::extract::{Path, Query, Request};
 use axum::response::IntoResponse;
-use axum::routing::{get, post};
+use axum::routing::{post, put};
 use hyper::header::CONTENT_TYPE;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
-use warren_node::{BackupSource, ControlError, QueueName, RestoreOutcome, SAVED_BYTES_MAX};
+use serde_json::{Value, json};
+use warren_node::{
+    BackupId, BackupSelection, BackupSource, ControlError, QueueName, RestoreOutcome, SAVED_BYTES_MAX,
+};
 
+use crate::definitions::export;
 use crate::http::{Administrator, Api, ApiError, ApiResult, Body, Parameters, read_body_up_to, reply};
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
-        .route("/api/backup", get(plan))
+        .route("/api/backup", post(begin))
+        .route("/api/backup/images/{backup}", put(renew).delete(end))
         .route("/api/backup/messages", post(read))
         .route("/api/restore/check", post(check))
         .route("/api/restore/messages", post(restore))
+        .route("/api/restore/offsets", post(skip_offsets))
 }
 
-async fn plan(caller: Administrator, parameters: Parameters) -> ApiResult {
-    let vhost = parameters.get("vhost");
-    let plan = caller.control.messages().backups().plan(vhost).map_err(read_error)?;
-    tracing::info!(caller = caller.name(), vhost, "backup started");
-    Ok(reply::json(&plan))
+async fn begin(caller: Administrator, body: Body) -> ApiResult {
+    let selection = BackupSelection { vhost: field(&body, "vhost")?, queues: field(&body, "queues")? };
+    let (plan, topology) = caller.control.messages().backups().begin(&selection).await.map_err(api_error)?;
+    tracing::info!(caller = caller.name(), vhost = selection.vhost, backup = plan.id, "backup started");
+    Ok(reply::json(&json!({"id": plan.id, "sources": plan.sources, "definitions": export(&topology)})))
+}
+
+async fn renew(caller: Administrator, Path(id): Path<String>) -> ApiResult {
+    caller.control.messages().backups().renew(parse_id(&id)?).await;
+    Ok(reply::no_content())
+}
+
+async fn end(caller: Administrator, Path(id): Path<String>) -> ApiResult {
+    caller.control.messages().backups().end(parse_id(&id)?).await;
+    Ok(reply::no_content())
+}
+
+fn parse_id(id: &str) -> Result<BackupId, ApiError> {
+    id.parse().map_err(|_| ApiError::object_not_found())
 }
 
 /// Responds with the next position as one line of JSON, followed by saved messages.
 async fn read(caller: Administrator, body: Body) -> ApiResult {
     let (name, position) = (field(&body, "name")?, field(&body, "position")?);
     let page = caller.control.messages().backups().read(&name, position).await;
-    let (position, mut bytes) = page.map_err(read_error)?;
+    let (position, mut bytes) = page.map_err(api_error)?;
     let line = serde_json::to_string(&position).unwrap_or_default() + "\n";
     bytes.reserve_exact(line.len());
     bytes.splice(..0, line.into_bytes());
@@ -59,10 +78,8 @@ async fn restore(
     let Query(name) = name.map_err(|problem| ApiError::bad_request(problem.body_text()))?;
     let messages = read_body_up_to(request, SAVED_BYTES_MAX).await?;
     let backups = caller.control.messages().backups();
-    let outcome = match backups.restore(&name, &messages, parameters.is_set("restart_ttl")).await {
-        Err(ControlError::Refused(reason)) => return Err(ApiError::not_authorised(reason)),
-        outcome => outcome?,
-    };
+    let outcome =
+        backups.restore(&name, &messages, parameters.is_set("restart_ttl")).await.map_err(api_error)?;
     if let RestoreOutcome::Done { stored, refused, .. } = outcome {
         let (vhost, queue) = (&name.vhost, name.object_name());
         tracing::info!(
@@ -77,15 +94,18 @@ async fn restore(
     Ok(reply::json(&outcome))
 }
 
+async fn skip_offsets(caller: Administrator, body: Body) -> ApiResult {
+    caller.control.messages().backups().skip_offsets(&field(&body, "name")?).await.map_err(api_error)?;
+    Ok(reply::no_content())
+}
+
 fn field<T: DeserializeOwned>(body: &Body, name: &str) -> Result<T, ApiError> {
     T::deserialize(body.get(name).unwrap_or(&Value::Null))
         .map_err(|error| ApiError::bad_request(format!("'{name}' is invalid: {error}")))
 }
 
-/// The status 503 lets the command line program repeat a request, for instance until a new leader is elected.
-fn read_error(error: ControlError) -> ApiError {
+fn api_error(error: ControlError) -> ApiError {
     match error {
-        ControlError::Invalid(reason) => ApiError::unavailable(reason),
         ControlError::Refused(reason) => ApiError::not_authorised(reason),
         other => other.into(),
     }

@@ -44,7 +44,7 @@ fn is_visible(caller: &Caller, Finding { kind, object, .. }: &Finding) -> bool {
 fn row(finding: &Finding) -> Value {
     let Finding { kind, object, since_ms, summary, evidence, remedy, command, .. } = finding;
     json!({
-        "kind": kind, "severity": kind.severity(), "object": object, "since": since_ms,
-        "summary": summary, "evidence": evidence, "remedy": remedy, "command": command,
+        "kind": kind, "severity": finding.severity, "object": object, "since": since_ms,
+        "summary": summary, "evidence": evidence, "remedy": remedy, "command": command, "steps": finding.steps,
     })
 }

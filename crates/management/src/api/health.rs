@@ -256,20 +256,19 @@ async fn metadata_store(caller: Caller) -> ApiResult {
     Ok(failed("Metadata store has not yet reported as initialized", json!({})))
 }
 
-/// A drained or leaving node is not in service.
-async fn is_in_service(caller: Caller) -> ApiResult {
-    if is_drained(&caller.control).await? {
-        return Ok(failed("this rabbit node is not currently available to serve", json!({})));
+/// Fails together with the readiness probe.
+async fn is_in_service(caller: Caller) -> Response {
+    match caller.control.cluster().out_of_service() {
+        Some(_) => failed("this rabbit node is not currently available to serve", json!({})),
+        None => ok(),
     }
-    Ok(ok())
 }
 
-async fn ready_to_serve_clients(caller: Caller) -> ApiResult {
-    if is_drained(&caller.control).await? {
-        return Ok(failed("the rabbit node is not currently available to serve", json!({})));
+async fn ready_to_serve_clients(caller: Caller) -> Response {
+    match caller.control.cluster().out_of_service() {
+        Some(_) => failed("the rabbit node is not currently available to serve", json!({})),
+        None => connections(&caller.control.statistics().own_node().await),
     }
-    let node = caller.control.statistics().own_node().await;
-    Ok(connections(&node))
 }
 
 async fn below_connection_limit(caller: Caller) -> Response {
@@ -293,12 +292,6 @@ async fn reached_target_cluster_size(_: Caller, State(api): State<Api>) -> ApiRe
     }
     let reason = format!("target cluster size not reached: {online} of {target} nodes are online");
     Ok(failed(&reason, json!({"online": online, "target": target})))
-}
-
-async fn is_drained(control: &Control) -> Result<bool, ApiError> {
-    let status = control.cluster().status(false).await?;
-    let this_node = status.nodes.iter().find(|node| node.node == status.reporting_node);
-    Ok(this_node.is_some_and(|node| node.is_draining || node.is_leaving))
 }
 
 /// Publishes a message to a test queue of the virtual host and gets it, with the permissions of the user.

@@ -8,6 +8,7 @@ mod common;
 mod connections;
 mod consumers;
 mod exchanges;
+mod failures;
 mod features;
 mod findings;
 mod health;
@@ -50,6 +51,7 @@ pub(super) fn routes() -> Router<Api> {
         .merge(overview::routes())
         .merge(parameters::routes())
         .merge(exchanges::routes())
+        .merge(failures::routes())
         .merge(features::routes())
         .merge(findings::routes())
         .merge(health::routes())

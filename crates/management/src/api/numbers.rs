@@ -241,6 +241,12 @@ impl Serialize for MessageStats {
         let (count, rate) = self.delivered();
         map.serialize_entry("deliver_get", &count)?;
         map.serialize_entry("deliver_get_details", &self.histories.sum(&DELIVERED, rate))?;
+        // Only the histories of a queue have these. Their sums are in its `flow`.
+        for (name, details) in
+            self.histories.0.iter().filter(|(name, _)| matches!(&**name, "reject" | "dead_letter"))
+        {
+            map.serialize_entry(&format!("{name}_details"), details)?;
+        }
         if let Some([reads, writes]) = self.disk {
             map.serialize_entry("disk_reads", &reads)?;
             map.serialize_entry("disk_reads_details", &Rate::default())?;

@@ -14,7 +14,7 @@ use crate::json::table_to_json;
 
 /// Exports all definitions.
 #[must_use]
-pub(super) fn export(topology: &Topology) -> Value {
+pub(crate) fn export(topology: &Topology) -> Value {
     let vhosts = topology.vhosts();
     let mut file = json!({});
     file["users"] = topology.users().into_iter().map(show_user).collect();

@@ -28,7 +28,7 @@ mod vhosts;
 
 pub use at_start::import_at_start;
 pub use boundary::Boundary;
-pub(crate) use export::shovels_with_passwords;
+pub(crate) use export::{export, shovels_with_passwords};
 pub use export::{export_with_passwords, limits_parameter, policy_parameter, shovel_parameter};
 pub use http::routes;
 pub use import::{Mode, dry_run, import, read};

@@ -51,7 +51,7 @@ pub fn start(
         .route("/metrics/per-object", get(per_object))
         .route("/metrics/detailed", get(detailed))
         .layer(from_fn_with_state(control.clone(), share_threads))
-        .merge(health::routes())
+        .merge(health::routes(|control: &Control| control))
         .with_state(control);
     HttpServer::start(router, listeners, threads)
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use warren_core::protocol::negotiation::COMPATIBLE_VERSION;
 use warren_node::statistics::{NodeStats, QueueTotals, SIZE_BOUNDS_BYTES, SYNC_BUCKETS_US};
-use warren_node::{Control, Finding, FindingKind, LoginProtocol};
+use warren_node::{Control, Finding, FindingKind, LoginProtocol, Severity};
 
 use super::text::{Kind, Text, to_f64};
 
@@ -262,6 +262,11 @@ pub(super) fn write_warren_families(text: &mut Text, node: &NodeStats) {
     for (reason, count) in &node.refused_publishes {
         text.sample(&[("reason", reason)], to_f64(*count));
     }
+    let help = "Refusals, errors and lost connections of clients; `warren failures` describes them";
+    text.family(WARREN_PREFIX, "client_failures_total", Kind::Counter, help);
+    for (reason, count) in &node.client_failures {
+        text.sample(&[("reason", reason)], to_f64(*count));
+    }
     text.family(WARREN_PREFIX, "log_sync_duration_seconds", Kind::Histogram, "Duration of log syncs");
     let bounds = SYNC_BUCKETS_US.iter().zip(&storage.log_syncs_within);
     let buckets: Vec<_> = bounds.map(|(bound_us, count)| (to_f64(*bound_us) / 1e6, *count)).collect();
@@ -310,8 +315,14 @@ pub(super) fn write_findings(text: &mut Text, findings: &[Finding]) {
         "Problems that need attention; `warren doctor` describes them",
     );
     for kind in FindingKind::ALL {
-        let count = findings.iter().filter(|finding| finding.kind == *kind).count() as u64;
-        text.sample(&[("kind", kind.name()), ("severity", kind.severity().name())], to_f64(count));
+        for severity in [kind.severity(), Severity::Note] {
+            let count =
+                findings.iter().filter(|it| (it.kind, it.severity) == (*kind, severity)).count() as u64;
+            // Most kinds are never a note.
+            if count > 0 || severity != Severity::Note {
+                text.sample(&[("kind", kind.name()), ("severity", severity.name())], to_f64(count));
+            }
+        }
     }
 }
 

@@ -22,7 +22,7 @@ use crate::base::statistics::model::{
 };
 use crate::base::statistics::queues::{ANSWER_TIMEOUT, own_queue_stats, own_queue_totals};
 use crate::base::statistics::registry::{ExchangeKey, TotalsByType};
-use crate::base::statistics::{ConnectionState, ConsumerRecord, HistoryOf, Statistics};
+use crate::base::statistics::{ConnectionState, ConsumerRecord, FailureEntry, HistoryOf, Statistics};
 use crate::cluster::inputs::{GroupControl, GroupStatus};
 use crate::shovels::status::ShovelStatus;
 
@@ -50,6 +50,9 @@ pub(crate) enum StatsRequest {
     },
     Shovels,
     Findings,
+    Failures {
+        only_timeouts: bool,
+    },
     /// Empties a tap, or starts it.
     Tap(TapSpec),
 }
@@ -65,6 +68,7 @@ pub(crate) enum StatsResponse {
     History(Vec<Option<Series>>),
     Shovels(Vec<ShovelStatus>),
     Findings(Vec<Finding>),
+    Failures(Vec<FailureEntry>),
     /// `None` if the node has too many taps.
     Tap(Option<Tapped>),
 }
@@ -89,6 +93,16 @@ pub(crate) async fn respond(admin: &Admin, request: StatsRequest) -> StatsRespon
             ids.as_ref().is_none_or(|ids| ids.contains(&record.id))
         })),
         StatsRequest::Findings => StatsResponse::Findings(admin.findings.current().await),
+        StatsRequest::Failures { only_timeouts } => {
+            let record = shared.statistics.failures();
+            let wanted = record.entries().filter(|entry| !only_timeouts || entry.failure.reason.is_timeout());
+            let convert = |entry: &FailureEntry| {
+                let [first_ms, last_ms] =
+                    [entry.first_ms, entry.last_ms].map(|ms| shared.clock.to_unix_ms(ms));
+                FailureEntry { first_ms, last_ms, ..entry.clone() }
+            };
+            StatsResponse::Failures(wanted.map(convert).collect())
+        }
         StatsRequest::Tap(spec) => {
             StatsResponse::Tap(shared.events.taps.take(spec, shared.clock.steady_ms()))
         }
@@ -203,6 +217,7 @@ pub(crate) async fn node_stats_with(admin: &Admin, [classic, quorum, stream]: To
             publishers += publishing.count() as u64;
         });
     }
+    let client_failures = statistics.failures().totals();
     let alarms = &shared.resources.alarms;
     NodeStats {
         node: shared.own_node(),
@@ -235,6 +250,7 @@ pub(crate) async fn node_stats_with(admin: &Admin, [classic, quorum, stream]: To
         },
         deaths: statistics.deaths(),
         refused_publishes: statistics.refused_publishes.counts(),
+        client_failures,
         churn: statistics.churn(),
         classic,
         quorum,

@@ -21,7 +21,6 @@ pub(crate) mod storage;
 pub(crate) mod testing;
 pub(crate) mod upgrade;
 
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::Mutex;
@@ -31,6 +30,7 @@ use super::clients::Clients;
 use super::cluster::handle::Cluster;
 use super::shovels::supervisor::Shovels;
 use logging::Logging;
+use messages::backup::images::KeptImages;
 use messages::jobs::registry::MessageJobs;
 
 /// The handle for the requests of operators, which can concern all parts of a node.
@@ -44,12 +44,11 @@ pub(crate) struct Admin {
     pub(crate) logging: OnceLock<Arc<Logging>>,
     /// Jobs that move, copy or delete messages.
     pub(crate) message_jobs: MessageJobs,
+    backups: KeptImages,
     findings: findings::Monitor,
     policy_turns: control::PolicyTurns,
     /// The last measurements of this node, for the other nodes.
     storage_report: std::sync::Mutex<storage::StorageReport>,
-    /// Whether an operator has drained this single node. In a cluster, the cluster manager knows that.
-    is_single_node_drained: AtomicBool,
     /// Held while a test advances the clock or resets the broker.
     test_request: Mutex<()>,
 }
@@ -63,10 +62,10 @@ impl Admin {
             shovels,
             logging: OnceLock::new(),
             message_jobs: MessageJobs::default(),
+            backups: KeptImages::default(),
             findings: findings::Monitor::default(),
             policy_turns: control::PolicyTurns::default(),
             storage_report: std::sync::Mutex::default(),
-            is_single_node_drained: AtomicBool::new(false),
             test_request: Mutex::default(),
         }
     }

@@ -7,6 +7,8 @@ use warren_core::broker::ids::{ConnectionId, NodeId};
 
 use super::collector::StatsRequest;
 use super::control::statistics::close_own_connection;
+use super::messages::backup::images;
+use super::messages::backup::requests::{BackupId, BackupRequest};
 use super::messages::requests::MessagesRequest;
 use super::{Admin, collector, messages, storage};
 use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse, Opaque};
@@ -21,6 +23,8 @@ pub(super) enum NodeRequest {
     CloseConnection { id: ConnectionId, reason: String },
     /// The response is a `StorageReport`.
     Storage,
+    /// The response is a `BackupResult`.
+    Backup(BackupId, Box<BackupRequest>),
 }
 
 impl NodeRequest {
@@ -49,6 +53,7 @@ pub(crate) async fn answer(admin: Arc<Admin>, request: Opaque) -> AdminResponse 
             Opaque::of(&close_own_connection(&admin.shared.connections, id, &reason))
         }
         Some(NodeRequest::Storage) => Opaque::of(&storage::own_report(&admin)),
+        Some(NodeRequest::Backup(id, request)) => Opaque::of(&images::respond(&admin, id, *request).await),
         None => return AdminResponse::reject("unknown request; the node runs another version"),
     })
 }

@@ -56,8 +56,8 @@ async fn measure_files(shared: &Shared) {
     shared.statistics.set_cold_bytes(cold_bytes);
 }
 
-/// Ready, unacknowledged and delayed messages by vhost.
-type LengthsByVhost = Map<Arc<str>, [u64; 3]>;
+/// Ready, unacknowledged and delayed messages, and those in streams, by vhost.
+type LengthsByVhost = Map<Arc<str>, [u64; 4]>;
 
 async fn sample_queues(shared: &Shared) -> (TotalsByType, LengthsByVhost) {
     let (mut lengths, mut active) = (LengthsByVhost::default(), Set::default());
@@ -65,9 +65,9 @@ async fn sample_queues(shared: &Shared) -> (TotalsByType, LengthsByVhost) {
         let topology = shared.topology();
         for queue in queues {
             let Some(entry) = topology.queue_by_id(QueueId(queue.id)) else { continue };
-            let [ready, unacked, delayed] = lengths.entry(Arc::clone(&entry.vhost)).or_default();
-            (*ready, *unacked, *delayed) =
-                (*ready + queue.ready, *unacked + queue.unacked, *delayed + queue.delayed);
+            let own = [queue.ready, queue.unacked, queue.delayed, queue.ready - queue.backlog()];
+            let sums = lengths.entry(Arc::clone(&entry.vhost)).or_default();
+            sums.iter_mut().zip(own).for_each(|(sum, length)| *sum += length);
         }
         active.extend(queues.iter().map(|queue| queue.id));
         let now_ms = shared.clock.steady_ms();
@@ -90,6 +90,7 @@ fn sample_exchanges(shared: &Shared, now_ms: u64) {
 }
 
 fn sample_vhosts(shared: &Shared, lengths: &LengthsByVhost, now_ms: u64) {
+    shared.statistics.failures().retain(|name| shared.topology().has_vhost(name), shared.clock.now_ms());
     shared.statistics.retain_vhosts(|name| shared.topology().has_vhost(name));
     let vhosts = shared.topology().vhosts().into_iter();
     let all: Vec<_> = vhosts.map(|name| (Arc::clone(&name), shared.statistics.vhost_counts(&name))).collect();

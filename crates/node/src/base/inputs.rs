@@ -14,6 +14,8 @@ use warren_core::broker::topology::{Outcome, QueueEntry};
 use warren_core::broker::{queue, topology};
 use warren_core::protocol::error::AmqpError;
 
+use super::connections::service::OutOfService;
+use super::hold::HoldInput;
 use super::mailbox::Mailbox;
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::requests::{DeleteCondition, QueueRequest, ReplyTo};
@@ -69,6 +71,8 @@ pub(crate) enum ClientInput {
     AlarmsCleared,
     /// Published messages cannot be confirmed because a group has no majority.
     MajorityMissing,
+    /// The connection must close, unless this reason does not concern it.
+    Dismiss(OutOfService),
     /// The connection must be closed with this error.
     Close(Box<AmqpError>),
     /// Replies with the next consumer timeout, when the received input and the due timeouts are handled.
@@ -140,6 +144,7 @@ pub(crate) enum ShardInput {
     /// For the queues of other nodes and groups: keeps the sender until all messages of this
     /// [publisher](warren_core::broker::batch::Batch::publisher) have their results.
     AwaitPublishes(u32, Arc<oneshot::Sender<()>>),
+    Hold(Box<HoldInput>),
     /// The node stops. Logs what the next start needs, then replies.
     Stop(oneshot::Sender<()>),
 }

@@ -12,6 +12,7 @@
 //! - `statistics`, `events`: the counters that tasks raise, and the events that they publish
 //! - `refused_publishes`: counts and logs the publishes that no queue has stored
 //! - `errors`: errors for queues that do not respond; `containment`: limits the damage of a panic
+//! - `hold`: the wait of all queues at the start of a backup
 //! - `patience`: waits for states of a cluster that pass by themselves
 
 pub(crate) mod clock;
@@ -23,6 +24,7 @@ pub(crate) mod containment;
 pub(crate) mod current_topology;
 pub(crate) mod errors;
 pub(crate) mod events;
+pub(crate) mod hold;
 pub(crate) mod inputs;
 pub(crate) mod mailbox;
 pub(crate) mod metadata_sync;

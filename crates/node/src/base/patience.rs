@@ -22,7 +22,7 @@ use warren_core::protocol::error::AmqpError;
 use super::shared::{Shared, shutdown_error};
 
 /// Longer than it takes to elect a leader and to declare a silent node down (`metadata/node_monitor.rs`).
-const PATIENCE_MS: u64 = 15_000;
+pub(crate) const PATIENCE_MS: u64 = 15_000;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Time in which another node usually deletes the exclusive queues of a connection that has ended. Only that node knows
 /// of the end, and the client may be back through this one sooner.

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use warren_core::broker::ids::QueueId;
 
 use super::shared::Shared;
+use super::statistics::{Failure, FailureReason};
 use crate::lock;
 
 /// Minimum time between two log lines about the same reason and queue.
@@ -59,7 +60,7 @@ impl RefusalReason {
     ];
 
     /// Returns the name in logs, metrics and the HTTP API.
-    fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::QueueFull => "queue_full",
             Self::QueueUnavailable => "queue_unavailable",
@@ -91,7 +92,7 @@ impl RefusalReason {
                  with `mandatory` and confirms to learn why"
             }
             Self::ChannelClosed => {
-                "the broker has closed their channel or connection: the line about that says why"
+                "the broker has closed their channel or connection: `warren failures` says why"
             }
             Self::Alarm => "their client has left while publishers were blocked: see `warren health`",
             Self::VhostFull => {
@@ -154,6 +155,13 @@ impl Shared {
         let refused = &self.statistics.refused_publishes;
         refused.counts[reason as usize].fetch_add(count, Ordering::Relaxed);
         let Some(remedy) = reason.remedy() else { return };
+        let (text, hint) = remedy.split_once(": ").unwrap_or((remedy, remedy));
+        let failure = Failure::new(FailureReason::PublishRefused, text).of_queue(queue);
+        let failure = Failure { detail: reason.name().to_owned(), hint: hint.to_owned(), ..failure };
+        // The close of a channel has an entry already, which names its client.
+        if reason != RefusalReason::ChannelClosed {
+            self.record_failure_in(vhost, failure, count);
+        }
         let key = (reason, vhost.to_owned(), queue.map(str::to_owned));
         if let Some(((_, vhost, queue), count)) = refused.due_line(key, count, self.clock.steady_ms()) {
             let vhost = Some(vhost).filter(|vhost| !vhost.is_empty());

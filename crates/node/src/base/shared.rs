@@ -22,6 +22,7 @@ use super::containment::StoppedParts;
 use super::current_topology::CurrentTopology;
 use super::errors::stopped_error;
 use super::events::Events;
+use super::hold::Hold;
 use super::inputs::{AppliedCommand, ClientInput, ClientLink, MetadataInput, ShardInput, TransactionInput};
 use super::mailbox::Mailbox;
 use crate::base::events::topology::PendingEvents;
@@ -59,6 +60,7 @@ pub(crate) struct Shared {
     pub(crate) connections: Connections,
     pub(crate) resources: Resources,
     pub(crate) events: Events,
+    pub(crate) hold: Hold,
     /// Queues, groups and tasks that need an operator.
     pub(crate) stopped_parts: StoppedParts,
     pub(crate) statistics: Statistics,
@@ -93,6 +95,7 @@ impl Shared {
             live_config: ArcSwap::from_pointee(config.clone()),
             connections: Connections::default(),
             resources,
+            hold: Hold::default(),
             events: Events::default(),
             stopped_parts: StoppedParts::default(),
             config,

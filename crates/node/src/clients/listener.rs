@@ -1,5 +1,6 @@
 //! Accepts connections and handles the PROXY protocol and TLS before AMQP begins.
 
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -8,9 +9,11 @@ use std::time::Duration;
 use warren_machine::net::{TcpListener, TcpStream};
 use warren_machine::task;
 
+use super::bound_socket::BoundSocket;
 use super::proxy;
 use crate::base::connections::slots::ConnectionSlot;
 use crate::base::shared::Shared;
+use crate::base::statistics::{Failure, FailureReason};
 use crate::base::tls::{Tls, TlsSession, certificate_refusal};
 use crate::clients::client_endpoint::ClientEndpoint;
 use crate::clients::connection::Socket;
@@ -19,14 +22,49 @@ use crate::clients::{Clients, connection};
 /// Delay after a failed accept, for instance when no file descriptors are left.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Accepts connections until the node stops.
+/// Accepts connections until the node stops. During a drain the port is closed, which is all that many load balancers check.
+pub(crate) async fn run(
+    clients: Arc<Clients>,
+    mut listener: TcpListener,
+    address: SocketAddr,
+    tls: Option<Arc<Tls>>,
+) {
+    let shared = &clients.shared;
+    loop {
+        accept_while_in_service(&clients, &listener, tls.as_ref()).await;
+        let _closed = shared.connections.drain.close_port();
+        drop(listener);
+        listener = tokio::select! {
+            biased;
+            () = shared.stopped() => return,
+            listener = listen_after_drain(shared, address) => listener,
+        };
+    }
+}
+
+async fn listen_after_drain(shared: &Shared, address: SocketAddr) -> TcpListener {
+    loop {
+        // Bound at once, so that the system gives the port to no outgoing connection meanwhile.
+        let socket = BoundSocket::bind(address);
+        shared.connections.drain.until(false).await;
+        match socket.and_then(BoundSocket::listen) {
+            Ok(listener) => return listener,
+            Err(error) => {
+                tracing::warn!(%address, %error, "cannot open the port again after a drain: retrying");
+            }
+        }
+        tokio::time::sleep(10 * RETRY_DELAY).await;
+    }
+}
+
 #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
-pub(crate) async fn run(clients: Arc<Clients>, listener: TcpListener, tls: Option<Arc<Tls>>) {
+async fn accept_while_in_service(clients: &Arc<Clients>, listener: &TcpListener, tls: Option<&Arc<Tls>>) {
     let shared = &clients.shared;
     loop {
         let (socket, peer) = tokio::select! {
             biased;
             () = shared.stopped() => return,
+            () = shared.connections.drain.until(true) => return,
             accepted = listener.accept() => match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
@@ -42,9 +80,11 @@ pub(crate) async fn run(clients: Arc<Clients>, listener: TcpListener, tls: Optio
                 connections_max = shared.config.listener.connections_max,
                 "connection rejected: the limit of listener.connections_max or of open files is reached"
             );
+            let text = "the limit of listener.connections_max or of open files is reached";
+            shared.record_failure_at(peer.ip(), Failure::new(FailureReason::ConnectionRefused, text));
             continue;
         };
-        let (clients, tls) = (Arc::clone(&clients), tls.clone());
+        let (clients, tls) = (Arc::clone(clients), tls.cloned());
         task::spawn(async move {
             let mut serving = pin!(serve(clients, socket, peer, tls, Arc::clone(&slot)));
             // `ConnectionSlot::run` would also check the slot after the login, and cause cache misses on each wake-up.
@@ -78,7 +118,11 @@ async fn serve(
     match tokio::time::timeout(timeout, prepare(shared, socket, peer, tls)).await {
         Ok(Some((socket, endpoint))) => connection::run(clients, socket, endpoint, slot).await,
         Ok(None) => {}
-        Err(_) => tracing::info!(%peer, "connection closed: the PROXY or TLS handshake timed out"),
+        Err(_) => {
+            let text = "the PROXY or TLS handshake timed out";
+            tracing::info!(%peer, "connection closed: {text}");
+            shared.record_failure_at(peer.ip(), Failure::new(FailureReason::HandshakeFailed, text));
+        }
     }
 }
 
@@ -99,6 +143,7 @@ async fn prepare(
             Ok(None) => {}
             Err(error) => {
                 tracing::info!(%peer, %error, "connection of a trusted proxy closed: no valid PROXY header");
+                record_handshake_error(shared, peer, "PROXY", &error);
                 return None;
             }
         }
@@ -107,10 +152,24 @@ async fn prepare(
     let stream = tls.amqp().accept(socket).await.inspect_err(|error| match certificate_refusal(error) {
         Some((reason, remedy)) => {
             tracing::warn!(peer = %endpoint.peer, reason, remedy, %error, "client certificate refused");
+            let failure =
+                Failure { hint: remedy.to_owned(), ..Failure::new(FailureReason::LoginRefused, reason) };
+            shared.record_failure_at(endpoint.peer.ip(), failure);
         }
-        None => tracing::info!(peer = %endpoint.peer, %error, "connection closed: the TLS handshake failed"),
+        None => {
+            tracing::info!(peer = %endpoint.peer, %error, "connection closed: the TLS handshake failed");
+            record_handshake_error(shared, endpoint.peer, "TLS", error);
+        }
     });
     let stream = stream.ok()?;
     endpoint.tls = Some(Arc::new(TlsSession::of(stream.get_ref().1)));
     Some((Socket::buffered(stream), endpoint))
+}
+
+fn record_handshake_error(shared: &Shared, peer: SocketAddr, protocol: &str, error: &io::Error) {
+    // Load balancers check a port by opening a connection and closing it at once.
+    if !matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) {
+        let text = format!("this port expects {protocol}, and that handshake has failed: {error}");
+        shared.record_failure_at(peer.ip(), Failure::new(FailureReason::HandshakeFailed, text));
+    }
 }

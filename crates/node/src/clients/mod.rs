@@ -2,6 +2,7 @@
 //!
 //! - `listener`: accepts connections; `proxy`: the PROXY protocol
 //! - `connection`: one task for each connection
+//! - `service`: closes connections while the node is drained or cut off
 //! - `auth`: authentication and permissions
 //! - `client_endpoint`: the address and transport of a client
 //! - `bound_socket`, `http_listeners`: sockets for AMQP and HTTP; `control_socket`: HTTP without a login
@@ -14,6 +15,7 @@ pub(crate) mod control_socket;
 pub(crate) mod http_listeners;
 pub(crate) mod listener;
 pub(crate) mod proxy;
+pub(crate) mod service;
 
 use std::sync::Arc;
 

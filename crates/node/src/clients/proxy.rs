@@ -19,8 +19,8 @@ const V2_ADDRESS_BYTES_MAX: usize = 4096;
 type ForwardedAddresses = (SocketAddr, SocketAddr);
 
 /// Reads the header and nothing after it. Returns `None` if the proxy connects for itself, as in a health
-/// check. An error is a text for the log.
-pub async fn read(socket: &mut (impl AsyncRead + Unpin)) -> Result<Option<ForwardedAddresses>, String> {
+/// check.
+pub async fn read(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<ForwardedAddresses>> {
     let mut header = vec![0; PREFIX_BYTES];
     socket.read_exact(&mut header).await.map_err(unreadable)?;
     if header == v2::PROTOCOL_PREFIX {
@@ -28,18 +28,18 @@ pub async fn read(socket: &mut (impl AsyncRead + Unpin)) -> Result<Option<Forwar
     } else if header.starts_with(b"PROXY ") {
         read_v1(socket, header).await
     } else {
-        Err("the connection does not begin with a PROXY header".to_owned())
+        Err(io::Error::other("the connection does not begin with a PROXY header"))
     }
 }
 
 async fn read_v1(
     socket: &mut (impl AsyncRead + Unpin),
     mut header: Vec<u8>,
-) -> Result<Option<ForwardedAddresses>, String> {
+) -> io::Result<Option<ForwardedAddresses>> {
     // Byte by byte, because everything after the line belongs to the client.
     while !header.ends_with(b"\r\n") {
         if header.len() == V1_HEADER_BYTES_MAX {
-            return Err("the PROXY header has no line end".to_owned());
+            return Err(io::Error::other("the PROXY header has no line end"));
         }
         header.push(socket.read_u8().await.map_err(unreadable)?);
     }
@@ -54,12 +54,12 @@ async fn read_v1(
 async fn read_v2(
     socket: &mut (impl AsyncRead + Unpin),
     mut header: Vec<u8>,
-) -> Result<Option<ForwardedAddresses>, String> {
+) -> io::Result<Option<ForwardedAddresses>> {
     header.resize(V2_FIXED_BYTES, 0);
     socket.read_exact(header.get_mut(PREFIX_BYTES..).unwrap_or_default()).await.map_err(unreadable)?;
     let address_bytes = usize::from(header.last_chunk().map_or(0, |length| u16::from_be_bytes(*length)));
     if address_bytes > V2_ADDRESS_BYTES_MAX {
-        return Err(format!("the PROXY header is too long: {address_bytes} bytes"));
+        return Err(io::Error::other(format!("the PROXY header is too long: {address_bytes} bytes")));
     }
     header.resize(V2_FIXED_BYTES + address_bytes, 0);
     socket.read_exact(header.get_mut(V2_FIXED_BYTES..).unwrap_or_default()).await.map_err(unreadable)?;
@@ -84,12 +84,12 @@ fn from_ipv6(found: v2::IPv6) -> ForwardedAddresses {
     (source, (found.destination_address, found.destination_port).into())
 }
 
-fn malformed(error: impl fmt::Display) -> String {
-    format!("the PROXY header is malformed: {error}")
+fn malformed(error: impl fmt::Display) -> io::Error {
+    io::Error::other(format!("the PROXY header is malformed: {error}"))
 }
 
-fn unreadable(error: io::Error) -> String {
-    format!("cannot read the PROXY header: {error}")
+fn unreadable(error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("cannot read the PROXY header: {error}"))
 }
 
 #[cfg(test)]
@@ -98,7 +98,7 @@ mod tests {
 
     async fn reads(bytes: &[u8]) -> (Result<Option<ForwardedAddresses>, String>, Vec<u8>) {
         let mut rest = bytes;
-        let found = read(&mut rest).await;
+        let found = read(&mut rest).await.map_err(|error| error.to_string());
         (found, rest.to_vec())
     }
 

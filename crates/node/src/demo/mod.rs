@@ -1,4 +1,4 @@
-//! The shop of `warren demo`: five ordinary AMQP clients that give the web UI something to show.
+//! The shop of `warren demo`: six ordinary AMQP clients that give the web UI something to show.
 //!
 //! ```text
 //! checkout --order.placed--> payments --order.paid--> shipping --after 30 s, by shop.later--> mails
@@ -8,22 +8,29 @@
 //!                             +--> payments.failed          all order events --> the stream order-events
 //! ```
 //!
-//! Orders come in waves that are faster than shipping for a while, so that a backlog grows and shrinks.
+//! Orders come in waves that are faster than shipping for a while, so that a backlog grows and shrinks. Refunds are
+//! transactional messages. `docs/reference/temporary-broker.md` lists the other parts, and the faults of an incident.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, basic};
+use amq_protocol::types::{AMQPValue, FieldTable};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout_at};
 use warren_core::protocol::properties::{self, Properties};
 use warren_core::protocol::server_frames::{ReceivedMessage, ServerInput};
+use warren_core::protocol::table::from_field_table;
 use warren_core::protocol::uri::AmqpUri;
 use warren_machine::net::TcpStream;
-use warren_machine::task;
+use warren_machine::{random, task};
 
 use super::shovels::client::{AmqpClient, CHANNEL, describe_unexpected};
+use crate::admin::control::Control;
+use crate::admin::messages::filter::MessageFilter;
+use crate::admin::messages::requests::{JobAction, JobSpec, MessageSource, QueueName};
+use crate::clients::auth::Identity;
 
 /// The exchanges, queues and bindings of the shop, as a definitions file.
 pub const DEMO_DEFINITIONS: &str = include_str!("definitions.json");
@@ -32,7 +39,10 @@ const FIRST_ORDER: u64 = 1001;
 const WAVE_S: f64 = 45.0;
 const ORDERS_PER_S: f64 = 24.0;
 const SHIPPING_TIME: Duration = Duration::from_millis(34);
-const REVIEW_DELAY_MS: u64 = 30_000;
+const REVIEW_DELAY_MS: i64 = 30_000;
+const REFUND_TIME: Duration = Duration::from_secs(3);
+/// During an incident, the warehouse hangs at this order.
+const FATAL_ORDER: u64 = FIRST_ORDER + 50;
 const PREFETCH: u16 = 20;
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
@@ -43,6 +53,7 @@ enum Service {
     Warehouse,
     Mailer,
     Analytics,
+    Refunds,
 }
 
 /// Starts the clients of the shop. They run until the runtime ends, and connect again if an operator closes them.
@@ -50,19 +61,46 @@ enum Service {
 /// # Errors
 /// If `url` is not an AMQP URL.
 #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
-pub fn start_demo_traffic(url: &str) -> Result<(), String> {
-    use Service::{Analytics, Checkout, Mailer, Payment, Warehouse};
-    for service in [Checkout, Payment, Warehouse, Mailer, Analytics] {
-        let uri: AmqpUri = url.parse()?;
+pub fn start_demo_traffic(control: Control, url: &str, has_incident: bool) -> Result<(), String> {
+    use Service::{Analytics, Checkout, Mailer, Payment, Refunds, Warehouse};
+    task::spawn(release_some_reviews(control));
+    for service in [Checkout, Payment, Warehouse, Mailer, Analytics, Refunds] {
+        let uri: AmqpUri = match (service, url.rsplit_once('@')) {
+            (Mailer, Some((_, address))) if has_incident => {
+                format!("amqp://mailer:outdated@{address}").parse()?
+            }
+            _ => url.parse()?,
+        };
         task::spawn(async move {
             loop {
-                let Err(reason) = service.run(&uri).await;
+                let Err(reason) = service.run(&uri, has_incident).await;
                 tracing::info!(service = service.name(), reason, "a client of the demo connects again");
                 sleep(RECONNECT_DELAY).await;
             }
         });
     }
     Ok(())
+}
+
+/// Acts as an operator, so that the list of jobs has an entry.
+async fn release_some_reviews(control: Control) {
+    sleep(Duration::from_secs(1)).await;
+    let job = JobSpec {
+        name: QueueName {
+            vhost: "/".to_owned(),
+            queue: "shop.later".to_owned(),
+            source: MessageSource::Delayed,
+        },
+        action: JobAction::Release,
+        filter: MessageFilter::default(),
+        limit: Some(5),
+        rate: None,
+        dry_run: false,
+        user: "guest".to_owned(),
+    };
+    if let Err(error) = control.as_user(&Identity::named("guest")).messages().start_job(job).await {
+        tracing::info!(%error, "cannot start the job of the demo");
+    }
 }
 
 impl Service {
@@ -73,10 +111,11 @@ impl Service {
             Self::Warehouse => "warehouse",
             Self::Mailer => "mailer",
             Self::Analytics => "analytics",
+            Self::Refunds => "refund-service",
         }
     }
 
-    async fn run(self, uri: &AmqpUri) -> Result<Infallible, String> {
+    async fn run(self, uri: &AmqpUri, has_incident: bool) -> Result<Infallible, String> {
         let address = uri.address().ok_or("the URL has no address")?;
         let socket = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
         socket.set_nodelay(true).map_err(|error| error.to_string())?;
@@ -84,6 +123,7 @@ impl Service {
         client.open_channel().await?;
         let queue = match self {
             Self::Checkout => return take_orders(&mut client).await,
+            Self::Refunds => return refund(&mut client, has_incident).await,
             Self::Payment => "payments",
             Self::Warehouse => "shipping",
             Self::Mailer => "mails",
@@ -96,7 +136,7 @@ impl Service {
         client.call(AMQPClass::Basic(basic::AMQPMethod::Consume(consume))).await?;
         loop {
             let message = next_delivery(&mut client).await?;
-            if self.handle(&mut client, &message).await? {
+            if self.handle(&mut client, &message, has_incident).await? {
                 client.output().ack(CHANNEL, message.tag, false);
             } else {
                 let reject = basic::Reject { delivery_tag: message.tag, requeue: true };
@@ -106,7 +146,12 @@ impl Service {
     }
 
     /// Does the work for a message. Returns whether that has succeeded.
-    async fn handle(self, client: &mut AmqpClient, message: &ReceivedMessage) -> Result<bool, String> {
+    async fn handle(
+        self,
+        client: &mut AmqpClient,
+        message: &ReceivedMessage,
+        has_incident: bool,
+    ) -> Result<bool, String> {
         // Visitors may publish anything in the web UI.
         let order: Value = serde_json::from_slice(&message.body).unwrap_or_default();
         let number = order["order"].as_u64().unwrap_or(FIRST_ORDER);
@@ -115,13 +160,16 @@ impl Service {
             Self::Payment if number % 100 == 3 || number.is_multiple_of(7) && !message.redelivered => {
                 return Ok(false);
             }
-            Self::Payment => publish(client, "order.paid", &order, None)?,
+            Self::Payment => publish(client, "shop", "order.paid", &order, &[])?,
+            Self::Warehouse if has_incident && number == FATAL_ORDER && !message.redelivered => loop {
+                next_delivery(client).await?;
+            },
             Self::Warehouse => {
-                publish(client, "order.shipped", &order, None)?;
-                publish(client, "mail.review", &order, Some(REVIEW_DELAY_MS))?;
+                publish(client, "shop", "order.shipped", &order, &[])?;
+                publish(client, "shop.later", "mail.review", &order, &[delay(REVIEW_DELAY_MS)])?;
                 pause(client, SHIPPING_TIME).await?;
             }
-            Self::Checkout | Self::Mailer | Self::Analytics => {}
+            Self::Checkout | Self::Mailer | Self::Analytics | Self::Refunds => {}
         }
         Ok(true)
     }
@@ -140,7 +188,7 @@ async fn take_orders(client: &mut AmqpClient) -> Result<Infallible, String> {
             // During an alarm, further orders would only fill the memory.
             if !client.is_blocked() {
                 let order = json!({"order": number, "customer": customer, "item": item, "cents": cents});
-                publish(client, "order.placed", &order, None)?;
+                publish(client, "shop", "order.placed", &order, &[])?;
                 number += 1;
             }
             let wave = (started.elapsed().as_secs_f64() / WAVE_S * std::f64::consts::TAU).sin();
@@ -149,21 +197,58 @@ async fn take_orders(client: &mut AmqpClient) -> Result<Infallible, String> {
     }
 }
 
-fn publish(client: &mut AmqpClient, key: &str, order: &Value, delay_ms: Option<u64>) -> Result<(), String> {
+async fn refund(client: &mut AmqpClient, has_incident: bool) -> Result<Infallible, String> {
+    let order = json!({"order": FIRST_ORDER});
+    // Two single mistakes: the first is a client failure, and the second message becomes undeliverable.
+    publish(client, "shop", "mail.refund", &order, &[delay(100)])?;
+    publish(client, "shop.later", "sms.refund", &order, &[delay(100)])?;
+    loop {
+        let id = format!("refund-{:x}", random::u64().map_err(|error| error.to_string())?);
+        for (action, time) in [("prepare", REFUND_TIME), ("commit", Duration::ZERO)] {
+            let headers = [("x-transaction-id", &*id), ("x-transaction-action", action)];
+            publish(
+                client,
+                "shop",
+                "mail.refund",
+                &order,
+                &headers.map(|(name, text)| (name, AMQPValue::LongString(text.into()))),
+            )?;
+            pause(client, time).await?;
+        }
+        if has_incident {
+            publish(client, "shop", "mial.voucher", &order, &[])?;
+        }
+        if let Some(ServerInput::Method(method)) = client.next_input()? {
+            return Err(describe_unexpected(&method));
+        }
+    }
+}
+
+fn delay(ms: i64) -> (&'static str, AMQPValue) {
+    ("x-delay", AMQPValue::LongLongInt(ms))
+}
+
+fn publish(
+    client: &mut AmqpClient,
+    exchange: &str,
+    key: &str,
+    order: &Value,
+    headers: &[(&str, AMQPValue)],
+) -> Result<(), String> {
+    let mut table = FieldTable::default();
+    for (name, value) in headers {
+        table.insert((*name).into(), value.clone());
+    }
+    let table = from_field_table(&table);
     let (body, id) = (order.to_string(), format!("{key}-{}", order["order"]));
     let properties = Properties {
         content_type: Some(b"application/json"),
         delivery_mode: Some(2),
+        headers: (!headers.is_empty()).then_some(&table),
         message_id: Some(id.as_bytes()).filter(|id| id.len() <= usize::from(u8::MAX)),
         ..Properties::default()
     };
-    let mut header = properties::encode_header(body.len() as u64, &properties);
-    if let Some(delay_ms) = delay_ms {
-        let plain = std::mem::take(&mut header);
-        properties::with_integer_header(&plain, b"x-delay", delay_ms, &mut header)
-            .ok_or("invalid properties")?;
-    }
-    let exchange = if delay_ms.is_some() { "shop.later" } else { "shop" };
+    let header = properties::encode_header(body.len() as u64, &properties);
     client.output().publish(CHANNEL, exchange.as_bytes(), key.as_bytes(), false, &header, body.as_bytes());
     Ok(())
 }

@@ -552,7 +552,7 @@ pub(crate) fn read_chunk(
     queue: QueueId,
     first: u64,
 ) -> Result<Option<Bytes>, StorageError> {
-    let chunk = read_parts(store, queue, first)?;
+    let chunk = read_parts(first, |number| read_part(store, queue, number))?;
     if chunk.is_none() {
         // The store distinguishes the two cases, and counts the damage for metrics and health checks.
         store.verify_chunk(queue.0, first, part_count)?;
@@ -560,15 +560,18 @@ pub(crate) fn read_chunk(
     Ok(chunk)
 }
 
-fn read_parts(store: &ColdStore, queue: QueueId, first: u64) -> Result<Option<Bytes>, StorageError> {
-    let Some(chunk) = read_part(store, queue, first)? else { return Ok(None) };
+pub(super) fn read_parts(
+    first: u64,
+    read: impl Fn(u64) -> Result<Option<Bytes>, StorageError>,
+) -> Result<Option<Bytes>, StorageError> {
+    let Some(chunk) = read(first)? else { return Ok(None) };
     let count = part_count(&chunk);
     if count == 1 {
         return Ok(Some(chunk));
     }
     let mut parts = vec![chunk];
     for number in 1..count {
-        let Some(part) = read_part(store, queue, first.saturating_add(number))? else { return Ok(None) };
+        let Some(part) = read(first.saturating_add(number))? else { return Ok(None) };
         parts.push(part);
     }
     Ok(join_parts(&parts))

@@ -32,6 +32,7 @@ use warren_machine::sometimes;
 
 use super::transfer::TaskTransfers;
 use crate::base::commit::{Commit, CommitRefusal};
+use crate::base::hold::Held;
 use crate::base::inputs::{ShardInput, TransactionInput};
 use crate::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
 use crate::base::resources::disk_budget;
@@ -68,6 +69,7 @@ pub(crate) async fn commit(
     publishes: Vec<QueuePublishes>,
     settled: Vec<SettledDeliveries>,
 ) -> Result<Option<Arrival>, AmqpError> {
+    shared.hold.pass(Held::Commits).await;
     let copied = |it: &QueuePublishes| disk_budget::batch_bytes(shared, it.target, &it.batch.records);
     let copied_bytes = publishes.iter().map(copied).sum();
     let mut queues = by_queue(shared, publishes, settled);

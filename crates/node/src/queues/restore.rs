@@ -6,11 +6,6 @@ use warren_storage::{ColdStore, StorageError};
 
 use crate::base::cluster::ClusterState;
 
-/// Offsets that a stream skips. The size of the damage is no limit for the lost messages, because a short record can
-/// refer to a large batch, and a missing file has no size. A million messages per second need 11 days for this number,
-/// and offsets still fit into a number of JavaScript after 9,000 salvages.
-pub(crate) const SKIPPED_OFFSETS: u64 = 1_000_000_000_000;
-
 /// Returns the state with which a declared queue begins: empty, unless its messages were recovered before its
 /// declaration.
 pub(crate) fn declared_queue(cluster: Option<&ClusterState>, entry: &QueueEntry, now_ms: u64) -> Queue {

@@ -8,13 +8,16 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use tokio::sync::oneshot;
+use warren_core::broker::ids::QueueId;
 use warren_machine::sync::mpsc::{Receiver, Sender, channel};
 use warren_machine::thread::JoinHandle;
 use warren_machine::{sometimes, thread};
 use warren_storage::{ColdStore, SnapshotRestore, SnapshotScope, StorageError};
 
+use crate::base::hold::KeptChunks;
 use crate::lock;
-use crate::queues::cold::WriteRequest;
+use crate::queues::cold::{WriteRequest, read_parts};
 
 /// Result of a requested piece.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +36,8 @@ type OnPiece = Box<dyn Fn(Piece) + Send>;
 #[derive(Debug)]
 enum Demand {
     NextPiece,
+    /// A backup reads single chunks instead of pieces.
+    Chunk(QueueId, u64, oneshot::Sender<Bytes>),
     Stop,
 }
 
@@ -47,6 +52,14 @@ impl SnapshotLink {
     pub(crate) fn next(&self) {
         // If the thread has ended, it has already reported that.
         let _ = self.requests.send(Demand::NextPiece);
+    }
+}
+
+impl KeptChunks for SnapshotLink {
+    fn read(&self, queue: QueueId, first: u64) -> oneshot::Receiver<Bytes> {
+        let (reply, chunk) = oneshot::channel();
+        let _ = self.requests.send(Demand::Chunk(queue, first, reply));
+        chunk
     }
 }
 
@@ -124,12 +137,25 @@ fn serve(
 ) -> Result<(), StorageError> {
     let mut snapshot = store.snapshot(scope)?;
     drop(ready);
-    while let Ok(Demand::NextPiece) = requested.recv() {
-        let Some(piece) = snapshot.next_piece()? else {
-            report(Piece::End);
-            break;
-        };
-        report(Piece::Rows(piece.into()));
+    loop {
+        match requested.recv() {
+            Ok(Demand::NextPiece) => {
+                let Some(piece) = snapshot.next_piece()? else { break report(Piece::End) };
+                report(Piece::Rows(piece.into()));
+            }
+            Ok(Demand::Chunk(queue, first, reply)) => match read_parts(first, |part| {
+                snapshot.get_chunk(queue.0, part)
+            }) {
+                Ok(Some(chunk)) => drop(reply.send(chunk)),
+                Ok(None) => {
+                    tracing::error!(queue = queue.0, first, "messages for a backup are missing on the disk");
+                }
+                Err(error) => {
+                    tracing::error!(queue = queue.0, first, %error, "cannot read messages for a backup");
+                }
+            },
+            Ok(Demand::Stop) | Err(_) => break,
+        }
     }
     Ok(())
 }

@@ -42,6 +42,7 @@ use crate::base::resources::machine::FileLimits;
 use crate::base::shared::{METADATA_SHARD, Shared};
 use crate::base::tls::Tls;
 use crate::clients::bound_socket::{BoundSocket, ListenError};
+use crate::clients::service;
 use crate::clients::{Clients, listener};
 use crate::cluster::formation::membership::Membership;
 use crate::cluster::handle::Cluster;
@@ -319,8 +320,9 @@ impl Node {
             let address = socket.address();
             let listener = socket.listen().map_err(|error| ListenError(address, setting, error))?;
             let tls = self.tls.clone().filter(|_| is_tls);
-            task::spawn(listener::run(Arc::clone(&self.admin.clients), listener, tls));
+            task::spawn(listener::run(Arc::clone(&self.admin.clients), listener, address, tls));
         }
+        self.supervise_optional("service", service::run(Arc::clone(&self.shared)));
         self.supervise_optional("at-least-once", at_least_once::run(Arc::clone(&self.admin)));
         let control = self.control();
         let running = move || {
@@ -384,6 +386,8 @@ impl Node {
             let _ = timeout(SHUTDOWN_TIMEOUT, done).await;
         }
         self.stop_groups().await;
+        let was_relaxed = self.shared.config.storage.sync != warren_storage::SyncPolicy::Always
+            && !self.shared.config.node.is_temporary;
         let Self { log, cold, scrubber, failure, _directory: directory, .. } = self;
         let stopped = task::spawn_blocking(move || {
             scrubber.stop();
@@ -394,6 +398,12 @@ impl Node {
                 && let Err(error) = Membership::record_stop(directory.path())
             {
                 tracing::warn!(error, "a copy of the data directory will not be accepted");
+            }
+            if failure.is_none()
+                && was_relaxed
+                && let Err(error) = recover::offsets::set_known(directory.path())
+            {
+                tracing::warn!(%error, "streams will skip offsets at the next start");
             }
             drop(directory);
             failure

@@ -30,7 +30,7 @@ const DELETION_ASKED: &str = "a queue is asked before its deletion";
 const NEW_LEADER_NOTICED: &str = "a node has noticed a change of the leader";
 
 /// Each `sometimes!` in the code, with the switch that it needs and the request or fault that leads to it.
-const MARKS: [(&str, Option<&str>, &str); 19] = [
+const MARKS: [(&str, Option<&str>, &str); 20] = [
     (DELETION_ASKED, Some("delete"), "delete"),
     ("a deleted queue still has its messages", Some("delete"), "delete"),
     ("moved messages are in both queues", Some("jobs"), "jobs"),
@@ -42,6 +42,7 @@ const MARKS: [(&str, Option<&str>, &str); 19] = [
     ("dead letters or due messages leave their queue", Some("dead letters"), "reject"),
     ("dead letters or due messages leave their queue", Some("ttl"), "publish"),
     ("dead letters or due messages leave their queue", Some("delays"), "publish"),
+    ("a node has taken the images for a backup", Some("backups"), "backups"),
     ("migrated messages are in both queues", Some("migration"), "migration"),
     (COLD_STORE_FLUSHED, Some("little memory"), "backlog"),
     ("a checkpoint is written but not flushed", None, "publish"),
@@ -372,7 +373,7 @@ impl Generator {
         };
         let trap = Op::Trap { mark: mark.to_owned(), passes: self.random.pick(&[0, 0, 0, 0, 0, 2]), effect };
         let mut causes = Vec::new();
-        for _ in 0..if matches!(cause, "delete" | "move leader" | "collect") { 1 } else { 3 } {
+        for _ in 0..if matches!(cause, "delete" | "move leader" | "collect" | "backups") { 1 } else { 3 } {
             causes.extend(if cause == "move leader" { self.fault(cause) } else { self.request(cause) });
             causes.extend(matches!(cause, "publish" | "backlog").then(|| self.round_trips(3)));
         }

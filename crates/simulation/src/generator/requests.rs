@@ -14,7 +14,7 @@ const LISTS: [&str; 8] =
     ["overview", "queues", "exchanges", "connections", "channels", "consumers", "nodes", "definitions"];
 
 /// The switches of requests beyond publishing, consuming and acknowledging.
-pub(super) const CLIENT_REQUESTS: [&str; 23] = [
+pub(super) const CLIENT_REQUESTS: [&str; 24] = [
     "backlog",
     "requeue",
     "reject",
@@ -38,6 +38,7 @@ pub(super) const CLIENT_REQUESTS: [&str; 23] = [
     "poison",
     "large commits",
     "dialogues",
+    "backups",
 ];
 pub(super) const ADMIN_REQUESTS: [&str; 12] = [
     "delete",
@@ -211,6 +212,7 @@ impl Generator {
             "large commits" => self.large_commits(),
             "poison" => self.poison(),
             "dialogues" => self.dialogue(),
+            "backups" => self.backup(),
             "workers" => self.workers(),
             "collect" => self.collect_jobs(),
             "quiet tenant" => self.quiet_tenant(),
@@ -343,6 +345,13 @@ impl Generator {
             ]);
         }
         ops
+    }
+
+    fn backup(&mut self) -> Vec<Op> {
+        use crate::scenario::Handover::{Confirm, DeadLetter, Transaction};
+        let subject = Subject::Backup(self.random.pick(&[Transaction, Transaction, Confirm, DeadLetter]));
+        let ms = self.random.pick(&[100, 200, 400]);
+        vec![Op::Dialogue { subject, nodes: [self.node(), self.node()] }, Op::Wait { ms }]
     }
 
     fn dialogue(&mut self) -> Vec<Op> {

@@ -232,7 +232,7 @@ impl Model {
         })
     }
 
-    /// docs/reference/streams.md: "Only a power failure with a relaxed"
+    /// docs/guides/operating.md: "a power failure can lose the latest confirmed"
     pub(super) fn may_have_lost_end(&self) -> bool {
         self.setup.limits.is_sync_relaxed && self.history.faults.any(Harm::End, 0, now())
     }
@@ -245,8 +245,7 @@ impl Model {
             Rule::StoredOnce
                 .require(first == offset, || format!("it is stored twice: at {first} and {offset}"))?;
         }
-        let is_same_stream =
-            self.history.is_certain(Fact::Exists(queue), 0, now()) && !self.may_have_lost_end();
+        let is_same_stream = self.history.is_certain(Fact::Exists(queue), 0, now());
         let known = *self.deliveries.offsets.entry((queue, offset)).or_insert(delivery.id);
         Rule::Offsets.require(known == delivery.id || !is_same_stream, || {
             format!("the offset {offset} was that of message {known}")
@@ -256,6 +255,7 @@ impl Model {
             return Ok(());
         }
         let last = self.deliveries.last_offsets.insert((delivery.channel, delivery.consumer), offset);
+        let is_complete = is_same_stream && !self.may_have_lost_end();
         let Seen { gaps, offsets, .. } = &mut self.deliveries;
         gaps.extend(
             Some((queue, last.map_or(0, |last| last + 1)..offset)).filter(|(_, gap)| !gap.is_empty()),
@@ -263,7 +263,7 @@ impl Model {
         let is_taken = |(of, gap): &&(QueueId, Range<i64>)| {
             *of == queue && offsets.range((queue, gap.start)..(queue, gap.end)).next().is_some()
         };
-        let skipped = gaps.iter().find(is_taken).filter(|_| is_same_stream);
+        let skipped = gaps.iter().find(is_taken).filter(|_| is_complete);
         Rule::Offsets.require(skipped.is_none(), || {
             format!("a consumer has skipped offsets of a stream: {skipped:?}")
         })?;

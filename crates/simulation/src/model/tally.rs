@@ -26,7 +26,7 @@ macro_rules! names {
 }
 
 names! { Rule:
-    AlarmBudget, AutoDelete, BlockedQueuesContinue, CommitIsAtomic, ConnectionsLast, Conservation,
+    AlarmBudget, AutoDelete, BackupAddsUp, BlockedQueuesContinue, CommitIsAtomic, ConnectionsLast, Conservation,
     ConsumerTimeout, ConsumersGetMessages, Content, CopyIsComplete, DeathHasReason, DeletedTargetKeepsResult,
     DeliveryCount, DeliveryLimit, ExchangeDropsDuplicates, ExclusiveQueue, Expiry, FailoverIsQuick,
     ForgettingNeedsLeaders, GetFindsMessages, GlobalPrefetch, GroupHasOneConsumer, GroupOrder,

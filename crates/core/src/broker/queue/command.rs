@@ -41,8 +41,8 @@ pub enum QueueCommand {
     EnqueueForwarded(Batch, CommitKey),
     /// Enqueue messages of the predecessor that have this requeue count.
     EnqueueMigrated(Batch, u32),
-    /// Leave this many offsets of a stream unused, and log that. Other queues ignore it.
-    SkipOffsets(u64),
+    /// See [`Queue::skip_offsets`]. Other queues ignore it.
+    SkipOffsets,
     /// Add an ID to the cache: the ID, its expiry, and whether it survives a restart.
     RecordId(Id, u64, bool),
     /// Forget the oldest IDs until the others need at most this much memory in bytes.
@@ -248,7 +248,7 @@ impl Queue {
     pub(super) fn execute(&mut self, command: QueueCommand, now_ms: u64, effects: &mut Vec<Effect>) {
         use QueueCommand as Command;
         match command {
-            Command::Tick | Command::SkipOffsets(_) | Command::Synced => {}
+            Command::Tick | Command::SkipOffsets | Command::Synced => {}
             Command::Enqueue(batch) if self.options.is_delay_queue => {
                 self.enqueue_waiting(batch, now_ms, effects);
             }

@@ -59,9 +59,9 @@ pub use kinds::{
 };
 pub use migration::MigrationState;
 pub use operators::browse::{
-    BrowsePage, BrowseRequest, BrowsedMessage, MessageState, RecordLocation, first_before_ends,
-    is_before_ends,
+    BrowsePage, BrowseRequest, BrowsedMessage, MessageState, RecordLocation, is_before_ends,
 };
+pub use operators::image::{QueueImage, Unfinished};
 pub use operators::obstacles::{LastReader, MostRequeued, Obstacles, SlowestConsumer, WaitReason};
 pub use operators::operations::{Operation, OperationResult};
 pub use operators::poison::{LOOP_REQUEUES_MIN, POISON_REQUEUES_MIN};
@@ -70,8 +70,8 @@ pub use options::Options;
 pub use ranks::MIGRATED_PRIORITY_MAX;
 pub use states::Delivered;
 pub use store::{
-    Changes, ChunkData, ChunkWrite, CommitKey, Digest, SeqRange, chunk_fits, join_parts, part_count, record,
-    records_in_chunk,
+    Changes, ChunkData, ChunkWrite, CommitKey, Digest, SegmentImage, SeqRange, chunk_fits, join_parts,
+    part_count, record, records_in_chunk,
 };
 pub use transactions::commits::{CommitPart, ForwardedPart, Forwards, PartRefusal, Reserved};
 pub use transactions::promises::TransactionId;
@@ -272,7 +272,9 @@ impl Queue {
     /// Returns how many messages have entered the queue since it was created or recovered, and why they have left.
     #[must_use]
     pub fn flow(&self) -> MessageFlow {
-        self.states.flow()
+        let mut flow = self.states.flow();
+        flow.fail(self.counters.failed);
+        flow
     }
 
     /// Counts a message that the queue has refused, and that was undeliverable as its dead letter.

@@ -118,14 +118,14 @@ fn turn(count: u64, group: GroupId) -> u64 {
 }
 
 impl Vhost {
-    /// Returns the groups of the queues that look like earlier partitions of the same topic: `orders-0` and `orders-1` for
-    /// `orders-2`. Partitions in one group would always have the same leader.
-    pub(super) fn groups_of_earlier_partitions(&self, name: &str) -> Vec<GroupId> {
+    /// Returns the groups of the queues that look like other partitions of the same topic: `orders-0` and `orders-2` for
+    /// `orders-1`. Partitions in one group would always have the same leader. An import declares them in any order.
+    pub(super) fn groups_of_other_partitions(&self, name: &str) -> Vec<GroupId> {
         let stem = name.trim_end_matches(|it: char| it.is_ascii_digit());
-        let index =
-            name[stem.len()..].parse().ok().filter(|index| *index < SPREAD_PARTITIONS_MAX).unwrap_or(0);
-        (0..index)
-            .filter_map(|earlier| replicated_in(self.queues.get(&*format!("{stem}{earlier}"))?))
+        let is_partition = name[stem.len()..].parse().is_ok_and(|index: u16| index < SPREAD_PARTITIONS_MAX);
+        (0..SPREAD_PARTITIONS_MAX)
+            .take_while(|_| is_partition)
+            .filter_map(|other| replicated_in(self.queues.get(&*format!("{stem}{other}"))?))
             .collect()
     }
 }

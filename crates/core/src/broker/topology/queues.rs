@@ -230,7 +230,7 @@ impl Vhost {
             return Err(errors::node_is_leaving(name, &self.name));
         }
         let mut changes = Vec::new();
-        let avoided = if is_replicated { self.groups_of_earlier_partitions(name) } else { Vec::new() };
+        let avoided = if is_replicated { self.groups_of_other_partitions(name) } else { Vec::new() };
         let (id, home) = queues.place_apart_from(&avoided, is_replicated, requesting_node.node, &mut changes);
         let queue = Arc::new(QueueEntry {
             durable: declaration.is_durable(),

@@ -110,6 +110,15 @@ impl Connection {
         self.phase = Phase::Failed { until, reason: error.to_string() };
     }
 
+    /// Returns why the broker is closing the connection, until it is closed.
+    #[must_use]
+    pub fn failure(&self) -> Option<&str> {
+        match &self.phase {
+            Phase::Failed { reason, .. } | Phase::Silent { reason, .. } => Some(reason),
+            _ => None,
+        }
+    }
+
     /// Answers the client's `connection.close`. The owner then flushes `out` and closes the socket.
     pub fn close_ok(&mut self, out: &mut Outbound) {
         if self.phase == Phase::Closing {

@@ -100,6 +100,7 @@ impl Row {
         let (ready, messages) = (stats.ready, stats.messages());
         let unacked_bytes = stats.bytes.saturating_sub(stats.ready_bytes);
         let in_memory = stats.in_memory.min(messages);
+        object.field("backlog", stats.backlog())?;
         object.field("flow", flow_json(&stats.flow))?;
         object.field("message_bytes", stats.bytes)?;
         object.field("message_bytes_paged_out", stats.bytes.saturating_sub(stats.in_memory_bytes))?;

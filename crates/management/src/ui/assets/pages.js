@@ -3,6 +3,10 @@
 /** Each module exports `open(page)`, which returns `{ title, load(signal), view() }`. */
 export const PAGES = [
     { at: [], name: 'overview', title: 'Overview', menu: 'Broker', load: () => import('./pages/overview.js') },
+    { at: ['queues'], name: 'queues', title: 'Queues', menu: 'Broker', load: () => import('./pages/queues.js') },
+    { at: ['queues', ':vhost', ':name'], under: 'queues', load: () => import('./pages/queue.js') },
+    { at: ['exchanges'], name: 'exchanges', title: 'Exchanges', menu: 'Broker', load: () => import('./pages/exchanges.js') },
+    { at: ['exchanges', ':vhost', ':name'], under: 'exchanges', load: () => import('./pages/exchange.js') },
     {
         at: ['connections'],
         name: 'connections',
@@ -14,10 +18,7 @@ export const PAGES = [
     { at: ['channels'], name: 'channels', title: 'Channels', menu: 'Broker', load: () => import('./pages/channels.js') },
     { at: ['channels', ':name'], under: 'channels', load: () => import('./pages/channel.js') },
     { at: ['consumers'], name: 'consumers', title: 'Consumers', menu: 'Broker', load: () => import('./pages/consumers.js') },
-    { at: ['exchanges'], name: 'exchanges', title: 'Exchanges', menu: 'Broker', load: () => import('./pages/exchanges.js') },
-    { at: ['exchanges', ':vhost', ':name'], under: 'exchanges', load: () => import('./pages/exchange.js') },
-    { at: ['queues'], name: 'queues', title: 'Queues', menu: 'Broker', load: () => import('./pages/queues.js') },
-    { at: ['queues', ':vhost', ':name'], under: 'queues', load: () => import('./pages/queue.js') },
+    { at: ['failures'], name: 'failures', title: 'Client failures', menu: 'Broker', load: () => import('./pages/failures.js') },
     { at: ['delayed'], name: 'delayed', title: 'Delayed', menu: 'Broker', load: () => import('./pages/delayed.js') },
     {
         at: ['transactions'],

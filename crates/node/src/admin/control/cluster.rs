@@ -1,13 +1,13 @@
 //! Cluster status and administration.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use tokio::sync::oneshot;
 use warren_core::broker::ids::{GroupId, NodeId};
 
 use super::ControlError;
 use crate::admin::Admin;
+use crate::base::connections::service::OutOfService;
 use crate::base::shared::Shared;
 use crate::cluster::inputs::ManagerInput;
 use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
@@ -50,6 +50,12 @@ impl ClusterAdmin {
         self.shared.is_up_to_date(self.shared.clock.now_ms())
     }
 
+    /// Returns why clients should use another node, or `None` if this one is ready.
+    #[must_use]
+    pub fn out_of_service(&self) -> Option<&'static str> {
+        self.shared.out_of_service().map(OutOfService::text)
+    }
+
     /// Returns the number of other nodes that this one has no connection with. It asks none of them.
     #[must_use]
     pub fn unreachable_nodes(&self) -> usize {
@@ -65,7 +71,7 @@ impl ClusterAdmin {
             name: self.shared.config.node.name.clone(),
             client_address: self.shared.config.listener.bind.to_string(),
             is_up: true,
-            is_draining: self.admin.is_single_node_drained.load(Ordering::Relaxed),
+            is_draining: self.shared.connections.drain.is_on(),
             cluster_versions: upgrade::own_versions(&self.shared),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             ..NodeStatus::default()
@@ -96,10 +102,10 @@ impl ClusterAdmin {
                 upgrade::finalize(&self.single_node_status(), raise).await
             }
             ClusterCommand::Drain { node, on } if node.as_ref().is_none_or(|node| node == name) => {
-                self.admin.is_single_node_drained.store(on, Ordering::Relaxed);
+                self.shared.connections.drain.set(on).await;
                 Ok(match on {
                     true => format!(
-                        "{name} reports that it is out of service; as a single node, it keeps its queues"
+                        "{name} accepts no clients and closes its connections, until it restarts or `warren cluster drain --end`"
                     ),
                     false => format!("{name} is in service"),
                 })

@@ -9,7 +9,7 @@
 //! - `redaction`: removes parts of messages from statistics
 //! - `cluster`, `statistics`: one handle each. [`Control`] provides them, and also [`Messages`].
 
-mod cluster;
+pub(super) mod cluster;
 mod permissions;
 mod policies;
 mod queues;

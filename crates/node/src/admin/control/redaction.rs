@@ -10,7 +10,7 @@ use warren_core::broker::undeliverable::SourceKind;
 
 use super::Control;
 use crate::admin::findings::{Finding, FindingKind, ObjectType};
-use crate::base::statistics::{ExchangeStats, QueueStats};
+use crate::base::statistics::{ExchangeStats, FailureEntry, FailureReason, QueueStats};
 use crate::clients::auth::Place;
 use crate::shovels::status::ShovelStatus;
 
@@ -43,9 +43,17 @@ impl Control {
         status
     }
 
+    pub(super) fn redact_failure(&self, FailureEntry { client, failure, .. }: &mut FailureEntry) {
+        let vhost = client.vhost.as_deref().unwrap_or_default();
+        if failure.reason == FailureReason::InvalidMessage && !self.may_read(vhost, Place::Anywhere) {
+            mask_quotes(&mut failure.text);
+            mask_quotes(&mut failure.hint);
+        }
+    }
+
     /// The finding itself stays, because its counts are visible to the same users.
     pub(super) fn redact_finding(&self, finding: &mut Finding) {
-        let Finding { kind, object, summary, evidence, command, .. } = finding;
+        let Finding { kind, object, summary, evidence, command, steps, .. } = finding;
         let (vhost, name) = (object.vhost.as_deref().unwrap_or_default(), &*object.name);
         // Without a default arm, so that each new kind must say whether it quotes messages.
         let may_read = match kind {
@@ -57,7 +65,23 @@ impl Control {
                 self.may_read(vhost, Place::Undeliverable(kind, name, None))
             }
             FindingKind::StuckShovel => self.may_read_shovel(vhost, name),
+            FindingKind::InvalidMessages => self.may_read(vhost, Place::Anywhere),
             FindingKind::ResourceAlarm
+            | FindingKind::RefusedClient
+            | FindingKind::RefusedRequest
+            | FindingKind::DroppedClient
+            | FindingKind::RefusedPublishes
+            | FindingKind::IgnoredDelay
+            | FindingKind::RetryCycle
+            | FindingKind::RejectedMessages
+            | FindingKind::GrowingUnacked
+            | FindingKind::LeakedChannels
+            | FindingKind::DrainedNode
+            | FindingKind::LeakedConnections
+            | FindingKind::LeakedQueues
+            | FindingKind::OpenTransaction
+            | FindingKind::UnconsumedMessages
+            | FindingKind::IdleConsumers
             | FindingKind::NodeDown
             | FindingKind::DamagedStorage
             | FindingKind::StoppedPart
@@ -81,7 +105,7 @@ impl Control {
         if !may_read {
             mask_quotes(summary);
             mask_quotes(evidence);
-            *command = None;
+            (*command, *steps) = (None, Vec::new());
         }
     }
 

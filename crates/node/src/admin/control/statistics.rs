@@ -23,8 +23,8 @@ use crate::base::inputs::ClientInput;
 use crate::base::shared::Shared;
 use crate::base::statistics::queues::own_queue_stats;
 use crate::base::statistics::{
-    ConnectionDetails, ConnectionStats, ConsumerDetails, ExchangeStats, HistoryOf, NodeStats, QueueStats,
-    Series, Spans, VhostStats,
+    ConnectionDetails, ConnectionStats, ConsumerDetails, ExchangeStats, FailureEntry, HistoryOf, NodeStats,
+    QueueStats, Series, Spans, VhostStats,
 };
 use crate::clients::auth::Place;
 use crate::shovels::status::ShovelStatus;
@@ -214,9 +214,24 @@ impl ClusterStatistics {
             let StatsResponse::Findings(findings) = response else { continue };
             all.extend(findings);
         }
-        all.sort_by(|one, other| (one.key(), one.since_ms).cmp(&(other.key(), other.since_ms)));
+        all.sort_by(|one, other| {
+            (one.key(), one.severity, one.since_ms).cmp(&(other.key(), other.severity, other.since_ms))
+        });
         all.dedup_by(|one, other| one.key() == other.key());
+        all.sort_by_key(|finding| finding.severity);
         all.iter_mut().for_each(|finding| self.control.redact_finding(finding));
+        all
+    }
+
+    /// Returns the failures of clients on all nodes that respond, each with the name of its node, the latest first.
+    pub async fn failures(&self, only_timeouts: bool) -> Vec<(String, FailureEntry)> {
+        let mut all = Vec::new();
+        for (node, response) in self.query_nodes(StatsRequest::Failures { only_timeouts }).await.value {
+            let StatsResponse::Failures(entries) = response else { continue };
+            all.extend(entries.into_iter().map(|entry| (self.shared.node_name(node), entry)));
+        }
+        all.sort_by_key(|(_, entry)| std::cmp::Reverse(entry.last_ms));
+        all.iter_mut().for_each(|(_, entry)| self.control.redact_failure(entry));
         all
     }
 

@@ -6,6 +6,7 @@ use warren_core::broker::rights::PermissionSpec;
 use warren_core::broker::topology::Command;
 
 use super::{Control, ControlError};
+use crate::base::statistics::{FailingClient, Failure, FailureReason};
 use crate::clients::auth;
 use crate::clients::auth::{
     Identity, LoginError, LoginProtocol, LoginSource, LoginThrottle, StoredHash, VhostAccess,
@@ -128,6 +129,10 @@ impl Control {
     fn log_refused_login(&self, user: &str, from: LoginSource, error: &LoginError) {
         let (peer, reason, now_ms) = (from.address, error.to_string(), self.shared.clock.steady_ms());
         let user = auth::shorten_user_name(user);
+        let client =
+            FailingClient { user: Some(user.to_owned()), host: Some(peer), ..FailingClient::default() };
+        let failure = Failure::new(FailureReason::LoginRefused, format!("{reason} (HTTP API)"));
+        self.shared.record_failure(client, Failure { detail: "HTTP".to_owned(), ..failure }, 1);
         if self.admin.clients.logins.attempts.should_log(LoginProtocol::Http, peer, user, &reason, now_ms) {
             tracing::warn!(%peer, user, reason, "login over HTTP refused");
         }

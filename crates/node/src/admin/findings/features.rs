@@ -111,8 +111,7 @@ fn stream_overrun(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report
     let (entry, stream) = (&surveyed.entry, surveyed.features()?.stream.as_ref()?);
     let (reader, retention) =
         (surveyed.obstacles()?.last_reader.as_ref()?, entry.settings.features().stream?);
-    let retained =
-        u64::try_from(stream.committed_offset + 1).ok()?.saturating_sub(stream.first_offset).max(1);
+    let retained = surveyed.stats.ready.max(1);
     let lag_bytes = u128::from(stream.stream_bytes) * u128::from(reader.lag) / u128::from(retained);
     let percent = |used: u128, limit: Option<u64>| (used * 100).checked_div(limit?.into());
     let used =

@@ -7,16 +7,20 @@
 //! ```
 //!
 //! Each node examines the queues that it leads, its clients, its shovels and itself. A request merges the lists of all
-//! nodes. A false alarm is a fault: each rule says which ordinary use it must not report.
+//! nodes. A false alarm is a fault, so a state that may be intended is only a note.
 //!
 //! - `monitor`: the task that collects surveys, and remembers since when each finding has lasted
 //! - `survey`: the input of the rules; `report`: their output, and the words that they share
 //! - `budget`: limits the searches of the rules in each vhost
-//! - `queues`, `routing`, `features`, `settings`, `nodes`: the rules
+//! - `attendance`: remembers how the consumers of a queue come and go
+//! - `failures`, `queues`, `routing`, `features`, `settings`, `leaks`, `nodes`: the rules
 //! - `waiting`: why a queue is waiting, as sentences
 
+mod attendance;
 mod budget;
+mod failures;
 mod features;
+mod leaks;
 mod monitor;
 mod nodes;
 mod queues;
@@ -29,6 +33,7 @@ mod tests;
 mod waiting;
 
 use serde::{Deserialize, Serialize};
+use warren_core::broker::advised_command::CommandStep;
 use warren_core::broker::topology::Topology;
 
 use budget::Budgets;
@@ -40,6 +45,8 @@ pub use waiting::{Waiting, WaitingClient};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
     pub kind: FindingKind,
+    /// That of its kind, or [`Severity::Note`].
+    pub severity: Severity,
     pub object: FindingObject,
     /// Tells apart findings of one kind about one object, such as two arguments.
     pub topic: String,
@@ -51,15 +58,17 @@ pub struct Finding {
     pub remedy: String,
     /// A command line that applies the remedy, or else shows more.
     pub command: Option<String>,
+    /// The parts of `command`.
+    pub steps: Vec<CommandStep>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FindingObject {
     #[serde(rename = "type")]
     pub object_type: ObjectType,
-    /// `None` for nodes and global parameters.
+    /// `None` for nodes, global parameters, and clients that have opened no vhost.
     pub vhost: Option<String>,
-    /// For a client, the name of its user.
+    /// For a client, the name of its user, or else its host.
     pub name: String,
 }
 
@@ -76,18 +85,21 @@ pub enum ObjectType {
     Vhost,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
     /// Messages do not arrive, or data is in danger.
     Critical,
+    /// Someone should act.
     Warning,
+    /// A steady state that may be intended. It changes no exit code, and raises no alert.
+    Note,
 }
 
 impl Severity {
     #[must_use]
     pub fn name(self) -> &'static str {
-        if self == Self::Critical { "critical" } else { "warning" }
+        ["critical", "warning", "note"][self as usize]
     }
 }
 
@@ -133,20 +145,36 @@ kinds! {
     StalledGroup "stalled_group" Critical 10,
     TransactionsInDoubt "transactions_in_doubt" Critical 0,
     StreamOverrun "stream_overrun" Critical 20,
+    RefusedClient "refused_client" Warning 0,
+    RefusedRequest "refused_request" Warning 0,
+    InvalidMessages "invalid_messages" Warning 0,
+    RefusedPublishes "refused_publishes" Warning 0,
+    DroppedClient "dropped_client" Warning 0,
+    IgnoredDelay "ignored_delay" Warning 0,
+    RetryCycle "retry_cycle" Warning 0,
+    RejectedMessages "rejected_messages" Warning 10,
     Unroutable "unroutable" Warning 0,
     StuckConsumer "stuck_consumer" Warning 5,
     RedeliveryLoop "redelivery_loop" Warning 10,
     NoConsumers "no_consumers" Warning 40,
     GrowingBacklog "growing_backlog" Warning 0,
+    GrowingUnacked "growing_unacked" Warning 0,
+    UnconsumedMessages "unconsumed_messages" Warning 25,
+    IdleConsumers "idle_consumers" Warning 10,
     SlowMigration "slow_migration" Warning 40,
     SequenceGap "sequence_gap" Warning 20,
     DeadEnd "dead_end" Warning 10,
+    DrainedNode "drained_node" Warning 0,
     SlowReplica "slow_replica" Warning 30,
     MissingReplicas "missing_replicas" Warning 30,
     ExpiringCertificate "expiring_certificate" Warning 0,
     IneffectiveSetting "ineffective_setting" Warning 0,
     ConnectionPerMessage "connection_per_message" Warning 0,
     DeclarationPerMessage "declaration_per_message" Warning 0,
+    LeakedChannels "leaked_channels" Warning 0,
+    LeakedConnections "leaked_connections" Warning 20,
+    LeakedQueues "leaked_queues" Warning 20,
+    OpenTransaction "open_transaction" Warning 30,
     UnexaminedVhost "unexamined_vhost" Warning 0,
 }
 
@@ -166,9 +194,11 @@ fn diagnose_within(survey: &Survey, topology: &Topology, budgets: &Budgets) -> V
     let mut report = Report::new(topology, survey.now_ms);
     nodes::examine(survey, topology, &mut report);
     routing::examine(survey, topology, budgets, &mut report);
-    queues::examine(survey, topology, budgets, &mut report);
+    failures::examine(survey, topology, budgets, &mut report);
+    queues::examine(survey, topology, &mut report);
     features::examine(survey, &mut report);
     settings::examine(survey, topology, budgets, &mut report);
+    leaks::examine(&survey.hoards, &mut report);
     budgets.report_exceeded(&mut report);
     report.into_findings()
 }

@@ -12,8 +12,10 @@ use warren_core::broker::queue::ConsumerId;
 use warren_core::broker::topology::{QueueEntry, VhostQueue};
 use warren_machine::task;
 
+use super::attendance::Attendance;
+use super::leaks::{self, Hoards};
 use super::queues::SAMPLES;
-use super::survey::{BacklogSample, Survey, SurveyedQueue, unrouted};
+use super::survey::{BacklogSample, Survey, SurveyedQueue, needs_samples};
 use super::{Finding, diagnose};
 use crate::admin::Admin;
 use crate::admin::collector::{consumer_details, node_stats_with};
@@ -23,6 +25,7 @@ use crate::admin::messages::queue_access::QueueAccess;
 use crate::admin::messages::undeliverable::{self, UndeliverableGroup};
 use crate::base::shared::Shared;
 use crate::base::statistics::QueueStats;
+use crate::base::statistics::failures::EPISODE_GAP_MS_MAX;
 use crate::base::statistics::queues::{own_queue_stats, own_queue_totals};
 use crate::base::tls::expiring_certificates;
 use crate::cluster::manager::cluster_status::ClusterStatus;
@@ -94,6 +97,8 @@ struct Memory {
     findings: Vec<Finding>,
     cluster: Option<ClusterStatus>,
     backlogs: Map<QueueId, Vec<BacklogSample>>,
+    attendances: Map<QueueId, Attendance>,
+    hoards: Hoards,
     /// For each shovel by vhost and name: the forwarded messages at the last two samples.
     forwarded: BTreeMap<(String, String), [Option<u64>; 2]>,
     /// For each queue of undeliverable messages: its counts of entered and ready ones when it was last read.
@@ -129,17 +134,37 @@ impl Memory {
         let shared = &admin.shared;
         let (half_queues, undeliverable_queues) = internal_queues(shared);
         let mut stats = own_queue_stats(shared, &half_queues, false).await;
-        let is_notable =
-            |queue: &&QueueStats| queue.messages() > 0 || queue.features.is_some() || unrouted(queue) > 0;
-        let totals =
-            own_queue_totals(shared, |used| stats.extend(used.iter().filter(is_notable).cloned())).await;
+        let before = std::mem::take(&mut self.attendances);
+        let visit = |used: &[QueueStats]| {
+            for queue in used {
+                let mut attendance = before.get(&QueueId(queue.id)).copied().unwrap_or_default();
+                attendance.observe(queue.consumers.count > 0, queue.ready > 0, shared.clock.now_ms());
+                self.attendances.insert(QueueId(queue.id), attendance);
+            }
+            stats.extend(
+                used.iter().filter(|queue| needs_samples(queue) || queue.features.is_some()).cloned(),
+            );
+        };
+        let totals = own_queue_totals(shared, visit).await;
         let now_ms = shared.clock.now_ms();
         let queues = self.queues(shared, stats, is_sample_due.then_some(now_ms));
         let statistics = Control::new(Arc::clone(admin)).statistics();
         let mut own_consumers = consumer_details(shared, |record| !record.arguments.inner().is_empty());
         own_consumers.sort_unstable_by_key(|consumer| consumer.id);
+        let is_recent = |at_ms| now_ms <= at_ms + EPISODE_GAP_MS_MAX;
+        let failures =
+            shared.statistics.failures().entries().filter(|it| is_recent(it.last_ms)).cloned().collect();
+        let mut timeouts = Vec::new();
+        if queues.iter().any(|queue| queue.obstacles().is_some_and(|it| it.most_requeued.is_some())) {
+            timeouts.extend(statistics.failures(true).await.into_iter().map(|(_, entry)| entry));
+            timeouts.retain(|entry| is_recent(shared.clock.node_ms_of(entry.last_ms)));
+        }
+        self.hoards = leaks::survey(shared, &self.hoards, is_sample_due);
         Survey {
             now_ms,
+            failures,
+            timeouts,
+            hoards: self.hoards.clone(),
             node: node_stats_with(admin, totals).await,
             cluster: self.cluster.clone(),
             certificates: Vec::new(),
@@ -166,13 +191,14 @@ impl Memory {
         let survey = |stats: QueueStats| {
             let entry = Arc::clone(topology.queue_by_id(QueueId(stats.id))?);
             let mut samples = Vec::new();
-            if stats.ready > 0 || unrouted(&stats) > 0 {
+            if needs_samples(&stats) {
                 samples = before.remove(&entry.id).unwrap_or_default();
                 samples.extend(sample_ms.map(|at_ms| BacklogSample::of(&stats, at_ms)));
                 samples.drain(..samples.len().saturating_sub(SAMPLES));
                 self.backlogs.insert(entry.id, samples.clone());
             }
-            Some(SurveyedQueue { entry, stats, samples })
+            let attendance = self.attendances.get(&entry.id).copied().unwrap_or_default();
+            Some(SurveyedQueue { entry, stats, samples, attendance })
         };
         all.into_iter().filter_map(survey).collect()
     }
@@ -243,6 +269,6 @@ fn mentioned_consumer(queue: &SurveyedQueue) -> Option<ConsumerId> {
     let obstacles = queue.obstacles()?;
     match &obstacles.last_reader {
         Some(reader) => reader.consumer,
-        None => obstacles.slowest_consumer.map(|consumer| consumer.id),
+        None => obstacles.slowest_consumer.map(|consumer| consumer.id).or(obstacles.sole_holder),
     }
 }

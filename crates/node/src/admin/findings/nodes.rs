@@ -66,6 +66,20 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
         });
     }
     if let Some(cluster) = &survey.cluster {
+        let is_unserved = cluster.nodes.iter().all(|it| it.is_draining || !it.is_up);
+        for drained in cluster.nodes.iter().filter(|it| it.is_draining && it.is_up) {
+            report.add_or_note(is_unserved, FindingKind::DrainedNode, node(&drained.name), "", || {
+                let evidence =
+                    if is_unserved { "No other node accepts them." } else { "Other nodes accept them." };
+                let remedy = "After the maintenance, run `warren cluster drain --end` for this node.";
+                advice(
+                    "The node is drained, and accepts no clients.",
+                    evidence.to_owned(),
+                    remedy,
+                    AdvisedCommand::ClusterStatus,
+                )
+            });
+        }
         let troubled =
             cluster.nodes.iter().filter(|member| replica(cluster, member, topology, report)).count();
         // Without a node to blame, the finding belongs to the same one in the lists of all nodes.

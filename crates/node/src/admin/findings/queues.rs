@@ -1,21 +1,18 @@
 //! Findings about queues that do not drain. A queue gets the finding for the cause, not also one for its backlog.
 
-use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use warren_core::broker::advised_command::AdvisedCommand;
 use warren_core::broker::arguments::Overflow;
-use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{LOOP_REQUEUES_MIN, MostRequeued, WaitReason};
 use warren_core::broker::readable::{count, duration};
 use warren_core::broker::topology::{QueueEntry, Topology};
 
 use super::FindingKind;
-use super::budget::Budgets;
 use super::report::{Advice, Report, consumer_name, messages, queue};
 use super::survey::{BacklogSample, Survey, SurveyedQueue};
 use super::waiting::MIGRATION_REMEDY;
-use crate::base::statistics::ResourceStats;
+use crate::base::statistics::{FailureEntry, FailureObject, FailureReason, ResourceStats};
 
 /// A consumer is stuck if it has held a message for this time, and pauses this many times longer than is usual.
 const HELD_MS_MIN: u64 = 30_000;
@@ -38,33 +35,22 @@ const WAIT_MS_MIN: u64 = 3000;
 const PEAK_MS_MAX: u64 = 60 * 60_000;
 /// Estimated disk space for a message besides its body.
 const OVERHEAD_BYTES: u64 = 100;
-/// Frameworks and people use these words for queues in which failed messages wait for a human.
-const PARKING_WORDS: [&str; 17] = [
-    "dead",
-    "deadletter",
-    "dlq",
-    "dlx",
-    "error",
-    "fail",
-    "failed",
-    "failure",
-    "fault",
-    "faulted",
-    "park",
-    "parked",
-    "parking",
-    "parkinglot",
-    "poison",
-    "quarantine",
-    "skipped",
-];
+/// A consumer that holds its messages for less than this time may be at a long job.
+const LONG_JOB_MS_MAX: u64 = 15 * 60_000;
+/// After this time, it matters that further messages wait behind a long job while other consumers could take them.
+const BLOCKING_JOB_MS_MAX: u64 = 75_000;
+/// Even a daily job would have taken a message of this age.
+const DAILY_WAIT_MS_MAX: u64 = 25 * 3_600_000;
+/// Rejections are reported from this number within the samples. They are a note or a warning from these shares on.
+const REJECTIONS_MIN: u64 = 5;
+const REJECTED_PERCENT_FOR_NOTE: u64 = 20;
+const REJECTED_PERCENT_FOR_WARNING: u64 = 80;
 /// A shorter queue at its limit probably keeps only the latest values.
 const OVERRUN_LENGTH_MIN: u64 = 5;
 /// A forecast beyond this time says nothing.
 const FORECAST_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
-pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, report: &mut Report) {
-    let dead_letter_targets = LazyCell::new(|| dead_letter_targets(topology, budgets));
+pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report) {
     let shovel_sources = shovel_sources(topology);
     for entry in topology.named_queues().filter(|entry| entry.awaits_older_messages()) {
         report.add(FindingKind::SlowMigration, queue(entry), "", || slow_migration(entry));
@@ -79,38 +65,191 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, r
         let is_stalled =
             surveyed.features().and_then(|it| it.groups.as_ref()).is_some_and(|groups| groups.stalled);
         let has_cause = is_stalled
+            || has_slow_clients(survey, surveyed)
+            || rejected_messages(survey, surveyed, report).is_some()
             || redelivery_loop(survey, surveyed, report).is_some()
-            || !is_shoveled && stuck_consumer(survey, surveyed, report).is_some();
+            || !is_shoveled
+                && stuck_consumer(survey, surveyed, report)
+                    .or_else(|| growing_unacked(survey, surveyed, report))
+                    .or_else(|| idle_consumers(survey, surveyed, report))
+                    .is_some();
         let was_consumed = stats.counts.deliver + stats.counts.deliver_no_ack > 0;
         let is_polled =
             surveyed.samples.first().is_some_and(|first| first.gets < BacklogSample::of(stats, 0).gets);
-        let is_parking = || {
-            has_parking_word(&entry.name)
-                || dead_letter_targets.contains(&entry.id)
-                || budgets.of(&entry.vhost).rules.is_exceeded()
-        };
         match surveyed.obstacles().and_then(|it| it.waiting_for.as_ref()) {
             _ if has_cause => {}
             Some(WaitReason::NoConsumers { .. }) if is_shoveled => {}
             Some(WaitReason::NoConsumers { is_dead_lettering: true }) if !was_consumed => {}
-            Some(WaitReason::NoConsumers { .. }) if !is_polled && (was_consumed || !is_parking()) => {
-                report.add(FindingKind::NoConsumers, queue(entry), "", || no_consumers(survey, surveyed));
+            Some(WaitReason::NoConsumers { .. }) if !is_polled => {
+                let needs_action = needs_consumer(survey, surveyed, was_consumed);
+                let advice = || no_consumers(survey, surveyed);
+                report.add_or_note(needs_action, FindingKind::NoConsumers, queue(entry), "", advice);
             }
-            _ => drop(growing_backlog(survey, surveyed, report)),
+            _ => drop(
+                growing_backlog(survey, surveyed, report).or_else(|| unconsumed(survey, surveyed, report)),
+            ),
         }
     }
 }
 
-/// Whole words count, also in the plural and in camel case: `ordersDLQ` and `mail.errors`, but not `default`.
-pub(super) fn has_parking_word(name: &str) -> bool {
-    let is_same_word = |one: &u8, next: &u8| {
-        one.is_ascii_alphabetic() && next.is_ascii_lowercase()
-            || one.is_ascii_uppercase() && next.is_ascii_uppercase()
-    };
-    name.as_bytes().chunk_by(is_same_word).any(|word| {
-        let word = word.strip_suffix(b"s").unwrap_or(word);
-        PARKING_WORDS.iter().any(|known| known.as_bytes().eq_ignore_ascii_case(word))
+/// Many queues have no consumer on purpose: they keep failed messages or the latest value, or wait for a scheduled job.
+fn needs_consumer(survey: &Survey, surveyed: &SurveyedQueue, was_consumed: bool) -> bool {
+    let SurveyedQueue { entry, stats, samples, attendance } = surveyed;
+    let times_left_ms =
+        Growth::of(survey, surveyed).map(|it| it.times_left_ms(entry, &survey.node.resources));
+    let grows = samples.len() == SAMPLES && samples.windows(2).all(|pair| pair[0].ready < pair[1].ready);
+    // A queue that was deleted and declared again has no past, but the record knows that it had a consumer.
+    let is_cancelled =
+        |it: &FailureEntry| it.failure.reason == FailureReason::ConsumerCancelled && is_about(it, entry);
+    attendance.is_deserted(survey.now_ms)
+        || !was_consumed && survey.failures.iter().any(is_cancelled)
+        || grows && matches!(times_left_ms, Some([None, Some(..=PEAK_MS_MAX)]))
+        || was_consumed && stats.head.oldest_ms.is_some_and(|at_ms| at_ms + DAILY_WAIT_MS_MAX < survey.now_ms)
+}
+
+fn is_about(FailureEntry { client, failure, .. }: &FailureEntry, queue: &QueueEntry) -> bool {
+    client.vhost.as_deref() == Some(&queue.vhost)
+        && matches!(&failure.object, Some(FailureObject::Queue(name)) if **name == *queue.name)
+}
+
+/// Whether most returns of a message come from clients that time out. They have a finding, and the message is not to blame.
+fn has_slow_clients(survey: &Survey, surveyed: &SurveyedQueue) -> bool {
+    surveyed.obstacles().and_then(|it| it.most_requeued).is_some_and(|requeued| {
+        let timeouts = survey.timeouts.iter().filter(|it| is_about(it, &surveyed.entry));
+        requeued.count > 1 && 2 * timeouts.map(|it| it.count).sum::<u64>() > requeued.count.into()
     })
+}
+
+/// Returns `None` unless the rejections need action.
+fn rejected_messages(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
+    let (entry, growth) = (&surveyed.entry, Growth::of(survey, surveyed)?);
+    let rejected =
+        growth.now.rejected.checked_sub(growth.first.rejected).filter(|it| *it >= REJECTIONS_MIN)?;
+    let settled = rejected + growth.now.consumed.saturating_sub(growth.first.consumed);
+    let percent = Some(100 * rejected / settled).filter(|percent| *percent >= REJECTED_PERCENT_FOR_NOTE)?;
+    // A few messages in a cycle soon make up most deliveries. They have a finding of their own.
+    let is_cycle = survey.failures.iter().any(|it| {
+        it.failure.reason == FailureReason::RejectedAgain
+            && it.last_ms >= growth.first.at_ms
+            && is_about(it, entry)
+    });
+    let needs_action = percent >= REJECTED_PERCENT_FOR_WARNING && (percent == 100 || !is_cycle);
+    report.add_or_note(needs_action, FindingKind::RejectedMessages, queue(entry), "", || Advice {
+        summary: format!("Consumers reject {percent} % of the messages."),
+        evidence: format!(
+            "In the last {}, they have rejected {rejected} of {}. {}",
+            duration(growth.ms()),
+            messages(settled),
+            match &entry.settings.dead_letter_exchange {
+                Some(exchange) => format!("These go to the dead-letter exchange '{exchange}'."),
+                None => "The queue has no dead-letter exchange, so those that are not requeued are lost."
+                    .to_owned(),
+            }
+        ),
+        remedy:
+            "Read the log of the consumers. The command pauses the queue, which keeps its messages until you \
+                 run `warren resume`."
+                .to_owned(),
+        command: AdvisedCommand::Pause { vhost: &entry.vhost, queue: &entry.name }.line(),
+        since_ms: None,
+    });
+    needs_action.then_some(())
+}
+
+/// Without a prefetch count the backlog is in the clients, and the queue seems to be empty.
+fn growing_unacked(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
+    let (SurveyedQueue { entry, samples, .. }, growth) = (surveyed, Growth::of(survey, surveyed)?);
+    let (more, consumed) = (
+        growth.now.unacked.checked_sub(growth.first.unacked)?,
+        growth.now.consumed.checked_sub(growth.first.consumed)?,
+    );
+    // In a busy queue the number varies by chance, but only by a tiny part of the throughput.
+    let is_large = more >= GROWTH_MIN.max(consumed / 20);
+    if !is_large
+        || samples.len() < SAMPLES
+        || samples.windows(2).any(|pair| pair[0].unacked >= pair[1].unacked)
+    {
+        return None;
+    }
+    let holder = surveyed.obstacles().and_then(|it| survey.consumers.get(&it.slowest_consumer?.id));
+    // A consumer that has room in its prefetch window may collect a batch. If it fills that window, it is stuck.
+    let may_be_batch = consumed == 0 && holder.is_some_and(|it| it.prefetch > 0);
+    report.add_or_note(!may_be_batch, FindingKind::GrowingUnacked, queue(entry), "", || Advice {
+        summary: "Clients take more messages than they acknowledge.".to_owned(),
+        evidence: format!(
+            "In the last {}, they have acknowledged {}, and the unacknowledged ones have grown from {} to {}.{}",
+            duration(growth.ms()),
+            messages(consumed),
+            growth.first.unacked,
+growth.now.unacked, holder.map(|it| format!(" The slowest is {}.", consumer_name(it))).unwrap_or_default()
+        ),
+        remedy: "Acknowledge or reject each message, also after an error. If the consumers are just too slow, add some, and \
+                 limit their prefetch count."
+            .to_owned(),
+        command: AdvisedCommand::Why { vhost: &entry.vhost, queue: &entry.name }.line(),
+        since_ms: Some(growth.first.at_ms),
+    });
+    Some(())
+}
+
+/// Reports messages that expire or are pushed out. In a queue that is empty between bursts, only their counts show that.
+fn unconsumed(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
+    let (SurveyedQueue { entry, stats, attendance, .. }, growth) = (surveyed, Growth::of(survey, surveyed)?);
+    let since = |of: fn(&BacklogSample) -> u64| of(&growth.now).saturating_sub(of(&growth.first));
+    let (lost, consumed) = (since(|it| it.expired + it.dropped), since(|it| it.consumed));
+    let (has_consumers, has_target) =
+        (stats.consumers.count > 0, entry.settings.dead_letter_exchange.is_some());
+    if lost < GROWTH_MIN.max(consumed / 10) || has_target && !has_consumers {
+        return None;
+    }
+    let keeps_latest = entry.settings.max_length.is_some_and(|limit| limit < OVERRUN_LENGTH_MIN);
+    let needs_action = !keeps_latest && (has_consumers || attendance.is_deserted(survey.now_ms));
+    let (fate, setting) = match 2 * since(|it| it.dropped) > lost {
+        true => ("are dropped by the length limit", "raise max-length, or set overflow to reject-publish"),
+        false if has_target => {
+            ("are dead-lettered by their time to live or the length limit", "raise that limit")
+        }
+        false => ("expire", "raise message-ttl or the publisher's expiration, which are in milliseconds"),
+    };
+    report.add_or_note(needs_action, FindingKind::UnconsumedMessages, queue(entry), "", || Advice {
+        summary: format!("Messages {fate} before a consumer gets them."),
+        evidence: format!(
+            "In the last {}, this has happened to {lost} of {}.",
+            duration(growth.ms()),
+            messages(lost + consumed)
+        ),
+        remedy: format!("Add consumers, or {setting}."),
+        command: AdvisedCommand::ListQueueSettings { vhost: &entry.vhost, name: &entry.name }.line(),
+        since_ms: None,
+    });
+    Some(())
+}
+
+fn idle_consumers(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
+    let SurveyedQueue { entry, stats, .. } = surveyed;
+    let holder = survey.consumers.get(&surveyed.obstacles()?.sole_holder?)?;
+    let held_ms = holder.oldest_unacked_age_ms.filter(|held_ms| *held_ms >= HELD_MS_MIN)?;
+    let others = u64::from(stats.consumers.count).saturating_sub(1);
+    let is_shared = others > 0 && stats.consumers.active.is_none() && stats.ready == 0;
+    // Tasks for later wait in their worker on purpose, and their number does not fall steadily.
+    let shrinks = surveyed.samples.len() > 1
+        && surveyed.samples.windows(2).all(|pair| pair[0].unacked > pair[1].unacked);
+    if !is_shared || !shrinks {
+        return None;
+    }
+    report.add(FindingKind::IdleConsumers, queue(entry), "", || Advice {
+        summary: format!("The client {} has taken nearly all messages.", consumer_name(holder)),
+        evidence: format!(
+            "It has {}, the oldest for {}. Without work: {}.",
+            messages(holder.unacked),
+            duration(held_ms),
+            count(others, "other consumer")
+        ),
+        remedy: "Give it a low prefetch count. Close its connection to share these messages.".to_owned(),
+        command: AdvisedCommand::CloseConnection { name: &holder.connection_name }.line(),
+        since_ms: None,
+    });
+    Some(())
 }
 
 /// Returns the vhosts and names of the queues that shovels consume from without a network.
@@ -121,31 +260,6 @@ fn shovel_sources(topology: &Topology) -> BTreeSet<(&str, &str)> {
         sources.extend(local.filter_map(|uri| Some((uri.vhost(), source.queue.as_ref()?.as_str()))));
     }
     sources
-}
-
-/// Returns the queues for failed and unroutable messages. The target of a queue with a time to live is one for delayed work instead.
-fn dead_letter_targets(topology: &Topology, budgets: &Budgets) -> BTreeSet<QueueId> {
-    let sources = topology.named_queues().filter(|source| source.settings.message_ttl_ms.is_none());
-    let ways = sources.filter_map(|source| {
-        let (exchange, key) =
-            (&source.settings.dead_letter_exchange, &source.settings.dead_letter_routing_key);
-        Some((&*source.vhost, exchange.as_deref()?, key.as_deref()))
-    });
-    let ways = ways.collect::<BTreeSet<_>>().into_iter();
-    let targets = ways.filter_map(|(vhost, exchange, key)| {
-        topology.reachable_queues(vhost, exchange, key, &budgets.of(vhost).rules)
-    });
-    let mut targets: BTreeSet<_> = targets.flatten().map(|target| target.id).collect();
-    for vhost in topology.vhosts() {
-        let exchanges = topology.exchanges(&vhost);
-        let alternates: BTreeSet<_> =
-            exchanges.iter().filter_map(|exchange| exchange.alternate.as_deref()).collect();
-        let collecting = alternates.into_iter().filter_map(|alternate| {
-            topology.reachable_queues(&vhost, alternate, None, &budgets.of(&vhost).rules)
-        });
-        targets.extend(collecting.flatten().map(|target| target.id));
-    }
-    targets
 }
 
 fn stuck_consumer(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
@@ -164,10 +278,18 @@ fn stuck_consumer(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report
                 | WaitReason::MessageGroups { .. }
         )
     );
-    if slowest.pause_ms < pause_ms_max || slowest.overtaken_by < OVERTAKEN_MIN && !blocks_others {
+    let is_conspicuous = slowest.overtaken_by >= OVERTAKEN_MIN || blocks_others || !slowest.has_settled;
+    if slowest.pause_ms < pause_ms_max || !is_conspicuous {
         return None;
     }
-    report.add(FindingKind::StuckConsumer, queue(entry), "", || {
+    // A long job looks the same, until it harms others or its worker keeps taking messages without ever finishing one.
+    let is_piling_up = Growth::of(survey, surveyed)
+        .is_some_and(|it| it.now.ready + it.now.unacked >= it.first.ready + it.first.unacked + GROWTH_MIN);
+    let is_overtaken = slowest.overtaken_by >= OVERTAKEN_MIN && slowest.pause_ms >= BLOCKING_JOB_MS_MAX;
+    let needs_action = is_piling_up
+        || consumer.unacked > 1 && (is_overtaken || !slowest.has_settled)
+        || held_ms >= LONG_JOB_MS_MAX;
+    report.add_or_note(needs_action, FindingKind::StuckConsumer, queue(entry), "", || {
         let comparison = match (slowest.usual_pause_ms, slowest.overtaken_by) {
             (None, _) => "It has not settled any message yet.".to_owned(),
             (Some(usual_ms), 0) => format!("So far, consumers have needed at most {}.", duration(usual_ms)),
@@ -178,16 +300,23 @@ fn stuck_consumer(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report
                 duration(usual_ms)
             ),
         };
+        let (habit, first_step) = if slowest.has_settled {
+            ("holds messages unusually long", "")
+        } else {
+            ("does not acknowledge its messages", "Check that the client acknowledges each message. ")
+        };
         Advice {
-            summary: format!("The client {} holds messages far too long.", consumer_name(consumer)),
+            summary: format!("The client {} {habit}.", consumer_name(consumer)),
             evidence: format!(
                 "It has {}, the oldest for {}. {comparison} Ready in the queue: {}.",
                 count(consumer.unacked, "unacknowledged message"),
                 duration(held_ms),
                 messages(stats.ready)
             ),
-            remedy: "Unless this is an unusually long job, restart the client or close its connection. Its messages are then delivered again."
-                .to_owned(),
+            remedy: format!(
+                "{first_step}Unless this is a long job, restart the client or close its connection. Its messages are then \
+                 delivered again. For long jobs, use a prefetch count of 1."
+            ),
             command: AdvisedCommand::CloseConnection { name: &consumer.connection_name }.line(),
             since_ms: None,
         }
@@ -254,7 +383,7 @@ fn no_consumers(survey: &Survey, surveyed: &SurveyedQueue) -> Advice {
             forecast.unwrap_or_default()
         ),
         remedy:
-            "Start the application that consumes this queue. If there is none any more, delete the queue."
+            "Start or restart the application that consumes this queue. If there is none any more, delete the queue."
                 .to_owned(),
         command: AdvisedCommand::Peek { vhost: &entry.vhost, queue: &entry.name }.line(),
         since_ms: None,
@@ -262,7 +391,7 @@ fn no_consumers(survey: &Survey, surveyed: &SurveyedQueue) -> Advice {
 }
 
 fn growing_backlog(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
-    let SurveyedQueue { entry, stats, samples } = surveyed;
+    let SurveyedQueue { entry, stats, samples, .. } = surveyed;
     // A burst does not grow for long, and a queue at its limit cannot grow any more.
     let is_full = |sample: &BacklogSample| {
         let is_near =
@@ -309,7 +438,7 @@ fn growing_backlog(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
             }
             Some(WaitReason::Prefetch { .. }) | None if left > 0 && !is_overrun => {
                 format!(
-                    "At their present speed, {} would hold the backlog.",
+                    "At their present speed, {} would stop the growth.",
                     count(needed.max(1), "more consumer")
                 )
             }
@@ -327,7 +456,9 @@ fn growing_backlog(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
                 messages(left),
                 messages(stats.ready),
                 duration(waited_ms),
-                if expired > 0 {
+                if expired > 0 && entry.settings.dead_letter_exchange.is_some() {
+                    format!(" Dead-lettered before their delivery: {}.", messages(expired))
+                } else if expired > 0 {
                     format!(" Expired and lost: {}.", messages(expired))
                 } else {
                     growth.forecast(entry, &survey.node.resources)

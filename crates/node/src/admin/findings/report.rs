@@ -8,12 +8,12 @@ use warren_core::broker::readable;
 use warren_core::broker::spelling::nearest_setting;
 use warren_core::broker::topology::{QueueEntry, Topology};
 
-use super::{Finding, FindingKind, FindingObject, ObjectType};
+use super::{Finding, FindingKind, FindingObject, ObjectType, Severity};
 use crate::base::statistics::ConsumerDetails;
 
 /// The global parameter that maps kinds of findings to patterns for the names of objects.
 const IGNORED: &str = "ignored-findings";
-/// Maximum number of findings of one kind in one vhost. One policy can affect 100,000 queues.
+/// Maximum number of findings of one kind and severity in one vhost. One policy can affect 100,000 queues.
 const FINDINGS_PER_KIND_MAX: usize = 100;
 
 /// The type, vhost and name of an object.
@@ -38,7 +38,7 @@ pub(super) struct Advice {
 pub(super) struct Report {
     now_ms: u64,
     ignored: BTreeMap<FindingKind, Pattern>,
-    counts: BTreeMap<(FindingKind, Option<String>), usize>,
+    counts: BTreeMap<(FindingKind, Severity, Option<String>), usize>,
     findings: Vec<Finding>,
 }
 
@@ -74,8 +74,21 @@ impl Report {
         topic: &str,
         advice: impl FnOnce() -> Advice,
     ) {
+        self.add_or_note(true, kind, object, topic, advice);
+    }
+
+    /// Adds a finding that is only a note unless it `needs_action`.
+    pub(super) fn add_or_note(
+        &mut self,
+        needs_action: bool,
+        kind: FindingKind,
+        object: Object<'_>,
+        topic: &str,
+        advice: impl FnOnce() -> Advice,
+    ) {
         let (object_type, vhost, name) = (object.0, object.1.map(str::to_owned), object.2);
-        let count = self.counts.entry((kind, vhost.clone())).or_default();
+        let severity = if needs_action { kind.severity() } else { Severity::Note };
+        let count = self.counts.entry((kind, severity, vhost.clone())).or_default();
         if *count >= FINDINGS_PER_KIND_MAX || self.ignored.get(&kind).is_some_and(|names| names.matches(name))
         {
             return;
@@ -83,8 +96,18 @@ impl Report {
         *count += 1;
         let Advice { summary, evidence, remedy, command, since_ms } = advice();
         let (object, topic) = (FindingObject { object_type, vhost, name: name.to_owned() }, topic.to_owned());
-        let (since_ms, command) = (since_ms.unwrap_or(self.now_ms), command.map(|line| line.to_string()));
-        self.findings.push(Finding { kind, object, topic, since_ms, summary, evidence, remedy, command });
+        self.findings.push(Finding {
+            kind,
+            severity,
+            object,
+            topic,
+            since_ms: since_ms.unwrap_or(self.now_ms),
+            summary,
+            evidence,
+            remedy,
+            command: command.as_ref().map(CommandLine::to_string),
+            steps: command.unwrap_or_default().into_steps(),
+        });
     }
 
     pub(super) fn into_findings(mut self) -> Vec<Finding> {
@@ -123,4 +146,9 @@ pub(super) fn consumer_name(consumer: &ConsumerDetails) -> String {
         Some(name) => format!("'{name}' (consumer '{tag}' at {peer})"),
         None => format!("consumer '{tag}' at {peer}"),
     }
+}
+
+/// Begins a sentence about a client with this name.
+pub(super) fn client_subject(name: Option<&str>) -> String {
+    name.map_or_else(|| "A client".to_owned(), |name| format!("The client '{name}'"))
 }

@@ -18,8 +18,11 @@ use crate::base::statistics::episodes::Episode;
 
 /// The way of a message that depends on its headers cannot be tried again, so only recent ones count.
 const HEADERS_MEMORY_MS: u64 = 30_000;
-/// Fewer unroutable messages at a topic exchange count only if a binding nearly matches.
-const UNSUBSCRIBED_MIN: u64 = 3;
+/// Single replies are late in any application. This number needs action, unless they are further apart than this.
+const LATE_REPLIES_MIN: u64 = 20;
+const LATE_REPLIES_GAP_MS_MAX: u64 = 5000;
+/// They must have lasted this long, and have ended after a pause of this length.
+const LATE_REPLIES_MS_MIN: u64 = 30_000;
 /// A name with this number of hexadecimal digits in a row, apart from hyphens, was generated.
 const GENERATED_DIGITS_MIN: usize = 16;
 
@@ -29,15 +32,19 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, r
             keys.iter().filter_map(|key| Unroutable::of(topology, budgets.of(vhost), vhost, exchange, key));
         let routes =
             routes.filter(|it| !it.needs_headers || survey.now_ms <= episode.last_ms + HEADERS_MEMORY_MS);
-        // An exchange with bindings may get a rare event that no service has subscribed to.
-        let is_bound = topology
-            .exchange(vhost, exchange)
-            .is_some_and(|it| it.bindings_from() > 0 && it.kind == ExchangeKind::Topic);
-        let routes =
-            routes.filter(|it| it.nearest.is_some() || !is_bound || episode.count >= UNSUBSCRIBED_MIN);
-        if let Some(route) = routes.min_by_key(|route| route.nearest.is_none()) {
+        if let Some(route) = routes.min_by_key(|route| (route.may_be_intended, route.nearest.is_none())) {
             let object = (ObjectType::Exchange, Some(&**vhost), &**exchange);
-            report.add(FindingKind::Unroutable, object, "", || route.advice(episode, survey.now_ms));
+            let is_steady = episode.count >= LATE_REPLIES_MIN
+                && (LATE_REPLIES_MS_MIN..episode.count * LATE_REPLIES_GAP_MS_MAX)
+                    .contains(&(episode.last_ms - episode.since_ms))
+                && !episode.is_over(LATE_REPLIES_MS_MIN, survey.now_ms);
+            report.add_or_note(
+                !route.may_be_intended || route.is_reply() && is_steady,
+                FindingKind::Unroutable,
+                object,
+                "",
+                || route.advice(episode, survey.now_ms),
+            );
         }
     }
     undeliverable(survey, report);
@@ -51,12 +58,14 @@ struct Unroutable<'a> {
     exchange: &'a str,
     key: &'a str,
     needs_headers: bool,
+    /// The messages may be events for optional listeners, or replies for a client that has gone.
+    may_be_intended: bool,
     nearest: Option<BindingEntry>,
     note: Option<String>,
 }
 
 impl<'a> Unroutable<'a> {
-    /// Returns `None` if the key has a way by now, or if its messages are meant for optional listeners.
+    /// Returns `None` if the key has a way by now.
     fn of(
         topology: &Topology,
         budget: &Budget,
@@ -72,21 +81,19 @@ impl<'a> Unroutable<'a> {
             return None;
         }
         let nearest = path.steps.iter().find_map(|step| step.nearest.clone());
-        let is_broadcast = match entry {
-            // A reply for a client that has gone.
-            None => is_generated(key),
-            // Celery's events and remote control.
-            Some(_) if exchange == "celeryev" || exchange.ends_with(".pidbox") => true,
-            Some(entry) if entry.bindings_from() == 0 => !entry.durable && entry.kind == ExchangeKind::Fanout,
-            Some(_) => {
-                let queues =
-                    topology.reachable_queues(vhost, exchange, None, &budget.rules).unwrap_or_default();
-                let are_temporary = queues.iter().all(|queue| queue.exclusive.is_some() || queue.auto_delete);
-                nearest.is_none() && (is_generated(key) || !queues.is_empty() && are_temporary)
-            }
-        };
+        let is_for_events = entry.is_some_and(|entry| {
+            let queues = topology.reachable_queues(vhost, exchange, None, &budget.rules).unwrap_or_default();
+            let are_temporary = queues.iter().all(|queue| queue.exclusive.is_some() || queue.auto_delete);
+            matches!(entry.kind, ExchangeKind::Fanout | ExchangeKind::Topic | ExchangeKind::Headers)
+                || !queues.is_empty() && are_temporary
+        });
+        let may_be_intended = is_generated(key) || nearest.is_none() && is_for_events;
         let note = path.steps.into_iter().rev().find_map(|step| step.note);
-        (!is_broadcast).then_some(Self { vhost, exchange, key, needs_headers, nearest, note })
+        Some(Self { vhost, exchange, key, needs_headers, may_be_intended, nearest, note })
+    }
+
+    fn is_reply(&self) -> bool {
+        self.exchange.is_empty() && is_generated(self.key)
     }
 
     fn advice(self, episode: &Episode, now_ms: u64) -> Advice {
@@ -98,6 +105,9 @@ impl<'a> Unroutable<'a> {
         );
         let mut command = AdvisedCommand::Route { vhost, exchange, key };
         let remedy = match &self.nearest {
+            _ if self.is_reply() => {
+                "The callers give up or disconnect first. Make the workers faster, or let the callers wait longer."
+            }
             Some(near) if exchange.is_empty() => {
                 evidence = format!("{evidence} There is a queue '{}'.", near.routing_key);
                 "Correct the routing key of the publisher, or declare the queue."
@@ -126,7 +136,11 @@ impl<'a> Unroutable<'a> {
             }
         };
         Advice {
-            summary: format!("Messages with the routing key '{key}' reach no queue."),
+            summary: if self.is_reply() {
+                "Replies are lost, because their temporary queues no longer exist.".to_owned()
+            } else {
+                format!("Messages with the routing key '{key}' reach no queue.")
+            },
             evidence: self.note.into_iter().fold(evidence, |evidence, note| format!("{evidence} {note}")),
             remedy: remedy.to_owned(),
             command: command.line(),
@@ -220,7 +234,7 @@ fn dead_ends(topology: &Topology, budgets: &Budgets, report: &mut Report) {
 
 /// Reports dead letters whose own routing keys match no binding. Persistent ones are kept as undeliverable, and reported so.
 fn dropped_dead_letters(survey: &Survey, topology: &Topology, budgets: &Budgets, report: &mut Report) {
-    for SurveyedQueue { entry, stats, samples } in &survey.queues {
+    for SurveyedQueue { entry, stats, samples, .. } in &survey.queues {
         let dropped = samples.first().map_or(0, |first| unrouted(stats).saturating_sub(first.unrouted));
         let Some(exchange) = entry.settings.dead_letter_exchange.as_deref().filter(|_| dropped > 0) else {
             continue;

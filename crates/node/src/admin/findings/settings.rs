@@ -8,7 +8,7 @@ use warren_core::broker::topology::{
 };
 
 use super::budget::Budgets;
-use super::report::{Advice, Object, Report, consumer_name, queue};
+use super::report::{Advice, Object, Report, client_subject, consumer_name, queue};
 use super::survey::Survey;
 use super::{FindingKind, ObjectType};
 use crate::base::statistics::episodes::Habit;
@@ -117,11 +117,11 @@ fn habits(survey: &Survey, report: &mut Report) {
         };
         let (object, host) =
             ((ObjectType::Client, Some(&*client.vhost), &*client.user), client.host.to_string());
-        let name = name.map_or_else(|| "A client".to_owned(), |name| format!("The client '{name}'"));
+        let name = client_subject(name);
         report.add(kind, object, &host, || Advice {
             summary: format!("{name} at {host} {action} for each message."),
             evidence: format!(
-                "{} in {} served one or two messages each.",
+                "{} in {} served at most two messages each.",
                 count(episode.count, noun),
                 duration(lasted_ms)
             ),

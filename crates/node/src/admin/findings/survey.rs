@@ -8,10 +8,12 @@ use warren_core::broker::queue::{ConsumerId, FeatureStats, Obstacles};
 use warren_core::broker::topology::QueueEntry;
 use warren_core::broker::undeliverable::Reason;
 
+use super::attendance::Attendance;
+use super::leaks::Hoards;
 use crate::admin::messages::undeliverable::UndeliverableGroup;
 use crate::base::statistics::episodes::{Episode, Habits};
 use crate::base::statistics::registry::ExchangeKey;
-use crate::base::statistics::{ConsumerDetails, NodeStats, QueueStats, RecentKeys};
+use crate::base::statistics::{ConsumerDetails, FailureEntry, NodeStats, QueueStats, RecentKeys};
 use crate::base::tls::ExpiringCertificate;
 use crate::cluster::manager::cluster_status::ClusterStatus;
 use crate::shovels::status::ShovelStatus;
@@ -35,14 +37,20 @@ pub(super) struct Survey {
     /// The shovels on this node, each with the number of messages that it had forwarded some seconds ago.
     pub(super) shovels: Vec<(ShovelStatus, Option<u64>)>,
     pub(super) habits: Habits,
+    /// The recent failures of this node's clients.
+    pub(super) failures: Vec<FailureEntry>,
+    /// The recent timeouts of the clients of all nodes, if a queue here has returned messages.
+    pub(super) timeouts: Vec<FailureEntry>,
+    pub(super) hoards: Hoards,
 }
 
 #[derive(Debug)]
 pub(super) struct SurveyedQueue {
     pub(super) entry: Arc<QueueEntry>,
     pub(super) stats: QueueStats,
-    /// The last few samples, ten seconds apart, the oldest first. Most queues have none while no message is ready.
+    /// The last few samples, ten seconds apart, the oldest first. Most queues have none while they are empty.
     pub(super) samples: Vec<BacklogSample>,
+    pub(super) attendance: Attendance,
 }
 
 impl SurveyedQueue {
@@ -63,21 +71,33 @@ pub(super) struct BacklogSample {
     /// Counters of the messages that have entered, and of the requests with `basic.get`.
     pub(super) entered: u64,
     pub(super) gets: u64,
-    /// Counters of the messages that have expired without a dead-letter exchange, and of dead letters without a target.
+    /// Counters of the messages that have left before a consumer got to them, and of dead letters without a target.
     pub(super) expired: u64,
     pub(super) unrouted: u64,
+    /// Counters of the messages that consumers have finished, and of those that they have rejected.
+    pub(super) consumed: u64,
+    pub(super) rejected: u64,
+    pub(super) unacked: u64,
+    /// Counter of the messages that a length limit has dropped.
+    pub(super) dropped: u64,
 }
 
 impl BacklogSample {
     pub(super) fn of(stats: &QueueStats, at_ms: u64) -> Self {
-        let gets = stats.counts.get + stats.counts.get_no_ack;
+        let (gets, flow) = (stats.counts.get + stats.counts.get_no_ack, &stats.flow);
         Self {
             at_ms,
             ready: stats.ready,
             bytes: stats.ready_bytes,
             entered: stats.flow.entered(),
             gets,
-            expired: stats.flow.count(Exit::Expired),
+            expired: flow.count(Exit::Expired)
+                + (flow.count(Exit::DeadLettered) + flow.count(Exit::Rejected))
+                    .saturating_sub(flow.rejections()),
+            consumed: flow.count(Exit::Acknowledged) + flow.count(Exit::NoAck),
+            rejected: flow.rejections(),
+            dropped: flow.count(Exit::DropHead),
+            unacked: stats.unacked,
             unrouted: unrouted(stats),
         }
     }
@@ -86,4 +106,10 @@ impl BacklogSample {
 /// Returns the number of dead letters that have matched no binding.
 pub(super) fn unrouted(stats: &QueueStats) -> u64 {
     stats.flow.count(Exit::Undeliverable(Reason::NoRoute))
+}
+
+/// Whether the rules need to know how the numbers of a queue develop.
+pub(super) fn needs_samples(stats: &QueueStats) -> bool {
+    let BacklogSample { expired, dropped, rejected, unrouted, .. } = BacklogSample::of(stats, 0);
+    stats.messages() + expired + dropped + rejected + unrouted > 0
 }

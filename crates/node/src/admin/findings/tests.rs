@@ -63,20 +63,6 @@ fn a_slow_or_missing_replica_gives_one_finding() {
 }
 
 #[test]
-fn only_whole_words_mark_a_queue_for_failed_messages() {
-    assert!(
-        ["orders.dlq", "ordersDLQ", "mail_errors", "DeadLetters", "q.parked"]
-            .into_iter()
-            .all(queues::has_parking_word)
-    );
-    assert!(
-        !["default", "celery.default", "deadline-reminders", "spark"]
-            .into_iter()
-            .any(queues::has_parking_word)
-    );
-}
-
-#[test]
 fn a_vhost_that_is_too_complex_says_so_and_costs_the_others_nothing() {
     let mut topology = Topology::new(MailboxLayout::single_node(1));
     let exchange = |vhost: &str, name: String, kind: &str, alternate: String| {

@@ -78,10 +78,6 @@ async fn try_request(
             let (groups, next) = counted.map_err(|error| failure(error.into()))?;
             Ok(MessagesResponse::Groups(groups, next))
         }
-        MessagesRequest::Read(name, request) => {
-            let page = backup::read::read(shared, own_queue(admin, &name).await?, request).await;
-            page.map(MessagesResponse::Records).map_err(failure)
-        }
         MessagesRequest::Jobs => {
             Ok(MessagesResponse::Jobs(jobs.list().iter().map(|job| status(admin, job)).collect()))
         }

@@ -51,10 +51,6 @@ pub(super) struct MessagePages {
     remaining_ids: Option<VecDeque<u64>>,
     /// Present if the messages of the queue have different readers.
     selection: Option<Box<Selection>>,
-    /// Number of messages that left the queue after it had listed them, and before their records were read.
-    gone_count: u64,
-    /// The first message that was skipped because its chunk cannot be read.
-    first_unreadable: Option<u64>,
 }
 
 impl MessagePages {
@@ -69,8 +65,6 @@ impl MessagePages {
             bytes: 0,
             remaining_ids: None,
             selection: None,
-            gone_count: 0,
-            first_unreadable: None,
         }
     }
 
@@ -110,14 +104,6 @@ impl MessagePages {
     /// For each lane, the next sequence number at the time of the first page.
     pub(super) fn end_seqs(&self) -> &[u64] {
         self.end_seqs.as_deref().unwrap_or_default()
-    }
-
-    pub(super) fn gone_count(&self) -> u64 {
-        self.gone_count
-    }
-
-    pub(super) fn first_unreadable(&self) -> Option<u64> {
-        self.first_unreadable
     }
 
     /// Returns the next page, or `None` at the end. With `ids`, only messages with these IDs.
@@ -241,13 +227,9 @@ impl MessagePages {
             Some(RecordLocation::InMemory(record)) => Ok(Some(record)),
             Some(RecordLocation::InChunk(first, _)) => {
                 tracing::warn!(queue = queue.0, seq, first, "cannot read a message: its chunk is missing");
-                self.first_unreadable.get_or_insert(seq);
                 Ok(None)
             }
-            None => {
-                self.gone_count += 1;
-                Ok(None)
-            }
+            None => Ok(None),
         }
     }
 }

@@ -7,7 +7,6 @@ use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{Operation, OperationResult};
 use warren_core::broker::topology::{QueueEntry, Topology, VhostQueue};
 
-use super::backup::read::{ReadRequest, RecordPage};
 use super::filter::MessageFilter;
 use super::found_message::FoundMessage;
 use super::undeliverable::UndeliverableGroup;
@@ -277,8 +276,6 @@ pub(crate) enum MessagesRequest {
     Cancel(String),
     /// Counts undeliverable messages for a short time, from this message ID on.
     Groups(QueueName, MessageFilter, u64),
-    /// Reads records for a backup.
-    Read(QueueName, ReadRequest),
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
@@ -291,7 +288,6 @@ pub(crate) enum MessagesResponse {
     Rejected(String),
     /// With the ID at which to continue; `None` at the end of the queue.
     Groups(Vec<UndeliverableGroup>, Option<u64>),
-    Records(RecordPage),
     /// The node does not lead the queue at the moment, or may not know it yet.
     Unavailable(String),
 }

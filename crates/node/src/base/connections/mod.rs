@@ -2,10 +2,12 @@
 //!
 //! - `registry`: connections by vhost and user, with their limits
 //! - `replies`: direct reply-to
+//! - `service`: whether clients should use this node
 //! - `slots`: the maximum number of connections of a listener
 
 pub(crate) mod registry;
 pub(crate) mod replies;
+pub(crate) mod service;
 pub(crate) mod slots;
 
 use std::sync::Arc;
@@ -25,6 +27,7 @@ pub(crate) struct Connections {
     pub(crate) registry: ConnectionRegistry,
     /// Channels that wait for direct replies.
     pub(crate) replies: Replies,
+    pub(crate) drain: service::Drain,
     removed: Signal,
 }
 

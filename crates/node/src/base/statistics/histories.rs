@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use warren_core::broker::counts::{ExchangeCounts, MessageCounts};
+use warren_core::broker::exit::Exit;
 use warren_core::broker::maps::Map;
 
 use super::history::{History, HistorySlots, ObjectHistory, Series, Spans};
@@ -18,17 +19,25 @@ const VHOST_HISTORIES_MAX: usize = 500;
 /// Queues without activity are not sampled after this time.
 const QUEUE_EXPIRY_MS: u64 = 8 * 60 * 60 * 1000;
 
-const QUEUE_METRIC_NAMES: [&str; 3] = ["messages_ready", "messages_unacknowledged", "messages_delayed"];
+const QUEUE_METRIC_NAMES: [&str; 5] =
+    ["messages_ready", "messages_unacknowledged", "messages_delayed", "reject", "dead_letter"];
 const QUEUE_METRIC_COUNT: usize = QUEUE_METRIC_NAMES.len() + MessageCounts::COUNT;
 /// Metrics of a vhost, without the message counts that follow them.
-const VHOST_METRIC_NAMES: [&str; 5] =
-    ["messages_ready", "messages_unacknowledged", "messages_delayed", "recv_oct", "send_oct"];
-const VHOST_METRIC_COUNT: usize = VHOST_METRIC_NAMES.len() + MessageCounts::COUNT;
-/// RabbitMQ's names of the node metrics, without the message counts that follow them.
-const NODE_METRIC_NAMES: [&str; 17] = [
+const VHOST_METRIC_NAMES: [&str; 6] = [
     "messages_ready",
     "messages_unacknowledged",
     "messages_delayed",
+    "messages_in_streams",
+    "recv_oct",
+    "send_oct",
+];
+const VHOST_METRIC_COUNT: usize = VHOST_METRIC_NAMES.len() + MessageCounts::COUNT;
+/// RabbitMQ's names of the node metrics, without the message counts that follow them.
+const NODE_METRIC_NAMES: [&str; 18] = [
+    "messages_ready",
+    "messages_unacknowledged",
+    "messages_delayed",
+    "messages_in_streams",
     "mem_used",
     "disk_free",
     "fd_used",
@@ -73,6 +82,7 @@ impl Histories {
             queues.ready,
             queues.unacked,
             queues.delayed,
+            queues.in_streams,
             node.resources.memory_bytes,
             node.resources.disk_free_bytes,
             node.resources.fds,
@@ -114,7 +124,14 @@ impl Histories {
             self.queues.remove(&queue.id);
             return;
         }
-        let values = concatenate([queue.ready, queue.unacked, queue.delayed], queue.counts.to_array());
+        let own = [
+            queue.ready,
+            queue.unacked,
+            queue.delayed,
+            queue.flow.rejections(),
+            queue.flow.count(Exit::DeadLettered),
+        ];
+        let values = concatenate(own, queue.counts.to_array());
         self.queues.entry(queue.id).or_default().record(now_ms, values, &mut self.queue_slots);
     }
 
@@ -155,12 +172,12 @@ impl Histories {
         Some(self.exchanges.get(key)?.samples()?.series(&ExchangeCounts::NAMES, spans, now_ms))
     }
 
-    /// Records samples of vhosts, and removes all others. `lengths` are the ready, unacknowledged and delayed messages in
+    /// Records samples of vhosts, and removes all others. `lengths` are the first metrics of each, for the
     /// queues that this node leads.
     pub(crate) fn record_vhosts(
         &mut self,
         all: &[(Arc<str>, VhostCounts)],
-        lengths: &Map<Arc<str>, [u64; 3]>,
+        lengths: &Map<Arc<str>, [u64; 4]>,
         now_ms: u64,
     ) {
         let mut before = std::mem::take(&mut self.vhosts);
@@ -177,7 +194,7 @@ impl Histories {
     pub(crate) fn vhost_rates(&self, name: &str) -> (TrafficRates, [f32; MessageCounts::COUNT]) {
         let Some(history) = self.vhosts.get(name) else { return Default::default() };
         let rates = history.rates();
-        let traffic = TrafficRates { recv_oct: rates[3], send_oct: rates[4] };
+        let traffic = TrafficRates { recv_oct: rates[4], send_oct: rates[5] };
         (traffic, std::array::from_fn(|at| rates[at + VHOST_METRIC_NAMES.len()]))
     }
 
@@ -200,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn all_histories_need_about_75_mb() {
+    fn all_histories_need_about_100_mb() {
         let channels = full_size::<{ MessageCounts::COUNT }>(HISTORIES_MAX);
         let (connections, queues) =
             (full_size::<2>(HISTORIES_MAX), full_size::<QUEUE_METRIC_COUNT>(HISTORIES_MAX));
@@ -208,6 +225,6 @@ mod tests {
         let vhosts = full_size::<VHOST_METRIC_COUNT>(VHOST_HISTORIES_MAX);
         let sum = channels + connections + queues + exchanges + vhosts;
         // `docs/reference/http-api.md` contains this number.
-        assert!((70_000_000..80_000_000).contains(&sum), "{sum}");
+        assert!((95_000_000..105_000_000).contains(&sum), "{sum}");
     }
 }

@@ -1,4 +1,4 @@
-//! History of metrics in three resolutions: the last minute, the last hour and the last eight hours.
+//! History of metrics in four resolutions: for the last minute, ten minutes, hour and eight hours.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use warren_core::broker::ids::ConnectionId;
 
 /// Resolutions: interval between samples in milliseconds, and number of samples.
-const RINGS: [(u64, usize); 3] = [(5_000, 13), (60_000, 61), (600_000, 49)];
+const RINGS: [(u64, usize); 4] = [(5_000, 13), (20_000, 31), (60_000, 61), (600_000, 49)];
 
 /// Period over which current rates are computed.
 const RATE_PERIOD_MS: u64 = 5_000;
@@ -54,7 +54,7 @@ impl Spans {
     /// Returns the requested part of the history of this metric.
     pub(crate) fn for_metric(&self, name: &str) -> Span {
         match name {
-            "messages_ready" | "messages_unacknowledged" | "messages_delayed" => self.lengths,
+            _ if name.starts_with("messages_") => self.lengths,
             "recv_oct" | "send_oct" => self.data_rates,
             _ => self.msg_rates,
         }
@@ -88,8 +88,10 @@ impl<const N: usize> History<N> {
     /// Records a sample in every resolution that is due.
     pub(crate) fn record(&mut self, now_ms: u64, values: [u64; N]) {
         for (ring, (every_ms, samples_max)) in self.rings.iter_mut().zip(RINGS) {
-            // Samples may be slightly early, but by less than half an interval.
-            if ring.back().is_some_and(|(last_ms, _)| now_ms + RINGS[0].0 / 2 < last_ms + every_ms) {
+            // Coarse samples follow the clock, so that those of several nodes can be added up.
+            if every_ms > RINGS[0].0
+                && ring.back().is_some_and(|(last_ms, _)| last_ms / every_ms == now_ms / every_ms)
+            {
                 continue;
             }
             if ring.len() == samples_max {
@@ -137,22 +139,21 @@ impl<const N: usize> History<N> {
         details(f64::from(rate), samples)
     }
 
-    /// Returns the newest samples in the finest resolution, and older ones in the finest that still has them.
+    /// Returns samples of one resolution, the newest first. With finer ones at its end, a regular load would seem to have
+    /// just become turbulent.
     fn samples(&self, at: usize, span: Span, now_ms: u64) -> Vec<Sample> {
-        let (every_ms, age_ms) = (span.incr_s.saturating_mul(1000), span.age_s.saturating_mul(1000));
-        // Samples are not taken exactly on time.
-        let distance_ms = every_ms - (every_ms / 10).min(RINGS[0].0 / 2);
-        let from_ms = now_ms.saturating_sub(age_ms.saturating_add(every_ms / 2));
-        let (mut samples, mut next_ms): (Vec<Sample>, _) = (Vec::new(), u64::MAX);
-        for ring in &self.rings {
-            for (timestamp, values) in ring.iter().rev().take_while(|(at_ms, _)| *at_ms >= from_ms) {
-                if *timestamp <= next_ms {
-                    samples.push(Sample { timestamp: *timestamp, sample: values[at] });
-                    next_ms = timestamp.saturating_sub(distance_ms);
-                }
-            }
-        }
-        samples
+        let (wanted_ms, age_ms) = (span.incr_s.saturating_mul(1000), span.age_s.saturating_mul(1000));
+        let fits = |index: &usize| {
+            let (every_ms, samples_max) = RINGS[*index];
+            let is_complete = self.rings[*index].len() < samples_max;
+            age_ms < every_ms * samples_max as u64 || is_complete && wanted_ms < RINGS[index + 1].0
+        };
+        let index = (0..RINGS.len() - 1).find(fits).unwrap_or(RINGS.len() - 1);
+        let every_ms = RINGS[index].0;
+        let from_ms = now_ms.saturating_sub(age_ms.saturating_add(every_ms));
+        let recent = self.rings[index].iter().rev().take_while(|(at_ms, _)| *at_ms > from_ms);
+        let chosen = recent.step_by(usize::try_from(wanted_ms / every_ms).unwrap_or(usize::MAX).max(1));
+        chosen.map(|(timestamp, values)| Sample { timestamp: *timestamp, sample: values[at] }).collect()
     }
 }
 
@@ -285,7 +286,7 @@ fn details(rate: f64, samples: Vec<Sample>) -> MetricDetails {
     if passed_ms == 0 {
         return MetricDetails { rate, avg_rate: 0.0, avg: newest.sample as f64, samples };
     }
-    // Samples have different distances, so values count by the time between them.
+    // The first samples are closer to each other, so values count by the time between them.
     let area = |pair: &[Sample]| {
         let sum = u128::from(pair[0].sample) + u128::from(pair[1].sample);
         sum * u128::from(pair[0].timestamp - pair[1].timestamp)
@@ -324,14 +325,14 @@ mod tests {
     fn filled(seconds: u64) -> History<2> {
         let mut history = History::default();
         for at in (0..=seconds).step_by(5) {
-            history.record(1_000_000 + at * 1000, [at * 10, 7]);
+            history.record(1_200_000 + at * 1000, [at * 10, 7]);
         }
         history
     }
 
     #[test]
     fn older_samples_are_kept_in_lower_resolution() {
-        let (history, now_ms) = (filled(7200), 1_000_000 + 7_200_000);
+        let (history, now_ms) = (filled(7200), 1_200_000 + 7_200_000);
         let minute = history.details(0, Span { age_s: 60, incr_s: 5 }, now_ms);
         assert_eq!(minute.samples.len(), 13);
         assert_eq!(minute.samples[0], Sample { timestamp: now_ms, sample: 72_000 });
@@ -349,34 +350,34 @@ mod tests {
     #[test]
     fn the_requested_interval_selects_samples() {
         let history = filled(600);
-        let details = history.details(0, Span { age_s: 60, incr_s: 30 }, 1_600_000);
+        let details = history.details(0, Span { age_s: 60, incr_s: 30 }, 1_800_000);
         let times: Vec<_> = details.samples.iter().map(|sample| sample.timestamp).collect();
-        assert_eq!(times, [1_600_000, 1_570_000, 1_540_000]);
+        assert_eq!(times, [1_800_000, 1_770_000, 1_740_000]);
     }
 
     #[test]
     fn the_number_of_samples_is_limited() {
         let history = filled(100_000);
         let kept: Vec<_> = history.rings.iter().map(VecDeque::len).collect();
-        assert_eq!(kept, [13, 61, 49]);
+        assert_eq!(kept, [13, 31, 61, 49]);
     }
 
     #[test]
     fn a_single_sample_has_no_rate() {
         let history = filled(0);
         assert_eq!(history.rates(), None);
-        let details = history.details(1, Span { age_s: 60, incr_s: 5 }, 1_000_000);
+        let details = history.details(1, Span { age_s: 60, incr_s: 5 }, 1_200_000);
         assert_eq!((details.rate, details.avg_rate, details.samples.len()), (0.0, 0.0, 1));
     }
 
     #[test]
-    fn long_histories_include_the_last_minute_in_detail() {
-        let (history, now_ms) = (filled(3600), 1_000_000 + 3_600_000);
+    fn a_history_has_one_resolution() {
+        let (history, now_ms) = (filled(3600), 1_200_000 + 3_600_000);
         let ages = |span| {
             let samples = history.details(0, span, now_ms).samples;
             samples.iter().map(|sample| (now_ms - sample.timestamp) / 1000).collect::<Vec<_>>()
         };
-        let expected: Vec<_> = (0..60).step_by(5).chain((60..=600).step_by(60)).collect();
+        let expected: Vec<_> = (0..=600).step_by(20).collect();
         assert_eq!(ages(Span { age_s: 600, incr_s: 5 }), expected);
         assert_eq!(ages(Span { age_s: u64::MAX, incr_s: u64::MAX }), [0]);
     }

@@ -5,6 +5,7 @@
 //! message waits for statistics.
 //!
 //! - `episodes`: repeated unroutable publishes, and expensive habits of clients
+//! - `failures`: the record of what goes wrong for clients
 //! - `histories`: the metrics whose history is kept
 //! - `history`: history of metrics in several resolutions, for a limited number of objects
 //! - `model`: statistics as values that nodes exchange
@@ -14,6 +15,7 @@
 //! - `totals`: sums over several queues
 
 pub(crate) mod episodes;
+pub(crate) mod failures;
 mod histories;
 pub(crate) mod history;
 pub(crate) mod model;
@@ -24,6 +26,7 @@ mod totals;
 
 pub use warren_storage::log::SYNC_BUCKETS_US;
 
+pub use failures::{FailingClient, Failure, FailureEntry, FailureObject, FailureReason};
 pub use history::{HistoryOf, MetricDetails, Sample, Series, Span, Spans};
 pub use model::{
     ChannelStats, Churn, ClientStats, ConnectionDetails, ConnectionState, ConnectionStats, ConsumerDetails,

@@ -300,6 +300,12 @@ pub struct QueueHead {
 }
 
 impl QueueStats {
+    /// Returns the messages that wait for a consumer. Those of a stream count as ready, but stay after they were read.
+    #[must_use]
+    pub fn backlog(&self) -> u64 {
+        if self.features.as_ref().is_some_and(|it| it.stream.is_some()) { 0 } else { self.ready }
+    }
+
     /// Returns the number of all messages.
     #[must_use]
     pub fn messages(&self) -> u64 {
@@ -403,6 +409,8 @@ pub struct NodeStats {
     pub deaths: DeadLetterCounts,
     /// Publishes that were not stored, by the name of the reason.
     pub refused_publishes: BTreeMap<String, u64>,
+    /// Failures of clients, by the name of the reason.
+    pub client_failures: BTreeMap<String, u64>,
     /// Created and deleted objects.
     pub churn: Churn,
     /// Classic queues on this node.

@@ -18,6 +18,7 @@ use warren_storage::log::LogMetrics;
 use super::QueueTotals;
 use super::RecentKeys;
 use super::episodes::{ClientHabit, Episode, Habit, Habits, UNROUTABLE_MEMORY_MS};
+use super::failures::Failures;
 use super::histories::{HISTORIES_MAX, Histories};
 use super::history::{HistorySlots, ObjectHistory, Series, Spans};
 use super::model::{
@@ -303,6 +304,7 @@ pub(crate) struct Statistics {
     /// For each exchange: its counts, and the keys and the episode of its latest unroutable publishes.
     exchanges: ConcurrentMap<ExchangeKey, (ExchangeCounts, RecentKeys, Episode)>,
     habits: Mutex<Habits>,
+    failures: Mutex<Failures>,
     vhosts: ConcurrentMap<Box<str>, VhostCounts>,
     messages: AtomicCounts<{ MessageCounts::COUNT }>,
     /// Publishes with confirms, routed publishes, the four fields of [`Traffic`], and the sum of message
@@ -339,6 +341,7 @@ impl Statistics {
         self.exchanges.clear();
         self.vhosts.clear();
         *lock(&self.habits) = Habits::default();
+        *self.failures() = Failures::default();
         self.messages.clear();
         self.other_counts.clear();
         self.sizes.clear();
@@ -526,6 +529,10 @@ impl Statistics {
     /// Returns the counts of queues that were deleted or moved to another node, by type.
     pub(crate) fn deleted_queue_counts(&self) -> [(MessageCounts, MessageFlow); QueueType::ALL.len()] {
         *lock(&self.deleted_queues)
+    }
+
+    pub(crate) fn failures(&self) -> MutexGuard<'_, Failures> {
+        lock(&self.failures)
     }
 
     pub(crate) fn histories(&self) -> MutexGuard<'_, Histories> {

@@ -11,6 +11,8 @@ use super::QueueStats;
 pub struct QueueTotals {
     pub queues: u64,
     pub ready: u64,
+    /// The part of `ready` that streams keep.
+    pub in_streams: u64,
     /// Requeued messages in a retry delay.
     pub delayed: u64,
     pub unacked: u64,
@@ -49,6 +51,7 @@ impl QueueTotals {
     pub fn add(&mut self, queue: &QueueStats) {
         self.queues += 1;
         self.ready += queue.ready;
+        self.in_streams += queue.ready - queue.backlog();
         self.delayed += queue.delayed;
         self.unacked += queue.unacked;
         self.bytes += queue.bytes;
@@ -69,6 +72,7 @@ impl QueueTotals {
     pub fn merge(&mut self, other: &Self) {
         self.queues += other.queues;
         self.ready += other.ready;
+        self.in_streams += other.in_streams;
         self.delayed += other.delayed;
         self.unacked += other.unacked;
         self.bytes += other.bytes;

@@ -26,6 +26,7 @@ use super::timeouts::{ack_timed_out, ack_timeout_ms, queue_ack_timeout_ms};
 use crate::base::connections::replies::REPLY_TO;
 use crate::base::errors::stopped_error;
 use crate::base::requests::{ConsumeError, QueueRequest, QueueResponse};
+use crate::base::statistics::{Failure, FailureReason};
 
 /// With smaller windows, credit messages would cost more than the saved memory is worth.
 const WINDOW_BYTES_MIN: usize = 16 * 1024;
@@ -234,6 +235,12 @@ impl Session {
 
     /// Removes a consumer that the client has not cancelled (RabbitMQ: Consumer Cancel Notification).
     pub(super) fn on_consumer_cancelled(&mut self, id: ConsumerId) {
+        if let Some(queue) =
+            self.context.shared.statistics.consumers.get(&id).map(|it| it.queue.name.to_string())
+        {
+            let text = format!("queue '{queue}' was deleted, or cannot be reached");
+            self.record_failure(Failure::new(FailureReason::ConsumerCancelled, text).of_queue(Some(&queue)));
+        }
         if let Some((number, consumer)) = self.consumers.remove(&mut self.context, id)
             && self.connection.has_capability("consumer_cancel_notify")
         {
@@ -272,6 +279,8 @@ impl Session {
     /// does not support cancel notifications, the channel is closed. So it is for a classic queue, as in RabbitMQ:
     /// many workers ignore a cancellation, and would stay alive without a consumer.
     async fn time_out_consumer(&mut self, number: u16, source: DeliverySource, timeout_ms: u64) {
+        let text = format!("a message was not acknowledged within the consumer timeout of {timeout_ms} ms");
+        self.record_for_queue(Some(source.target.id), Failure::new(FailureReason::AckTimeout, text));
         let consumer =
             self.context.channels.get(number).and_then(|channel| channel.consumers.get(source.consumer));
         let tag = consumer.map(|consumer| consumer.tag.clone());
@@ -286,7 +295,7 @@ impl Session {
         let Some(tag) = tag.filter(|_| may_cancel) else {
             // The error would count all deliveries of the channel as failed, also those of its other consumers.
             self.release_channel(number, Settlement::TimeOut).await;
-            return self.close_with_error(number, &ack_timed_out(number, timeout_ms), (0, 0)).await;
+            return self.close_after_failure(number, &ack_timed_out(number, timeout_ms), (0, 0)).await;
         };
         let (consumer, target) = (source.consumer, source.target);
         tracing::warn!(

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use warren_core::broker::channel::Channel;
 use warren_core::broker::channel::consumers::ChannelConsumer;
 use warren_core::broker::counts::{ExchangeCounts, MessageCounts};
+use warren_core::broker::delay;
 use warren_core::broker::queue::{ConsumerId, ConsumerSpec};
 use warren_core::broker::topology::{QueueEntry, consumer_bytes};
 use warren_core::protocol::connection::Connection;
@@ -13,9 +14,10 @@ use warren_core::protocol::inbound::Publish;
 use super::context::Context;
 use super::events;
 use crate::base::statistics::episodes::Habit;
+use crate::base::statistics::model::client_name;
 use crate::base::statistics::{
     ChannelStats, ClientCounts, ConnectionActivity, ConnectionRecord, ConnectionState, ConnectionStats,
-    ConsumerRecord, HeldDeliveries, RecentKeys,
+    ConsumerRecord, Failure, FailureObject, FailureReason, HeldDeliveries, RecentKeys,
 };
 
 /// How often counters are reported.
@@ -43,6 +45,8 @@ pub(super) struct SessionCounters {
     /// Publishes in earlier reports, and all publishes before the last declaration of a queue.
     reported_publishes: u64,
     publishes_at_declaration: u64,
+    /// Whether an ignored delay was recorded since the last report.
+    has_ignored_delay: bool,
 }
 
 impl SessionCounters {
@@ -232,6 +236,22 @@ impl Context {
         });
     }
 
+    /// Records a publish that asks for a delay and gets none. Only one for each report is recorded, because the messages are
+    /// stored, and must not queue up at the lock of the record.
+    #[cold]
+    pub(super) fn note_undelayed(&mut self, exchange: &[u8], headers: &[u8]) {
+        if self.counters.has_ignored_delay || delay::delay_ms(headers).is_none() {
+            return;
+        }
+        self.counters.has_ignored_delay = true;
+        let exchange = String::from_utf8_lossy(exchange).into_owned();
+        let text = format!("exchange '{exchange}' ignores the header x-delay, and routes messages at once");
+        let object = Some(FailureObject::Exchange(exchange));
+        let name = self.counters.record.as_ref().and_then(|record| client_name(&record.client_properties));
+        let failure = Failure { object, ..Failure::new(FailureReason::DelayIgnored, text) };
+        self.shared.record_failure(self.failing_client(name), failure, 1);
+    }
+
     pub(super) fn count_messages(&mut self, number: u16, change: impl Fn(&mut MessageCounts)) {
         let Self { channels, counters, .. } = self;
         if let Some(channel) = channels.get_mut(number) {
@@ -243,6 +263,7 @@ impl Context {
     /// Reports the counters to the node. Returns whether the positions of exchanges have become invalid.
     pub(super) fn report_counters(&mut self, state: ConnectionState) -> bool {
         self.counters.next_report_ms = self.now_ms + REPORT_INTERVAL_MS;
+        self.counters.has_ignored_delay = false;
         let statistics = &self.shared.statistics;
         let counts = std::mem::take(&mut self.counters.counts);
         statistics.add_client_counts(&counts);

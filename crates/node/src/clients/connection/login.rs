@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use amq_protocol::protocol::{AMQPClass, channel};
+use warren_core::broker::ids::Home;
 use warren_core::broker::topology::{UserLimits, VhostLimits};
 use warren_core::protocol::error::AmqpError;
 use warren_core::protocol::inbound::Input;
@@ -11,6 +12,7 @@ use warren_core::protocol::reply_code::ReplyCode;
 use super::context::Context;
 use super::session::Session;
 use crate::base::connections::registry::user_deleted_error;
+use crate::base::connections::service::OutOfService;
 use crate::clients::auth;
 use crate::clients::auth::{
     LoginError, LoginProtocol, Place, VhostAccess, shorten_user_name, vhost_access_refused,
@@ -48,6 +50,7 @@ impl Session {
             }
             Err(LoginError(reason)) => {
                 let user = shorten_user_name(&user);
+                self.record_refused_login(user, &reason);
                 if self.should_log_refusal(user, &reason) {
                     tracing::warn!(peer = %self.context.endpoint.peer, user, mechanism, reason, "login refused");
                 }
@@ -91,6 +94,7 @@ impl Session {
 
     async fn reject_secret(&mut self, reason: &str) {
         tracing::warn!(peer = %self.context.endpoint.peer, user = self.context.access.user(), reason, "new secret refused");
+        self.record_refused_login(self.context.access.user(), reason);
         let text = "New secret was refused by one of the backends";
         self.close_connection(&AmqpError::connection(ReplyCode::NotAllowed, text), (10, 70)).await;
     }
@@ -157,6 +161,10 @@ impl Session {
                     tracing::warn!(%peer, user, vhost, reason, "connection refused");
                 }
                 self.context.shared.connections.registry.unregister(self.context.link.id);
+                self.record_refused_connection(
+                    self.connection_limits(&vhost).is_ok().then_some(vhost),
+                    &error,
+                );
                 self.close_connection(&error, (10, 40)).await;
             }
         }
@@ -164,11 +172,30 @@ impl Session {
 
     fn enter_vhost(&self, vhost: &str) -> Result<(), AmqpError> {
         let Context { shared, link, access, .. } = &self.context;
+        // The AMQP ports are closed, but that for WebSockets is not.
+        if shared.connections.drain.is_on() && !self.context.endpoint.is_shovel {
+            return Err(OutOfService::Drained.error());
+        }
         let (vhost_limits, user_limits) = self.connection_limits(vhost)?;
         shared.connections.registry.register(link, vhost, vhost_limits, access.user(), user_limits)?;
         // A vhost or user is deleted before its connections are looked up. This second check finds a deletion
         // that missed this connection.
         self.connection_limits(vhost).map(drop)
+    }
+
+    /// Whether the client is better off on another node. A node that is cut off still serves the consumers of its own durable
+    /// queues, which no other node could. The majority deletes its temporary ones.
+    pub(super) fn must_leave(&self, reason: OutOfService) -> bool {
+        let Context { shared, channels, endpoint, .. } = &self.context;
+        let (topology, here) = (shared.topology(), Home::Node(shared.own_node()));
+        let consumers = channels.iter().flat_map(|(_, channel)| channel.consumers.iter());
+        let mut queues = consumers.filter_map(|consumer| topology.queue_by_id(consumer.target.id)).peekable();
+        let is_served = reason == OutOfService::Isolated
+            && !self.block.is_affected()
+            && !self.publisher.has_unverified()
+            && queues.peek().is_some()
+            && queues.all(|queue| queue.home == here && queue.durable && queue.exclusive.is_none());
+        self.connection.is_running() && !endpoint.is_shovel && !is_served
     }
 
     fn connection_limits(&self, vhost: &str) -> Result<(VhostLimits, UserLimits), AmqpError> {

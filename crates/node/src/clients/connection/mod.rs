@@ -22,6 +22,7 @@
 //! - `timeouts`: delivery acknowledgement timeout
 //! - `direct_reply`: direct reply-to
 //! - `counters`, `events`: statistics and events of connections, channels and consumers
+//! - `failures`: adds errors and lost connections to the record of the node
 //! - `retry`: requests that meet a passing state of the cluster
 //! - `release`: cleanup when a channel or connection ends
 //!
@@ -37,6 +38,7 @@ mod declare;
 mod deliver;
 mod direct_reply;
 mod events;
+mod failures;
 pub(crate) mod internal_publisher;
 mod login;
 mod output;

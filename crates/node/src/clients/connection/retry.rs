@@ -1,13 +1,16 @@
 //! Repeats or delays requests while a passing state of the cluster would make them fail. `base/patience.rs` lists these
 //! states. The connection handles nothing else in the meantime, as when a queue waits for a leader.
 
+use std::time::Duration;
+
 use amq_protocol::protocol::{AMQPClass, basic, queue};
+use tokio::time::{Instant, timeout_at};
 use warren_core::protocol::error::AmqpError;
 use warren_core::protocol::inbound::Input;
 use warren_core::protocol::reply_code::ReplyCode;
 
 use super::session::Session;
-use crate::base::patience::{OUTDATED, Patience};
+use crate::base::patience::{OUTDATED, PATIENCE_MS, Patience};
 use crate::clients::auth::ObjectKind;
 
 impl Session {
@@ -24,7 +27,7 @@ impl Session {
 
     /// Executes a method until it has a result that will last.
     pub(super) async fn repeat_method(&mut self, number: u16, method: &AMQPClass) -> Result<(), AmqpError> {
-        let mut patience = Patience::default();
+        let (mut patience, began) = (Patience::default(), Instant::now());
         loop {
             // Read first: the node may catch up just after the attempt has missed a declaration.
             let was_up_to_date = self.context.shared.is_up_to_date(self.context.now_ms);
@@ -38,6 +41,12 @@ impl Session {
                 }
                 (ReplyCode::ResourceLocked, Some(name)) => {
                     shared.check_owner(vhost, name).await.err().unwrap_or(error)
+                }
+                // Long after the loss of the majority, requests fail at once. If all nodes are in that state, clients
+                // would connect again and again as fast as they can.
+                (ReplyCode::InternalError, _) if !error.is_temporary && !was_up_to_date => {
+                    let _ = timeout_at(began + Duration::from_millis(PATIENCE_MS), shared.up_to_date()).await;
+                    error
                 }
                 _ => error,
             };

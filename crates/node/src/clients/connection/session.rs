@@ -23,8 +23,8 @@ use super::timeouts::AckTimeouts;
 use crate::base::connections::slots::ConnectionSlot;
 use crate::base::inputs::ClientInput;
 use crate::base::refused_publishes::RefusalReason;
-use crate::base::statistics::ConnectionState;
 use crate::base::statistics::model::client_name;
+use crate::base::statistics::{ConnectionState, Failure, FailureReason};
 use crate::clients::Clients;
 use crate::clients::client_endpoint::ClientEndpoint;
 
@@ -154,11 +154,15 @@ impl Session {
             self.connection.on_bytes_received(self.context.steady_ms);
         }
         let was_running = self.connection.is_running();
+        let was_connecting = !self.was_open && self.connection.failure().is_none();
         if self.connection.next_timeout().is_some_and(|at_ms| at_ms <= self.context.steady_ms)
             && let Some(Event::Closed(reason)) =
                 self.connection.handle_timeout(self.context.steady_ms, &mut self.context.output.frames)
         {
-            self.end_unresponsive(reason, was_running);
+            if was_connecting {
+                self.record_violation(&reason);
+            }
+            self.end_unresponsive(FailureReason::MissedHeartbeats, reason, was_running);
         }
     }
 
@@ -176,8 +180,9 @@ impl Session {
     }
 
     /// Ends the connection of a client that will not read the remaining output either.
-    pub(super) fn end_unresponsive(&mut self, reason: String, was_running: bool) {
+    fn end_unresponsive(&mut self, kind: FailureReason, reason: String, was_running: bool) {
         if was_running {
+            self.record_disconnection(Failure::new(kind, &reason));
             tracing::info!(
                 connection = self.context.link.id,
                 peer = %self.context.endpoint.peer,
@@ -195,6 +200,11 @@ impl Session {
             || self.context.output.is_stuck()
             || self.block.must_drop_input(&self.context.shared.resources)
         {
+            if self.connection.is_running() && self.close_reason.is_none() && !self.context.endpoint.is_shovel
+            {
+                let text = "the socket was closed without connection.close";
+                self.record_disconnection(Failure::new(FailureReason::ConnectionLost, text));
+            }
             return Some("the peer closed the socket".to_owned());
         }
         let closed = self.connection.is_closed().then(|| "closed".to_owned());
@@ -212,18 +222,26 @@ impl Session {
         }
         let (was_running, length_before) =
             (self.connection.is_running(), self.context.output.frames.buf.len());
+        let had_failed = self.connection.failure().is_some();
+        if let Input::Preamble(header) = &input {
+            self.check_protocol(header);
+        }
         if let Err(error) = self.check_channel_limit(&input) {
+            self.record_failure(Failure::new(FailureReason::LimitReached, error.to_string()));
             self.close_connection(&error, (0, 0)).await;
         } else if let Some(event) =
             self.connection.handle(input, &mut self.context.output.frames, self.context.steady_ms)
         {
             frame_max = matches!(event, Event::Tuned).then(|| self.connection.tuning().frame_max);
             self.on_event(event).await;
-        } else if was_running && !self.connection.is_running() {
-            // The protocol machine has written `connection.close`. Move it behind the last deliveries.
-            let close = self.context.output.frames.buf.split_off(length_before);
-            self.stop_deliveries().await;
-            self.context.output.frames.buf.extend(close);
+        } else if let Some(text) = self.connection.failure().filter(|_| !had_failed) {
+            self.record_violation(text);
+            if was_running {
+                // The protocol machine has written `connection.close`. Move it behind the last deliveries.
+                let close = self.context.output.frames.buf.split_off(length_before);
+                self.stop_deliveries().await;
+                self.context.output.frames.buf.extend(close);
+            }
         }
         self.release_if_failed().await;
         self.refresh_time();
@@ -365,6 +383,12 @@ impl Session {
 
     /// Closes a channel or the connection because a request has failed.
     pub(super) async fn close_with_error(&mut self, number: u16, error: &AmqpError, cause: MethodId) {
+        self.record_error(error, cause);
+        self.close_after_failure(number, error, cause).await;
+    }
+
+    /// Like [`Self::close_with_error`], for a failure that is recorded already.
+    pub(super) async fn close_after_failure(&mut self, number: u16, error: &AmqpError, cause: MethodId) {
         tracing::info!(
             connection = self.context.link.id,
             peer = %self.context.endpoint.peer,
@@ -400,6 +424,7 @@ impl Session {
     }
 
     pub(super) async fn close_for_inbound_error(&mut self, error: &InboundError) {
+        self.record_inbound_error(error);
         tracing::info!(
             connection = self.context.link.id,
             peer = %self.context.endpoint.peer,
@@ -431,6 +456,7 @@ impl Session {
     pub(super) async fn force_close(&mut self, error: &AmqpError) {
         let Context { link, endpoint, .. } = &self.context;
         tracing::info!(connection = link.id, peer = %endpoint.peer, %error, "connection closed by the broker");
+        self.record_error(error, (0, 0));
         self.close_connection(error, (0, 0)).await;
         self.release(Settlement::Withdraw).await;
     }
@@ -490,12 +516,15 @@ impl Session {
                     self.block.block_for_missing_majority(&mut self.context, &self.connection);
                 }
                 ClientInput::Close(error) => self.forced_close = Some(error),
+                ClientInput::Dismiss(reason) if self.must_leave(reason) => {
+                    self.forced_close = Some(Box::new(reason.error()));
+                }
                 ClientInput::NextDue(reply) => {
                     // The time may have advanced since this turn began.
                     self.context.read_clock();
                     self.ack_timeouts.add_request(reply, self.context.now_ms);
                 }
-                ClientInput::StreamPosition(..) => {}
+                ClientInput::StreamPosition(..) | ClientInput::Dismiss(_) => {}
                 // These only cause an upkeep, which checks the state itself.
                 ClientInput::QueueMigrated(_)
                 | ClientInput::MetadataSynced
@@ -528,7 +557,7 @@ impl Session {
         if let Some(reason) = self.context.output.check_send_timeout(is_excused, self.context.steady_ms)
             && self.close_reason.is_none()
         {
-            self.end_unresponsive(reason, self.connection.is_running());
+            self.end_unresponsive(FailureReason::NotReading, reason, self.connection.is_running());
         }
         if self.has_reply_consumer {
             self.context.link.mailbox.set_paused(self.context.output.is_full_of_replies());

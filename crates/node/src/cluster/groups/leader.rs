@@ -18,6 +18,7 @@ use super::replica::QueueEntries;
 use super::row::GroupRow;
 use super::{entry, invariants};
 use crate::base::containment::{StoppedParts, planted_panic};
+use crate::base::hold::HoldInput;
 use crate::base::inputs::ShardInput;
 use crate::base::mailbox::Mailbox;
 use crate::base::requests::{
@@ -25,7 +26,6 @@ use crate::base::requests::{
 };
 use crate::cluster::queue_requests::{QueueHome, RequestBatch};
 use crate::cluster::queue_server::remote_sessions::{NodeResponses, RemoteSessions};
-use crate::queues::restore::SKIPPED_OFFSETS;
 use crate::queues::shard::{Shard, ShardStart, record, take_up_to};
 
 /// Records of this size are worth an entry of their own, so that a distant or slow member does not limit the rate.
@@ -139,15 +139,14 @@ impl Leader {
     pub(super) fn skip_offsets(&mut self, queues: &QueueEntries, stopped: &StoppedParts, now_ms: u64) {
         let mut is_complete = true;
         for stream in queues.values().filter(|queue| queue.settings.is_stream()) {
-            self.shard
-                .handle(ShardInput::Command(stream.id, QueueCommand::SkipOffsets(SKIPPED_OFFSETS)), now_ms);
+            self.shard.handle(ShardInput::Command(stream.id, QueueCommand::SkipOffsets), now_ms);
             if stopped.queue(stream.id).is_some() {
                 is_complete = false;
             } else {
                 tracing::warn!(
                     vhost = &*stream.vhost,
                     queue = &*stream.name,
-                    "the stream skips 10^12 offsets, because its newest messages may be lost"
+                    "the stream skips offsets, because its newest messages may be lost"
                 );
             }
         }
@@ -294,7 +293,8 @@ impl Leader {
             inputs.extend(input.map(adapt_input));
         };
         released.into_iter().for_each(&mut hand_over);
-        sessions.take_requests(metadata_index, &mut hand_over);
+        // During the hold of a backup, all requests wait as if they needed declarations that have not arrived.
+        sessions.take_requests(if shard.holds_requests() { 0 } else { metadata_index }, &mut hand_over);
         if !self.has_had_lease {
             return;
         }
@@ -453,6 +453,14 @@ impl Leader {
                     self.pending_operator_replies.push_back((index, OperatorReply { reply_to, response }));
                 }
             }
+            ShardInput::Hold(input) => match *input {
+                HoldInput::Image(request) => self.shard.send_image(request, Some(self.term)),
+                HoldInput::Confirm(term, reply_to) if term == self.term => {
+                    let reply = OperatorReply { reply_to, response: QueueResponse::Done };
+                    self.pending_operator_replies.push_back((self.shard.log().last_index(), reply));
+                }
+                HoldInput::Confirm(..) | HoldInput::Resume => {}
+            },
             input => self.shard.handle(input, now_ms),
         }
     }

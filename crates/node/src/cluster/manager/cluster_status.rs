@@ -19,6 +19,9 @@ pub struct ClusterStatus {
     pub reporting_node: NodeId,
     /// Expected number of replicas per group, given the nodes and their zones. Queues may ask for more.
     pub replicas: u16,
+    /// Replicas have yet to move, for instance to a new node.
+    #[serde(default)]
+    pub is_moving_replicas: bool,
     pub nodes: Vec<NodeStatus>,
     /// Group 0 is the metadata group; the others hold replicated queues.
     pub groups: Vec<GroupOverview>,

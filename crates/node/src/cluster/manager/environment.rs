@@ -66,6 +66,8 @@ pub(crate) trait Environment: Send + Sync + 'static {
     /// Makes this node the only member of a group. Returns whether it has the group's data; `None` if the
     /// group does not respond.
     fn continue_alone(&self, group: GroupId) -> impl Future<Output = Option<bool>> + Send;
+    /// Stops or resumes serving clients.
+    fn drain_clients(&self, is_on: bool) -> impl Future<Output = ()> + Send;
     /// Transfers leadership of a group that this node leads.
     fn transfer(&self, group: GroupId, to: NodeId);
     /// Sends a request to another node over its link.

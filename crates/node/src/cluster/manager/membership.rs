@@ -257,7 +257,7 @@ impl<E: Environment> MemberChanges<E> {
             Ok(_) => {
                 tracing::info!(node, "node left the cluster");
                 if let Err(problem) = self.local.environment.ask(node, &AdminRequest::Removed).await {
-                    tracing::warn!(node, error = %problem, "cannot notify the removed node; stop it manually");
+                    tracing::debug!(node, error = %problem, "the removed node will find out by asking, or has stopped already");
                 }
             }
             Err(problem) => {

@@ -45,11 +45,17 @@ impl<E: Environment> LocalNode<E> {
                     sleep(self.environment.until_next(CHECK_INTERVAL)).await;
                 }
                 // Another node can answer before the leader's notice arrives. A requested departure is no failure.
-                MembershipStatus::Removed if self.is_leaving() => return self.finish_leaving().await,
+                MembershipStatus::Removed if self.has_asked_to_leave() => return self.finish_leaving().await,
                 MembershipStatus::Removed => return self.environment.removed_from_cluster(&self.own).await,
                 MembershipStatus::Outdated => return self.environment.found_outdated_data(&self.own).await,
             }
         }
+    }
+
+    /// For a removed node. Only one that was running can have applied its own removal, and `forget` refuses such a node.
+    fn has_asked_to_leave(&self) -> bool {
+        let has_been_listed = self.own.node < self.environment.next_node();
+        self.environment.members().get(&self.own.node).map_or(has_been_listed, |own| own.is_leaving)
     }
 
     /// Stops this node after its requested removal.

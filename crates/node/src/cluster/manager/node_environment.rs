@@ -166,9 +166,11 @@ impl Environment for NodeEnvironment {
 
     fn set_linked_nodes(&self, nodes: &KnownNodes) {
         let mut linked = lock(&self.linked_nodes);
+        let is_leaving = nodes.get(&self.cluster.own_node()).is_some_and(|own| own.is_leaving);
         for (node, known) in nodes {
             self.links.set_node(*node, &known.peer_address);
             self.links.note_run(*node, known.run);
+            self.links.set_parting(*node, is_leaving || known.is_leaving);
         }
         for removed in linked.iter().filter(|node| !nodes.contains_key(node)) {
             self.links.remove_node(*removed);
@@ -255,6 +257,10 @@ impl Environment for NodeEnvironment {
         let (reply, answer) = oneshot::channel();
         self.cluster.control(group, GroupControl::ContinueAlone(reply));
         timeout(LOCAL_TIMEOUT, answer).await.ok()?.ok()
+    }
+
+    async fn drain_clients(&self, is_on: bool) {
+        self.shared.connections.drain.set(is_on).await;
     }
 
     fn transfer(&self, group: GroupId, to: NodeId) {

@@ -129,7 +129,7 @@ impl<E: Environment> Manager<E> {
         !steps.is_empty() || view.groups.iter().any(is_catching_up)
     }
 
-    fn view(&self, reports: &Reports) -> ClusterView {
+    pub(super) fn view(&self, reports: &Reports) -> ClusterView {
         // Read before the members: otherwise a node that joins in between would appear to have been removed.
         let next_node = self.local.environment.next_node();
         let nodes = self.local.environment.members().into_iter().map(|(node, known)| {

@@ -9,6 +9,7 @@ use tokio::time::timeout;
 use warren_core::broker::ids::NodeId;
 use warren_machine::task;
 
+use super::planner::Planner;
 use super::{Environment, Manager};
 use crate::base::cluster::placement::{Capacity, staying};
 use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
@@ -142,6 +143,7 @@ impl<E: Environment> Manager<E> {
             cluster: self.local.own.cluster.clone(),
             reporting_node: self.local.own.node,
             replicas,
+            is_moving_replicas: Planner::new(self.options.plan).would_move_replicas(&self.view(&reports)),
             nodes: nodes.collect(),
             queues: if queues { self.local.environment.replicated_queues() } else { Vec::new() },
             groups,

@@ -187,13 +187,15 @@ impl<E: Environment> Manager<E> {
 
     async fn drain_self(self: &Arc<Self>, on: bool) -> AdminResponse {
         let name = &self.local.own.name;
+        self.local.environment.drain_clients(on).await;
         if !on {
             self.handover.end_drain();
-            return AdminResponse::Done(format!("{name} can lead groups again"));
+            return AdminResponse::Done(format!("{name} accepts clients and can lead groups again"));
         }
         match self.drain().await {
             0 => AdminResponse::Done(format!(
-                "{name} is drained: it leads no group until it restarts or `warren cluster drain --end`"
+                "{name} is drained: it leads no group and accepts no clients until it restarts or `warren cluster drain --end`. \
+                 Its connections are closed within 10 s"
             )),
             remaining => AdminResponse::Done(format!(
                 "{name} still leads {remaining} groups, because no other member is in sync, not drained, and \

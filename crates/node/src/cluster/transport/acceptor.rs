@@ -83,7 +83,7 @@ async fn serve(context: &LinkContext, stream: Stream, hello: &Hello, address: So
     let name = &hello.from.name;
     tracing::info!(node = peer.node, name, %address, version = hello.version, "link established");
     let reason = connection.run(context, &peer, stream).await;
-    tracing::warn!(node = peer.node, name, %reason, "link lost");
+    peer.log_lost_link(name, &reason);
 }
 
 fn log_refusal(last_refusal: &LastRefusal, address: SocketAddr, problem: &LinkError) {

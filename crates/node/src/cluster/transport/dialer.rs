@@ -77,7 +77,7 @@ async fn connect_once(context: &Arc<LinkContext>, peer: &Peer) -> Result<(), Lin
     if peer.up(&connection, other.run, attempt, &*context.incoming) {
         tracing::info!(node = peer.node, name = other.name, address, "link established");
         let reason = connection.run(context, peer, stream).await;
-        tracing::warn!(node = peer.node, name = other.name, %reason, "link lost");
+        peer.log_lost_link(&other.name, &reason);
     }
     Ok(())
 }

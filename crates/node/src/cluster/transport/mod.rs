@@ -202,6 +202,11 @@ impl PeerLinks {
         }
     }
 
+    /// Notes whether the end of the link to a node is planned.
+    pub(crate) fn set_parting(&self, node: NodeId, is_parting: bool) {
+        self.context.node(node).iter().for_each(|peer| peer.set_parting(is_parting));
+    }
+
     /// Removes a node and its link.
     pub(crate) fn remove_node(&self, node: NodeId) {
         let _one_at_a_time = lock(&self.changes);

@@ -1,6 +1,6 @@
 //! Link to one other node.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwapOption;
@@ -29,6 +29,8 @@ pub(super) struct Peer {
     dialer: Mutex<Option<AbortHandle>>,
     /// Highest run number of the node that this one knows.
     known_run: AtomicU64,
+    /// Whether one of the two nodes is leaving the cluster, so that the end of their link is planned.
+    is_parting: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -47,6 +49,18 @@ impl Peer {
 
     pub(super) fn note_run(&self, run: u64) {
         self.known_run.fetch_max(run, Ordering::AcqRel);
+    }
+
+    pub(super) fn set_parting(&self, is_parting: bool) {
+        self.is_parting.store(is_parting, Ordering::Relaxed);
+    }
+
+    pub(super) fn log_lost_link(&self, name: &str, reason: &std::io::Error) {
+        if self.is_parting.load(Ordering::Relaxed) {
+            tracing::info!(node = self.node, name, %reason, "link ended, because a node leaves the cluster");
+        } else {
+            tracing::warn!(node = self.node, name, %reason, "link lost");
+        }
     }
 
     pub(super) fn known_run(&self) -> u64 {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use warren_core::broker::arguments::Overflow;
 use warren_core::broker::batch::{self, Message};
+use warren_core::broker::dead_letter::death_count;
 use warren_core::broker::ids::{QueueId, TargetQueue};
 use warren_core::broker::queue::{DeathReason, QueueCommand};
 use warren_core::broker::topology::{QueueEntry, Topology};
@@ -18,10 +19,12 @@ use super::log::take_up_to;
 use super::pending_transfers::{PendingTransfer, PendingTransfers};
 use super::undeliverable::UndeliverableMessages;
 use super::{Shard, Slot};
+use crate::base::hold::Held;
 use crate::base::requests::{Leadership, PublishSource};
 use crate::base::resources::disk_budget;
 use crate::base::resources::disk_budget::copied_bytes;
 use crate::base::shared::Shared;
+use crate::base::statistics::{Failure, FailureReason};
 use crate::base::ticket::{Origin, Ticket};
 use crate::queues::transfer::{BATCH_BYTES, TransferBatch, TransferBatches};
 
@@ -214,6 +217,7 @@ impl Shard {
         self.transfers.blocked.retain(|id, (target, disk_bytes)| {
             let is_free = |slot: &Slot| {
                 !self.transfers.is_held
+                    && !self.shared.hold.holds(Held::Transfers)
                     && is_node_ready(&self.shared, *disk_bytes, now_ms)
                     && may_transfer(&self.shared, &slot.entry, *target)
             };
@@ -312,7 +316,10 @@ impl Shard {
         let bytes_for = |queues| copied_bytes(&self.shared, queues, record.len());
         let disk_bytes = (bytes_for(&targets) + bytes_for(transfer.delay_queues())).max(record.len() as u64);
         let blocked_by = || {
-            if self.transfers.is_held || !is_node_ready(&self.shared, disk_bytes, now_ms) {
+            if self.transfers.is_held
+                || self.shared.hold.holds(Held::Transfers)
+                || !is_node_ready(&self.shared, disk_bytes, now_ms)
+            {
                 return Some(source.target());
             }
             let mut all = targets.iter().chain(transfer.delay_queues()).copied();
@@ -398,6 +405,9 @@ impl Shard {
             }
         }
         self.shared.statistics.count_deaths(*reason, 1);
+        if matches!(reason, DeathReason::Rejected | DeathReason::DeliveryLimit) {
+            note_retries(&self.shared, source, record, *reason);
+        }
         self.transfers.targets = targets;
     }
 
@@ -526,4 +536,17 @@ fn is_node_ready(shared: &Shared, disk_bytes: u64, now_ms: u64) -> bool {
 fn may_transfer(shared: &Shared, source: &QueueEntry, target: TargetQueue) -> bool {
     shared.accepts_dead_letters(target)
         || source.settings.features().transactions.is_some() && !shared.has_dead_letter_backlog(target)
+}
+
+/// Records a message that keeps returning from its dead-letter exchange, and failing again.
+fn note_retries(shared: &Shared, source: &QueueEntry, record: &[u8], reason: DeathReason) {
+    /// Applications that count their attempts seldom allow more.
+    const ATTEMPTS_MAX: i64 = 10;
+    let before = batch::read(record).map_or(0, |(message, _)| death_count(&message, &source.name, reason));
+    if before >= ATTEMPTS_MAX {
+        let text =
+            format!("a message was rejected again after {before} rounds through the dead-letter exchange");
+        let failure = Failure::new(FailureReason::RejectedAgain, text).of_queue(Some(&source.name));
+        shared.record_failure_in(&source.vhost, failure, 1);
+    }
 }

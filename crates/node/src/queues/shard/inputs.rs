@@ -15,6 +15,7 @@ use warren_core::broker::topology::QueueEntry;
 
 use super::deletion::answer_for_closed_queue;
 use super::{Applied, Shard, Slot, exchange_dedup, queue_options, statistics, undeliverable};
+use crate::base::hold::HoldInput;
 use crate::base::inputs::{ClientLink, ShardInput};
 use crate::base::refused_publishes::RefusalReason;
 use crate::base::requests::{
@@ -117,6 +118,11 @@ impl Shard {
             ShardInput::NextDue(reply) => self.requesters.next_due = Some(reply),
             // The earlier inputs have been handled.
             ShardInput::AwaitPublishes(..) => {}
+            ShardInput::Hold(input) => {
+                if let HoldInput::Image(request) = *input {
+                    self.requesters.image = Some(request);
+                }
+            }
             ShardInput::Stop(reply) => self.requesters.stop = Some(reply),
         }
     }

@@ -24,7 +24,7 @@
 //! - `statistics`: queue statistics; `awaited_counts`: requests that wait for a state of their queue
 //! - `deletion`: queues that agree to their deletion
 //! - `stopped`: queues that have stopped after a panic
-//! - `memory`: spilling to the cold store, and checkpoints
+//! - `memory`: spilling to the cold store, and checkpoints; `images`: backups
 //! - `record`: format of queue records in the log
 //! - `log`: records, and what waits until they are durable
 
@@ -37,6 +37,7 @@ mod effects;
 mod exchange_dedup;
 mod half_messages;
 mod history_replay;
+mod images;
 mod inputs;
 mod log;
 mod memory;
@@ -72,6 +73,7 @@ pub(crate) use self::transfer_routing::route;
 use super::cold::ColdLink;
 use super::spill::TrackedQueue;
 use crate::base::containment::{contain, planted_panic};
+use crate::base::hold::ImageRequest;
 use crate::base::inputs::{ClientLink, DueReply, ShardInput};
 use crate::base::mailbox::Mailbox;
 use crate::base::requests::ReplyTo;
@@ -161,6 +163,7 @@ struct Requesters {
     /// The oldest first.
     counts: Vec<awaited_counts::AwaitedCounts>,
     next_due: Option<DueReply>,
+    image: Option<ImageRequest>,
     stop: Option<oneshot::Sender<()>>,
 }
 
@@ -258,6 +261,9 @@ impl Shard {
             }
             if self.requesters.next_due.is_some() {
                 self.answer_next_due(now_ms);
+            }
+            if let Some(request) = self.requesters.image.take() {
+                self.pause_for_image(request).await;
             }
         }
         let lost = self.slots.values().filter(|slot| slot.takes_commands() && !slot.entry.survives_restart());

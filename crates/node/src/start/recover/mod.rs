@@ -2,6 +2,7 @@
 
 mod gaps;
 mod groups;
+pub(super) mod offsets;
 mod progress;
 mod salvage;
 
@@ -15,7 +16,9 @@ use warren_core::broker::queue::{MemoryPressure, Queue, SPILL_BYTES_MIN};
 use warren_core::broker::topology::{Change, QueueEntry, Row, Topology};
 use warren_replication::PersistentStateBuilder;
 use warren_storage::log::{LogReader, LostRecords};
-use warren_storage::{ColdBatch, ColdStore, DirectoryLock, Entry, Log, LogOptions, LogWriter, StorageError};
+use warren_storage::{
+    ColdBatch, ColdStore, DirectoryLock, Entry, Log, LogOptions, LogWriter, StorageError, SyncPolicy,
+};
 
 use crate::base::containment::contain;
 use crate::base::shared::{METADATA_SHARD, TRANSACTIONS_SHARD};
@@ -72,7 +75,37 @@ pub(crate) fn recover(
     replay.begin_salvage(salvage);
     replay.gaps = Gaps::new(layout.groups);
     let log = Log::recover_beside(mark, &dir.log_dir(), &options, &mut replay, is_salvage)?;
-    replay.finish(log, layout)
+    let mut state = replay.finish(log, layout)?;
+    if !config.node.is_temporary {
+        if !offsets::are_known(dir.path()) {
+            skip_offsets(&mut state, cold, now_ms)?;
+        }
+        match config.storage.sync {
+            SyncPolicy::Always => offsets::set_known(dir.path())?,
+            _ => offsets::set_unknown(dir.path())?,
+        }
+    }
+    Ok(state)
+}
+
+fn skip_offsets(state: &mut RecoveredState, cold: &ColdStore, now_ms: u64) -> Result<(), StorageError> {
+    // The other nodes may have started from copies too. Replicated streams skip when this node leads them.
+    state.groups.values_mut().filter(|it| !it.stored.is_empty()).for_each(|it| it.stored.suspect_loss());
+    let mut batch = ColdBatch::new();
+    for (entry, queue) in state.queues.iter_mut().filter(|(entry, _)| matches!(entry.home, Home::Node(_))) {
+        if state.broken_queues.iter().all(|(broken, _)| broken.id != entry.id)
+            && let Some(next) = queue.skip_offsets(now_ms)
+        {
+            tracing::info!(
+                vhost = &*entry.vhost,
+                stream = &*entry.name,
+                next,
+                "skipping offsets, because this directory is a copy, or the node has crashed with a relaxed storage.sync"
+            );
+            store_queue(&mut batch, entry.id.0, queue, now_ms);
+        }
+    }
+    if batch.is_empty() { Ok(()) } else { cold.write(batch).and_then(|()| cold.flush()) }
 }
 
 /// A queue during recovery, when its declaration may not be known yet.
@@ -424,7 +457,7 @@ impl<'a> Replay<'a> {
             }
             // The offsets of a replicated stream are those of its group.
             if let Some(salvage) = self.salvage.as_mut().filter(|_| matches!(entry.home, Home::Node(_)))
-                && salvage.protect_offsets(&entry, &mut queue_state.queue)
+                && salvage.protect_offsets(&entry, &mut queue_state.queue, self.now_ms)
             {
                 store_queue(&mut self.batch, id, &mut queue_state.queue, self.now_ms);
             }

@@ -25,7 +25,6 @@ use warren_storage::{Entry, StorageError};
 
 use crate::base::shared::{METADATA_SHARD, TRANSACTIONS_SHARD};
 use crate::queues::replay::batches_of_entry;
-use crate::queues::restore::SKIPPED_OFFSETS;
 use crate::queues::shard::record;
 
 /// A larger gap in the numbers of a queue is the jump of a restart, not a number of lost messages.
@@ -385,12 +384,12 @@ impl Salvage {
     ///
     /// A shard logs the messages of a stream in the order of their offsets, so an intact one after all damage has a
     /// higher offset than the lost ones. Transactions are logged by another task, and can overtake or be overtaken.
-    pub(super) fn protect_offsets(&mut self, entry: &QueueEntry, queue: &mut Queue) -> bool {
+    pub(super) fn protect_offsets(&mut self, entry: &QueueEntry, queue: &mut Queue, now_ms: u64) -> bool {
         let holes_before = self.queues.get(&entry.id.0).map_or(0, |trace| trace.holes_before_enqueue);
         if holes_before == self.holes && !self.may_lack_transaction {
             return false;
         }
-        let Some(next) = queue.skip_offsets(SKIPPED_OFFSETS) else { return false };
+        let Some(next) = queue.skip_offsets(now_ms) else { return false };
         let (vhost, queue) = (entry.vhost.to_string(), entry.name.to_string());
         self.report.losses.push(Loss::Offsets { vhost, queue, next });
         true

@@ -144,6 +144,7 @@ impl Queue {
     /// undeliverable message.
     fn remove_delivery(&mut self, seq: u64, reason: DeathReason, effects: &mut Vec<Effect>) {
         self.log_rejection(seq);
+        self.counters.failed += 1;
         self.states.withhold_delivery(seq);
         self.dead_letters.send(&self.states, seq, reason, effects);
     }

@@ -124,13 +124,6 @@ impl BrowsedMessage {
     }
 }
 
-/// Returns the lowest number from `from` on for which [`is_before_ends`] is true. It may be in a later lane.
-#[must_use]
-pub fn first_before_ends(from: u64, ends: &[u64]) -> Option<u64> {
-    let first_in_lane = |end: &u64| Some(from.max(start_of_lane(*end))).filter(|seq| seq < end);
-    ends.iter().filter_map(first_in_lane).min()
-}
-
 /// Whether a message existed when the queue returned these [`BrowsePage::ends`].
 #[must_use]
 pub fn is_before_ends(seq: u64, ends: &[u64]) -> bool {

@@ -13,11 +13,14 @@ pub(in crate::broker::queue) struct Counters {
     /// Time of the last activity, Unix milliseconds.
     pub(in crate::broker::queue) active_ms: u64,
     pub(in crate::broker::queue) most_requeued: Option<MostRequeued>,
+    /// Deliveries that were rejected into a dead-letter exchange, or have exceeded the delivery limit.
+    pub(in crate::broker::queue) failed: u64,
     /// Start of the measuring window, and the time in it during which a consumer could receive messages.
     window_start_ms: u64,
     ready_ms: u64,
-    /// Set while a consumer can receive messages.
-    ready_since_ms: Option<u64>,
+    /// Whether a consumer can receive messages, and since when that is so.
+    is_ready: bool,
+    changed_ms: u64,
     /// Consumer capacity in the previous window.
     previous_capacity: f32,
 }
@@ -27,19 +30,18 @@ impl Counters {
     #[inline]
     pub(in crate::broker::queue) fn record(&mut self, is_ready: bool, now_ms: u64) {
         self.active_ms = now_ms;
-        if is_ready != self.ready_since_ms.is_some() {
+        if is_ready != self.is_ready {
             self.ready_ms = self.ready_ms_at(now_ms);
-            self.ready_since_ms = is_ready.then_some(now_ms);
+            (self.is_ready, self.changed_ms) = (is_ready, now_ms);
         }
         if now_ms >= self.window_start_ms + WINDOW_MS {
             self.previous_capacity = self.capacity_at(now_ms);
             (self.window_start_ms, self.ready_ms) = (now_ms, 0);
-            self.ready_since_ms = self.ready_since_ms.map(|_| now_ms);
         }
     }
 
     fn ready_ms_at(&self, now_ms: u64) -> u64 {
-        let since_ms = self.ready_since_ms.map_or(now_ms, |since_ms| since_ms.max(self.window_start_ms));
+        let since_ms = if self.is_ready { self.changed_ms.max(self.window_start_ms) } else { now_ms };
         self.ready_ms + now_ms.saturating_sub(since_ms)
     }
 

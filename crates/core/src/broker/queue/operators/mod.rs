@@ -1,10 +1,11 @@
 //! Requests and views for operators.
 //!
 //! - `operations`: their requests; `poison`: lets them take a message that consumers return again and again
-//! - `browse`, `counters`, `sizes`: the content of the queue; `obstacles`: why it does not drain
+//! - `browse`, `counters`, `image`, `sizes`: the content of the queue; `obstacles`: why it does not drain
 
 pub(super) mod browse;
 pub(super) mod counters;
+pub(super) mod image;
 pub(super) mod obstacles;
 pub(super) mod operations;
 pub(super) mod poison;

@@ -16,6 +16,9 @@ pub struct Obstacles {
     /// `None` if the queue can deliver, or is empty and not being migrated.
     pub waiting_for: Option<WaitReason>,
     pub slowest_consumer: Option<SlowestConsumer>,
+    /// The consumer that has a backlog to itself, while the others have at most one message each.
+    #[serde(skip)]
+    pub sole_holder: Option<ConsumerId>,
     pub most_requeued: Option<MostRequeued>,
     /// In a stream: the consumer or stored offset that retention will overtake first.
     pub last_reader: Option<LastReader>,
@@ -104,6 +107,8 @@ pub struct SlowestConsumer {
     /// The median of the longest pauses of the other consumers, or else the longest that this one has ended. `None` if
     /// no consumer has settled anything yet.
     pub usual_pause_ms: Option<u64>,
+    /// Whether this consumer has ever settled a delivery.
+    pub has_settled: bool,
 }
 
 /// Of the messages that consumers have returned lately, the one that they have returned most often.
@@ -136,6 +141,7 @@ impl Queue {
         }
         let obstacles = Obstacles {
             waiting_for: self.wait_reason(now_ms),
+            sole_holder: self.sole_holder(),
             slowest_consumer: self.slowest_consumer(now_ms),
             most_requeued: self.counters.most_requeued.filter(|it| self.states.store.is_alive(it.seq)),
             last_reader: self.kind.last_reader(&self.states, now_ms),
@@ -201,6 +207,13 @@ impl Queue {
         of_limits.or_else(|| groups?.wait_reason()).or(full)
     }
 
+    fn sole_holder(&self) -> Option<ConsumerId> {
+        const BACKLOG_MIN: u64 = 20;
+        let mut holding = self.consumers.paces().filter(|(_, unacked, _)| *unacked > 1);
+        let (id, ..) = holding.next().filter(|(_, unacked, _)| *unacked >= BACKLOG_MIN)?;
+        (holding.next().is_none() && self.consumers.paces().nth(1).is_some()).then_some(id)
+    }
+
     fn slowest_consumer(&self, now_ms: u64) -> Option<SlowestConsumer> {
         let now = Progress { now_ms, ..self.consumers.progress() };
         let holding = self.consumers.paces().filter(|(_, unacked, _)| *unacked > 0);
@@ -211,6 +224,12 @@ impl Queue {
         longest_ms.sort_unstable();
         let usual_pause_ms =
             longest_ms.get(longest_ms.len().saturating_sub(1) / 2).copied().or_else(|| pace.longest_ms());
-        Some(SlowestConsumer { id, pause_ms: pause.ms, overtaken_by: pause.overtaken_by, usual_pause_ms })
+        Some(SlowestConsumer {
+            id,
+            pause_ms: pause.ms,
+            overtaken_by: pause.overtaken_by,
+            usual_pause_ms,
+            has_settled: pace.longest_ms().is_some(),
+        })
     }
 }

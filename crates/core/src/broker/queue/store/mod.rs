@@ -25,7 +25,7 @@
 //! - `names`: finds waiting messages by their IDs
 //! - `tables`: all other state; `ids`, `outcomes`, `producers`: its larger parts
 //! - `cold`: moves bytes; `chunk`, `row`: the formats in the cold store
-//! - `digest`: compares replicas
+//! - `digest`: compares replicas; `image`: the messages at one moment, for a backup
 
 mod bits;
 mod body_lengths;
@@ -35,6 +35,7 @@ mod cold;
 mod digest;
 mod due_index;
 mod ids;
+mod image;
 mod lanes;
 mod messages;
 mod names;
@@ -59,6 +60,7 @@ pub use chunk::{ChunkData, chunk_fits, join_parts, part_count, records_in_chunk}
 pub use cold::ChunkWrite;
 pub use digest::Digest;
 pub(super) use due_index::{DueIndex, DuePosition, DueTime};
+pub use image::SegmentImage;
 pub(super) use lanes::{Lane, Lanes, SegmentPosition, base_of, rank_of, start_of_lane};
 pub(super) use names::NameHash;
 pub(super) use producers::{Producer, Producers};

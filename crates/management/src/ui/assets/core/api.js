@@ -5,6 +5,11 @@ import { authorization } from './session.js';
 /** Timeout for GET requests. Changes have no timeout, because they would continue after it. */
 const RESPONSE_TIMEOUT_MS = 20000;
 
+let respondedAtMs = Date.now();
+
+/** The time of the last response on the broker's clock, rounded up to a second. The browser's clock may differ. */
+export const brokerTimeMs = () => respondedAtMs;
+
 export class ApiError extends Error {
     constructor(status, reason, request, isLoginLost = false) {
         super(reason);
@@ -61,6 +66,7 @@ async function call(
             body: body ? JSON.stringify(body) : undefined,
         });
         content = await read(response);
+        respondedAtMs = Date.parse(response.headers.get('date')) + 1000 || Date.now();
     } catch (problem) {
         if (problem.name === 'AbortError') throw problem;
         throw new ApiError(0, 'the broker does not respond', request);

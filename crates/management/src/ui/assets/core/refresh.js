@@ -53,3 +53,26 @@ export function refreshing(load, onLoaded) {
         },
     };
 }
+
+/** After a request for which the broker examines all objects, a page waits this many times as long before the next. */
+const PAUSE_FACTOR = 3;
+
+/** Wraps a `load` that can take seconds, and for which the page does not wait. `failure()` is the error of its last run. */
+export function inBackground(page, load) {
+    let nextAtMs = 0;
+    let failure = null;
+    async function refresh(...given) {
+        const startedMs = performance.now();
+        if (startedMs < nextAtMs) return;
+        nextAtMs = Infinity;
+        try {
+            await load(...given);
+            failure = null;
+        } catch (error) {
+            failure = error;
+        }
+        nextAtMs = startedMs + PAUSE_FACTOR * (performance.now() - startedMs);
+        page.redraw();
+    }
+    return { refresh, failure: () => failure };
+}

@@ -1,25 +1,28 @@
 // Converts data of the API to points of a chart. Without a history in the API, values are recorded while the page is
 // open.
 
+import { brokerTimeMs } from './api.js';
 import { settings } from './settings.js';
 
-/** Time ranges of charts in seconds. The API keeps no older samples. */
+/** Time ranges of charts, and the distance of the samples that the API keeps for each, in seconds. */
 export const RANGES = [
-    [60, 'last minute'],
-    [600, 'last 10 minutes'],
-    [3600, 'last hour'],
-    [28800, 'last 8 hours'],
+    [60, 'last minute', 5],
+    [600, 'last 10 minutes', 20],
+    [3600, 'last hour', 60],
+    [28800, 'last 8 hours', 600],
 ];
 
-/**
- * Returns query parameters for histories of these kinds: `lengths`, `msg_rates`, `data_rates`, `node_stats`. They include
- * samples before the range, so that a line begins at the left edge. Older samples are further apart than the increment.
- */
+const stepSeconds = () => (RANGES.find(([seconds]) => seconds === settings.rangeSeconds) ?? RANGES[0])[2];
+
+/** The time axis of all charts on the page, so that events can be compared between them. */
+export const timeAxis = () => ({ from: brokerTimeMs() - 1000 * settings.rangeSeconds, to: brokerTimeMs() });
+
+/** Returns query parameters for histories of these kinds: `lengths`, `msg_rates`, `data_rates`, `node_stats`. */
 export const historyOf = (...kinds) =>
     Object.fromEntries(
         kinds.flatMap((kind) => [
-            [`${kind}_age`, (settings.rangeSeconds * 6) / 5],
-            [`${kind}_incr`, 5],
+            [`${kind}_age`, settings.rangeSeconds],
+            [`${kind}_incr`, stepSeconds()],
         ]),
     );
 
@@ -49,16 +52,36 @@ const POINTS_MAX = 2000;
 const GAP_INTERVALS = 4;
 const recorded = new Map();
 
-/** Records a value without a history in the API. Returns all recorded points. */
-export function record(name, value, t = Date.now()) {
+/** Records a value without a history in the API. Returns the recorded points in the resolution of the page. */
+export function record(name, value, t = brokerTimeMs()) {
     if (!recorded.has(name)) recorded.set(name, []);
     const points = recorded.get(name);
     const passedMs = t - (points.at(-1)?.t ?? -Infinity);
     const isAfterGap = passedMs > Math.max(GAP_INTERVALS * settings.intervalMs, 15000);
     if (typeof value === 'number' && passedMs >= 500) points.push({ t, v: value, isAfterGap });
     if (points.length > POINTS_MAX) points.splice(0, points.length - POINTS_MAX);
-    return points;
+    return averages(points, 1000 * stepSeconds());
+}
+
+function averages(points, stepMs) {
+    const steps = [];
+    for (const point of points) {
+        if (point.isAfterGap || Math.floor(point.t / stepMs) !== Math.floor(steps.at(-1)?.[0].t / stepMs)) steps.push([]);
+        steps.at(-1).push(point);
+    }
+    return steps.map((step) => ({ ...step[0], t: step.at(-1).t, v: step.reduce((sum, { v }) => sum + v, 0) / step.length }));
 }
 
 /** Returns the history of the API if it has one, otherwise the recorded points. */
-export const either = (fromApi, recorded) => (fromApi.length > 1 ? fromApi : [...recorded]);
+export const either = (fromApi, recorded) => (fromApi.length > 1 ? fromApi : recorded);
+
+/** Subtracts the messages of streams from totals and their histories. They count as ready, but wait for no consumer. */
+export function withoutStreams(totals = {}) {
+    const kept = totals.messages_in_streams_details?.samples ?? [];
+    const subtract = (one, at) => ({ ...one, sample: Math.max(0, one.sample - (kept[at]?.sample ?? 0)) });
+    const fields = ['messages', 'messages_ready'].flatMap((field) => [
+        [field, (totals[field] ?? 0) - (totals.messages_in_streams ?? 0)],
+        [`${field}_details`, { samples: totals[`${field}_details`]?.samples?.map(subtract) }],
+    ]);
+    return { ...totals, ...Object.fromEntries(fields) };
+}

@@ -1,7 +1,7 @@
 // Display settings of this browser. They contain nothing secret; for credentials see session.js.
 
 const KEY = 'warren.settings';
-const DEFAULTS = { theme: 'auto', intervalMs: 5000, isPaused: false, rangeSeconds: 600, pageSize: 100, vhost: '' };
+const DEFAULTS = { theme: 'auto', intervalMs: 5000, isPaused: false, rangeSeconds: 60, pageSize: 100, vhost: '' };
 
 export const settings = { ...DEFAULTS, ...stored() };
 

@@ -27,13 +27,12 @@ export function open(page) {
         attempt(action, () => post(path('cluster', name), body), success).then(page.reload);
     const act = {
         rebalance: () => send('Rebalance leaders', 'rebalance', {}, 'Leaders are being rebalanced'),
-        drain: (node) =>
-            send(
-                `Drain ${node.name}`,
-                'drain',
-                { node: node.name, on: !node.is_draining },
-                node.is_draining ? `${node.name} can lead groups again` : `${node.name} is transferring its leaders`,
-            ),
+        async drain({ name, is_draining }) {
+            const body = { node: name, on: !is_draining };
+            if (is_draining) return send(`End draining ${name}`, 'drain', body, `${name} serves clients again`);
+            const text = 'It hands over its leaders, accepts no new clients, and gradually closes the connected ones.';
+            if (await confirm(`Drain ${name}?`, text, 'Drain', () => post('cluster/drain', body))) page.reload();
+        },
         async leave(node) {
             const text = 'Its replicas are moved to other nodes, then it stops.';
             if (
@@ -167,7 +166,7 @@ function nodeActions(status, cluster, act) {
             button(status.is_draining ? 'End draining' : 'Drain', () => act.drain(status), {
                 kind: 'small',
                 'aria-label': `${status.is_draining ? 'End draining' : 'Drain'} ${status.name}`,
-                title: 'A drained node leads no groups',
+                title: 'A drained node leads no groups and serves no clients',
             }),
         status.is_up &&
             !status.is_leaving &&

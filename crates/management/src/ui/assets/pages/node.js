@@ -2,7 +2,6 @@
 
 import { h } from '../core/view.js';
 import { get, path } from '../core/api.js';
-import { settings } from '../core/settings.js';
 import { either, historyOf, levelPoints, record } from '../core/samples.js';
 import { bytes, count, duration } from '../core/format.js';
 import { card, definitionList, heading, loading, meter, rangePicker, state } from '../parts/elements.js';
@@ -25,7 +24,6 @@ export function open(page) {
         chart({
             title,
             unit,
-            seconds: settings.rangeSeconds,
             limit,
             series: [
                 {
@@ -64,7 +62,6 @@ export function open(page) {
                 chart({
                     title: 'Written to disk',
                     unit: 'bytesRate',
-                    seconds: settings.rangeSeconds,
                     series: [rateLine(node, 'io_write_bytes', 'Written', 1, `node.${name}`)],
                 }),
                 level('fd_used', 'File descriptors', 'count', { name: 'limit', value: node.fd_total }),

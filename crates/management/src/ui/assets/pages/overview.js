@@ -5,23 +5,25 @@ import { get } from '../core/api.js';
 import { link } from '../core/router.js';
 import { shared } from '../core/shared.js';
 import { may } from '../core/session.js';
-import { settings } from '../core/settings.js';
-import { historyOf, levelPoints, either, record } from '../core/samples.js';
+import { historyOf, levelPoints, either, record, withoutStreams } from '../core/samples.js';
 import { bytes, count, duration, rate, short } from '../core/format.js';
 import { card, heading, loading, meter, rangePicker, state, tag, tiles } from '../parts/elements.js';
 import { chart } from '../parts/chart.js';
 import { messageRates, queuedMessages, rateLine } from '../parts/charts.js';
 import { findings } from '../parts/findings.js';
 import { firstSteps, isUnused } from '../parts/first_steps.js';
+import { topQueues } from '../parts/queue_lists.js';
 import { table } from '../parts/table.js';
 
 export function open(page) {
     let overview = null;
     let nodes = null;
     const attention = findings(page);
+    const queues = topQueues(page, attention);
 
     async function load(signal) {
         attention.refresh(signal);
+        queues.refresh(signal);
         const requests = [get('overview', historyOf('lengths', 'msg_rates'), { signal })];
         if (may('monitoring')) requests.push(get('nodes', historyOf('node_stats'), { signal }));
         [overview, nodes] = await Promise.all(requests);
@@ -39,7 +41,7 @@ export function open(page) {
                       { class: 'stack' },
                       nodes && alarms(nodes, attention),
                       figures(overview),
-                      isUnused(overview) ? firstSteps(overview) : chartCards(overview, nodes),
+                      isUnused(overview) ? firstSteps(overview) : cards(overview, nodes, queues),
                       nodes && nodeTable(nodes),
                       listeners(overview),
                   ),
@@ -49,25 +51,25 @@ export function open(page) {
     return { title: 'Overview', wantsOverview: true, load, view };
 }
 
-function chartCards(overview, nodes) {
-    const charts = [
-        messageRates(overview.message_stats, 'overview'),
-        queuedMessages(overview.queue_totals, 'overview'),
-        objects(overview),
+function cards(overview, nodes, queues) {
+    const row = (key, charts) =>
+        h(
+            'div',
+            { class: 'columns', key },
+            charts.map((one) => h('div', { class: 'card', key: one.key }, one)),
+        );
+    return [
+        row('messages', [messageRates(overview.message_stats, 'overview'), queuedMessages(overview.queue_totals, 'overview')]),
+        queues.view(),
+        row('clients', [objects(overview), churn(overview)]),
+        nodes && row('resources', [memory(nodes), disk(nodes)]),
     ];
-    if (nodes) charts.push(memory(nodes), disk(nodes));
-    charts.push(churn(overview));
-    return h(
-        'div',
-        { class: 'columns' },
-        charts.map((one) => h('div', { class: 'card', key: one.key }, one)),
-    );
 }
 
 function figures({ queue_totals: totals = {}, message_stats: stats = {}, object_totals: objects = {} }) {
     const rateOf = (field) => rate(stats[`${field}_details`]?.rate ?? 0);
     return tiles([
-        { name: 'Ready', text: short(totals.messages_ready ?? 0), color: 2 },
+        { name: 'Ready', text: short(withoutStreams(totals).messages_ready), color: 2 },
         { name: 'Unacked', text: short(totals.messages_unacknowledged ?? 0), color: 3 },
         { name: 'Publish', text: rateOf('publish') },
         { name: 'Deliver', text: rateOf('deliver_get') },
@@ -101,18 +103,17 @@ function alarms(nodes, { has }) {
     );
 }
 
-function objects({ object_totals: totals = {} }) {
-    const line = (field, name, color) => ({
-        name,
-        color,
-        points: [...record(`overview.${field}`, totals[field])],
-        now: totals[field],
-    });
+function objects({ object_totals: totals = {}, churn_rates: churned = {} }) {
+    function line(kind, name, color) {
+        const [created, closed] = ['created', 'closed'].map((event) => levelPoints(churned[`${kind}_${event}_details`]));
+        const open = created.map(({ t, v }, at) => ({ t, v: Math.max(0, v - closed[at].v) }));
+        const now = totals[`${kind}s`];
+        return { name, color, points: either(open, record(`overview.${kind}s`, now)), now };
+    }
     return chart({
         title: 'Connections',
         unit: 'count',
-        seconds: settings.rangeSeconds,
-        series: [line('connections', 'Connections', 1), line('channels', 'Channels', 3), line('consumers', 'Consumers', 2)],
+        series: [line('connection', 'Connections', 1), line('channel', 'Channels', 3)],
     });
 }
 
@@ -126,7 +127,6 @@ function churn({ churn_rates: rates = {} }) {
     return chart({
         title: 'Churn',
         unit: 'rate',
-        seconds: settings.rangeSeconds,
         series: CHURN.map(([field, name, color]) => rateLine(rates, field, name, color, 'overview.churn')),
     });
 }
@@ -144,7 +144,6 @@ function memory(nodes) {
     return chart({
         title: 'Memory',
         unit: 'bytes',
-        seconds: settings.rangeSeconds,
         series: nodeLines(nodes, 'mem_used'),
         limit: { name: 'high watermark', value: nodes[0]?.mem_limit },
     });
@@ -154,7 +153,6 @@ function disk(nodes) {
     return chart({
         title: 'Free disk space',
         unit: 'bytes',
-        seconds: settings.rangeSeconds,
         series: nodeLines(nodes, 'disk_free'),
         limit: { name: 'limit', value: nodes[0]?.disk_free_limit },
     });

@@ -8,7 +8,7 @@ import { bytes, count, date, duration, rate, value } from '../core/format.js';
 import { argumentTags, button, card, definitionList, heading, loading, rangePicker, tag, tiles } from '../parts/elements.js';
 import { pagedBindings } from '../parts/binding_pages.js';
 import { bindingTable } from '../parts/bindings.js';
-import { messageRates, queuedMessages } from '../parts/charts.js';
+import { messageRates, queuedMessages, retainedMessages } from '../parts/charts.js';
 import { connectionLink } from '../parts/client.js';
 import { consumerTable } from '../parts/consumers.js';
 import { findings } from '../parts/findings.js';
@@ -134,7 +134,7 @@ function overview(queue) {
         h(
             'div',
             { class: 'columns' },
-            h('div', { class: 'card' }, queuedMessages(queue, key)),
+            h('div', { class: 'card' }, (isStream(queue) ? retainedMessages : queuedMessages)(queue, key)),
             h('div', { class: 'card' }, messageRates(stats, key)),
         ),
         h(

@@ -2,33 +2,17 @@
 
 import { h } from '../core/view.js';
 import { path } from '../core/api.js';
-import { go, link } from '../core/router.js';
+import { go } from '../core/router.js';
 import { settings } from '../core/settings.js';
-import { count, rate } from '../core/format.js';
 import { button, heading } from '../parts/elements.js';
+import { findings } from '../parts/findings.js';
 import { pagedList } from '../parts/list.js';
 import { isStream } from '../parts/stream.js';
-import { figure } from '../parts/table.js';
+import { READY_COLUMN, nameLine, number, perSecond } from '../parts/queue_lists.js';
 import { declareQueue, deleteQueues, purgeQueues } from '../parts/queue_forms.js';
 import { hasRetries, queueState, queueTags } from '../parts/queue_tags.js';
-import { waitingHint } from '../parts/waiting_for.js';
 
-const number = (label, field, rank) => ({
-    label,
-    sort: field,
-    number: true,
-    rank,
-    cell: (queue) => figure(queue[field] ?? 0, count),
-});
-const perSecond = (label, field, rank) => ({
-    label,
-    sort: `message_stats.${field}_details.rate`,
-    number: true,
-    rank,
-    cell: (queue) => figure(queue.message_stats?.[`${field}_details`]?.rate ?? 0, rate),
-});
-
-const COLUMNS = [
+const columns = (attention) => [
     {
         label: 'Virtual host',
         sort: 'vhost',
@@ -43,18 +27,10 @@ const COLUMNS = [
         isHead: true,
         class: 'clip',
         // The tags share the cell of the name, because two narrow columns would break both names and tags.
-        cell: (queue) => [
-            h(
-                'div',
-                { class: 'name-line' },
-                h('a', { href: link(['queues', queue.vhost, queue.name]) }, queue.name),
-                waitingHint(queue),
-            ),
-            h('div', { class: 'less' }, queueTags(queue)),
-        ],
+        cell: (queue) => [nameLine(queue, attention), h('div', { class: 'less' }, queueTags(queue))],
     },
     { label: 'State', sort: 'state', rank: 'least', cell: queueState },
-    number('Ready', 'messages_ready'),
+    READY_COLUMN,
     number('Unacked', 'messages_unacknowledged'),
     { ...number('Retry delay', 'messages_delayed', 'least'), when: hasRetries },
     number('Total', 'messages', 'least'),
@@ -65,10 +41,11 @@ const COLUMNS = [
 ];
 
 export function open(page) {
+    const attention = findings(page, { type: 'queue' });
     const list = pagedList({
         page,
         endpoint: () => (settings.vhost ? path('queues', settings.vhost) : 'queues'),
-        columns: COLUMNS,
+        columns: columns(attention),
         keyOf: (queue) => JSON.stringify([queue.vhost, queue.name]),
         caption: 'Queues',
         unit: ['queue', 'queues'],
@@ -99,7 +76,10 @@ export function open(page) {
 
     return {
         title: 'Queues',
-        load: list.load,
+        load(signal) {
+            attention.refresh(signal, settings.vhost);
+            return list.load(signal);
+        },
         view: () => [heading('Queues', { actions: button('Declare a queue', declare, { kind: 'primary' }) }), list.view()],
     };
 }

@@ -8,6 +8,7 @@ import { button, card, heading, notice, tag } from '../parts/elements.js';
 import { reasonText } from '../parts/flow.js';
 import { reportJob, startJob } from '../parts/message_jobs.js';
 import { messageView } from '../parts/message_view.js';
+import { undeliverableEndpoint } from '../parts/remedies.js';
 import { countColumn } from '../parts/table.js';
 import { failed } from '../parts/toast.js';
 import { wholeList } from '../parts/whole_list.js';
@@ -19,7 +20,6 @@ const SHOWN_MAX = 10;
 const PAUSE_FACTOR = 10;
 
 const hint = (content) => h('div', { class: 'hint' }, content);
-const endpointOf = (group) => path('undeliverable', group.vhost, group.at_least_once ? 'at-least-once' : 'messages');
 const filterOf = ({ source, source_kind, reason }) => ({ source, source_kind, reason });
 const wayOf = ({ queue, exchange, routing_key: key }) =>
     queue ? `to queue ${queue}` : `to ${exchange ? `exchange ${exchange}` : 'the default exchange'} with routing key “${key}”`;
@@ -41,7 +41,7 @@ export function open(page) {
         const job = await startJob({
             vhost: group.vhost,
             name: group.source,
-            endpoint: endpointOf(group),
+            endpoint: undeliverableEndpoint(group),
             action,
             ids: [],
             filter: filterOf(group),
@@ -56,7 +56,10 @@ export function open(page) {
 
     async function show(group) {
         try {
-            const { messages } = await post(`${endpointOf(group)}/search`, { filter: filterOf(group), count: SHOWN_MAX });
+            const { messages } = await post(`${undeliverableEndpoint(group)}/search`, {
+                filter: filterOf(group),
+                count: SHOWN_MAX,
+            });
             shown = { group, messages };
             page.redraw();
         } catch (problem) {
@@ -101,7 +104,7 @@ export function open(page) {
             cell: (group) => [date(group.newest_ms), hint(`oldest ${date(group.oldest_ms)}`)],
         },
     ];
-    const keyOf = (group) => JSON.stringify([endpointOf(group), filterOf(group)]);
+    const keyOf = (group) => JSON.stringify([undeliverableEndpoint(group), filterOf(group)]);
     const list = wholeList({
         page,
         caption: 'Undeliverable messages',

@@ -3,6 +3,7 @@
 
 import { build, h, render, widget } from '../core/view.js';
 import * as format from '../core/format.js';
+import { timeAxis } from '../core/samples.js';
 import { niceTicks } from '../core/ticks.js';
 
 const HEIGHT = 152;
@@ -10,8 +11,6 @@ const LEFT = 46;
 const RIGHT = 6;
 const TOP = 6;
 const BOTTOM = 20;
-/** The shortest time that a chart spans. */
-const RANGE_MS_MIN = 30000;
 
 /** Formats for values on the axis and in text. */
 const UNITS = {
@@ -22,7 +21,7 @@ const UNITS = {
 };
 
 /**
- * A chart: `{ title, unit, seconds, series: [{ name, color: 1..6, points: [{ t, v, isAfterGap? }], now? }], limit?: { name, value } }`.
+ * A chart: `{ title, unit, series: [{ name, color: 1..6, points: [{ t, v, isAfterGap? }], now? }], limit?: { name, value } }`.
  * Points are sorted by time; `now` is the value in the legend.
  */
 export const chart = (properties, key) => widget(makeChart, properties, key ?? properties.title);
@@ -130,16 +129,10 @@ function legendItem(line, state, act, text) {
     );
 }
 
-/**
- * Converts times and values to positions. The right edge is the newest point. A history that is shorter than the selected
- * range is stretched to the full width, because it would otherwise be a speck at the edge of an empty frame.
- */
+/** Converts times and values to positions. */
 function scale(state, shown) {
     const { properties, width } = state;
-    const newest = Math.max(...properties.series.map((line) => line.points.at(-1)?.t ?? 0));
-    const to = newest > 0 ? newest : Date.now();
-    const oldest = Math.min(to, ...properties.series.map((line) => line.points[0]?.t ?? to));
-    const from = to - Math.min(properties.seconds * 1000, Math.max(to - oldest, RANGE_MS_MIN));
+    const { from, to } = timeAxis();
     const visible = shown.flatMap((line) => line.points.filter((point) => point.t >= from).map((point) => point.v));
     const limit = properties.limit?.value;
     const max = Math.max(0, ...visible);
@@ -209,8 +202,6 @@ function lineOf(line, frame, isFilled) {
         'g',
         { class: `c${line.color}`, key: line.name },
         isFilled && h('path', { class: 'area', d: area }),
-        // The time before the first point is dotted: its values are unknown, but a single point would be invisible.
-        points[0].t > frame.from && h('path', { class: 'unknown', d: `M${place(points[0])}H${LEFT}`, key: 'unknown' }),
         h('path', { d: path }),
         h('circle', { cx: frame.x(points.at(-1).t), cy: frame.y(points.at(-1).v), r: 3 }),
     );

@@ -1,8 +1,7 @@
 // Charts that several pages share, built from fields of the API.
 
 import { chart } from './chart.js';
-import { settings } from '../core/settings.js';
-import { either, levelPoints, ratePoints, record } from '../core/samples.js';
+import { either, levelPoints, ratePoints, record, withoutStreams } from '../core/samples.js';
 
 /** The rate of a counter of `message_stats`, such as `publish`; `key` identifies the object. */
 export function rateLine(stats, field, name, color, key) {
@@ -26,27 +25,32 @@ const RATE_FIELDS = [
     ['ack', 'Ack', 5],
     ['confirm', 'Confirm', 4],
     ['redeliver', 'Redeliver', 2],
+    ['reject', 'Reject', 6],
+    ['dead_letter', 'Dead letters', 4],
     ['return_unroutable', 'Unroutable, returned', 6],
     ['drop_unroutable', 'Unroutable, dropped', 6],
 ];
 const ALWAYS = new Set(['publish', 'deliver_get', 'ack', 'publish_in', 'publish_out']);
 
 export function messageRates(stats, key, title = 'Message rates', fields = RATE_FIELDS) {
-    const shown = fields.filter(([field]) => ALWAYS.has(field) || stats?.[field] > 0);
+    const isUsed = (field) => stats?.[field] > 0 || stats?.[`${field}_details`]?.avg > 0 || stats?.[`${field}_details`]?.rate > 0;
+    const shown = fields.filter(([field]) => ALWAYS.has(field) || isUsed(field));
     return chart({
         title,
         unit: 'rate',
-        seconds: settings.rangeSeconds,
         series: shown.map(([field, name, color]) => rateLine(stats ?? {}, field, name, color, key)),
     });
 }
 
-export function queuedMessages(totals, key, title = 'Queued messages') {
+export const retainedMessages = (stream, key) =>
+    chart({ title: 'Retained messages', unit: 'count', series: [levelLine(stream, 'messages', 'Total', 5, key)] });
+
+export function queuedMessages(all, key, title = 'Queued messages') {
+    const totals = withoutStreams(all);
     const delayed = levelLine(totals, 'messages_delayed', 'Retry delay', 4, key);
     return chart({
         title,
         unit: 'count',
-        seconds: settings.rangeSeconds,
         series: [
             levelLine(totals, 'messages_ready', 'Ready', 2, key),
             levelLine(totals, 'messages_unacknowledged', 'Unacked', 3, key),
@@ -61,6 +65,5 @@ export const traffic = (counters, key) =>
     chart({
         title: 'Traffic',
         unit: 'bytesRate',
-        seconds: settings.rangeSeconds,
         series: [rateLine(counters, 'recv_oct', 'Received', 1, key), rateLine(counters, 'send_oct', 'Sent', 3, key)],
     });

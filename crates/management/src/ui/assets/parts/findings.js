@@ -2,15 +2,18 @@
 
 import { h } from '../core/view.js';
 import { get, path } from '../core/api.js';
+import { inBackground } from '../core/refresh.js';
 import { link } from '../core/router.js';
 import { may } from '../core/session.js';
-import { count, date, duration } from '../core/format.js';
+import { count, date, duration, plural } from '../core/format.js';
 import { copyText } from './copy.js';
 import { button, card, disclosure, state, tag, withCode } from './elements.js';
+import { remedyButton } from './remedies.js';
 
 const SHOWN_MAX = 4;
-/** The broker examines all objects for a request, so the page waits this many times as long as it took before the next. */
-const PAUSE_FACTOR = 3;
+const COLOURS = { critical: 'bad', warning: 'warn' };
+
+const needsAction = ({ severity }) => severity !== 'note';
 
 /** The address for each type of object, if the user may open it. */
 const LINKS = {
@@ -18,7 +21,8 @@ const LINKS = {
     exchange: ({ vhost, name }) => link(['exchanges', vhost, name || 'amq.default']),
     shovel: ({ name }) => link(['shovels'], { name }),
     policy: ({ name }) => link(['policies'], { name }),
-    client: ({ name }) => link(['connections'], { name }),
+    client: ({ name }, { steps }) => link([steps?.[0]?.command === 'ListFailures' ? 'failures' : 'connections'], { name }),
+    vhost: ({ name }) => link(['vhosts', name]),
     node: ({ name }) => may('monitoring') && link(['cluster', name]),
     parameter: () => may('monitoring') && link(['admin']),
 };
@@ -26,33 +30,18 @@ const LINKS = {
 /** Shows all findings, those about one `type` of object, or with `name` those about one object. */
 export function findings(page, { type, name } = {}) {
     let list = null;
-    let failure = null;
-    let nextAtMs = 0;
-    let isLoading = false;
     let showsAll = false;
     const isOpen = new Map();
 
-    /** Loads in the background. Pages do not wait for the result, because the request can take seconds. */
-    async function refresh(signal, vhost) {
-        const startedMs = performance.now();
-        if (isLoading || startedMs < nextAtMs) return;
-        isLoading = true;
-        try {
-            const found = await get(vhost ? path('findings', vhost) : 'findings', { object_type: type, name }, { signal });
-            // The empty name of the default exchange is not sent as a parameter.
-            list = withKeys(found.filter(({ object }) => name !== '' || object.name === '' || object.name === 'amq.default'));
-            failure = null;
-            if (list.length > 0 && !list.some(({ key }) => isOpen.has(key))) isOpen.set(list[0].key, true);
-        } catch (error) {
-            failure = error;
-        }
-        isLoading = false;
-        nextAtMs = startedMs + PAUSE_FACTOR * (performance.now() - startedMs);
-        page.redraw();
-    }
+    const { refresh, failure } = inBackground(page, async (signal, vhost) => {
+        const found = await get(vhost ? path('findings', vhost) : 'findings', { object_type: type, name }, { signal });
+        // The empty name of the default exchange is not sent as a parameter.
+        list = withKeys(found.filter(({ object }) => name !== '' || object.name === '' || object.name === 'amq.default'));
+        if (list.some(needsAction) && !list.some(({ key }) => isOpen.has(key))) isOpen.set(list[0].key, true);
+    });
 
     function item(finding) {
-        const { key, severity, summary, object, since } = finding;
+        const { key, severity, summary, since } = finding;
         const toggle = () => {
             isOpen.set(key, !isOpen.get(key));
             page.redraw();
@@ -63,15 +52,11 @@ export function findings(page, { type, name } = {}) {
             h(
                 'header',
                 {},
-                disclosure(
-                    Boolean(isOpen.get(key)),
-                    toggle,
-                    h('span', {}, tag(severity, severity === 'critical' ? 'bad' : 'warn'), ' ', summary),
-                ),
+                disclosure(Boolean(isOpen.get(key)), toggle, h('span', {}, tag(severity, COLOURS[severity]), ' ', summary)),
                 h(
                     'span',
                     { class: 'hint' },
-                    name === undefined && [objectLink(object), ' · '],
+                    name === undefined && [objectLink(finding), ' · '],
                     h(
                         'span',
                         { class: 'nowrap', title: `Since ${date(since)}` },
@@ -79,7 +64,7 @@ export function findings(page, { type, name } = {}) {
                     ),
                 ),
             ),
-            isOpen.get(key) && details(finding),
+            isOpen.get(key) && details(finding, page),
         );
     }
 
@@ -88,38 +73,50 @@ export function findings(page, { type, name } = {}) {
         page.redraw();
     }
 
-    const view = () =>
-        list?.length > 0 &&
-        h(
+    function view() {
+        // Notes may be permanent, so only the page of their object shows them unasked.
+        const first = (list ?? []).filter((finding) => name !== undefined || needsAction(finding)).slice(0, SHOWN_MAX);
+        const shown = showsAll ? list : first;
+        if (shown.length === 0) return null;
+        return h(
             'div',
-            { class: ['findings', list[0].severity === 'critical' && 'bad'], key: 'findings' },
+            { class: ['findings', COLOURS[list[0].severity]], key: 'findings' },
             card(
-                'Needs attention',
+                list.some(needsAction) ? 'Needs attention' : 'Notes',
                 {
-                    beside: failure && h('span', { class: 'hint' }, `Not up to date: ${failure.message}`),
+                    beside: failure() && h('span', { class: 'hint' }, `Not up to date: ${failure().message}`),
                     actions:
-                        list.length > SHOWN_MAX &&
+                        list.length > first.length &&
                         button(showsAll ? 'Show fewer' : `Show all ${count(list.length)}`, toggleAll, { kind: 'small' }),
                 },
-                h('ul', {}, (showsAll ? list : list.slice(0, SHOWN_MAX)).map(item)),
+                h('ul', {}, shown.map(item)),
             ),
         );
+    }
 
-    /** A few words for the heading while there are no findings, so that a healthy broker differs from a failed request. */
+    /** A few words for the heading while there is no warning, so that a healthy broker differs from a failed request. */
     const status = () =>
-        !list?.length &&
+        !list?.some(needsAction) &&
         h(
             'span',
-            { class: 'hint', key: 'status' },
-            failure ? `Findings are not available: ${failure.message}` : list && state('Nothing needs attention', 'good'),
+            { class: 'hint row', key: 'status' },
+            failure() ? `Findings are not available: ${failure().message}` : list && state('Nothing needs attention', 'good'),
+            list?.length > 0 && !showsAll && button(plural(list.length, 'note'), toggleAll, { kind: 'small' }),
         );
+
+    /** Marks a queue in a list with its most severe finding. */
+    function mark(queue) {
+        const isAbout = ({ object }) => object.type === 'queue' && object.vhost === queue.vhost && object.name === queue.name;
+        const found = list?.find(isAbout);
+        return found && tag(found.severity, COLOURS[found.severity], found.summary);
+    }
 
     const has = (kind) => list?.some((finding) => finding.kind === kind);
 
     /** Pages show some conditions at once, as notices with the kind of finding as their key. The finding replaces its notice. */
     const withoutFound = (notices) => notices.filter((notice) => notice && !has(notice.key));
 
-    return { refresh, view, status, has, withoutFound };
+    return { refresh, view, status, mark, has, withoutFound };
 }
 
 /** Gives each finding a `key` that stays when the figures in its texts change. An object can have several of one kind. */
@@ -132,14 +129,14 @@ function withKeys(list) {
     });
 }
 
-function objectLink(object) {
-    const { type, vhost, name } = object;
-    const href = LINKS[type]?.(object);
-    const text = `${type} ${name || '(default)'}`;
+function objectLink(finding) {
+    const { type, vhost, name } = finding.object;
+    const href = LINKS[type]?.(finding.object, finding);
+    const text = `${type === 'client' ? 'a client of' : type} ${name || '(default)'}`;
     return [href ? h('a', { href }, text) : text, vhost && vhost !== '/' && ` in ${vhost}`];
 }
 
-function details({ evidence, remedy, command }) {
+function details({ evidence, remedy, command, steps }, page) {
     const copy = ({ currentTarget }) => copyText(currentTarget.previousElementSibling);
     return h(
         'div',
@@ -153,5 +150,6 @@ function details({ evidence, remedy, command }) {
                 h('code', {}, command),
                 button('Copy', copy, { kind: 'small', 'aria-label': 'Copy the command' }),
             ),
+        remedyButton(steps ?? [], page),
     );
 }

@@ -1,22 +1,25 @@
-//! The node's part of backups, see `docs/reference/backup.md`. The command line writes and reads the file, and keeps
-//! the position. A node keeps nothing between two requests, so any request for a page can be repeated after a failure.
+//! The node's part of backups, see `docs/reference/backup.md`. The command line writes and reads the file.
 //!
 //! ```text
-//! backup:   plan --> for each turn: pages of records from the leader --> saved messages --> file
+//! backup:   images of all queues at one moment --> pages of saved messages --> file
 //! restore:  file --> saved messages --> transfers to the queue, as in a message job
 //! ```
 //!
-//! - `plan`: the queues of a backup, and the order in which they must be read
-//! - `read`: reads a page on the node that leads the queue
+//! - `selection`: the queues of a backup
+//! - `begin`: leads all nodes to that moment; `requests`: the steps that it sends
+//! - `images`: takes and keeps the images on each node; `pages`: reads one
 //! - `saved_message`: the encoding of messages in the file
 //! - `convert`: from records to saved messages, and back
 //!
-//! `handle::backup` checks permissions and finds the leader.
+//! `handle::backup` checks permissions.
 
+pub(crate) mod begin;
 pub(super) mod convert;
-pub(crate) mod plan;
-pub(crate) mod read;
+pub(crate) mod images;
+pub(crate) mod pages;
+pub(crate) mod requests;
 pub(crate) mod saved_message;
+pub(crate) mod selection;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -37,12 +40,6 @@ pub struct BackupSource {
     pub ttl_ms: Option<u64>,
     /// The stored offsets of a stream's named consumers.
     pub offsets: BTreeMap<String, u64>,
-}
-
-impl BackupSource {
-    fn new(name: QueueName) -> Self {
-        Self { name, is_stream: false, is_paused: false, ttl_ms: None, offsets: BTreeMap::new() }
-    }
 }
 
 impl QueueName {

@@ -5,16 +5,20 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
-use warren_core::broker::batch;
+use warren_core::broker::queue::Operation;
 use warren_core::broker::rights::Right;
+use warren_core::broker::topology::Topology;
 use warren_core::broker::topology::{Command, QueueEntry};
 
 use super::jobs::job_error;
 use super::{ControlError, Messages};
-use crate::admin::messages::backup::plan::BackupPlan;
-use crate::admin::messages::backup::read::{PART_BYTES, ReadPosition, ReadRequest, RecordPage};
+use crate::admin::messages::backup::begin::{BackupPlan, begin, tell_all};
+use crate::admin::messages::backup::pages::PART_BYTES;
+use crate::admin::messages::backup::requests::{
+    BackupId, BackupRequest, BackupResponse, ReadPosition, ask, no_response,
+};
+use crate::admin::messages::backup::selection::{BackupSelection, name_of};
 use crate::admin::messages::backup::{BackupSource, convert};
-use crate::admin::messages::queue_access::is_led_here;
 use crate::admin::messages::requests::{
     MessageSearch, MessageSource, MessagesRequest, MessagesResponse, QueueName,
 };
@@ -24,10 +28,8 @@ use crate::clients::auth::ObjectKind;
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 /// Below the timeout of the command line program for a request.
 const STORE_TIMEOUT: Duration = Duration::from_secs(100);
-/// The node of a predecessor may be gone for good.
-const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Handle for backups, with the permissions of one user. [`ControlError::Invalid`] from a read may be temporary.
+/// Handle for backups, with the permissions of one user.
 pub struct Backups(pub(super) Messages);
 
 /// The result of restoring a block of messages.
@@ -47,56 +49,76 @@ pub enum RestoreOutcome {
 }
 
 impl Backups {
-    /// Plans the backup of one vhost, or of all.
+    /// Takes the images of a backup, and its declarations. All queues wait for that, usually for less than a tenth of a second.
     ///
     /// # Errors
-    /// Fails if the vhost does not exist, or this node may not know all declarations.
-    pub fn plan(&self, vhost: Option<&str>) -> Result<BackupPlan, ControlError> {
+    /// Fails if the vhost does not exist, or the user may not read a source. [`ControlError::Unavailable`] is temporary.
+    pub async fn begin(
+        &self,
+        selection: &BackupSelection,
+    ) -> Result<(BackupPlan, Arc<Topology>), ControlError> {
         self.check_up_to_date()?;
-        let mut vhosts = self.0.shared.topology().vhosts();
-        if let Some(vhost) = vhost {
-            vhosts.retain(|other| **other == *vhost);
-            vhosts.first().ok_or_else(|| ControlError::NotFound(format!("no vhost '{vhost}'")))?;
+        if let Some(vhost) =
+            selection.vhost.as_ref().filter(|vhost| !self.0.shared.topology().has_vhost(vhost))
+        {
+            return Err(ControlError::NotFound(format!("no vhost '{vhost}'")));
         }
-        let mut plan = BackupPlan::default();
-        vhosts.iter().for_each(|vhost| plan.add_vhost(&self.0.shared, vhost));
-        let is_forbidden = |source: &usize| self.check_messages(&plan.sources[*source].name).is_err();
-        plan.forbidden = (0..plan.sources.len()).filter(is_forbidden).collect();
-        Ok(plan)
+        let entries = selection.entries(&self.0.shared.topology()).map_err(ControlError::Invalid)?;
+        entries.iter().try_for_each(|queue| self.check_messages(&name_of(queue)))?;
+        Ok(begin(&self.0.admin, selection).await?)
     }
 
-    /// Reads the page at a position, or the first one. Returns the next position and the saved messages.
+    /// Tells all nodes that a backup still needs its images.
+    pub async fn renew(&self, id: BackupId) {
+        tell_all(&self.0.admin, id, BackupRequest::Renew).await;
+    }
+
+    /// Drops the images of a backup.
+    pub async fn end(&self, id: BackupId) {
+        tell_all(&self.0.admin, id, BackupRequest::End).await;
+    }
+
+    /// Reads a page. Returns the position of the next one, and the saved messages.
     ///
     /// # Errors
-    /// [`ControlError::NotFound`] if the queue no longer exists. Otherwise fails if it cannot be read now.
+    /// [`ControlError::NotFound`] if the images are gone, [`ControlError::Unavailable`] if their node does not respond.
     pub async fn read(
         &self,
         name: &QueueName,
-        position: Option<ReadPosition>,
-    ) -> Result<(ReadPosition, Vec<u8>), ControlError> {
-        self.check_up_to_date()?;
-        let entry = self.find(name)?;
+        position: ReadPosition,
+    ) -> Result<(Option<ReadPosition>, Vec<u8>), ControlError> {
         self.check_messages(name)?;
-        let position = position.unwrap_or_else(|| ReadPosition::start_of(entry.id));
-        if position.queue() != entry.id {
-            return Err(ControlError::NotFound(format!("{name} was replaced by a new one")));
+        let (admin, mut messages) = (&self.0.admin, Vec::new());
+        let bytes_max = if position.node == self.0.shared.own_node() { usize::MAX } else { PART_BYTES };
+        loop {
+            let request =
+                BackupRequest::Read { name: name.clone(), position, start: messages.len(), bytes_max };
+            let BackupResponse::Page(page) = ask(admin, position.node, position.backup, request).await?
+            else {
+                return Err(no_response(admin, position.node).into());
+            };
+            if page.bytes.len() == page.length {
+                return Ok((page.next, page.bytes.into()));
+            }
+            messages.reserve_exact(page.length.saturating_sub(messages.len()));
+            messages.extend_from_slice(&page.bytes);
+            if messages.len() >= page.length {
+                return Ok((page.next, messages));
+            }
         }
-        if !position.is_in_turn() && self.is_migrating(&entry).await {
-            return Err(ControlError::Invalid(
-                "its messages are being migrated to a replicated queue".to_owned(),
-            ));
+    }
+
+    /// Lets a restored stream continue above all offsets that its messages after the backup may have had.
+    ///
+    /// # Errors
+    /// Fails if the stream does not exist, or cannot be reached.
+    pub async fn skip_offsets(&self, name: &QueueName) -> Result<(), ControlError> {
+        self.authorize(Right::Write, name)?;
+        let request = MessagesRequest::Operate(name.clone(), Operation::SkipOffsets);
+        match self.ask_leader(&*self.find(name)?, request).await? {
+            MessagesResponse::Operated(_) => Ok(()),
+            other => Err(unavailable(other)),
         }
-        // Later turns read what has arrived during the backup. At a restore, other messages may have these offsets.
-        let keeps_offsets = entry.settings.is_stream() && !position.has_finished_turn();
-        let page = self.read_whole_page(name, &entry, position).await?;
-        let invalid = || ControlError::Invalid("a record of the queue is invalid".to_owned());
-        let mut messages = Vec::with_capacity(page.records.len());
-        let mut records = batch::split_records(page.records);
-        for seq in page.seqs {
-            let (record, offset) = (records.next().ok_or_else(invalid)?, keeps_offsets.then_some(seq));
-            convert::save(&self.0.shared.clock, &record, offset, &mut messages).ok_or_else(invalid)?;
-        }
-        Ok((page.next.ok_or_else(invalid)?, messages))
     }
 
     /// Returns why messages must not be restored to a source, or `None`. Changes nothing.
@@ -173,7 +195,11 @@ impl Backups {
     /// A backup has all messages of a source, so it is refused if the user may read only some.
     fn check_messages(&self, name: &QueueName) -> Result<(), ControlError> {
         let checked = self.0.control.check_messages(&name.vhost, name.place());
-        checked.map_err(|error| ControlError::Refused(error.to_string()))
+        checked.map_err(|_| {
+            ControlError::Refused(format!(
+                "this user may not read {name}: set its permissions, or leave that out with --vhost or --queues"
+            ))
+        })
     }
 
     fn authorize(&self, right: Right, name: &QueueName) -> Result<(), ControlError> {
@@ -191,18 +217,7 @@ impl Backups {
         if self.0.shared.is_up_to_date(self.0.shared.clock.now_ms()) {
             return Ok(());
         }
-        Err(ControlError::Invalid("this node has no contact with a majority of its cluster".to_owned()))
-    }
-
-    /// Whether a predecessor still has messages of this queue. It has no name, so a backup cannot read them there.
-    async fn is_migrating(&self, entry: &QueueEntry) -> bool {
-        let shared = &self.0.shared;
-        if entry.awaits_older_messages() {
-            return true;
-        }
-        let Some(predecessor) = shared.topology().predecessor_of(entry).cloned() else { return false };
-        let counts = timeout(PREDECESSOR_TIMEOUT, shared.counts(&predecessor)).await;
-        matches!(counts, Ok(Ok(Some(counts))) if counts.ready + counts.unacked + counts.delayed > 0)
+        Err(ControlError::Unavailable("this node has no contact with a majority of its cluster".to_owned()))
     }
 
     async fn has_messages(&self, name: &QueueName, entry: &QueueEntry) -> Result<bool, ControlError> {
@@ -213,57 +228,17 @@ impl Backups {
         }
     }
 
-    /// Reads a page, and the rest of a record that another node has cut.
-    async fn read_whole_page(
-        &self,
-        name: &QueueName,
-        entry: &QueueEntry,
-        position: ReadPosition,
-    ) -> Result<RecordPage, ControlError> {
-        let is_local = is_led_here(&self.0.admin, entry).await;
-        let bytes_max = if is_local { usize::MAX } else { PART_BYTES };
-        let page = self.read_records(name, entry, ReadRequest::Page { position, bytes_max }).await?;
-        let Some(seq) = page.seqs.first().copied().filter(|_| page.missing_bytes > 0) else {
-            return Ok(page);
-        };
-        let length = page.records.len() + page.missing_bytes;
-        let mut record = Vec::with_capacity(length);
-        record.extend_from_slice(&page.records);
-        while record.len() < length {
-            let request = ReadRequest::Part { queue: entry.id, seq, start: record.len() };
-            let part = self.read_records(name, entry, request).await?;
-            if part.records.is_empty() {
-                // The message was settled in the meantime.
-                return Ok(RecordPage { next: page.next, ..RecordPage::default() });
-            }
-            record.extend_from_slice(&part.records);
-        }
-        Ok(RecordPage { records: record.into(), missing_bytes: 0, ..page })
-    }
-
-    async fn read_records(
-        &self,
-        name: &QueueName,
-        entry: &QueueEntry,
-        request: ReadRequest,
-    ) -> Result<RecordPage, ControlError> {
-        match self.ask_leader(entry, MessagesRequest::Read(name.clone(), request)).await? {
-            MessagesResponse::Records(page) => Ok(page),
-            other => Err(unavailable(other)),
-        }
-    }
-
     async fn ask_leader(
         &self,
         entry: &QueueEntry,
         request: MessagesRequest,
     ) -> Result<MessagesResponse, ControlError> {
         let response = timeout(READ_TIMEOUT, self.0.send_to_leader(entry, request)).await;
-        response.map_err(|_| ControlError::Invalid("its leader does not respond".to_owned()))?
+        response.map_err(|_| ControlError::Unavailable("its leader does not respond".to_owned()))?
     }
 }
 
 /// A leader that does not know a queue may be behind with declarations, so that is no proof of a deletion.
 fn unavailable(response: MessagesResponse) -> ControlError {
-    ControlError::Invalid(job_error(response).to_string())
+    ControlError::Unavailable(job_error(response).to_string())
 }

@@ -29,6 +29,7 @@ use crate::admin::messages::requests::{
     JobAction, JobPosition, JobSpec, JobState, JobStatus, TransferDestination,
 };
 use crate::admin::messages::{Yielding, read_message};
+use crate::base::hold::Held;
 use crate::base::requests::{OperatorRequest, ReplyTo};
 use crate::base::shared::Shared;
 use crate::queues::routed_transfers::{Arrived, Purpose, RoutedTransfers};
@@ -231,6 +232,7 @@ impl JobRun<'_> {
         if selected.is_empty() || self.spec.dry_run {
             return Ok(());
         }
+        self.shared.hold.pass(Held::Commits).await;
         let result = self.process(selected).await;
         if matches!(result, Err(Interruption::LeaderMoved)) {
             // The next leader reads this page again.

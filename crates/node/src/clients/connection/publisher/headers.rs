@@ -14,14 +14,17 @@ pub(super) struct RoutingHeaders<'a> {
     pub(super) has_bcc: bool,
     /// The publish may belong to a transactional message.
     pub(super) has_action: bool,
+    /// The header `x-delay` is present, whatever its value.
+    pub(super) has_delay: bool,
 }
 
 pub(super) fn routing_headers(headers: &[u8]) -> Result<RoutingHeaders<'_>, AmqpError> {
-    let (mut cc, mut bcc, mut has_action) = (None, None, false);
+    let (mut cc, mut bcc, mut has_action, mut has_delay) = (None, None, false, false);
     for field in table::fields(headers).flatten() {
         match field.name {
             b"CC" => cc = cc.or(Some(field)),
             b"BCC" => bcc = bcc.or(Some(field)),
+            delay::X_DELAY => has_delay = true,
             name => has_action |= named::is_action(name),
         }
     }
@@ -37,7 +40,7 @@ pub(super) fn routing_headers(headers: &[u8]) -> Result<RoutingHeaders<'_>, Amqp
         }
         keys.extend(field.strings().filter_map(|key| std::str::from_utf8(key).ok()));
     }
-    Ok(RoutingHeaders { keys, has_bcc: bcc.is_some(), has_action })
+    Ok(RoutingHeaders { keys, has_bcc: bcc.is_some(), has_action, has_delay })
 }
 
 /// Checks the values in the properties of a message that reaches a queue without a publish.

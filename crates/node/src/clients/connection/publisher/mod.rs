@@ -306,6 +306,10 @@ impl Publisher {
         let parts = route.parts(&context.channel(publish.channel)?.routes);
         let (copies, is_unroutable) = (parts.targets.len() + parts.delay_queues.len(), parts.is_unroutable);
         context.count_publish(publish, copies, is_unroutable);
+        // With an expiration, the message may reach a delayed exchange as a dead letter.
+        if keys.has_delay && route.waiting().is_none() && due_at_ms.is_none() && !is_unroutable {
+            context.note_undelayed(publish.exchange, properties.headers.unwrap_or_default());
+        }
         if self.watchers.is_tapped {
             context.shared.events.taps.offer(
                 &context.shared,

@@ -54,6 +54,16 @@ impl Planner {
         }
     }
 
+    /// Returns whether some group does not have its final members. Replicas move one at a time, and between two moves all
+    /// groups look complete.
+    pub(crate) fn would_move_replicas(mut self, view: &ClusterView) -> bool {
+        let is_changing =
+            view.led_groups().any(|group| self.is_busy(group) || !has_known_members(group, view));
+        let mut steps = Vec::new();
+        self.plan_members(0, view, &mut steps);
+        is_changing || !steps.is_empty()
+    }
+
     /// Returns whether the group has learners or a pending change.
     fn is_busy(&self, group: &GroupOverview) -> bool {
         let has_learners =

@@ -121,6 +121,8 @@ impl Environment for FakeEnvironment {
         Some(has_data)
     }
 
+    async fn drain_clients(&self, _: bool) {}
+
     fn transfer(&self, group: GroupId, to: NodeId) {
         let mut state = self.state();
         let group = &mut state.groups[usize::from(group)];

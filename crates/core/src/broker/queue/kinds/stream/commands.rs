@@ -5,6 +5,13 @@ use crate::broker::arguments::StreamStart;
 use crate::broker::queue::store::Change;
 use crate::broker::queue::{ConsumerId, Effect, GetReply, OperationResult, Queue, QueueCommand};
 
+/// More messages than a stream gets in a millisecond, counted from the start of 2026. Such offsets fit into a number of
+/// JavaScript for 70 years.
+const OFFSETS_PER_MS: u64 = 4000;
+const OFFSETS_EPOCH_MS: u64 = 1_767_225_600_000;
+/// The skip of a node whose clock is behind. A million messages per second need 11 days for this number.
+const SKIPPED_WITHOUT_CLOCK: u64 = 1_000_000_000_000;
+
 impl Queue {
     /// Executes the stream's part of a command, and then the part that all queues share.
     #[inline(never)]
@@ -20,7 +27,7 @@ impl Queue {
             // Clients get an error for these two.
             Command::Get { .. } => return effects.push(Effect::ReplyToGet(GetReply::Empty)),
             Command::Purge => return,
-            Command::SkipOffsets(count) => drop(self.skip_offsets(*count)),
+            Command::SkipOffsets => drop(self.skip_offsets(now_ms)),
             Command::Synced => stream.synced(),
             Command::Credit(id, _) | Command::Resume(id) | Command::SetPrefetch(id, _) => stream.wake(*id),
             Command::ChunkLoaded(first, _) => stream.chunk_loaded(&mut self.states, *first),
@@ -81,11 +88,20 @@ impl Queue {
         self.states.store.layout().is_stream
     }
 
-    /// Leaves `count` offsets of a recovered stream unused. Returns the offset of its next message, or `None` if the
-    /// queue is no stream.
-    pub fn skip_offsets(&mut self, count: u64) -> Option<u64> {
+    /// Lets a stream that may have lost its newest messages continue above their offsets. Returns the offset of its next
+    /// message, or `None` if the queue is no stream.
+    ///
+    /// The new offset follows from the time. A fixed distance would not do: two restores of one backup would continue at
+    /// the same offset, and a consumer that has read the messages after the first would miss those after the second.
+    pub fn skip_offsets(&mut self, now_ms: u64) -> Option<u64> {
         let initial = self.options.settings().stream?.initial_offset;
-        let next = self.states.store.next_seq(0).max(initial).saturating_add(count);
+        let used = self.states.store.next_seq(0).max(initial);
+        let by_time = now_ms
+            .checked_sub(OFFSETS_EPOCH_MS)
+            .map(|ms| initial.saturating_add(ms.saturating_mul(OFFSETS_PER_MS)));
+        let next = by_time
+            .filter(|next| *next >= used)
+            .unwrap_or_else(|| used.saturating_add(SKIPPED_WITHOUT_CLOCK));
         self.states.store.record(&Change::SkipTo(next));
         Some(next)
     }

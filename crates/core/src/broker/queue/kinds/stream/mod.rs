@@ -242,10 +242,8 @@ impl Stream {
         let stored = states.store.tables().offsets().iter();
         let stored = stored.map(|(name, stored)| (stored.offset, Some(name), None));
         let (offset, name, consumer) = unnamed.chain(stored).min()?;
-        let all = retained_offsets(states);
-        let next = offset.clamp(all.start, all.end);
-        let lag_ms = now_ms.saturating_sub(states.store.arrival_ms(next)?);
-        Some(LastReader { name: name.cloned(), consumer, lag: all.end - next, lag_ms })
+        let (lag, arrived_ms) = measure_lags(states)(offset);
+        Some(LastReader { name: name.cloned(), consumer, lag, lag_ms: now_ms.saturating_sub(arrived_ms?) })
     }
 
     pub(in crate::broker::queue) fn stats(
@@ -272,12 +270,52 @@ fn retained_offsets(states: &MessageStates) -> std::ops::Range<u64> {
     states.store.reserved().map(|seqs| seqs.start).fold(first, u64::min)..lane.next_seq()
 }
 
+/// Returns the retained offsets without those that were skipped.
+fn used_offsets(states: &MessageStates) -> Vec<std::ops::Range<u64>> {
+    let lane = states.lanes().get(0);
+    let mut runs: Vec<std::ops::Range<u64>> = Vec::new();
+    let all = retained_offsets(states);
+    if all.end.saturating_sub(all.start) == lane.alive() {
+        runs.push(all);
+    } else {
+        for segment in lane.segments() {
+            match runs.last_mut().filter(|run| run.end == segment.first()) {
+                Some(run) => run.end = segment.end(),
+                None => runs.push(segment.first()..segment.end()),
+            }
+        }
+    }
+    runs
+}
+
+/// Returns a function that gives the number of messages from an offset on, and the arrival time of the first one. A
+/// difference of offsets would also count those that a restore has left unused.
+fn measure_lags(states: &MessageStates) -> impl Fn(u64) -> (u64, Option<u64>) {
+    let lane = states.lanes().get(0);
+    let runs = used_offsets(states);
+    move |offset| {
+        let Some((_, next)) = lane.next_alive(offset) else { return (0, None) };
+        (
+            runs.iter().map(|run| run.end.saturating_sub(run.start.max(next))).sum(),
+            states.store.arrival_ms(next),
+        )
+    }
+}
+
 /// Returns the offset for a start. For a time it is the start of a segment, so that no chunk must be read.
 pub(in crate::broker::queue) fn offset_of(states: &MessageStates, start: StreamStart) -> u64 {
     let (all, segments) = (retained_offsets(states), &states.lanes().get(0).segments());
     let offset = match start {
         StreamStart::Offset(offset) => offset,
-        StreamStart::BeforeEnd(count) => all.end.saturating_sub(count),
+        StreamStart::BeforeEnd(0) => all.end,
+        StreamStart::BeforeEnd(mut count) => {
+            let within = |run: std::ops::Range<u64>| {
+                let taken = count.min(run.end - run.start);
+                count -= taken;
+                (count == 0).then_some(run.end - taken)
+            };
+            used_offsets(states).into_iter().rev().find_map(within).unwrap_or(all.start)
+        }
         StreamStart::TimeMs(at_ms) => {
             let earlier =
                 segments.partition_point(|segment| segment.span() > 0 && segment.first_enqueued_ms() < at_ms);

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Reader, Stream, offset_of, retained_offsets};
+use super::{Reader, Stream, measure_lags, offset_of, retained_offsets};
 use crate::broker::arguments::{Partition, StreamStart};
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Change, StoredOffset, Tables};
@@ -233,6 +233,11 @@ impl Stream {
         }
     }
 
+    /// Returns the offset that the active consumer of a name has reached. It is stored only a moment later.
+    pub(in crate::broker::queue) fn reached_offset(&self, name: &str) -> Option<u64> {
+        Some(self.readers.get(&self.names.in_use.get(name)?.active?)?.offset_after(&[]))
+    }
+
     fn store_offset(&self, queue: &mut Queue, name: &str, id: ConsumerId, now_ms: u64) {
         let Some(offset) = self.readers.get(&id).map(|reader| reader.offset_after(&[])) else { return };
         let is_current =
@@ -272,14 +277,13 @@ impl Stream {
     }
 
     pub(in crate::broker::queue) fn offsets(&self, states: &MessageStates, now_ms: u64) -> Vec<OffsetInfo> {
-        let all = retained_offsets(states);
+        let lag_of = measure_lags(states);
         let describe = |(name, stored): (&String, &StoredOffset)| {
-            let next = stored.offset.clamp(all.start, all.end);
-            let arrived_ms = states.store.arrival_ms(next);
+            let (lag, arrived_ms) = lag_of(stored.offset);
             OffsetInfo {
                 name: name.clone(),
                 offset: stored.offset,
-                lag: all.end - next,
+                lag,
                 lag_seconds: arrived_ms.map_or(0, |at_ms| now_ms.saturating_sub(at_ms) / 1000),
                 consumer: self.names.in_use.get(name).and_then(|state| state.active),
             }

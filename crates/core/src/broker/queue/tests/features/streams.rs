@@ -189,15 +189,20 @@ fn chunks_are_read_ahead_only_for_fast_consumers() {
 fn skipped_offsets_stay_unused_after_a_crash_and_in_the_row_of_a_follower() {
     let mut stored = stream(None, None);
     stored.publish((0..3).map(Numbered::new));
-    stored.apply(QueueCommand::SkipOffsets(100));
+    let next = (stored.now_ms - 1_767_225_600_000) * 4000;
+    stored.apply(QueueCommand::SkipOffsets);
     stored.undergo(Incident::Crash);
     let mut follower = crate::broker::queue::Queue::default();
     follower.restore_row(&stored.queue.follower_row()).unwrap();
-    assert_eq!(follower.states.lanes().get(0).next_seq(), 103);
+    assert_eq!(follower.states.lanes().get(0).next_seq(), next);
     stored.publish([Numbered::new(3)]);
     stored.consume(1, 10, Some(from(StreamStart::Offset(0))));
     stored.wait(0);
-    assert_eq!(stored.received.iter().map(|received| received.seq).collect::<Vec<_>>(), [0, 1, 2, 103]);
+    assert_eq!(stored.received.iter().map(|received| received.seq).collect::<Vec<_>>(), [0, 1, 2, next]);
+    stored.received.clear();
+    stored.consume(2, 10, Some(from(StreamStart::BeforeEnd(2))));
+    stored.wait(0);
+    assert_eq!(stored.received.iter().map(|received| received.seq).collect::<Vec<_>>(), [2, next]);
 }
 
 #[test]

@@ -438,6 +438,7 @@ impl RemoteSession {
                 | ClientInput::NextDue(_)
                 | ClientInput::DeliveriesReturned(..)
                 | ClientInput::MajorityMissing
+                | ClientInput::Dismiss(_)
                 | ClientInput::CommitArrived(_)
                 | ClientInput::Close(_)
                 | ClientInput::QueueMigrated(_)

@@ -1,0 +1,49 @@
+//! The state of a queue that a backup saves.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::broker::queue::{Queue, SegmentImage};
+
+/// A queue at one moment. Later commands do not change it.
+#[derive(Debug, Default)]
+pub struct QueueImage {
+    /// Sorted by their message numbers.
+    pub segments: Vec<SegmentImage>,
+    /// The offsets of a stream's named consumers.
+    pub offsets: BTreeMap<String, u64>,
+    pub unfinished: Option<Unfinished>,
+}
+
+/// Work that concerns other queues too, so that their images may not fit this one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Unfinished {
+    /// Messages may be both here and in their targets.
+    Transfer,
+    /// A commit may have taken effect in only some of its queues.
+    Commit,
+}
+
+impl Queue {
+    /// Returns all unsettled messages, in whichever state. A queue that has agreed to its deletion has none.
+    #[must_use]
+    pub fn image(&self) -> QueueImage {
+        let (store, tables) = (&self.states.store, self.states.store.tables());
+        let is_committing =
+            self.has_reservations() || self.pending_commits() > 0 || !tables.promises().is_empty();
+        let has_claims = self.counts().dead_lettering > self.dead_letter_count();
+        let transfer = (self.awaits_targets() || has_claims).then_some(Unfinished::Transfer);
+        let segments = store.segments().filter(|segment| segment.alive() > 0 && !tables.is_closed());
+        let reached = |name: &str| self.kind.stream().and_then(|it| it.reached_offset(name)).unwrap_or(0);
+        QueueImage {
+            segments: segments.map(SegmentImage::of).collect(),
+            offsets: tables
+                .offsets()
+                .iter()
+                .map(|(name, stored)| (name.clone(), stored.offset.max(reached(name))))
+                .collect(),
+            unfinished: is_committing.then_some(Unfinished::Commit).or(transfer),
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! Each node's part of a backup: it holds its queues, takes their images, and keeps these until they are read.
+//!
+//! Nothing here depends on the backup's survival. The hold ends after [`HOLD_TIMEOUT`], and the images are dropped when
+//! they are no longer asked for, or keep disk space that the node needs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout_at};
+use warren_core::broker::ids::{GroupId, Home, QueueId};
+use warren_core::broker::queue::SegmentImage;
+use warren_machine::{sometimes, task};
+
+use super::pages::KeptQueue;
+use super::requests::BackupError::{Failed, Lost, Unavailable};
+use super::requests::{BackupError, BackupId, BackupRequest, BackupResponse, BackupResult, ImageSummary};
+use super::selection::BackupSelection;
+use crate::admin::Admin;
+use crate::base::hold::{Held, HoldInput, ImageRequest, ShardImage};
+use crate::base::inputs::ShardInput;
+use crate::base::requests::ReplyTo;
+use crate::base::shared::Shared;
+use crate::lock;
+
+const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
+/// A group that has lost its majority never confirms. The backup may not need its queues.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+/// Images are dropped after this time without a request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// A running command renews its images more often than this.
+const STALL_TIME: Duration = Duration::from_secs(15);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// Each backup can keep `memory.messages_bytes`. A further one replaces one that is stalled, or waits.
+const BACKUPS_MAX: usize = 4;
+/// A backup fails when only this part of the disk's room at its start is left, unless little has been used at all.
+const ROOM_DIVISOR: u64 = 4;
+const USED_BYTES_MIN: u64 = 8 << 20;
+
+/// The backups that this node takes part in.
+#[derive(Debug, Default)]
+pub(crate) struct KeptImages(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// The backup to which the hold belongs.
+    holder: Option<BackupId>,
+    backups: BTreeMap<BackupId, Backup>,
+}
+
+#[derive(Debug)]
+struct Backup {
+    queues: BTreeMap<QueueId, Arc<KeptQueue>>,
+    /// The groups that this node led when it took the images, with their terms.
+    terms: Vec<(GroupId, u64)>,
+    used_at: Instant,
+    /// The command has got the response to its first request, and has renewed the images.
+    is_claimed: bool,
+    /// The images were dropped to free their disk space.
+    has_lacked_room: bool,
+}
+
+pub(crate) async fn respond(admin: &Arc<Admin>, id: BackupId, request: BackupRequest) -> BackupResult {
+    let (shared, state) = (&admin.shared, || lock(&admin.backups.0));
+    state().backups.entry(id).and_modify(|backup| backup.used_at = Instant::now());
+    match request {
+        BackupRequest::HoldCommits => start(admin, id)?,
+        BackupRequest::HoldTransfers => state().hold(shared, id, Held::Transfers)?,
+        BackupRequest::TakeImages(selection) => return take_images(admin, id, &selection).await,
+        BackupRequest::Release => return release(admin, id).await,
+        BackupRequest::Read { name, position, start, bytes_max } => {
+            let queue = state()
+                .find(shared, id)?
+                .queues
+                .get(&position.queue)
+                .filter(|it| it.has_name(&name))
+                .cloned();
+            let queue = queue.ok_or_else(|| Failed(format!("the backup has no image of {name}")))?;
+            return queue.read(shared, position, start, bytes_max).await.map(BackupResponse::Page);
+        }
+        BackupRequest::Renew => _ = state().backups.entry(id).and_modify(|backup| backup.is_claimed = true),
+        BackupRequest::End => state().end(shared, id),
+    }
+    Ok(BackupResponse::Done)
+}
+
+impl State {
+    /// Changes the stage of the hold. Fails if it has ended, because the queues may have changed since.
+    fn hold(&mut self, shared: &Shared, id: BackupId, stage: Held) -> Result<(), BackupError> {
+        if self.holder != Some(id) {
+            return Err(Unavailable(format!(
+                "node '{}' did not get the next step in time",
+                shared.config.node.name
+            )));
+        }
+        let had_held_requests = shared.hold.holds(Held::Requests);
+        shared.hold.set(stage);
+        self.holder.take_if(|_| matches!(stage, Held::Nothing));
+        if had_held_requests {
+            (1..=shared.layout.groups).for_each(|group| tell_group(shared, group, HoldInput::Resume));
+        }
+        Ok(())
+    }
+
+    fn find(&mut self, shared: &Shared, id: BackupId) -> Result<&mut Backup, BackupError> {
+        let node = &shared.config.node.name;
+        match self.backups.get_mut(&id) {
+            Some(backup) if backup.has_lacked_room => Err(Failed(format!(
+                "the disk of node '{node}' was filling up, and a backup keeps the space of consumed messages: let it run \
+                 faster, or add disk space"
+            ))),
+            Some(backup) => Ok(backup),
+            None => Err(Lost(format!(
+                "node '{node}' no longer has this backup: it has restarted, the backup has stalled for {} s, or more \
+                 than {BACKUPS_MAX} run at once",
+                IDLE_TIMEOUT.as_secs()
+            ))),
+        }
+    }
+
+    fn end(&mut self, shared: &Shared, id: BackupId) {
+        // Usually the hold has ended long before.
+        let _ = self.hold(shared, id, Held::Nothing);
+        self.backups.remove(&id);
+    }
+}
+
+fn tell_group(shared: &Shared, group: GroupId, input: HoldInput) {
+    if let Some(cluster) = &shared.cluster {
+        cluster.groups().inspect(group, ShardInput::Hold(Box::new(input)));
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "one task for each backup")]
+fn start(admin: &Arc<Admin>, id: BackupId) -> Result<(), BackupError> {
+    let mut state = lock(&admin.backups.0);
+    if state.holder.is_some_and(|holder| holder != id) {
+        return Err(Unavailable("another backup is starting".to_owned()));
+    }
+    if state.backups.len() >= BACKUPS_MAX {
+        let stalled =
+            state.backups.iter().filter(|(_, it)| !it.is_claimed || it.used_at.elapsed() >= STALL_TIME);
+        let oldest = stalled.min_by_key(|(_, backup)| backup.used_at).map(|(id, _)| *id);
+        state
+            .backups
+            .remove(&oldest.ok_or_else(|| Unavailable(format!("{BACKUPS_MAX} other backups are running")))?);
+    }
+    state.holder = Some(id);
+    let backup = Backup {
+        queues: BTreeMap::new(),
+        terms: Vec::new(),
+        used_at: Instant::now(),
+        is_claimed: false,
+        has_lacked_room: false,
+    };
+    state.backups.insert(id, backup);
+    task::spawn(watch(Arc::clone(admin), id));
+    state.hold(&admin.shared, id, Held::Commits)
+}
+
+/// Ends the hold and drops the images if their backup does not.
+async fn watch(admin: Arc<Admin>, id: BackupId) {
+    let (shared, started) = (&admin.shared, Instant::now());
+    let room_bytes = || {
+        let disk = shared.statistics.resources();
+        disk.disk_free_bytes.saturating_sub(disk.disk_free_limit_bytes)
+    };
+    let first_room_bytes = room_bytes();
+    let room_bytes_min =
+        (first_room_bytes / ROOM_DIVISOR).min(first_room_bytes.saturating_sub(USED_BYTES_MIN));
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let mut state = lock(&admin.backups.0);
+        let is_late = state.holder == Some(id) && started.elapsed() >= HOLD_TIMEOUT;
+        let Some(backup) = state.backups.get_mut(&id) else { return };
+        if is_late || backup.used_at.elapsed() >= IDLE_TIMEOUT || shared.is_stopping() {
+            tracing::info!(backup = id, "giving up a backup that has not continued in time");
+            return state.end(shared, id);
+        }
+        // A backup may be the way out of an alarm, but a stalled one would prolong it.
+        let prolongs_alarm =
+            shared.resources.alarms.has_disk_alarm() && backup.used_at.elapsed() >= STALL_TIME;
+        if (prolongs_alarm || room_bytes() < room_bytes_min)
+            && backup.queues.values().any(|queue| queue.keeps_disk_space())
+        {
+            tracing::warn!(
+                backup = id,
+                "giving up a backup to free disk space: let it run faster, or add disk space"
+            );
+            (backup.queues, backup.has_lacked_room) = (BTreeMap::new(), true);
+        }
+    }
+}
+
+async fn take_images(admin: &Admin, id: BackupId, selection: &BackupSelection) -> BackupResult {
+    let shared = &admin.shared;
+    let excluded = Arc::new(excluded_queues(shared, selection)?);
+    lock(&admin.backups.0).hold(shared, id, Held::Requests)?;
+    let mut pending = Vec::new();
+    let mut request = |group: Option<GroupId>| {
+        let (reply, image) = oneshot::channel();
+        pending.push((group, image));
+        HoldInput::Image(ImageRequest { excluded: Arc::clone(&excluded), reply })
+    };
+    shared.local_shards().iter().for_each(|shard| shard.push(ShardInput::Hold(Box::new(request(None)))));
+    (1..=shared.layout.groups).for_each(|group| tell_group(shared, group, request(Some(group))));
+    let (mut kept, mut terms, mut summaries) = (BTreeMap::new(), Vec::new(), Vec::new());
+    for (group, image) in pending {
+        // A group drops the request unless this node leads it.
+        let Ok(ShardImage { term, queues, chunks }) = image.await else { continue };
+        terms.extend(group.zip(term));
+        for (entry, image) in queues {
+            let (queue, messages) = (entry.id, image.segments.iter().map(SegmentImage::count).sum());
+            summaries.push(ImageSummary {
+                queue,
+                messages,
+                offsets: image.offsets,
+                unfinished: image.unfinished,
+            });
+            if messages > 0 {
+                kept.insert(queue, Arc::new(KeptQueue::new(entry, image.segments, chunks.clone())));
+            }
+        }
+    }
+    sometimes!("a node has taken the images for a backup");
+    lock(&admin.backups.0)
+        .backups
+        .entry(id)
+        .and_modify(|backup| (backup.queues, backup.terms) = (kept, terms));
+    Ok(BackupResponse::Images(summaries))
+}
+
+fn excluded_queues(shared: &Shared, selection: &BackupSelection) -> Result<BTreeSet<QueueId>, BackupError> {
+    let topology = shared.topology();
+    let mut excluded: BTreeSet<_> = topology.all_queues().iter().map(|queue| queue.id).collect();
+    for queue in &selection.entries(&topology).map_err(Failed)? {
+        topology.predecessor_of(queue).into_iter().chain([queue]).for_each(|it| _ = excluded.remove(&it.id));
+    }
+    Ok(excluded)
+}
+
+/// A leader that was cut off has an image too, but its successor has executed further requests. Only a lease after the
+/// images of all nodes shows that there was none.
+async fn release(admin: &Admin, id: BackupId) -> BackupResult {
+    let (shared, deadline) = (&admin.shared, Instant::now() + CONFIRM_TIMEOUT);
+    let terms = lock(&admin.backups.0).backups.get(&id).map(|backup| backup.terms.clone());
+    let mut pending = Vec::new();
+    for (group, term) in terms.into_iter().flatten() {
+        let (reply, confirmed) = oneshot::channel();
+        tell_group(shared, group, HoldInput::Confirm(term, ReplyTo::Requester(reply)));
+        pending.push((group, confirmed));
+    }
+    // The common moment has passed, so clients need not wait for the confirmations.
+    lock(&admin.backups.0).hold(shared, id, Held::Nothing)?;
+    let mut homes = vec![Home::Node(shared.own_node())];
+    for (group, confirmed) in pending {
+        homes
+            .extend(matches!(timeout_at(deadline, confirmed).await, Ok(Ok(_))).then_some(Home::Group(group)));
+    }
+    Ok(BackupResponse::Confirmed(homes))
+}

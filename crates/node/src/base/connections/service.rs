@@ -1,0 +1,81 @@
+//! Whether clients should use this node. `clients/service.rs` acts on that.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+use warren_core::protocol::error::AmqpError;
+use warren_core::protocol::reply_code::ReplyCode;
+
+use crate::base::shared::Shared;
+
+/// The end of a drain waits this long for the ports. Another process may have taken one.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Why clients should use another node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OutOfService {
+    Drained,
+    Leaving,
+    Isolated,
+}
+
+impl OutOfService {
+    pub(crate) fn text(self) -> &'static str {
+        match self {
+            // RabbitMQ's text.
+            Self::Drained => "Node was put into maintenance mode",
+            Self::Leaving => "this node is leaving its cluster; connect to another node",
+            Self::Isolated => "this node does not reach a majority of its cluster; connect to another node",
+        }
+    }
+
+    pub(crate) fn error(self) -> AmqpError {
+        AmqpError::connection(ReplyCode::ConnectionForced, self.text())
+    }
+}
+
+/// The maintenance mode of `warren cluster drain`. It ends with the process.
+#[derive(Debug, Default)]
+pub(crate) struct Drain {
+    is_on: watch::Sender<bool>,
+    /// Each listener holds a receiver of this while its port is closed.
+    closed_ports: watch::Sender<()>,
+}
+
+impl Drain {
+    pub(crate) fn is_on(&self) -> bool {
+        *self.is_on.borrow()
+    }
+
+    /// Begins or ends the drain. After its end, clients can connect as soon as this returns.
+    pub(crate) async fn set(&self, is_on: bool) {
+        if self.is_on.send_replace(is_on) && !is_on {
+            let _ = tokio::time::timeout(REOPEN_TIMEOUT, self.closed_ports.closed()).await;
+        }
+    }
+
+    /// Waits until the drain is on or off.
+    pub(crate) async fn until(&self, is_on: bool) {
+        let _ = self.is_on.subscribe().wait_for(|state| *state == is_on).await;
+    }
+
+    /// Returns the guard that a listener holds while its port is closed.
+    pub(crate) fn close_port(&self) -> watch::Receiver<()> {
+        self.closed_ports.subscribe()
+    }
+}
+
+impl Shared {
+    /// Returns why the readiness probe fails. An election is too short for that.
+    pub(crate) fn out_of_service(&self) -> Option<OutOfService> {
+        if self.connections.drain.is_on() || !self.connections.drain.closed_ports.is_closed() {
+            return Some(OutOfService::Drained);
+        }
+        let (cluster, config) = self.cluster.as_ref().zip(self.config.cluster.as_ref())?;
+        if cluster.members().nodes.get(&self.own_node()).is_some_and(|own| own.is_leaving) {
+            return Some(OutOfService::Leaving);
+        }
+        let election_began_ms = self.clock.now_ms().saturating_sub(config.leader_timeout_ms);
+        (!cluster.is_up_to_date(election_began_ms)).then_some(OutOfService::Isolated)
+    }
+}
