@@ -123,8 +123,7 @@ def stage_incidents(stage):
     channel.queue_bind("notices.dead", "failures", "dead")
     stage.repeat("expires", 1, lambda it: it.basic_publish("", "notices", b"", pika.BasicProperties(expiration="0")))
 
-    # This backlog is at its steady length from the start, so only the expiries give a finding. That ends when the queue is
-    # nearly empty, so the time to live must outlast a pause of the feeding thread on a busy machine.
+    # This backlog is at its steady length from the start, so only the expiries give a finding.
     stage.queue("quotes", {"x-message-ttl": 10_000}, messages=50)
     stage.consume("trader", "quotes", pause=1)
     stage.feed("quotes", 0.2)
@@ -214,7 +213,7 @@ def stage_incidents(stage):
         ("unroutable", "orders"): ("'order.refund.*' to queue 'refunds' nearly matches", advised),
         ("dead_end", "payments"): ("Did you mean 'orders'?", lambda finding: declare_and_bind(finding, "ordrs")),
         ("dead_end", "notices"): ("Dropped lately", lambda _: stage.stopped.add("expires") or run("warren delete queue notices")),
-        ("growing_backlog", "quotes"): ("Expired and lost", lambda _: stage.consume("fast trader", "quotes")),
+        ("unconsumed_messages", "quotes"): ("expire before a consumer", lambda _: stage.consume("fast trader", "quotes")),
         ("dead_end", "events"): ("does not exist", lambda finding: declare_and_bind(finding, "rest")),
         ("undeliverable", "mails"): ("too often", repair_and_retry),
         ("stuck_shovel", "abroad"): ("127.0.0.1:1", lambda _: run("warren delete parameter shovel abroad; warren purge outbox")),

@@ -86,7 +86,7 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
                 report.add_or_note(needs_action, FindingKind::NoConsumers, queue(entry), "", advice);
             }
             _ => drop(
-                growing_backlog(survey, surveyed, report).or_else(|| unconsumed(survey, surveyed, report)),
+                unconsumed(survey, surveyed, report).or_else(|| growing_backlog(survey, surveyed, report)),
             ),
         }
     }
@@ -193,6 +193,7 @@ growth.now.unacked, holder.map(|it| format!(" The slowest is {}.", consumer_name
 }
 
 /// Reports messages that expire or are pushed out. In a queue that is empty between bursts, only their counts show that.
+/// Returns `None` unless the losses need action.
 fn unconsumed(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
     let (SurveyedQueue { entry, stats, attendance, .. }, growth) = (surveyed, Growth::of(survey, surveyed)?);
     let since = |of: fn(&BacklogSample) -> u64| of(&growth.now).saturating_sub(of(&growth.first));
@@ -222,7 +223,7 @@ fn unconsumed(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report) ->
         command: AdvisedCommand::ListQueueSettings { vhost: &entry.vhost, name: &entry.name }.line(),
         since_ms: None,
     });
-    Some(())
+    needs_action.then_some(())
 }
 
 fn idle_consumers(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
