@@ -36,6 +36,11 @@ impl Bucket {
         Self { parts: rate.burst * rate.period_ms, at_ms: now_ms }
     }
 
+    /// Returns the bucket after a time without new tokens, which ends now at the latest.
+    pub(super) fn paused_for(self, pause_ms: u64, now_ms: u64) -> Self {
+        Self { at_ms: (self.at_ms + pause_ms).min(now_ms), ..self }
+    }
+
     /// Adds the tokens since the last call.
     ///
     /// The bucket holds a fraction of a token more than the burst. With 100 deliveries per second and a burst of 1, each

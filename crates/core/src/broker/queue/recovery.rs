@@ -14,6 +14,9 @@ use super::store::{Change, Segment};
 use super::{Changes, Delivered, Digest, Effect, Queue};
 use crate::broker::seq_set::SeqSet;
 
+/// The clock of the previous leader may have differed by this much.
+pub(super) const CLOCK_DIFFERENCE_MS: u64 = 1000;
+
 /// The knowledge that a leader keeps for its first command.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Start {
@@ -141,6 +144,8 @@ impl Queue {
         self.resume_commits(effects);
         if start.are_tokens_in_doubt {
             self.take_tokens_in_doubt(now_ms);
+        } else {
+            self.skip_clock_difference(now_ms);
         }
         self.configure_throttle(now_ms);
         self.configure_kind(now_ms);

@@ -8,6 +8,7 @@
 //! while its node is restarted daily.
 
 use crate::broker::arguments::{DeliveryLimits, Rate};
+use crate::broker::queue::recovery::CLOCK_DIFFERENCE_MS;
 use crate::broker::queue::store::{Change, Store};
 use crate::broker::queue::{Queue, WaitReason};
 use crate::broker::token_bucket::{Bucket, BucketKey};
@@ -42,6 +43,14 @@ impl Queue {
         for (key, (rate, mut bucket)) in buckets {
             bucket.refill(rate, now_ms);
             bucket.take_all(rate);
+            self.states.store.record(&Change::Tokens(key, Some((rate, bucket))));
+        }
+    }
+
+    /// Earns no tokens for the time by which this leader's clock may be ahead of the one that logged the buckets.
+    pub(in crate::broker::queue) fn skip_clock_difference(&mut self, now_ms: u64) {
+        for (key, (rate, bucket)) in self.states.store.tables().buckets().clone() {
+            let bucket = bucket.paused_for(CLOCK_DIFFERENCE_MS, now_ms);
             self.states.store.record(&Change::Tokens(key, Some((rate, bucket))));
         }
     }

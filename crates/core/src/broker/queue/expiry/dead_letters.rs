@@ -12,6 +12,7 @@ use bytes::BytesMut;
 use crate::broker::batch;
 use crate::broker::queue::Options;
 use crate::broker::queue::effect::{DeathReason, Effect};
+use crate::broker::queue::recovery::CLOCK_DIFFERENCE_MS;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Segment, SegmentPosition, to_usize};
 use crate::broker::seq_set::SeqSet;
@@ -28,8 +29,6 @@ const CHUNKS_LOADED_AHEAD: usize = 4;
 const SEGMENTS_SEARCHED_MAX: usize = 32;
 /// A chunk that sends at least this many messages in its turn may be loaded again for later ones.
 const RELOAD_MIN_MESSAGES: usize = 4;
-/// The clock of the previous leader may have been ahead by this much.
-const CLOCK_DIFFERENCE_MS: u64 = 1000;
 
 #[derive(Debug, Default)]
 pub(in crate::broker::queue) struct DeadLetters {
