@@ -94,7 +94,7 @@ def stage_incidents(stage):
 
     def serve_and_fail(channel):
         channel.basic_consume("orphans", lambda *_: None)
-        channel.connection.sleep(15)
+        channel.connection.sleep(30)
         for _ in range(3):
             channel.basic_publish("", "orphans", b"x")
         stage.stopped.add("fails")
@@ -102,9 +102,9 @@ def stage_incidents(stage):
     stage.queue("orphans", QUORUM)
     stage.repeat("fails", 0, serve_and_fail)
 
-    def redeclare(channel):
-        with contextlib.suppress(pika.exceptions.ChannelClosedByBroker):
-            channel.connection.channel().queue_declare("images", durable=False)
+    def redeclare(_):
+        with stage.brokers.channel(2).connection as connection, contextlib.suppress(pika.exceptions.ChannelClosedByBroker):
+            connection.channel().queue_declare("images", durable=False)
 
     stage.repeat("redeclares", 1, redeclare)
     stage.repeat("delays", 1, lambda it: it.basic_publish("", "rejects", b"", pika.BasicProperties(headers={"x-delay": 9})))
@@ -345,8 +345,8 @@ def play(folder, nodes):
             stage_ordinary_loads(stage)
             expected = stage_incidents(stage)
             stage.channel.confirm_delivery()
-            # The consumer of `orphans` fails only after 15 seconds.
-            found = await_findings(brokers, expected, expected, 15 + 60)
+            # The consumer of `orphans` fails only after 30 seconds.
+            found = await_findings(brokers, expected, expected, 30 + 60)
             check_all_views(brokers, expected)
             for key, (_, remedy) in expected.items():
                 remedy(found[key])

@@ -63,16 +63,17 @@ async fn sample_queues(shared: &Shared) -> (TotalsByType, LengthsByVhost) {
     let (mut lengths, mut active) = (LengthsByVhost::default(), Set::default());
     let sample = |queues: &[QueueStats]| {
         let topology = shared.topology();
-        for queue in queues {
+        let queues = queues.iter().filter(|queue| queue.has_had_messages());
+        for queue in queues.clone() {
             let Some(entry) = topology.queue_by_id(QueueId(queue.id)) else { continue };
             let own = [queue.ready, queue.unacked, queue.delayed, queue.ready - queue.backlog()];
             let sums = lengths.entry(Arc::clone(&entry.vhost)).or_default();
             sums.iter_mut().zip(own).for_each(|(sum, length)| *sum += length);
         }
-        active.extend(queues.iter().map(|queue| queue.id));
+        active.extend(queues.clone().map(|queue| queue.id));
         let now_ms = shared.clock.steady_ms();
         let mut histories = shared.statistics.histories();
-        queues.iter().for_each(|queue| histories.record_queue(queue, now_ms));
+        queues.for_each(|queue| histories.record_queue(queue, now_ms));
     };
     let totals = own_queue_totals(shared, sample).await;
     shared.statistics.histories().retain_queues(|id| active.contains(&id));

@@ -100,7 +100,7 @@ pub(crate) struct QueueStatsRequest {
 #[derive(Debug)]
 pub(crate) enum QueueStatsReplyTo {
     PerQueue(oneshot::Sender<Vec<QueueStats>>),
-    /// With the statistics of the queues that have had messages.
+    /// With the statistics of the queues that have consumers or have had messages.
     Totals(oneshot::Sender<(TotalsByType, Vec<QueueStats>)>),
     /// Measures the stored bytes of each queue, and brings the account of its vhost up to date.
     StoredBytes(oneshot::Sender<Vec<(QueueId, u64)>>),

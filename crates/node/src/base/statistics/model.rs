@@ -311,6 +311,11 @@ impl QueueStats {
     pub fn messages(&self) -> u64 {
         self.ready + self.delayed + self.unacked
     }
+
+    /// The statistics of features count as well, because they may describe messages from before a restart.
+    pub(crate) fn has_had_messages(&self) -> bool {
+        self.messages() > 0 || self.features.is_some() || !self.counts.is_zero()
+    }
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

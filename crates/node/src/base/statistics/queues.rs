@@ -114,8 +114,8 @@ pub(crate) async fn own_stored_bytes(shared: &Shared, queues: &[Arc<QueueEntry>]
     sizes
 }
 
-/// Returns totals of all queues that this node leads. Passes the statistics of those that have had messages to `visit`,
-/// in batches.
+/// Returns totals of all queues that this node leads. Passes the statistics of those that have consumers or have had
+/// messages to `visit`, in batches.
 pub(crate) async fn own_queue_totals(shared: &Shared, mut visit: impl FnMut(&[QueueStats])) -> TotalsByType {
     let owners = by_owner(shared, shared.topology().named_queues());
     let mut totals = TotalsByType::default();

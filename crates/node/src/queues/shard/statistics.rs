@@ -25,7 +25,7 @@ pub(super) fn reply(all: &mut Map<QueueId, Box<Slot>>, clock: &Clock, request: Q
             for slot in slots {
                 let stats = slot.stats(clock, now_ms, false);
                 totals[type_index(slot.entry.settings.queue_type)].add(&stats);
-                if stats.messages() > 0 || stats.features.is_some() || !stats.counts.is_zero() {
+                if stats.has_had_messages() || stats.consumers.count > 0 {
                     used.push(stats);
                 }
             }
