@@ -48,10 +48,15 @@ impl Queue {
     }
 
     /// Earns no tokens for the time by which this leader's clock may be ahead of the one that logged the buckets.
+    ///
+    /// A rate with at most one token in that time keeps it. The token is then only early by the difference, whereas a pause
+    /// would stop the queue while its leader changes more often than it gets one.
     pub(in crate::broker::queue) fn skip_clock_difference(&mut self, now_ms: u64) {
         for (key, (rate, bucket)) in self.states.store.tables().buckets().clone() {
-            let bucket = bucket.paused_for(CLOCK_DIFFERENCE_MS, now_ms);
-            self.states.store.record(&Change::Tokens(key, Some((rate, bucket))));
+            if rate.count * CLOCK_DIFFERENCE_MS > rate.period_ms {
+                let bucket = bucket.paused_for(CLOCK_DIFFERENCE_MS, now_ms);
+                self.states.store.record(&Change::Tokens(key, Some((rate, bucket))));
+            }
         }
     }
 
