@@ -149,6 +149,7 @@ ensure_python() {
     WARREN_PYTHON=$environment/bin/python
     if ! cat "${lists[@]}" | cmp -s - "$environment/requirements.txt" || ! "$WARREN_PYTHON" -c '' 2>/dev/null; then
         say "creating the Python environment $environment"
+        [ -e "$(python3 -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h" ] || install_packages python3-dev
         mkdir -p "$WARREN_CACHE"
         python3 -m venv --clear "$environment" &&
             "$WARREN_PYTHON" -m pip install --quiet --disable-pip-version-check "${lists[@]/#/--requirement=}" ||

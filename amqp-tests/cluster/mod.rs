@@ -26,6 +26,7 @@
 //!
 //! `WARREN_CLUSTER_ROUNDS` sets how often each list of faults is run; the default is once.
 
+mod amqp10;
 mod backup;
 mod consumers;
 mod damage;

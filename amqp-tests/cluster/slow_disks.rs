@@ -13,7 +13,7 @@ use super::nodes::Nodes;
 use super::program;
 
 /// Below `storage.stall_timeout_ms`, and long enough to tell a wait for the disk from a busy machine.
-const SYNC: Duration = Duration::from_secs(2);
+pub(super) const SYNC: Duration = Duration::from_secs(2);
 /// One queue for each group.
 const QUEUES: [&str; 4] = ["a", "b", "c", "d"];
 
@@ -33,7 +33,7 @@ int fdatasync(int file) { return call_late("fdatasync", file); }
 "#;
 
 /// Returns the file whose existence makes the disk of a node slow.
-fn flag(nodes: &Nodes, index: usize) -> PathBuf {
+pub(super) fn flag(nodes: &Nodes, index: usize) -> PathBuf {
     nodes.dir().join(format!("slow{index}"))
 }
 

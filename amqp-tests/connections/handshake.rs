@@ -17,7 +17,6 @@ fn unsupported_protocol_headers_are_answered_with_a_supported_one() {
         b"AMQP\x00\x00\x09\x02",
         b"AMQP\x01\x01\x00\x0A",
         b"AMQP\x01\x01\x08\x00",
-        b"AMQP\x00\x01\x00\x00",
     ] {
         let conn = Dial::shared().tcp();
         conn.raw(hello);

@@ -1,5 +1,6 @@
 //! Connections: the handshake, logins, permissions, transports and their end.
 
+mod amqp10;
 mod closing;
 mod frames;
 mod handshake;

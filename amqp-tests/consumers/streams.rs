@@ -197,13 +197,13 @@ fn filters_are_exact() {
     fill(ch, 0..1, 1);
     ch.offer(
         "q",
-        ["a", "ab", "b", "a", "c"]
+        ["a", "ab", "b", "a", ""]
             .map(|value| (String::new(), table([("x-stream-filter-value", value.into())]))),
     );
     let filter = with(from(0), "x-stream-filter", vec![Value::from("a"), "b".into()]);
     assert_eq!(
-        offsets(consume(conn.channel(2), 9, with(filter, "x-stream-match-unfiltered", true)), 4),
-        [0, 1, 3, 4]
+        offsets(consume(conn.channel(2), 9, with(filter, "x-stream-match-unfiltered", true)), 5),
+        [0, 1, 3, 4, 5]
     );
     assert_eq!(offsets(consume(ch, 9, with(named(), "x-stream-filter", "a")), 2), [1, 4]);
     ch.ack(2).multiple().send();

@@ -31,7 +31,7 @@ fn failures_are_grouped_and_shown_to_those_that_may_see_their_clients() {
     }
     let dial = Dial { user: "ann".to_owned(), ..Dial::to(broker.address()) };
     let (_silent, stranger) = (Dial { heartbeat_s: 1, ..dial.clone() }.open(), dial.tcp());
-    stranger.raw(b"AMQP\x03\x01\x00\x00");
+    stranger.raw(b"GET / HTTP/1.1");
     let _outdated = Dial { password: "old".to_owned(), ..dial.clone() }.send_start_ok();
     let conn = dial.open();
     for number in 1..=3 {

@@ -45,7 +45,7 @@ def clean(channel):
     """Deletes the queues and exchanges of the examples before and after each test."""
 
     def delete():
-        for queue in ["hello", "tea", "steeping", "ready", "payments", "payments.failed", "confirmed", "orders"]:
+        for queue in ["hello", "greetings", "tea", "steeping", "ready", "payments", "payments.failed", "confirmed", "orders"]:
             channel.queue_delete(queue)
         for queue in ["events", "reminders", "shop.checks", "shipping", "steps", "work", "invoices", "traced", "warren.trace"]:
             channel.queue_delete(queue)
@@ -226,13 +226,30 @@ def eventually(command, expected):
     assert lines == expected
 
 
-@pytest.mark.parametrize("language", TOOLCHAINS)
-def test_the_tutorial_of_another_language_works(language, tmp_path, channel):
+def require_toolchain(language):
     for command, oldest in TOOLCHAINS[language]:
         printed = subprocess.run(command, shell=True, capture_output=True, text=True).stdout
         version = re.search(r"(\d+)(?:\.(\d+))?", re.sub(r"\x1b\[\d*m", "", printed))
         if not version or tuple(map(int, version.groups("0"))) < oldest:
             pytest.skip(f"the examples in {language} need {command.split()[0]} {oldest[0]}.{oldest[1]} or newer")
+
+
+def test_the_tutorial_for_amqp_1_0_works_with_python():
+    _, command, expected = blocks("tutorials/amqp-1.0", "With Python")
+    assert shell(command.replace("/tmp/amqp10/bin/python", sys.executable), ROOT) == expected.splitlines()
+
+
+def test_the_tutorial_for_amqp_1_0_works_with_spring_boot(tmp_path):
+    require_toolchain("java")
+    shutil.copytree(ROOT / "examples/amqp10", tmp_path / "examples/amqp10")
+    commands, expected = blocks("tutorials/amqp-1.0", "With Spring Boot")
+    lines = shell(f"export SPRING_AMQP_HOST={HOST} SPRING_AMQP_PORT={PORT}; {commands}", tmp_path, FIRST_RUN_TIMEOUT_S)
+    assert [line for line in lines if line.startswith("received")] == expected.splitlines()
+
+
+@pytest.mark.parametrize("language", TOOLCHAINS)
+def test_the_tutorial_of_another_language_works(language, tmp_path, channel):
+    require_toolchain(language)
     # In a copy, so that the builds leave nothing in the repository.
     folder = shutil.copytree(ROOT / "examples" / language, tmp_path / "examples" / language)
 

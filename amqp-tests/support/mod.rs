@@ -1,5 +1,6 @@
 //! Shared by all tests: the broker under test, a raw AMQP client, and helpers for waiting.
 
+pub(crate) mod amqp10;
 pub(crate) mod backup;
 pub(crate) mod bad_sector;
 pub(crate) mod broker;

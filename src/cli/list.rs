@@ -67,7 +67,7 @@ impl ObjectKind {
             Self::Connections => "user_provided_name,name,user,vhost,state,channels,protocol,ssl",
             Self::Channels => {
                 "connection_details.user_provided_name,name,user,vhost,prefetch_count,\
-                 messages_unacknowledged,consumer_count,confirm"
+                 messages_unacknowledged,consumer_count,confirm,link.role,link.address"
             }
             Self::Consumers => {
                 "queue.vhost,queue.name,channel_details.user_provided_name,consumer_tag,messages_unacknowledged,\

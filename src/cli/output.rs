@@ -25,7 +25,7 @@ const NAME_COLUMNS: [&str; 10] = [
 ];
 
 /// Headings on a terminal for the fields whose names are much wider than their values. `--columns` accepts them too.
-const HEADINGS: [(&str, &str); 16] = [
+const HEADINGS: [(&str, &str); 18] = [
     ("user_provided_name", "client"),
     ("connection_details.user_provided_name", "client"),
     ("channel_details.user_provided_name", "client"),
@@ -38,6 +38,8 @@ const HEADINGS: [(&str, &str); 16] = [
     ("prefetch_count", "prefetch"),
     ("consumer_count", "consumers"),
     ("consumer_tag", "tag"),
+    ("link.role", "role"),
+    ("link.address", "address"),
     ("partition_index", "partition"),
     ("ack_required", "acks"),
     ("message_stats.unroutable", "unroutable"),

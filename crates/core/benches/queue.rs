@@ -140,6 +140,8 @@ impl QueueBench {
 
     fn consume(&mut self, no_ack: bool, prefetch: u16) {
         let spec = ConsumerSpec {
+            credit: None,
+            delivered: 0,
             id: CONSUMER,
             no_ack,
             exclusive: false,

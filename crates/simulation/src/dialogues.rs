@@ -63,6 +63,7 @@ pub(crate) async fn hold(subject: Subject, [node, other]: [NodeId; 2], number: u
             Subject::Heartbeats => heartbeats(node).await,
             Subject::ConsumerTimeout => consumer_timeout(name, node).await,
             Subject::SlowRate => slow_rate(name, node).await,
+            Subject::Credit(kind) => Box::pin(crate::credit::rounds(name, kind, node, other)).await,
             Subject::Backup(handover) => Box::pin(crate::backups::ring(name, handover, node, other)).await,
         }
     })
@@ -209,7 +210,7 @@ async fn within<T>(ms: u64, steps: impl Future<Output = Outcome<T>>) -> Outcome<
     timeout(Duration::from_millis(ms), steps).await.map_err(late)?
 }
 
-async fn put(node: NodeId, path: String, body: Value) -> Outcome {
+pub(crate) async fn put(node: NodeId, path: String, body: Value) -> Outcome {
     match http::send(Request { node, method: "PUT", path, body }).await {
         Some((200..300, _)) => Ok(()),
         response => Err(Failure::Interrupted(format!("{response:?}"))),

@@ -209,6 +209,7 @@ pub(crate) enum Subject {
     ConsumerTimeout,
     SlowRate,
     Backup(Handover),
+    Credit(QueueType),
 }
 
 /// How a worker passes a message to the next queue.

@@ -26,6 +26,9 @@ const FLOORS: [&str; 10] =
 /// Layers without side effects: the same inputs give the same results, so that simulations can be repeated.
 const PURE_LAYERS: [&str; 3] = [LAYERS[0], LAYERS[1], LAYERS[3]];
 
+/// These have no side effects either, and use only the first layer.
+const TRANSLATORS: [&str; 1] = ["crates/amqp10"];
+
 /// Names that these layers must not use, because they stand for I/O, threads, clocks or random numbers.
 const SIDE_EFFECTS: [&str; 8] =
     ["tokio::", "std::fs", "std::net", "std::thread", "std::env", "Instant", "SystemTime", "getrandom"];
@@ -61,6 +64,11 @@ fn layers_use_only_themselves_and_those_before_them() {
     let uses_broker = |file: &PathBuf| layers_named(&read(file), depth(file)).contains(&"broker");
     let files = rust_files(LAYERS[0]).into_iter().filter(uses_broker);
     let mut problems: Vec<_> = files.map(|file| format!("{} uses broker", file.display())).collect();
+    let translators = TRANSLATORS
+        .into_iter()
+        .flat_map(rust_files)
+        .filter(|file| read(file).contains("warren_core::broker"));
+    problems.extend(translators.map(|file| format!("{} uses broker", file.display())));
     let crates = LAYERS.map(|layer| layer.split('/').nth(1).unwrap());
     for (rank, own) in crates.iter().enumerate().skip(1) {
         let manifest = read(&root().join(format!("crates/{own}/Cargo.toml")));
@@ -97,7 +105,7 @@ fn src_has_only_the_program() {
 #[test]
 fn pure_layers_have_no_side_effects() {
     let mut problems = Vec::new();
-    for file in PURE_LAYERS.iter().flat_map(|layer| rust_files(layer)) {
+    for file in PURE_LAYERS.iter().chain(&TRANSLATORS).flat_map(|layer| rust_files(layer)) {
         let code = without_comments(&read(&file));
         let named = SIDE_EFFECTS.iter().filter(|word| has_word(&code, word));
         problems.extend(named.map(|word| format!("{} uses {word}", file.display())));

@@ -51,8 +51,9 @@ fn listeners(overview: &Value) -> impl Iterator<Item = Value> {
     let names: BTreeSet<_> =
         items(&overview["listeners"]).iter().map(|listener| cell_text(&listener["protocol"])).collect();
     let missing = names.into_iter().filter(|name| MISSING_PROTOCOLS.iter().any(|part| name.contains(part)));
-    missing
-        .map(|name| finding(UNSUPPORTED, "listener", &json!({"name": name}), "clients must use AMQP 0-9-1"))
+    missing.map(|name| {
+        finding(UNSUPPORTED, "listener", &json!({"name": name}), "clients must use AMQP 0-9-1 or 1.0")
+    })
 }
 
 /// Counts the definitions that can be imported unchanged. Lists the others, and those that give access.

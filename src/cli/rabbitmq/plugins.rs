@@ -24,8 +24,9 @@ use crate::cli::output::{print_line, print_warning};
 use crate::cli::terminal::Line;
 
 /// The plugins whose function Warren has built in, and those that they depend on.
-const BUILT_IN: [&str; 15] = [
+const BUILT_IN: [&str; 16] = [
     "amqp_client",
+    "rabbitmq_amqp1_0",
     "rabbitmq_auth_backend_oauth2",
     "rabbitmq_auth_mechanism_ssl",
     "rabbitmq_consistent_hash_exchange",

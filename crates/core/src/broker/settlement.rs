@@ -15,9 +15,10 @@ pub enum Settlement {
     Fail,
     /// Dead-lettered or dropped.
     Reject,
-    /// Taken back after a consumer timeout. The retry delay applies, but this does not count towards the delivery
-    /// limit: a worker that holds messages for later, or has merely prefetched them, has not failed to process them.
-    TimeOut,
+    /// Released by a client of AMQP 1.0, or taken back after a consumer timeout. The retry delay applies, but this does not
+    /// count towards the delivery limit: a worker that holds messages for later, or has merely prefetched them, has not
+    /// failed to process them.
+    Release,
     /// Taken back for a reason of the broker or of an operator, such as a broken link, a refused commit or a shutdown.
     /// The message is ready again at once, and is only marked as redelivered.
     ///

@@ -9,6 +9,8 @@ pub const METHOD: u8 = 1;
 pub const HEADER: u8 = 2;
 pub const BODY: u8 = 3;
 pub const HEARTBEAT: u8 = 8;
+/// Not a part of AMQP: a request of a [translator](super::translation), or its response.
+pub const TRANSLATION: u8 = 0x80;
 /// The octet after every payload.
 pub const END: u8 = 0xCE;
 

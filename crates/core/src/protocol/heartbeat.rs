@@ -5,8 +5,10 @@ use std::num::NonZeroU64;
 /// The heartbeat timer of one connection. All times are milliseconds of the monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Heartbeat {
-    /// `None` disables heartbeats.
-    interval_ms: Option<NonZeroU64>,
+    /// The longest time without output; `None` disables heartbeats.
+    send_after_ms: Option<NonZeroU64>,
+    /// The longest time without input; `None` means no limit.
+    silence_ms_max: Option<NonZeroU64>,
     received_ms: u64,
     sent_ms: u64,
 }
@@ -14,13 +16,19 @@ pub(super) struct Heartbeat {
 impl Heartbeat {
     /// Creates a disabled timer.
     pub(super) fn new(now_ms: u64) -> Self {
-        Self { interval_ms: None, received_ms: now_ms, sent_ms: now_ms }
+        Self { send_after_ms: None, silence_ms_max: None, received_ms: now_ms, sent_ms: now_ms }
     }
 
-    /// Starts with the negotiated interval; 0 seconds disables heartbeats.
+    /// Starts with the negotiated interval; 0 seconds disables heartbeats. They are sent after half an interval, and the peer
+    /// may be silent for two and a half.
     pub(super) fn start(&mut self, interval_s: u16, now_ms: u64) {
-        let interval_ms = NonZeroU64::new(u64::from(interval_s) * 1000);
-        *self = Self { interval_ms, received_ms: now_ms, sent_ms: now_ms };
+        *self = Self::new(now_ms);
+        self.set_times(u64::from(interval_s) * 500, u64::from(interval_s) * 2500);
+    }
+
+    pub(super) fn set_times(&mut self, send_after_ms: u64, silence_ms_max: u64) {
+        (self.send_after_ms, self.silence_ms_max) =
+            (NonZeroU64::new(send_after_ms), NonZeroU64::new(silence_ms_max));
     }
 
     #[inline]
@@ -35,25 +43,25 @@ impl Heartbeat {
 
     /// Returns when a heartbeat must be sent or the peer counts as dead, whichever comes first.
     pub(super) fn next_timeout(&self) -> Option<u64> {
-        Some(self.send_at()?.min(self.dead_at()?))
+        self.send_at().into_iter().chain(self.dead_at()).min()
     }
 
-    /// Returns whether a heartbeat must be sent: nothing was sent for half an interval.
+    /// Returns whether a heartbeat must be sent.
     pub(super) fn is_due(&self, now_ms: u64) -> bool {
         self.send_at().is_some_and(|at_ms| now_ms >= at_ms)
     }
 
-    /// Returns whether nothing was received for two and a half intervals.
+    /// Returns whether nothing was received for too long.
     pub(super) fn is_dead(&self, now_ms: u64) -> bool {
         self.dead_at().is_some_and(|at_ms| now_ms >= at_ms)
     }
 
     fn send_at(&self) -> Option<u64> {
-        Some(self.sent_ms + self.interval_ms?.get() / 2)
+        Some(self.sent_ms + self.send_after_ms?.get())
     }
 
     fn dead_at(&self) -> Option<u64> {
-        Some(self.received_ms + self.interval_ms?.get() * 5 / 2)
+        Some(self.received_ms + self.silence_ms_max?.get())
     }
 }
 

@@ -12,6 +12,7 @@ use super::fast_path;
 use super::frame::{self, Head, frame_error, unexpected_frame};
 use super::frame_templates::FrameTemplate;
 use super::method::{self, BASIC_PUBLISH};
+use super::translation::Request;
 
 /// Minimum payload of body frames that are consumed in parts as they arrive, in bytes. Smaller ones are
 /// consumed when they are complete.
@@ -33,6 +34,8 @@ pub enum Input<'a> {
         /// Boxed, because inputs are moved often, and methods are large and rare.
         method: Box<AMQPClass>,
     },
+    /// A request of a translator.
+    Request { channel: u16, request: Box<Request> },
     /// A complete publish.
     Publish(Publish<'a>),
     /// The method of a publish whose content is incomplete. The owner can reject the publish before its
@@ -64,6 +67,7 @@ impl Input<'_> {
             Self::Publish(publish) => publish.channel,
             Self::LargePublish(publish) => publish.channel(),
             Self::Method { channel, .. }
+            | Self::Request { channel, .. }
             | Self::PublishStarted { channel }
             | Self::TooLarge { channel, .. }
             | Self::Ack { channel, .. }
@@ -93,7 +97,7 @@ impl Input<'_> {
     #[inline]
     pub fn method_id(&self) -> MethodId {
         match self {
-            Self::Preamble(_) | Self::Heartbeat => (0, 0),
+            Self::Preamble(_) | Self::Heartbeat | Self::Request { .. } => (0, 0),
             Self::Method { method, .. } => method::method_id(method),
             Self::Publish(_)
             | Self::PublishStarted { .. }
@@ -113,6 +117,7 @@ impl Input<'_> {
             Self::Preamble(inner) => Input::Preamble(inner),
             Self::Heartbeat => Input::Heartbeat,
             Self::Method { channel, method } => Input::Method { channel, method },
+            Self::Request { channel, request } => Input::Request { channel, request },
             Self::PublishStarted { channel } => Input::PublishStarted { channel },
             Self::TooLarge { channel, size } => Input::TooLarge { channel, size },
             Self::LargePublish(inner) => Input::LargePublish(inner),
@@ -176,6 +181,7 @@ pub struct Inbound {
     payload_max: usize,
     body_max: u64,
     is_tuned: bool,
+    is_translated: bool,
     contents: Contents,
     /// The content from which the last publish was borrowed, if its frames were collected.
     last_content: Content,
@@ -202,9 +208,16 @@ impl Inbound {
             payload_max: limits.pre_login_frame_max as usize,
             body_max: limits.body_max,
             is_tuned: false,
+            is_translated: false,
             contents: Contents::default(),
             last_content: Content::default(),
         }
+    }
+
+    /// Creates a parser that also accepts the requests of a translator.
+    #[must_use]
+    pub fn for_translator(limits: &Limits) -> Self {
+        Self { is_translated: true, ..Self::new(limits) }
     }
 
     /// Sets the negotiated frame-max in bytes. From now on all channels may be used.
@@ -431,6 +444,11 @@ impl Inbound {
             frame::HEADER if payload.len() >= super::properties::HEADER_MIN => {}
             frame::BODY => {}
             frame::HEARTBEAT if payload.is_empty() => {}
+            frame::TRANSLATION if self.is_translated => {
+                let request = Request::decode(payload)
+                    .ok_or(InboundError::Silent("invalid request of a translator"))?;
+                return Ok(FrameOutcome::Input(Input::Request { channel, request: Box::new(request) }));
+            }
             _ => return Err((frame_error(kind, payload, "unknown_frame"), (0, 0)).into()),
         }
         if channel == 0 {

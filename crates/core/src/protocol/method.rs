@@ -13,7 +13,7 @@ use super::wire::{Reader, put_u16, put_u32};
 pub(super) const CONNECTION_CLOSE: MethodId = (10, 50);
 pub(super) const CHANNEL_CLOSE_OK: MethodId = (20, 41);
 pub(super) const BASIC_QOS: MethodId = (60, 10);
-pub(super) const BASIC_PUBLISH: MethodId = (60, 40);
+pub const BASIC_PUBLISH: MethodId = (60, 40);
 pub(super) const BASIC_DELIVER: MethodId = (60, 60);
 pub(super) const BASIC_ACK: MethodId = (60, 80);
 pub(super) const BASIC_REJECT: MethodId = (60, 90);

@@ -10,6 +10,7 @@
 //! - `unframed`: the same checks for messages that arrive over HTTP or in a file
 //! - `connection`: the state machine of one connection, with `negotiation`, `sasl` and `heartbeat`
 //! - `error`, `reply_code`: errors sent to clients
+//! - `translation`: the contract with the translators of other protocols
 //! - `uri`, `server_frames`: addresses and output of other brokers, for shovels
 //!
 //! A length that a peer only announces never allocates more than eight times the received bytes, or 64 KiB.
@@ -34,6 +35,7 @@ pub mod server_frames;
 pub mod table;
 #[cfg(test)]
 mod tests;
+pub mod translation;
 pub mod unframed;
 pub mod uri;
 pub mod wire;

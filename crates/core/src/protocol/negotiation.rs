@@ -67,7 +67,6 @@ pub fn other_protocol(header: &[u8; 8]) -> Option<&'static str> {
     let begins_with = |words: &[&str]| words.iter().any(|word| header.starts_with(word.as_bytes()));
     Some(match header {
         _ if is_supported(header) => return None,
-        [b'A', b'M', b'Q', b'P', _, 1, 0, 0] => "AMQP 1.0",
         [b'A', b'M', b'Q', b'P', ..] => "another version of AMQP",
         [0x16, 3, ..] => "TLS",
         [0x10, _, _, _, b'M', b'Q', ..] | [0x10, _, _, _, _, b'M', b'Q', _] => "MQTT",

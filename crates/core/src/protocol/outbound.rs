@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::frame::{self, BODY, END, HEADER, METHOD, OVERHEAD};
 use super::method::put_method;
+use super::properties::{has_original, without_original};
 use super::reply_code::ReplyCode;
 use super::wire::{put_short_str, put_u16, short};
 
@@ -27,6 +28,7 @@ pub struct Outbound {
     /// Encoded size of all queued parts, in bytes.
     parts_bytes: usize,
     is_sealed: bool,
+    keeps_originals: bool,
 }
 
 /// Output to be written before the buffer.
@@ -45,7 +47,14 @@ impl Outbound {
     #[must_use]
     pub fn new(frame_max: u32) -> Self {
         let body_max = body_max(frame_max);
-        Self { buf: Vec::new(), body_max, parts: VecDeque::new(), parts_bytes: 0, is_sealed: false }
+        Self {
+            buf: Vec::new(),
+            body_max,
+            parts: VecDeque::new(),
+            parts_bytes: 0,
+            is_sealed: false,
+            keeps_originals: false,
+        }
     }
 
     /// Returns the number of bytes to be written.
@@ -129,6 +138,11 @@ impl Outbound {
         if self.is_sealed {
             self.queue_buffer();
         }
+    }
+
+    /// Leaves the [original parts](super::properties::Properties::original) in content headers, for a translator or a shovel.
+    pub fn keep_originals(&mut self) {
+        self.keeps_originals = true;
     }
 
     /// Sets the negotiated frame-max in bytes.
@@ -259,6 +273,11 @@ impl Outbound {
         self.settle(channel, 120, tag, multiple);
     }
 
+    /// Writes `basic.reject`, as a client does.
+    pub fn reject(&mut self, channel: u16, tag: u64, requeue: bool) {
+        self.settle(channel, 90, tag, requeue);
+    }
+
     /// Writes `basic.cancel`, by which the broker cancels a consumer.
     pub fn cancel(&mut self, channel: u16, consumer_tag: &[u8], nowait: bool) {
         let (consumer_tag, tag_length) = short(consumer_tag);
@@ -273,10 +292,10 @@ impl Outbound {
     }
 
     #[inline]
-    fn settle(&mut self, channel: u16, method: u8, tag: u64, multiple: bool) {
+    fn settle(&mut self, channel: u16, method: u8, tag: u64, flag: bool) {
         let [c0, c1] = channel.to_be_bytes();
         let [t0, t1, t2, t3, t4, t5, t6, t7] = tag.to_be_bytes();
-        let bits = u8::from(multiple);
+        let bits = u8::from(flag);
         self.buf.extend_from_slice(&[
             METHOD, c0, c1, 0, 0, 0, 13, 0, 60, 0, method, t0, t1, t2, t3, t4, t5, t6, t7, bits, END,
         ]);
@@ -301,7 +320,11 @@ impl Outbound {
     /// Ends the method frame and writes header and body, split according to the peer's frame-max.
     #[inline]
     fn content(&mut self, channel: u16, header: &[u8], body: &[u8]) {
-        self.next_frame(HEADER, channel, header);
+        if has_original(header) && !self.keeps_originals {
+            self.header_without_original(channel, header);
+        } else {
+            self.next_frame(HEADER, channel, header);
+        }
         if body.len() <= self.body_max {
             if !body.is_empty() {
                 self.next_frame(BODY, channel, body);
@@ -312,6 +335,11 @@ impl Outbound {
             }
         }
         self.buf.push(END);
+    }
+
+    #[cold]
+    fn header_without_original(&mut self, channel: u16, header: &[u8]) {
+        self.next_frame(HEADER, channel, &without_original(header));
     }
 
     /// Ends the previous frame and begins another, which the caller must end.

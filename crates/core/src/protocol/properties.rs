@@ -28,8 +28,10 @@ const KIND: u16 = 1 << 5;
 const USER_ID: u16 = 1 << 4;
 const APP_ID: u16 = 1 << 3;
 const CLUSTER_ID: u16 = 1 << 2;
-/// Bit 0 announces more flags, which basic does not have. Bit 1 is unused.
-const UNKNOWN: u16 = 0b11;
+/// AMQP leaves this flag unused, so no client may set it.
+const ORIGINAL: u16 = 1 << 1;
+/// Announces more flags, which basic does not have.
+const UNKNOWN: u16 = 1;
 
 /// Reason why a content header cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -87,6 +89,10 @@ pub struct Properties<'a> {
     pub app_id: Option<&'a [u8]>,
     /// Deprecated.
     pub cluster_id: Option<&'a [u8]>,
+    /// Not a property of AMQP: the parts of a message in another protocol that the others cannot express. Only
+    /// [translators](super::translation) may set it, and only they get it; its first byte names the protocol. It is in the
+    /// content header so that dead letters, jobs and backups preserve it without knowing it.
+    pub original: Option<&'a [u8]>,
 }
 
 impl<'a> Properties<'a> {
@@ -150,7 +156,8 @@ impl<'a> Properties<'a> {
                 KIND => self.kind = Some(reader.short_str()?),
                 USER_ID => self.user_id = Some(reader.short_str()?),
                 APP_ID => self.app_id = Some(reader.short_str()?),
-                _ => self.cluster_id = Some(reader.short_str()?),
+                CLUSTER_ID => self.cluster_id = Some(reader.short_str()?),
+                _ => self.original = Some(reader.long_str()?),
             }
         }
         Some(())
@@ -172,6 +179,7 @@ impl<'a> Properties<'a> {
             | set(USER_ID, self.user_id.is_some())
             | set(APP_ID, self.app_id.is_some())
             | set(CLUSTER_ID, self.cluster_id.is_some())
+            | set(ORIGINAL, self.original.is_some())
     }
 }
 
@@ -203,6 +211,17 @@ pub fn rewrite(header_payload: &[u8], edit: &Edit<'_>) -> Result<Vec<u8>, Proper
     }
     let size = body_size(header_payload).ok_or(PropertiesError::Truncated)?;
     Ok(encode_header(size, &properties))
+}
+
+#[inline]
+pub(super) fn has_original(header_payload: &[u8]) -> bool {
+    header_payload.get(HEADER_MIN - 1).is_some_and(|flags| u16::from(*flags) & ORIGINAL != 0)
+}
+
+/// Returns a content header payload that clients of AMQP 0-9-1 can read.
+pub(super) fn without_original(header_payload: &[u8]) -> Vec<u8> {
+    let properties = Properties { original: None, ..Properties::parse(header_payload).unwrap_or_default() };
+    encode_header(body_size(header_payload).unwrap_or(0), &properties)
 }
 
 /// Splits a valid content header payload into the bytes before the headers, the headers as a raw table, and the
@@ -307,6 +326,9 @@ pub fn encode_header(body_size: u64, properties: &Properties<'_>) -> Vec<u8> {
     put_short(&mut out, properties.user_id);
     put_short(&mut out, properties.app_id);
     put_short(&mut out, properties.cluster_id);
+    if let Some(original) = properties.original {
+        put_long_str(&mut out, original);
+    }
     out
 }
 
@@ -322,6 +344,7 @@ mod tests {
 
     fn everything() -> Properties<'static> {
         Properties {
+            original: Some(b"original"),
             content_type: Some(b"text/plain"),
             content_encoding: Some(b"gzip"),
             headers: Some(b"\x01at\x01"),

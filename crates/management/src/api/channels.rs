@@ -69,6 +69,7 @@ impl Serialize for Row {
         object.field("garbage_collection", GarbageCollection::default())?;
         object.field("global_prefetch_count", channel.global_prefetch)?;
         object.optional("idle_since", is_idle.then(|| time_text(channel.active_ms)))?;
+        object.optional("link", channel.link.as_deref())?;
         object.optional("message_stats", stats)?;
         object.field("messages_unacknowledged", channel.unacked)?;
         object.field("messages_uncommitted", channel.uncommitted)?;

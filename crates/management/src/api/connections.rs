@@ -1,12 +1,16 @@
 //! Connections: list, show and close.
 
+use std::collections::BTreeMap;
+
 use axum::Router;
 use axum::extract::Path;
 use axum::routing::get;
 use hyper::{HeaderMap, StatusCode};
 use serde::{Serialize, Serializer};
+use serde_json::json;
+use warren_core::protocol::translation::LinkRole;
 use warren_node::ConnectionInfo;
-use warren_node::statistics::{ConnectionDetails, HistoryOf, TlsDetails};
+use warren_node::statistics::{ClientProtocol, ConnectionDetails, HistoryOf, TlsDetails};
 
 use super::channels::channel_rows;
 use super::common::{GarbageCollection, NULL, Object, Table};
@@ -139,10 +143,24 @@ async fn channels(caller: Caller, Path(name): Path<String>, query: ListQuery) ->
     query.reply(channel_rows(connection, caller.control.now_ms()).collect())
 }
 
-/// Sessions exist only for AMQP 1.0 connections.
+/// Sessions exist only for AMQP 1.0 connections. The broker knows them by their links.
 async fn sessions(caller: Caller, Path(name): Path<String>) -> ApiResult {
-    find(&caller, &name).await?;
-    Err(ApiError::bad_request("connection does not use AMQP 1.0"))
+    let ConnectionInfo { details, stats } = find(&caller, &name).await?;
+    if !details.protocol.ends_with(ClientProtocol::Amqp10.name()) {
+        return Err(ApiError::bad_request("connection does not use AMQP 1.0"));
+    }
+    let mut sessions = BTreeMap::<_, (Vec<_>, Vec<_>)>::new();
+    for link in stats.channels.iter().filter_map(|channel| channel.link.as_deref()) {
+        let (incoming, outgoing) = sessions.entry(link.session).or_default();
+        let (links, end) = if link.role == LinkRole::Sender {
+            (incoming, "target_address")
+        } else {
+            (outgoing, "source_address")
+        };
+        links.push(json!({"handle": link.handle, "link_name": link.name, end: link.address}));
+    }
+    let to_row = |(number, (incoming, outgoing))| json!({"channel_number": number, "incoming_links": incoming, "outgoing_links": outgoing});
+    Ok(reply::json(&sessions.into_iter().map(to_row).collect::<Vec<_>>()))
 }
 
 async fn close(caller: Caller, Path(name): Path<String>, headers: HeaderMap) -> ApiResult {

@@ -178,7 +178,8 @@ async fn protocol_listener(caller: Caller, Path(names): Path<String>) -> Respons
 
 fn protocol(name: &str) -> String {
     match name.to_ascii_lowercase().as_str() {
-        "amqp" | "amqp091" | "amqp0-9-1" | "amqp0.9.1" | "amqp091/0-9-1" => "amqp".to_owned(),
+        "amqp" | "amqp091" | "amqp0-9-1" | "amqp0.9.1" | "amqp091/0-9-1" | "amqp10" | "amqp1.0"
+        | "amqp1_0" => "amqp".to_owned(),
         "amqps" | "amqp-ssl" | "amqp_ssl" => "amqp/ssl".to_owned(),
         other => other.to_owned(),
     }

@@ -3,16 +3,18 @@
 use std::sync::Arc;
 
 use warren_core::protocol::negotiation::COMPATIBLE_VERSION;
-use warren_node::statistics::{NodeStats, QueueTotals, SIZE_BOUNDS_BYTES, SYNC_BUCKETS_US};
+use warren_node::statistics::{ClientStats, NodeStats, QueueTotals, SIZE_BOUNDS_BYTES, SYNC_BUCKETS_US};
 use warren_node::{Control, Finding, FindingKind, LoginProtocol, Severity};
 
 use super::text::{Kind, Text, to_f64};
 
 const PREFIX: &str = "rabbitmq_";
 const WARREN_PREFIX: &str = "warren_";
+/// Queues do not know the protocols of their consumers, so all their counts have this label.
 const PROTOCOL: (&str, &str) = ("protocol", "amqp091");
 
 type NodeFamily = (&'static str, Kind, &'static str, fn(&NodeStats) -> u64);
+type ClientFamily = (&'static str, Kind, &'static str, fn(&ClientStats) -> u64);
 
 #[rustfmt::skip]
 const NODE_FAMILIES: &[NodeFamily] = &[
@@ -77,15 +79,22 @@ const NODE_FAMILIES: &[NodeFamily] = &[
 
 /// Metrics with the protocol as the only label.
 #[rustfmt::skip]
-const GLOBAL_FAMILIES: &[NodeFamily] = &[
-    ("global_publishers", Kind::Gauge, "Channels that have published", |node| node.clients.publishers),
-    ("global_consumers", Kind::Gauge, "Current number of consumers", |node| node.clients.consumers),
-    ("global_messages_received_total", Kind::Counter, "Messages received from publishers", |node| node.clients.messages.publish),
-    ("global_messages_received_confirm_total", Kind::Counter, "Messages received from publishers that expect confirms", |node| node.clients.received_confirm),
-    ("global_messages_confirmed_total", Kind::Counter, "Messages confirmed to publishers", |node| node.clients.messages.confirm),
-    ("global_messages_routed_total", Kind::Counter, "Messages routed to queues", |node| node.clients.routed),
-    ("global_messages_unroutable_dropped_total", Kind::Counter, "Messages dropped as unroutable", |node| node.clients.messages.drop_unroutable),
-    ("global_messages_unroutable_returned_total", Kind::Counter, "Mandatory messages returned as unroutable", |node| node.clients.messages.return_unroutable),
+const GLOBAL_FAMILIES: &[ClientFamily] = &[
+    ("global_publishers", Kind::Gauge, "Channels that have published", |it| it.publishers),
+    ("global_consumers", Kind::Gauge, "Current number of consumers", |it| it.consumers),
+    ("global_messages_received_total", Kind::Counter, "Messages received from publishers", |it| it.messages.publish),
+    ("global_messages_received_confirm_total", Kind::Counter, "Messages received from publishers that expect confirms", |it| it.received_confirm),
+    ("global_messages_confirmed_total", Kind::Counter, "Messages confirmed to publishers", |it| it.messages.confirm),
+    ("global_messages_routed_total", Kind::Counter, "Messages routed to queues", |it| it.routed),
+    ("global_messages_unroutable_dropped_total", Kind::Counter, "Messages dropped as unroutable", |it| it.messages.drop_unroutable),
+    ("global_messages_unroutable_returned_total", Kind::Counter, "Mandatory messages returned as unroutable", |it| it.messages.return_unroutable),
+];
+
+#[rustfmt::skip]
+const PROTOCOL_FAMILIES: &[ClientFamily] = &[
+    ("protocol_connections", Kind::Gauge, "Open connections", |it| it.connections),
+    ("protocol_channels", Kind::Gauge, "Open channels, or links of AMQP 1.0", |it| it.channels),
+    ("protocol_messages_delivered_total", Kind::Counter, "Messages delivered to consumers", |it| it.messages.deliver_get()),
 ];
 
 #[rustfmt::skip]
@@ -170,9 +179,13 @@ pub(super) fn write(text: &mut Text, node: &NodeStats, is_per_object: impl Fn(&s
     let help = "Time spent in syncs of the log";
     let sync_s = to_f64(node.storage.log_sync_us) / 1e6;
     text.one(PREFIX, "io_sync_time_seconds_total", Kind::Counter, help, sync_s);
-    for (name, kind, help, value) in GLOBAL_FAMILIES {
-        text.family(PREFIX, name, *kind, help);
-        text.sample(&[PROTOCOL], to_f64(value(node)));
+    for (prefix, families) in [(PREFIX, GLOBAL_FAMILIES), (WARREN_PREFIX, PROTOCOL_FAMILIES)] {
+        for (name, kind, help, value) in families {
+            text.family(prefix, name, *kind, help);
+            for (protocol, clients) in &node.clients.by_protocol {
+                text.sample(&[("protocol", protocol.label())], to_f64(value(clients)));
+            }
+        }
     }
     for (name, help, value) in BY_TYPE {
         text.family(PREFIX, name, Kind::Counter, help);
@@ -187,13 +200,15 @@ pub(super) fn write(text: &mut Text, node: &NodeStats, is_per_object: impl Fn(&s
     }
     write_dead_letters(text, node);
     text.family(PREFIX, "message_size_bytes", Kind::Histogram, "Size of messages received from publishers");
-    let buckets: Vec<_> = SIZE_BOUNDS_BYTES
-        .iter()
-        .zip(&node.clients.sizes)
-        .map(|(bound, count)| (to_f64(*bound), *count))
-        .collect();
-    let total = node.clients.sizes.last().copied().unwrap_or(0);
-    text.histogram(&[PROTOCOL], &buckets, total, to_f64(node.clients.size_sum));
+    for (protocol, clients) in &node.clients.by_protocol {
+        let buckets: Vec<_> = SIZE_BOUNDS_BYTES
+            .iter()
+            .zip(&clients.sizes)
+            .map(|(bound, count)| (to_f64(*bound), *count))
+            .collect();
+        let total = clients.sizes.last().copied().unwrap_or(0);
+        text.histogram(&[("protocol", protocol.label())], &buckets, total, to_f64(clients.size_sum));
+    }
 }
 
 /// Writes the login attempts at this node, and the number of nodes that it cannot reach.

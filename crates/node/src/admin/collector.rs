@@ -22,6 +22,7 @@ use crate::base::statistics::model::{
 };
 use crate::base::statistics::queues::{ANSWER_TIMEOUT, own_queue_stats, own_queue_totals};
 use crate::base::statistics::registry::{ExchangeKey, TotalsByType};
+use crate::base::statistics::{ClientCounts, ClientProtocol};
 use crate::base::statistics::{ConnectionState, ConsumerRecord, FailureEntry, HistoryOf, Statistics};
 use crate::cluster::inputs::{GroupControl, GroupStatus};
 use crate::shovels::status::ShovelStatus;
@@ -203,20 +204,40 @@ pub(crate) async fn node_stats(admin: &Admin) -> NodeStats {
     node_stats_with(admin, own_queue_totals(&admin.shared, |_| {}).await).await
 }
 
+fn client_stats(admin: &Admin) -> ClientStats {
+    let statistics = &admin.shared.statistics;
+    let counted = |protocols: &[ClientProtocol]| {
+        let ClientCounts { messages, received_confirm, routed, traffic, sizes, size_sum, .. } =
+            statistics.client_counts(protocols);
+        let sizes = cumulative_counts(&sizes);
+        ClientStats { messages, received_confirm, routed, traffic, sizes, size_sum, ..ClientStats::default() }
+    };
+    let (mut all, mut by_protocol) =
+        (counted(&ClientProtocol::ALL), ClientProtocol::ALL.map(|it| (it, counted(&[it]))));
+    for record in statistics.connection_records() {
+        record.with_stats(|stats| {
+            for sum in [&mut all, &mut by_protocol[record.protocol as usize].1] {
+                sum.connections += 1;
+                sum.channels += stats.channels.len() as u64;
+                sum.publishers +=
+                    stats.channels.iter().filter(|channel| channel.counts.publish > 0).count() as u64;
+                sum.consumers += stats.channels.iter().map(|channel| channel.consumer_count).sum::<u64>();
+            }
+        });
+    }
+    ClientStats {
+        connections_max: admin.shared.config.listener.connections_max as u64,
+        consumers: statistics.consumers.len() as u64,
+        message_rates: statistics.histories().node_rates(),
+        by_protocol: by_protocol.into(),
+        ..all
+    }
+}
+
 /// Returns the statistics of this node, with queue totals that the caller has just collected.
 pub(crate) async fn node_stats_with(admin: &Admin, [classic, quorum, stream]: TotalsByType) -> NodeStats {
     let shared = &admin.shared;
     let statistics = &shared.statistics;
-    let client_counts = statistics.client_counts();
-    let message_rates = statistics.histories().node_rates();
-    let (mut channels, mut publishers) = (0, 0);
-    for record in statistics.connection_records() {
-        record.with_stats(|stats| {
-            channels += stats.channels.len() as u64;
-            let publishing = stats.channels.iter().filter(|channel| channel.counts.publish > 0);
-            publishers += publishing.count() as u64;
-        });
-    }
     let client_failures = statistics.failures().totals();
     let alarms = &shared.resources.alarms;
     NodeStats {
@@ -234,20 +255,7 @@ pub(crate) async fn node_stats_with(admin: &Admin, [classic, quorum, stream]: To
             majority_alarm: alarms.is_active(Resource::Majority),
             ..statistics.resources()
         },
-        clients: ClientStats {
-            connections: statistics.connections.len() as u64,
-            connections_max: shared.config.listener.connections_max as u64,
-            channels,
-            consumers: statistics.consumers.len() as u64,
-            publishers,
-            messages: client_counts.messages,
-            received_confirm: client_counts.received_confirm,
-            routed: client_counts.routed,
-            message_rates,
-            traffic: client_counts.traffic,
-            sizes: cumulative_counts(&client_counts.sizes),
-            size_sum: client_counts.size_sum,
-        },
+        clients: client_stats(admin),
         deaths: statistics.deaths(),
         refused_publishes: statistics.refused_publishes.counts(),
         client_failures,

@@ -39,6 +39,8 @@ pub(crate) enum ClientInput {
     Deliver(Delivery),
     /// A consumer of a stream begins at this offset. Only sessions of other nodes need to know.
     StreamPosition(ConsumerId, u64),
+    /// The credit of this consumer has ended after the deliveries before this input.
+    Drained(ConsumerId),
     /// A queue has stored these publishes (`true`) or rejected them.
     Confirmed(PendingConfirms, bool),
     /// The mandatory publish to which its sender has given this number must be returned when it is confirmed.
@@ -67,8 +69,8 @@ pub(crate) enum ClientInput {
     ContinueLargeMessage,
     /// The log has written the body of a large message, which can now go to its queues.
     BodyWritten,
-    /// All resource alarms have ended.
-    AlarmsCleared,
+    /// All resource alarms have ended, or one for memory or a disk has begun.
+    AlarmsChanged,
     /// Published messages cannot be confirmed because a group has no majority.
     MajorityMissing,
     /// The connection must close, unless this reason does not concern it.

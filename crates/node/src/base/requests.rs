@@ -21,6 +21,7 @@ use warren_core::broker::queue::{
     OperationResult, QueueCounts, SeqRange,
 };
 use warren_core::broker::topology::ReplayTarget;
+use warren_core::protocol::translation::Credit;
 
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::inputs::{ClientInput, ClientLink, UnplacedBatch};
@@ -55,7 +56,7 @@ pub(crate) enum QueueRequest {
     /// Removes a consumer. No deliveries follow the response.
     Cancel(ConsumerId),
     /// This number of bytes was written to the consumer's socket.
-    Credit(ConsumerId, u64),
+    RefillWindow(ConsumerId, u64),
     /// Sets the maximum number of unacknowledged messages; 0 means no limit.
     SetPrefetch(ConsumerId, u16),
     Get {
@@ -107,6 +108,7 @@ pub(crate) enum QueueRequest {
     Abandon(u64),
     /// Gets the counts when they have reached the goal, and otherwise after some seconds.
     AwaitCounts(Goal),
+    SetCredit(ConsumerId, Credit),
     /// The prefetch that the consumers of a channel share has capacity again, or has changed.
     #[serde(skip)]
     Resume(ConsumerId),

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::auth::{Identity, LoginSource};
+use crate::base::statistics::ClientProtocol;
 use crate::base::tls::TlsSession;
 
 /// Addresses and transport of a client connection.
@@ -17,6 +18,7 @@ pub(crate) struct ClientEndpoint {
     pub(crate) tls: Option<Arc<TlsSession>>,
     /// AMQP over WebSocket.
     pub(crate) is_websocket: bool,
+    pub(crate) protocol: ClientProtocol,
     /// A browser may have connected for a web page of another host.
     pub(crate) may_be_foreign_page: bool,
     /// A shovel of this node, which connects through a pipe.
@@ -33,6 +35,7 @@ impl ClientEndpoint {
             local,
             tls: None,
             is_websocket: false,
+            protocol: ClientProtocol::Amqp091,
             may_be_foreign_page: false,
             is_shovel: false,
             identity: None,
@@ -49,12 +52,14 @@ impl ClientEndpoint {
         format!("{} -> {}", self.peer, self.local.unwrap_or(self.peer))
     }
 
-    /// Returns the protocol for display.
-    pub(crate) fn protocol(&self) -> &'static str {
-        match (self.is_websocket, &self.tls) {
-            (true, _) => "AMQP over WebSocket",
-            (false, Some(_)) => "AMQP over TLS",
-            (false, None) => "AMQP",
-        }
+    /// Whether a translator stands between the client and its connection task.
+    pub(crate) fn is_translated(&self) -> bool {
+        self.protocol != ClientProtocol::Amqp091
+    }
+
+    /// Returns the protocol as RabbitMQ's tools show it.
+    pub(crate) fn protocol_name(&self) -> String {
+        let name = self.protocol.name();
+        if self.is_websocket { format!("Web {name}") } else { name.to_owned() }
     }
 }

@@ -14,7 +14,7 @@ use super::queue_requests::{QueueHome, RequestBatch};
 use crate::base::cluster::{ClusterState, LocalGroups};
 use crate::base::inputs::ShardInput;
 use crate::base::mailbox::Mailbox;
-use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
+use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
 
 /// Links to other nodes.
 pub(crate) trait Peers: fmt::Debug + Send + Sync {
@@ -94,6 +94,13 @@ impl Cluster {
     /// Returns the ID of this node.
     pub(crate) fn own_node(&self) -> NodeId {
         self.layout.node
+    }
+
+    /// Sends a request to the manager of this node. Returns `None` if that has stopped.
+    pub(crate) async fn ask_manager(&self, request: &AdminRequest) -> Option<AdminResponse> {
+        let (reply, answer) = oneshot::channel();
+        self.manager.push(ManagerInput::LocalRequest(encode(request).into(), reply));
+        decode(&answer.await.ok()?)
     }
 
     /// Sends a request to all other nodes. Returns the response of each, if there is one.

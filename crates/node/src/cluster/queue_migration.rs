@@ -281,7 +281,7 @@ impl Migration {
         let kind = if self.store(transfers).await? { Settlement::Migrate } else { Settlement::Withdraw };
         sometimes!("migrated messages are in both queues");
         self.shared.send(queue, QueueRequest::Settle { consumer, kind, ranges });
-        self.shared.send(queue, QueueRequest::Credit(consumer, bytes as u64));
+        self.shared.send(queue, QueueRequest::RefillWindow(consumer, bytes as u64));
         Some(())
     }
 

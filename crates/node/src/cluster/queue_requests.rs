@@ -112,4 +112,6 @@ pub(crate) enum Response {
     DeliveriesReturned,
     /// This mandatory publish must be returned. Sent before it is reported as complete.
     Failed(u64, Failure),
+    /// The credit of this consumer has ended after the deliveries before this response.
+    Drained(ConsumerId),
 }

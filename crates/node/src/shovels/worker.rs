@@ -238,6 +238,9 @@ impl Worker {
 
     async fn prepare_destination(&self, client: &mut AmqpClient) -> Result<(), String> {
         let settings = self.shovel.settings();
+        if settings.keeps_originals() {
+            client.output().keep_originals();
+        }
         if let Some(name) = &settings.destination.queue {
             client.ensure_queue(&settings.destination, name).await?;
         }

@@ -1,19 +1,22 @@
 //! The fuzz targets. None may panic, or allocate much more memory than its input has bytes.
 //!
 //! - `network`: bytes from clients, proxies, other brokers and other nodes
+//! - `translators`: bytes from clients of other protocols
 //! - `values`: tables, JSON, shovels, patterns, commands that change the topology, definitions and settings
 //! - `stored`: bytes for and from the disk, with checksums that are correct although the content is not
 
 mod network;
 mod stored;
+mod translators;
 mod values;
 
 use peak_alloc::PeakAlloc;
 
 pub(crate) type Target = fn(&[u8]);
 
-pub(crate) const ALL: [(&str, Target); 14] = [
+pub(crate) const ALL: [(&str, Target); 15] = [
     ("connection", network::connection),
+    ("amqp10", translators::amqp10),
     ("other-broker", network::other_broker),
     ("envelopes", network::envelopes),
     ("peer", network::peer),

@@ -13,7 +13,7 @@ use warren_core::protocol::{method, negotiation};
 use warren_management::http::FrameDecoder;
 use warren_node::{decode_peer_bytes, read_proxy_header};
 
-fn reads(input: &[u8]) -> std::slice::Chunks<'_, u8> {
+pub(super) fn reads(input: &[u8]) -> std::slice::Chunks<'_, u8> {
     let (size, stream) = input.split_first().unwrap_or((&0, &[]));
     stream.chunks(if *size == 0 { usize::MAX } else { (*size).into() })
 }
@@ -48,7 +48,7 @@ pub(super) fn connection(input: &[u8]) {
 }
 
 /// Does what the owner of a connection must do. Returns whether the tuning has changed.
-fn answer(event: Event<'_>, connection: &mut Connection, out: &mut Outbound) -> bool {
+pub(super) fn answer(event: Event<'_>, connection: &mut Connection, out: &mut Outbound) -> bool {
     match event {
         Event::Tuned => return true,
         Event::Login { mechanism, user, .. } if user.is_empty() => {

@@ -2,10 +2,11 @@
 //!
 //! - `swarm`: the features and faults that the seed uses
 //! - this file: nodes, queues and clients
-//! - `requests`: what clients and operators do; `edges`: values at the limits
+//! - `requests`, `dialogues`: what clients and operators do; `edges`: values at the limits
 //! - `faults`: what goes wrong meanwhile
 //! - `real_time`: changes for the real program, and for RabbitMQ
 
+mod dialogues;
 mod edges;
 mod faults;
 #[cfg(not(feature = "simulation"))]

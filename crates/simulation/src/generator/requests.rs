@@ -4,8 +4,8 @@ use super::faults::CHECKPOINT_FLUSHED;
 use super::{Generator, edges};
 use crate::model::WORK_MS;
 use crate::scenario::{
-    ClientId, DAY_MS, Fault, Feature, JobAction, Op, Publish, QueueId, QueueType, Settlement, Subject,
-    Target, TrapEffect, Violation,
+    ClientId, DAY_MS, Fault, Feature, JobAction, Op, Publish, QueueId, QueueType, Settlement, Target,
+    TrapEffect, Violation,
 };
 
 /// Limit for the bodies of one operation together, which keeps a run short.
@@ -14,7 +14,7 @@ const LISTS: [&str; 8] =
     ["overview", "queues", "exchanges", "connections", "channels", "consumers", "nodes", "definitions"];
 
 /// The switches of requests beyond publishing, consuming and acknowledging.
-pub(super) const CLIENT_REQUESTS: [&str; 24] = [
+pub(super) const CLIENT_REQUESTS: [&str; 25] = [
     "backlog",
     "requeue",
     "reject",
@@ -39,6 +39,7 @@ pub(super) const CLIENT_REQUESTS: [&str; 24] = [
     "large commits",
     "dialogues",
     "backups",
+    "credit",
 ];
 pub(super) const ADMIN_REQUESTS: [&str; 12] = [
     "delete",
@@ -213,6 +214,7 @@ impl Generator {
             "poison" => self.poison(),
             "dialogues" => self.dialogue(),
             "backups" => self.backup(),
+            "credit" => self.credit(),
             "workers" => self.workers(),
             "collect" => self.collect_jobs(),
             "quiet tenant" => self.quiet_tenant(),
@@ -343,34 +345,6 @@ impl Generator {
                 Op::Wait { ms: 250 },
                 Op::Settle { client, skip: 0, count: 2, how: Settlement::Fail },
             ]);
-        }
-        ops
-    }
-
-    fn backup(&mut self) -> Vec<Op> {
-        use crate::scenario::Handover::{Confirm, DeadLetter, Transaction};
-        let subject = Subject::Backup(self.random.pick(&[Transaction, Transaction, Confirm, DeadLetter]));
-        let ms = self.random.pick(&[100, 200, 400]);
-        vec![Op::Dialogue { subject, nodes: [self.node(), self.node()] }, Op::Wait { ms }]
-    }
-
-    fn dialogue(&mut self) -> Vec<Op> {
-        use Subject::{ConsumerTimeout, ExclusiveQueue, GlobalPrefetch, Heartbeats, Permissions, SlowRate};
-        let subject = self.random.pick(&[
-            ExclusiveQueue,
-            Permissions,
-            GlobalPrefetch,
-            Heartbeats,
-            ConsumerTimeout,
-            SlowRate,
-        ]);
-        let subject = if self.swarm.sometimes("rates", 2) { SlowRate } else { subject };
-        let mut ops = vec![Op::Dialogue { subject, nodes: [self.node(), self.node()] }];
-        if subject == SlowRate && self.setup.nodes > 1 && self.swarm.is_on("move leader") {
-            for to in (0..self.setup.nodes).cycle().take(6) {
-                ops.push(Op::Wait { ms: 700 });
-                ops.extend(self.move_leaders(to));
-            }
         }
         ops
     }

@@ -27,8 +27,8 @@ macro_rules! names {
 
 names! { Rule:
     AlarmBudget, AutoDelete, BackupAddsUp, BlockedQueuesContinue, CommitIsAtomic, ConnectionsLast, Conservation,
-    ConsumerTimeout, ConsumersGetMessages, Content, CopyIsComplete, DeathHasReason, DeletedTargetKeepsResult,
-    DeliveryCount, DeliveryLimit, ExchangeDropsDuplicates, ExclusiveQueue, Expiry, FailoverIsQuick,
+    ConsumerTimeout, ConsumersGetMessages, Content, CopyIsComplete, Credit, DeathHasReason, DeletedTargetKeepsResult,
+    DeliveryCount, DeliveryLimit, DrainFindsMessages, ExchangeDropsDuplicates, ExclusiveQueue, Expiry, FailoverIsQuick,
     ForgettingNeedsLeaders, GetFindsMessages, GlobalPrefetch, GroupHasOneConsumer, GroupOrder,
     HalfMessagesAreChecked, Heartbeats, JobAvoidsDeletedQueue, JobHasOneResult, LengthLimit, MaxUnacked,
     MovedOnce, NackHasReason, Offsets, OneHolder, Order, OrderOfRedeliveries, PartitionHasOneWorker,

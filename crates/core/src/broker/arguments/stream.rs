@@ -161,6 +161,8 @@ impl StreamConsumer {
     #[must_use]
     pub fn accepts(&self, header: &[u8]) -> bool {
         let value = || table::find(properties::headers(header), FILTER_VALUE)?.as_bytes();
-        self.filter.is_empty() || value().map_or(self.matches_unfiltered, |value| self.filter.contains(value))
+        let matches =
+            |value: &[u8]| self.filter.contains(value) || value.is_empty() && self.matches_unfiltered;
+        self.filter.is_empty() || value().map_or(self.matches_unfiltered, matches)
     }
 }

@@ -23,8 +23,8 @@ pub struct ChannelConsumer {
     pub is_named: bool,
     /// An unnamed consumer of a stream keeps its deliveries after `basic.recover`.
     pub ignores_recover: bool,
-    /// Delivered bytes that were not yet credited to the queue.
-    pub uncredited_bytes: u64,
+    /// Delivered bytes by which the window in the queue was not refilled yet.
+    pub used_window_bytes: u64,
     /// Maximum number of bytes in flight to the consumer.
     pub window_bytes: u64,
     /// `x-consumer-timeout` of the consumer in milliseconds; 0 disables the timeout.
@@ -161,7 +161,7 @@ mod tests {
             tag: Bytes::from(format!("tag{id}")),
             target: TargetQueue { id: QueueId(1), shard: 0, durable: false, drops_duplicates: false },
             no_ack: true,
-            uncredited_bytes: 0,
+            used_window_bytes: 0,
             window_bytes: 0,
             timeout_ms: None,
             initial_timeout_ms: 0,

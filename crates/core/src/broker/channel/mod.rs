@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 use super::counts::MessageCounts;
 use super::queue::{ConsumerId, SharedPrefetch};
+use crate::protocol::translation::{Credit, Link};
 use confirm::ConfirmTracker;
 use consumers::ChannelConsumers;
 use routes::RouteCache;
@@ -47,6 +48,10 @@ pub struct Channel {
     /// `basic.qos` with `global`: prefetch of the whole channel, until `basic.qos` without `global` replaces
     /// it.
     pub shared_prefetch: Arc<SharedPrefetch>,
+    /// The last credit that a translator has set. Such a channel has only one consumer, so its tags count the deliveries.
+    pub credit: Option<Credit>,
+    /// The purpose that a translator has named.
+    pub link: Option<Box<Link>>,
     /// The queue declared last, which an empty queue name refers to.
     pub last_queue: Option<String>,
     pub counts: MessageCounts,

@@ -18,6 +18,7 @@ use crate::broker::deduplication::{Id, Lifetime};
 use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
 use crate::broker::trace::Event;
+use crate::protocol::translation::Credit;
 
 /// Maximum number of messages that one command expires, counts or drops in addition to its own. This takes a
 /// fraction of a millisecond.
@@ -81,12 +82,14 @@ pub enum QueueCommand {
     DeliveriesRecovered,
     /// End consumer recovery: all consumers from before the leader change are registered or gone.
     ConsumersRecovered,
-    /// Add credit for bytes that were written to the consumer's socket.
-    Credit(ConsumerId, u64),
+    /// Refill the window by bytes that were written to the consumer's socket.
+    RefillWindow(ConsumerId, u64),
     /// Check again whether the consumer has capacity, because its shared prefetch has changed.
     Resume(ConsumerId),
     /// Set the prefetch of a consumer; 0 means unlimited.
     SetPrefetch(ConsumerId, u16),
+    /// Set the credit of a consumer. If it drains, [`Effect::Drained`] follows.
+    SetCredit(ConsumerId, Credit),
     /// `basic.get`.
     Get {
         /// The message needs no acknowledgement.
@@ -215,6 +218,9 @@ impl Queue {
         if self.has_features() {
             self.after_command(now_ms, effects);
         }
+        if self.consumers.has_drains() {
+            self.finish_drains(effects);
+        }
         if let Some(changes) = self.states.store.take_changes() {
             effects.insert(start, Effect::Log(changes));
         }
@@ -291,9 +297,10 @@ impl Queue {
             Command::RecoverDeliveries(consumer, ranges) => self.recover_deliveries(consumer, &ranges),
             Command::DeliveriesRecovered => self.are_deliveries_recovering = false,
             Command::ConsumersRecovered => self.finish_consumer_recovery(now_ms),
-            Command::Credit(consumer, bytes) => self.consumers.credit(consumer, bytes),
+            Command::RefillWindow(consumer, bytes) => self.consumers.refill_window(consumer, bytes),
             Command::Resume(consumer) => self.consumers.resume(consumer),
             Command::SetPrefetch(consumer, prefetch) => self.consumers.set_prefetch(consumer, prefetch),
+            Command::SetCredit(consumer, credit) => self.consumers.set_credit(consumer, credit),
             Command::Get { no_ack } => {
                 self.mark_used(now_ms);
                 self.consumers.push_get(no_ack);

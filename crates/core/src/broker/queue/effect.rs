@@ -130,6 +130,8 @@ pub enum Effect {
     DeliverCopies(Delivery),
     /// A consumer of a stream begins at this offset, and must do so again after a change of the leader.
     StreamPosition(ConsumerId, u64),
+    /// The credit of this consumer has ended, because it is used up or the queue has nothing to deliver.
+    Drained(ConsumerId),
     /// Send [`super::QueueCommand::Synced`] when everything logged so far is safe.
     AwaitSync,
     /// A client waits for the records of this command, although it is not their publisher.

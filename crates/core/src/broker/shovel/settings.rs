@@ -108,6 +108,14 @@ impl ShovelSettings {
         keys.finish().map(|()| settings)
     }
 
+    /// Whether messages keep their [original parts](Properties::original). Another broker could not read them, or could forge a
+    /// user ID in them. And they would hide the properties that the shovel sets.
+    #[must_use]
+    pub fn keeps_originals(&self) -> bool {
+        let mut uris = self.source.uris.iter().chain(&self.destination.uris);
+        self.publish_properties.is_empty() && uris.all(|uri| uri.address().is_none())
+    }
+
     /// Returns the vhosts of this broker that the shovel uses with the permissions of its owner.
     pub fn owner_vhosts(&self) -> impl Iterator<Item = &str> {
         let uris = self.source.uris.iter().chain(&self.destination.uris);

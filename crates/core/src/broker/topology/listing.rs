@@ -245,6 +245,23 @@ impl Topology {
             .is_some_and(|binding| binding.destination == hop)
     }
 
+    /// Returns the arguments of the bindings between two objects with one key, as raw tables. `None` if an object is missing.
+    #[must_use]
+    pub fn binding_arguments(
+        &self,
+        vhost: &str,
+        source: &str,
+        destination: &Destination,
+        key: &str,
+    ) -> Option<Vec<Vec<u8>>> {
+        let vhost = self.vhosts.get(vhost)?;
+        let (source, hop) = (vhost.exchanges.find(source)?, vhost.destination(destination).ok()?.0);
+        let following =
+            vhost.bindings.range(super::bindings::Binding::new(source, hop, key, &FieldTable::default())..);
+        let found = following.take_while(|it| (it.destination, it.source, &*it.key) == (hop, source, key));
+        Some(found.map(|binding| binding.arguments.to_vec()).collect())
+    }
+
     /// Returns the bindings of a vhost without those of the default exchange, sorted by source, destination
     /// and key. Empty if the vhost does not exist.
     #[must_use]

@@ -23,6 +23,8 @@ use super::inbound::Input;
 use super::negotiation;
 use super::outbound::Outbound;
 use super::reply_code::ReplyCode;
+use super::table;
+use super::translation::ClientSettings;
 
 /// Limits offered to a client and enforced.
 #[derive(Clone, Copy, Debug)]
@@ -173,6 +175,12 @@ impl Connection {
         self.mechanisms.push_str(mechanism);
     }
 
+    /// Replaces the client properties and the heartbeats by those that a translator has negotiated.
+    pub fn configure(&mut self, settings: &ClientSettings) {
+        self.client_properties = table::to_field_table(&settings.properties).unwrap_or_default().into();
+        self.heartbeat.set_times(settings.heartbeat_after_ms, settings.silence_ms_max);
+    }
+
     /// Returns whether `handle` would return this publish or settlement unchanged as [`Event::Channel`]. The
     /// owner may then skip the call, which saves two copies of the input.
     #[inline]
@@ -185,7 +193,11 @@ impl Connection {
             | Input::Ack { .. }
             | Input::Nack { .. }
             | Input::Reject { .. } => self.is_channel_open(input.channel()),
-            Input::Preamble(_) | Input::Heartbeat | Input::TooLarge { .. } | Input::Method { .. } => false,
+            Input::Preamble(_)
+            | Input::Heartbeat
+            | Input::TooLarge { .. }
+            | Input::Method { .. }
+            | Input::Request { .. } => false,
         }
     }
 

@@ -275,6 +275,7 @@ proptest! {
         let raw = headers.as_ref().map(table::from_field_table);
         let text = |n: usize| texts[n].as_deref();
         let properties = Properties {
+original: None,
             content_type: text(0), content_encoding: text(1), headers: raw.as_deref(),
             delivery_mode: octets.0, priority: octets.1, correlation_id: text(2), reply_to: text(3),
             expiration: text(4), message_id: text(5), timestamp: octets.2, kind: text(6), user_id: text(7),

@@ -116,6 +116,7 @@ pub(super) fn properties_of<'a>(
         user_id: text("user_id")?,
         app_id: text("app_id")?,
         cluster_id: text("cluster_id")?,
+        original: None,
     })
 }
 

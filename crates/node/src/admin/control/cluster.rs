@@ -2,15 +2,13 @@
 
 use std::sync::Arc;
 
-use tokio::sync::oneshot;
 use warren_core::broker::ids::{GroupId, NodeId};
 
 use super::ControlError;
 use crate::admin::Admin;
 use crate::base::connections::service::OutOfService;
 use crate::base::shared::Shared;
-use crate::cluster::inputs::ManagerInput;
-use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
+use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 use crate::cluster::manager::cluster_status::{ClusterStatus, NodeStatus};
 use crate::cluster::upgrade;
 
@@ -154,15 +152,13 @@ pub(in crate::admin) async fn ask_manager(
     request: &AdminRequest,
 ) -> Result<AdminResponse, ControlError> {
     let Some(cluster) = &admin.cluster else { return Err(ControlError::Stopping) };
-    let (reply, answer) = oneshot::channel();
-    cluster.manager.push(ManagerInput::LocalRequest(encode(request).into(), reply));
     let stopped = admin.shared.stopped();
     let answer = tokio::select! {
         biased;
-        answer = answer => answer.ok(),
+        answer = cluster.ask_manager(request) => answer,
         () = stopped => None,
     };
-    match answer.and_then(|answer| decode(&answer)) {
+    match answer {
         Some(AdminResponse::Rejected(rejected)) if rejected.is_temporary => {
             Err(ControlError::Unavailable(rejected.reason))
         }

@@ -326,7 +326,9 @@ impl ClusterStatistics {
         let mut queues: Vec<_> = entries.into_iter().map(info).collect();
         let awaited =
             |queue: &QueueInfo| match queue.stats.as_ref()?.obstacles.as_ref()?.waiting_for.as_ref()? {
-                WaitReason::Prefetch { consumer } | WaitReason::SlowClient { consumer } => Some(*consumer),
+                WaitReason::Prefetch { consumer }
+                | WaitReason::Credit { consumer }
+                | WaitReason::SlowClient { consumer } => Some(*consumer),
                 _ => None,
             };
         let mut consumers = self.consumers_by_id(queues.iter().filter_map(awaited).collect()).await;

@@ -156,6 +156,10 @@ fn describe(reason: &WaitReason, queue: &QueueInfo) -> (String, &'static str) {
                 "Add consumers or raise their prefetch count, and check that they acknowledge.",
             )
         }
+        WaitReason::Credit { .. } => (
+            format!("No consumer asks for messages: {} has given no link credit.", client()),
+            "Check whether this client is paused, or grants credit only once.",
+        ),
         WaitReason::SlowClient { .. } => (
             format!("The queue waits until {} has read its socket.", client()),
             "Check this client and its network. With a prefetch count, other consumers get its share.",

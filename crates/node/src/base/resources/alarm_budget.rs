@@ -9,6 +9,7 @@
 //! | Exception | Without budget |
 //! |---|---|
 //! | publishes of a client that has sent `connection.close`; commits with publishes | the connection waits |
+//! | publishes that a client with flow control has sent before it was stopped | the connection waits |
 //! | publishes of a client that has closed its socket | they are dropped and counted |
 //! | resolutions of half messages whose queue is overloaded | the connection waits |
 //! | new bindings to an exchange with a history, which they copy | the request waits, and at last fails with 541 |

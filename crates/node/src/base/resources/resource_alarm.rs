@@ -156,13 +156,14 @@ impl Shared {
         });
         if on {
             self.resources.alarms.set(resource, true);
+            self.connections.notify_all(|| ClientInput::AlarmsChanged);
         }
     }
 
     /// Notifies all clients that the last alarm has ended, and refills the budget for the next one.
     pub(crate) fn unblock_publishers(&self) {
         self.resources.alarm_budget.refill();
-        self.connections.notify_all(|| ClientInput::AlarmsCleared);
+        self.connections.notify_all(|| ClientInput::AlarmsChanged);
     }
 
     /// Handles the report of another node, or with `None` the end of the link to it.
@@ -177,6 +178,7 @@ impl Shared {
             let (has_changed, is_last) = self.resources.alarms.track_full_node(resource, node, is_on);
             if has_changed && is_on {
                 tracing::warn!(node, "{name} alarm on another node: publishers are blocked");
+                self.connections.notify_all(|| ClientInput::AlarmsChanged);
             } else if has_changed {
                 tracing::warn!(node, "{name} alarm on another node cleared");
             }

@@ -19,6 +19,7 @@ pub(crate) mod failures;
 mod histories;
 pub(crate) mod history;
 pub(crate) mod model;
+mod protocol;
 pub(crate) mod queues;
 mod recent_keys;
 pub(crate) mod registry;
@@ -34,6 +35,7 @@ pub use model::{
     ResourceStats, SIZE_BOUNDS_BYTES, StoppedPart, StorageStats, TlsDetails, Traffic, TrafficRates,
     VhostStats,
 };
+pub use protocol::ClientProtocol;
 pub use recent_keys::RecentKeys;
 pub(crate) use registry::{
     ClientCounts, ClientSlots, ConnectionActivity, ConnectionRecord, ConsumerRecord, Statistics,

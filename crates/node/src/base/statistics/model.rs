@@ -9,7 +9,9 @@ use warren_core::broker::counts::{DeadLetterCounts, ExchangeCounts, MessageCount
 use warren_core::broker::exit::MessageFlow;
 use warren_core::broker::ids::{ConnectionId, NodeId};
 use warren_core::broker::queue::{ConsumerId, FeatureStats, Obstacles};
+use warren_core::protocol::translation::Link;
 
+use super::ClientProtocol;
 use super::{QueueTotals, RecentKeys};
 
 /// Properties of a connection that do not change.
@@ -129,6 +131,8 @@ pub struct TrafficRates {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ChannelStats {
     pub number: u16,
+    /// Present in a translated connection.
+    pub link: Option<Box<Link>>,
     /// Whether publisher confirms are enabled.
     pub confirm: bool,
     pub transactional: bool,
@@ -390,6 +394,8 @@ pub struct ClientStats {
     pub sizes: Vec<u64>,
     /// Body bytes of all messages.
     pub size_sum: u64,
+    /// The same for each protocol, without the limit and the rates.
+    pub by_protocol: Vec<(ClientProtocol, Self)>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -15,6 +15,7 @@ use warren_core::broker::topology::QueueEntry;
 use warren_storage::DamageCount;
 use warren_storage::log::LogMetrics;
 
+use super::ClientProtocol;
 use super::QueueTotals;
 use super::RecentKeys;
 use super::episodes::{ClientHabit, Episode, Habit, Habits, UNROUTABLE_MEMORY_MS};
@@ -40,7 +41,9 @@ pub(crate) struct ConnectionRecord {
     pub(crate) vhost: Box<str>,
     pub(crate) auth_mechanism: Box<str>,
     pub(crate) tls: Option<Arc<TlsSession>>,
-    pub(crate) protocol: &'static str,
+    pub(crate) protocol: ClientProtocol,
+    /// As operators see it, with the transport.
+    pub(crate) protocol_name: String,
     pub(crate) client_properties: Arc<FieldTable>,
     pub(crate) timeout_s: u16,
     pub(crate) frame_max: u32,
@@ -95,7 +98,7 @@ impl ConnectionRecord {
             vhost: self.vhost.to_string(),
             auth_mechanism: self.auth_mechanism.to_string(),
             tls: self.tls.as_deref().map(tls_details),
-            protocol: self.protocol.to_owned(),
+            protocol: self.protocol_name.clone(),
             client_properties: FieldTable::clone(&self.client_properties),
             timeout_s: self.timeout_s,
             frame_max: self.frame_max,
@@ -295,6 +298,16 @@ pub(crate) struct VhostCounts {
 /// Vhost and name of an exchange.
 pub(crate) type ExchangeKey = (Box<str>, Box<str>);
 
+/// The sum of the [`ClientCounts`] of one protocol.
+#[derive(Debug, Default)]
+struct ClientTotals {
+    messages: AtomicCounts<{ MessageCounts::COUNT }>,
+    /// Publishes with confirms, routed publishes, the four fields of [`Traffic`], and the sum of message
+    /// sizes.
+    other_counts: AtomicCounts<7>,
+    sizes: AtomicCounts<{ SIZE_BOUNDS_BYTES.len() + 1 }>,
+}
+
 /// Statistics reported by the node's tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Statistics {
@@ -306,11 +319,7 @@ pub(crate) struct Statistics {
     habits: Mutex<Habits>,
     failures: Mutex<Failures>,
     vhosts: ConcurrentMap<Box<str>, VhostCounts>,
-    messages: AtomicCounts<{ MessageCounts::COUNT }>,
-    /// Publishes with confirms, routed publishes, the four fields of [`Traffic`], and the sum of message
-    /// sizes.
-    other_counts: AtomicCounts<7>,
-    sizes: AtomicCounts<{ SIZE_BOUNDS_BYTES.len() + 1 }>,
+    clients: [ClientTotals; ClientProtocol::ALL.len()],
     /// Metrics of the log, once it is open.
     log: OnceLock<LogMetrics>,
     churn: Mutex<Churn>,
@@ -342,33 +351,42 @@ impl Statistics {
         self.vhosts.clear();
         *lock(&self.habits) = Habits::default();
         *self.failures() = Failures::default();
-        self.messages.clear();
-        self.other_counts.clear();
-        self.sizes.clear();
+        for totals in &self.clients {
+            totals.messages.clear();
+            totals.other_counts.clear();
+            totals.sizes.clear();
+        }
         self.deaths.clear();
         *lock(&self.churn) = Churn::default();
         *lock(&self.deleted_queues) = Default::default();
         *lock(&self.histories) = Histories::default();
     }
 
-    pub(crate) fn add_client_counts(&self, counts: &ClientCounts) {
-        self.messages.add(counts.messages.to_array());
+    pub(crate) fn add_client_counts(&self, protocol: ClientProtocol, counts: &ClientCounts) {
+        let totals = &self.clients[protocol as usize];
+        totals.messages.add(counts.messages.to_array());
         let Traffic { recv_oct, recv_cnt, send_oct, send_cnt } = counts.traffic;
         let ClientCounts { received_confirm, routed, size_sum, .. } = *counts;
-        self.other_counts.add([received_confirm, routed, recv_oct, recv_cnt, send_oct, send_cnt, size_sum]);
-        self.sizes.add(counts.sizes);
+        totals.other_counts.add([received_confirm, routed, recv_oct, recv_cnt, send_oct, send_cnt, size_sum]);
+        totals.sizes.add(counts.sizes);
     }
 
-    /// Returns the sum of all client counts.
-    pub(crate) fn client_counts(&self) -> ClientCounts {
+    /// Returns the sum of the counts of all clients with these protocols.
+    pub(crate) fn client_counts(&self, protocols: &[ClientProtocol]) -> ClientCounts {
+        let sum = ClientTotals::default();
+        for totals in protocols.iter().map(|protocol| &self.clients[*protocol as usize]) {
+            sum.messages.add(totals.messages.get());
+            sum.other_counts.add(totals.other_counts.get());
+            sum.sizes.add(totals.sizes.get());
+        }
         let [received_confirm, routed, recv_oct, recv_cnt, send_oct, send_cnt, size_sum] =
-            self.other_counts.get();
+            sum.other_counts.get();
         ClientCounts {
-            messages: MessageCounts::from_array(self.messages.get()),
+            messages: MessageCounts::from_array(sum.messages.get()),
             received_confirm,
             routed,
             traffic: Traffic { recv_oct, recv_cnt, send_oct, send_cnt },
-            sizes: self.sizes.get(),
+            sizes: sum.sizes.get(),
             size_sum,
             ..ClientCounts::default()
         }

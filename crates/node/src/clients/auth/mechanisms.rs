@@ -13,7 +13,7 @@ use crate::clients::client_endpoint::ClientEndpoint;
 /// The client certificate names the user.
 const EXTERNAL: &str = "EXTERNAL";
 /// Clients log in as the configured anonymous user.
-const ANONYMOUS: &str = "ANONYMOUS";
+pub(crate) const ANONYMOUS: &str = "ANONYMOUS";
 
 /// Returns the mechanisms that a client may use in addition to user name and password.
 pub(crate) fn additional_mechanisms(
@@ -46,7 +46,9 @@ pub(crate) async fn authenticate_client(
         },
         ANONYMOUS => match &config.security.anonymous_user {
             Some(name) => authenticate_without_password(clients, name, source),
-            None => Err(LoginError::new("anonymous login is disabled")),
+            None => Err(LoginError::new(
+                "the client has sent no user name and password; give it both, or set security.anonymous_user",
+            )),
         },
         _ => authenticate(clients, LoginProtocol::Amqp, user, password, source).await,
     }

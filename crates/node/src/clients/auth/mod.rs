@@ -34,7 +34,7 @@ pub use hashes::{HashingAlgorithm, StoredHash};
 pub use identity::{Identity, LoginError, Requester};
 pub use login::LoginSource;
 pub(crate) use login::{authenticate, authenticate_token};
-pub(crate) use mechanisms::{additional_mechanisms, authenticate_client};
+pub(crate) use mechanisms::{ANONYMOUS, additional_mechanisms, authenticate_client};
 pub(crate) use oauth::Oauth;
 pub(crate) use passwords::{Passwords, hash_password, run_hashing};
 pub use reading::Place;

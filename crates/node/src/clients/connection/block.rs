@@ -6,6 +6,9 @@
 //! size is known only after they have been parsed and routed, so one that does not fit is *held*, and tried again each
 //! second.
 //!
+//! A client with flow control is stopped by its translator instead. Its publishes that were in flight pass within the same
+//! budget, so that the acknowledgements behind them are read.
+//!
 //! Nothing overtakes a publish that waits, even when it is dropped because its socket has gone. A worker publishes a
 //! result, acknowledges its job and exits: if the acknowledgement were handled without the publish, the job would be gone
 //! without a result. Likewise, `close-ok` would tell a client that its messages are stored. The test
@@ -45,6 +48,8 @@ pub(super) struct BlockState {
     is_leaving: bool,
     /// The client has closed its socket.
     is_gone: bool,
+    /// A translator stops the publishes of the client when it gets `connection.blocked`.
+    has_flow_control: bool,
     /// A publish or commit for which the budget was too small.
     held: Option<Box<Input<'static>>>,
 }
@@ -83,7 +88,7 @@ impl BlockState {
     /// Whether a publish may be read during an alarm, to compare it with the budget. Once that is used up, the messages
     /// of further clients stay in their sockets. One that `has_begun` is completed, because it is in memory anyway.
     pub(super) fn may_read_publish(&self, resources: &Resources, has_begun: bool) -> bool {
-        self.is_leaving && (has_begun || !resources.alarm_budget.is_used_up())
+        (self.is_leaving || self.has_flow_control) && (has_begun || !resources.alarm_budget.is_used_up())
     }
 
     /// Returns the size of a held message if it is large. It counts as incomplete, so that it cannot keep a memory
@@ -113,10 +118,33 @@ impl BlockState {
         true
     }
 
+    pub(super) fn set_flow_control(&mut self, has_flow_control: bool) {
+        self.has_flow_control = has_flow_control;
+    }
+
+    /// Lets the translator of a client with flow control know of an alarm, before the next publish.
+    pub(super) fn announce(&mut self, context: &mut Context, connection: &Connection) {
+        if self.has_flow_control
+            && !self.is_notified
+            && connection.is_running()
+            && let Some(reason) = context.shared.resources.alarms.reason()
+        {
+            self.is_notified = connection.send_blocked(reason, &mut context.output.frames);
+            context.counters.report_soon();
+        }
+    }
+
+    /// Whether flow control has stopped a connection that has published.
+    pub(super) fn stops_publishers(&self, context: &Context) -> bool {
+        self.has_flow_control
+            && self.is_notified
+            && context.channels.iter().any(|(_, channel)| channel.counts.publish > 0)
+    }
+
     /// Blocks a connection whose unconfirmed publishes wait for a majority, so that a client that waits for
     /// confirms is notified too.
     pub(super) fn block_for_missing_majority(&mut self, context: &mut Context, connection: &Connection) {
-        if self.next_check_ms.is_none() && !self.is_leaving {
+        if self.next_check_ms.is_none() && !self.is_leaving && !self.has_flow_control {
             self.block(context, connection);
         }
     }

@@ -64,7 +64,8 @@ impl Client {
     #[inline]
     pub(super) fn usage(&self) -> Usage {
         let Session { publisher, block, .. } = &self.session;
-        let unhandled_bytes = self.read.len() - self.consumed + block.held_large_bytes();
+        let unhandled_bytes =
+            self.read.len() - self.consumed + block.held_large_bytes() + self.socket.incomplete_bytes();
         let incomplete_bytes =
             self.inbound.incomplete_bytes() + publisher.transaction_bytes() + unhandled_bytes;
         Usage::new(incomplete_bytes, publisher.sent_large_bytes())

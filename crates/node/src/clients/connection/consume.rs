@@ -28,7 +28,7 @@ use crate::base::errors::stopped_error;
 use crate::base::requests::{ConsumeError, QueueRequest, QueueResponse};
 use crate::base::statistics::{Failure, FailureReason};
 
-/// With smaller windows, credit messages would cost more than the saved memory is worth.
+/// With smaller windows, refills would cost more than the saved memory is worth.
 const WINDOW_BYTES_MIN: usize = 16 * 1024;
 
 impl Session {
@@ -134,7 +134,7 @@ impl Session {
             is_stream: spec.stream.is_some(),
             is_named,
             ignores_recover: spec.stream.as_ref().is_some_and(|stream| stream.name.is_none()),
-            uncredited_bytes: 0,
+            used_window_bytes: 0,
             window_bytes,
             timeout_ms,
             initial_timeout_ms,
@@ -171,6 +171,8 @@ impl Session {
             no_ack: consume.no_ack,
             exclusive: consume.exclusive,
             prefetch: channel.prefetch,
+            credit: channel.credit,
+            delivered: 0,
             priority,
             window_bytes: window.max(WINDOW_BYTES_MIN) as u64,
             channel: Some((connection, number)),
@@ -199,7 +201,8 @@ impl Session {
         if let StreamStart::TimeMs(at_ms) = &mut stream.start {
             *at_ms = clock.node_ms_of(*at_ms);
         }
-        if self.context.channel(number)?.prefetch == 0 {
+        let channel = self.context.channel(number)?;
+        if channel.prefetch == 0 && channel.credit.is_none() {
             let text = format!("consumer prefetch count is not set for stream {queue}");
             return Err(precondition_failed(text));
         }
@@ -277,7 +280,8 @@ impl Session {
 
     /// Requeues all messages of this source and cancels its consumer. If there is no consumer, or the client
     /// does not support cancel notifications, the channel is closed. So it is for a classic queue, as in RabbitMQ:
-    /// many workers ignore a cancellation, and would stay alive without a consumer.
+    /// many workers ignore a cancellation, and would stay alive without a consumer. A translator needs the error, to
+    /// tell its client the reason.
     async fn time_out_consumer(&mut self, number: u16, source: DeliverySource, timeout_ms: u64) {
         let text = format!("a message was not acknowledged within the consumer timeout of {timeout_ms} ms");
         self.record_for_queue(Some(source.target.id), Failure::new(FailureReason::AckTimeout, text));
@@ -291,10 +295,11 @@ impl Session {
             .queue_by_id(source.target.id)
             .map(|queue| queue.settings.queue_type);
         let may_cancel = queue_type != Some(QueueType::Classic)
+            && !self.context.endpoint.is_translated()
             && self.connection.has_capability("consumer_cancel_notify");
         let Some(tag) = tag.filter(|_| may_cancel) else {
             // The error would count all deliveries of the channel as failed, also those of its other consumers.
-            self.release_channel(number, Settlement::TimeOut).await;
+            self.release_channel(number, Settlement::Release).await;
             return self.close_after_failure(number, &ack_timed_out(number, timeout_ms), (0, 0)).await;
         };
         let (consumer, target) = (source.consumer, source.target);
@@ -309,7 +314,7 @@ impl Session {
         // taking over before they are back.
         self.context.shared.request(target, QueueRequest::Suspend(consumer)).wait().await;
         self.drain_mailbox();
-        self.context.requeue_from(number, Settlement::TimeOut, |other| *other == source);
+        self.context.requeue_from(number, Settlement::Release, |other| *other == source);
         // If its queue was deleted in the meantime, the consumer has been cancelled. A second `basic.cancel` would make
         // pika and amqplib fail.
         if self.end_consumer(consumer, target).await {

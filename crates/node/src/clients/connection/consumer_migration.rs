@@ -60,9 +60,8 @@ impl Session {
         let record =
             self.context.shared.statistics.consumers.get(&id).map(|record| Arc::clone(record.value()));
         let channel = self.context.channels.get(number);
-        let consumer =
-            channel.and_then(|channel| Some((channel.consumers.get(id)?, &channel.shared_prefetch)));
-        let (Some(record), Some((consumer, shared_prefetch))) = (record, consumer) else {
+        let consumer = channel.and_then(|channel| Some((channel.consumers.get(id)?, channel)));
+        let (Some(record), Some((consumer, channel))) = (record, consumer) else {
             return self.on_consumer_cancelled(id);
         };
         let spec = Box::new(ConsumerSpec {
@@ -70,10 +69,12 @@ impl Session {
             no_ack: consumer.no_ack,
             exclusive: record.exclusive,
             prefetch: record.prefetch,
+            credit: channel.credit,
+            delivered: channel.unacked.last_tag(),
             priority: record.priority,
             window_bytes: consumer.window_bytes,
             channel: Some((self.context.link.id, number)),
-            shared: Arc::clone(shared_prefetch),
+            shared: Arc::clone(&channel.shared_prefetch),
             is_recovered: false,
             was_active: false,
             may_return: self.connection.has_capability(super::release::UNCOUNTED_REQUEUES),
@@ -93,7 +94,7 @@ impl Session {
         let channel = self.context.channels.get_mut(number);
         if let Some(consumer) = channel.and_then(|channel| channel.consumers.get_mut(id)) {
             consumer.target = target;
-            consumer.uncredited_bytes = 0;
+            consumer.used_window_bytes = 0;
         }
         let record = ConsumerRecord { queue: Arc::clone(successor), ..ConsumerRecord::clone(&record) };
         self.context.shared.statistics.consumers.insert(id, Arc::new(record));

@@ -123,7 +123,8 @@ impl Context {
             vhost: self.access.vhost().into(),
             auth_mechanism: self.access.mechanism().into(),
             tls: self.endpoint.tls.clone(),
-            protocol: if self.endpoint.is_websocket { "Web AMQP 0-9-1" } else { "AMQP 0-9-1" },
+            protocol: self.endpoint.protocol,
+            protocol_name: self.endpoint.protocol_name(),
             client_properties: connection.shared_client_properties(),
             timeout_s: tuning.heartbeat_s,
             frame_max: tuning.frame_max,
@@ -266,7 +267,7 @@ impl Context {
         self.counters.has_ignored_delay = false;
         let statistics = &self.shared.statistics;
         let counts = std::mem::take(&mut self.counters.counts);
-        statistics.add_client_counts(&counts);
+        statistics.add_client_counts(self.endpoint.protocol, &counts);
         self.counters.reported_publishes += counts.messages.publish;
         for (name, counts, keys) in &mut self.counters.exchanges {
             if !counts.is_zero() {
@@ -328,6 +329,7 @@ impl Context {
             let is_active = reported.active_ms == 0 || is_new && reported.counts != channel.counts;
             *reported = ChannelStats {
                 number: reported.number,
+                link: channel.link.clone(),
                 confirm: channel.confirms.is_some(),
                 transactional: transaction.is_some(),
                 consumer_count: (channel.consumers.len() + usize::from(channel.reply_consumer.is_some()))

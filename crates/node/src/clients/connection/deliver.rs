@@ -3,6 +3,7 @@
 use warren_core::broker::arguments::OFFSET;
 use warren_core::broker::channel::consumers::ChannelConsumer;
 use warren_core::broker::channel::unacked::DeliverySource;
+use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::maps::Map;
 use warren_core::broker::queue::{ConsumerId, Delivery};
 use warren_core::broker::{batch, delivery_count};
@@ -11,14 +12,16 @@ use warren_core::protocol::properties;
 
 use super::context::Context;
 use super::timeouts::AckTimeouts;
-use crate::base::requests::QueueRequest;
+use crate::base::requests::{OperatorRequest, QueueRequest};
 
 #[derive(Default)]
 pub(super) struct Consumers {
     /// Channel number of each consumer.
     numbers: Map<ConsumerId, u16>,
-    /// Consumers that have used a quarter of their window since their last credit.
-    uncredited: Vec<ConsumerId>,
+    /// Consumers that have used a quarter of their window since their last refill.
+    due_refills: Vec<ConsumerId>,
+    /// Queues that must be synced before the output is written; see [`super::session::Session::hold_calls`].
+    unsynced: Vec<TargetQueue>,
 }
 
 impl Consumers {
@@ -95,12 +98,13 @@ impl Consumers {
             redelivered += u64::from(is_redelivered);
         }
         context.output.mark_deliveries(queued_before);
-        let credit_at_bytes = consumer.window_bytes / 4;
-        if consumer.uncredited_bytes < credit_at_bytes && consumer.uncredited_bytes + bytes >= credit_at_bytes
+        let refill_at_bytes = consumer.window_bytes / 4;
+        if consumer.used_window_bytes < refill_at_bytes
+            && consumer.used_window_bytes + bytes >= refill_at_bytes
         {
-            self.uncredited.push(consumer.id);
+            self.due_refills.push(consumer.id);
         }
-        consumer.uncredited_bytes += bytes;
+        consumer.used_window_bytes += bytes;
         let (count, no_ack) = (delivery.entries.len() as u64, consumer.no_ack);
         context.count_messages(number, |counts| {
             *(if no_ack { &mut counts.deliver_no_ack } else { &mut counts.deliver }) += count;
@@ -111,14 +115,35 @@ impl Consumers {
         }
     }
 
-    /// Returns credit to consumers that have used much of their window, now that all output is written.
-    pub(super) fn credit(&mut self, context: &mut Context) {
+    pub(super) fn await_sync_of(&mut self, queue: TargetQueue) {
+        if self.unsynced.iter().all(|other| other.shard != queue.shard) {
+            self.unsynced.push(queue);
+        }
+    }
+
+    #[inline]
+    pub(super) fn awaits_sync(&self) -> bool {
+        !self.unsynced.is_empty()
+    }
+
+    pub(super) async fn sync(&mut self, context: &Context) {
+        for queue in self.unsynced.drain(..) {
+            context
+                .shared
+                .request(queue, QueueRequest::Operator(Box::new(OperatorRequest::Sync)))
+                .wait()
+                .await;
+        }
+    }
+
+    /// Refills the windows of which much is used, now that all output is written.
+    pub(super) fn refill_window(&mut self, context: &mut Context) {
         let Context { channels, shared, .. } = context;
-        while let Some(id) = self.uncredited.pop() {
+        while let Some(id) = self.due_refills.pop() {
             let channel = self.numbers.get(&id).and_then(|number| channels.get_mut(*number));
             if let Some(consumer) = channel.and_then(|channel| channel.consumers.get_mut(id)) {
-                let bytes = std::mem::take(&mut consumer.uncredited_bytes);
-                shared.send(consumer.target, QueueRequest::Credit(id, bytes));
+                let bytes = std::mem::take(&mut consumer.used_window_bytes);
+                shared.send(consumer.target, QueueRequest::RefillWindow(id, bytes));
             }
         }
     }

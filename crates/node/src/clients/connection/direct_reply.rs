@@ -98,7 +98,7 @@ impl Context {
     }
 
     /// Whether any node has a reply consumer with this name.
-    async fn has_reply_consumer_anywhere(&self, name: &str) -> bool {
+    pub(super) async fn has_reply_consumer_anywhere(&self, name: &str) -> bool {
         match (self.reply_routes(&[name]).pop(), &self.clients.cluster) {
             (Some(ReplyRoute::Remote(..)), Some(cluster)) => {
                 let request = AdminRequest::HasReplyConsumer {

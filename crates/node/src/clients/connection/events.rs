@@ -15,7 +15,7 @@ pub(super) fn emit_connection_created(shared: &Shared, record: &ConnectionRecord
             ("peer_port", number(record.peer.port().into())),
             ("host", text(&record.local.ip().to_string())),
             ("port", number(record.local.port().into())),
-            ("protocol", text(record.protocol)),
+            ("protocol", text(&record.protocol_name)),
             ("auth_mechanism", text(&record.auth_mechanism)),
             ("ssl", AMQPValue::Boolean(record.tls.is_some())),
             ("timeout", number(record.timeout_s.into())),

@@ -3,6 +3,7 @@
 use warren_core::broker::ids::QueueId;
 use warren_core::protocol::error::{AmqpError, MethodId};
 use warren_core::protocol::inbound::InboundError;
+use warren_core::protocol::method::BASIC_PUBLISH;
 use warren_core::protocol::negotiation;
 use warren_core::protocol::reply_code::ReplyCode;
 
@@ -12,7 +13,6 @@ use crate::base::statistics::model::client_name;
 use crate::base::statistics::{FailingClient, Failure, FailureObject, FailureReason};
 
 const CONNECTION_OPEN: MethodId = (10, 40);
-const BASIC_PUBLISH: MethodId = (60, 40);
 
 impl Context {
     pub(super) fn failing_client(&self, name: Option<&str>) -> FailingClient {
@@ -84,7 +84,7 @@ impl Session {
     pub(super) fn check_protocol(&self, header: &[u8; 8]) {
         if let Some(protocol) = negotiation::other_protocol(header) {
             let (peer, reason) = (self.context.endpoint.peer, FailureReason::OtherProtocol);
-            let text = format!("the client speaks {protocol}, but this port expects AMQP 0-9-1");
+            let text = format!("the client speaks {protocol}, but this port expects AMQP 0-9-1 or 1.0");
             tracing::info!(%peer, hint = reason.hint(), "connection closed: {text}");
             self.record_failure(Failure { detail: protocol.to_owned(), ..Failure::new(reason, text) });
         }

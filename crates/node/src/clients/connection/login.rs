@@ -109,7 +109,13 @@ impl Session {
             let name =
                 self.context.shared.topology().queue_by_id(target.id).map(|queue| Arc::clone(&queue.name));
             let Some(name) = name else { continue };
-            if self.context.access.check_messages(self.context.link.id, Place::Queue(&name)).is_err() {
+            let Err(error) = self.context.access.check_messages(self.context.link.id, Place::Queue(&name))
+            else {
+                continue;
+            };
+            if self.context.endpoint.is_translated() {
+                self.close_with_error(number, &error, (0, 0)).await;
+            } else {
                 self.end_consumer(id, target).await;
                 if self.connection.has_capability("consumer_cancel_notify") {
                     self.context.output.frames.cancel(number, &tag, true);
@@ -145,7 +151,7 @@ impl Session {
                     peer = %self.context.endpoint.peer,
                     user = self.context.access.user(),
                     vhost,
-                    protocol = self.context.endpoint.protocol(),
+                    protocol = self.context.endpoint.protocol_name(),
                     "connection opened"
                 );
                 self.context.access.enter(vhost);

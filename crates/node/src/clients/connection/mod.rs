@@ -5,9 +5,10 @@
 //! that publishes, deliveries, acknowledgements and confirms need. All of it is in this file, and none of it
 //! waits. Everything else is `upkeep`.
 //!
-//! - `session`: the state of a connection without its socket; dispatch of inputs
+//! - `session`: the state of a connection without its socket; dispatch of inputs; `methods`: of those on a channel
 //! - `context`: the parts of it that all methods need
 //! - `socket`: a plain TCP socket or a buffered stream such as TLS; `output`: frames that wait for it
+//! - `driver`: a socket that translates another protocol; `translation`: the requests of translators
 //! - `spare_buffer`: the memory for a small read or write
 //! - `login`: authentication, opening a vhost, connection limits
 //! - `pending_commit`: a commit that waits for other nodes
@@ -37,10 +38,12 @@ mod counters;
 mod declare;
 mod deliver;
 mod direct_reply;
+mod driver;
 mod events;
 mod failures;
 pub(crate) mod internal_publisher;
 mod login;
+mod methods;
 mod output;
 mod pending_commit;
 mod permissions;
@@ -55,6 +58,7 @@ mod spare_buffer;
 #[cfg(test)]
 mod tests;
 mod timeouts;
+mod translation;
 mod upkeep;
 
 pub(crate) use publisher::check_properties;
@@ -104,7 +108,7 @@ pub(crate) async fn run(
     let settlement = client.session.block.last_settlement();
     client.session.release(settlement).await;
     client.count_dropped_publishes().await;
-    client.socket.shut_down().await;
+    client.socket.shut_down(&reason).await;
     if client.session.was_closed_by_client {
         client.linger().await;
     }
@@ -220,7 +224,7 @@ impl Client {
             self.session.drain_mailbox();
             self.note_activity();
         }
-        if self.session.context.output.has_bytes() {
+        if self.session.context.output.has_bytes() && !self.session.consumers.awaits_sync() {
             self.session.flush(&mut self.socket);
         }
     }

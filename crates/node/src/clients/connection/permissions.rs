@@ -173,6 +173,16 @@ impl UserAccess {
         else {
             return Ok(());
         };
+        self.check_binding_between(connection, source, destination, routing_key)
+    }
+
+    pub(super) fn check_binding_between(
+        &mut self,
+        connection: ConnectionId,
+        source: &str,
+        destination: &Destination,
+        routing_key: &str,
+    ) -> Result<(), AmqpError> {
         let kind = match destination {
             Destination::Queue(_) => ObjectKind::Queue,
             Destination::Exchange(_) => ObjectKind::Exchange,
@@ -200,7 +210,7 @@ impl UserAccess {
     }
 
     /// Checks that the user has any permission on the object, which is enough for a passive declare.
-    fn check_any(&mut self, kind: ObjectKind, name: &str) -> Result<(), AmqpError> {
+    pub(super) fn check_any(&mut self, kind: ObjectKind, name: &str) -> Result<(), AmqpError> {
         let configure = self.check_configure(kind, name);
         if configure.is_err() && (self.check_write(kind, name).is_ok() || self.check_read(kind, name).is_ok())
         {

@@ -8,10 +8,17 @@ use tokio::time::{Instant, timeout_at};
 use warren_core::protocol::error::AmqpError;
 use warren_core::protocol::inbound::Input;
 use warren_core::protocol::reply_code::ReplyCode;
+use warren_core::protocol::translation::Request;
 
 use super::session::Session;
 use crate::base::patience::{OUTDATED, PATIENCE_MS, Patience};
 use crate::clients::auth::ObjectKind;
+
+#[derive(Clone, Copy)]
+pub(super) enum Repeatable<'a> {
+    Method(&'a AMQPClass),
+    Request(&'a Request),
+}
 
 impl Session {
     /// Whether a method can fail temporarily, and be repeated then. A commit cannot, because it may have taken effect.
@@ -25,15 +32,21 @@ impl Session {
         }
     }
 
-    /// Executes a method until it has a result that will last.
-    pub(super) async fn repeat_method(&mut self, number: u16, method: &AMQPClass) -> Result<(), AmqpError> {
+    /// Executes a method or request until it has a result that will last.
+    pub(super) async fn repeat(&mut self, number: u16, work: Repeatable<'_>) -> Result<(), AmqpError> {
         let (mut patience, began) = (Patience::default(), Instant::now());
         loop {
             // Read first: the node may catch up just after the attempt has missed a declaration.
             let was_up_to_date = self.context.shared.is_up_to_date(self.context.now_ms);
-            let Err(error) = self.on_method(number, method.clone()).await else { return Ok(()) };
+            let (result, queue) = match work {
+                Repeatable::Method(method) => {
+                    (self.on_method(number, method.clone()).await, named_queue(method))
+                }
+                Repeatable::Request(request) => (self.on_request(number, request).await, None),
+            };
+            let Err(error) = result else { return Ok(()) };
             let (shared, vhost) = (&self.context.shared, self.context.access.vhost());
-            let error = match (error.code, named_queue(method)) {
+            let error = match (error.code, queue) {
                 (ReplyCode::NotFound | ReplyCode::AccessRefused | ReplyCode::ResourceLocked, _)
                     if !was_up_to_date =>
                 {

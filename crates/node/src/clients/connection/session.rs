@@ -3,19 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use amq_protocol::protocol::{AMQPClass, confirm, tx};
+use warren_core::broker::channel::Channel;
 use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::channel::{Channel, ChannelId};
 use warren_core::broker::ids::QueueId;
 use warren_core::protocol::connection::{Connection, Event, Limits};
-use warren_core::protocol::error::{AmqpError, MethodId, Scope, precondition_failed};
+use warren_core::protocol::error::{AmqpError, MethodId, Scope};
 use warren_core::protocol::inbound::{InboundError, Input, LARGE_BODY_BYTES};
+use warren_core::protocol::method::BASIC_PUBLISH;
 use warren_core::protocol::negotiation::server_properties;
 
 use super::block::BlockState;
 use super::budget::BudgetShare;
 use super::context::Context;
-use super::declare::unimplemented;
 use super::deliver::Consumers;
 use super::publisher::Publisher;
 use super::socket::Socket;
@@ -29,7 +28,7 @@ use crate::clients::Clients;
 use crate::clients::client_endpoint::ClientEndpoint;
 
 /// `connection.close` is sent after this time even if a queue does not respond, as after a failure of its shard.
-const LAST_DELIVERIES_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const LAST_DELIVERIES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection without its socket.
 pub(super) struct Session {
@@ -74,7 +73,10 @@ impl Session {
             body_max: config.limits.message_bytes_max,
             ..Limits::default()
         };
-        let context = Context::new(clients, endpoint);
+        let mut context = Context::new(clients, endpoint);
+        if context.endpoint.is_shovel {
+            context.output.frames.keep_originals();
+        }
         Self {
             connection: Connection::new(
                 limits,
@@ -226,7 +228,10 @@ impl Session {
         if let Input::Preamble(header) = &input {
             self.check_protocol(header);
         }
-        if let Err(error) = self.check_channel_limit(&input) {
+        if let Input::Request { channel: 0, request } = &input {
+            let result = self.on_request(0, request).await;
+            debug_assert!(result.is_ok(), "requests without a channel cannot fail");
+        } else if let Err(error) = self.check_channel_limit(&input) {
             self.record_failure(Failure::new(FailureReason::LimitReached, error.to_string()));
             self.close_connection(&error, (0, 0)).await;
         } else if let Some(event) =
@@ -297,64 +302,6 @@ impl Session {
         }
     }
 
-    async fn on_channel(&mut self, number: u16, input: Input<'_>) {
-        let cause = input.method_id();
-        let result = match input {
-            Input::Method { method, .. } if self.may_repeat(&method) => {
-                self.repeat_method(number, &method).await
-            }
-            Input::Method { method, .. } => self.on_method(number, *method).await,
-            Input::TooLarge { size, .. } => Err(message_too_large(size, self.limits.body_max)),
-            input => self.handle_fast_path(input),
-        };
-        if let Err(error) = result {
-            self.close_with_error(number, &error, cause).await;
-        }
-    }
-
-    pub(super) async fn on_method(&mut self, number: u16, method: AMQPClass) -> Result<(), AmqpError> {
-        self.publisher.send_pending(&mut self.context);
-        match method {
-            AMQPClass::Exchange(method) => self.context.on_exchange(number, method).await,
-            AMQPClass::Queue(method) => self.context.on_queue(number, method).await,
-            AMQPClass::Basic(method) => self.on_basic(number, method).await,
-            AMQPClass::Confirm(confirm::AMQPMethod::Select(select)) => {
-                self.await_unnumbered_returns(number).await;
-                let channel = self.context.channel(number)?;
-                if channel.transaction.is_some() {
-                    return Err(precondition_failed("cannot switch from tx to confirm mode")
-                        .with_hint("use a second channel"));
-                }
-                channel.confirms.get_or_insert_default();
-                let ok = confirm::AMQPMethod::SelectOk(confirm::SelectOk {});
-                self.context.reply(number, select.nowait, AMQPClass::Confirm(ok));
-                Ok(())
-            }
-            AMQPClass::Tx(method) => {
-                if matches!(method, tx::AMQPMethod::Rollback(_)) {
-                    // Deliveries become unacknowledged again. Checks have skipped them while they were settled.
-                    self.ack_timeouts.schedule_check(0, self.context.now_ms);
-                }
-                self.publisher.on_tx(&mut self.context, number, method).await
-            }
-            other => Err(unimplemented(&other)),
-        }
-    }
-
-    /// Waits for the results of mandatory requests that a channel has published before `confirm.select`. The client
-    /// would take a later return for that of a publish with a number.
-    async fn await_unnumbered_returns(&mut self, number: u16) {
-        let Some(epoch) = self.context.channels.get(number).map(|channel| channel.epoch) else { return };
-        let answered = async {
-            while self.publisher.may_return_unnumbered(ChannelId { number, epoch }) {
-                self.context.link.mailbox.wait_until_filled().await;
-                self.drain_mailbox();
-            }
-        };
-        // Later returns are dropped.
-        let _ = tokio::time::timeout(LAST_DELIVERIES_TIMEOUT, answered).await;
-    }
-
     /// Handles publishes and settlements, which bypass the protocol machine. Never waits.
     #[inline(always)]
     pub(super) fn handle_fast_path(&mut self, input: Input<'_>) -> Result<(), AmqpError> {
@@ -375,6 +322,7 @@ impl Session {
             }
             Input::PublishStarted { .. }
             | Input::Method { .. }
+            | Input::Request { .. }
             | Input::TooLarge { .. }
             | Input::Preamble(_)
             | Input::Heartbeat => Ok(()),
@@ -401,7 +349,10 @@ impl Session {
         );
         self.publisher.clear_cache();
         let settlement = if error.blames_client() { Settlement::Fail } else { Settlement::Withdraw };
-        match error.scope {
+        let is_translated = self.context.endpoint.is_translated();
+        match if is_translated && error.blames_client() { Scope::Channel } else { error.scope } {
+            Scope::Channel
+                if is_translated && cause == BASIC_PUBLISH && self.context.refuse_publish(number, error) => {}
             Scope::Channel => {
                 self.release_channel(number, settlement).await;
                 self.connection.fail_channel(number, error, cause, &mut self.context.output.frames);
@@ -482,6 +433,9 @@ impl Session {
             match input {
                 ClientInput::Deliver(delivery) => {
                     self.consumers.deliver(&mut self.context, &delivery, &mut self.ack_timeouts);
+                    if self.context.endpoint.is_translated() {
+                        self.hold_calls(&delivery);
+                    }
                     if self.publisher.is_traced()
                         && let Some(number) = self.consumers.channel_of(delivery.consumer)
                     {
@@ -499,6 +453,7 @@ impl Session {
                 ClientInput::CommitArrived(has_arrived) => {
                     self.publisher.pending_commit().iter_mut().for_each(|commit| commit.finish(has_arrived));
                 }
+                ClientInput::Drained(consumer) => self.on_drained(consumer),
                 ClientInput::ConsumerCancelled(consumer) => self.on_consumer_cancelled(consumer),
                 ClientInput::DeliveriesReturned(queue, consumer) => {
                     let number = self.consumers.channel_of(consumer);
@@ -529,7 +484,7 @@ impl Session {
                 ClientInput::QueueMigrated(_)
                 | ClientInput::MetadataSynced
                 | ClientInput::UpToDate
-                | ClientInput::AlarmsCleared
+                | ClientInput::AlarmsChanged
                 | ClientInput::ContinueLargeMessage
                 | ClientInput::Stopping => {}
             }
@@ -551,7 +506,7 @@ impl Session {
             self.connection.on_bytes_sent(self.context.steady_ms);
         }
         if flushed.is_complete {
-            self.consumers.credit(&mut self.context);
+            self.consumers.refill_window(&mut self.context);
         }
         let is_excused = flushed.has_progress || self.waits_for_others();
         if let Some(reason) = self.context.output.check_send_timeout(is_excused, self.context.steady_ms)
@@ -576,7 +531,7 @@ impl Session {
     pub(super) fn report_counters(&mut self) {
         let state = if !self.connection.is_running() {
             ConnectionState::Closing
-        } else if self.block.is_blocked(&self.connection) {
+        } else if self.block.is_blocked(&self.connection) || self.block.stops_publishers(&self.context) {
             ConnectionState::Blocked
         } else if self.waits_for_others() {
             ConnectionState::Flow
@@ -587,11 +542,4 @@ impl Session {
             self.publisher.clear_cache();
         }
     }
-}
-
-fn message_too_large(size: u64, max: u64) -> AmqpError {
-    // RabbitMQ does not call its largest possible limit configured.
-    let limit = if max == 512 << 20 { "max size" } else { "configured max size" };
-    precondition_failed(format!("message size {size} is larger than {limit} {max}"))
-        .with_hint("send smaller messages, or raise limits.message_bytes_max")
 }

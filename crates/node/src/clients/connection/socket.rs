@@ -1,5 +1,6 @@
 //! The transport of a connection: a plain TCP socket, or a buffered stream such as TLS. A plain socket
-//! reports its readiness; a stream must be read or written to find out, so it needs buffers.
+//! reports its readiness; a stream must be read or written to find out, so it needs buffers. Either may be inside the
+//! driver of another protocol.
 
 use std::future::poll_fn;
 use std::io;
@@ -9,6 +10,8 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf};
 use warren_machine::net::TcpStream;
+
+use super::driver::Driver;
 
 /// Bytes read ahead from a stream.
 const READ_AHEAD_BYTES: usize = 16 * 1024;
@@ -25,6 +28,7 @@ impl<T: AsyncRead + AsyncWrite + Send> ByteStream for T {}
 pub(crate) enum Socket {
     Plain(TcpStream),
     Buffered(Box<BufferedStream>),
+    Translated(Box<Driver>),
 }
 
 pub(crate) struct BufferedStream {
@@ -59,6 +63,7 @@ impl Socket {
         match self {
             Self::Plain(socket) => warren_machine::net::has_unread_bytes(socket),
             Self::Buffered(stream) => stream.read_position < stream.read.len(),
+            Self::Translated(driver) => driver.has_unread_bytes(),
         }
     }
 
@@ -67,6 +72,7 @@ impl Socket {
         match self {
             Self::Plain(socket) => pin!(socket.read_buf(into)).poll(cx),
             Self::Buffered(stream) => stream.poll_read(into, cx),
+            Self::Translated(driver) => driver.poll_read(into, cx),
         }
     }
 
@@ -79,6 +85,7 @@ impl Socket {
                 result => Poll::Ready(result),
             },
             Self::Buffered(stream) => stream.poll_read(into, cx),
+            Self::Translated(driver) => driver.poll_read(into, cx),
         }
     }
 
@@ -86,12 +93,14 @@ impl Socket {
         match self {
             Self::Plain(socket) => socket.poll_read_ready(cx),
             Self::Buffered(stream) => stream.poll_read_ahead(cx),
+            Self::Translated(driver) => driver.poll_read_ready(cx),
         }
     }
 
     pub(super) fn poll_write_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
             Self::Plain(socket) => socket.poll_write_ready(cx),
+            Self::Translated(driver) => driver.poll_write_ready(cx),
             Self::Buffered(stream) if stream.has_write_capacity() => Poll::Ready(Ok(())),
             Self::Buffered(stream) => match stream.poll_drain(cx) {
                 Poll::Pending if stream.has_write_capacity() => Poll::Ready(Ok(())),
@@ -102,25 +111,32 @@ impl Socket {
 
     /// Continues writing buffered output. Must be called before the task sleeps.
     pub(super) fn poll_drain(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        match self {
-            Self::Plain(_) => Ok(()),
-            Self::Buffered(stream) => match stream.poll_drain(cx) {
-                Poll::Ready(result) => result,
-                Poll::Pending => Ok(()),
-            },
-        }
+        let drained = match self {
+            Self::Plain(_) => return Ok(()),
+            Self::Buffered(stream) => stream.poll_drain(cx),
+            Self::Translated(driver) => driver.poll_drain(cx),
+        };
+        if let Poll::Ready(result) = drained { result } else { Ok(()) }
+    }
+
+    /// Returns the memory in which a translator collects messages.
+    #[inline]
+    pub(super) fn incomplete_bytes(&self) -> usize {
+        if let Self::Translated(driver) = self { driver.incomplete_bytes() } else { 0 }
     }
 
     pub(super) fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Self::Plain(socket) => socket.try_write(bytes),
             Self::Buffered(stream) => stream.buffer_write(bytes),
+            Self::Translated(driver) => driver.try_write(bytes),
         }
     }
 
     /// Whether the peer has closed its sending side, as far as that is visible without consuming input.
     pub(super) async fn is_half_closed(&mut self) -> bool {
         match self {
+            Self::Translated(driver) => Box::pin(driver.socket().is_half_closed()).await,
             Self::Plain(socket) => {
                 let mut ready = pin!(socket.ready(Interest::READABLE));
                 let poll = poll_fn(|cx| Poll::Ready(ready.as_mut().poll(cx))).await;
@@ -139,20 +155,21 @@ impl Socket {
     /// Copies upcoming input without consuming it. Returns its length.
     pub(super) async fn peek(&mut self, into: &mut [u8]) -> usize {
         poll_fn(|cx| {
-            let mut into = ReadBuf::new(into);
-            Poll::Ready(match self {
-                Self::Plain(socket) => match socket.poll_peek(cx, &mut into) {
-                    Poll::Ready(Ok(_)) => into.filled().len(),
-                    Poll::Ready(Err(_)) | Poll::Pending => 0,
-                },
+            let ahead = match self {
+                Self::Plain(socket) => {
+                    let mut into = ReadBuf::new(into);
+                    let _ = socket.poll_peek(cx, &mut into);
+                    return Poll::Ready(into.filled().len());
+                }
                 Self::Buffered(stream) => {
                     stream.poll_read_more(cx);
-                    let ahead = stream.ahead();
-                    let count = ahead.len().min(into.remaining());
-                    into.put_slice(ahead.get(..count).unwrap_or_default());
-                    count
+                    stream.ahead()
                 }
-            })
+                Self::Translated(driver) => driver.peek(cx),
+            };
+            let count = ahead.len().min(into.len());
+            into[..count].copy_from_slice(&ahead[..count]);
+            Poll::Ready(count)
         })
         .await
     }
@@ -169,6 +186,7 @@ impl Socket {
                     pin!(socket.read_buf(&mut discarded)).poll(cx)
                 }
                 Self::Buffered(stream) => stream.poll_read(&mut discarded, cx),
+                Self::Translated(driver) => driver.poll_read(&mut discarded, cx),
             });
             if !matches!(read.await, Ok(1..)) {
                 return;
@@ -176,9 +194,18 @@ impl Socket {
         }
     }
 
-    /// Flushes buffered output and shuts the stream down.
-    pub(super) async fn shut_down(&mut self) {
-        let Self::Buffered(stream) = self else { return };
+    /// Flushes buffered output and shuts the stream down. A translator may pass the reason on.
+    pub(super) async fn shut_down(&mut self, reason: &str) {
+        let mut socket = self;
+        if let Self::Translated(driver) = socket {
+            let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, driver.finish(reason)).await;
+            socket = driver.socket();
+            // Some clients of other protocols wait for the end of the stream.
+            if let Self::Plain(plain) = socket {
+                let _ = poll_fn(|cx| Pin::new(&mut *plain).poll_shutdown(cx)).await;
+            }
+        }
+        let Self::Buffered(stream) = socket else { return };
         let end = async {
             poll_fn(|cx| stream.poll_drain(cx)).await?;
             poll_fn(|cx| stream.stream.as_mut().poll_shutdown(cx)).await
@@ -188,7 +215,11 @@ impl Socket {
 
     /// Frees empty buffers.
     pub(super) fn release_buffers(&mut self) {
-        let Self::Buffered(stream) = self else { return };
+        let stream = match self {
+            Self::Plain(_) => return,
+            Self::Buffered(stream) => stream,
+            Self::Translated(driver) => return driver.release_buffers(),
+        };
         if stream.ahead().is_empty() {
             (stream.read, stream.read_position) = (Vec::new(), 0);
         }

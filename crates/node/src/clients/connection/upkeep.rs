@@ -77,6 +77,10 @@ impl Client {
             self.handle_deferred().await;
             self.finish_turn();
         }
+        if self.session.consumers.awaits_sync() {
+            self.session.consumers.sync(&self.session.context).await;
+            self.session.flush(&mut self.socket);
+        }
         match self.do_due_work().await {
             Next::End(reason) => return Some(reason),
             Next::Wait if self.session.needs_upkeep => self.wait().await,
@@ -95,6 +99,7 @@ impl Client {
         let until_ms = self.session.context.now_ms + HANDLING_TIME_MAX_MS;
         while let Some(deferred) = self.deferred.take() {
             match *deferred {
+                Deferred::Input(Input::Preamble(header)) if self.detect_protocol(&header) => {}
                 Deferred::Input(input) => {
                     if let Some(frame_max) = self.session.handle_owned(input).await {
                         self.inbound.set_frame_max(frame_max);
@@ -177,6 +182,7 @@ impl Client {
         if publisher.verify(context) {
             block.block_for_missing_majority(context, connection);
         }
+        block.announce(context, connection);
         self.session.check_timeouts();
         self.session.check_deliveries().await;
         self.session.migrate_consumers().await;

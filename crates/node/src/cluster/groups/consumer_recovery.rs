@@ -81,7 +81,8 @@ impl ConsumerRecovery {
             QueueRequest::Suspend(consumer)
             | QueueRequest::Cancel(consumer)
             | QueueRequest::ConsumerLost(consumer)
-            | QueueRequest::Credit(consumer, _)
+            | QueueRequest::RefillWindow(consumer, _)
+            | QueueRequest::SetCredit(consumer, _)
             | QueueRequest::SetPrefetch(consumer, _) => self.delayed_consumers.contains(consumer),
             // Until the clients' nodes have reported, delivered messages look ready. A purge would delete them,
             // although it must leave unacknowledged messages alone, and a later requeue would find nothing.

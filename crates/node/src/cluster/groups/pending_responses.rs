@@ -84,6 +84,7 @@ impl PendingResponses {
             }
             Response::Deliver(_)
             | Response::StreamPosition(..)
+            | Response::Drained(_)
             | Response::ConsumerCancelled(_)
             | Response::DeliveriesReturned => true,
             Response::Rejected(..)

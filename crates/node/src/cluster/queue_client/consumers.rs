@@ -8,6 +8,7 @@ use warren_core::broker::batch;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::maps::Map;
 use warren_core::broker::queue::{ConsumerId, ConsumerSpec, Delivery, SeqRange};
+use warren_core::protocol::translation::Credit;
 
 use crate::base::inputs::{ClientInput, ClientLink};
 use crate::base::requests::QueueRequest;
@@ -60,6 +61,18 @@ impl AttachedConsumer {
         self.client.mailbox.push(ClientInput::ConsumerCancelled(self.spec.id));
     }
 
+    /// Keeps the credit for the next leader. That leader also gets the number of deliveries that have reached the client, so
+    /// those that were lost with a link use no credit, and the others use it only once.
+    pub(super) fn set_credit(&mut self, credit: Credit) {
+        self.spec.credit = Some(credit);
+    }
+
+    /// Ends the credit, which the next leader would otherwise use after the client has given it up.
+    pub(super) fn report_drained(&mut self) {
+        self.set_credit(Credit::default());
+        self.client.mailbox.push(ClientInput::Drained(self.spec.id));
+    }
+
     /// Sends a delivery to the client, or withholds it.
     pub(super) fn deliver(&mut self, delivery: Delivery) {
         self.was_active = true;
@@ -88,6 +101,7 @@ impl AttachedConsumer {
             self.received_below = self.received_below.max(last.seq.saturating_add(1));
             self.continue_at(self.received_below);
             self.count_bytes(&delivery);
+            self.spec.delivered += delivery.entries.len() as u64;
             self.client.mailbox.push(ClientInput::Deliver(delivery));
         }
         rest
@@ -233,7 +247,7 @@ impl AttachedConsumers {
     }
 
     /// Records that bytes were written to the consumer's socket.
-    pub(super) fn credit(&mut self, id: ConsumerId, bytes: u64) {
+    pub(super) fn refill_window(&mut self, id: ConsumerId, bytes: u64) {
         if let Some(attached) = self.get_mut(id) {
             attached.unsent_bytes = attached.unsent_bytes.saturating_sub(bytes);
         }

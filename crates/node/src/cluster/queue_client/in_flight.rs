@@ -114,10 +114,10 @@ impl InFlight {
         self.next_number
     }
 
-    /// Returns whether a client may wait for the result of an unsent request. Acknowledgements and credit have none.
+    /// Returns whether a client may wait for the result of an unsent request. Acknowledgements and refills have none.
     pub(super) fn has_awaited(&self) -> bool {
         self.requests.range(self.next_unsent..).any(|(_, pending)| {
-            !matches!(pending.request, QueueRequest::Settle { .. } | QueueRequest::Credit(..))
+            !matches!(pending.request, QueueRequest::Settle { .. } | QueueRequest::RefillWindow(..))
                 || !matches!(pending.reply, ReplyTo::None)
         })
     }

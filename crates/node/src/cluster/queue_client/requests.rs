@@ -59,8 +59,14 @@ impl QueueClient {
                     self.unacked.discard(queue, consumer, &settlement.ranges);
                 }
             }
-            QueueRequest::Credit(consumer, bytes) => {
-                self.consumers.credit(consumer, bytes);
+            QueueRequest::SetCredit(consumer, credit) => {
+                self.consumers.get_mut(consumer).into_iter().for_each(|attached| attached.set_credit(credit));
+                if !self.discovery.is_connected() {
+                    return;
+                }
+            }
+            QueueRequest::RefillWindow(consumer, bytes) => {
+                self.consumers.refill_window(consumer, bytes);
                 if !self.discovery.is_connected() {
                     return;
                 }
@@ -165,8 +171,9 @@ impl QueueClient {
     pub(super) fn request_again(&mut self, pending: PendingRequest) {
         match &pending.request {
             // Consumers and their deliveries are restored with their current values.
-            QueueRequest::Credit(..)
+            QueueRequest::RefillWindow(..)
             | QueueRequest::Noop
+            | QueueRequest::SetCredit(..)
             | QueueRequest::SetPrefetch(..)
             | QueueRequest::RecoverDeliveries { .. } => {}
             QueueRequest::Suspend(_) | QueueRequest::Cancel(_) => self.fail(pending),

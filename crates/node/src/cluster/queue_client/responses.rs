@@ -55,6 +55,9 @@ impl QueueClient {
                     attached.continue_at(offset);
                 }
             }
+            Response::Drained(id) => {
+                self.consumers.get_mut(id).into_iter().for_each(|attached| attached.report_drained());
+            }
             Response::ConsumerCancelled(id) => {
                 self.requeue_withheld(id);
                 if let Some(attached) = self.consumers.remove(id) {

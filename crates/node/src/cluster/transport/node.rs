@@ -98,7 +98,7 @@ impl Peer {
 
     /// Sends a message if there is a link. If the outbox is too full, Raft entries and direct replies are
     /// dropped. Other messages are limited by their senders: forwarded requests by missing answers,
-    /// deliveries by the consumers' credit.
+    /// deliveries by the consumers' windows.
     pub(super) fn send(&self, message: PeerMessage, drop_above_bytes: usize) {
         let current = self.current.load();
         let Some(connection) = current.as_ref() else { return };

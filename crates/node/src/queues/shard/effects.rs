@@ -39,6 +39,7 @@ impl Shard {
                 Effect::StreamPosition(consumer, offset) => {
                     self.send_to_consumer(consumer, ClientInput::StreamPosition(consumer, offset));
                 }
+                Effect::Drained(consumer) => self.send_to_consumer(consumer, ClientInput::Drained(consumer)),
                 Effect::AwaitSync => {
                     let mailbox = Arc::clone(&self.mailbox);
                     self.log.when_synced(move || mailbox.push(ShardInput::Command(id, QueueCommand::Synced)));

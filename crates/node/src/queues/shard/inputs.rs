@@ -180,7 +180,8 @@ impl Shard {
             }
             QueueRequest::Suspend(consumer) => apply(QueueCommand::Suspend(consumer)),
             QueueRequest::Resume(consumer) => apply(QueueCommand::Resume(consumer)),
-            QueueRequest::Credit(consumer, bytes) => apply(QueueCommand::Credit(consumer, bytes)),
+            QueueRequest::RefillWindow(consumer, bytes) => apply(QueueCommand::RefillWindow(consumer, bytes)),
+            QueueRequest::SetCredit(consumer, credit) => apply(QueueCommand::SetCredit(consumer, credit)),
             QueueRequest::SetPrefetch(consumer, prefetch) => {
                 apply(QueueCommand::SetPrefetch(consumer, prefetch))
             }

@@ -112,6 +112,12 @@ impl Unacked {
         self.last_tag
     }
 
+    /// Returns the number of deliveries on the channel so far.
+    #[must_use]
+    pub fn last_tag(&self) -> u64 {
+        self.last_tag
+    }
+
     /// Returns the index of a source for [`Self::deliver`]. It is valid until this function is called for
     /// another source.
     #[inline]
@@ -219,7 +225,7 @@ impl Unacked {
         next_ms.map(AckTimeout::NextCheckIn)
     }
 
-    /// Takes back all deliveries from a source, with [`Settlement::TimeOut`] or [`Settlement::Withdraw`]. Later
+    /// Takes back all deliveries from a source, with [`Settlement::Release`] or [`Settlement::Withdraw`]. Later
     /// acknowledgements of their tags are accepted and ignored, except [in a transaction](Self::returned_queue).
     pub fn requeue_from(&mut self, source: DeliverySource, settlement: Settlement) {
         let before = self.count;

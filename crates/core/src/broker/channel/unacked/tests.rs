@@ -90,12 +90,12 @@ fn late_acknowledgements_of_requeued_deliveries_are_ignored() {
     assert_eq!(unacked.deliver(other, 300), 5);
     assert_eq!(unacked.settle(2, false, Ack), Some(1));
     for freed in [4, 0] {
-        unacked.requeue_from(source_of(7), Settlement::TimeOut);
+        unacked.requeue_from(source_of(7), Settlement::Release);
         assert_eq!(unacked.take_freed_places(), freed);
     }
     assert_eq!(
         ranges(&mut unacked),
-        [(Ack, vec![(101, 1)]), (Settlement::TimeOut, vec![(100, 1), (102, 2)])]
+        [(Ack, vec![(101, 1)]), (Settlement::Release, vec![(100, 1), (102, 2)])]
     );
     assert_eq!(unacked.count(), 1);
     assert!(unacked.check_timeouts(u64::MAX / 2, &[0, u64::MAX]).is_some());

@@ -6,8 +6,10 @@
 //!
 //! - `single_active`: the single active consumer, and partitions
 //! - `turns`, `prefetch`: the order of consumers, and the capacity that they share; `throttle`: rate limits
+//! - `credit`: a number of deliveries instead of a prefetch count
 //! - `settling`: the end of a delivery; `pace`: how fast each consumer settles
 
+mod credit;
 pub(super) mod pace;
 pub(super) mod prefetch;
 pub(super) mod settling;
@@ -29,6 +31,7 @@ use super::{Options, WaitReason};
 use crate::broker::arguments::{Partition, StreamConsumer};
 use crate::broker::ids::ConsumerId;
 use crate::broker::maps::Map;
+use crate::protocol::translation::Credit;
 
 /// Maximum number of entries for which memory is reserved at once.
 const RESERVED_ENTRIES_MAX: u64 = 1024;
@@ -71,6 +74,10 @@ pub struct ConsumerSpec {
     pub exclusive: bool,
     /// Maximum number of unacknowledged messages; 0 means unlimited.
     pub prefetch: u16,
+    /// Present if a translator limits the deliveries. The prefetch is 0 then.
+    pub credit: Option<Credit>,
+    /// The deliveries that the consumer has got so far, also from earlier leaders.
+    pub delivered: u64,
     /// `x-priority`: consumers with higher values are served first.
     pub priority: i32,
     /// Maximum number of bytes in flight to the consumer.
@@ -113,10 +120,13 @@ impl QueueConsumer {
         self.window_bytes > 0 && self.prefetch_left() > 0 && self.spec.shared.has_capacity()
     }
 
-    /// Returns how many more messages the consumer's own prefetch allows.
+    /// Returns how many more messages the consumer's own prefetch or its credit allows.
     fn prefetch_left(&self) -> u64 {
         if self.spec.no_ack || self.spec.prefetch == 0 {
-            return u64::MAX;
+            return self
+                .spec
+                .credit
+                .map_or(u64::MAX, |credit| credit.limit.saturating_sub(self.spec.delivered));
         }
         u64::from(self.spec.prefetch).saturating_sub(self.unacked)
     }
@@ -154,6 +164,7 @@ impl QueueConsumer {
             self.pending.push(entry);
             count += 1;
         }
+        self.spec.delivered += count;
         if needs_ack {
             self.add_unacked(count, now);
             self.uncounted_in_prefetch += if limited { 0 } else { count };
@@ -193,12 +204,21 @@ pub(super) struct QueueConsumers {
     lost_one_in_recovery: bool,
     /// When an auto-delete queue stops waiting for the consumers that it has lost in a failure, or for its shovel.
     pub(super) grace_ends_at_ms: Option<u64>,
-    /// `basic.get` requests that wait for a chunk, with their `no_ack` flag.
-    pending_gets: VecDeque<bool>,
+    /// Boxed, because most queues are never polled.
+    polls: Option<Box<Polls>>,
     progress: Progress,
     pub(super) throttle: Throttle,
     /// The number of consumers that do not acknowledge.
     no_ack: usize,
+}
+
+/// Requests for the messages that are there now.
+#[derive(Debug, Default)]
+struct Polls {
+    /// `basic.get` requests that wait for a chunk, with their `no_ack` flag.
+    gets: VecDeque<bool>,
+    /// Consumers that wait for the end of their credit.
+    drains: Vec<ConsumerId>,
 }
 
 impl QueueConsumers {
@@ -237,6 +257,9 @@ impl QueueConsumers {
         }
         let now = Progress { now_ms, ..self.progress };
         let slowest = serving.max_by_key(|it| (it.unacked > 0, it.pace.recent(now)))?;
+        if slowest.unacked == 0 && slowest.spec.credit.is_some() {
+            return Some(WaitReason::Credit { consumer: slowest.spec.id });
+        }
         Some(WaitReason::Prefetch { consumer: slowest.spec.id })
     }
 
@@ -274,6 +297,9 @@ impl QueueConsumers {
         self.by_id.insert(spec.id, slot);
         self.exclusive += usize::from(spec.exclusive);
         self.no_ack += usize::from(spec.no_ack);
+        if spec.credit.is_some_and(|credit| credit.drains) {
+            self.add_drain(spec.id);
+        }
         // A partition may have moved since its consumer was last active.
         let was_active = spec.was_active && spec.partition.is_none();
         self.slots[slot] = Some(QueueConsumer {
@@ -381,7 +407,7 @@ impl QueueConsumers {
     /// Stops deliveries to a consumer. It stays registered, so no other consumer becomes active yet.
     pub(super) fn suspend(&mut self, id: ConsumerId) {
         if let Some((_, consumer)) = self.find_mut(id) {
-            // Low enough that no credit can make it positive.
+            // Low enough that no refill can make it positive.
             consumer.window_bytes = i64::MIN / 2;
         }
     }
@@ -399,8 +425,8 @@ impl QueueConsumers {
             .for_each(|id| self.suspend(id));
     }
 
-    /// Adds credit after bytes were written to the consumer's socket.
-    pub(super) fn credit(&mut self, id: ConsumerId, bytes: u64) {
+    /// Refills the window after bytes were written to the consumer's socket.
+    pub(super) fn refill_window(&mut self, id: ConsumerId, bytes: u64) {
         let Some((slot, consumer)) = self.find_mut(id) else { return };
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         consumer.window_bytes = consumer.window_bytes.saturating_add(bytes);
@@ -421,17 +447,17 @@ impl QueueConsumers {
     }
 
     pub(super) fn push_get(&mut self, no_ack: bool) {
-        self.pending_gets.push_back(no_ack);
+        self.polls.get_or_insert_default().gets.push_back(no_ack);
     }
 
     /// Returns the `no_ack` flag of the oldest unanswered `basic.get`.
     #[inline]
     pub(super) fn next_get(&self) -> Option<bool> {
-        self.pending_gets.front().copied()
+        self.polls.as_ref()?.gets.front().copied()
     }
 
     pub(super) fn pop_get(&mut self) {
-        self.pending_gets.pop_front();
+        self.polls.get_or_insert_default().gets.pop_front();
     }
 
     /// Returns the consumer whose turn it is. Removes consumers without capacity from the turns.
@@ -518,6 +544,7 @@ impl QueueConsumers {
         consumer.has_shared_capacity(!no_ack).then(|| {
             self.throttle.count(1, no_ack);
             consumer.window_bytes -= i64::from(length);
+            consumer.spec.delivered += 1;
             consumer.add_unacked(u64::from(!no_ack), self.progress);
             (id, no_ack)
         })

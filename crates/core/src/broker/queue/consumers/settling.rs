@@ -26,7 +26,7 @@ impl Queue {
             Settlement::Reject => self.remove(ranges, Exit::Rejected),
             Settlement::Ack => self.remove(ranges, Exit::Acknowledged),
             Settlement::Migrate => self.remove(ranges, Exit::Migrated),
-            Settlement::Requeue | Settlement::Fail | Settlement::TimeOut => {
+            Settlement::Requeue | Settlement::Fail | Settlement::Release => {
                 self.requeue(ranges, settlement, now_ms, effects)
             }
             Settlement::Withdraw => {
@@ -90,7 +90,7 @@ impl Queue {
             if settlement == Settlement::Fail { RequeueCause::Failed } else { RequeueCause::Returned };
         let limit = self.options.delivery_limit.unwrap_or(u64::MAX);
         self.for_each_unacked(ranges, |queue, seq| {
-            if settlement != Settlement::TimeOut && !queue.count_requeue(seq, limit, now_ms) {
+            if settlement != Settlement::Release && !queue.count_requeue(seq, limit, now_ms) {
                 queue.states.trace(&queue.options, Event::Dropped, seq, effects);
                 return queue.remove_delivery(seq, DeathReason::DeliveryLimit, effects);
             }

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::states::MessageStates;
 use super::store::SegmentPosition;
 use super::store::{Change, Layout};
-use super::{DeathReason, Effect, ProducerStats, Queue};
+use super::{ConsumerId, DeathReason, Effect, ProducerStats, Queue};
 use super::{LastReader, Options};
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::trace::Event;
@@ -306,6 +306,16 @@ impl Queue {
         let is_waiting = self.states.ready() > 0 && self.has_ready_consumer() && !self.has_overdue_messages;
         let of_tenants = || self.kind.tenants()?.limits.next_token_ms();
         self.consumers.throttle.next_token_ms().or_else(of_tenants).filter(|_| is_waiting)
+    }
+
+    /// Whether a consumer with capacity may get more messages when the queue has done its pending work.
+    pub(super) fn has_slow_messages_for(&self, id: ConsumerId, is_loading: impl FnOnce() -> bool) -> bool {
+        self.may_deliver()
+            && match &self.kind {
+                Kind::Stream(stream) => stream.is_behind(id, &self.states),
+                Kind::Keyed(keyed) if keyed.has_more() => true,
+                _ => self.states.ready() > 0 && (self.has_overdue_messages || is_loading()),
+            }
     }
 
     fn may_deliver(&self) -> bool {

@@ -83,6 +83,10 @@ pub enum WaitReason {
     Prefetch {
         consumer: ConsumerId,
     },
+    /// No consumer has a delivery, and none has given credit for one.
+    Credit {
+        consumer: ConsumerId,
+    },
     /// A consumer with free prefetch does not read its socket.
     SlowClient {
         consumer: ConsumerId,

@@ -3,8 +3,10 @@
 use super::test_queue::{ExpectedState, TestQueue, message};
 use super::{Options, bodies, default_queue, test_queue};
 use crate::broker::batch::Message;
+use crate::broker::queue::QueueCommand;
 use crate::broker::queue::store::StoreState;
-use crate::broker::queue::{BASIC_GET_CONSUMER, GetReply, Settlement};
+use crate::broker::queue::{BASIC_GET_CONSUMER, Effect, GetReply, Settlement};
+use crate::protocol::translation::Credit;
 
 const ALL: usize = usize::MAX;
 const HOUR_MS: u64 = 60 * 60 * 1000;
@@ -51,8 +53,8 @@ fn spilled_messages_are_loaded_ahead_and_in_order() {
 fn a_chunk_is_requested_once_and_a_get_waits_for_it() {
     let mut queue = spilled(default_queue(), 6);
     (0..3).for_each(|_| drop(queue.get()));
-    queue.apply(super::QueueCommand::Get { no_ack: false });
-    queue.apply(super::QueueCommand::Get { no_ack: false });
+    queue.apply(QueueCommand::Get { no_ack: false });
+    queue.apply(QueueCommand::Get { no_ack: false });
     assert_eq!((queue.loads.len(), queue.get_replies.len()), (1, 0));
     queue.answer_loads();
     let seqs: Vec<_> =
@@ -65,7 +67,7 @@ fn a_chunk_is_requested_once_and_a_get_waits_for_it() {
 fn a_purge_ends_the_wait_for_a_chunk() {
     let mut queue = spilled(default_queue(), 6);
     (0..3).for_each(|_| drop(queue.get()));
-    queue.apply(super::QueueCommand::Get { no_ack: false });
+    queue.apply(QueueCommand::Get { no_ack: false });
     assert!(queue.queue.needs_chunk(3));
     queue.purge();
     assert!(!queue.queue.needs_chunk(3));
@@ -214,4 +216,17 @@ fn a_checkpoint_writes_only_new_data() {
     assert!(queue.queue.needs_checkpoint(), "the descriptor is outdated");
     queue.checkpoint(0);
     assert_eq!(queue.writing.len(), 0, "only the descriptor must be written again");
+}
+
+#[test]
+fn credit_is_exact_and_a_drain_waits_for_chunks() {
+    let mut queue = spilled(default_queue(), 6);
+    queue.consume(7, |spec| spec.credit = Some(Credit { limit: 1, drains: false }));
+    queue.settle(Settlement::Ack, 7, &[0]);
+    assert_eq!(queue.take_delivered().len(), 1, "a settlement gives no credit");
+    queue.apply(QueueCommand::SetCredit(7, Credit { limit: 100, drains: true }));
+    assert_eq!((queue.take_delivered().len(), queue.end_effects.len()), (2, 0));
+    queue.answer_loads();
+    queue.publish_bodies(&[9]);
+    assert_eq!((queue.take_delivered().len(), &queue.end_effects[..]), (3, &[Effect::Drained(7)][..]));
 }

@@ -166,12 +166,12 @@ fn deliveries_without_acknowledgement_are_settled_at_once() {
 }
 
 #[test]
-fn a_full_window_waits_for_credit() {
+fn a_full_window_waits_for_its_refill() {
     let mut queue = default_queue();
     queue.consume(7, |spec| (spec.no_ack, spec.window_bytes) = (true, 1));
     queue.publish_bodies(&[1, 2]);
     assert_eq!(bodies(&queue.take_delivered()), [1]);
-    queue.apply(QueueCommand::Credit(7, 27));
+    queue.apply(QueueCommand::RefillWindow(7, 27));
     assert_eq!(bodies(&queue.take_delivered()), [2]);
 }
 

@@ -41,7 +41,7 @@ pub(super) enum Step {
     Get,
     Purge,
     CompleteDeadLetters(usize),
-    Credit(usize, u64),
+    RefillWindow(usize, u64),
     Reserve {
         count: usize,
         size: usize,
@@ -89,7 +89,7 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
         3 => Just(Step::Get),
         1 => prop::bool::weighted(0.3).prop_map(|purge| if purge { Step::Purge } else { Step::Get }),
         3 => (1usize..4).prop_map(Step::CompleteDeadLetters),
-        2 => (any::<usize>(), 1u64..9000).prop_map(|(pick, bytes)| Step::Credit(pick, bytes)),
+        2 => (any::<usize>(), 1u64..9000).prop_map(|(pick, bytes)| Step::RefillWindow(pick, bytes)),
         3 => (1usize..6, 0usize..200, any::<u8>(), short_ms, prop_oneof![Just(0), any::<u32>()])
             .prop_map(|(count, size, persistent, after_ms, priorities)| {
                 Step::Reserve { count, size, persistent, after_ms, priorities }
@@ -189,8 +189,8 @@ impl TestQueue {
             Step::Get => self.apply(QueueCommand::Get { no_ack: false }),
             Step::Purge => self.purge(),
             Step::CompleteDeadLetters(count) => self.complete_dead_letters(count),
-            Step::Credit(pick, bytes) if !self.specs.is_empty() => {
-                self.apply(QueueCommand::Credit(self.pick(pick), bytes));
+            Step::RefillWindow(pick, bytes) if !self.specs.is_empty() => {
+                self.apply(QueueCommand::RefillWindow(self.pick(pick), bytes));
             }
             Step::Reserve { count, size, persistent, after_ms, priorities } => {
                 self.reserve_random(count, size, self.as_stored(persistent), after_ms, priorities);
@@ -221,7 +221,7 @@ impl TestQueue {
                 priorities: self.options.priorities,
                 ..*options
             }),
-            Step::Cancel(_) | Step::Credit(..) | Step::BeginCheckpoint | Step::Checkpoint => {}
+            Step::Cancel(_) | Step::RefillWindow(..) | Step::BeginCheckpoint | Step::Checkpoint => {}
         }
     }
 

@@ -132,7 +132,7 @@ fn an_old_message_does_not_keep_a_growing_segment_in_memory() {
     for _ in 0..20 {
         queue.publish(&[message(&body, 1000); 4]);
     }
-    queue.apply(QueueCommand::Credit(7, 1 << 40));
+    queue.apply(QueueCommand::RefillWindow(7, 1 << 40));
     queue.settle(Settlement::Ack, 7, &(1..81).collect::<Vec<_>>());
     queue.publish_segments(&[2]);
     assert!(queue.queue.hot_bytes() < 20 * 1024, "{}", queue.queue.hot_bytes());

@@ -145,7 +145,7 @@ impl TestQueue {
                 self.events.push(StoreEvent::DeleteChunk(first));
             }
             Effect::LoadDueMessages(request) => self.due_loads.push_back(request),
-            Effect::AutoDelete | Effect::QueueExpired => self.end_effects.push(effect),
+            Effect::AutoDelete | Effect::QueueExpired | Effect::Drained(_) => self.end_effects.push(effect),
             Effect::PublishRejected { .. } => panic!("only publishes can be rejected"),
             _ => {
                 panic!("unexpected effect: {effect:?}")
@@ -318,7 +318,7 @@ impl TestQueue {
                 }
                 Settlement::Reject if self.options.dead_letters => ExpectedState::Withheld,
                 Settlement::Reject => ExpectedState::Settled,
-                Settlement::TimeOut | Settlement::Withdraw | Settlement::Migrate => {
+                Settlement::Release | Settlement::Withdraw | Settlement::Migrate => {
                     unreachable!("the model does not take deliveries back")
                 }
             };

@@ -5,7 +5,7 @@ import { get, path } from '../core/api.js';
 import { historyOf } from '../core/samples.js';
 import { count } from '../core/format.js';
 import { card, definitionList, heading, loading, rangePicker } from '../parts/elements.js';
-import { channelState, mode } from '../parts/channel_table.js';
+import { channelState, linkAddress, mode } from '../parts/channel_table.js';
 import { messageRates } from '../parts/charts.js';
 import { channelName, connectionLink } from '../parts/client.js';
 import { consumerTable } from '../parts/consumers.js';
@@ -48,7 +48,9 @@ const details = (channel) =>
         channel.connection_details?.name && ['Connection', connectionLink(channel.connection_details)],
         ['User', channel.user],
         ['Node', channel.node],
-        ['Prefetch', channel.prefetch_count ? count(channel.prefetch_count) : 'no limit'],
+        channel.link && ['Link', channel.link.name],
+        channel.link && ['Address', linkAddress(channel.link)],
+        !channel.link && ['Prefetch', channel.prefetch_count ? count(channel.prefetch_count) : 'no limit'],
         channel.global_prefetch_count > 0 && ['Global prefetch', count(channel.global_prefetch_count)],
         ['Unacknowledged', count(channel.messages_unacknowledged)],
         ['Unconfirmed', count(channel.messages_unconfirmed)],

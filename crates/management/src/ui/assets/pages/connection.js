@@ -45,13 +45,16 @@ export function open(page) {
                       h('div', { class: 'card' }, traffic(connection, `connection.${connection.name}`)),
                       card('Details', {}, h('div', { class: 'body' }, details(connection))),
                   ),
-                  card(`Channels (${count(channels.length)})`, { id: 'channels' }, channelTable(channels)),
+                  channelCard(channels, /AMQP 1-0/.test(connection.protocol)),
                   card('Client properties', {}, h('div', { class: 'body' }, clientProperties(connection))),
               ),
     ];
 
     return { title: name, load, view };
 }
+
+const channelCard = (channels, areLinks) =>
+    card(`${areLinks ? 'Links' : 'Channels'} (${count(channels.length)})`, { id: 'channels' }, channelTable(channels, areLinks));
 
 const details = (connection) =>
     definitionList([

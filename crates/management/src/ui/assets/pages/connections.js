@@ -29,6 +29,7 @@ const COLUMNS = [
     },
     { label: 'User', sort: 'user', rank: 'least', cell: (connection) => connection.user },
     { label: 'State', sort: 'state', cell: connectionState },
+    { label: 'Protocol', sort: 'protocol', rank: 'least', cell: (connection) => connection.protocol },
     { label: 'TLS', sort: 'ssl', rank: 'least', cell: (connection) => (connection.ssl ? tag('TLS', 'good') : 'no') },
     { label: 'Client', rank: 'less', cell: product },
     { label: 'Channels', sort: 'channels', number: true, cell: (connection) => count(connection.channels ?? 0) },

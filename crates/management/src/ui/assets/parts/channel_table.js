@@ -2,6 +2,7 @@
 
 import { h } from '../core/view.js';
 import { count, rate } from '../core/format.js';
+import { link } from '../core/router.js';
 import { channelLink } from './client.js';
 import { state, tag } from './elements.js';
 import { figure, table } from './table.js';
@@ -11,10 +12,13 @@ export function channelState(channel) {
     return state(name, name === 'running' ? 'good' : /block|flow/.test(name) ? 'warn' : '');
 }
 
+export const linkAddress = ({ address }) => address || 'in each message';
+
 export const mode = (channel) =>
     h(
         'span',
         { class: 'tags' },
+        channel.link && tag(channel.link.role, 'accent', `Link of AMQP 1.0: ${linkAddress(channel.link)}`),
         channel.confirm && tag('confirms', 'accent', 'Publisher confirms enabled'),
         channel.transactional && tag('transactional', 'accent'),
     );
@@ -54,11 +58,23 @@ export const CHANNEL_COLUMNS = [
     perSecond('Ack', 'ack', 'less'),
 ];
 
-export const channelTable = (channels) =>
+/** In AMQP 1.0, each link has a channel. */
+const LINK_COLUMNS = [
+    {
+        label: 'Link',
+        isHead: true,
+        class: 'clip',
+        cell: (channel) => h('a', { href: link(['channels', channel.name]) }, channel.link?.name ?? channel.name),
+    },
+    { label: 'Address', class: 'clip', cell: (channel) => channel.link && linkAddress(channel.link) },
+    ...CHANNEL_COLUMNS.filter((column) => !['Channel', 'User', 'Consumers', 'Prefetch'].includes(column.label)),
+];
+
+export const channelTable = (channels, areLinks) =>
     table({
-        caption: 'Channels',
-        columns: CHANNEL_COLUMNS,
+        caption: areLinks ? 'Links' : 'Channels',
+        columns: areLinks ? LINK_COLUMNS : CHANNEL_COLUMNS,
         rows: channels,
         keyOf: (channel) => channel.name,
-        empty: 'No channels',
+        empty: areLinks ? 'No links' : 'No channels',
     });

@@ -8,6 +8,7 @@ const REASONS = {
     no_consumers: ['No consumers'],
     paused: ['Paused', 'warn'],
     prefetch: ['Waiting for acks'],
+    credit: ['Waiting for credit'],
     slow_client: ['Slow client'],
     retry_delay: ['Waiting to retry'],
     message_groups: ['All groups are busy'],

@@ -41,7 +41,7 @@ use warren_core::broker::topology::Topology;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
 use warren_core::protocol::frame_templates::FrameTemplate;
 use warren_core::protocol::inbound::Publish;
-use warren_core::protocol::properties::Properties;
+use warren_core::protocol::properties::{Properties, PropertiesError};
 use warren_core::protocol::reply_code::ReplyCode;
 use warren_storage::shared_buffers::{SHARED_BYTES_MIN, share};
 
@@ -52,6 +52,7 @@ use self::headers::{RoutingHeaders, due_at_ms, rewrite_header, routing_headers};
 use self::large::PreparedPublish;
 use self::named::MandatoryRequests;
 use self::order::PublishOrder;
+pub(super) use self::routing::route_error;
 use self::routing::{PublishRoute, RouteParts, Router};
 use self::transaction::OpenTransactions;
 use self::unverified::UnverifiedPublishes;
@@ -262,6 +263,9 @@ impl Publisher {
         // The properties are large, so they stay where they were parsed.
         let properties = Properties::parse(publish.header);
         let properties = properties.as_ref().map_err(|error| error.to_amqp_error())?;
+        if properties.original.is_some() && !context.endpoint.is_translated() && !context.endpoint.is_shovel {
+            return Err(PropertiesError::UnknownFlag.to_amqp_error());
+        }
         let (parsed, no_keys) =
             (routing_headers(properties.headers.unwrap_or_default()), RoutingHeaders::default());
         let keys = parsed.as_ref().unwrap_or(&no_keys);

@@ -231,7 +231,11 @@ fn would_be_routed(context: &Context, query: RouteQuery<'_>) -> bool {
     routed.is_ok_and(|routed| targets.len() > routed.history_targets)
 }
 
-fn route_error(context: &Context, error: RouteError, exchange: &str) -> AmqpError {
+pub(in crate::clients::connection) fn route_error(
+    context: &Context,
+    error: RouteError,
+    exchange: &str,
+) -> AmqpError {
     let vhost = context.access.vhost();
     match error {
         RouteError::NoExchange => not_found(format!("no exchange '{exchange}' in vhost '{vhost}'")),

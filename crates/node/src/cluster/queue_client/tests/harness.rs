@@ -268,7 +268,7 @@ fn a_restored_consumer_keeps_its_remaining_window() {
             Response::Deliver(delivery),
         ],
     );
-    test.request(ShardInput::Request(QUEUE, QueueRequest::Credit(8, length as u64), ReplyTo::None));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::RefillWindow(8, length as u64), ReplyTo::None));
     test.round(0);
     test.sent_batches(2);
     test.announce_leader(3, 2);

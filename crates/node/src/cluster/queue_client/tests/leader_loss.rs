@@ -113,7 +113,7 @@ fn publishers_are_blocked_until_there_is_a_majority() {
     assert_eq!(confirms(&test.client), [(vec![(0, 3)], true)]);
     let mut received = Vec::new();
     watcher.mailbox.take(&mut received);
-    assert!(matches!(received.as_slice(), [ClientInput::AlarmsCleared]));
+    assert!(matches!(received.as_slice(), [ClientInput::AlarmsChanged]));
 }
 
 #[test]

@@ -151,6 +151,8 @@ pub(in crate::cluster) fn client() -> Arc<ClientLink> {
 
 pub(in crate::cluster) fn consumer_spec(id: ConsumerId) -> ConsumerSpec {
     ConsumerSpec {
+        credit: None,
+        delivered: 0,
         id,
         no_ack: false,
         exclusive: false,

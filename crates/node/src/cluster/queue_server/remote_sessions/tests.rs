@@ -133,7 +133,7 @@ fn the_next_leader_repeats_a_failure_that_was_not_confirmed_yet() {
 #[test]
 fn read_requests_are_not_logged_and_leave_no_gap_for_the_next_leader() {
     let mut first = RemoteSessions::new(QueueHome::Group(1), SessionTable::default());
-    first.receive(request_batch(1, 1, 1, vec![QueueRequest::Counts, QueueRequest::Credit(1, 1)]));
+    first.receive(request_batch(1, 1, 1, vec![QueueRequest::Counts, QueueRequest::RefillWindow(1, 1)]));
     assert_eq!((take(&mut first).len(), first.marks()), (2, None));
     let mut next = RemoteSessions::new(QueueHome::Group(1), SessionTable::default());
     next.receive(request_batch(2, 3, 3, vec![publish()]));

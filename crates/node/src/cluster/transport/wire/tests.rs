@@ -19,6 +19,7 @@ use warren_core::broker::queue::{
 };
 use warren_core::broker::topology::ReplayTarget;
 use warren_core::broker::undeliverable::ObjectName;
+use warren_core::protocol::translation::Credit;
 
 use super::*;
 use crate::base::commit::{Commit, CommitRefusal};
@@ -211,7 +212,8 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
         any::<u64>().prop_map(QueueRequest::Suspend),
         any::<u64>().prop_map(QueueRequest::Cancel),
         any::<(u64, u16)>().prop_map(|(consumer, prefetch)| QueueRequest::SetPrefetch(consumer, prefetch)),
-        any::<(u64, u64)>().prop_map(|(consumer, credit)| QueueRequest::Credit(consumer, credit)),
+        any::<(u64, u64)>().prop_map(|(consumer, bytes)| QueueRequest::RefillWindow(consumer, bytes)),
+        Just(QueueRequest::SetCredit(7, Credit { limit: 300, drains: true })),
         any::<bool>().prop_map(|no_ack| QueueRequest::Get { no_ack }),
         Just(QueueRequest::Purge),
         Just(QueueRequest::Counts),
@@ -284,6 +286,7 @@ fn responses() -> impl Strategy<Value = Response> {
         any::<(u64, u64)>().prop_map(|(first, last)| Response::PublishesDone(first, last)),
         (any::<u64>(), replies()).prop_map(|(number, reply)| Response::Reply(number, reply)),
         any::<u64>().prop_map(Response::ConsumerCancelled),
+        any::<u64>().prop_map(Response::Drained),
         Just(Response::NotLeader),
         any::<(u64, u64)>().prop_map(|(consumer, offset)| Response::StreamPosition(consumer, offset)),
         Just(Response::DeliveriesReturned),

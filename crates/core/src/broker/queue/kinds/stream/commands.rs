@@ -29,7 +29,10 @@ impl Queue {
             Command::Purge => return,
             Command::SkipOffsets => drop(self.skip_offsets(now_ms)),
             Command::Synced => stream.synced(),
-            Command::Credit(id, _) | Command::Resume(id) | Command::SetPrefetch(id, _) => stream.wake(*id),
+            Command::RefillWindow(id, _)
+            | Command::Resume(id)
+            | Command::SetPrefetch(id, _)
+            | Command::SetCredit(id, _) => stream.wake(*id),
             Command::ChunkLoaded(first, _) => stream.chunk_loaded(&mut self.states, *first),
             // Readers stop before reserved offsets.
             Command::Commit(_) | Command::Abort(_) => stream.wake_waiting(),

@@ -185,6 +185,13 @@ impl Stream {
         reserved.chain(self.unsynced.front().copied()).fold(retained_offsets(states).end, u64::min)
     }
 
+    /// Whether an active consumer has not examined all messages that it can see.
+    pub(super) fn is_behind(&self, id: ConsumerId, states: &MessageStates) -> bool {
+        let reader = self.readers.get(&id).filter(|reader| !reader.is_paused());
+        let next = reader.and_then(|reader| states.lanes().get(0).next_alive(reader.next_offset()));
+        next.is_some_and(|(_, offset)| offset < self.visible_end(states))
+    }
+
     /// Delivers messages, and does everything else that is due.
     pub(in crate::broker::queue) fn work(
         &mut self,

@@ -91,6 +91,11 @@ impl Reader {
         self.cursor
     }
 
+    /// Returns the offset that is examined next, which may be that of a requeued message.
+    pub(super) fn next_offset(&self) -> u64 {
+        self.requeued.first().map_or(self.cursor, |requeued| requeued.start)
+    }
+
     pub(super) fn is_paused(&self) -> bool {
         self.is_paused
     }

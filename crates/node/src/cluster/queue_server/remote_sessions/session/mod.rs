@@ -403,6 +403,7 @@ impl RemoteSession {
                 ClientInput::StreamPosition(id, offset) => {
                     self.responses.push(Response::StreamPosition(id, offset));
                 }
+                ClientInput::Drained(id) => self.responses.push(Response::Drained(id)),
                 ClientInput::Confirmed(confirm, accepted) => {
                     for (first, count) in confirm.ranges {
                         self.publishes.resolve(first, count, accepted);
@@ -434,7 +435,7 @@ impl RemoteSession {
                 | ClientInput::UpToDate
                 | ClientInput::ContinueLargeMessage
                 | ClientInput::BodyWritten
-                | ClientInput::AlarmsCleared
+                | ClientInput::AlarmsChanged
                 | ClientInput::NextDue(_)
                 | ClientInput::DeliveriesReturned(..)
                 | ClientInput::MajorityMissing

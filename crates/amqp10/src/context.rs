@@ -1,0 +1,91 @@
+//! The parts of a connection that its sessions and links use.
+
+use amq_protocol::protocol::{AMQPClass, basic, channel, confirm, connection, exchange, queue};
+use amq_protocol::types::ShortString;
+use warren_core::protocol::connection::Limits;
+use warren_core::protocol::translation::{Request, Wires};
+use warren_core::protocol::wire::truncate;
+
+use crate::channels::Channels;
+use crate::error::{Error, Origin};
+
+#[derive(Debug, Default)]
+pub(crate) struct Common {
+    /// The limits of the broker.
+    pub(crate) limits: Limits,
+    /// The largest frame that is sent to the client.
+    pub(crate) client_frame_bytes_max: usize,
+    pub(crate) vhost: String,
+    pub(crate) channels: Channels,
+    /// The broker has an alarm.
+    pub(crate) is_blocked: bool,
+    /// The sums over all links and sessions.
+    pub(crate) incomplete_bytes: usize,
+    pub(crate) withheld_bytes: usize,
+}
+
+pub(crate) struct Context<'a> {
+    pub(crate) common: &'a mut Common,
+    pub(crate) wires: &'a mut Wires,
+}
+
+impl Context<'_> {
+    pub(crate) fn message_bytes_max(&self) -> usize {
+        usize::try_from(self.common.limits.body_max).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the limit for arguments and properties, which must fit one frame together with a few names.
+    pub(crate) fn table_bytes_max(&self) -> usize {
+        (self.common.limits.frame_max as usize).saturating_sub(1024)
+    }
+
+    pub(crate) fn send(&mut self, channel: u16, method: impl Method) {
+        self.wires.broker.method(channel, &method.into_class());
+    }
+
+    pub(crate) fn request(&mut self, channel: u16, request: &Request) {
+        self.wires.broker.request(channel, request);
+    }
+
+    /// Lets operators know of an error that the client gets.
+    pub(crate) fn report(&mut self, error: &Error) {
+        if error.origin() != Origin::Broker {
+            self.request(
+                0,
+                &Request::Report {
+                    text: error.to_string(),
+                    is_about_message: error.origin() == Origin::Message,
+                },
+            );
+        }
+    }
+}
+
+/// Cuts a text to a short string. Names are checked before, because a part of one would name another object.
+pub(crate) fn short(text: &str) -> ShortString {
+    truncate(text, 255).into()
+}
+
+/// A method of AMQP 0-9-1 that the translator sends.
+pub(crate) trait Method {
+    fn into_class(self) -> AMQPClass;
+}
+
+macro_rules! methods {
+    ($($class:ident $module:ident: $($method:ident)+;)+) => {$($(
+        impl Method for $module::$method {
+            fn into_class(self) -> AMQPClass {
+                AMQPClass::$class($module::AMQPMethod::$method(self))
+            }
+        }
+    )+)+};
+}
+
+methods! {
+    Connection connection: StartOk TuneOk Open Close CloseOk UpdateSecret;
+    Channel channel: Open Close CloseOk;
+    Exchange exchange: Declare Delete Bind Unbind;
+    Queue queue: Declare Delete Purge Bind Unbind;
+    Basic basic: Consume Cancel;
+    Confirm confirm: Select;
+}

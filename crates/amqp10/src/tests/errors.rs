@@ -1,0 +1,79 @@
+//! Bad input ends as little as possible, and is reported.
+
+use warren_core::protocol::translation::{Request, Translator};
+use warren_test_support::amqp10::Term::{Binary, Bool, List, Map, Null, Raw, Uint};
+use warren_test_support::amqp10::*;
+
+use super::{Peers, RECEIVER, SENDER};
+
+fn nested(depth: usize) -> Term {
+    (0..depth).fold(Null, |inner, _| List(vec![inner]))
+}
+
+#[test]
+fn each_mistake_ends_its_link_its_session_or_the_connection() {
+    let message = |sections: &[Term]| transfer(SENDER, 0).frame(&encode_all(sections));
+    let annotated = |value| message(&[section(ANNOTATIONS, Map(vec![symbol("x-a"), value]))]);
+    let billions_of_nulls = Raw(0xf0, vec![0, 0, 0, 5, 0xff, 0xff, 0xff, 0xff, 0x40]);
+    let frame = |performative: Term| performative.frame(&[]);
+    let cases = [
+        (message(&[]), DETACH, "amqp:decode-error"),
+        (message(&[composite(PROPERTIES, []), composite(PROPERTIES, [])]), DETACH, "amqp:decode-error"),
+        (message(&[section(DATA, Binary(vec![])), composite(PROPERTIES, [])]), DETACH, "amqp:decode-error"),
+        (annotated(nested(40)), DETACH, "amqp:decode-error"),
+        (annotated(billions_of_nulls), DETACH, "amqp:decode-error"),
+        (annotated(Binary(vec![1; 130_500])), DETACH, "amqp:link:message-size-exceeded"),
+        (message(&[composite(PROPERTIES, [Null, Binary(vec![1; 256])])]), DETACH, "amqp:unauthorized-access"),
+        (
+            transfer(SENDER, 0).with(5, Bool(true)).frame(&[0; 70_000]).repeat(4),
+            DETACH,
+            "amqp:link:message-size-exceeded",
+        ),
+        (frame(transfer(SENDER, 0).with(7, composite(0x34, []))), DETACH, "amqp:not-implemented"),
+        (frame(transfer(RECEIVER, 0)), DETACH, "amqp:illegal-state"),
+        (frame(sender(2, "/exchange/x")), DETACH, "amqp:invalid-field"),
+        (frame(sender(2, "/queues/%zz")), DETACH, "amqp:invalid-field"),
+        (frame(receiver(2, &"q".repeat(256))), DETACH, "amqp:invalid-field"),
+        (frame(sender(2, "").with(6, composite(0x30, []))), DETACH, "amqp:not-implemented"),
+        (
+            [frame(sender(2, "q")), frame(transfer(2, 0))].concat(),
+            DETACH,
+            "amqp:link:transfer-limit-exceeded",
+        ),
+        (frame(sender(SENDER, "q")), END, "amqp:session:handle-in-use"),
+        (frame(sender(256, "q")), END, "amqp:connection:framing-error"),
+        (frame(transfer(9, 0)), END, "amqp:session:unattached-handle"),
+        (frame(flow(RECEIVER, 0, 1, false).with(0, Uint(5))), END, "amqp:session:window-violation"),
+        (frame(begin()), CLOSE, "amqp:illegal-state"),
+        (frame(detach(SENDER).with(2, nested(40))), CLOSE, "amqp:decode-error"),
+        (vec![0; 8], CLOSE, "amqp:connection:framing-error"),
+        (vec![0xff; 4], CLOSE, "amqp:connection:framing-error"),
+    ];
+    for (number, (bytes, code, condition)) in cases.into_iter().enumerate() {
+        let mut peers = Peers::attached();
+        peers.write(&bytes);
+        let last = peers.frames().pop().unwrap_or(Null);
+        let error = last.at(if code == DETACH { 2 } else { 0 });
+        assert_eq!((last.code(), error.at(0).str()), (code, condition), "case {number}");
+        assert_eq!(
+            peers.requests().iter().filter(|it| matches!(it, Request::Report { .. })).count(),
+            1,
+            "case {number}"
+        );
+        assert_eq!(peers.translator.incomplete_bytes(), 0);
+    }
+}
+
+#[test]
+fn strangers_need_sasl_and_small_frames() {
+    for bytes in [
+        AMQP_HEADER.to_vec(),
+        [SASL_HEADER, &8193_u32.to_be_bytes()].concat(),
+        [SASL_HEADER, &open().frame(&[])].concat(),
+    ] {
+        let mut peers = Peers::new();
+        peers.write(&bytes);
+        assert!(peers.translator.has_failed() && peers.wires.client.starts_with(SASL_HEADER));
+        assert_eq!(peers.inputs().len(), 1, "the broker gets only the report");
+    }
+}

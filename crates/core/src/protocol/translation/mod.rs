@@ -1,0 +1,64 @@
+//! The contract between the broker and the translators of other protocols.
+//!
+//! ```text
+//! client <-> socket, TLS, WebSocket <-> driver with a translator <-> the ordinary connection task
+//! ```
+//!
+//! To the connection task, a translator is a client of AMQP 0-9-1. So logins, permissions, limits, alarms and clusters have
+//! one implementation. Translators are crates of their own; the driver is in the node.
+//!
+//! - `requests`: typed requests for all that AMQP 0-9-1 cannot express
+//! - `output`: parses the frames of the broker for a translator
+//!
+//! The broker treats a translator differently from a client in three ways. A mistake on a channel closes only that channel.
+//! A publish that fails in confirm mode gets [`Response::Refused`] and closes nothing. And content headers may have the
+//! [original parts](super::properties::Properties::original) of their message.
+
+mod output;
+mod requests;
+
+pub use output::{BrokerOutput, Delivery, OutputParser};
+pub use requests::{BindingQuery, ClientSettings, Credit, Link, LinkRole, QueueInfo, Request, Response};
+
+use super::outbound::Outbound;
+
+/// The buffers to which a translator appends. The driver empties them.
+#[derive(Debug)]
+pub struct Wires {
+    pub client: Vec<u8>,
+    pub broker: Outbound,
+}
+
+impl Default for Wires {
+    fn default() -> Self {
+        let mut broker = Outbound::new(0);
+        broker.keep_originals();
+        Self { client: Vec::new(), broker }
+    }
+}
+
+/// The state machine of one connection in another protocol. It has no socket, task or clock.
+///
+/// The driver has sent the protocol header of AMQP 0-9-1, so the first output of the broker is `connection.start`.
+pub trait Translator: Send {
+    /// Handles the complete frames at the start of the client's `bytes`, and returns their length. The others are passed again.
+    fn receive(&mut self, bytes: &[u8], wires: &mut Wires) -> usize;
+
+    /// Returns false while [`Self::receive`] must wait for the broker, so that the client's socket is not read.
+    fn wants_input(&self) -> bool;
+
+    /// Handles an output of the broker on one of its channels.
+    fn handle(&mut self, channel: u16, output: BrokerOutput<'_>, wires: &mut Wires);
+
+    /// Returns the memory for incomplete messages of the client, which counts against the budget of the node.
+    fn incomplete_bytes(&self) -> usize;
+
+    /// Returns the size of the output that waits for the client's permission. If it is large, the broker waits too.
+    fn withheld_bytes(&self) -> usize;
+
+    /// Whether the socket must be closed without a `connection.close`, because the handshake has failed.
+    fn has_failed(&self) -> bool;
+
+    /// The socket is about to be closed. If the client does not know why, it may get this reason.
+    fn finish(&mut self, reason: &str, wires: &mut Wires);
+}

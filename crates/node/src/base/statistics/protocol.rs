@@ -1,0 +1,32 @@
+//! The protocols of clients.
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClientProtocol {
+    Amqp091,
+    Amqp10,
+}
+
+impl ClientProtocol {
+    pub(crate) const ALL: [Self; 2] = [Self::Amqp091, Self::Amqp10];
+
+    /// Returns the name that RabbitMQ shows for a connection.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.names().0
+    }
+
+    /// Returns the value of the label `protocol` in RabbitMQ's metrics.
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        self.names().1
+    }
+
+    fn names(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Amqp091 => ("AMQP 0-9-1", "amqp091"),
+            Self::Amqp10 => ("AMQP 1-0", "amqp10"),
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! The broker's side of [translated connections](warren_core::protocol::translation): their start and their typed requests.
+
+use std::time::Duration;
+
+use warren_core::broker::batch;
+use warren_core::broker::channel::consumers::ChannelConsumer;
+use warren_core::broker::channel::unacked::Settlement;
+use warren_core::broker::ids::Home;
+use warren_core::broker::queue::{ConsumerId, Delivery, DeliveryEntry};
+use warren_core::broker::topology::{Destination, QueueEntry, RouteError};
+use warren_core::protocol::error::AmqpError;
+use warren_core::protocol::inbound::Inbound;
+use warren_core::protocol::properties::Properties;
+use warren_core::protocol::table;
+use warren_core::protocol::translation::{BindingQuery, Credit, QueueInfo, Request, Response, Translator};
+
+use super::context::{Context, queue_not_found};
+use super::direct_reply::is_reply_name;
+use super::driver::Driver;
+use super::publisher::route_error;
+use super::session::Session;
+use super::{Client, Socket};
+use crate::base::patience::OUTDATED;
+use crate::base::requests::QueueRequest;
+use crate::base::statistics::{ClientProtocol, Failure, FailureReason};
+use crate::clients::auth::{self, ObjectKind};
+use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
+
+/// The nodes of a queue are only a hint for clients, so a node that hangs must not delay declarations for long.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl Client {
+    /// Starts a translator if the protocol header is that of AMQP 1.0. Returns whether it is.
+    pub(super) fn detect_protocol(&mut self, header: &[u8; 8]) -> bool {
+        if !warren_amqp10::is_protocol_header(header) {
+            return false;
+        }
+        let node = self.session.context.shared.config.node.name.clone();
+        let translator = warren_amqp10::Connection::new(self.session.limits(), node);
+        let received =
+            [header, &std::mem::take(&mut self.read)[std::mem::take(&mut self.consumed)..]].concat();
+        self.start_translator(ClientProtocol::Amqp10, Box::new(translator), received);
+        true
+    }
+
+    fn start_translator(
+        &mut self,
+        protocol: ClientProtocol,
+        translator: Box<dyn Translator>,
+        received: Vec<u8>,
+    ) {
+        let Session { context, connection, .. } = &mut self.session;
+        context.endpoint.protocol = protocol;
+        context.output.frames.keep_originals();
+        // Many such clients have no credentials by default. If they could not even try, the log could not name the remedy.
+        if context.shared.config.security.anonymous_user.is_none() {
+            connection.offer_mechanism(auth::ANONYMOUS);
+        }
+        self.inbound = Inbound::for_translator(&self.session.limits());
+        let socket = std::mem::replace(&mut self.socket, Socket::buffered(tokio::io::empty()));
+        self.socket = Socket::Translated(Box::new(Driver::new(socket, translator, received)));
+    }
+}
+
+impl Session {
+    pub(super) async fn on_request(&mut self, number: u16, request: &Request) -> Result<(), AmqpError> {
+        // New credit must find the messages that were released before it.
+        self.publisher.send_pending(&mut self.context);
+        let context = &mut self.context;
+        let mut response = None;
+        match request {
+            Request::Configure(settings) => {
+                self.connection.configure(settings);
+                self.block.set_flow_control(settings.has_flow_control);
+            }
+            Request::Report { text, is_about_message } => self.report_mistake(text, *is_about_message),
+            Request::NameLink(link) => {
+                context.channel(number)?.link = Some(Box::new(link.clone()));
+                context.counters.report_soon();
+            }
+            Request::SetCredit(credit) => context.set_credit(number, *credit)?,
+            Request::Release(tag) => context.settle(number, *tag, false, Settlement::Release)?,
+            Request::Withdraw => self.release_channel(number, Settlement::Withdraw).await,
+            Request::CheckTarget { exchange, key } => {
+                response = Some(context.check_target(exchange, key).await?);
+            }
+            Request::DescribeQueue(name) => {
+                response = Some(Response::Queue(context.describe_queue(name).await?));
+            }
+            Request::ListBindings(query) => response = Some(context.list_bindings(query)?),
+            Request::ReplyName => {
+                response = context
+                    .channel(number)?
+                    .reply_consumer
+                    .as_ref()
+                    .map(|it| Response::ReplyName(it.name.clone()));
+            }
+        }
+        if let Some(response) = response {
+            self.context.output.frames.respond(number, &response);
+        }
+        Ok(())
+    }
+
+    fn report_mistake(&self, text: &str, is_about_message: bool) {
+        let Context { link, endpoint, access, .. } = &self.context;
+        let (user, protocol) = (access.user(), endpoint.protocol.name());
+        tracing::info!(connection = link.id, peer = %endpoint.peer, user, protocol, error = text, "client error");
+        if is_about_message {
+            self.record_failure(Failure::new(FailureReason::InvalidMessage, text));
+        } else {
+            self.record_violation(text);
+        }
+    }
+
+    /// Keeps stored messages with `reply-to` from their consumer until they are synced, as a replicated queue does anyway.
+    ///
+    /// RabbitMQ's client for Go expects a reply only after its call was accepted, and drops an earlier one. A server needs less
+    /// time for a reply than a disk for a sync, so nearly every call would fail.
+    pub(super) fn hold_calls(&mut self, delivery: &Delivery) {
+        let is_stored_call = |entry: &DeliveryEntry| {
+            let (message, _) = batch::read(delivery.data.get(usize::try_from(entry.offset).ok()?..)?)?;
+            Some(message.persistent && Properties::parse(message.header).ok()?.reply_to.is_some())
+        };
+        if delivery.entries.iter().any(|entry| is_stored_call(entry) == Some(true))
+            && let Some(number) = self.consumers.channel_of(delivery.consumer)
+            && let Some(channel) = self.context.channels.get_mut(number)
+            && let Some(ChannelConsumer { target, .. }) = channel.consumers.get_mut(delivery.consumer)
+            && target.durable
+            && target.shard < self.context.shared.layout.shards
+        {
+            self.consumers.await_sync_of(*target);
+            self.needs_upkeep = true;
+        }
+    }
+
+    pub(super) fn on_drained(&mut self, consumer: ConsumerId) {
+        if let Some(number) = self.consumers.channel_of(consumer)
+            && let Some(channel) = self.context.channels.get_mut(number)
+        {
+            channel.credit = Some(Credit::default());
+            self.context.output.frames.respond(number, &Response::Drained);
+        }
+    }
+}
+
+impl Context {
+    /// Answers a failed publish with its error and a nack. Returns false if the channel is not in confirm mode.
+    pub(super) fn refuse_publish(&mut self, number: u16, error: &AmqpError) -> bool {
+        let Some(confirms) = self.channels.get_mut(number).and_then(|channel| channel.confirms.as_mut())
+        else {
+            return false;
+        };
+        let publish = confirms.publish(1, 0, false);
+        confirms.complete(&[(publish, 1)], false);
+        self.output.frames.respond(number, &Response::Refused(publish, error.clone()));
+        self.write_confirms(number);
+        true
+    }
+
+    fn set_credit(&mut self, number: u16, credit: Credit) -> Result<(), AmqpError> {
+        let channel = self.channel(number)?;
+        channel.credit = Some(credit);
+        let consumer = channel.consumers.iter().next().map(|consumer| (consumer.id, consumer.target));
+        if let Some((id, target)) = consumer {
+            self.shared.send(target, QueueRequest::SetCredit(id, credit));
+        }
+        Ok(())
+    }
+
+    async fn check_target(&mut self, exchange: &str, key: &str) -> Result<Response, AmqpError> {
+        self.access.check_write(ObjectKind::Exchange, exchange)?;
+        let vhost = self.access.vhost();
+        if exchange.is_empty() {
+            let exists = self.shared.topology().queue(vhost, key).is_some();
+            if !exists && !self.has_reply_consumer_anywhere(key).await {
+                return Err(queue_not_found(key, vhost));
+            }
+            return Ok(Response::TargetExists);
+        }
+        match self.shared.topology().exchange(vhost, exchange) {
+            None => Err(route_error(self, RouteError::NoExchange, exchange)),
+            Some(found) if found.internal => Err(route_error(self, RouteError::InternalExchange, exchange)),
+            Some(_) => Ok(Response::TargetExists),
+        }
+    }
+
+    async fn describe_queue(&mut self, name: &str) -> Result<Option<Box<QueueInfo>>, AmqpError> {
+        let named = QueueInfo { name: name.to_owned(), ..QueueInfo::default() };
+        if is_reply_name(name) {
+            let info = QueueInfo { kind: "classic".to_owned(), auto_delete: true, consumers: 1, ..named };
+            return Ok(self.has_reply_consumer_anywhere(name).await.then(|| Box::new(info)));
+        }
+        self.access.check_any(ObjectKind::Queue, name)?;
+        let was_up_to_date = self.shared.is_up_to_date(self.now_ms);
+        let Some(queue) = self.shared.topology().queue(self.access.vhost(), name).cloned() else {
+            return if was_up_to_date { Ok(None) } else { Err(AmqpError::temporary(OUTDATED)) };
+        };
+        let Some(counts) = self.shared.counts(&queue).await? else { return Ok(None) };
+        let (leader, replicas) = self.nodes_of(&queue).await.unwrap_or_default();
+        Ok(Some(Box::new(QueueInfo {
+            kind: queue.settings.queue_type.name().to_owned(),
+            durable: queue.durable,
+            auto_delete: queue.auto_delete,
+            exclusive: queue.exclusive.is_some(),
+            arguments: table::from_field_table(&queue.arguments),
+            leader,
+            replicas,
+            ready: counts.ready,
+            consumers: counts.consumers,
+            ..named
+        })))
+    }
+
+    /// Returns the names of a queue's leader and of all its replicas.
+    async fn nodes_of(&self, queue: &QueueEntry) -> Option<(String, Vec<String>)> {
+        let name = |node| self.shared.node_name(node);
+        let group = match queue.home {
+            Home::Node(node) => return Some((name(node), vec![name(node)])),
+            Home::Group(group) => group,
+        };
+        let status = self.clients.cluster.as_ref()?.ask_manager(&AdminRequest::Status { queues: false });
+        let AdminResponse::Status(status) = tokio::time::timeout(STATUS_TIMEOUT, status).await.ok()?? else {
+            return None;
+        };
+        let group = status.groups.iter().find(|it| it.group == group)?;
+        Some((name(group.leader), group.members.iter().map(|member| name(member.node)).collect()))
+    }
+
+    fn list_bindings(&mut self, query: &BindingQuery) -> Result<Response, AmqpError> {
+        let name = query.destination.clone();
+        let destination =
+            if query.is_to_queue { Destination::Queue(name) } else { Destination::Exchange(name) };
+        self.access.check_binding_between(self.link.id, &query.source, &destination, &query.key)?;
+        // A client takes a binding that is missing here for removed.
+        if !self.shared.is_up_to_date(self.now_ms) {
+            return Err(AmqpError::temporary(OUTDATED));
+        }
+        let found = self.shared.topology().binding_arguments(
+            self.access.vhost(),
+            &query.source,
+            &destination,
+            &query.key,
+        );
+        Ok(Response::Bindings(found.unwrap_or_default()))
+    }
+}

@@ -1,0 +1,189 @@
+//! Clients of other protocols, with a stand-in for the broker behind their translator.
+//!
+//! The stand-in has the real parser and the real state machine of a connection, and neither may find a fault in what the
+//! translator sends. It agrees to everything except names with `!`, and delivers each message to the last consumer.
+
+use amq_protocol::protocol::{AMQPClass, basic, exchange, queue};
+use warren_core::protocol::connection::{Connection, Event, Limits};
+use warren_core::protocol::error::not_found;
+use warren_core::protocol::inbound::{Inbound, Input};
+use warren_core::protocol::negotiation::{PROTOCOL_HEADER, server_properties};
+use warren_core::protocol::outbound::Outbound;
+use warren_core::protocol::properties::Properties;
+use warren_core::protocol::translation::{OutputParser, QueueInfo, Request, Response, Translator, Wires};
+use warren_test_support::amqp10::{self, Term};
+
+use super::network::{answer, reads};
+
+/// The first byte chooses how far the client has come, and whether the others are frames or one message.
+pub(super) fn amqp10(input: &[u8]) {
+    let [stage, read_bytes, rest @ ..] = input else { return };
+    let mut run = Run::new(warren_amqp10::Connection::new(Limits::default(), "node".to_owned()));
+    if stage % 4 > 0 {
+        let paired = |attach: Term| {
+            attach
+                .with(0, amqp10::text("pair"))
+                .with(13, Term::Map(vec![amqp10::symbol("paired"), Term::Bool(true)]))
+        };
+        let senders =
+            [amqp10::sender(0, "q"), paired(amqp10::sender(1, "/management")), amqp10::sender(2, "")];
+        let receivers = [amqp10::receiver(3, "q"), paired(amqp10::receiver(4, "/management"))];
+        run.receive(&amqp10::handshake("user", "secret", &amqp10::open()));
+        let frames = [amqp10::begin()]
+            .into_iter()
+            .chain(senders)
+            .chain(receivers)
+            .chain([3, 4].map(|it| amqp10::flow(it, 0, 9, false)));
+        run.receive(&frames.flat_map(|frame| frame.frame(&[])).collect::<Vec<_>>());
+    }
+    match stage % 4 {
+        0 | 1 => reads(&input[1..]).for_each(|read| run.receive(read)),
+        2 => run.receive(&amqp10::transfer(u32::from(read_bytes % 3), 0).frame(rest)),
+        // A publisher of AMQP 0-9-1, or the file of a backup, may give a message any valid content header.
+        _ => {
+            let header = [&[0, 60, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], rest].concat();
+            run.broker.out.deliver(run.broker.consumer, b"", 1, true, b"", b"q", &header, &[]);
+            run.receive(&[]);
+        }
+    }
+    // The sums of memory must return to zero with the last session.
+    for session in 0..64 {
+        let mut end = amqp10::composite(amqp10::END, []).frame(&[]);
+        end[7] = session;
+        run.translator.receive(&end, &mut run.wires);
+    }
+    assert_eq!((run.translator.incomplete_bytes(), run.translator.withheld_bytes()), (0, 0));
+}
+
+struct Run<T> {
+    translator: T,
+    wires: Wires,
+    received: Vec<u8>,
+    inbound: Inbound,
+    broker: Broker,
+}
+
+struct Broker {
+    connection: Connection,
+    out: Outbound,
+    consumer: u16,
+    publishes: u64,
+}
+
+impl<T: Translator> Run<T> {
+    fn new(translator: T) -> Self {
+        let (limits, mut wires) = (Limits::default(), Wires::default());
+        wires.broker.buf.extend(PROTOCOL_HEADER);
+        let connection = Connection::new(limits, server_properties("node"), 0);
+        let broker = Broker { connection, out: Wires::default().broker, consumer: 0, publishes: 0 };
+        Self { translator, wires, received: Vec::new(), inbound: Inbound::for_translator(&limits), broker }
+    }
+
+    fn receive(&mut self, bytes: &[u8]) {
+        let Self { translator, wires, received, inbound, broker } = self;
+        received.extend(bytes);
+        loop {
+            received.drain(..translator.receive(received, wires));
+            let requests = take_all(&mut wires.broker);
+            let mut rest = &requests[..];
+            while !rest.is_empty() {
+                let step = inbound.next(rest).unwrap();
+                rest = &rest[step.consumed..];
+                if step.input.is_some_and(|input| broker.handle(input)) {
+                    inbound.set_frame_max(broker.connection.tuning().frame_max);
+                }
+            }
+            let (outputs, mut parser, mut at) = (take_all(&mut broker.out), OutputParser::default(), 0);
+            if outputs.is_empty() {
+                return;
+            }
+            while at < outputs.len() {
+                at += parser
+                    .next(&outputs[at..], |channel, output| translator.handle(channel, output, wires))
+                    .unwrap();
+            }
+        }
+    }
+}
+
+fn take_all(frames: &mut Outbound) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    while frames.has_parts() {
+        bytes.extend(frames.next_part());
+        frames.finish_part();
+    }
+    bytes.append(&mut frames.buf);
+    bytes
+}
+
+impl Broker {
+    /// Returns whether the tuning has changed.
+    fn handle(&mut self, input: Input<'_>) -> bool {
+        if matches!(input, Input::Request { channel: 0, .. }) {
+            return false;
+        }
+        let was_running = self.connection.is_running();
+        match self.connection.handle(input, &mut self.out, 0) {
+            Some(Event::Channel(channel, input)) => self.on_channel(channel, &input),
+            Some(event) => return answer(event, &mut self.connection, &mut self.out),
+            None => assert_eq!(self.connection.failure().filter(|_| was_running), None),
+        }
+        false
+    }
+
+    fn on_channel(&mut self, channel: u16, input: &Input<'_>) {
+        let out = &mut self.out;
+        match input {
+            Input::Publish(it) => {
+                Properties::parse(it.header).unwrap();
+                self.publishes += 1;
+                out.ack(channel, self.publishes, true);
+                out.deliver(
+                    self.consumer,
+                    b"",
+                    self.publishes,
+                    false,
+                    it.exchange,
+                    it.routing_key,
+                    it.header,
+                    it.body,
+                );
+            }
+            _ if format!("{input:?}").contains('!') => {
+                self.connection.fail_channel(channel, &not_found("no"), (0, 0), out);
+            }
+            Input::Request { request, .. } => {
+                let response = match &**request {
+                    Request::SetCredit(credit) if credit.drains => Response::Drained,
+                    Request::CheckTarget { .. } => Response::TargetExists,
+                    Request::DescribeQueue(kind) => Response::Queue(Some(Box::new(QueueInfo {
+                        kind: kind.clone(),
+                        ..Default::default()
+                    }))),
+                    Request::ListBindings(_) => Response::Bindings(vec![Vec::new(), b"\x01aV".to_vec()]),
+                    Request::ReplyName => Response::ReplyName("reply".to_owned()),
+                    _ => return,
+                };
+                out.respond(channel, &response);
+            }
+            Input::Method { method, .. } => {
+                let reply = match &**method {
+                    AMQPClass::Basic(basic::AMQPMethod::Consume(_)) => {
+                        self.consumer = channel;
+                        AMQPClass::Basic(basic::AMQPMethod::ConsumeOk(Default::default()))
+                    }
+                    AMQPClass::Queue(queue::AMQPMethod::Declare(_)) => {
+                        AMQPClass::Queue(queue::AMQPMethod::DeclareOk(Default::default()))
+                    }
+                    AMQPClass::Queue(_) => AMQPClass::Queue(queue::AMQPMethod::DeleteOk(Default::default())),
+                    AMQPClass::Exchange(_) => {
+                        AMQPClass::Exchange(exchange::AMQPMethod::DeclareOk(Default::default()))
+                    }
+                    _ => return,
+                };
+                out.method(channel, &reply);
+            }
+            _ => {}
+        }
+    }
+}
