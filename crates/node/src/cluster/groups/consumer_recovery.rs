@@ -29,6 +29,8 @@ pub(super) struct ConsumerRecovery {
     deadline_ms: u64,
     /// When the queues start to deliver; `None` after that.
     deliver_at_ms: Option<u64>,
+    /// A backup has held all requests in the last round.
+    was_held: bool,
     nodes: BTreeSet<NodeId>,
     delayed: Vec<ShardInput>,
     /// IDs of the delayed consumers. Later inputs for them are delayed, too.
@@ -40,7 +42,17 @@ impl ConsumerRecovery {
     pub(super) fn new(nodes: BTreeSet<NodeId>, now_ms: u64) -> Self {
         let (delayed, delayed_consumers) = Default::default();
         let deliver_at_ms = Some(now_ms + DELIVERY_TIMEOUT_MS);
-        Self { deadline_ms: now_ms + RECOVERY_TIMEOUT_MS, deliver_at_ms, nodes, delayed, delayed_consumers }
+        let deadline_ms = now_ms + RECOVERY_TIMEOUT_MS;
+        Self { deadline_ms, deliver_at_ms, was_held: false, nodes, delayed, delayed_consumers }
+    }
+
+    /// The hold of a backup also keeps the reports back, so the timeouts begin at its end. Otherwise the messages of healthy
+    /// consumers would be delivered a second time.
+    pub(super) fn follow_hold(&mut self, is_held: bool, now_ms: u64) {
+        if std::mem::replace(&mut self.was_held, is_held) || is_held {
+            self.deadline_ms = now_ms + RECOVERY_TIMEOUT_MS;
+            self.deliver_at_ms = self.deliver_at_ms.map(|_| now_ms + DELIVERY_TIMEOUT_MS);
+        }
     }
 
     pub(super) fn deadline_ms(&self) -> u64 {

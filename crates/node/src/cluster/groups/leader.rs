@@ -294,7 +294,9 @@ impl Leader {
         };
         released.into_iter().for_each(&mut hand_over);
         // During the hold of a backup, all requests wait as if they needed declarations that have not arrived.
-        sessions.take_requests(if shard.holds_requests() { 0 } else { metadata_index }, &mut hand_over);
+        let is_held = shard.holds_requests();
+        sessions.take_requests(if is_held { 0 } else { metadata_index }, &mut hand_over);
+        consumer_recovery.iter_mut().for_each(|recovery| recovery.follow_hold(is_held, now_ms));
         if !self.has_had_lease {
             return;
         }
