@@ -290,6 +290,7 @@ impl Run {
             response => return Err(format!("{response:?}")),
         }
         self.faults.is_disk_lost = false;
+        self.model.begin_rejoin(self.setup.nodes - 1);
         Ok(())
     }
 

@@ -48,12 +48,15 @@ impl Disturbance {
 pub(super) struct Disturbances {
     /// Sorted by their beginning.
     all: Vec<Disturbance>,
+    /// When a node with a new disk was last forgotten, so that it can join again.
+    rejoining: Option<(NodeId, Time)>,
     recovery_ms: u64,
 }
 
 impl Disturbances {
     pub(super) fn new(is_cluster: bool) -> Self {
-        Self { all: Vec::new(), recovery_ms: if is_cluster { CLUSTER_RECOVERY_MS } else { RECOVERY_MS } }
+        let recovery_ms = if is_cluster { CLUSTER_RECOVERY_MS } else { RECOVERY_MS };
+        Self { all: Vec::new(), rejoining: None, recovery_ms }
     }
 
     pub(super) fn recovery_ms(&self) -> u64 {
@@ -85,6 +88,18 @@ impl Disturbances {
     /// Returns the nodes that have suffered at least this harm at some time in a span.
     pub(super) fn nodes(&self, harm: Harm, from: Time, to: Time) -> Nodes {
         self.during(harm, from, to).fold(0, |nodes, it| nodes | it.nodes)
+    }
+
+    pub(super) fn begin_rejoin(&mut self, node: NodeId) {
+        self.rejoining = Some((node, now()));
+    }
+
+    /// Returns a node that may still be outside the cluster, because a fault has begun before it had time to join again.
+    /// The two others are then the whole cluster, and one of them is no majority.
+    pub(super) fn kept_outside(&self, since: Time) -> Nodes {
+        let Some((node, at)) = self.rejoining else { return 0 };
+        let mut faults = self.during(Harm::Separation, since, now());
+        Nodes::from(faults.any(|it| it.began <= at + self.recovery_ms)) << node
     }
 
     pub(super) fn hit(&self, node: NodeId, harm: Harm, from: Time, to: Time) -> bool {

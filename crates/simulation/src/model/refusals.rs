@@ -13,9 +13,14 @@ impl Model {
         queues: impl IntoIterator<Item = QueueId>,
         since: Time,
     ) -> bool {
-        let harmed = self.history.faults.nodes(Harm::Refusals, since, now());
+        let faults = &self.history.faults;
+        let harmed = faults.nodes(Harm::Refusals, since, now()) | faults.kept_outside(since);
         let mut needed = queues.into_iter().filter_map(|queue| self.home_of(queue)).chain([node]);
         harmed.count_ones() > 1 || needed.any(|node| harmed >> node & 1 == 1)
+    }
+
+    pub(crate) fn begin_rejoin(&mut self, node: NodeId) {
+        self.history.faults.begin_rejoin(node);
     }
 
     /// Fails unless a node has had a fault since a time. For requests that may need any of the nodes.
