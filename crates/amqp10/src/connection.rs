@@ -29,7 +29,7 @@ enum Phase {
     },
     /// The client has sent `close`. The answer waits for the broker, so that it means what `connection.close-ok` means.
     ClosedByClient,
-    /// The broker waits for the client's answer. A socket that were closed with unread input could lose our `close`.
+    /// The broker waits for the client's answer. Closing a socket with unread input resets it, which could lose our `close`.
     ClosedByBroker,
     /// All input is discarded.
     Closed,

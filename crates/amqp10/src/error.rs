@@ -100,7 +100,7 @@ impl Error {
             540 => Condition::NotImplemented,
             _ => Condition::Internal,
         };
-        condition.with(text).from(Origin::Broker)
+        condition.with(text).with_origin(Origin::Broker)
     }
 
     pub(crate) fn too_large(bytes: usize, bytes_max: usize) -> Self {
@@ -108,7 +108,7 @@ impl Error {
             .with(format!("message size ({bytes} bytes) > maximum message size ({bytes_max} bytes)"))
     }
 
-    pub(crate) fn from(self, origin: Origin) -> Self {
+    pub(crate) fn with_origin(self, origin: Origin) -> Self {
         Self { origin, ..self }
     }
 

@@ -12,7 +12,7 @@ use crate::codec::frame::Frame;
 use crate::codec::{Fields, Item, Kind, Value};
 use crate::context::Context;
 use crate::error::{Condition, Error};
-use crate::links::Link;
+use crate::links::{EndedBy, Link};
 use crate::transport::Transport;
 
 /// The highest handle of a link.
@@ -124,7 +124,7 @@ impl Session {
         self.state = state;
         self.transport.forget_all(context);
         self.links.retain(|_, link| {
-            link.end_with_session(&mut self.transport, context);
+            link.end(EndedBy::Session, &mut self.transport, context);
             !link.is_gone()
         });
         if self.links.is_empty() {
@@ -152,7 +152,7 @@ impl Session {
     fn on_detach(&mut self, fields: &Fields<'_>, context: &mut Context<'_>) -> Result<(), Error> {
         let handle = fields.required(0, "handle", Value::unsigned)?;
         if let Some(link) = self.links.get_mut(&handle) {
-            link.on_detach(fields.flag(1, "closed")?, &mut self.transport, context);
+            link.end(EndedBy::Detach { is_closed: fields.flag(1, "closed")? }, &mut self.transport, context);
             if link.is_gone() {
                 self.links.remove(&handle);
             }

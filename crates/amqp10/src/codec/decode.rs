@@ -1,4 +1,4 @@
-//! Reads encoded values without a copy (section 1.2). The first half of a constructor says how long its value is.
+//! Reads encoded values without a copy (section 1.2). The upper four bits of a constructor say how long its value is.
 
 use warren_core::protocol::wire::Reader;
 

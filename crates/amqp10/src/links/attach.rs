@@ -14,6 +14,8 @@ use crate::transport::Transport;
 
 /// The tag of the consumer of a temporary queue. Other consumers have the name of their link.
 pub(super) const TEMPORARY_TAG: &str = "dynamic";
+/// The queue from which a client of AMQP 0-9-1 consumes its direct replies.
+pub(super) const REPLY_QUEUE: &str = "amq.rabbitmq.reply-to";
 /// The name of a link is repeated in answers, which must fit a frame, and is kept.
 const NAME_BYTES_MAX: usize = 1024;
 const OUTCOMES: [&str; 4] =
@@ -45,8 +47,8 @@ pub(super) struct Attach {
     name: String,
     /// The role of the client.
     is_receiver: bool,
-    /// Whether transfers are settled; `None` if each one may choose.
-    settlement: Option<bool>,
+    /// The sender settles every transfer when it sends it, and so expects no outcome.
+    is_always_settled: bool,
     node: Node,
     /// The encoded frame, from which the answer repeats parts.
     encoded: Vec<u8>,
@@ -59,10 +61,7 @@ impl Attach {
         Ok(Self {
             name: fields.required(0, "name", Value::text)?.to_owned(),
             is_receiver: fields.required(2, "role", Value::bool)?,
-            settlement: fields
-                .optional(3, "snd-settle-mode", Value::unsigned::<u8>)?
-                .filter(|mode| *mode < 2)
-                .map(|mode| mode == 1),
+            is_always_settled: fields.optional(3, "snd-settle-mode", Value::unsigned)? == Some(1_u8),
             encoded: Item::Composite(Kind::Attach, &fields.0.map(Item::Copy)).to_vec(),
             ..Self::default()
         })
@@ -79,7 +78,7 @@ impl Attach {
         if fields.0[7].entries().next().is_some() || fields.flag(8, "incomplete-unsettled")? {
             return unsupported("Link recovery");
         }
-        if fields.0[4].unsigned() == Some(1_u8) && self.settlement != Some(true) {
+        if fields.0[4].unsigned() == Some(1_u8) && !self.is_always_settled {
             return unsupported("rcv-settle-mode second");
         }
         if self.name.len() > NAME_BYTES_MAX || self.arguments(true).len() > context.table_bytes_max() {
@@ -93,7 +92,7 @@ impl Attach {
         };
         self.node = match terminus.optional(0, "address", Value::text)? {
             _ if terminus.flag(4, "dynamic")? => match terminus.0[10].has_symbol("rabbitmq:volatile-queue") {
-                true if self.is_receiver && self.settlement == Some(true) => Node::Replies,
+                true if self.is_receiver && self.is_always_settled => Node::Replies,
                 true => return unsupported("Direct replies with settlements are"),
                 false => Node::Temporary,
             },
@@ -124,8 +123,8 @@ impl Attach {
         self.is_receiver
     }
 
-    pub(super) fn settlement(&self) -> Option<bool> {
-        self.settlement
+    pub(super) fn is_always_settled(&self) -> bool {
+        self.is_always_settled
     }
 
     pub(super) fn node(&self) -> &Node {
@@ -197,8 +196,7 @@ impl Attach {
         temporary_queue: Option<&str>,
     ) -> translation::Link {
         // The full address would let others forge replies.
-        let queue =
-            temporary_queue.or_else(|| (self.node == Node::Replies).then_some("amq.rabbitmq.reply-to"));
+        let queue = temporary_queue.or_else(|| (self.node == Node::Replies).then_some(REPLY_QUEUE));
         let named = || self.terminus().0[0].text().unwrap_or_default().to_owned();
         translation::Link {
             session,
@@ -236,7 +234,7 @@ impl Attach {
             return self.answer(handle, Item::Composite(Kind::Target, &terminus[..7]), transport, context);
         }
         put_compound(&mut filters, MAP, |out| {
-            let applied = self.filters().filter(|_| self.is_stream).inspect(|(key, (name, _), value)| {
+            let applied = self.filters().inspect(|(key, (name, _), value)| {
                 [Item::Copy(*key), Item::Encoded(&[0]), Item::Symbol(name), Item::Copy(*value)]
                     .iter()
                     .for_each(|it| it.put(out));
@@ -262,7 +260,7 @@ impl Attach {
         (fields[1], fields[2], fields[self.terminus_position()]) =
             (Item::Uint(handle), Item::Bool(!self.is_receiver), terminus);
         if self.is_receiver {
-            let is_settled = self.settlement == Some(true) || self.node == Node::Management;
+            let is_settled = self.is_always_settled || self.node == Node::Management;
             (fields[3], fields[9], fields[10]) = (Item::Ubyte(is_settled.into()), Item::Uint(0), asked[10]);
         } else {
             (fields[4], fields[10]) = (Item::Ubyte(0), Item::Ulong(context.common.limits.body_max));

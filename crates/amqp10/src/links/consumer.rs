@@ -42,8 +42,9 @@ pub(crate) struct Consumer {
     demand: Demand,
     /// The count of the link, which a drain advances too.
     delivery_count: u32,
-    /// The count of the queue, and the limit that it has for that.
+    /// The deliveries that have come from the queue.
     delivered: u64,
+    /// The value of `delivered` at which the queue stops.
     limit: u64,
     /// The demand for which the queue is draining.
     draining: Option<Demand>,

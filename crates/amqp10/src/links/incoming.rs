@@ -11,8 +11,8 @@ use crate::transport::{LinkFlow, Transport};
 #[derive(Debug)]
 pub(crate) struct Incoming {
     flow: LinkFlow,
-    /// Whether transfers are settled; `None` if each one may choose.
-    settlement: Option<bool>,
+    /// The sender settles every transfer when it sends it, and so expects no outcome.
+    is_always_settled: bool,
     incomplete: Option<Received<'static>>,
 }
 
@@ -31,10 +31,10 @@ impl Received<'_> {
 }
 
 impl Incoming {
-    pub(super) fn new(handle: u32, delivery_count: u32, settlement: Option<bool>) -> Self {
+    pub(super) fn new(handle: u32, delivery_count: u32, is_always_settled: bool) -> Self {
         Self {
             flow: LinkFlow { handle, delivery_count, credit: 0, is_drained: false },
-            settlement,
+            is_always_settled,
             incomplete: None,
         }
     }
@@ -44,7 +44,7 @@ impl Incoming {
     }
 
     pub(super) fn is_always_settled(&self) -> bool {
-        self.settlement == Some(true)
+        self.is_always_settled
     }
 
     /// Raises the credit to this number, if no more than half of that is left.
@@ -105,7 +105,7 @@ impl Incoming {
         message.is_settled |= fields.flag(4, "settled")?;
         match message.bytes.len() {
             length if length + payload.len() > bytes_max => {
-                return Err(Error::too_large(length + payload.len(), bytes_max).from(Origin::Message));
+                return Err(Error::too_large(length + payload.len(), bytes_max).with_origin(Origin::Message));
             }
             0 => message.bytes = Cow::Borrowed(payload),
             _ => message.bytes.to_mut().extend_from_slice(payload),

@@ -46,9 +46,17 @@ enum State {
     Managing(Box<Management>),
     /// The client has got an error, and its frames are ignored up to its `detach`.
     Failed,
-    /// Waits for the end of the channel. Has the field `closed` of the client's `detach`, unless the whole session ends.
-    Detaching(Option<bool>),
+    /// Waits for the end of the channel.
+    Detaching(EndedBy),
     Gone,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum EndedBy {
+    /// The client's `detach`, whose field `closed` the answer repeats.
+    Detach { is_closed: bool },
+    /// The end of the session, which needs no answer for each link.
+    Session,
 }
 
 impl Link {
@@ -88,8 +96,8 @@ impl Link {
             })?;
         self.channel = Some(channel);
         context.send(channel, channel::Open {});
-        let incoming = Incoming::new(handle, first_count, request.settlement());
-        let is_settled = request.settlement() == Some(true);
+        let is_settled = request.is_always_settled();
+        let incoming = Incoming::new(handle, first_count, is_settled);
         let consumer =
             |supply| State::Consuming(Consumer::new(handle, channel, supply, is_settled, bytes_max));
         self.state = match &node {
@@ -122,7 +130,7 @@ impl Link {
             }
             Node::Queue(name) => request.consume(&name, false, channel, context),
             Node::Replies => {
-                let queue = "amq.rabbitmq.reply-to".into();
+                let queue = attach::REPLY_QUEUE.into();
                 context.send(
                     channel,
                     basic::Consume { queue, no_ack: true, nowait: true, ..Default::default() },
@@ -303,7 +311,7 @@ impl Link {
             (BrokerOutput::Method(AMQPClass::Basic(basic::AMQPMethod::Cancel(_))), _) => {
                 Err(Condition::ResourceDeleted
                     .with("the queue was deleted, or its node cannot be reached")
-                    .from(Origin::Broker))
+                    .with_origin(Origin::Broker))
             }
             _ if self.request.is_some() => return self.continue_attach(channel, output, transport, context),
             (_, State::Publishing(publisher)) => publisher.on_output(output, transport, context),
@@ -313,22 +321,9 @@ impl Link {
         self.check(result, transport, context);
     }
 
-    pub(crate) fn on_detach(
-        &mut self,
-        is_closed: bool,
-        transport: &mut Transport,
-        context: &mut Context<'_>,
-    ) {
+    pub(crate) fn end(&mut self, cause: EndedBy, transport: &mut Transport, context: &mut Context<'_>) {
         if self.is_attached() {
-            self.close(State::Detaching(Some(is_closed)), transport, context);
-        } else if matches!(self.state, State::Failed) {
-            self.state = State::Gone;
-        }
-    }
-
-    pub(crate) fn end_with_session(&mut self, transport: &mut Transport, context: &mut Context<'_>) {
-        if self.is_attached() {
-            self.close(State::Detaching(None), transport, context);
+            self.close(State::Detaching(cause), transport, context);
         } else if matches!(self.state, State::Failed) {
             self.state = State::Gone;
         }
@@ -336,8 +331,8 @@ impl Link {
 
     /// Answers the client's `detach` if that is due.
     pub(crate) fn answer_detach(&mut self, transport: &Transport, context: &mut Context<'_>) {
-        if let State::Detaching(is_closed) = self.state {
-            if let Some(is_closed) = is_closed {
+        if let State::Detaching(cause) = self.state {
+            if let EndedBy::Detach { is_closed } = cause {
                 transport.put(Kind::Detach, &[Item::Uint(self.handle), Item::Bool(is_closed)], context);
             }
             self.state = State::Gone;
@@ -378,7 +373,7 @@ impl Link {
         if let Some(name) = self.temporary_queue.take() {
             context.send(channel, basic::Cancel { consumer_tag: short(attach::TEMPORARY_TAG), nowait: true });
             context.send(channel, queue::Delete { queue: short(&name), nowait: true, ..Default::default() });
-        } else if was_consumer && !matches!(self.state, State::Detaching(None)) {
+        } else if was_consumer && !matches!(self.state, State::Detaching(EndedBy::Session)) {
             context.request(channel, &Request::Withdraw);
         }
         context.send(channel, channel::Close::default());

@@ -93,7 +93,7 @@ impl Publisher {
         };
         self.message_bytes = message.bytes.len().max(self.message_bytes - self.message_bytes / 8);
         let id = message.unsettled_id();
-        match (self.publish(message, context).map_err(|error| error.from(Origin::Message)), id) {
+        match (self.publish(message, context).map_err(|error| error.with_origin(Origin::Message)), id) {
             // One link may serve all targets of an application, so a wrong address must not end it.
             (Err(error), Some(id)) if error.condition() == Condition::PreconditionFailed => {
                 context.report(&error);
@@ -144,7 +144,9 @@ impl Publisher {
             BrokerOutput::Method(AMQPClass::Basic(basic::AMQPMethod::Return(returned))) => {
                 let failure = match returned.reply_text.as_str() {
                     NO_ROUTE => Failure::Unroutable,
-                    text => Failure::Rejected(Condition::PreconditionFailed.with(text).from(Origin::Broker)),
+                    text => Failure::Rejected(
+                        Condition::PreconditionFailed.with(text).with_origin(Origin::Broker),
+                    ),
                 };
                 (self.confirmed + 1, failure)
             }
@@ -230,7 +232,7 @@ impl Publisher {
     /// Returns the error for the client when the broker has closed the channel.
     pub(super) fn explain(&self, error: Error) -> Error {
         if self.is_checking && error.condition() == Condition::NotFound {
-            return Condition::ResourceDeleted.with(error.text()).from(Origin::Broker);
+            return Condition::ResourceDeleted.with(error.text()).with_origin(Origin::Broker);
         }
         error
     }

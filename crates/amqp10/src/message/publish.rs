@@ -22,7 +22,7 @@ const BODY_START_BYTES: usize = 1024;
 /// The type and the value of each header, by name.
 pub(super) type Headers<'a> = BTreeMap<&'a str, Vec<u8>>;
 
-/// Returns the payload of the content header, which may have `bytes_max`.
+/// Returns the payload of the content header. Fails if it is longer than `bytes_max`.
 pub(crate) fn to_header(sections: &Sections<'_>, bytes_max: usize) -> Result<Vec<u8>, Error> {
     let (header, fields) = (sections.header.fields(), sections.properties());
     let mut headers = headers_of_bare_message(&fields, sections.application_properties);
@@ -70,7 +70,8 @@ pub(crate) fn to_header(sections: &Sections<'_>, bytes_max: usize) -> Result<Vec
         body.get(..BODY_START_BYTES).unwrap_or(body),
         body.len(),
     );
-    // A body that only claims to be encoded could look so in the larger piece that a delivery has.
+    // A delivery sees more of the body than this check does. If a data section has the type of an encoded body, the delivery
+    // could take its bytes for sections, so the original is kept.
     let is_exact = converted == before_body && !(sections.is_data() && properties.kind == Some(ENCODED_TYPE));
     let original =
         Original { annotations: &annotations, footer, before_body: (!is_exact).then_some(before_body) }

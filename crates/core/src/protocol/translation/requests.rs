@@ -74,7 +74,7 @@ pub struct ClientSettings {
     pub has_flow_control: bool,
 }
 
-/// A way of messages that the client has opened, and for which its translator uses a channel.
+/// A sender or receiver of the client. Its translator uses one channel for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
     /// The numbers that the client has chosen for the session and for the link.

@@ -115,6 +115,7 @@ impl Consumers {
         }
     }
 
+    /// One queue for each shard is enough, because its queues share a log.
     pub(super) fn await_sync_of(&mut self, queue: TargetQueue) {
         if self.unsynced.iter().all(|other| other.shard != queue.shard) {
             self.unsynced.push(queue);

@@ -17,9 +17,9 @@ use warren_core::protocol::translation::{BrokerOutput, OutputParser, Translator,
 use super::socket::Socket;
 use super::{READ_BYTES_MAX, spare_buffer};
 
-/// The task cannot write while this much output waits for the socket,
+/// The task cannot write while this much output waits for the socket.
 const UNWRITTEN_BYTES_MAX: usize = 64 * 1024;
-/// or this much for the client's permission.
+/// The task cannot write while this much output waits for the client's permission.
 const WITHHELD_BYTES_MAX: usize = 1024 * 1024;
 /// The client is not read while this much output waits. Only replies of the translator itself can reach it. Deliveries must
 /// not stop the reading, because many clients read them only after all their publishes are written.

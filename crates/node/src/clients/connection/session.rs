@@ -350,7 +350,9 @@ impl Session {
         self.publisher.clear_cache();
         let settlement = if error.blames_client() { Settlement::Fail } else { Settlement::Withdraw };
         let is_translated = self.context.endpoint.is_translated();
-        match if is_translated && error.blames_client() { Scope::Channel } else { error.scope } {
+        // Each link of a translated client has a channel, and a mistake on one must not end the others.
+        let scope = if is_translated && error.blames_client() { Scope::Channel } else { error.scope };
+        match scope {
             Scope::Channel
                 if is_translated && cause == BASIC_PUBLISH && self.context.refuse_publish(number, error) => {}
             Scope::Channel => {

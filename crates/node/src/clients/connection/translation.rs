@@ -232,7 +232,7 @@ impl Context {
         let destination =
             if query.is_to_queue { Destination::Queue(name) } else { Destination::Exchange(name) };
         self.access.check_binding_between(self.link.id, &query.source, &destination, &query.key)?;
-        // A client takes a binding that is missing here for removed.
+        // An outdated list could lack a binding, and a client that wants to delete it would think that it is gone.
         if !self.shared.is_up_to_date(self.now_ms) {
             return Err(AmqpError::temporary(OUTDATED));
         }

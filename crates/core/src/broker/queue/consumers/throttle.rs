@@ -49,8 +49,8 @@ impl Queue {
 
     /// Earns no tokens for the time by which this leader's clock may be ahead of the one that logged the buckets.
     ///
-    /// A rate with at most one token in that time keeps it. The token is then only early by the difference, whereas a pause
-    /// would stop the queue while its leader changes more often than it gets one.
+    /// A rate that earns at most one token in that time is exempt. Otherwise frequent changes of the leader would keep it from
+    /// ever earning one. At worst, its next token comes early by the difference of the clocks.
     pub(in crate::broker::queue) fn skip_clock_difference(&mut self, now_ms: u64) {
         for (key, (rate, bucket)) in self.states.store.tables().buckets().clone() {
             if rate.count * CLOCK_DIFFERENCE_MS > rate.period_ms {
