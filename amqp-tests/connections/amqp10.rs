@@ -213,6 +213,17 @@ fn direct_replies_need_no_queue() {
 }
 
 #[test]
+fn a_direct_reply_without_credit_is_counted() {
+    let Some(broker) = Broker::own() else { return };
+    let mut peer = Peer::open(broker.address());
+    let source = composite(SOURCE, []).with(4, Bool(true)).with(10, symbol("rabbitmq:volatile-queue"));
+    let answer = peer.attach(&receiver(0, "").with(3, Raw(0x50, vec![1])).with(5, source));
+    peer.attach(&sender(1, answer.at(5).at(0).str()));
+    peer.publish(1, &durable(b"reply"));
+    broker.await_metric(r#"warren_publishes_refused_total{reason="reply_dropped"}"#, 1);
+}
+
+#[test]
 fn objects_are_declared_through_a_pair_of_links() {
     let Some(broker) = Broker::own() else { return };
     let mut peer = Peer::open(broker.address());

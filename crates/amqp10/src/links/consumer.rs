@@ -159,6 +159,7 @@ impl Consumer {
         context: &mut Context<'_>,
     ) -> Result<(), Error> {
         if self.supply == Supply::Replies && self.credit() == 0 {
+            context.request(self.channel, &Request::CountDroppedReply);
             context.report(
                 &Condition::TransferLimitExceeded
                     .with("a direct reply was dropped: give its link credit before the request"),

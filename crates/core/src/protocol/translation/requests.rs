@@ -35,6 +35,8 @@ pub enum Request {
     ListBindings(BindingQuery),
     /// Asks for the address of the channel's consumer of direct replies. Answered by [`Response::ReplyName`].
     ReplyName,
+    /// Counts a direct reply that the translator could not pass on.
+    CountDroppedReply,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -21,6 +21,7 @@ use super::publisher::route_error;
 use super::session::Session;
 use super::{Client, Socket};
 use crate::base::patience::OUTDATED;
+use crate::base::refused_publishes::RefusalReason;
 use crate::base::requests::QueueRequest;
 use crate::base::statistics::{ClientProtocol, Failure, FailureReason};
 use crate::clients::auth::{self, ObjectKind};
@@ -88,6 +89,7 @@ impl Session {
                 response = Some(Response::Queue(context.describe_queue(name).await?));
             }
             Request::ListBindings(query) => response = Some(context.list_bindings(query)?),
+            Request::CountDroppedReply => context.count_refused(RefusalReason::ReplyDropped, 1),
             Request::ReplyName => {
                 response = context
                     .channel(number)?
