@@ -6,15 +6,18 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
+use warren_config::Config;
 use warren_core::broker::ids::METADATA_GROUP;
 use warren_core::broker::queue::ConsumerId;
 use warren_core::broker::topology::{QueueEntry, Topology};
 
 use super::findings::Finding;
 use crate::admin::Admin;
+use crate::base::clock::Clock;
+use crate::base::current_topology::CurrentTopology;
 use crate::base::events::taps::{TapSpec, Tapped};
+use crate::base::resources::Resources;
 use crate::base::resources::resource_alarm::Resource;
-use crate::base::shared::Shared;
 use crate::base::statistics::history::{Series, Spans};
 use crate::base::statistics::model::{
     ClientStats, ConnectionDetails, ConnectionStats, ConsumerDetails, ExchangeStats, GroupStats, MemberStats,
@@ -81,7 +84,8 @@ pub(crate) async fn respond(admin: &Admin, request: StatsRequest) -> StatsRespon
         StatsRequest::Queues { vhost, name } => {
             let with_consumers = name.is_some();
             let queues = declared_queues(&shared.topology(), vhost.as_deref(), name.as_deref());
-            let mut stats = own_queue_stats(shared, &queues, with_consumers).await;
+            let mut stats =
+                own_queue_stats(&shared.queues, &shared.statistics, &queues, with_consumers).await;
             for queue in &mut stats {
                 queue.active_ms = shared.clock.to_unix_ms(queue.active_ms);
                 queue.head.oldest_ms =
@@ -89,10 +93,17 @@ pub(crate) async fn respond(admin: &Admin, request: StatsRequest) -> StatsRespon
             }
             StatsResponse::Queues(stats)
         }
-        StatsRequest::Connections => StatsResponse::Connections(connection_stats(shared)),
-        StatsRequest::Consumers(ids) => StatsResponse::Consumers(consumer_details(shared, |record| {
-            ids.as_ref().is_none_or(|ids| ids.contains(&record.id))
-        })),
+        StatsRequest::Connections => StatsResponse::Connections(connection_stats(
+            &shared.config,
+            &shared.resources,
+            &shared.statistics,
+        )),
+        StatsRequest::Consumers(ids) => StatsResponse::Consumers(consumer_details(
+            &shared.config,
+            &shared.clock,
+            &shared.statistics,
+            |record| ids.as_ref().is_none_or(|ids| ids.contains(&record.id)),
+        )),
         StatsRequest::Findings => StatsResponse::Findings(admin.findings.current().await),
         StatsRequest::Failures { only_timeouts } => {
             let record = shared.statistics.failures();
@@ -109,19 +120,21 @@ pub(crate) async fn respond(admin: &Admin, request: StatsRequest) -> StatsRespon
         }
         StatsRequest::Exchanges => StatsResponse::Exchanges(exchange_stats(&shared.statistics)),
         StatsRequest::Node => StatsResponse::Node(Box::new(node_stats(admin).await)),
-        StatsRequest::Vhosts { name } => StatsResponse::Vhosts(vhost_stats(shared, name.as_deref())),
-        StatsRequest::History { of, spans } => {
-            StatsResponse::History(of.into_iter().map(|of| history(shared, of, spans)).collect())
+        StatsRequest::Vhosts { name } => {
+            StatsResponse::Vhosts(vhost_stats(&shared.current_topology, &shared.statistics, name.as_deref()))
         }
+        StatsRequest::History { of, spans } => StatsResponse::History(
+            of.into_iter().map(|of| history(&shared.clock, &shared.statistics, of, spans)).collect(),
+        ),
         StatsRequest::Shovels => StatsResponse::Shovels(admin.shovels.statuses()),
     }
 }
 
 /// Returns the histories of an object, with the times of the system clock.
-fn history(shared: &Shared, of: HistoryOf, spans: Spans) -> Option<Series> {
-    let now_ms = shared.clock.steady_ms();
-    let connection = |id| shared.statistics.connections.get(&id).map(|record| Arc::clone(&record));
-    let histories = || shared.statistics.histories();
+fn history(clock: &Clock, statistics: &Statistics, of: HistoryOf, spans: Spans) -> Option<Series> {
+    let now_ms = clock.steady_ms();
+    let connection = |id| statistics.connections.get(&id).map(|record| Arc::clone(&record));
+    let histories = || statistics.histories();
     let mut series = match of {
         HistoryOf::Connection(id) => connection(id)?.history(spans, now_ms),
         HistoryOf::Channel(id, number) => connection(id)?.channel_history(number, spans, now_ms),
@@ -133,7 +146,7 @@ fn history(shared: &Shared, of: HistoryOf, spans: Spans) -> Option<Series> {
         HistoryOf::Vhost(name) => histories().vhost(&name, spans, now_ms),
     }?;
     for sample in series.0.iter_mut().flat_map(|(_, details)| &mut details.samples) {
-        sample.timestamp = shared.clock.to_unix_ms(sample.timestamp);
+        sample.timestamp = clock.to_unix_ms(sample.timestamp);
     }
     Some(series)
 }
@@ -151,10 +164,14 @@ pub(crate) fn declared_queues(
     }
 }
 
-pub(crate) fn connection_stats(shared: &Shared) -> Vec<(ConnectionDetails, ConnectionStats)> {
-    let name = &shared.config.node.name;
-    let has_alarm = shared.resources.alarms.any_active();
-    let all = shared.statistics.connection_records().into_iter();
+pub(crate) fn connection_stats(
+    config: &Config,
+    resources: &Resources,
+    statistics: &Statistics,
+) -> Vec<(ConnectionDetails, ConnectionStats)> {
+    let name = &config.node.name;
+    let has_alarm = resources.alarms.any_active();
+    let all = statistics.connection_records().into_iter();
     all.map(|record| {
         let mut stats = record.stats();
         if has_alarm && stats.state == ConnectionState::Running {
@@ -166,11 +183,13 @@ pub(crate) fn connection_stats(shared: &Shared) -> Vec<(ConnectionDetails, Conne
 }
 
 pub(super) fn consumer_details(
-    shared: &Shared,
+    config: &Config,
+    clock: &Clock,
+    statistics: &Statistics,
     is_wanted: impl Fn(&ConsumerRecord) -> bool,
 ) -> Vec<ConsumerDetails> {
-    let (name, now_ms) = (&shared.config.node.name, shared.clock.now_unix_ms());
-    let wanted = shared.statistics.consumer_records().into_iter().filter(|record| is_wanted(record));
+    let (name, now_ms) = (&config.node.name, clock.now_unix_ms());
+    let wanted = statistics.consumer_records().into_iter().filter(|record| is_wanted(record));
     wanted.map(|record| record.details(name, now_ms)).collect()
 }
 
@@ -183,11 +202,15 @@ pub(crate) fn exchange_stats(statistics: &Statistics) -> Vec<ExchangeStats> {
     statistics.exchanges().into_iter().map(stats).collect()
 }
 
-fn vhost_stats(shared: &Shared, only: Option<&str>) -> Vec<VhostStats> {
-    let all = shared.topology().vhosts().into_iter();
+fn vhost_stats(
+    current_topology: &CurrentTopology,
+    statistics: &Statistics,
+    only: Option<&str>,
+) -> Vec<VhostStats> {
+    let all = current_topology.snapshot().vhosts().into_iter();
     let stats = |name: Arc<str>| {
-        let counts = shared.statistics.vhost_counts(&name);
-        let (traffic_rates, rates) = shared.statistics.histories().vhost_rates(&name);
+        let counts = statistics.vhost_counts(&name);
+        let (traffic_rates, rates) = statistics.histories().vhost_rates(&name);
         VhostStats {
             name: name.to_string(),
             recv_oct: counts.recv_oct,
@@ -201,7 +224,17 @@ fn vhost_stats(shared: &Shared, only: Option<&str>) -> Vec<VhostStats> {
 }
 
 pub(crate) async fn node_stats(admin: &Admin) -> NodeStats {
-    node_stats_with(admin, own_queue_totals(&admin.shared, |_| {}).await).await
+    node_stats_with(
+        admin,
+        own_queue_totals(
+            &admin.shared.current_topology,
+            &admin.shared.queues,
+            &admin.shared.statistics,
+            |_| {},
+        )
+        .await,
+    )
+    .await
 }
 
 fn client_stats(admin: &Admin) -> ClientStats {
@@ -241,7 +274,7 @@ pub(crate) async fn node_stats_with(admin: &Admin, [classic, quorum, stream]: To
     let client_failures = statistics.failures().totals();
     let alarms = &shared.resources.alarms;
     NodeStats {
-        node: shared.own_node(),
+        node: shared.queues.own_node(),
         name: shared.config.node.name.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         started_ms: shared.clock.started_ms(),

@@ -3,14 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use warren_config::Config;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::maps::{Map, Set};
 use warren_machine::task;
 
 use crate::admin::Admin;
 use crate::admin::collector::node_stats_with;
+use crate::base::clock::Clock;
+use crate::base::current_topology::CurrentTopology;
 use crate::base::resources::machine;
 use crate::base::shared::Shared;
+use crate::base::statistics::Statistics;
 use crate::base::statistics::queues::own_queue_totals;
 use crate::base::statistics::{ClientSlots, QueueStats, TotalsByType};
 
@@ -24,7 +28,7 @@ pub(crate) async fn run(admin: Arc<Admin>) {
     loop {
         tokio::select! {
             biased;
-            () = admin.shared.stopped() => return,
+            () = admin.shared.shutdown.begun() => return,
             _ = ticks.tick() => sample(&admin, &mut client_slots).await,
         }
     }
@@ -32,7 +36,7 @@ pub(crate) async fn run(admin: Arc<Admin>) {
 
 async fn sample(admin: &Admin, client_slots: &mut ClientSlots) {
     let shared = &admin.shared;
-    measure_files(shared).await;
+    measure_files(&shared.config, &shared.statistics).await;
     shared.statistics.histories().start_round();
     let (totals, lengths) = sample_queues(shared).await;
     let now_ms = shared.clock.steady_ms();
@@ -40,20 +44,20 @@ async fn sample(admin: &Admin, client_slots: &mut ClientSlots) {
     for record in shared.statistics.connection_records() {
         record.sample(now_ms, client_slots);
     }
-    sample_exchanges(shared, now_ms);
-    sample_vhosts(shared, &lengths, now_ms);
+    sample_exchanges(&shared.current_topology, &shared.statistics, now_ms);
+    sample_vhosts(&shared.clock, &shared.current_topology, &shared.statistics, &lengths, now_ms);
     let node = node_stats_with(admin, totals).await;
     shared.statistics.histories().record_node(&node, now_ms);
 }
 
 /// Runs on a blocking thread: with many connections the list of open files is long, and sizes may have to be
 /// read from disk.
-async fn measure_files(shared: &Shared) {
-    let cold_dir = shared.config.node.data_dir.join("cold");
+async fn measure_files(config: &Config, statistics: &Statistics) {
+    let cold_dir = config.node.data_dir.join("cold");
     let measure = move || (machine::open_files(), machine::directory_bytes(&cold_dir));
     let Ok(((fds, fds_max), cold_bytes)) = task::spawn_blocking(measure).await else { return };
-    shared.statistics.update_resources(|usage| (usage.fds, usage.fds_max) = (fds, fds_max));
-    shared.statistics.set_cold_bytes(cold_bytes);
+    statistics.update_resources(|usage| (usage.fds, usage.fds_max) = (fds, fds_max));
+    statistics.set_cold_bytes(cold_bytes);
 }
 
 /// Ready, unacknowledged and delayed messages, and those in streams, by vhost.
@@ -75,25 +79,31 @@ async fn sample_queues(shared: &Shared) -> (TotalsByType, LengthsByVhost) {
         let mut histories = shared.statistics.histories();
         queues.for_each(|queue| histories.record_queue(queue, now_ms));
     };
-    let totals = own_queue_totals(shared, sample).await;
+    let totals = own_queue_totals(&shared.current_topology, &shared.queues, &shared.statistics, sample).await;
     shared.statistics.histories().retain_queues(|id| active.contains(&id));
     (totals, lengths)
 }
 
-fn sample_exchanges(shared: &Shared, now_ms: u64) {
+fn sample_exchanges(current_topology: &CurrentTopology, statistics: &Statistics, now_ms: u64) {
     let exists = |vhost: &str, name: &str| {
-        let topology = shared.topology();
+        let topology = current_topology.snapshot();
         if name.is_empty() { topology.has_vhost(vhost) } else { topology.exchange(vhost, name).is_some() }
     };
-    shared.statistics.retain_exchanges(exists);
-    let all = shared.statistics.exchanges();
-    shared.statistics.histories().record_exchanges(all, now_ms);
+    statistics.retain_exchanges(exists);
+    let all = statistics.exchanges();
+    statistics.histories().record_exchanges(all, now_ms);
 }
 
-fn sample_vhosts(shared: &Shared, lengths: &LengthsByVhost, now_ms: u64) {
-    shared.statistics.failures().retain(|name| shared.topology().has_vhost(name), shared.clock.now_ms());
-    shared.statistics.retain_vhosts(|name| shared.topology().has_vhost(name));
-    let vhosts = shared.topology().vhosts().into_iter();
-    let all: Vec<_> = vhosts.map(|name| (Arc::clone(&name), shared.statistics.vhost_counts(&name))).collect();
-    shared.statistics.histories().record_vhosts(&all, lengths, now_ms);
+fn sample_vhosts(
+    clock: &Clock,
+    current_topology: &CurrentTopology,
+    statistics: &Statistics,
+    lengths: &LengthsByVhost,
+    now_ms: u64,
+) {
+    statistics.failures().retain(|name| current_topology.snapshot().has_vhost(name), clock.now_ms());
+    statistics.retain_vhosts(|name| current_topology.snapshot().has_vhost(name));
+    let vhosts = current_topology.snapshot().vhosts().into_iter();
+    let all: Vec<_> = vhosts.map(|name| (Arc::clone(&name), statistics.vhost_counts(&name))).collect();
+    statistics.histories().record_vhosts(&all, lengths, now_ms);
 }

@@ -22,6 +22,10 @@ use super::Admin;
 use super::messages::at_least_once::waiting_count::WaitingCount;
 use super::messages::queue_access::QueueAccess;
 use super::node_requests::{NodeRequest, read_response};
+use crate::base::clock::Clock;
+use crate::base::current_topology::CurrentTopology;
+use crate::base::queue_mailboxes::QueueMailboxes;
+use crate::base::resources::Resources;
 use crate::base::resources::storage_accounts::charged_queue;
 use crate::base::shared::Shared;
 use crate::base::statistics::queues::{ANSWER_TIMEOUT, own_queue_stats, own_stored_bytes};
@@ -70,7 +74,7 @@ pub(crate) async fn run(admin: Arc<Admin>) {
     };
     tokio::select! {
         biased;
-        () = admin.shared.stopped() => {}
+        () = admin.shared.shutdown.begun() => {}
         () = work => {}
     }
 }
@@ -94,8 +98,9 @@ struct Queues {
 }
 
 impl Queues {
-    fn find(shared: &Shared) -> Self {
-        let (topology, accounts, mut found) = (shared.topology(), &shared.resources.storage, Self::default());
+    fn find(clock: &Clock, current_topology: &CurrentTopology, resources: &Resources) -> Self {
+        let (topology, accounts, mut found) =
+            (current_topology.snapshot(), &resources.storage, Self::default());
         // A snapshot replaces the topology without the effects of single commands.
         accounts.set_limits(&topology);
         for vhost in topology.vhosts() {
@@ -103,7 +108,7 @@ impl Queues {
             match topology.vhost_queue(&vhost, VhostQueue::AtLeastOnce) {
                 Some(queue) => found.at_least_once.push(Arc::clone(queue)),
                 // A vhost with this name may have had such a queue.
-                None => account.set_waiting(&Map::default(), shared.clock.steady_ms()),
+                None => account.set_waiting(&Map::default(), clock.steady_ms()),
             }
             found.limited_vhosts.extend(account.limit_bytes().map(|_| vhost));
         }
@@ -119,8 +124,8 @@ impl Memory {
     /// Brings the accounts up to date. Returns the time that the measurements of this node have taken.
     async fn round(&mut self, admin: &Admin) -> Duration {
         let (shared, started) = (&admin.shared, Instant::now());
-        let queues = Queues::find(shared);
-        let stored_bytes = measure(shared, &queues.limited).await;
+        let queues = Queues::find(&shared.clock, &shared.current_topology, &shared.resources);
+        let stored_bytes = measure(&shared.queues, &queues.limited).await;
         let waiting = self.count(shared, &queues.at_least_once).await;
         *lock(&admin.storage_report) = StorageReport { now_ms: 0, stored_bytes, waiting };
         let (elapsed, own) = (started.elapsed(), own_report(admin));
@@ -131,8 +136,8 @@ impl Memory {
             let answers = cluster.request_all(NodeRequest::Storage.to(None)).await;
             others.extend(answers.iter().filter_map(|(_, answer)| read_response(answer.as_ref()?)));
         }
-        self.apply_stored_bytes(shared, &queues, &own, &others);
-        apply_waiting(shared, &queues.at_least_once, &own, &others);
+        self.apply_stored_bytes(&shared.queues, &shared.resources, &queues, &own, &others);
+        apply_waiting(&shared.current_topology, &shared.resources, &queues.at_least_once, &own, &others);
         elapsed
     }
 
@@ -140,12 +145,16 @@ impl Memory {
         let (mut before, asked_ms) = (std::mem::take(&mut self.counts), shared.clock.steady_ms());
         let entries: Map<_, _> = queues.iter().map(|entry| (entry.id, entry)).collect();
         let mut reports = Vec::new();
-        for stats in own_queue_stats(shared, queues, false).await {
+        for stats in own_queue_stats(&shared.queues, &shared.statistics, queues, false).await {
             let Some(entry) = entries.get(&QueueId(stats.id)) else { continue };
             let mut count = before.remove(&entry.id).unwrap_or_default();
-            let queue = QueueAccess::new(shared, Arc::clone(entry));
+            let queue = QueueAccess::new(&shared.queues, Arc::clone(entry));
             // After a failure the last count applies, and the next round continues.
-            let _ = timeout(ANSWER_TIMEOUT, count.step(shared, queue, &stats, asked_ms)).await;
+            let _ = timeout(
+                ANSWER_TIMEOUT,
+                count.step(&shared.clock, &shared.current_topology, queue, &stats, asked_ms),
+            )
+            .await;
             reports.extend(count.latest.clone().map(|(sources, counted_ms)| WaitingReport {
                 queue: entry.id,
                 counted_ms,
@@ -158,7 +167,8 @@ impl Memory {
 
     fn apply_stored_bytes(
         &mut self,
-        shared: &Shared,
+        mailboxes: &QueueMailboxes,
+        resources: &Resources,
         queues: &Queues,
         own: &StorageReport,
         others: &[StorageReport],
@@ -172,24 +182,20 @@ impl Memory {
         let here: BTreeSet<_> = own.stored_bytes.iter().map(|(vhost, home, _)| (vhost, *home)).collect();
         let mut elsewhere = BTreeMap::<&str, u64>::new();
         for ((vhost, home), bytes) in &self.stored_bytes {
-            if !here.contains(&(vhost, *home)) && *home != Home::Node(shared.own_node()) {
+            if !here.contains(&(vhost, *home)) && *home != Home::Node(mailboxes.own_node()) {
                 *elsewhere.entry(vhost).or_default() += bytes;
             }
         }
         for vhost in &queues.limited_vhosts {
-            shared
-                .resources
-                .storage
-                .of(vhost)
-                .set_elsewhere_bytes(elsewhere.get(&**vhost).copied().unwrap_or(0));
+            resources.storage.of(vhost).set_elsewhere_bytes(elsewhere.get(&**vhost).copied().unwrap_or(0));
         }
     }
 }
 
 /// Returns the size of those `queues` that this node leads, by vhost and home. They must be sorted by ID.
-async fn measure(shared: &Shared, queues: &[Arc<QueueEntry>]) -> Vec<(String, Home, u64)> {
+async fn measure(mailboxes: &QueueMailboxes, queues: &[Arc<QueueEntry>]) -> Vec<(String, Home, u64)> {
     let mut sums = BTreeMap::<(&str, Home), u64>::new();
-    for (id, bytes) in own_stored_bytes(shared, queues).await {
+    for (id, bytes) in own_stored_bytes(mailboxes, queues).await {
         if let Ok(at) = queues.binary_search_by_key(&id, |queue| queue.id) {
             *sums.entry((&queues[at].vhost, queues[at].home)).or_default() += bytes;
         }
@@ -198,7 +204,13 @@ async fn measure(shared: &Shared, queues: &[Arc<QueueEntry>]) -> Vec<(String, Ho
 }
 
 /// Passes the newest count of each at-least-once queue to its account. After an election two nodes may report one.
-fn apply_waiting(shared: &Shared, queues: &[Arc<QueueEntry>], own: &StorageReport, others: &[StorageReport]) {
+fn apply_waiting(
+    current_topology: &CurrentTopology,
+    resources: &Resources,
+    queues: &[Arc<QueueEntry>],
+    own: &StorageReport,
+    others: &[StorageReport],
+) {
     let mut newest = Map::<QueueId, (u64, &WaitingReport)>::default();
     for report in others.iter().chain([own]) {
         for waiting in &report.waiting {
@@ -210,7 +222,7 @@ fn apply_waiting(shared: &Shared, queues: &[Arc<QueueEntry>], own: &StorageRepor
     }
     for queue in queues {
         let Some((age_ms, waiting)) = newest.get(&queue.id) else { continue };
-        let (topology, mut counted) = (shared.topology(), Map::<_, Usage>::default());
+        let (topology, mut counted) = (current_topology.snapshot(), Map::<_, Usage>::default());
         for (source, usage) in &waiting.sources {
             let charged = source
                 .as_ref()
@@ -218,6 +230,6 @@ fn apply_waiting(shared: &Shared, queues: &[Arc<QueueEntry>], own: &StorageRepor
             let sum = counted.entry(charged).or_default();
             *sum = sum.plus(*usage);
         }
-        shared.resources.storage.of(&queue.vhost).set_waiting(&counted, own.now_ms.saturating_sub(*age_ms));
+        resources.storage.of(&queue.vhost).set_waiting(&counted, own.now_ms.saturating_sub(*age_ms));
     }
 }

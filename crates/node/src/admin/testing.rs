@@ -159,7 +159,7 @@ impl TestControl {
     /// Returns the next timer of a queue, or `u64::MAX`.
     async fn ask_shards(&self) -> u64 {
         let mut due_ms = u64::MAX;
-        for shard in self.shared.local_shards() {
+        for shard in self.shared.queues.local() {
             let (reply, answer) = oneshot::channel();
             shard.push(ShardInput::NextDue(reply));
             due_ms = due_ms.min(answer.await.ok().flatten().unwrap_or(u64::MAX));

@@ -15,15 +15,19 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Finalizes an upgrade when its time has come. Returns when the newest version is in use.
 pub(crate) async fn finalize_when_due(shared: Arc<Shared>, cluster: ClusterAdmin) {
-    let is_pending = || own_versions(&shared).in_use < newest_version() && !shared.is_stopping();
+    let is_pending = || {
+        own_versions(&shared.config, &shared.clock, &shared.current_topology).in_use < newest_version()
+            && !shared.shutdown.has_begun()
+    };
     if is_pending() {
         tracing::info!(
-            finalize_in_s = own_versions(&shared).finalize_in_s,
+            finalize_in_s =
+                own_versions(&shared.config, &shared.clock, &shared.current_topology).finalize_in_s,
             "upgrade not finalized: the previous release can still use this data; see `warren cluster status`"
         );
     }
     while is_pending() {
-        if own_versions(&shared).finalize_in_s == Some(0)
+        if own_versions(&shared.config, &shared.clock, &shared.current_topology).finalize_in_s == Some(0)
             && cluster.status(false).await.is_ok_and(|status| status.finalize_in_s() == Some(0))
             && let Err(error) = cluster.run(ClusterCommand::FinalizeUpgrade).await
         {

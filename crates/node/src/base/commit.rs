@@ -10,8 +10,8 @@ use warren_core::broker::topology::Topology;
 use warren_core::broker::undeliverable::ObjectName;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
 
-use crate::base::errors::stopped_error;
 use crate::base::inputs::ShardInput;
+use crate::base::queue_mailboxes::stopped_error;
 use crate::base::requests::{QueueRequest, ReplyTo};
 
 /// The reason in [`CommitRefusal::Target`] if the queue that was to forward the messages is gone.

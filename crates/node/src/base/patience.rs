@@ -19,7 +19,10 @@ use warren_core::broker::ids::Home;
 use warren_core::broker::topology::without_line_breaks;
 use warren_core::protocol::error::AmqpError;
 
-use super::shared::{Shared, shutdown_error};
+use super::shared::Shared;
+use super::shutdown::shutdown_error;
+use crate::base::clock::Clock;
+use crate::base::shutdown::Shutdown;
 
 /// Longer than it takes to elect a leader and to declare a silent node down (`metadata/node_monitor.rs`).
 pub(crate) const PATIENCE_MS: u64 = 15_000;
@@ -40,13 +43,18 @@ impl Patience {
     ///
     /// # Errors
     /// That error, if it is final or has lasted too long.
-    pub(crate) async fn pause(&mut self, shared: &Shared, error: AmqpError) -> Result<(), AmqpError> {
-        let now_ms = shared.clock.steady_ms();
+    pub(crate) async fn pause(
+        &mut self,
+        clock: &Clock,
+        shutdown: &Shutdown,
+        error: AmqpError,
+    ) -> Result<(), AmqpError> {
+        let now_ms = clock.steady_ms();
         if !error.is_temporary || now_ms >= *self.until_ms.get_or_insert(now_ms + PATIENCE_MS) {
             return Err(error);
         }
         tokio::time::sleep(RETRY_DELAY).await;
-        if shared.is_stopping() { Err(shutdown_error()) } else { Ok(()) }
+        if shutdown.has_begun() { Err(shutdown_error()) } else { Ok(()) }
     }
 }
 
@@ -64,7 +72,7 @@ impl Shared {
         tokio::select! {
             biased;
             () = cluster.up_to_date(&self.clock) => Ok(()),
-            () = self.stopped() => Err(shutdown_error()),
+            () = self.shutdown.begun() => Err(shutdown_error()),
         }
     }
 
@@ -83,13 +91,13 @@ impl Shared {
         let will_last = match queue.as_ref().map(|queue| (queue, queue.exclusive)) {
             None => false,
             Some((_, None)) => true,
-            Some((queue, Some(owner))) if queue.home == Home::Node(self.own_node()) => {
+            Some((queue, Some(owner))) if queue.home == Home::Node(self.queues.own_node()) => {
                 self.statistics.connections.contains_key(&owner)
             }
             // The link to a node that has lost its power seems to work for some seconds. Only an answer proves it.
             Some((queue, Some(_))) => {
                 tokio::time::sleep(REMOTE_DELETION_TIME).await;
-                self.counts(queue).await?.is_some()
+                self.queues.counts(queue).await?.is_some()
             }
         };
         if will_last {

@@ -13,7 +13,8 @@ use warren_core::protocol::error::{AmqpError, precondition_failed};
 use super::inputs::{AppliedCommand, DeleteQueue, MetadataInput};
 use super::patience::OUTDATED;
 use super::requests::{Goal, QueueRequest};
-use super::shared::{Shared, shutdown_error};
+use super::shared::Shared;
+use super::shutdown::shutdown_error;
 
 /// Maximum time for which `queue.delete` and the end of a connection wait for dead letters that make no progress.
 const DEAD_LETTERS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -63,7 +64,7 @@ impl Shared {
     }
 
     async fn has_none_ready(&self, queue: &QueueEntry) -> bool {
-        matches!(self.counts(queue).await, Ok(Some(counts)) if counts.ready == 0)
+        matches!(self.queues.counts(queue).await, Ok(Some(counts)) if counts.ready == 0)
     }
 
     /// Waits a moment for the declaration of a queue to go, after the queue has answered that it is deleted.
@@ -81,11 +82,14 @@ impl Shared {
     /// target goes down, and an operator then deletes the queue of jobs. The job would be acknowledged, and the result gone.
     async fn wait_for_commits(&self, queue: &QueueEntry) -> Result<(), AmqpError> {
         // The metadata task reports a queue that does not answer at all.
-        let Ok(Ok(Some(counts))) = timeout(DEAD_LETTERS_TIMEOUT, self.counts(queue)).await else {
+        let Ok(Ok(Some(counts))) = timeout(DEAD_LETTERS_TIMEOUT, self.queues.counts(queue)).await else {
             return Ok(());
         };
         let Some((_, last)) = counts.pending_commits else { return Ok(()) };
-        if timeout(DEAD_LETTERS_TIMEOUT, self.await_counts(queue, Goal::CommitsArrived(last))).await.is_ok() {
+        if timeout(DEAD_LETTERS_TIMEOUT, self.queues.await_counts(queue, Goal::CommitsArrived(last)))
+            .await
+            .is_ok()
+        {
             return Ok(());
         }
         Err(precondition_failed(format!(
@@ -101,7 +105,7 @@ impl Shared {
         };
         let queues: Vec<_> = queues.iter().filter(may_have_some).collect();
         if !self.dead_letters_leave(&queues).await {
-            queues.iter().for_each(|queue| self.send(queue.target(), QueueRequest::GiveUpDeadLetters));
+            queues.iter().for_each(|queue| self.queues.send(queue.target(), QueueRequest::GiveUpDeadLetters));
             // The shard reports those that remain when it deletes the queue.
             self.dead_letters_leave(&queues).await;
         }
@@ -111,8 +115,8 @@ impl Shared {
     async fn dead_letters_leave(&self, queues: &[&Arc<QueueEntry>]) -> bool {
         for queue in queues {
             let mut fewest = u64::MAX;
-            while fewest > 0 && !self.is_stopping() {
-                let fewer = self.await_counts(queue, Goal::FewerDeadLetters(fewest));
+            while fewest > 0 && !self.shutdown.has_begun() {
+                let fewer = self.queues.await_counts(queue, Goal::FewerDeadLetters(fewest));
                 let Ok(counts) = timeout(DEAD_LETTERS_TIMEOUT, fewer).await else { return false };
                 fewest = counts.map_or(0, |counts| counts.dead_lettering);
             }

@@ -16,8 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use warren_core::broker::ids::QueueId;
 
-use super::shared::Shared;
-use super::statistics::{Failure, FailureReason};
+use super::statistics::{Failure, FailureReason, FailureRecorder};
 use crate::lock;
 
 /// Minimum time between two log lines about the same reason and queue.
@@ -146,7 +145,7 @@ impl RefusedPublishes {
     }
 }
 
-impl Shared {
+impl FailureRecorder {
     /// Counts and logs publishes that are not stored. `queue` is the name of their target, if they were routed.
     pub(crate) fn count_refused(&self, reason: RefusalReason, vhost: &str, queue: Option<&str>, count: u64) {
         if count == 0 {
@@ -160,7 +159,7 @@ impl Shared {
         let failure = Failure { detail: reason.name().to_owned(), hint: hint.to_owned(), ..failure };
         // The close of a channel has an entry already, which names its client.
         if reason != RefusalReason::ChannelClosed {
-            self.record_failure_in(vhost, failure, count);
+            self.record_in(vhost, failure, count);
         }
         let key = (reason, vhost.to_owned(), queue.map(str::to_owned));
         if let Some(((_, vhost, queue), count)) = refused.due_line(key, count, self.clock.steady_ms()) {
@@ -171,7 +170,7 @@ impl Shared {
 
     /// Like [`Self::count_refused`], for a queue that is known by its ID. The topology must not be locked.
     pub(crate) fn count_refused_by(&self, reason: RefusalReason, id: QueueId, count: u64) {
-        let queue = self.topology().queue_by_id(id).cloned();
+        let queue = self.current_topology.snapshot().queue_by_id(id).cloned();
         match queue {
             Some(queue) => self.count_refused(reason, &queue.vhost, Some(&queue.name), count),
             None => self.count_refused(RefusalReason::QueueDeleted, "", None, count),

@@ -1,35 +1,35 @@
-//! The handle that every task of a node has. It contains the base floor only, so it gives no access to logins, shovels,
-//! message jobs or the tasks of a cluster.
+//! The list of the node's parts on the base floor, which gives no access to logins, shovels, message jobs or the tasks of a
+//! cluster.
+//!
+//! A task that works with many parts keeps the whole list. A function that needs few gets only these, so that its
+//! signature says what it can do. The methods here are the few steps that span several parts.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
-use tokio::sync::{SetOnce, oneshot};
+use tokio::sync::oneshot;
 use warren_config::Config;
-use warren_core::broker::batch::Batch;
-use warren_core::broker::ids::{MailboxLayout, NodeId, RunNumber, TargetQueue, connection_id_base};
-use warren_core::broker::queue::{ConsumerId, ConsumerSpec, GetReply, QueueCounts};
-use warren_core::broker::topology::{self, QueueEntry, RouteQuery, Topology};
+use warren_core::broker::ids::{MailboxLayout, NodeId, RunNumber, connection_id_base};
+use warren_core::broker::topology::{self, Topology};
 use warren_core::protocol::error::{AmqpError, precondition_failed};
-use warren_core::protocol::reply_code::ReplyCode;
 use warren_storage::FormatFile;
 
 use super::clock::Clock;
-use super::cluster::ClusterState;
+use super::cluster::{ClusterState, node_name};
 use super::connections::Connections;
 use super::containment::StoppedParts;
 use super::current_topology::CurrentTopology;
-use super::errors::stopped_error;
 use super::events::Events;
+use super::events::topology::PendingEvents;
 use super::hold::Hold;
-use super::inputs::{AppliedCommand, ClientInput, ClientLink, MetadataInput, ShardInput, TransactionInput};
+use super::inputs::{AppliedCommand, MetadataInput, TransactionInput};
 use super::mailbox::Mailbox;
-use crate::base::events::topology::PendingEvents;
-use crate::base::metadata_sync::MetadataSync;
-use crate::base::requests::{Goal, PendingResponse, PublishSource, QueueRequest, QueueResponse, ReplyTo};
-use crate::base::resources::{Resources, disk_budget};
-use crate::base::statistics::Statistics;
+use super::metadata_sync::MetadataSync;
+use super::queue_mailboxes::QueueMailboxes;
+use super::resources::Resources;
+use super::shutdown::{Shutdown, shutdown_error};
+use super::statistics::{FailureRecorder, Statistics};
 
 /// Shard number of the topology's records in the log. The shards with queues start at 1.
 pub(crate) const METADATA_SHARD: u16 = 0;
@@ -39,7 +39,7 @@ pub(crate) const TRANSACTIONS_SHARD: u16 = u16::MAX;
 #[derive(Debug)]
 pub(crate) struct Shared {
     /// The configuration at startup.
-    pub(crate) config: Config,
+    pub(crate) config: Arc<Config>,
     /// The current configuration, for settings that can change without a restart
     /// ([`warren_config::ConfigChange::is_reloadable`]).
     pub(crate) live_config: ArcSwap<Config>,
@@ -49,24 +49,20 @@ pub(crate) struct Shared {
     pub(crate) current_topology: Arc<CurrentTopology>,
     /// `None` for a single node.
     pub(crate) cluster: Option<Arc<ClusterState>>,
-    /// Mailboxes for queues: first those of the local shards, then those of remote groups and nodes
-    /// ([`MailboxLayout`]).
-    pub(crate) shards: Vec<Arc<Mailbox<ShardInput>>>,
-    pub(crate) layout: MailboxLayout,
-
+    pub(crate) queues: Arc<QueueMailboxes>,
     pub(crate) metadata: Arc<Mailbox<MetadataInput>>,
     pub(crate) transactions: Arc<Mailbox<TransactionInput>>,
     pub(crate) metadata_sync: MetadataSync,
-    pub(crate) connections: Connections,
-    pub(crate) resources: Resources,
+    pub(crate) connections: Arc<Connections>,
+    pub(crate) resources: Arc<Resources>,
     pub(crate) events: Events,
     pub(crate) hold: Hold,
     /// Queues, groups and tasks that need an operator.
     pub(crate) stopped_parts: StoppedParts,
-    pub(crate) statistics: Statistics,
+    pub(crate) statistics: Arc<Statistics>,
+    pub(crate) failures: FailureRecorder,
+    pub(crate) shutdown: Shutdown,
     next_id: AtomicU64,
-    /// Set when the shutdown begins.
-    stopping: SetOnce<()>,
 }
 
 impl Shared {
@@ -89,29 +85,39 @@ impl Shared {
         let mailbox_bytes = config.limits.mailbox_bytes;
         // Consumer IDs are sent to other nodes, so they must be unique in the cluster.
         let id_base = if cluster.is_some() { connection_id_base(layout.node, 0) } else { 0 };
-        let resources = Resources::new(&config);
+        let resources = Arc::new(Resources::new(&config));
         resources.storage.set_limits(&topology);
-        Self {
-            live_config: ArcSwap::from_pointee(config.clone()),
-            connections: Connections::default(),
-            resources,
-            hold: Hold::default(),
-            events: Events::default(),
-            stopped_parts: StoppedParts::default(),
-            config,
-            format_file: OnceLock::new(),
-            clock,
-            current_topology: Arc::new(CurrentTopology::new(topology)),
+        let (config, current_topology) = (Arc::new(config), Arc::new(CurrentTopology::new(topology)));
+        let (connections, statistics) = (Arc::default(), Arc::default());
+        let shutdown = Shutdown::new(Arc::clone(&connections));
+        let queues = Arc::new(QueueMailboxes::new(
+            Arc::clone(&config),
             layout,
-            shards: (0..layout.mailbox_count()).map(|_| Arc::new(Mailbox::new(mailbox_bytes))).collect(),
+            Arc::clone(&resources),
+            cluster.clone(),
+            Arc::clone(&current_topology),
+            shutdown.clone(),
+        ));
+        Self {
+            live_config: ArcSwap::new(Arc::clone(&config)),
+            events: Events::new(&config, &clock, &current_topology, &queues, &resources),
+            failures: FailureRecorder::new(&clock, &current_topology, &statistics),
+            format_file: OnceLock::new(),
             metadata: Arc::new(Mailbox::new(mailbox_bytes)),
             transactions: Arc::new(Mailbox::new(mailbox_bytes)),
             metadata_sync: MetadataSync::default(),
-
-            statistics: Statistics::default(),
+            hold: Hold::default(),
+            stopped_parts: StoppedParts::default(),
             next_id: AtomicU64::new(id_base + 1),
+            config,
+            clock,
+            current_topology,
             cluster,
-            stopping: SetOnce::new(),
+            queues,
+            connections,
+            resources,
+            statistics,
+            shutdown,
         }
     }
 
@@ -125,7 +131,7 @@ impl Shared {
         tokio::select! {
             biased;
             () = self.current_topology.until(condition) => {}
-            () = self.stopped() => {}
+            () = self.shutdown.begun() => {}
         }
     }
 
@@ -153,15 +159,9 @@ impl Shared {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Returns the ID of this node, which is 1 outside a cluster.
-    pub(crate) fn own_node(&self) -> NodeId {
-        self.layout.node
-    }
-
     /// Returns a node's name for display.
     pub(crate) fn node_name(&self, node: NodeId) -> String {
-        let Some(cluster) = &self.cluster else { return self.config.node.name.clone() };
-        cluster.members().name(node).map_or_else(|| node.to_string(), str::to_owned)
+        node_name(&self.config, self.cluster.as_deref(), node)
     }
 
     /// Returns the configured cluster name, or the name of the first node.
@@ -173,11 +173,6 @@ impl Shared {
         configured_name
             .or_else(|| first.map(|first| first.name.clone()))
             .unwrap_or_else(|| self.config.node.name.clone())
-    }
-
-    /// Returns the mailboxes of this node's shards.
-    pub(crate) fn local_shards(&self) -> &[Arc<Mailbox<ShardInput>>] {
-        &self.shards[..usize::from(self.layout.shards)]
     }
 
     /// Returns the memory for messages of each shard and each group, in bytes.
@@ -192,33 +187,8 @@ impl Shared {
 
     /// Divides memory equally among all shards and groups.
     pub(crate) fn share_of(&self, bytes: usize) -> usize {
-        let groups = usize::from(self.layout.groups);
-        bytes / (usize::from(self.layout.shards) + groups).max(1)
-    }
-
-    /// Returns the mailbox of a queue's shard.
-    #[must_use]
-    pub(crate) fn shard(&self, target: TargetQueue) -> &Arc<Mailbox<ShardInput>> {
-        &self.shards[usize::from(target.shard)]
-    }
-
-    /// Returns a query with the node's limit for steps. It accepts internal exchanges, which clients must not use.
-    #[inline]
-    pub(crate) fn route_query<'a>(
-        &self,
-        vhost: &'a str,
-        exchange: &'a str,
-        keys: &'a [&'a str],
-    ) -> RouteQuery<'a> {
-        let steps_max = self.config.limits.routing_steps_max;
-        RouteQuery { vhost, exchange, keys, allow_internal: true, steps_max, ..RouteQuery::default() }
-    }
-
-    /// Returns the queues for a message of the node itself; none if it cannot be routed.
-    pub(crate) fn route_internal(&self, vhost: &str, exchange: &str, key: &str) -> Vec<TargetQueue> {
-        let mut targets = Vec::new();
-        let routed = self.topology().route(&self.route_query(vhost, exchange, &[key]), &mut targets);
-        if routed.is_ok() { targets } else { Vec::new() }
+        let MailboxLayout { shards, groups, .. } = self.queues.layout();
+        bytes / (usize::from(shards) + usize::from(groups)).max(1)
     }
 
     /// Counts a group of queues that lost or regained its majority. Notifies all clients when the last alarm has
@@ -234,19 +204,6 @@ impl Shared {
         self.cluster.as_ref().is_none_or(|cluster| cluster.is_up_to_date(now_ms))
     }
 
-    /// Returns whether dead letters can be sent to this queue now. Local queues always accept them and
-    /// respond later if they are full. For remote queues, the number of waiting dead letters is limited.
-    pub(crate) fn accepts_dead_letters(&self, target: TargetQueue) -> bool {
-        let is_local = self.cluster.is_none() || target.shard < self.layout.shards;
-        is_local || self.shard(target).has_capacity() && !self.has_dead_letter_backlog(target)
-    }
-
-    /// Whether many dead letters are in flight to the group or node of a queue.
-    pub(crate) fn has_dead_letter_backlog(&self, target: TargetQueue) -> bool {
-        target.shard >= self.layout.shards
-            && self.cluster.as_ref().is_some_and(|cluster| cluster.has_dead_letter_backlog(target.shard))
-    }
-
     /// Asks the metadata task to apply `command` on behalf of `user`, which is
     /// [`INTERNAL_USER`](crate::base::events::topology::INTERNAL_USER) for the node itself.
     ///
@@ -260,12 +217,12 @@ impl Shared {
         self.topology().check_request(&command, self.vhost_bytes_max())?;
         self.check_no_half_messages(&command).await?;
         self.admit_declaration(&command).await?;
-        let events = PendingEvents::prepare(self, user, &command);
+        let events = PendingEvents::prepare(&self.events, user, &command);
         let (reply, answer) = oneshot::channel();
         self.metadata.push(MetadataInput::Apply(Box::new(command), reply));
         let applied = answer.await.unwrap_or_else(|_| Err(shutdown_error()));
         if let (Some(events), Ok(applied)) = (events, &applied) {
-            events.publish(self, &applied.outcome);
+            events.publish(&self.events, &applied.outcome);
         }
         applied
     }
@@ -277,109 +234,12 @@ impl Shared {
         };
         let queue = self.topology().exchange(vhost, name).and_then(|exchange| exchange.half_queue.clone());
         let Some(queue) = queue else { return Ok(()) };
-        let counts = self.counts(&queue).await?.unwrap_or_default();
+        let counts = self.queues.counts(&queue).await?.unwrap_or_default();
         if counts.ready + counts.dead_lettering == 0 {
             return Ok(());
         }
         let text = format!("exchange '{name}' in vhost '{vhost}' in use: it has half messages");
         Err(precondition_failed(text))
-    }
-
-    /// Sends a request whose result is not needed.
-    pub(crate) fn send(&self, target: TargetQueue, request: QueueRequest) {
-        self.shard(target).push(ShardInput::Request(target.id, request, ReplyTo::None));
-    }
-
-    /// Sends messages to a queue. Their size counts against the capacity of its mailbox and the disk budget.
-    #[inline]
-    pub(crate) fn send_batch(
-        &self,
-        target: TargetQueue,
-        batch: Batch,
-        source: PublishSource,
-        reply_to: ReplyTo,
-    ) {
-        self.send_messages(target, QueueRequest::publish(batch, source), reply_to);
-    }
-
-    /// Sends a request with messages, and counts their size like [`Self::send_batch`].
-    #[inline(always)]
-    pub(crate) fn send_messages(&self, target: TargetQueue, request: QueueRequest, reply_to: ReplyTo) {
-        let bytes = request.message_bytes();
-        disk_budget::spend(
-            self,
-            request.batch().map_or(0, |batch| disk_budget::batch_bytes(self, target, &batch.records)),
-        );
-        self.shard(target).push_counted(ShardInput::Request(target.id, request, reply_to), bytes);
-    }
-
-    /// Sends a request at once, also if the response is not awaited yet.
-    pub(crate) fn request(&self, target: TargetQueue, request: QueueRequest) -> PendingResponse {
-        let (reply_to, response) = ReplyTo::requester();
-        self.shard(target).push(ShardInput::Request(target.id, request, reply_to));
-        response
-    }
-
-    /// Starts a consumer whose deliveries go to `client`.
-    pub(crate) async fn consume(
-        &self,
-        target: TargetQueue,
-        spec: Box<ConsumerSpec>,
-        client: &Arc<ClientLink>,
-    ) -> QueueResponse {
-        let (reply_to, response) = ReplyTo::consumer(client);
-        self.shard(target).push(ShardInput::Request(target.id, QueueRequest::Consume(spec), reply_to));
-        response.wait().await
-    }
-
-    /// Returns `None` if the queue was deleted, and an error if it cannot be reached.
-    pub(crate) async fn counts(&self, queue: &QueueEntry) -> Result<Option<QueueCounts>, AmqpError> {
-        match self.request(queue.target(), QueueRequest::Counts).wait().await {
-            QueueResponse::Counts(counts) => Ok(counts),
-            _ => Err(self.unavailable_error(queue)),
-        }
-    }
-
-    /// Waits until a queue has reached a goal, and returns its counts. Returns `None` if it is deleted or cannot be reached.
-    pub(crate) async fn await_counts(&self, queue: &QueueEntry, goal: Goal) -> Option<QueueCounts> {
-        loop {
-            match self.request(queue.target(), QueueRequest::AwaitCounts(goal)).wait().await {
-                QueueResponse::Counts(Some(counts)) if goal.is_reached(&counts) => return Some(counts),
-                QueueResponse::Counts(Some(_)) => {}
-                _ => return None,
-            }
-        }
-    }
-
-    /// Returns the number of deleted messages, otherwise like [`Self::counts`].
-    pub(crate) async fn purge(&self, queue: &QueueEntry) -> Result<Option<u64>, AmqpError> {
-        match self.request(queue.target(), QueueRequest::Purge).wait().await {
-            QueueResponse::Purge(count) => Ok(count),
-            QueueResponse::Stopped => Err(stopped_error(queue)),
-            _ => Err(self.unavailable_error(queue)),
-        }
-    }
-
-    /// Executes `basic.get`, with results like [`Self::counts`].
-    pub(crate) async fn get(&self, queue: &QueueEntry, no_ack: bool) -> Result<Option<GetReply>, AmqpError> {
-        match self.request(queue.target(), QueueRequest::Get { no_ack }).wait().await {
-            QueueResponse::Get(reply) => Ok(reply),
-            QueueResponse::Stopped => Err(stopped_error(queue)),
-            _ => Err(self.unavailable_error(queue)),
-        }
-    }
-
-    /// Sends a request for each consumer and waits for all responses.
-    pub(crate) async fn request_for_each(
-        &self,
-        consumers: &[(ConsumerId, TargetQueue)],
-        request: fn(ConsumerId) -> QueueRequest,
-    ) {
-        let responses: Vec<_> =
-            consumers.iter().map(|(id, target)| self.request(*target, request(*id))).collect();
-        for response in responses {
-            response.wait().await;
-        }
     }
 
     /// Waits until the log of the topology is synced up to `index`. Returns false if the node stops before.
@@ -388,35 +248,9 @@ impl Shared {
         tokio::select! {
             biased;
             () = self.metadata_sync.wait(index) => true,
-            () = self.stopped() => false,
+            () = self.shutdown.begun() => false,
         }
     }
-
-    /// Starts the shutdown of the node.
-    pub(crate) fn begin_stop(&self) {
-        // Fails if the shutdown has begun already.
-        let _ = self.stopping.set(());
-        // A client that registers later checks the flag itself.
-        self.connections.notify_all(|| ClientInput::Stopping);
-    }
-
-    pub(crate) fn is_stopping(&self) -> bool {
-        self.stopping.initialized()
-    }
-
-    /// Waits for the start of the shutdown.
-    pub(crate) async fn stopped(&self) {
-        self.stopping.wait().await;
-    }
-}
-
-/// Returns the error for requests during a shutdown.
-#[must_use]
-pub(crate) fn shutdown_error() -> AmqpError {
-    AmqpError::connection(
-        ReplyCode::ConnectionForced,
-        "broker forced connection closure with reason 'shutdown'",
-    )
 }
 
 #[cfg(test)]

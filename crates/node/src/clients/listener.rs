@@ -6,13 +6,16 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
+use warren_config::Config;
 use warren_machine::net::{TcpListener, TcpStream};
 use warren_machine::task;
 
 use super::bound_socket::BoundSocket;
 use super::proxy;
+use crate::base::connections::Connections;
 use crate::base::connections::slots::ConnectionSlot;
-use crate::base::shared::Shared;
+use crate::base::statistics::FailureRecorder;
 use crate::base::statistics::{Failure, FailureReason};
 use crate::base::tls::{Tls, TlsSession, certificate_refusal};
 use crate::clients::client_endpoint::ClientEndpoint;
@@ -36,17 +39,17 @@ pub(crate) async fn run(
         drop(listener);
         listener = tokio::select! {
             biased;
-            () = shared.stopped() => return,
-            listener = listen_after_drain(shared, address) => listener,
+            () = shared.shutdown.begun() => return,
+            listener = listen_after_drain( &shared.connections, address) => listener,
         };
     }
 }
 
-async fn listen_after_drain(shared: &Shared, address: SocketAddr) -> TcpListener {
+async fn listen_after_drain(connections: &Connections, address: SocketAddr) -> TcpListener {
     loop {
         // Bound at once, so that the system gives the port to no outgoing connection meanwhile.
         let socket = BoundSocket::bind(address);
-        shared.connections.drain.until(false).await;
+        connections.drain.until(false).await;
         match socket.and_then(BoundSocket::listen) {
             Ok(listener) => return listener,
             Err(error) => {
@@ -63,7 +66,7 @@ async fn accept_while_in_service(clients: &Arc<Clients>, listener: &TcpListener,
     loop {
         let (socket, peer) = tokio::select! {
             biased;
-            () = shared.stopped() => return,
+            () = shared.shutdown.begun() => return,
             () = shared.connections.drain.until(true) => return,
             accepted = listener.accept() => match accepted {
                 Ok(accepted) => accepted,
@@ -81,7 +84,7 @@ async fn accept_while_in_service(clients: &Arc<Clients>, listener: &TcpListener,
                 "connection rejected: the limit of listener.connections_max or of open files is reached"
             );
             let text = "the limit of listener.connections_max or of open files is reached";
-            shared.record_failure_at(peer.ip(), Failure::new(FailureReason::ConnectionRefused, text));
+            shared.failures.record_at(peer.ip(), Failure::new(FailureReason::ConnectionRefused, text));
             continue;
         };
         let (clients, tls) = (Arc::clone(clients), tls.cloned());
@@ -115,20 +118,23 @@ async fn serve(
 ) {
     let shared = &clients.shared;
     let timeout = Duration::from_millis(shared.live_config.load().listener.handshake_timeout_ms);
-    match tokio::time::timeout(timeout, prepare(shared, socket, peer, tls)).await {
+    match tokio::time::timeout(timeout, prepare(&shared.live_config, &shared.failures, socket, peer, tls))
+        .await
+    {
         Ok(Some((socket, endpoint))) => connection::run(clients, socket, endpoint, slot).await,
         Ok(None) => {}
         Err(_) => {
             let text = "the PROXY or TLS handshake timed out";
             tracing::info!(%peer, "connection closed: {text}");
-            shared.record_failure_at(peer.ip(), Failure::new(FailureReason::HandshakeFailed, text));
+            shared.failures.record_at(peer.ip(), Failure::new(FailureReason::HandshakeFailed, text));
         }
     }
 }
 
 /// Reads the PROXY header and runs the TLS handshake. Returns `None` if one of them fails.
 async fn prepare(
-    shared: &Shared,
+    live_config: &ArcSwap<Config>,
+    failures: &FailureRecorder,
     mut socket: TcpStream,
     peer: SocketAddr,
     tls: Option<Arc<Tls>>,
@@ -137,13 +143,13 @@ async fn prepare(
         tracing::debug!(%peer, %error, "cannot set TCP_NODELAY");
     }
     let mut endpoint = ClientEndpoint::new(peer, socket.local_addr().ok());
-    if shared.live_config.load().trusted_proxies.iter().any(|proxies| proxies.contains(peer.ip())) {
+    if live_config.load().trusted_proxies.iter().any(|proxies| proxies.contains(peer.ip())) {
         match proxy::read(&mut socket).await {
             Ok(Some((source, destination))) => (endpoint.peer, endpoint.local) = (source, Some(destination)),
             Ok(None) => {}
             Err(error) => {
                 tracing::info!(%peer, %error, "connection of a trusted proxy closed: no valid PROXY header");
-                record_handshake_error(shared, peer, "PROXY", &error);
+                record_handshake_error(failures, peer, "PROXY", &error);
                 return None;
             }
         }
@@ -154,11 +160,11 @@ async fn prepare(
             tracing::warn!(peer = %endpoint.peer, reason, remedy, %error, "client certificate refused");
             let failure =
                 Failure { hint: remedy.to_owned(), ..Failure::new(FailureReason::LoginRefused, reason) };
-            shared.record_failure_at(endpoint.peer.ip(), failure);
+            failures.record_at(endpoint.peer.ip(), failure);
         }
         None => {
             tracing::info!(peer = %endpoint.peer, %error, "connection closed: the TLS handshake failed");
-            record_handshake_error(shared, endpoint.peer, "TLS", error);
+            record_handshake_error(failures, endpoint.peer, "TLS", error);
         }
     });
     let stream = stream.ok()?;
@@ -166,10 +172,10 @@ async fn prepare(
     Some((Socket::buffered(stream), endpoint))
 }
 
-fn record_handshake_error(shared: &Shared, peer: SocketAddr, protocol: &str, error: &io::Error) {
+fn record_handshake_error(failures: &FailureRecorder, peer: SocketAddr, protocol: &str, error: &io::Error) {
     // Load balancers check a port by opening a connection and closing it at once.
     if !matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) {
         let text = format!("this port expects {protocol}, and that handshake has failed: {error}");
-        shared.record_failure_at(peer.ip(), Failure::new(FailureReason::HandshakeFailed, text));
+        failures.record_at(peer.ip(), Failure::new(FailureReason::HandshakeFailed, text));
     }
 }

@@ -49,7 +49,7 @@ impl Clients {
             cluster,
             logins: Logins::new(&shared.config),
             slots: ConnectionSlots::new(shared.config.listener.connections_max),
-            routing_turns: Semaphore::new(usize::from(shared.layout.shards.max(1))),
+            routing_turns: Semaphore::new(usize::from(shared.queues.layout().shards.max(1))),
             shared,
         }
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use crate::base::connections::Connections;
 use crate::base::connections::service::OutOfService;
 use crate::base::inputs::ClientInput;
 use crate::base::shared::Shared;
@@ -26,16 +27,16 @@ const BACKOFF_FACTOR_MAX: u64 = 32;
 pub(crate) async fn run(shared: Arc<Shared>) {
     tokio::select! {
         biased;
-        () = shared.stopped() => {}
-        _ = async { tokio::join!(follow_drains(&shared), follow_isolation(&shared)) } => {}
+        () = shared.shutdown.begun() => {}
+        _ = async { tokio::join!(follow_drains( &shared.connections), follow_isolation(&shared)) } => {}
     }
 }
 
-async fn follow_drains(shared: &Shared) {
-    let drain = &shared.connections.drain;
+async fn follow_drains(connections: &Connections) {
+    let drain = &connections.drain;
     loop {
         drain.until(true).await;
-        dismiss_clients(shared, OutOfService::Drained, || drain.is_on()).await;
+        dismiss_clients(connections, OutOfService::Drained, || drain.is_on()).await;
         // A client may have logged in just as the drain began.
         sleep(PAUSE_MAX).await;
     }
@@ -57,15 +58,15 @@ async fn follow_isolation(shared: &Shared) {
                 "this node has had no majority for cluster.isolation_timeout_s: closing the connections that it cannot \
                  serve, so that their clients try another node. Start the other nodes, or repair the network"
             );
-            dismiss_clients(shared, OutOfService::Isolated, is_isolated).await;
+            dismiss_clients(&shared.connections, OutOfService::Isolated, is_isolated).await;
             (isolated_s, factor) = (0, BACKOFF_FACTOR_MAX.min(2 * factor));
         }
     }
 }
 
 /// Runs one round, as long as its reason `lasts`. Each connection decides whether the reason concerns it.
-async fn dismiss_clients(shared: &Shared, reason: OutOfService, lasts: impl Fn() -> bool) {
-    let mut links: Vec<_> = shared.connections.links.iter().map(|link| Arc::clone(&link)).collect();
+async fn dismiss_clients(connections: &Connections, reason: OutOfService, lasts: impl Fn() -> bool) {
+    let mut links: Vec<_> = connections.links.iter().map(|link| Arc::clone(&link)).collect();
     links.sort_unstable_by_key(|link| link.id);
     let batches = links.chunks(links.len().div_ceil(BATCHES_MAX).max(1));
     let pause = PAUSE_MAX.min(ROUND / u32::try_from(batches.len()).unwrap_or(u32::MAX).max(1));

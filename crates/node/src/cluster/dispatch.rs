@@ -61,7 +61,7 @@ impl PeerHandler for Dispatcher {
             PeerMessage::NodeSpace(space) => shared.space_reported(from, Some(space)),
             PeerMessage::DirectReply(reply) => {
                 if !shared.connections.replies.deliver_remote(shared.clock.now_ms(), &reply) {
-                    shared.count_refused(RefusalReason::ReplyDropped, "", None, 1);
+                    shared.failures.count_refused(RefusalReason::ReplyDropped, "", None, 1);
                 }
             }
             PeerMessage::AdminResponse(number, answer) => {

@@ -27,6 +27,7 @@ use crate::base::inputs::{ClientInput, ClientLink};
 use crate::base::mailbox::Mailbox;
 use crate::base::requests::{Goal, PublishSource, QueueRequest, QueueResponse};
 use crate::base::shared::Shared;
+use crate::base::shutdown::Shutdown;
 use crate::cluster::handle::Cluster;
 use crate::queues::transfer::TaskTransfers;
 
@@ -71,7 +72,7 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
         }
         tokio::select! {
             biased;
-            () = shared.stopped() => return,
+            () = shared.shutdown.begun() => return,
             () = cluster.policies_changed.notified() => {}
             Some(ended) = tasks.join_next() => {
                 for ended in std::iter::once(ended).chain(std::iter::from_fn(|| tasks.try_join_next())) {
@@ -110,7 +111,7 @@ async fn migrate(
         // Ends with the queue or the node.
         let _ = Migration::new(Arc::clone(&shared), predecessor, successor.id).run(&cluster, permit).await;
         // A closed predecessor stays in the topology until its deletion is committed, and gets a new task at once.
-        sleep_unless_stopped(&shared, RETRY_DELAY).await;
+        sleep_unless_stopped(&shared.shutdown, RETRY_DELAY).await;
     }
     id
 }
@@ -131,17 +132,17 @@ async fn ensure_successor(shared: &Shared, id: QueueId) -> Option<(Arc<QueueEntr
         }
         if let Err(error) = shared.apply(INTERNAL_USER, Command::StartMigration { id }).await {
             tracing::debug!(queue = id.0, %error, "queue migration postponed");
-            sleep_unless_stopped(shared, RETRY_DELAY).await?;
+            sleep_unless_stopped(&shared.shutdown, RETRY_DELAY).await?;
         }
     }
 }
 
 /// Sleeps. Returns `None` if the node stops in the meantime.
-async fn sleep_unless_stopped(shared: &Shared, time: Duration) -> Option<()> {
+async fn sleep_unless_stopped(shutdown: &Shutdown, time: Duration) -> Option<()> {
     tokio::select! {
         biased;
         () = tokio::time::sleep(time) => Some(()),
-        () = shared.stopped() => None,
+        () = shutdown.begun() => None,
     }
 }
 
@@ -198,7 +199,7 @@ impl Migration {
     }
 
     async fn counts(&self) -> Option<QueueCounts> {
-        self.shared.counts(&self.predecessor).await.ok()?
+        self.shared.queues.counts(&self.predecessor).await.ok()?
     }
 
     /// Waits until all consumers have moved to the successor, then starts to consume. They requeue their unacknowledged
@@ -208,7 +209,7 @@ impl Migration {
         let goal =
             if self.successor_entry()?.restricts_unacked() { Goal::NoHolders } else { Goal::NoConsumers };
         loop {
-            let unused = self.shared.await_counts(&self.predecessor, goal);
+            let unused = self.shared.queues.await_counts(&self.predecessor, goal);
             let Ok(counts) = tokio::time::timeout(SLOW_CONSUMER_DELAY, unused).await else {
                 if permit.take().is_some() {
                     tracing::warn!(
@@ -220,7 +221,7 @@ impl Migration {
                 }
                 continue;
             };
-            counts.filter(|_| !self.shared.is_stopping())?;
+            counts.filter(|_| !self.shared.shutdown.has_begun())?;
             let spec = ConsumerSpec {
                 id: self.consumer,
                 prefetch: BATCH_MESSAGES,
@@ -228,12 +229,12 @@ impl Migration {
                 ..ConsumerSpec::default()
             };
             if let QueueResponse::Consume(Ok(())) =
-                self.shared.consume(self.predecessor.target(), Box::new(spec), &self.link).await
+                self.shared.queues.consume(self.predecessor.target(), Box::new(spec), &self.link).await
             {
                 return Some(());
             }
             // The predecessor may have stopped.
-            sleep_unless_stopped(&self.shared, RETRY_DELAY).await?;
+            sleep_unless_stopped(&self.shared.shutdown, RETRY_DELAY).await?;
         }
     }
 
@@ -241,7 +242,7 @@ impl Migration {
     async fn next(&self, report_idle: bool) -> Option<MigrationInput> {
         tokio::select! {
             biased;
-            () = self.shared.stopped() => return None,
+            () = self.shared.shutdown.begun() => return None,
             () = self.link.mailbox.wait_until_filled() => {}
             () = tokio::time::sleep(IDLE_BEFORE_COMPLETE), if report_idle => {
                 return Some(MigrationInput::Idle);
@@ -280,18 +281,18 @@ impl Migration {
         let (queue, consumer) = (self.predecessor.target(), self.consumer);
         let kind = if self.store(transfers).await? { Settlement::Migrate } else { Settlement::Withdraw };
         sometimes!("migrated messages are in both queues");
-        self.shared.send(queue, QueueRequest::Settle { consumer, kind, ranges });
-        self.shared.send(queue, QueueRequest::RefillWindow(consumer, bytes as u64));
+        self.shared.queues.send(queue, QueueRequest::Settle { consumer, kind, ranges });
+        self.shared.queues.send(queue, QueueRequest::RefillWindow(consumer, bytes as u64));
         Some(())
     }
 
     /// Sends records, and returns whether the successor has stored them all. A failure is reported after a delay.
     async fn store(&self, transfers: TaskTransfers) -> Option<bool> {
         // Migrated messages wait for their group as long as necessary, and a successor refuses none.
-        let stored = transfers.store(&self.shared, self.shared.stopped(), Duration::ZERO).await;
+        let stored = transfers.store(&self.shared.queues, self.shared.shutdown.begun(), Duration::ZERO).await;
         let is_stored = !stored.contains(&false);
         if !is_stored {
-            sleep_unless_stopped(&self.shared, RETRY_DELAY).await?;
+            sleep_unless_stopped(&self.shared.shutdown, RETRY_DELAY).await?;
         }
         Some(is_stored)
     }

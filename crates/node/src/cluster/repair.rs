@@ -10,10 +10,12 @@
 use std::io::Write;
 use std::path::Path;
 
+use warren_config::Config;
 use warren_machine::fs::{self, Existing, File};
 use warren_storage::StorageError;
 
-use crate::base::shared::Shared;
+use crate::base::cluster::ClusterState;
+use crate::base::shutdown::Shutdown;
 
 const FILE: &str = "REPAIR";
 
@@ -69,14 +71,14 @@ pub fn is_repair_due(data_dir: &Path) -> bool {
 
 /// Stops a node of a cluster whose cold store has a damaged table, so that its next start rebuilds the store. A single
 /// node leaves that to its operator.
-pub(crate) fn restart_for_repair(shared: &Shared) {
-    let data_dir = &shared.config.node.data_dir;
-    if shared.cluster.is_none() || RepairState::read(data_dir).is_some() {
+pub(crate) fn restart_for_repair(config: &Config, shutdown: &Shutdown, cluster: Option<&ClusterState>) {
+    let data_dir = &config.node.data_dir;
+    if cluster.is_none() || RepairState::read(data_dir).is_some() {
         return;
     }
     match RepairState::Due.write(data_dir) {
         Ok(()) => tracing::warn!("restarting to rebuild the damaged cold store; the other nodes continue"),
         Err(error) => return tracing::error!(%error, "cannot prepare the repair of the cold store"),
     }
-    shared.begin_stop();
+    shutdown.begin();
 }

@@ -40,8 +40,12 @@ use warren_machine::{fs, task};
 use warren_storage::{ColdStore, StorageError};
 
 use super::handle::Cluster;
+use crate::base::clock::Clock;
+use crate::base::current_topology::CurrentTopology;
+use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::requests::PublishSource;
 use crate::base::shared::Shared;
+use crate::base::shutdown::Shutdown;
 use crate::queues::cold::read_chunk;
 use crate::queues::transfer::{BATCH_BYTES, TaskTransfers};
 
@@ -137,13 +141,15 @@ pub(crate) fn save(
 /// Writes the messages of entries that a leader replaces, and calls `done` when they are durable.
 #[expect(clippy::disallowed_methods, reason = "a group must not wait for the disk")]
 pub(crate) fn save_replaced(
-    shared: &Shared,
+    config: &Config,
+    clock: &Clock,
+    current_topology: &CurrentTopology,
     group: GroupId,
     messages: BTreeMap<QueueId, Vec<Bytes>>,
     done: impl FnOnce() + Send + 'static,
 ) {
-    let (topology, now_ms) = (shared.topology(), shared.clock.now_ms());
-    let folder = shared.config.node.data_dir.join(REPLACED_FOLDER);
+    let (topology, now_ms) = (current_topology.snapshot(), clock.now_ms());
+    let folder = config.node.data_dir.join(REPLACED_FOLDER);
     task::spawn(async move {
         let files = messages.into_iter().flat_map(|(id, records)| {
             let (held, others): (Vec<_>, _) =
@@ -348,7 +354,8 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
         for path in files.iter().filter(|path| is_waiting(path)) {
             // Until then the queue's number may mean another queue to the leader.
             if cluster.state.is_up_to_date(shared.clock.now_ms())
-                && let Err(error) = publish(&shared, path).await
+                && let Err(error) =
+                    publish(&shared.current_topology, &shared.queues, &shared.shutdown, path).await
             {
                 tracing::debug!(path = %path.display(), %error, "cannot publish rescued messages yet");
             }
@@ -361,7 +368,12 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
 ///
 /// If some are refused, a file with only these replaces it. Otherwise each attempt would fill a limited queue with the
 /// first messages again, and the last ones, which the other replicas really lack, would never get in.
-async fn publish(shared: &Shared, path: &Path) -> io::Result<()> {
+async fn publish(
+    current_topology: &CurrentTopology,
+    queues: &QueueMailboxes,
+    shutdown: &Shutdown,
+    path: &Path,
+) -> io::Result<()> {
     let (waiting, draft) = (path.to_path_buf(), path.with_extension(DRAFT));
     let open = move || {
         Ok((
@@ -379,8 +391,9 @@ async fn publish(shared: &Shared, path: &Path) -> io::Result<()> {
         }
         let (mut parts, mut sent) = (parts.into_iter(), Vec::new());
         let mut kept: Vec<_> = parts.by_ref().take(usize::from(target.is_none())).collect();
-        let target = target
-            .get_or_insert_with(|| kept.first().and_then(|header| find_queue(&shared.topology(), header)));
+        let target = target.get_or_insert_with(|| {
+            kept.first().and_then(|header| find_queue(&current_topology.snapshot(), header))
+        });
         let mut transfers = TaskTransfers::new(PublishSource::Transfer);
         for record in parts.map(|record| batch::mark_as_duplicates(&record)) {
             if let Some(((message, _), queue)) = batch::read(&record).zip(target.as_ref()) {
@@ -391,12 +404,12 @@ async fn publish(shared: &Shared, path: &Path) -> io::Result<()> {
                 kept.push(record);
             }
         }
-        let outcomes = transfers.store(shared, shared.stopped(), Duration::ZERO).await;
+        let outcomes = transfers.store(queues, shutdown.begun(), Duration::ZERO).await;
         for (record, is_stored) in sent.into_iter().zip(outcomes) {
             *(if is_stored { &mut published } else { &mut refused }) += 1;
             kept.extend((!is_stored).then_some(record));
         }
-        if shared.is_stopping() {
+        if shutdown.has_begun() {
             return Err(io::ErrorKind::Interrupted.into());
         }
         let write =

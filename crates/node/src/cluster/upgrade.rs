@@ -4,11 +4,14 @@
 //! waits any more. A second raise has no effect.
 
 use serde::{Deserialize, Serialize};
+use warren_config::Config;
 use warren_core::broker::topology::Command;
 use warren_core::broker::versions::{self, ClusterVersion};
 use warren_storage::{StorageError, newest_version};
 
 use super::manager::cluster_status::{ClusterStatus, NodeStatus};
+use crate::base::clock::Clock;
+use crate::base::current_topology::CurrentTopology;
 use crate::base::events::topology::INTERNAL_USER;
 use crate::base::shared::Shared;
 
@@ -63,15 +66,18 @@ impl ClusterStatus {
 }
 
 /// Returns the versions of this node.
-pub(crate) fn own_versions(shared: &Shared) -> NodeVersions {
-    let config = &shared.config;
+pub(crate) fn own_versions(
+    config: &Config,
+    clock: &Clock,
+    current_topology: &CurrentTopology,
+) -> NodeVersions {
     let after_s = config
         .cluster
         .as_ref()
         .map_or(config.node.finalize_upgrade_after_s, |cluster| cluster.finalize_upgrade_after_s);
-    let uptime_s = shared.clock.steady_ms().saturating_sub(shared.clock.started_ms()) / 1000;
+    let uptime_s = clock.steady_ms().saturating_sub(clock.started_ms()) / 1000;
     NodeVersions {
-        in_use: shared.topology().cluster_version(),
+        in_use: current_topology.snapshot().cluster_version(),
         newest: newest_version(),
         finalize_in_s: (after_s > 0).then(|| after_s.saturating_sub(uptime_s)),
     }

@@ -1,22 +1,26 @@
 //! Reloads changed TLS certificates.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use warren_machine::task;
 
-use crate::base::shared::Shared;
+use crate::base::clock::Clock;
+use crate::base::shutdown::Shutdown;
 use crate::base::tls::ReloadOutcome;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reloads certificates for clients or for other nodes until the node stops.
-pub(crate) async fn run(shared: Arc<Shared>, reload: impl Fn() -> ReloadOutcome + Clone + Send + 'static) {
+pub(crate) async fn run(
+    clock: Clock,
+    shutdown: Shutdown,
+    reload: impl Fn() -> ReloadOutcome + Clone + Send + 'static,
+) {
     loop {
         tokio::select! {
             biased;
-            () = shared.stopped() => return,
-            () = tokio::time::sleep(shared.clock.until_next(CHECK_INTERVAL)) => {}
+            () = shutdown.begun() => return,
+            () = tokio::time::sleep(clock.until_next(CHECK_INTERVAL)) => {}
         }
         if let Ok(outcome) = task::spawn_blocking(reload.clone()).await {
             outcome.log();

@@ -12,6 +12,7 @@ use warren_replication::shard_of;
 use warren_storage::{LogHandle, LogPosition};
 
 use super::broken_queues::write_from_log;
+use crate::base::current_topology::CurrentTopology;
 use crate::base::inputs::{MetadataInput, ShardInput, TransactionInput};
 use crate::base::mailbox::Mailbox;
 use crate::base::resources::resource_alarm::Resource;
@@ -157,19 +158,21 @@ async fn checkpoint(
     cold: &CheckpointLink,
     former_shards: &[(u16, u64)],
 ) -> Option<()> {
-    let broken_queues = || shared.stopped_parts.broken_queues(Home::Node(shared.own_node()));
+    let broken_queues = || shared.stopped_parts.broken_queues(Home::Node(shared.queues.own_node()));
     let broken = broken_queues();
     let mut applied = former_shards.to_vec();
     applied.push((METADATA_SHARD, request_index(&shared.metadata, MetadataInput::Checkpoint).await?));
     // Before the shards: everything the transactions task has sent them is then included in their checkpoint.
     let index = request_index(&shared.transactions, TransactionInput::Checkpoint).await?;
     applied.push((TRANSACTIONS_SHARD, index));
-    for (number, shard) in (1u16..).zip(shared.local_shards()) {
+    for (number, shard) in (1u16..).zip(shared.queues.local()) {
         applied.push((number, request_index(shard, ShardInput::Checkpoint).await?));
     }
     // A queue that has panicked in the meantime was not written, and may still get a commit of the transactions task.
     // The next checkpoint takes care of it.
-    if broken_queues() != broken || !write_broken_queues(shared, log, cold, &broken, &applied).await {
+    if broken_queues() != broken
+        || !write_broken_queues(&shared.current_topology, log, cold, &broken, &applied).await
+    {
         return Some(());
     }
     let groups = cluster.map_or(&[][..], |cluster| &cluster.groups);
@@ -198,14 +201,15 @@ async fn checkpoint(
 
 /// Returns false if only the log has some of their messages, so that it must not be released.
 async fn write_broken_queues(
-    shared: &Shared,
+    current_topology: &CurrentTopology,
     log: &LogHandle,
     cold: &CheckpointLink,
     broken: &[QueueId],
     applied: &[(u16, u64)],
 ) -> bool {
-    let durable_entry =
-        |id: &QueueId| shared.topology().queue_by_id(*id).filter(|entry| entry.survives_restart()).cloned();
+    let durable_entry = |id: &QueueId| {
+        current_topology.snapshot().queue_by_id(*id).filter(|entry| entry.survives_restart()).cloned()
+    };
     let entries: Vec<_> = broken.iter().filter_map(durable_entry).collect();
     if entries.is_empty() {
         return true;

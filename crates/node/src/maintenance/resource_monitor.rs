@@ -175,7 +175,7 @@ impl ResourceMonitor {
             self.shared.set_alarm(Resource::Disk, has_alarm);
         }
         budget.set_own_room(room_bytes, unclaimed_bytes);
-        let are_behind = !shared.shards.iter().all(|shard| shard.has_capacity());
+        let are_behind = !shared.queues.all().iter().all(|shard| shard.has_capacity());
         self.returns.check(budget, storage.log_written_bytes, are_behind);
         if shared.resources.alarms.set(Resource::DiskBudget, budget.is_low()) {
             shared.unblock_publishers();
@@ -223,8 +223,8 @@ impl ResourceMonitor {
         }
         (self.reported, self.checks_until_report) = (space, CHECKS_PER_SECOND);
         if let Some(cluster) = &self.cluster {
-            for node in
-                (1..NODES_MAX).filter(|node| *node != self.shared.own_node() && cluster.peers.is_up(*node))
+            for node in (1..NODES_MAX)
+                .filter(|node| *node != self.shared.queues.own_node() && cluster.peers.is_up(*node))
             {
                 cluster.peers.send(node, PeerMessage::NodeSpace(space));
             }

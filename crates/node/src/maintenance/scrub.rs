@@ -106,7 +106,11 @@ impl Passes {
             Err(error) if error.is_damage() => {
                 tracing::error!(%error, "scrubbing has found damage that the next start will find too; check the disk");
                 self.rows = DamageCount { present: 1, found: self.rows.found + 1 - self.rows.present };
-                restart_for_repair(&self.shared);
+                restart_for_repair(
+                    &self.shared.config,
+                    &self.shared.shutdown,
+                    self.shared.cluster.as_deref(),
+                );
             }
             Err(error) => warn_of_failure(&error),
         }
@@ -137,8 +141,8 @@ impl Passes {
         if let Some(cluster) = &self.shared.cluster {
             cluster.report_unreadable(&entry);
         }
-        if entry.home == Home::Node(self.shared.own_node()) {
-            self.shared.shards[usize::from(entry.shard)].push(ShardInput::ChunkLoaded(id, first, None));
+        if entry.home == Home::Node(self.shared.queues.own_node()) {
+            self.shared.queues.all()[usize::from(entry.shard)].push(ShardInput::ChunkLoaded(id, first, None));
         }
     }
 

@@ -274,9 +274,9 @@ impl MetadataGroup {
     pub(super) fn publish_unrequested(&self, outcome: Outcome) {
         if has_many_deletions(&outcome) {
             let shared = Arc::clone(&self.shared);
-            self.worker.run(move || publish_deletions(&shared, INTERNAL_USER, &outcome));
+            self.worker.run(move || publish_deletions(&shared.events, INTERNAL_USER, &outcome));
         } else {
-            publish_deletions(&self.shared, INTERNAL_USER, &outcome);
+            publish_deletions(&self.shared.events, INTERNAL_USER, &outcome);
         }
     }
 
@@ -303,7 +303,7 @@ impl MetadataGroup {
         let own = self.state.members.nodes.get(&self.own_run.node);
         let is_declared_down = own.is_some_and(|own| own.run == self.own_run.run && !own.is_up);
         if self.raft.group.is_leader() {
-            publish_member_changes(&self.shared, &self.cluster.state.members(), &self.state.members);
+            publish_member_changes(&self.shared.events, &self.cluster.state.members(), &self.state.members);
         }
         self.cluster.state.set_members(self.state.members.clone());
         if is_declared_down {

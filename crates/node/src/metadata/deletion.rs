@@ -10,9 +10,10 @@ use warren_core::protocol::reply_code::ReplyCode;
 use warren_machine::sometimes;
 
 use super::reply::CommandReplyTo;
+use crate::base::current_topology::CurrentTopology;
 use crate::base::inputs::{AppliedCommand, DeleteQueue};
+use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::requests::{DeleteCondition, DeleteError, PendingResponse, QueueRequest, QueueResponse};
-use crate::base::shared::Shared;
 
 /// Source of a deletion request.
 #[derive(Debug)]
@@ -33,15 +34,17 @@ pub(super) struct DeleteCheck {
 impl DeleteCheck {
     /// Starts a `queue.delete`. Returns `None` if the client has been answered already.
     pub(super) fn for_client(
-        shared: &Shared,
+        current_topology: &CurrentTopology,
+        queues: &QueueMailboxes,
         request: DeleteQueue,
         reply: oneshot::Sender<Result<(u64, AppliedCommand), AmqpError>>,
     ) -> Option<Self> {
         let DeleteQueue { vhost, name, connection, condition } = request;
-        let found = shared.topology().check_queue(&vhost, name, connection).map(|found| found.queue);
+        let found =
+            current_topology.snapshot().check_queue(&vhost, name, connection).map(|found| found.queue);
         let result = match found {
             Ok(Some(queue)) => {
-                return Some(Self::start(shared, queue, condition, DeleteRequester::Client(reply)));
+                return Some(Self::start(queues, queue, condition, DeleteRequester::Client(reply)));
             }
             Err(error) if error.code != ReplyCode::NotFound => Err(error),
             // A missing queue is not an error (RabbitMQ: Queues, queue.delete is idempotent).
@@ -52,8 +55,13 @@ impl DeleteCheck {
     }
 
     /// Starts the deletion of a queue that its shard has found unused. Returns `None` if it no longer exists.
-    pub(super) fn for_shard(shared: &Shared, id: QueueId, idle_since_ms: Option<u64>) -> Option<Self> {
-        let queue = shared.topology().queue_by_id(id).cloned()?;
+    pub(super) fn for_shard(
+        current_topology: &CurrentTopology,
+        queues: &QueueMailboxes,
+        id: QueueId,
+        idle_since_ms: Option<u64>,
+    ) -> Option<Self> {
+        let queue = current_topology.snapshot().queue_by_id(id).cloned()?;
         // The queue may be in use again since the shard sent the request.
         // An orphan may also have received messages that were routed to its former exchange.
         let if_empty = queue.vhost_queue.is_some();
@@ -64,19 +72,19 @@ impl DeleteCheck {
             is_automatic: true,
             only_closes: false,
         };
-        Some(Self::start(shared, queue, unused, DeleteRequester::Shard(idle_since_ms)))
+        Some(Self::start(queues, queue, unused, DeleteRequester::Shard(idle_since_ms)))
     }
 
     fn start(
-        shared: &Shared,
+        queues: &QueueMailboxes,
         queue: Arc<QueueEntry>,
         condition: DeleteCondition,
         requester: DeleteRequester,
     ) -> Self {
         // On a single node the command cannot fail, so the shard deletes the queue together with the check. In a
         // cluster the queue must keep its place until the command is committed.
-        let condition = DeleteCondition { only_closes: shared.cluster.is_some(), ..condition };
-        let answer = shared.request(queue.target(), QueueRequest::Delete(condition));
+        let condition = DeleteCondition { only_closes: queues.is_clustered(), ..condition };
+        let answer = queues.request(queue.target(), QueueRequest::Delete(condition));
         sometimes!("a queue is asked before its deletion");
         Self { queue, requester, answer }
     }
@@ -94,7 +102,7 @@ impl DeleteCheck {
 
     /// Returns the recipient for [`Self::command`] if the queue has consented. Otherwise a client gets its error. The
     /// answer must have arrived.
-    pub(super) fn finish(mut self, shared: &Shared) -> Option<CommandReplyTo> {
+    pub(super) fn finish(mut self, queues: &QueueMailboxes) -> Option<CommandReplyTo> {
         let (error, reply) = match (self.result(), self.requester) {
             (Some(Ok(ready)), DeleteRequester::Client(reply)) => {
                 return Some(CommandReplyTo::Deleted(ready, reply));
@@ -102,7 +110,7 @@ impl DeleteCheck {
             (Some(Ok(_)), DeleteRequester::Shard(_)) => return Some(CommandReplyTo::None),
             (Some(Err(_)) | None, DeleteRequester::Shard(_)) => return None,
             (Some(Err(reason)), DeleteRequester::Client(reply)) => (delete_error(reason, &self.queue), reply),
-            (None, DeleteRequester::Client(reply)) => (shared.unavailable_error(&self.queue), reply),
+            (None, DeleteRequester::Client(reply)) => (queues.unavailable_error(&self.queue), reply),
         };
         drop(reply.send(Err(error)));
         None

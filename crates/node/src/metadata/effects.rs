@@ -8,6 +8,7 @@ use warren_core::broker::topology::{HistoryReplay, Outcome, QueueEntry, Topology
 use warren_machine::sometimes;
 
 use crate::base::inputs::{ClientInput, ShardInput};
+use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::requests::{DeleteCondition, PendingResponse, QueueRequest, ReplyTo};
 use crate::base::shared::Shared;
 use crate::cluster::handle::Cluster;
@@ -65,7 +66,7 @@ impl Effects {
         }
         if outcomes.iter().any(|outcome| outcome.affects_policies) {
             by_policies.iter().for_each(|queue| self.reconfigure(queue));
-            send(&self.shared, &mut self.announcements);
+            send(&self.shared.queues, &mut self.announcements);
             for outcome in outcomes.iter_mut().filter(|outcome| outcome.affects_policies) {
                 outcome.changed_queues.extend_from_slice(by_policies);
             }
@@ -88,17 +89,19 @@ impl Effects {
         // The last reference frees the deleted objects, and it should not be one in the task of a client.
         let previous = shared.topology();
         shared.current_topology.publish(Arc::new(topology), || {
-            send(&shared, &mut self.announcements);
+            send(&shared.queues, &mut self.announcements);
             // Publishes contain the metadata index that the group's leader must have applied.
             if let Some(index) = metadata_index {
                 self.notify_groups(index);
             }
             // A new binding gets the history up to this point, and later messages by routing.
             responses.extend(replays.into_iter().map(|HistoryReplay { internal_queue, target }| {
-                shared.request(internal_queue, QueueRequest::ReplayHistory { target, is_repeated: false })
+                shared
+                    .queues
+                    .request(internal_queue, QueueRequest::ReplayHistory { target, is_repeated: false })
             }));
         });
-        send(&shared, &mut self.deletions);
+        send(&shared.queues, &mut self.deletions);
         drop(previous);
         responses
     }
@@ -190,7 +193,7 @@ impl Effects {
     }
 
     fn is_local(&self, home: Home) -> bool {
-        home == Home::Node(self.shared.layout.node)
+        home == Home::Node(self.shared.queues.layout().node)
     }
 
     /// Publishes the topology of a snapshot with this Raft index, and applies its differences to the current one.
@@ -231,9 +234,9 @@ impl Effects {
     }
 }
 
-fn send(shared: &Shared, inputs: &mut Vec<(u16, ShardInput)>) {
+fn send(queues: &QueueMailboxes, inputs: &mut Vec<(u16, ShardInput)>) {
     // Not `drain`, which would keep the memory of the longest list.
     std::mem::take(inputs)
         .into_iter()
-        .for_each(|(shard, input)| shared.shards[usize::from(shard)].push(input));
+        .for_each(|(shard, input)| queues.all()[usize::from(shard)].push(input));
 }

@@ -257,11 +257,21 @@ impl MetadataGroup {
         match input {
             MetadataInput::Apply(command, reply) => self.handle_command(*command, reply),
             MetadataInput::DeleteQueue(request, reply) => {
-                self.queue_checks.add_delete(DeleteCheck::for_client(&self.shared, request, reply));
+                self.queue_checks.add_delete(DeleteCheck::for_client(
+                    &self.shared.current_topology,
+                    &self.shared.queues,
+                    request,
+                    reply,
+                ));
             }
             MetadataInput::QueueClosed(id) => self.queue_checks.retry_drop(id, None, self.now_ms),
             MetadataInput::DropQueue(id, idle_since_ms) => {
-                self.queue_checks.add_delete(DeleteCheck::for_shard(&self.shared, id, idle_since_ms));
+                self.queue_checks.add_delete(DeleteCheck::for_shard(
+                    &self.shared.current_topology,
+                    &self.shared.queues,
+                    id,
+                    idle_since_ms,
+                ));
             }
             MetadataInput::LogSynced(index) => {
                 self.row_log.log_synced(index);

@@ -114,13 +114,31 @@ impl MetadataTask {
                 self.execute(*command, CommandReplyTo::Applied(reply)).await;
             }
             MetadataInput::DeleteQueue(request, reply) => {
-                self.delete(DeleteCheck::for_client(&self.shared, request, reply)).await;
+                self.delete(DeleteCheck::for_client(
+                    &self.shared.current_topology,
+                    &self.shared.queues,
+                    request,
+                    reply,
+                ))
+                .await;
             }
             MetadataInput::DropQueue(id, idle_since_ms) => {
-                self.delete(DeleteCheck::for_shard(&self.shared, id, idle_since_ms)).await;
+                self.delete(DeleteCheck::for_shard(
+                    &self.shared.current_topology,
+                    &self.shared.queues,
+                    id,
+                    idle_since_ms,
+                ))
+                .await;
             }
             MetadataInput::QueueClosed(id) => {
-                self.delete(DeleteCheck::for_shard(&self.shared, id, None)).await;
+                self.delete(DeleteCheck::for_shard(
+                    &self.shared.current_topology,
+                    &self.shared.queues,
+                    id,
+                    None,
+                ))
+                .await;
             }
             MetadataInput::LogSynced(index) => {
                 self.row_log.log_synced(index);
@@ -135,7 +153,7 @@ impl MetadataTask {
         let Some(mut check) = check else { return };
         poll_fn(|cx| check.answer.poll(cx)).await;
         let command = check.command();
-        if let Some(reply) = check.finish(&self.shared) {
+        if let Some(reply) = check.finish(&self.shared.queues) {
             self.execute(command, reply).await;
         }
     }
@@ -143,7 +161,7 @@ impl MetadataTask {
     async fn execute(&mut self, command: Command, reply: CommandReplyTo) {
         match self.apply(command).await {
             Ok(applied) if matches!(reply, CommandReplyTo::None) => {
-                publish_deletions(&self.shared, INTERNAL_USER, &applied.outcome);
+                publish_deletions(&self.shared.events, INTERNAL_USER, &applied.outcome);
             }
             Ok(applied) => reply.send(Ok(MetadataReply::default()), applied),
             Err(error) => reply.fail(error),
@@ -177,7 +195,7 @@ impl MetadataTask {
         }
         for queue in &applied.outcome.deleted_queues {
             // The consumers of the queue are cancelled before the requester gets its answer.
-            self.shared.request(queue.target(), QueueRequest::Counts).wait().await;
+            self.shared.queues.request(queue.target(), QueueRequest::Counts).wait().await;
         }
         Ok(applied)
     }

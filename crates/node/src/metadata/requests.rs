@@ -63,7 +63,7 @@ impl MetadataGroup {
         // The node has restarted, and its first entry in the log will delete the queue.
         let run = self.state.members.nodes.get(&node).map_or(0, |member| member.run);
         let is_of_earlier_run = !queue.durable && self.cluster.peers.known_run(node) > run;
-        (!is_reachable || is_of_earlier_run).then(|| self.shared.unavailable_error(&queue))
+        (!is_reachable || is_of_earlier_run).then(|| self.shared.queues.unavailable_error(&queue))
     }
 
     /// Handles answers of queues.
@@ -75,7 +75,12 @@ impl MetadataGroup {
             self.propose_delete(check);
         }
         while let Some((id, idle_since_ms)) = self.queue_checks.next_drop_retry(self.now_ms) {
-            self.queue_checks.add_delete(DeleteCheck::for_shard(&self.shared, id, idle_since_ms));
+            self.queue_checks.add_delete(DeleteCheck::for_shard(
+                &self.shared.current_topology,
+                &self.shared.queues,
+                id,
+                idle_since_ms,
+            ));
         }
     }
 
@@ -91,7 +96,7 @@ impl MetadataGroup {
                 return;
             }
         }
-        if let Some(reply) = check.finish(&self.shared) {
+        if let Some(reply) = check.finish(&self.shared.queues) {
             self.proposals.add(command, reply, false, self.now_ms);
         }
     }

@@ -31,12 +31,17 @@ use warren_core::protocol::error::{AmqpError, precondition_failed};
 use warren_machine::sometimes;
 
 use super::transfer::TaskTransfers;
+use crate::base::clock::Clock;
+use crate::base::cluster::ClusterState;
 use crate::base::commit::{Commit, CommitRefusal};
+use crate::base::current_topology::CurrentTopology;
 use crate::base::hold::Held;
 use crate::base::inputs::{ShardInput, TransactionInput};
+use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
 use crate::base::resources::disk_budget;
-use crate::base::shared::{Shared, shutdown_error};
+use crate::base::shared::Shared;
+use crate::base::shutdown::shutdown_error;
 use crate::base::ticket::MissingCopy;
 
 /// Maximum duration of a commit while the node stops.
@@ -70,14 +75,14 @@ pub(crate) async fn commit(
     settled: Vec<SettledDeliveries>,
 ) -> Result<Option<Arrival>, AmqpError> {
     shared.hold.pass(Held::Commits).await;
-    let copied = |it: &QueuePublishes| disk_budget::batch_bytes(shared, it.target, &it.batch.records);
+    let copied = |it: &QueuePublishes| disk_budget::batch_bytes(&shared.queues, it.target, &it.batch.records);
     let copied_bytes = publishes.iter().map(copied).sum();
-    let mut queues = by_queue(shared, publishes, settled);
+    let mut queues = by_queue(&shared.current_topology, &shared.queues, publishes, settled);
     let mut places = Places::of(&queues);
     let steps = async {
         shared.resources.disk_budget.check(copied_bytes, || "the transaction".to_owned())?;
-        disk_budget::spend(shared, copied_bytes);
-        check_settled_once(shared, &queues)?;
+        shared.resources.spend(copied_bytes);
+        check_settled_once(&shared.current_topology, &queues)?;
         while let Some((place, deciding)) = deciding_queue(&queues)? {
             let id = match places.execute(shared, &queues, place, deciding).await? {
                 Attempt::Committed(arrival) => return Ok(arrival),
@@ -91,10 +96,10 @@ pub(crate) async fn commit(
                 .is_deleted = true;
             places = Places::of(&queues);
         }
-        keep_messages(shared, vhost, &queues).await.map(|()| None)
+        keep_messages(&shared.queues, shared.cluster.as_deref(), vhost, &queues).await.map(|()| None)
     };
     let timeout = async {
-        shared.stopped().await;
+        shared.shutdown.begun().await;
         tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
     };
     let result = tokio::select! {
@@ -102,7 +107,7 @@ pub(crate) async fn commit(
         result = steps => result,
         () = timeout => Err(shutdown_error()),
     };
-    places.0.iter().for_each(|(place, unsent)| place.requeue(shared, unsent.requeues()));
+    places.0.iter().for_each(|(place, unsent)| place.requeue(&shared.queues, unsent.requeues()));
     result
 }
 
@@ -134,7 +139,12 @@ enum Attempt {
 }
 
 /// Keeps the messages of a transaction whose queues are all deleted.
-async fn keep_messages(shared: &Shared, vhost: &str, queues: &[QueuePart]) -> Result<(), AmqpError> {
+async fn keep_messages(
+    mailboxes: &QueueMailboxes,
+    cluster: Option<&ClusterState>,
+    vhost: &str,
+    queues: &[QueuePart],
+) -> Result<(), AmqpError> {
     let (vhost, mut transfers) = (Arc::<str>::from(vhost), TaskTransfers::new(PublishSource::Transfer));
     for QueuePart { target, name, part, .. } in queues {
         let Some(name) = name else { continue };
@@ -143,12 +153,12 @@ async fn keep_messages(shared: &Shared, vhost: &str, queues: &[QueuePart]) -> Re
         }
     }
     let timeout = async {
-        if shared.cluster.is_none() {
+        if cluster.is_none() {
             std::future::pending::<()>().await;
         }
         tokio::time::sleep(UNDELIVERABLE_TIMEOUT).await;
     };
-    if transfers.store(shared, timeout, Duration::ZERO).await.contains(&false) {
+    if transfers.store(mailboxes, timeout, Duration::ZERO).await.contains(&false) {
         return Err(AmqpError::temporary(format!(
             "the queues of the transaction were deleted, and vhost '{vhost}' cannot keep its messages as undeliverable \
              now: start the nodes that are down, and publish them again"
@@ -158,7 +168,8 @@ async fn keep_messages(shared: &Shared, vhost: &str, queues: &[QueuePart]) -> Re
 }
 
 fn by_queue(
-    shared: &Shared,
+    current_topology: &CurrentTopology,
+    queues: &QueueMailboxes,
     publishes: Vec<QueuePublishes>,
     settled: Vec<SettledDeliveries>,
 ) -> Vec<QueuePart> {
@@ -180,10 +191,10 @@ fn by_queue(
             .settlements
             .push(settlement);
     }
-    let topology = shared.topology();
+    let topology = current_topology.snapshot();
     let locate = |(target, name, part): (TargetQueue, _, _)| {
         let entry = topology.queue_by_id(target.id);
-        let remote = Some(target.shard).filter(|shard| *shard >= shared.layout.shards);
+        let remote = Some(target.shard).filter(|shard| *shard >= queues.layout().shards);
         let is_stream = entry.is_some_and(|entry| entry.settings.is_stream());
         QueuePart { target, name, place: Place { remote, is_deleted: entry.is_none() }, part, is_stream }
     };
@@ -195,7 +206,7 @@ fn by_queue(
 /// When a link breaks, the queue takes its messages back, and may deliver them to the same consumer again. A worker that
 /// collects several jobs in a transaction then has the same job twice, with two results. The queue would see only that
 /// the consumer holds the message, and accept the commit.
-fn check_settled_once(shared: &Shared, queues: &[QueuePart]) -> Result<(), AmqpError> {
+fn check_settled_once(current_topology: &CurrentTopology, queues: &[QueuePart]) -> Result<(), AmqpError> {
     for queue in queues {
         // Each consumer of a stream gets every message, and a deleted queue may have been one.
         let may_be_stream = queue.is_stream || queue.place.is_deleted;
@@ -205,7 +216,7 @@ fn check_settled_once(shared: &Shared, queues: &[QueuePart]) -> Result<(), AmqpE
         ranges.sort_unstable();
         let mut pairs = ranges.iter().zip(ranges.iter().skip(1));
         if pairs.any(|((one, (first, count)), (other, (next, _)))| one == other && next - first < *count) {
-            return Err(CommitRefusal::Returned(queue.target.id).into_error(&shared.topology()));
+            return Err(CommitRefusal::Returned(queue.target.id).into_error(&current_topology.snapshot()));
         }
     }
     Ok(())
@@ -281,14 +292,14 @@ impl Places {
         // Without this request, the queues would keep their jobs until they ask the deciding one.
         let end_promises = || {
             for queue in others().filter(|it| has_promise(it)) {
-                shared.send(queue.target, QueueRequest::EndPromise { token, is_committed: false });
+                shared.queues.send(queue.target, QueueRequest::EndPromise { token, is_committed: false });
             }
         };
         let preparations =
             self.take_preparations(place, &promising, TransactionId { deciding: deciding.id, token });
         if let Err(failure) = preparations.send(shared).await {
             end_promises();
-            return Err(failure.into_error(shared).await);
+            return Err(failure.into_error(&shared.clock, &shared.current_topology, &shared.queues).await);
         }
         if !promising.is_empty() {
             sometimes!("jobs are promised to a transaction that is not decided");
@@ -305,7 +316,11 @@ impl Places {
                 end_promises();
                 return Err(refusal.into_error(&shared.topology()));
             }
-            Err(unanswered) => return Err(unanswered.into_error(shared).await),
+            Err(unanswered) => {
+                return Err(unanswered
+                    .into_error(&shared.clock, &shared.current_topology, &shared.queues)
+                    .await);
+            }
         }
         // Only settlements are left that need no promise, such as requeues. The transaction has taken effect, so an error
         // would mislead the client.
@@ -360,10 +375,15 @@ enum Failure {
 }
 
 impl Failure {
-    async fn into_error(self, shared: &Shared) -> AmqpError {
+    async fn into_error(
+        self,
+        clock: &Clock,
+        current_topology: &CurrentTopology,
+        queues: &QueueMailboxes,
+    ) -> AmqpError {
         match self {
-            Self::Refused(refusal) => refusal.into_error(&shared.topology()),
-            Self::Unanswered(queue) => shared.unavailable_error_for(queue).await,
+            Self::Refused(refusal) => refusal.into_error(&current_topology.snapshot()),
+            Self::Unanswered(queue) => queues.unavailable_error_for(clock, queue).await,
         }
     }
 }
@@ -378,17 +398,22 @@ pub(crate) struct Arrival {
 
 impl Arrival {
     /// Waits until the messages are in their targets. Returns false if that takes too long, or cannot be learned.
-    pub(crate) async fn wait(self, shared: &Shared) -> bool {
+    pub(crate) async fn wait(
+        self,
+        current_topology: &CurrentTopology,
+        queues: &QueueMailboxes,
+        cluster: Option<&ClusterState>,
+    ) -> bool {
         let arrival = async {
-            while shared.topology().queue_by_id(self.deciding.id).is_some() {
-                match shared.request(self.deciding, QueueRequest::AwaitCommit(self.token)).wait().await {
+            while current_topology.snapshot().queue_by_id(self.deciding.id).is_some() {
+                match queues.request(self.deciding, QueueRequest::AwaitCommit(self.token)).wait().await {
                     QueueResponse::Commit(Ok(())) => return true,
                     QueueResponse::Commit(Err(CommitRefusal::Stopped(_))) => return false,
                     _ => tokio::time::sleep(RETRY_DELAY).await,
                 }
             }
             // A queue agrees to its deletion only when the messages have arrived. One of a forgotten node is not asked.
-            match (self.durable_home, &shared.cluster) {
+            match (self.durable_home, cluster) {
                 (Some(Home::Node(node)), Some(cluster)) => cluster.members().name(node).is_some(),
                 (home, _) => home.is_some(),
             }
@@ -404,14 +429,14 @@ impl Place {
         };
         let bytes = part.message_bytes();
         let request = ShardInput::Request(queue, QueueRequest::Commit(part), reply_to);
-        shared.shards[usize::from(mailbox)].push_counted(request, bytes);
+        shared.queues.all()[usize::from(mailbox)].push_counted(request, bytes);
     }
 
-    fn requeue(self, shared: &Shared, requests: impl Iterator<Item = ShardInput>) {
+    fn requeue(self, queues: &QueueMailboxes, requests: impl Iterator<Item = ShardInput>) {
         for request in requests {
             let ShardInput::Request(queue, ..) = &request else { continue };
-            let mailbox = self.remote.unwrap_or_else(|| shared.layout.local_shard(*queue));
-            shared.shards[usize::from(mailbox)].push(request);
+            let mailbox = self.remote.unwrap_or_else(|| queues.layout().local_shard(*queue));
+            queues.all()[usize::from(mailbox)].push(request);
         }
     }
 }

@@ -27,6 +27,8 @@ use warren_core::broker::topology::{QueueEntry, Topology, VhostQueue};
 use warren_core::broker::undeliverable::{ObjectName, Reason};
 
 use super::transfer::TaskTransfers;
+use crate::base::current_topology::CurrentTopology;
+use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::refused_publishes::RefusalReason;
 use crate::base::requests::PublishSource;
 use crate::base::resources::Resources;
@@ -155,9 +157,9 @@ impl RoutedTransfers {
         let bytes = forms.first().map_or(0, |(_, message)| message.length() as u64);
         if let Err(reason) = self.admit(&shared.resources, &queues, bytes) {
             if self.purpose == Purpose::Publish {
-                queues
-                    .iter()
-                    .for_each(|queue| shared.count_refused(reason, &queue.vhost, Some(&queue.name), 1));
+                queues.iter().for_each(|queue| {
+                    shared.failures.count_refused(reason, &queue.vhost, Some(&queue.name), 1);
+                });
             }
             self.refusal = Some(reason);
             return self.messages.push(Added::Refused);
@@ -189,8 +191,8 @@ impl RoutedTransfers {
     }
 
     /// See [`TaskTransfers::send_now`].
-    pub(crate) fn send_now(&mut self, shared: &Shared) {
-        self.transfers.send_now(shared);
+    pub(crate) fn send_now(&mut self, queues: &QueueMailboxes) {
+        self.transfers.send_now(queues);
     }
 
     /// Sends the messages, and returns for each where it has arrived. The arguments are those of
@@ -205,12 +207,14 @@ impl RoutedTransfers {
         // The source of a copy job still has its messages, so no missing copy is the last one.
         let is_dropped = purpose == Purpose::Copy && !shared.live_config.load().undeliverable.is_kept;
         let own_queue = if is_dropped { Some(VhostQueue::Undeliverable) } else { own_queue };
-        let mut outcomes = transfers.outcomes(shared, interrupted(), grace_period).await.into_iter();
+        let mut outcomes = transfers.outcomes(&shared.queues, interrupted(), grace_period).await.into_iter();
         let (mut rest, mut missing) = (TaskTransfers::new(PublishSource::Transfer), Vec::new());
         for message in messages {
             missing.push(match message {
                 Added::Refused => Err(Arrived::Nowhere),
-                Added::SeveralTargets(copies) => copies.add_rest(shared, &mut outcomes, own_queue, &mut rest),
+                Added::SeveralTargets(copies) => {
+                    copies.add_rest(&shared.current_topology, &mut outcomes, own_queue, &mut rest)
+                }
                 Added::OneTarget => match outcomes.next() {
                     Some(TransferOutcome::Stored) => Ok(0..0),
                     Some(TransferOutcome::Refused) => Err(Arrived::Nowhere),
@@ -218,7 +222,7 @@ impl RoutedTransfers {
                 },
             });
         }
-        let stored = rest.store(shared, interrupted(), grace_period).await;
+        let stored = rest.store(&shared.queues, interrupted(), grace_period).await;
         let arrived = |missing: Result<Range<usize>, Arrived>| match missing.map(|range| stored.get(range)) {
             Ok(Some([])) => Arrived::Everywhere,
             Ok(Some(kept)) if !kept.contains(&false) => Arrived::Partly,
@@ -234,7 +238,7 @@ impl Copies {
     /// missing copies there, or the result for the message if no queue is known to have stored it.
     fn add_rest(
         self,
-        shared: &Shared,
+        current_topology: &CurrentTopology,
         outcomes: &mut impl Iterator<Item = TransferOutcome>,
         own_queue: Option<VhostQueue>,
         rest: &mut TaskTransfers,
@@ -251,7 +255,7 @@ impl Copies {
         }
         let first = rest.next_position();
         for ((queue, record), outcome) in lacking {
-            let exists = shared.topology().queue_by_id(queue.id).is_some();
+            let exists = current_topology.snapshot().queue_by_id(queue.id).is_some();
             let is_lasting = queue.exclusive.is_none() && !queue.auto_delete;
             rest.add_missing(MissingCopy {
                 vhost: Arc::clone(&queue.vhost),

@@ -111,7 +111,11 @@ impl Transactions {
             // The first queue keeps the messages for other places.
             let new =
                 || Commit { forwards: std::mem::take(&mut forwards), token, is_check, ..Commit::default() };
-            by_shard.entry(self.shared.layout.local_shard(id)).or_insert_with(new).parts.push((id, part));
+            by_shard
+                .entry(self.shared.queues.layout().local_shard(id))
+                .or_insert_with(new)
+                .parts
+                .push((id, part));
         }
         let pending = PendingCommit {
             reserved: BTreeMap::new(),
@@ -123,7 +127,7 @@ impl Transactions {
         for (shard, commit) in by_shard {
             let bytes = commit.message_bytes();
             let request = ReservationRequest { transaction: self.last_number, shard, commit };
-            self.shared.shards[usize::from(shard)]
+            self.shared.queues.all()[usize::from(shard)]
                 .push_counted(ShardInput::Reserve(Box::new(request)), bytes);
         }
         if pending.unanswered == 0 {
@@ -201,7 +205,8 @@ impl Transactions {
         if result.is_err() && !commit.request.is_check {
             for request in commit.request.requeues() {
                 if let ShardInput::Request(id, ..) = &request {
-                    self.shared.shards[usize::from(self.shared.layout.local_shard(*id))].push(request);
+                    self.shared.queues.all()[usize::from(self.shared.queues.layout().local_shard(*id))]
+                        .push(request);
                 }
             }
         }
@@ -216,7 +221,7 @@ impl Transactions {
         for (shard, reserved) in by_shard.into_iter().filter(|(_, reserved)| !reserved.is_empty()) {
             let commands =
                 reserved.into_iter().map(|(id, reserved)| (id, command(reserved.number))).collect();
-            self.shared.shards[usize::from(shard)].push(ShardInput::FinishCommit(commands));
+            self.shared.queues.all()[usize::from(shard)].push(ShardInput::FinishCommit(commands));
         }
     }
 }

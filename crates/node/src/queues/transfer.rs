@@ -27,9 +27,9 @@ use warren_storage::shared_buffers::{SHARED_BYTES_MIN, share};
 
 use crate::base::inputs::ShardInput;
 use crate::base::mailbox::Mailbox;
+use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
 use crate::base::resources::disk_budget;
-use crate::base::shared::Shared;
 use crate::base::ticket::{MissingCopy, Origin, Ticket, TransferOutcome};
 
 /// A batch is closed at this size.
@@ -174,9 +174,9 @@ impl TransferBatch {
         self.source
     }
 
-    fn disk_bytes(&self, shared: &Shared) -> u64 {
+    fn disk_bytes(&self, queues: &QueueMailboxes) -> u64 {
         match &self.content {
-            Content::Complete(records) => disk_budget::batch_bytes(shared, self.target, records),
+            Content::Complete(records) => disk_budget::batch_bytes(queues, self.target, records),
             Content::Open(_) | Content::Request(_) => self.records().len() as u64,
         }
     }
@@ -204,7 +204,7 @@ impl TransferBatch {
         self.leadership = leadership;
     }
 
-    pub(crate) fn send(self, shared: &Shared) {
+    pub(crate) fn send(self, queues: &QueueMailboxes) {
         let count = u32::try_from(self.tickets.len()).unwrap_or(u32::MAX);
         let Self { source, leadership, persistent, .. } = self;
         let publish = |batch| QueueRequest::Publish { batch, source, leadership };
@@ -213,7 +213,7 @@ impl TransferBatch {
             Content::Complete(records) => publish(Batch { records, count, persistent, ..Batch::default() }),
             Content::Request(request) => QueueRequest::ChangeWaiting { request, publisher: 0, held_bytes: 0 },
         };
-        shared.send_messages(self.target, request, ReplyTo::Tickets(self.tickets));
+        queues.send_messages(self.target, request, ReplyTo::Tickets(self.tickets));
     }
 }
 
@@ -261,11 +261,11 @@ impl TaskTransfers {
     /// Like [`Self::outcomes`]. Returns for each target whether it has stored its message, so that the source may settle it.
     pub(crate) async fn store(
         self,
-        shared: &Shared,
+        queues: &QueueMailboxes,
         interrupted: impl Future<Output = ()>,
         grace_period: Duration,
     ) -> Vec<bool> {
-        let outcomes = self.outcomes(shared, interrupted, grace_period).await;
+        let outcomes = self.outcomes(queues, interrupted, grace_period).await;
         outcomes.into_iter().map(|outcome| outcome == TransferOutcome::Stored).collect()
     }
 
@@ -273,14 +273,14 @@ impl TaskTransfers {
     /// capacity at once, and the wait for responses after `grace_period`.
     pub(crate) async fn outcomes(
         mut self,
-        shared: &Shared,
+        queues: &QueueMailboxes,
         interrupted: impl Future<Output = ()>,
         grace_period: Duration,
     ) -> Vec<TransferOutcome> {
         let mut interrupted = pin!(interrupted);
         tokio::select! {
             biased;
-            () = self.send(shared) => {}
+            () = self.send( queues) => {}
             () = &mut interrupted => return vec![TransferOutcome::Refused; self.outcomes.len()],
         }
         tokio::select! {
@@ -294,20 +294,20 @@ impl TaskTransfers {
     }
 
     /// Waits until the targets and the disks have room. Sends all messages then, so that a cancelled call has sent none.
-    async fn send(&mut self, shared: &Shared) {
+    async fn send(&mut self, queues: &QueueMailboxes) {
         for batch in &self.batches.batches {
-            shared.shard(batch.target).capacity_available().await;
+            queues.of(batch.target).capacity_available().await;
         }
-        let copied_bytes = self.batches.batches.iter().map(|batch| batch.disk_bytes(shared)).sum();
-        shared.resources.disk_budget.room_available(copied_bytes).await;
-        self.send_now(shared);
+        let copied_bytes = self.batches.batches.iter().map(|batch| batch.disk_bytes(queues)).sum();
+        queues.disk_room_available(copied_bytes).await;
+        self.send_now(queues);
     }
 
     /// Sends the messages without a wait, for a caller that has its own back-pressure.
-    pub(crate) fn send_now(&mut self, shared: &Shared) {
-        self.batches.take().into_iter().for_each(|batch| batch.send(shared));
+    pub(crate) fn send_now(&mut self, queues: &QueueMailboxes) {
+        self.batches.take().into_iter().for_each(|batch| batch.send(queues));
         for (copy, ticket) in self.missing.drain(..) {
-            let shard = &shared.shards[usize::from(shared.layout.local_shard(copy.target))];
+            let shard = &queues.all()[usize::from(queues.layout().local_shard(copy.target))];
             shard.push(ShardInput::Keep(copy, ticket));
         }
     }

@@ -1,7 +1,6 @@
 //! The connection of a shovel to its source or its destination, which is opened again after each failure.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use amq_protocol::types::ShortString;
 
 use super::client::AmqpClient;
 use super::worker::{Worker, in_time};
-use crate::base::shared::Shared;
+use crate::base::clock::Clock;
 
 /// The delay doubles up to this limit, unless the definition has a longer one.
 const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(30);
@@ -25,7 +24,7 @@ type Opening<'a> = Pin<Box<dyn Future<Output = Result<(AmqpClient, ShortString),
 
 pub(super) struct End<'a> {
     worker: &'a Worker,
-    shared: &'a Arc<Shared>,
+    clock: &'a Clock,
     side: Side,
     opening: Option<Opening<'a>>,
     client: Option<AmqpClient>,
@@ -39,10 +38,10 @@ pub(super) struct End<'a> {
 }
 
 impl<'a> End<'a> {
-    pub(super) fn new(worker: &'a Worker, shared: &'a Arc<Shared>, side: Side) -> Self {
+    pub(super) fn new(worker: &'a Worker, clock: &'a Clock, side: Side) -> Self {
         Self {
             worker,
-            shared,
+            clock,
             side,
             opening: Some(Box::pin(worker.connect(side, Duration::ZERO))),
             client: None,
@@ -85,7 +84,7 @@ impl<'a> End<'a> {
         match result {
             Ok((client, queue)) => {
                 (self.client, self.queue) = (Some(client), queue);
-                (self.is_new, self.opened_ms) = (true, self.shared.clock.now_ms());
+                (self.is_new, self.opened_ms) = (true, self.clock.now_ms());
             }
             Err(error) => self.error = Some(error),
         }
@@ -105,8 +104,8 @@ impl<'a> End<'a> {
     /// Records a failure and reconnects after a delay. Returns its description, as an error if the shovel must end.
     pub(super) fn fail(&mut self, error: &str) -> Result<String, String> {
         let error = self.describe(error);
-        self.worker.record_failure(&self.shared.clock, error.clone());
-        let uptime = Duration::from_millis(self.shared.clock.now_ms().saturating_sub(self.opened_ms));
+        self.worker.record_failure(self.clock, error.clone());
+        let uptime = Duration::from_millis(self.clock.now_ms().saturating_sub(self.opened_ms));
         if self.is_open() && uptime > RECONNECT_DELAY_MAX {
             self.note_progress();
         }

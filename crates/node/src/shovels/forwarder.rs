@@ -83,8 +83,8 @@ impl<'a> Forwarder<'a> {
             worker,
             settings,
             shared,
-            source: End::new(worker, shared, Side::Source),
-            destination: End::new(worker, shared, Side::Destination),
+            source: End::new(worker, &shared.clock, Side::Source),
+            destination: End::new(worker, &shared.clock, Side::Destination),
             editor: HeaderEditor::new(worker.shovel(), &shared.cluster_name(), from, to),
             subscription: Subscription::None,
             window: Window::default(),
@@ -153,7 +153,12 @@ impl<'a> Forwarder<'a> {
         self.keep_source_alive(problem.is_some() || !self.destination.is_open(), now_ms);
         let pending = self.window.count() + self.accepted_tags.len() as u64;
         let is_connected = self.source.is_open() && self.destination.is_open();
-        self.worker.report(self.shared, is_connected, problem, [pending, self.window.set_aside_count()]);
+        self.worker.report(
+            &self.shared.clock,
+            is_connected,
+            problem,
+            [pending, self.window.set_aside_count()],
+        );
         Ok(())
     }
 
@@ -293,7 +298,7 @@ impl<'a> Forwarder<'a> {
                 }
                 ServerInput::Delivery(message) => {
                     let bytes = message.header.len() + message.body.len();
-                    self.is_out_of_memory = needs_budget && !self.shared.pass_alarm_for_node(bytes);
+                    self.is_out_of_memory = needs_budget && !self.shared.resources.pass_alarm_for_node(bytes);
                     self.window.push(message);
                 }
                 ServerInput::Method(AMQPClass::Queue(queue::AMQPMethod::DeclareOk(_))) => {}

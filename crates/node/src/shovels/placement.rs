@@ -23,11 +23,14 @@ pub(super) async fn own_shovels(shared: &Shared) -> Vec<Arc<Shovel>> {
     let queue_of = |shovel: &Arc<Shovel>| followed_queue(shovel, &shared.topology(), &members);
     let is_replicated = |queue: &Arc<QueueEntry>| matches!(queue.home, Home::Group(_));
     let replicated: Vec<_> = shovels.iter().filter_map(queue_of).filter(is_replicated).collect();
-    let led: BTreeSet<_> =
-        own_queue_stats(shared, &replicated, false).await.iter().map(|queue| queue.id).collect();
+    let led: BTreeSet<_> = own_queue_stats(&shared.queues, &shared.statistics, &replicated, false)
+        .await
+        .iter()
+        .map(|queue| queue.id)
+        .collect();
     shovels.retain(|shovel| match queue_of(shovel) {
-        Some(queue) => queue.home == Home::Node(shared.own_node()) || led.contains(&queue.id.0),
-        None => hashed_node(shovel, &members) == Some(shared.own_node()),
+        Some(queue) => queue.home == Home::Node(shared.queues.own_node()) || led.contains(&queue.id.0),
+        None => hashed_node(shovel, &members) == Some(shared.queues.own_node()),
     });
     shovels
 }

@@ -98,7 +98,7 @@ pub(crate) async fn run<F: Future<Output = BTreeMap<ShovelKey, ShovelStatus>>>(
 ) {
     let shared = &shovels.clients.shared;
     let mut may_run_until_ms = None;
-    while !shared.is_stopping() {
+    while !shared.shutdown.has_begun() {
         let now_ms = shared.clock.now_ms();
         if shared.is_up_to_date(now_ms) {
             may_run_until_ms = Some(now_ms + ISOLATION_MS_MAX);

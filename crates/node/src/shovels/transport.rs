@@ -5,17 +5,19 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 
+use arc_swap::ArcSwap;
 use tokio::io::DuplexStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
+use warren_config::Config;
 use warren_core::broker::topology::{Topology, User};
 use warren_core::protocol::uri::AmqpUri;
 use warren_machine::net::TcpStream;
 use warren_machine::task;
 
 use super::tls;
+use crate::base::current_topology::CurrentTopology;
 use crate::base::events::topology::INTERNAL_USER;
-use crate::base::shared::Shared;
 use crate::clients::auth::Identity;
 use crate::clients::client_endpoint::ClientEndpoint;
 use crate::clients::connection::{ByteStream, Socket};
@@ -40,7 +42,12 @@ pub(super) async fn open(
     socket.set_nodelay(true)?;
     // The address decides and not the URI, because any name can lead to this machine.
     if socket.peer_addr()?.ip().to_canonical().is_loopback() {
-        check_local_login(&clients.shared, uri.login().0, owner)?;
+        check_local_login(
+            &clients.shared.live_config,
+            &clients.shared.current_topology,
+            uri.login().0,
+            owner,
+        )?;
     }
     if !uri.is_tls() {
         return Ok(Box::pin(socket));
@@ -52,10 +59,16 @@ pub(super) async fn open(
 }
 
 /// A user that works only from this machine, such as `guest`, must not be open to every policymaker through a shovel.
-fn check_local_login(shared: &Shared, user: &str, owner: Option<&str>) -> Result<(), String> {
-    let is_restricted = shared.live_config.load().security.loopback_users.iter().any(|name| name == user);
-    let is_trusted =
-        |owner: &str| owner == user || shared.topology().user(owner).is_some_and(User::is_administrator);
+fn check_local_login(
+    live_config: &ArcSwap<Config>,
+    current_topology: &CurrentTopology,
+    user: &str,
+    owner: Option<&str>,
+) -> Result<(), String> {
+    let is_restricted = live_config.load().security.loopback_users.iter().any(|name| name == user);
+    let is_trusted = |owner: &str| {
+        owner == user || current_topology.snapshot().user(owner).is_some_and(User::is_administrator)
+    };
     if !is_restricted || owner.is_none_or(is_trusted) {
         return Ok(());
     }

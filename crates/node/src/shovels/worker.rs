@@ -135,7 +135,7 @@ impl Worker {
     /// Updates the status. The counts are the pending and the refused messages.
     pub(super) fn report(
         &self,
-        shared: &Shared,
+        clock: &Clock,
         is_connected: bool,
         problem: Option<String>,
         counts: [u64; 2],
@@ -143,7 +143,7 @@ impl Worker {
         let mut status = self.status();
         if is_connected && status.state != ShovelState::Running {
             tracing::info!(vhost = status.vhost, name = status.name, "shovel connected");
-            (status.state, status.since_ms) = (ShovelState::Running, shared.clock.now_unix_ms());
+            (status.state, status.since_ms) = (ShovelState::Running, clock.now_unix_ms());
         }
         let [pending, refused] = counts;
         if refused > 0 && status.refused == 0 {

@@ -144,7 +144,11 @@ impl Node {
         {
             self.supervise("queue client", queue_client.run());
         }
-        self.supervise("queue server", QueueServer::new(&self.shared, Arc::clone(&member.cluster)).run());
+        self.supervise(
+            "queue server",
+            QueueServer::new(&self.shared.queues, &self.shared.transactions, Arc::clone(&member.cluster))
+                .run(),
+        );
         // Must come before the first link, which the manager establishes at once: events of a link are
         // reported only once.
         member.dispatch.set_tasks(&self.shared, &member.cluster);
@@ -155,7 +159,10 @@ impl Node {
         self.supervise("rescue", rescue::run(Arc::clone(&self.shared), Arc::clone(&member.cluster)));
         self.start_manager(member);
         if let Some(tls) = member.options.security.tls.clone() {
-            let reload_task = certificates::run(Arc::clone(&self.shared), move || tls.reload_if_changed());
+            let reload_task =
+                certificates::run(self.shared.clock.clone(), self.shared.shutdown.clone(), move || {
+                    tls.reload_if_changed()
+                });
             self.supervise_optional("peer certificates", reload_task);
         }
         for known in &member.membership.members {
@@ -197,7 +204,7 @@ impl Node {
                 options: self.group_options(member, METADATA_GROUP),
                 stored: groups.take(METADATA_GROUP).stored,
                 log: Arc::new(self.log.clone()),
-                cold: self.cold.link(Arc::clone(&self.shared.shards[0])),
+                cold: self.cold.link(Arc::clone(&self.shared.queues.all()[0])),
                 state: std::mem::take(&mut groups.state),
                 is_new_cluster: groups.is_new_cluster,
                 run: member.membership.run,
@@ -223,7 +230,7 @@ impl Node {
                 options: self.group_options(member, group),
                 stored: recovered.stored,
                 log: Arc::new(self.log.clone()),
-                cold: self.cold.link(Arc::clone(&self.shared.shards[0])),
+                cold: self.cold.link(Arc::clone(&self.shared.queues.all()[0])),
                 queues: self.queues_of_group(group),
                 metadata_index: recovered.metadata_index,
                 on_failure: self.on_failure(),
@@ -253,13 +260,13 @@ impl Node {
     }
 
     fn on_failure(&self) -> Box<dyn Fn(&StorageError) + Send> {
-        let (shared, failure) = (Arc::clone(&self.shared), self.failure.clone());
-        Box::new(move |error| failure.set(&shared, error))
+        let failure = self.failure.clone();
+        Box::new(move |error| failure.set(error))
     }
 
     fn fail_node(&self) -> FailNode {
-        let (shared, failure) = (Arc::clone(&self.shared), self.failure.clone());
-        Box::new(move |reason| failure.set(&shared, &reason))
+        let failure = self.failure.clone();
+        Box::new(move |reason| failure.set(&reason))
     }
 
     fn start_manager(&self, member: &ClusterMember) {
@@ -312,7 +319,7 @@ impl Node {
     /// Transfers leadership of all groups, so that other nodes continue to serve clients without a gap.
     pub(super) async fn drain(&self) {
         let Some(member) = &self.cluster_member else { return };
-        if self.shared.is_stopping() {
+        if self.shared.shutdown.has_begun() {
             return;
         }
         let (reply, remaining) = oneshot::channel();

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use warren_storage::StorageError;
 
-use crate::base::shared::Shared;
+use crate::base::shutdown::Shutdown;
 use crate::clients::bound_socket::ListenError;
 use crate::lock;
 
@@ -54,19 +54,26 @@ impl From<StorageError> for StartError {
 }
 
 /// First failure that stopped the node.
-#[derive(Clone, Default)]
-pub(super) struct Failure(Arc<Mutex<Option<String>>>);
+#[derive(Clone)]
+pub(super) struct Failure {
+    first: Arc<Mutex<Option<String>>>,
+    shutdown: Shutdown,
+}
 
 impl Failure {
-    pub(super) fn set(&self, shared: &Shared, reason: &dyn fmt::Display) {
+    pub(super) fn new(shutdown: Shutdown) -> Self {
+        Self { first: Arc::default(), shutdown }
+    }
+
+    pub(super) fn set(&self, reason: &dyn fmt::Display) {
         tracing::error!(%reason, "the node has failed and is stopping: no more confirms");
-        let mut first = lock(&self.0);
+        let mut first = lock(&self.first);
         first.get_or_insert_with(|| reason.to_string());
         drop(first);
-        shared.begin_stop();
+        self.shutdown.begin();
     }
 
     pub(super) fn take(&self) -> Option<String> {
-        lock(&self.0).take()
+        lock(&self.first).take()
     }
 }

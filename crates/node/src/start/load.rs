@@ -160,14 +160,14 @@ pub(super) fn start_log(
                 group_synced(cluster.as_deref(), *shard - shard_of(METADATA_GROUP), *index);
                 continue;
             }
-            match shard.checked_sub(1).and_then(|number| node.local_shards().get(usize::from(number))) {
+            match shard.checked_sub(1).and_then(|number| node.queues.local().get(usize::from(number))) {
                 Some(shard) => shard.push(ShardInput::LogSynced(*index)),
                 None => node.metadata.push(MetadataInput::LogSynced(*index)),
             }
         }
     };
-    let (shared, failure) = (Arc::clone(shared), failure.clone());
-    writer.start(Box::new(on_synced), Box::new(move |error| failure.set(&shared, &error)))
+    let failure = failure.clone();
+    writer.start(Box::new(on_synced), Box::new(move |error| failure.set(&error)))
 }
 
 fn group_synced(cluster: Option<&Cluster>, group: GroupId, index: u64) {
@@ -189,9 +189,9 @@ pub(super) fn start_cold(
     let (shared, failure) = (Arc::clone(shared), failure.clone());
     let on_failure = move |error: StorageError| {
         if matches!(error, StorageError::DamagedStore { .. }) {
-            restart_for_repair(&shared);
+            restart_for_repair(&shared.config, &shared.shutdown, shared.cluster.as_deref());
         }
-        failure.set(&shared, &error);
+        failure.set(&error);
     };
     ColdThreads::start(cold, relaxed_log, on_failure)
         .map_err(|error| StartError::System(format!("cannot start the cold store's threads: {error}")))

@@ -193,7 +193,7 @@ impl Node {
         for (entry, reason) in broken_queues {
             shared.stopped_parts.add_queue(&entry, QueueStop::Broken, &reason);
         }
-        let failure = Failure::default();
+        let failure = Failure::new(shared.shutdown.clone());
         let log = start_log(log, &shared, cluster.clone(), &failure);
         let clients = Arc::new(Clients::new(Arc::clone(&shared), cluster.clone(), Some(log.clone())));
         let admin = Arc::new(Admin::new(Arc::new(Shovels::new(clients)), cluster.clone()));
@@ -237,7 +237,10 @@ impl Node {
             finalize_when_due(Arc::clone(&node.shared), node.control().cluster()),
         );
         if let Some(tls) = node.tls.clone() {
-            let reload = certificates::run(Arc::clone(&node.shared), move || tls.reload_if_changed());
+            let reload =
+                certificates::run(node.shared.clock.clone(), node.shared.shutdown.clone(), move || {
+                    tls.reload_if_changed()
+                });
             node.supervise_optional("certificates", reload);
         }
         Ok(node)
@@ -283,7 +286,7 @@ impl Node {
                 biased;
                 () = self.shared.current_topology.until(has_metadata) => break,
                 _ = self.shared.up_to_date(), if self.is_creator() => break,
-                () = self.shared.stopped() => break,
+                () = self.shared.shutdown.begun() => break,
                 _ = reminders.tick() => tracing::info!("waiting for the cluster's metadata before accepting clients"),
             }
         }
@@ -363,7 +366,7 @@ impl Node {
 
     /// Waits until the node must stop by itself, for instance because of a failure.
     pub async fn stopped(&self) {
-        self.shared.stopped().await;
+        self.shared.shutdown.begun().await;
     }
 
     /// Stops the node: closes client connections, then writes and syncs all accepted data.
@@ -378,9 +381,9 @@ impl Node {
         };
         self.drain().await;
         self.cancel_jobs().await;
-        self.shared.begin_stop();
+        self.shared.shutdown.begin();
         self.wait_for_clients().await;
-        for shard in self.shared.local_shards() {
+        for shard in self.shared.queues.local() {
             let (reply, done) = oneshot::channel();
             shard.push(ShardInput::Stop(reply));
             let _ = timeout(SHUTDOWN_TIMEOUT, done).await;

@@ -29,18 +29,18 @@ impl Node {
     ) {
         let index_of = |shard: u16| indexes.get(&shard).copied().unwrap_or(0);
         let mut by_shard: Vec<Vec<RecoveredQueue>> =
-            self.shared.local_shards().iter().map(|_| Vec::new()).collect();
-        let home = Home::Node(self.shared.own_node());
+            self.shared.queues.local().iter().map(|_| Vec::new()).collect();
+        let home = Home::Node(self.shared.queues.own_node());
         for (entry, queue) in queues.into_iter().filter(|(entry, _)| entry.home == home) {
             by_shard[usize::from(entry.shard)].push((entry, queue));
         }
         for (number, queues) in (0u16..).zip(by_shard) {
             let params = ShardStart {
                 shared: Arc::clone(&self.shared),
-                mailbox: Arc::clone(&self.shared.shards[usize::from(number)]),
+                mailbox: Arc::clone(&self.shared.queues.all()[usize::from(number)]),
                 log_shard: number + 1,
                 record_sink: RecordSink::Log(self.log.clone()),
-                cold: self.cold.link(Arc::clone(&self.shared.shards[usize::from(number)])),
+                cold: self.cold.link(Arc::clone(&self.shared.queues.all()[usize::from(number)])),
                 index: index_of(number + 1),
                 spilling: 0,
                 queues,
@@ -50,11 +50,11 @@ impl Node {
         self.shared.metadata_sync.advance(index_of(METADATA_SHARD));
         if self.cluster_member.is_none() {
             let index = index_of(METADATA_SHARD);
-            let cold = self.cold.link(Arc::clone(&self.shared.shards[0]));
+            let cold = self.cold.link(Arc::clone(&self.shared.queues.all()[0]));
             let (shared, log) = (Arc::clone(&self.shared), self.log.clone());
             self.supervise("metadata", self.aside(MetadataTask::new(shared, log, cold, index).run()));
         }
-        let last = u16::try_from(self.shared.local_shards().len()).unwrap_or(u16::MAX);
+        let last = u16::try_from(self.shared.queues.local().len()).unwrap_or(u16::MAX);
         let index = index_of(TRANSACTIONS_SHARD);
         let transactions = Transactions::new(Arc::clone(&self.shared), self.log.clone(), index);
         self.supervise("transactions", transactions.run());
@@ -70,7 +70,8 @@ impl Node {
         self.supervise_optional("sampler", self.aside(sampler::run(Arc::clone(&self.admin))));
         self.supervise_optional("findings", self.aside(findings::run(Arc::clone(&self.admin))));
         self.supervise("storage accounts", self.aside(storage::run(Arc::clone(&self.admin))));
-        self.supervise("clock", clock_monitor::run(Arc::clone(&self.shared)));
+        let (clock, queues) = (self.shared.clock.clone(), Arc::clone(&self.shared.queues));
+        self.supervise("clock", clock_monitor::run(clock, queues, self.shared.shutdown.clone()));
     }
 
     /// Wraps a task that goes through all objects of a vhost, so that clients do not wait for its thread.
@@ -81,8 +82,8 @@ impl Node {
 
     /// Runs a task that the node depends on. If it panics, the node stops.
     pub(super) fn supervise(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let (shared, failure) = (Arc::clone(&self.shared), self.failure.clone());
-        spawn(task, move |reason| failure.set(&shared, &format!("the {name} task has failed: {reason}")));
+        let failure = self.failure.clone();
+        spawn(task, move |reason| failure.set(&format!("the {name} task has failed: {reason}")));
     }
 
     /// Runs a task without which the node still keeps its promises. If it panics, only the task ends.

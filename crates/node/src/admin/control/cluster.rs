@@ -70,7 +70,11 @@ impl ClusterAdmin {
             client_address: self.shared.config.listener.bind.to_string(),
             is_up: true,
             is_draining: self.shared.connections.drain.is_on(),
-            cluster_versions: upgrade::own_versions(&self.shared),
+            cluster_versions: upgrade::own_versions(
+                &self.shared.config,
+                &self.shared.clock,
+                &self.shared.current_topology,
+            ),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             ..NodeStatus::default()
         };
@@ -152,7 +156,7 @@ pub(in crate::admin) async fn ask_manager(
     request: &AdminRequest,
 ) -> Result<AdminResponse, ControlError> {
     let Some(cluster) = &admin.cluster else { return Err(ControlError::Stopping) };
-    let stopped = admin.shared.stopped();
+    let stopped = admin.shared.shutdown.begun();
     let answer = tokio::select! {
         biased;
         answer = cluster.ask_manager(request) => answer,

@@ -223,7 +223,7 @@ impl Control {
             applied.outcome.changed_queues.iter().map(|queue| (queue.shard, queue.target())).collect();
         for target in shards.into_values() {
             let (reply, applied) = tokio::sync::oneshot::channel();
-            self.shared.shard(target).push(ShardInput::ReconfigureBarrier(reply));
+            self.shared.queues.of(target).push(ShardInput::ReconfigureBarrier(reply));
             let _ = applied.await;
         }
         if self.shared.wait_for_metadata_sync(applied.log_index).await {
@@ -247,7 +247,7 @@ impl Control {
     /// Returns whether the node has begun to stop.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
-        self.shared.is_stopping()
+        self.shared.shutdown.has_begun()
     }
 
     /// Returns the time of the system clock in Unix milliseconds.

@@ -67,7 +67,7 @@ impl Control {
             condition,
         };
         let (ready, applied) = self.shared.delete_queue(request).await?;
-        publish_deletions(&self.shared, &self.identity.name, &applied.outcome);
+        publish_deletions(&self.shared.events, &self.identity.name, &applied.outcome);
         if self.shared.wait_for_metadata_sync(applied.log_index).await {
             Ok(ready)
         } else {
@@ -82,7 +82,7 @@ impl Control {
     pub async fn purge_queue(&self, vhost: &str, name: &str) -> Result<u64, ControlError> {
         let queue = self.accessible_queue(vhost, name)?;
         queue.check_not_stream("queue.purge")?;
-        self.shared.purge(&queue).await?.ok_or_else(|| no_queue(vhost, name))
+        self.shared.queues.purge(&queue).await?.ok_or_else(|| no_queue(vhost, name))
     }
 
     /// Pauses or resumes deliveries of a queue. The setting survives a restart.

@@ -129,7 +129,8 @@ impl ClusterStatistics {
             cluster.request_all(NodeRequest::Statistics(request.clone()).to(None)).await
         };
         let (own, others) = tokio::join!(collector::respond(&self.admin, request.clone()), others);
-        let mut result = ClusterResult { value: vec![(shared.own_node(), own)], missing_nodes: Vec::new() };
+        let mut result =
+            ClusterResult { value: vec![(shared.queues.own_node(), own)], missing_nodes: Vec::new() };
         for (node, answer) in others {
             match answer.as_ref().and_then(read_response) {
                 Some(response) => result.value.push((node, response)),
@@ -172,7 +173,7 @@ impl ClusterStatistics {
 
     /// Returns statistics of those `queues` that this node leads.
     pub async fn own_queue_stats(&self, queues: &[Arc<QueueEntry>]) -> Vec<QueueStats> {
-        let mut all = own_queue_stats(&self.shared, queues, false).await;
+        let mut all = own_queue_stats(&self.shared.queues, &self.shared.statistics, queues, false).await;
         let with_features = queues.iter().filter(|queue| queue.settings.features.is_some());
         let by_id: Map<_, _> = with_features.map(|queue| (queue.id.0, queue)).collect();
         for stats in &mut all {
@@ -184,7 +185,9 @@ impl ClusterStatistics {
     /// Returns the connections of this node.
     #[must_use]
     pub fn own_connections(&self) -> Vec<ConnectionInfo> {
-        let all = collector::connection_stats(&self.shared).into_iter();
+        let all =
+            collector::connection_stats(&self.shared.config, &self.shared.resources, &self.shared.statistics)
+                .into_iter();
         all.map(|(details, stats)| ConnectionInfo { details, stats }).collect()
     }
 

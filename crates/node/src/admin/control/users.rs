@@ -132,7 +132,7 @@ impl Control {
         let client =
             FailingClient { user: Some(user.to_owned()), host: Some(peer), ..FailingClient::default() };
         let failure = Failure::new(FailureReason::LoginRefused, format!("{reason} (HTTP API)"));
-        self.shared.record_failure(client, Failure { detail: "HTTP".to_owned(), ..failure }, 1);
+        self.shared.failures.record(client, Failure { detail: "HTTP".to_owned(), ..failure }, 1);
         if self.admin.clients.logins.attempts.should_log(LoginProtocol::Http, peer, user, &reason, now_ms) {
             tracing::warn!(%peer, user, reason, "login over HTTP refused");
         }

@@ -12,7 +12,9 @@ use super::FindingKind::{self, LeakedChannels, LeakedConnections, LeakedQueues, 
 use super::ObjectType;
 use super::queues::SAMPLES;
 use super::report::{Advice, Report, client_subject};
-use crate::base::shared::Shared;
+use crate::base::clock::Clock;
+use crate::base::current_topology::CurrentTopology;
+use crate::base::statistics::Statistics;
 use crate::base::statistics::model::{ChannelStats, client_name};
 
 /// A channel without consumers counts as unused after this time.
@@ -35,15 +37,20 @@ pub(super) struct Hoard {
 }
 
 /// Counts what the clients of this node keep without using it.
-pub(super) fn survey(shared: &Shared, before: &Hoards, is_sample_due: bool) -> Hoards {
-    let (mut hoards, mut queues, now_ms) =
-        (Hoards::new(), Map::<_, u64>::default(), shared.clock.now_unix_ms());
-    shared
-        .topology()
+pub(super) fn survey(
+    clock: &Clock,
+    current_topology: &CurrentTopology,
+    statistics: &Statistics,
+    before: &Hoards,
+    is_sample_due: bool,
+) -> Hoards {
+    let (mut hoards, mut queues, now_ms) = (Hoards::new(), Map::<_, u64>::default(), clock.now_unix_ms());
+    current_topology
+        .snapshot()
         .named_queues()
         .filter_map(|it| it.exclusive)
         .for_each(|owner| *queues.entry(owner).or_default() += 1);
-    for client in shared.statistics.connection_records() {
+    for client in statistics.connection_records() {
         let counts = client.with_stats(|stats| {
             let sum = |of: &dyn Fn(&ChannelStats) -> u64| stats.channels.iter().map(of).sum::<u64>();
             let unused = sum(&|it| (it.consumer_count == 0 && it.active_ms + UNUSED_MS <= now_ms).into());

@@ -23,6 +23,7 @@ use crate::admin::control::Control;
 use crate::admin::messages::filter::MessageFilter;
 use crate::admin::messages::queue_access::QueueAccess;
 use crate::admin::messages::undeliverable::{self, UndeliverableGroup};
+use crate::base::current_topology::CurrentTopology;
 use crate::base::shared::Shared;
 use crate::base::statistics::QueueStats;
 use crate::base::statistics::failures::EPISODE_GAP_MS_MAX;
@@ -85,7 +86,7 @@ pub(crate) async fn run(admin: Arc<Admin>) {
     };
     tokio::select! {
         biased;
-        () = admin.shared.stopped() => {}
+        () = admin.shared.shutdown.begun() => {}
         () = work => {}
     }
 }
@@ -132,8 +133,8 @@ impl Memory {
 
     async fn survey(&mut self, admin: &Arc<Admin>, is_sample_due: bool) -> Survey {
         let shared = &admin.shared;
-        let (half_queues, undeliverable_queues) = internal_queues(shared);
-        let mut stats = own_queue_stats(shared, &half_queues, false).await;
+        let (half_queues, undeliverable_queues) = internal_queues(&shared.current_topology);
+        let mut stats = own_queue_stats(&shared.queues, &shared.statistics, &half_queues, false).await;
         let before = std::mem::take(&mut self.attendances);
         let visit = |used: &[QueueStats]| {
             for queue in used {
@@ -145,11 +146,15 @@ impl Memory {
                 used.iter().filter(|queue| needs_samples(queue) || queue.features.is_some()).cloned(),
             );
         };
-        let totals = own_queue_totals(shared, visit).await;
+        let totals =
+            own_queue_totals(&shared.current_topology, &shared.queues, &shared.statistics, visit).await;
         let now_ms = shared.clock.now_ms();
-        let queues = self.queues(shared, stats, is_sample_due.then_some(now_ms));
+        let queues = self.queues(&shared.current_topology, stats, is_sample_due.then_some(now_ms));
         let statistics = Control::new(Arc::clone(admin)).statistics();
-        let mut own_consumers = consumer_details(shared, |record| !record.arguments.inner().is_empty());
+        let mut own_consumers =
+            consumer_details(&shared.config, &shared.clock, &shared.statistics, |record| {
+                !record.arguments.inner().is_empty()
+            });
         own_consumers.sort_unstable_by_key(|consumer| consumer.id);
         let is_recent = |at_ms| now_ms <= at_ms + EPISODE_GAP_MS_MAX;
         let failures =
@@ -159,7 +164,13 @@ impl Memory {
             timeouts.extend(statistics.failures(true).await.into_iter().map(|(_, entry)| entry));
             timeouts.retain(|entry| is_recent(shared.clock.node_ms_of(entry.last_ms)));
         }
-        self.hoards = leaks::survey(shared, &self.hoards, is_sample_due);
+        self.hoards = leaks::survey(
+            &shared.clock,
+            &shared.current_topology,
+            &shared.statistics,
+            &self.hoards,
+            is_sample_due,
+        );
         Survey {
             now_ms,
             failures,
@@ -182,12 +193,12 @@ impl Memory {
 
     fn queues(
         &mut self,
-        shared: &Shared,
+        current_topology: &CurrentTopology,
         mut all: Vec<QueueStats>,
         sample_ms: Option<u64>,
     ) -> Vec<SurveyedQueue> {
         all.sort_unstable_by_key(|stats| stats.id);
-        let (topology, mut before) = (shared.topology(), std::mem::take(&mut self.backlogs));
+        let (topology, mut before) = (current_topology.snapshot(), std::mem::take(&mut self.backlogs));
         let survey = |stats: QueueStats| {
             let entry = Arc::clone(topology.queue_by_id(QueueId(stats.id))?);
             let mut samples = Vec::new();
@@ -224,22 +235,31 @@ impl Memory {
         queues: &[Arc<QueueEntry>],
     ) -> Vec<(Arc<QueueEntry>, UndeliverableGroup)> {
         let (mut before, mut found) = (std::mem::take(&mut self.undeliverable), Vec::new());
-        for stats in own_queue_stats(shared, queues, false).await.into_iter().filter(|stats| stats.ready > 0)
+        for stats in own_queue_stats(&shared.queues, &shared.statistics, queues, false)
+            .await
+            .into_iter()
+            .filter(|stats| stats.ready > 0)
         {
             let Some(entry) = queues.iter().find(|entry| entry.id.0 == stats.id) else { continue };
             let counts = (stats.flow.entered(), stats.ready);
-            let groups = if let Some((_, groups)) =
-                before.remove(&entry.id).filter(|(known, _)| *known == counts)
-            {
-                groups
-            } else {
-                let queue = QueueAccess::new(shared, Arc::clone(entry));
-                let Ok((groups, _)) = undeliverable::count(shared, queue, &MessageFilter::default(), 0).await
-                else {
-                    continue;
+            let groups =
+                if let Some((_, groups)) = before.remove(&entry.id).filter(|(known, _)| *known == counts) {
+                    groups
+                } else {
+                    let queue = QueueAccess::new(&shared.queues, Arc::clone(entry));
+                    let Ok((groups, _)) = undeliverable::count(
+                        &shared.clock,
+                        &shared.current_topology,
+                        queue,
+                        &MessageFilter::default(),
+                        0,
+                    )
+                    .await
+                    else {
+                        continue;
+                    };
+                    groups
                 };
-                groups
-            };
             found.extend(groups.iter().map(|group| {
                 let oldest_ms = shared.clock.node_ms_of(group.oldest_ms);
                 (Arc::clone(entry), UndeliverableGroup { oldest_ms, ..group.clone() })
@@ -251,8 +271,9 @@ impl Memory {
 }
 
 /// Returns the queues with half messages, and those with undeliverable ones.
-fn internal_queues(shared: &Shared) -> (Vec<Arc<QueueEntry>>, Vec<Arc<QueueEntry>>) {
-    let (topology, mut half_queues, mut undeliverable) = (shared.topology(), Vec::new(), Vec::new());
+fn internal_queues(current_topology: &CurrentTopology) -> (Vec<Arc<QueueEntry>>, Vec<Arc<QueueEntry>>) {
+    let (topology, mut half_queues, mut undeliverable) =
+        (current_topology.snapshot(), Vec::new(), Vec::new());
     for vhost in topology.vhosts() {
         half_queues.extend(
             topology.exchanges(&vhost).into_iter().filter_map(|exchange| exchange.half_queue.clone()),

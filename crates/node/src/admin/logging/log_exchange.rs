@@ -13,10 +13,10 @@ pub(crate) async fn run(shared: Arc<Shared>, lines: LogLines) {
     loop {
         tokio::select! {
             biased;
-            () = shared.stopped() => return,
+            () = shared.shutdown.begun() => return,
             () = lines.filled() => {}
         }
-        let dropped = lines.publish(&shared);
+        let dropped = lines.publish(&shared.config, &shared.clock, &shared.events);
         if dropped > 0 && warnings.is_due(shared.clock.steady_ms()) {
             without_republishing(|| {
                 tracing::warn!(

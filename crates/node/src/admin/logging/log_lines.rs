@@ -11,14 +11,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tracing::Metadata;
 use tracing_subscriber::fmt::MakeWriter;
+use warren_config::Config;
 use warren_core::broker::topology::LOG_EXCHANGE;
 use warren_core::protocol::properties::Properties;
 use warren_core::protocol::table;
 
 use crate::admin::logging::level_name;
+use crate::base::clock::Clock;
+use crate::base::events::Events;
 use crate::base::events::emit::text;
 use crate::base::mailbox::Mailbox;
-use crate::base::shared::Shared;
 
 /// Maximum size of lines that wait to be published.
 const QUEUED_BYTES_MAX: usize = 1 << 20;
@@ -60,24 +62,25 @@ impl LogLines {
     }
 
     /// Publishes all waiting lines. Returns how many lines have been dropped since the last call.
-    pub(crate) fn publish(&self, shared: &Shared) -> u64 {
+    pub(crate) fn publish(&self, config: &Config, clock: &Clock, events: &Events) -> u64 {
         let mut lines = Vec::new();
         self.queued.take(&mut lines);
-        let lost =
-            without_republishing(|| lines.iter().filter(|line| !self.publish_one(shared, line)).count());
+        let lost = without_republishing(|| {
+            lines.iter().filter(|line| !self.publish_one(config, clock, events, line)).count()
+        });
         self.dropped.swap(0, Ordering::Relaxed) + lost as u64
     }
 
-    fn publish_one(&self, shared: &Shared, line: &LogLine) -> bool {
+    fn publish_one(&self, config: &Config, clock: &Clock, events: &Events, line: &LogLine) -> bool {
         let mut headers = Vec::new();
-        table::put_field(&mut headers, b"node", &text(&shared.config.node.name));
+        table::put_field(&mut headers, b"node", &text(&config.node.name));
         let properties = Properties {
             content_type: Some(self.content_type.as_bytes()),
             headers: Some(&headers),
-            timestamp: Some(shared.clock.now_unix_ms() / 1000),
+            timestamp: Some(clock.now_unix_ms() / 1000),
             ..Properties::default()
         };
-        shared.publish_internal(LOG_EXCHANGE, line.routing_key, &properties, &line.text)
+        events.publish_internal(LOG_EXCHANGE, line.routing_key, &properties, &line.text)
     }
 
     fn push(&self, routing_key: &'static str, text: &[u8]) {
@@ -143,6 +146,7 @@ mod tests {
     use crate::base::clock::Clock;
     use crate::base::inputs::ShardInput;
     use crate::base::requests::QueueRequest;
+    use crate::base::shared::Shared;
 
     /// Returns a node with a queue that receives all log lines.
     fn node_with_log_queue() -> Shared {
@@ -167,13 +171,13 @@ mod tests {
     fn a_full_queue_loses_lines_without_blocking() {
         let (shared, lines) = (node_with_log_queue(), LogLines::new(false));
         lines.push("info", b"one");
-        assert_eq!(lines.publish(&shared), 0);
-        shared.shards[0].set_paused(true);
+        assert_eq!(lines.publish(&shared.config, &shared.clock, &shared.events), 0);
+        shared.queues.all()[0].set_paused(true);
         lines.push("info", b"two");
         lines.push("info", b"three");
-        assert_eq!(lines.publish(&shared), 2);
+        assert_eq!(lines.publish(&shared.config, &shared.clock, &shared.events), 2);
         let mut published = Vec::new();
-        shared.shards[0].take(&mut published);
+        shared.queues.all()[0].take(&mut published);
         assert_eq!(published.len(), 1);
     }
 
@@ -181,9 +185,9 @@ mod tests {
     fn lines_are_not_counted_as_persistent() {
         let (shared, lines) = (node_with_log_queue(), LogLines::new(false));
         lines.push("info", b"one");
-        assert_eq!(lines.publish(&shared), 0);
+        assert_eq!(lines.publish(&shared.config, &shared.clock, &shared.events), 0);
         let mut published = Vec::new();
-        shared.shards[0].take(&mut published);
+        shared.queues.all()[0].take(&mut published);
         let [ShardInput::Request(_, QueueRequest::Publish { batch, .. }, _)] = &published[..] else {
             panic!("{published:?}");
         };

@@ -37,8 +37,8 @@ use crate::admin::messages::requests::{
     MessageSearch, MessagesRequest, MessagesResponse, QueueName, SearchResult,
 };
 use crate::base::clock::Clock;
+use crate::base::current_topology::CurrentTopology;
 use crate::base::patience::OUTDATED;
-use crate::base::shared::Shared;
 use jobs::{continue_job, start_job, status};
 use pages::{FIRST_PAGE, MessagePages};
 use permissions::Permissions;
@@ -62,11 +62,23 @@ async fn try_request(
     let jobs = &admin.message_jobs;
     match request {
         MessagesRequest::Search(name, search) => {
-            let found = search_messages(shared, own_queue(admin, &name).await?, search).await;
+            let found = search_messages(
+                &shared.clock,
+                &shared.current_topology,
+                own_queue(admin, &name).await?,
+                search,
+            )
+            .await;
             found.map(MessagesResponse::Findings).map_err(failure)
         }
         MessagesRequest::Operate(name, operation) => {
-            let result = operations::run(&admin.shared, own_queue(admin, &name).await?, operation).await;
+            let result = operations::run(
+                &admin.shared.clock,
+                &admin.shared.current_topology,
+                own_queue(admin, &name).await?,
+                operation,
+            )
+            .await;
             result.map(MessagesResponse::Operated).map_err(failure)
         }
         MessagesRequest::Begin(spec) => start_job(admin, own_queue(admin, &spec.name).await?, spec),
@@ -74,7 +86,14 @@ async fn try_request(
             continue_job(admin, own_queue(admin, &status.spec.name).await?, *status, position)
         }
         MessagesRequest::Groups(name, filter, from) => {
-            let counted = undeliverable::count(shared, own_queue(admin, &name).await?, &filter, from).await;
+            let counted = undeliverable::count(
+                &shared.clock,
+                &shared.current_topology,
+                own_queue(admin, &name).await?,
+                &filter,
+                from,
+            )
+            .await;
             let (groups, next) = counted.map_err(|error| failure(error.into()))?;
             Ok(MessagesResponse::Groups(groups, next))
         }
@@ -106,12 +125,12 @@ async fn own_queue(admin: &Arc<Admin>, name: &QueueName) -> Result<QueueAccess, 
         }
     })?;
     let leader = find_leader(admin, &entry).await.map_err(MessagesResponse::Unavailable)?;
-    if leader != shared.own_node() {
+    if leader != shared.queues.own_node() {
         let node = shared.node_name(leader);
         let text = format!("queue '{}' is led by node '{node}' now: try again", name.queue);
         return Err(MessagesResponse::Unavailable(text));
     }
-    Ok(QueueAccess::new(shared, entry))
+    Ok(QueueAccess::new(&shared.queues, entry))
 }
 
 fn prepare_filter(filter: &mut filter::MessageFilter, queue: &QueueAccess) -> Result<(), String> {
@@ -152,7 +171,8 @@ impl<'a> Yielding<'a> {
 
 /// Searches until the limit is reached or the time is over.
 async fn search_messages(
-    shared: &Arc<Shared>,
+    clock: &Clock,
+    current_topology: &Arc<CurrentTopology>,
     queue: QueueAccess,
     mut search: MessageSearch,
 ) -> Result<SearchResult, String> {
@@ -160,19 +180,20 @@ async fn search_messages(
     // A search has many steps, and its name may belong to another queue by now.
     if let Some(requester) = search.filter.requester.as_ref().filter(|_| queue.entry.vhost_queue.is_none()) {
         let name = QueueName::of(&queue.entry);
-        let checked = Permissions::of(&requester.identity(), &shared.topology()).check_source(&name);
+        let checked =
+            Permissions::of(&requester.identity(), &current_topology.snapshot()).check_source(&name);
         checked.map_err(|error| error.to_string())?;
     }
     let is_exchange = queue.entry.delay_queue_of.is_some();
-    let until_ms = shared.clock.now_ms() + search.timeout_ms;
-    let mut yielding = Yielding::new(&shared.clock);
+    let until_ms = clock.now_ms() + search.timeout_ms;
+    let mut yielding = Yielding::new(clock);
     let request = BrowseRequest { from: search.from, skip: search.offset, ..FIRST_PAGE };
     let mut pages = MessagePages::new(queue, request);
-    pages.narrow(&search.filter, shared).await?;
+    pages.narrow(&search.filter, clock, current_topology).await?;
     let (mut result, mut bytes) = (SearchResult::default(), 0);
     while let Some(page) = pages.next(search.filter.ids.as_deref()).await? {
         // A page is empty if the selection leaves out all of its messages.
-        if page.is_empty() && pages.position() < u64::MAX && shared.clock.now_ms() >= until_ms {
+        if page.is_empty() && pages.position() < u64::MAX && clock.now_ms() >= until_ms {
             return Ok(SearchResult { next: Some(pages.position()), timed_out: true, ..result });
         }
         for found in page {
@@ -187,11 +208,11 @@ async fn search_messages(
                 return Ok(result);
             }
             result.scanned += 1;
-            let Some(message) = read_message(&shared.clock, &found.record) else { continue };
+            let Some(message) = read_message(clock, &found.record) else { continue };
             if search.filter.matches(found.seq, &message) {
                 let body_bytes = search.body_bytes_max.min(message.body.len());
                 bytes += body_bytes + message.header.len();
-                result.messages.push(found_message(&shared.clock, &found, &message, body_bytes, is_exchange));
+                result.messages.push(found_message(clock, &found, &message, body_bytes, is_exchange));
             }
         }
     }

@@ -10,13 +10,15 @@ use super::pages::{FIRST_PAGE, MessagePages};
 use super::queue_access::QueueAccess;
 use super::requests::MessageSearch;
 use super::search_messages;
-use crate::base::shared::Shared;
+use crate::base::clock::Clock;
+use crate::base::current_topology::CurrentTopology;
 
 /// A message gets a new number when it is rescheduled, replaced or checked. Its ID is then looked up again.
 const LOOKUPS_MAX: usize = 10;
 
 pub(super) async fn run(
-    shared: &Arc<Shared>,
+    clock: &Clock,
+    current_topology: &Arc<CurrentTopology>,
     queue: QueueAccess,
     mut operation: Operation,
 ) -> Result<OperationResult, String> {
@@ -24,7 +26,7 @@ pub(super) async fn run(
         && let StreamStart::TimeMs(at_ms) = *start
         && queue.entry.settings.is_stream()
     {
-        *start = first_since(shared, &queue, at_ms).await?;
+        *start = first_since(clock, current_topology, &queue, at_ms).await?;
     }
     for _ in 0..LOOKUPS_MAX {
         let result = queue.operate(operation.clone(), Vec::new()).await?;
@@ -60,7 +62,12 @@ async fn run_on_messages(
 }
 
 /// Returns the first message of a stream that arrived at this time of the system clock, or later.
-async fn first_since(shared: &Arc<Shared>, queue: &QueueAccess, at_ms: u64) -> Result<StreamStart, String> {
+async fn first_since(
+    clock: &Clock,
+    current_topology: &Arc<CurrentTopology>,
+    queue: &QueueAccess,
+    at_ms: u64,
+) -> Result<StreamStart, String> {
     let filter = MessageFilter { since_ms: Some(at_ms), ..MessageFilter::default() };
     let search = MessageSearch {
         filter,
@@ -69,7 +76,7 @@ async fn first_since(shared: &Arc<Shared>, queue: &QueueAccess, at_ms: u64) -> R
         result_bytes_max: usize::MAX,
         ..MessageSearch::default()
     };
-    let found = search_messages(shared, queue.clone(), search).await?;
+    let found = search_messages(clock, current_topology, queue.clone(), search).await?;
     let offset = found.messages.first().map(|message| message.number).or(found.next);
     Ok(offset.map_or(StreamStart::BeforeEnd(0), StreamStart::Offset))
 }

@@ -16,7 +16,8 @@ use warren_core::broker::undeliverable::Undeliverable;
 use super::filter::MessageFilter;
 use super::queue_access::{AccessError, QueueAccess};
 use super::selection::Selection;
-use crate::base::shared::Shared;
+use crate::base::clock::Clock;
+use crate::base::current_topology::CurrentTopology;
 
 /// A full page from the beginning of a queue. A shard returns one in well under a millisecond.
 pub(super) const FIRST_PAGE: BrowseRequest =
@@ -83,13 +84,14 @@ impl MessagePages {
     pub(super) async fn narrow(
         &mut self,
         filter: &MessageFilter,
-        shared: &Arc<Shared>,
+        clock: &Clock,
+        current_topology: &Arc<CurrentTopology>,
     ) -> Result<(), AccessError> {
-        self.selection = Selection::of(&shared.current_topology, &self.queue.entry, filter).map(Box::new);
+        self.selection = Selection::of(current_topology, &self.queue.entry, filter).map(Box::new);
         let since_ms = filter
             .since_ms
             .filter(|_| self.queue.entry.settings.is_stream())
-            .map(|at_ms| shared.clock.node_ms_of(at_ms));
+            .map(|at_ms| clock.node_ms_of(at_ms));
         let mut range = filter.from_offset.unwrap_or(0)..filter.before_offset.unwrap_or(u64::MAX);
         let locate = Operation::Locate { since_ms, tenant: filter.tenant.clone() };
         if (since_ms.is_some() || filter.tenant.is_some())

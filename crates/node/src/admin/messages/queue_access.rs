@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use warren_core::broker::ids::{GroupId, Home, NodeId};
+use warren_core::broker::ids::{Home, NodeId};
 use warren_core::broker::queue::{
     BrowsePage, BrowseRequest, BrowsedMessage, Operation, OperationResult, QueueCounts,
 };
@@ -12,11 +12,9 @@ use warren_core::broker::topology::QueueEntry;
 
 use crate::admin::Admin;
 use crate::admin::control::ask_manager;
-use crate::base::cluster::ClusterState;
 use crate::base::inputs::ShardInput;
-use crate::base::mailbox::Mailbox;
+use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::requests::{OperatorRequest, QueueRequest, QueueResponse, ReplyTo};
-use crate::base::shared::Shared;
 use crate::cluster::inputs::{GroupControl, GroupInput};
 use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 
@@ -43,23 +41,13 @@ impl From<AccessError> for String {
 #[derive(Clone)]
 pub(crate) struct QueueAccess {
     pub(crate) entry: Arc<QueueEntry>,
-    mailbox: QueueMailbox,
-}
-
-#[derive(Clone)]
-enum QueueMailbox {
-    Shard(Arc<Mailbox<ShardInput>>),
-    Group(Arc<ClusterState>, GroupId),
+    queues: Arc<QueueMailboxes>,
 }
 
 impl QueueAccess {
     /// Returns access to a queue for which [`find_leader`] has returned this node.
-    pub(crate) fn new(shared: &Shared, entry: Arc<QueueEntry>) -> Self {
-        let mailbox = match (&shared.cluster, entry.home) {
-            (Some(cluster), Home::Group(group)) => QueueMailbox::Group(Arc::clone(cluster), group),
-            _ => QueueMailbox::Shard(Arc::clone(shared.shard(entry.target()))),
-        };
-        Self { entry, mailbox }
+    pub(crate) fn new(queues: &Arc<QueueMailboxes>, entry: Arc<QueueEntry>) -> Self {
+        Self { entry, queues: Arc::clone(queues) }
     }
 
     pub(super) async fn counts(&self) -> Result<QueueCounts, AccessError> {
@@ -121,9 +109,9 @@ impl QueueAccess {
     /// Sends a request to the queue's shard. A group that this node no longer leads drops it.
     pub(super) fn send(&self, request: impl Into<QueueRequest>, reply_to: ReplyTo) {
         let input = ShardInput::Request(self.entry.id, request.into(), reply_to);
-        match &self.mailbox {
-            QueueMailbox::Shard(mailbox) => mailbox.push(input),
-            QueueMailbox::Group(cluster, group) => cluster.groups().inspect(*group, input),
+        match self.entry.home {
+            Home::Node(_) => self.queues.of(self.entry.target()).push(input),
+            Home::Group(group) => self.queues.tell_led_group(group, input),
         }
     }
 }
@@ -147,11 +135,11 @@ pub(crate) async fn find_leader(admin: &Admin, entry: &QueueEntry) -> Result<Nod
 }
 
 pub(crate) async fn is_led_here(admin: &Admin, entry: &QueueEntry) -> bool {
-    known_leader(admin, entry).await == Some(admin.shared.own_node())
+    known_leader(admin, entry).await == Some(admin.shared.queues.own_node())
 }
 
 async fn known_leader(admin: &Admin, entry: &QueueEntry) -> Option<NodeId> {
-    let Some(cluster) = &admin.cluster else { return Some(admin.shared.own_node()) };
+    let Some(cluster) = &admin.cluster else { return Some(admin.shared.queues.own_node()) };
     match entry.home {
         Home::Node(node) => Some(node),
         Home::Group(group) => {

@@ -76,7 +76,7 @@ impl TestQueues {
 
     fn access(&self) -> QueueAccess {
         let entry = self.shared.topology().queue("/", FROM).cloned().unwrap();
-        QueueAccess::new(&self.shared, entry)
+        QueueAccess::new(&self.shared.queues, entry)
     }
 
     fn queue(&mut self, name: &str) -> &mut Queue {
@@ -134,7 +134,7 @@ impl TestQueues {
 
     /// Answers requests to the shard until `work` is done.
     async fn serve<T>(&mut self, work: impl Future<Output = T>) -> T {
-        let (mut work, shard) = (pin!(work), Arc::clone(&self.shared.shards[0]));
+        let (mut work, shard) = (pin!(work), Arc::clone(&self.shared.queues.all()[0]));
         loop {
             let done = tokio::select! {
                 biased;
@@ -261,7 +261,7 @@ async fn messages_in_flight_are_not_duplicated_when_a_job_is_interrupted() {
         let job = queues.begin(move_all(), None);
         let (shared, cancelled) = (Arc::clone(&queues.shared), Arc::clone(&job));
         queues.on_publish =
-            Some(Box::new(move || if stops { shared.begin_stop() } else { cancelled.cancel() }));
+            Some(Box::new(move || if stops { shared.shutdown.begin() } else { cancelled.cancel() }));
         queues.run(&job).await;
         let progress = job.status().clone();
         assert_eq!((progress.done, progress.state), (3, state));

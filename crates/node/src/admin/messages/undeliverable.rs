@@ -16,7 +16,8 @@ use warren_core::broker::undeliverable::{Reason, SourceKind, Undeliverable};
 use super::filter::MessageFilter;
 use super::pages::{FIRST_PAGE, MessagePages};
 use super::queue_access::{AccessError, QueueAccess};
-use crate::base::shared::Shared;
+use crate::base::clock::Clock;
+use crate::base::current_topology::CurrentTopology;
 use crate::clients::auth::VhostAccess;
 
 /// Counting stops at this number of groups. Each queue with a generated name may add one.
@@ -103,20 +104,21 @@ impl Groups {
 
 /// Counts messages for a short time. Returns their groups, and the ID at which to continue unless the queue has ended.
 pub(crate) async fn count(
-    shared: &Arc<Shared>,
+    clock: &Clock,
+    current_topology: &Arc<CurrentTopology>,
     queue: QueueAccess,
     filter: &MessageFilter,
     from: u64,
 ) -> Result<(Vec<UndeliverableGroup>, Option<u64>), AccessError> {
-    let until_ms = shared.clock.now_ms() + STEP_MS;
+    let until_ms = clock.now_ms() + STEP_MS;
     let mut pages = MessagePages::new(queue, BrowseRequest { from, ..FIRST_PAGE });
-    pages.narrow(filter, shared).await?;
+    pages.narrow(filter, clock, current_topology).await?;
     let mut groups = Groups::default();
     while let Some(page) = pages.next(None).await? {
         for description in page.into_iter().filter_map(|message| message.undeliverable) {
             groups.add((*description).into());
         }
-        if groups.is_full() || shared.clock.now_ms() >= until_ms {
+        if groups.is_full() || clock.now_ms() >= until_ms {
             break;
         }
     }

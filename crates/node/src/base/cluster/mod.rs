@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
-use warren_core::broker::ids::{GroupId, Home, MailboxLayout, QueueId};
+use warren_core::broker::ids::{GroupId, Home, MailboxLayout, NodeId, QueueId};
 use warren_core::broker::queue::Queue;
 use warren_core::broker::topology::QueueEntry;
 
@@ -22,6 +22,7 @@ use crate::base::clock::Clock;
 use crate::base::signal::Signal;
 use crate::lock;
 use members::ClusterMembers;
+use warren_config::Config;
 
 /// The tasks of the groups on this node, as far as those that know nothing of Raft need them.
 pub(crate) trait LocalGroups: fmt::Debug + Send + Sync {
@@ -29,6 +30,12 @@ pub(crate) trait LocalGroups: fmt::Debug + Send + Sync {
     fn inspect(&self, group: GroupId, input: ShardInput);
     /// Asks a group to get the messages of a queue from another replica.
     fn report_unreadable(&self, group: GroupId, queue: QueueId);
+}
+
+/// Returns a node's name for display. `cluster` is `None` for a single node.
+pub(crate) fn node_name(config: &Config, cluster: Option<&ClusterState>, node: NodeId) -> String {
+    let Some(cluster) = cluster else { return config.node.name.clone() };
+    cluster.members().name(node).map_or_else(|| node.to_string(), str::to_owned)
 }
 
 #[derive(Debug)]

@@ -72,7 +72,7 @@ impl Shared {
             return Some(OutOfService::Drained);
         }
         let (cluster, config) = self.cluster.as_ref().zip(self.config.cluster.as_ref())?;
-        if cluster.members().nodes.get(&self.own_node()).is_some_and(|own| own.is_leaving) {
+        if cluster.members().nodes.get(&self.queues.own_node()).is_some_and(|own| own.is_leaving) {
             return Some(OutOfService::Leaving);
         }
         let election_began_ms = self.clock.now_ms().saturating_sub(config.leader_timeout_ms);

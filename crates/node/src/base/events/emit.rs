@@ -11,8 +11,9 @@ use warren_core::broker::trace;
 use warren_core::protocol::properties::{Properties, encode_header};
 use warren_core::protocol::table;
 
+use super::Events;
 use crate::base::requests::{PublishSource, ReplyTo};
-use crate::base::shared::Shared;
+use crate::base::routing::route_internal;
 
 /// Names and values of an event's fields.
 pub(crate) type EventFields = Vec<(&'static str, AMQPValue)>;
@@ -21,35 +22,40 @@ pub(crate) type EventFields = Vec<(&'static str, AMQPValue)>;
 #[derive(Debug, Default)]
 pub(crate) struct ListenerCache(AtomicU64);
 
-impl Shared {
+impl Events {
     /// Returns whether the event exchange has bindings.
-    pub(crate) fn has_event_listeners(&self) -> bool {
-        let version = self.topology_version();
-        let cached = self.events.listeners.0.load(Ordering::Relaxed);
+    pub(crate) fn has_listeners(&self) -> bool {
+        let version = self.current_topology.version();
+        let cached = self.listeners.0.load(Ordering::Relaxed);
         if cached >> 1 == version && cached != 0 {
             return cached & 1 == 1;
         }
         let has_bindings = self
-            .topology()
+            .current_topology
+            .snapshot()
             .exchange(EVENT_VHOST, EVENT_EXCHANGE)
             .is_some_and(|exchange| exchange.bindings_from() > 0);
-        self.events.listeners.0.store(version << 1 | u64::from(has_bindings), Ordering::Relaxed);
+        self.listeners.0.store(version << 1 | u64::from(has_bindings), Ordering::Relaxed);
         has_bindings
     }
 
     /// Publishes an event if the event exchange has bindings. Never blocks: queues without capacity do not
     /// receive the event.
-    pub(crate) fn emit_event(&self, name: &str, fields: impl FnOnce() -> EventFields) {
-        if self.has_event_listeners() {
+    pub(crate) fn emit(&self, name: &str, fields: impl FnOnce() -> EventFields) {
+        if self.has_listeners() {
             self.send_event(name, &fields());
         }
     }
 
     /// Returns the stream for the trace entries of a vhost, if it can take more.
     pub(crate) fn trace_stream(&self, vhost: &str) -> Option<TargetQueue> {
-        let target =
-            self.topology().queue(vhost, trace::STREAM).filter(|queue| queue.settings.is_stream())?.target();
-        self.accepts_dead_letters(target).then_some(target)
+        let target = self
+            .current_topology
+            .snapshot()
+            .queue(vhost, trace::STREAM)
+            .filter(|queue| queue.settings.is_stream())?
+            .target();
+        self.queues.accepts_dead_letters(target).then_some(target)
     }
 
     fn send_event(&self, name: &str, fields: &EventFields) {
@@ -75,7 +81,8 @@ impl Shared {
         properties: &Properties<'_>,
         body: &[u8],
     ) -> bool {
-        let mut targets = self.route_internal(EVENT_VHOST, exchange, key);
+        let mut targets =
+            route_internal(&self.config, &self.current_topology.snapshot(), EVENT_VHOST, exchange, key);
         if targets.is_empty() {
             return true;
         }
@@ -91,13 +98,13 @@ impl Shared {
         };
         let target_count = targets.len();
         targets.retain(|target| {
-            self.shard(*target).has_capacity() && self.pass_alarm_for_node(message.length())
+            self.queues.of(*target).has_capacity() && self.resources.pass_alarm_for_node(message.length())
         });
         for target in &targets {
             let mut record = Vec::with_capacity(message.length());
             message.encode(&mut record);
             let batch = Batch::new(record, 1, u32::from(message.persistent));
-            self.send_batch(*target, batch, PublishSource::Publisher, ReplyTo::None);
+            self.queues.send_batch(*target, batch, PublishSource::Publisher, ReplyTo::None);
         }
         targets.len() == target_count
     }

@@ -3,12 +3,12 @@
 
 use super::emit::text;
 use crate::base::cluster::members::{ClusterMembers, MemberNode};
-use crate::base::shared::Shared;
+use crate::base::events::Events;
 
 /// Publishes the differences between two member lists.
-pub(crate) fn publish_member_changes(shared: &Shared, before: &ClusterMembers, now: &ClusterMembers) {
+pub(crate) fn publish_member_changes(events: &Events, before: &ClusterMembers, now: &ClusterMembers) {
     let emit = |event: &str, member: &MemberNode| {
-        shared.emit_event(event, || vec![("node", text(&member.name))]);
+        events.emit(event, || vec![("node", text(&member.name))]);
     };
     for (node, member) in &now.nodes {
         let previous = before.nodes.get(node);

@@ -12,14 +12,48 @@ pub(crate) mod taps;
 pub(crate) mod topology;
 pub(crate) mod tracing;
 
+use std::sync::Arc;
+
+use warren_config::Config;
+
 use self::tracing::TracedVhosts;
+use super::clock::Clock;
+use super::current_topology::CurrentTopology;
+use super::queue_mailboxes::QueueMailboxes;
+use super::resources::Resources;
 use emit::ListenerCache;
 
-/// Says which messages about the node are wanted.
-#[derive(Debug, Default)]
+/// Publishes messages about the node, and knows which of them are wanted.
+#[derive(Debug)]
 pub(crate) struct Events {
     listeners: ListenerCache,
     /// Vhosts with the firehose tracer enabled.
     pub(crate) tracing: TracedVhosts,
     pub(crate) taps: taps::Taps,
+    config: Arc<Config>,
+    clock: Clock,
+    current_topology: Arc<CurrentTopology>,
+    queues: Arc<QueueMailboxes>,
+    resources: Arc<Resources>,
+}
+
+impl Events {
+    pub(super) fn new(
+        config: &Arc<Config>,
+        clock: &Clock,
+        current_topology: &Arc<CurrentTopology>,
+        queues: &Arc<QueueMailboxes>,
+        resources: &Arc<Resources>,
+    ) -> Self {
+        Self {
+            listeners: ListenerCache::default(),
+            tracing: TracedVhosts::default(),
+            taps: taps::Taps::default(),
+            config: Arc::clone(config),
+            clock: clock.clone(),
+            current_topology: Arc::clone(current_topology),
+            queues: Arc::clone(queues),
+            resources: Arc::clone(resources),
+        }
+    }
 }

@@ -16,7 +16,8 @@ use warren_core::broker::rights::private_to;
 use warren_core::broker::topology::RouteQuery;
 use warren_core::protocol::properties::Properties;
 
-use crate::base::shared::Shared;
+use super::Events;
+use crate::base::routing::route_query;
 use crate::lock;
 
 /// Maximum number of taps on a node, and of those for one user. The first tap of a vhost may exceed the total, so that
@@ -114,57 +115,6 @@ impl Taps {
         Some(Tapped::default())
     }
 
-    /// Copies a message for the taps of the exchanges that it passes.
-    ///
-    /// Private messages are left out here, and not only when a tap is emptied: their queue may be gone by then, and nothing
-    /// would show that it was exclusive.
-    #[cold]
-    pub(crate) fn offer(&self, shared: &Shared, vhost: &str, message: &Message<'_>, is_routed: bool) {
-        let (exchange, key) =
-            (String::from_utf8_lossy(message.exchange), String::from_utf8_lossy(message.routing_key));
-        let topology = shared.topology();
-        // Without a queue for its key, a message that was routed has taken the keys of `CC` or `BCC` to unknown queues.
-        if private_to(&topology, vhost, message.exchange, message.routing_key).is_some()
-            || exchange.is_empty() && is_routed && topology.queue(vhost, &key).is_none()
-        {
-            return self.end_idle(&mut lock(&self.all), shared.clock.steady_ms());
-        }
-        // Matching and routing can take long, so they happen outside the lock, which publishers of all vhosts need.
-        let watching = |tap: &Tap| {
-            (tap.spec.vhost == vhost).then(|| (tap.spec.exchange.clone(), Arc::clone(&tap.pattern)))
-        };
-        let mut matched: Vec<_> = lock(&self.all).iter().filter_map(watching).collect();
-        let passed = LazyCell::new(|| {
-            let (keys, properties) = ([&*key], Properties::parse(message.header).unwrap_or_default());
-            let query = shared.route_query(vhost, &exchange, &keys);
-            topology.passed_exchanges(&RouteQuery { properties: Some(&properties), ..query })
-        });
-        matched.retain(|(watched, pattern)| {
-            pattern.matches(&key) && (*watched == exchange || passed.contains(&&**watched))
-        });
-        let mut all = lock(&self.all);
-        self.end_idle(&mut all, shared.clock.steady_ms());
-        for tap in
-            all.iter_mut().filter(|tap| matched.iter().any(|(_, pattern)| Arc::ptr_eq(pattern, &tap.pattern)))
-        {
-            if tap.buffer.messages.len() >= MESSAGES_MAX || tap.buffer_bytes >= BUFFER_BYTES_MAX {
-                tap.buffer.skipped += 1;
-                continue;
-            }
-            let body = message.body.get(..BODY_BYTES_MAX).unwrap_or(message.body);
-            tap.buffer_bytes += message.header.len() + body.len();
-            tap.buffer.messages.push(TappedMessage {
-                at_ms: shared.clock.now_unix_ms(),
-                exchange: exchange.to_string(),
-                routing_key: key.to_string(),
-                is_routed,
-                header: message.header.to_vec(),
-                body: body.to_vec(),
-                body_bytes: message.body.len() as u64,
-            });
-        }
-    }
-
     fn end_idle(&self, all: &mut Vec<Tap>, steady_ms: u64) {
         let before = all.len();
         all.retain(|tap| steady_ms <= tap.emptied_ms + IDLE_MS_MAX);
@@ -176,5 +126,58 @@ impl Taps {
     fn publish_change(&self, all: &[Tap]) {
         self.has_any.store(!all.is_empty(), Ordering::Release);
         self.version.fetch_add(1, Ordering::AcqRel);
+    }
+}
+
+impl Events {
+    /// Copies a message for the taps of the exchanges that it passes.
+    ///
+    /// Private messages are left out here, and not only when a tap is emptied: their queue may be gone by then, and nothing
+    /// would show that it was exclusive.
+    #[cold]
+    pub(crate) fn offer_to_taps(&self, vhost: &str, message: &Message<'_>, is_routed: bool) {
+        let (exchange, key) =
+            (String::from_utf8_lossy(message.exchange), String::from_utf8_lossy(message.routing_key));
+        let topology = self.current_topology.snapshot();
+        // Without a queue for its key, a message that was routed has taken the keys of `CC` or `BCC` to unknown queues.
+        if private_to(&topology, vhost, message.exchange, message.routing_key).is_some()
+            || exchange.is_empty() && is_routed && topology.queue(vhost, &key).is_none()
+        {
+            return self.taps.end_idle(&mut lock(&self.taps.all), self.clock.steady_ms());
+        }
+        // Matching and routing can take long, so they happen outside the lock, which publishers of all vhosts need.
+        let watching = |tap: &Tap| {
+            (tap.spec.vhost == vhost).then(|| (tap.spec.exchange.clone(), Arc::clone(&tap.pattern)))
+        };
+        let mut matched: Vec<_> = lock(&self.taps.all).iter().filter_map(watching).collect();
+        let passed = LazyCell::new(|| {
+            let (keys, properties) = ([&*key], Properties::parse(message.header).unwrap_or_default());
+            let query = route_query(&self.config, vhost, &exchange, &keys);
+            topology.passed_exchanges(&RouteQuery { properties: Some(&properties), ..query })
+        });
+        matched.retain(|(watched, pattern)| {
+            pattern.matches(&key) && (*watched == exchange || passed.contains(&&**watched))
+        });
+        let mut all = lock(&self.taps.all);
+        self.taps.end_idle(&mut all, self.clock.steady_ms());
+        for tap in
+            all.iter_mut().filter(|tap| matched.iter().any(|(_, pattern)| Arc::ptr_eq(pattern, &tap.pattern)))
+        {
+            if tap.buffer.messages.len() >= MESSAGES_MAX || tap.buffer_bytes >= BUFFER_BYTES_MAX {
+                tap.buffer.skipped += 1;
+                continue;
+            }
+            let body = message.body.get(..BODY_BYTES_MAX).unwrap_or(message.body);
+            tap.buffer_bytes += message.header.len() + body.len();
+            tap.buffer.messages.push(TappedMessage {
+                at_ms: self.clock.now_unix_ms(),
+                exchange: exchange.to_string(),
+                routing_key: key.to_string(),
+                is_routed,
+                header: message.header.to_vec(),
+                body: body.to_vec(),
+                body_bytes: message.body.len() as u64,
+            });
+        }
     }
 }

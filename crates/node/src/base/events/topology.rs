@@ -8,7 +8,7 @@ use warren_core::protocol::json::value_from_json;
 use warren_machine::task;
 
 use super::emit::{EventFields, number, text};
-use crate::base::shared::Shared;
+use crate::base::events::Events;
 
 /// User of changes that the node makes itself. The name is RabbitMQ's.
 pub(crate) const INTERNAL_USER: &str = "rmq-internal";
@@ -23,16 +23,16 @@ pub(crate) struct PendingEvents {
 
 impl PendingEvents {
     /// Prepares the events of a command. Returns `None` if there are no event listeners.
-    pub(crate) fn prepare(shared: &Shared, user: &str, command: &Command) -> Option<Self> {
-        shared.has_event_listeners().then(|| Self { user: user.to_owned(), command: command.clone() })
+    pub(crate) fn prepare(events: &Events, user: &str, command: &Command) -> Option<Self> {
+        events.has_listeners().then(|| Self { user: user.to_owned(), command: command.clone() })
     }
 
     /// Publishes the events after the command has been applied.
-    pub(crate) fn publish(self, shared: &Shared, outcome: &Outcome) {
-        publish_deletions(shared, &self.user, outcome);
+    pub(crate) fn publish(self, events: &Events, outcome: &Outcome) {
+        publish_deletions(events, &self.user, outcome);
         let policies = queue_policy_events(&self.command, outcome);
         for (name, fields) in policies.into_iter().chain(command_events(self.command, outcome)) {
-            publish_event_by(shared, &self.user, name, fields);
+            publish_event_by(events, &self.user, name, fields);
         }
     }
 }
@@ -254,32 +254,32 @@ pub(crate) fn has_many_deletions(outcome: &Outcome) -> bool {
 }
 
 /// Publishes events for deleted bindings, exchanges and queues. Internal queues of exchanges are omitted.
-pub(crate) fn publish_deletions(shared: &Shared, user: &str, outcome: &Outcome) {
-    match (shared.has_event_listeners(), has_many_deletions(outcome)) {
+pub(crate) fn publish_deletions(events: &Events, user: &str, outcome: &Outcome) {
+    match (events.has_listeners(), has_many_deletions(outcome)) {
         (false, _) => {}
-        (true, false) => emit_deletions(shared, user, outcome),
-        (true, true) => task::block_in_place(|| emit_deletions(shared, user, outcome)),
+        (true, false) => emit_deletions(events, user, outcome),
+        (true, true) => task::block_in_place(|| emit_deletions(events, user, outcome)),
     }
 }
 
-fn emit_deletions(shared: &Shared, user: &str, outcome: &Outcome) {
+fn emit_deletions(events: &Events, user: &str, outcome: &Outcome) {
     for (vhost, entry) in &outcome.deleted_bindings {
-        publish_event_by(shared, user, "binding.deleted", binding_fields(vhost, entry));
+        publish_event_by(events, user, "binding.deleted", binding_fields(vhost, entry));
     }
     for (vhost, name) in &outcome.deleted_exchanges {
-        publish_event_by(shared, user, "exchange.deleted", object_fields(name, vhost, []));
+        publish_event_by(events, user, "exchange.deleted", object_fields(name, vhost, []));
     }
     let is_named = |queue: &QueueEntry| {
         queue.delay_queue_of.is_none() && queue.successor.is_none() && !queue.name.is_empty()
     };
     for queue in outcome.deleted_queues.iter().filter(|queue| is_named(queue)) {
         let fields = object_fields(&queue.name, &queue.vhost, []);
-        publish_event_by(shared, user, "queue.deleted", fields);
+        publish_event_by(events, user, "queue.deleted", fields);
     }
 }
 
-fn publish_event_by(shared: &Shared, user: &str, event: &str, mut fields: EventFields) {
-    shared.emit_event(event, || {
+fn publish_event_by(events: &Events, user: &str, event: &str, mut fields: EventFields) {
+    events.emit(event, || {
         fields.push(("user_who_performed_action", text(user)));
         fields
     });

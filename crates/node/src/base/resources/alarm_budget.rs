@@ -30,8 +30,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use warren_core::broker::topology::{Addition, Command};
 use warren_core::protocol::error::AmqpError;
 
-use super::disk_budget;
 use super::resource_alarm::Resource;
+use super::{Resources, disk_budget};
 use crate::base::requests::{QueueRequest, QueueResponse};
 use crate::base::shared::Shared;
 
@@ -69,17 +69,37 @@ impl AlarmBudget {
     }
 }
 
-impl Shared {
+impl Resources {
     /// Returns whether this many bytes of a client may be stored now. During an alarm, they are taken from the budget.
     pub(crate) fn pass_alarm(&self, bytes: u64) -> bool {
-        self.pass_alarm_within(bytes, self.resources.alarm_budget.bytes_max)
+        self.pass_alarm_within(bytes, self.alarm_budget.bytes_max)
     }
 
     /// Like [`Self::pass_alarm`], for bytes that the node itself creates or fetches.
     pub(crate) fn pass_alarm_for_node(&self, bytes: usize) -> bool {
-        self.pass_alarm_within(bytes as u64, self.resources.alarm_budget.bytes_max / 2)
+        self.pass_alarm_within(bytes as u64, self.alarm_budget.bytes_max / 2)
     }
 
+    fn pass_alarm_within(&self, bytes: u64, total_max: u64) -> bool {
+        let (alarms, budget) = (&self.alarms, &self.alarm_budget);
+        if bytes == 0 || !alarms.any_active() {
+            return true;
+        }
+        let passes = self.disk_budget.has_room_for(bytes) && budget.take(bytes, total_max);
+        if !passes && alarms.is_lasting() && !budget.has_warned.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                reason = alarms.reason(),
+                budget_bytes = budget.bytes_max,
+                "the exceptions to an alarm exceed limits.alarm_budget_bytes or the room on the disk: closing clients \
+                 and commits may wait, and events, traces and the messages of clients that have gone may be dropped; \
+                 end the alarm"
+            );
+        }
+        passes
+    }
+}
+
+impl Shared {
     /// Checks that the node can store what a command adds.
     ///
     /// # Errors
@@ -89,12 +109,12 @@ impl Shared {
         self.admit_to_disk(bytes, "a new queue, exchange or binding")?;
         let Some((history, copies)) = replay else { return Ok(()) };
         let QueueResponse::MessageBytes(bytes) =
-            self.request(history, QueueRequest::MessageBytes).wait().await
+            self.queues.request(history, QueueRequest::MessageBytes).wait().await
         else {
             return Ok(());
         };
         let bytes = bytes.saturating_mul(copies as u64);
-        if !self.resources.disk_budget.has_room_for(bytes) || !self.pass_alarm(bytes) {
+        if !self.resources.disk_budget.has_room_for(bytes) || !self.resources.pass_alarm(bytes) {
             let reason = self.resources.alarms.reason().unwrap_or("low on disk");
             return Err(AmqpError::temporary(format!(
                 "a new binding would copy {bytes} bytes of recent messages, but publishers are blocked \
@@ -102,7 +122,7 @@ impl Shared {
             )));
         }
         // The copies spend again when they are made. Until then, any number of other bindings could pass.
-        disk_budget::spend(self, bytes);
+        self.resources.spend(bytes);
         Ok(())
     }
 
@@ -120,24 +140,6 @@ impl Shared {
             return Ok(());
         }
         Err(AmqpError::temporary(format!("the disk has no room for {what}: free disk space, and try again")))
-    }
-
-    fn pass_alarm_within(&self, bytes: u64, total_max: u64) -> bool {
-        let (alarms, budget) = (&self.resources.alarms, &self.resources.alarm_budget);
-        if bytes == 0 || !alarms.any_active() {
-            return true;
-        }
-        let passes = self.resources.disk_budget.has_room_for(bytes) && budget.take(bytes, total_max);
-        if !passes && alarms.is_lasting() && !budget.has_warned.swap(true, Ordering::Relaxed) {
-            tracing::warn!(
-                reason = alarms.reason(),
-                budget_bytes = budget.bytes_max,
-                "the exceptions to an alarm exceed limits.alarm_budget_bytes or the room on the disk: closing clients \
-                 and commits may wait, and events, traces and the messages of clients that have gone may be dropped; \
-                 end the alarm"
-            );
-        }
-        passes
     }
 }
 
@@ -160,10 +162,10 @@ mod tests {
     #[test]
     fn all_alarms_share_one_budget_until_the_last_has_ended() {
         let shared = node();
-        assert!(shared.pass_alarm(5000), "there is no alarm");
+        assert!(shared.resources.pass_alarm(5000), "there is no alarm");
         shared.set_alarm(Resource::Memory, true);
         assert_eq!(
-            [600, 600, 400, 1, 0].map(|bytes| shared.pass_alarm(bytes)),
+            [600, 600, 400, 1, 0].map(|bytes| shared.resources.pass_alarm(bytes)),
             [true, false, true, false, true]
         );
         shared.set_alarm(Resource::Disk, true);
@@ -171,15 +173,15 @@ mod tests {
         assert!(shared.resources.alarm_budget.is_used_up());
         shared.set_alarm(Resource::Disk, false);
         shared.set_alarm(Resource::Disk, true);
-        assert!(shared.pass_alarm(1000));
+        assert!(shared.resources.pass_alarm(1000));
     }
 
     #[test]
     fn the_node_leaves_half_of_the_budget_to_clients() {
         let shared = node();
         shared.set_alarm(Resource::Disk, true);
-        assert_eq!([500, 1].map(|bytes| shared.pass_alarm_for_node(bytes)), [true, false]);
-        assert!(shared.pass_alarm(500));
+        assert_eq!([500, 1].map(|bytes| shared.resources.pass_alarm_for_node(bytes)), [true, false]);
+        assert!(shared.resources.pass_alarm(500));
     }
 
     #[test]
@@ -187,6 +189,6 @@ mod tests {
         let shared = node();
         shared.set_alarm(Resource::Disk, true);
         shared.resources.disk_budget.set_own_room(200, 200);
-        assert_eq!([101, 100].map(|bytes| shared.pass_alarm(bytes)), [false, true]);
+        assert_eq!([101, 100].map(|bytes| shared.resources.pass_alarm(bytes)), [false, true]);
     }
 }

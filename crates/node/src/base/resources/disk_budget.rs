@@ -24,8 +24,9 @@ use warren_core::broker::ids::{NodeId, TargetQueue};
 use warren_core::protocol::error::{AmqpError, precondition_failed};
 use warren_storage::shared_buffers::{SHARED_CHUNK_BYTES, SHARING_QUEUES_MIN, sharing_queues};
 
+use super::Resources;
 use super::resource_alarm::Resource;
-use crate::base::shared::Shared;
+use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::signal::Signal;
 use crate::lock;
 
@@ -156,10 +157,10 @@ pub(crate) fn margin_bytes(free_bytes_min: u64) -> u64 {
 /// Returns the size of all copies of a message on one disk. Queues of this node share large messages. Those of groups
 /// do not, because each group has its own entries.
 #[inline]
-pub(crate) fn copied_bytes(shared: &Shared, targets: &[TargetQueue], bytes: usize) -> u64 {
+pub(crate) fn copied_bytes(queues: &QueueMailboxes, targets: &[TargetQueue], bytes: usize) -> u64 {
     let mut copies = targets.len();
     if bytes >= SHARED_CHUNK_BYTES {
-        let local = targets.iter().filter(|target| is_local(shared, **target)).count();
+        let local = targets.iter().filter(|target| queues.is_local(**target)).count();
         copies -= local.saturating_sub(SHARING_QUEUES_MIN as usize);
     }
     (copies as u64).saturating_mul(bytes as u64)
@@ -167,26 +168,24 @@ pub(crate) fn copied_bytes(shared: &Shared, targets: &[TargetQueue], bytes: usiz
 
 /// Returns one queue's part of [`copied_bytes`], for records that are sent to it.
 #[inline]
-pub(crate) fn batch_bytes(shared: &Shared, target: TargetQueue, records: &Bytes) -> u64 {
+pub(crate) fn batch_bytes(queues: &QueueMailboxes, target: TargetQueue, records: &Bytes) -> u64 {
     let bytes = records.len() as u64;
-    if records.len() < SHARED_CHUNK_BYTES || !is_local(shared, target) {
+    if records.len() < SHARED_CHUNK_BYTES || !queues.is_local(target) {
         return bytes;
     }
     bytes * u64::from(SHARING_QUEUES_MIN) / u64::from(sharing_queues(records).max(SHARING_QUEUES_MIN))
 }
 
-/// Counts accepted copies, and blocks publishers if the budget is low.
-#[inline]
-pub(crate) fn spend(shared: &Shared, copied_bytes: u64) {
-    let budget = &shared.resources.disk_budget;
-    budget.spent_bytes.fetch_add(copied_bytes.saturating_mul(WRITES_PER_COPY), Ordering::Relaxed);
-    if budget.is_low() {
-        shared.resources.alarms.set(Resource::DiskBudget, true);
+impl Resources {
+    /// Counts accepted copies against the disk budget, and blocks publishers if that is low.
+    #[inline]
+    pub(crate) fn spend(&self, copied_bytes: u64) {
+        let budget = &self.disk_budget;
+        budget.spent_bytes.fetch_add(copied_bytes.saturating_mul(WRITES_PER_COPY), Ordering::Relaxed);
+        if budget.is_low() {
+            self.alarms.set(Resource::DiskBudget, true);
+        }
     }
-}
-
-fn is_local(shared: &Shared, target: TargetQueue) -> bool {
-    usize::from(target.shard) < shared.local_shards().len()
 }
 
 /// Decides at each check of the monitor how much of the spending has reached the disks.

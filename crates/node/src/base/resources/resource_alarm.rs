@@ -149,7 +149,7 @@ impl Shared {
             self.unblock_publishers();
         }
         let event = if on { "alarm.set" } else { "alarm.cleared" };
-        self.emit_event(event, || {
+        self.events.emit(event, || {
             let name =
                 if matches!(resource, Resource::Memory | Resource::TestMemory) { "memory" } else { "disk" };
             vec![("resource", text(name)), ("node", text(&self.config.node.name))]

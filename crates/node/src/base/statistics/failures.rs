@@ -15,11 +15,14 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::Statistics;
 use super::episodes::Episode;
-use crate::base::shared::Shared;
+use crate::base::clock::Clock;
+use crate::base::current_topology::CurrentTopology;
 
 const ENTRIES_PER_OWNER_MAX: usize = 100;
 const ENTRIES_MAX: usize = 5000;
@@ -263,9 +266,29 @@ fn remove_least_useful(entries: &mut Vec<FailureEntry>, now_ms: u64) {
     }
 }
 
-impl Shared {
+/// Adds to the record of this node. [`crate::base::refused_publishes`] has further methods.
+#[derive(Debug)]
+pub(crate) struct FailureRecorder {
+    pub(in crate::base) clock: Clock,
+    pub(in crate::base) current_topology: Arc<CurrentTopology>,
+    pub(in crate::base) statistics: Arc<Statistics>,
+}
+
+impl FailureRecorder {
+    pub(in crate::base) fn new(
+        clock: &Clock,
+        current_topology: &Arc<CurrentTopology>,
+        statistics: &Arc<Statistics>,
+    ) -> Self {
+        Self {
+            clock: clock.clone(),
+            current_topology: Arc::clone(current_topology),
+            statistics: Arc::clone(statistics),
+        }
+    }
+
     /// Adds a failure that has happened `count` times to the record.
-    pub(crate) fn record_failure(&self, mut client: FailingClient, mut failure: Failure, count: u64) {
+    pub(crate) fn record(&self, mut client: FailingClient, mut failure: Failure, count: u64) {
         for text in
             [&mut failure.text, &mut failure.hint].into_iter().chain(&mut client.name).chain(&mut client.user)
         {
@@ -275,19 +298,20 @@ impl Shared {
                 *text = format!("{}...", &text[..end]);
             }
         }
-        let owner = Owner::of(&client, failure.reason, |name| self.topology().user(name).is_some());
+        let owner =
+            Owner::of(&client, failure.reason, |name| self.current_topology.snapshot().user(name).is_some());
         self.statistics.failures().add(owner, client, failure, count, self.clock.now_ms());
     }
 
     /// Records the failure of a client of which only the address is known.
-    pub(crate) fn record_failure_at(&self, host: IpAddr, failure: Failure) {
-        self.record_failure(FailingClient { host: Some(host), ..FailingClient::default() }, failure, 1);
+    pub(crate) fn record_at(&self, host: IpAddr, failure: Failure) {
+        self.record(FailingClient { host: Some(host), ..FailingClient::default() }, failure, 1);
     }
 
     /// Records a failure that a queue has noticed.
-    pub(crate) fn record_failure_in(&self, vhost: &str, failure: Failure, count: u64) {
+    pub(crate) fn record_in(&self, vhost: &str, failure: Failure, count: u64) {
         let client = FailingClient { vhost: Some(vhost.to_owned()), ..FailingClient::default() };
-        self.record_failure(client, failure, count);
+        self.record(client, failure, count);
     }
 }
 

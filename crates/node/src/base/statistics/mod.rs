@@ -27,6 +27,7 @@ mod totals;
 
 pub use warren_storage::log::SYNC_BUCKETS_US;
 
+pub(crate) use failures::FailureRecorder;
 pub use failures::{FailingClient, Failure, FailureEntry, FailureObject, FailureReason};
 pub use history::{HistoryOf, MetricDetails, Sample, Series, Span, Spans};
 pub use model::{

@@ -10,8 +10,10 @@ use warren_core::broker::ids::{Home, QueueId};
 use warren_core::broker::topology::QueueEntry;
 
 use super::{QueueStats, TotalsByType};
+use crate::base::current_topology::CurrentTopology;
 use crate::base::inputs::{QueueStatsReplyTo, QueueStatsRequest, ShardInput};
-use crate::base::shared::Shared;
+use crate::base::queue_mailboxes::QueueMailboxes;
+use crate::base::statistics::Statistics;
 
 /// Queues per request, so that a shard or group can do other work in between.
 const QUEUES_PER_REQUEST: usize = 512;
@@ -29,11 +31,14 @@ enum QueueOwner {
 type QueuesByOwner = BTreeMap<QueueOwner, Vec<QueueId>>;
 
 /// Returns the queues that this node may lead, sorted by ID. Shards find them faster in this order.
-fn by_owner<'q>(shared: &Shared, queues: impl Iterator<Item = &'q Arc<QueueEntry>>) -> QueuesByOwner {
+fn by_owner<'q>(
+    mailboxes: &QueueMailboxes,
+    queues: impl Iterator<Item = &'q Arc<QueueEntry>>,
+) -> QueuesByOwner {
     let mut owners = QueuesByOwner::new();
     for queue in queues {
         let owner = match queue.home {
-            Home::Node(home) if home == shared.own_node() => QueueOwner::Shard(queue.shard),
+            Home::Node(home) if home == mailboxes.own_node() => QueueOwner::Shard(queue.shard),
             Home::Node(_) => continue,
             Home::Group(group) => QueueOwner::Group(group),
         };
@@ -43,17 +48,15 @@ fn by_owner<'q>(shared: &Shared, queues: impl Iterator<Item = &'q Arc<QueueEntry
     owners
 }
 
-fn send(shared: &Shared, owner: QueueOwner, request: QueueStatsRequest) {
+fn send(queues: &QueueMailboxes, owner: QueueOwner, request: QueueStatsRequest) {
     match owner {
         QueueOwner::Shard(shard) => {
-            if let Some(shard) = shared.local_shards().get(usize::from(shard)) {
+            if let Some(shard) = queues.local().get(usize::from(shard)) {
                 shard.push(ShardInput::Statistics(Box::new(request)));
             }
         }
         QueueOwner::Group(group) => {
-            if let Some(cluster) = &shared.cluster {
-                cluster.groups().inspect(group, ShardInput::Statistics(Box::new(request)));
-            }
+            queues.tell_led_group(group, ShardInput::Statistics(Box::new(request)));
         }
     }
 }
@@ -61,7 +64,7 @@ fn send(shared: &Shared, owner: QueueOwner, request: QueueStatsRequest) {
 /// Queries all local shards and groups at the same time, each in several requests, and passes the answers to `visit`.
 /// Those that time out or no longer hold the queues are omitted.
 async fn query_owners<T>(
-    shared: &Shared,
+    mailboxes: &QueueMailboxes,
     owners: &QueuesByOwner,
     with_consumers: bool,
     reply_to: impl Fn(oneshot::Sender<T>) -> QueueStatsReplyTo,
@@ -76,7 +79,7 @@ async fn query_owners<T>(
             let (reply, answer) = oneshot::channel();
             let request =
                 QueueStatsRequest { queues: chunk.to_vec(), with_consumers, reply: reply_to(reply) };
-            send(shared, *owner, request);
+            send(mailboxes, *owner, request);
             pending.push((*owner, answer));
             true
         });
@@ -93,14 +96,15 @@ async fn query_owners<T>(
 
 /// Returns statistics of those `queues` that this node leads.
 pub(crate) async fn own_queue_stats(
-    shared: &Shared,
+    mailboxes: &QueueMailboxes,
+    statistics: &Statistics,
     queues: &[Arc<QueueEntry>],
     with_consumers: bool,
 ) -> Vec<QueueStats> {
-    let (owners, mut stats) = (by_owner(shared, queues.iter()), Vec::new());
-    query_owners(shared, &owners, with_consumers, QueueStatsReplyTo::PerQueue, |more| stats.extend(more))
+    let (owners, mut stats) = (by_owner(mailboxes, queues.iter()), Vec::new());
+    query_owners(mailboxes, &owners, with_consumers, QueueStatsReplyTo::PerQueue, |more| stats.extend(more))
         .await;
-    let histories = shared.statistics.histories();
+    let histories = statistics.histories();
     for queue in &mut stats {
         queue.rates = histories.queue_rates(queue.id);
     }
@@ -108,23 +112,31 @@ pub(crate) async fn own_queue_stats(
 }
 
 /// Returns the stored bytes of those `queues` that this node leads.
-pub(crate) async fn own_stored_bytes(shared: &Shared, queues: &[Arc<QueueEntry>]) -> Vec<(QueueId, u64)> {
-    let (owners, mut sizes) = (by_owner(shared, queues.iter()), Vec::new());
-    query_owners(shared, &owners, false, QueueStatsReplyTo::StoredBytes, |more| sizes.extend(more)).await;
+pub(crate) async fn own_stored_bytes(
+    mailboxes: &QueueMailboxes,
+    queues: &[Arc<QueueEntry>],
+) -> Vec<(QueueId, u64)> {
+    let (owners, mut sizes) = (by_owner(mailboxes, queues.iter()), Vec::new());
+    query_owners(mailboxes, &owners, false, QueueStatsReplyTo::StoredBytes, |more| sizes.extend(more)).await;
     sizes
 }
 
 /// Returns totals of all queues that this node leads. Passes the statistics of those that have consumers or have had
 /// messages to `visit`, in batches.
-pub(crate) async fn own_queue_totals(shared: &Shared, mut visit: impl FnMut(&[QueueStats])) -> TotalsByType {
-    let owners = by_owner(shared, shared.topology().named_queues());
+pub(crate) async fn own_queue_totals(
+    current_topology: &CurrentTopology,
+    queues: &QueueMailboxes,
+    statistics: &Statistics,
+    mut visit: impl FnMut(&[QueueStats]),
+) -> TotalsByType {
+    let owners = by_owner(queues, current_topology.snapshot().named_queues());
     let mut totals = TotalsByType::default();
     let add = |(sums, used): (TotalsByType, Vec<QueueStats>)| {
         totals.iter_mut().zip(&sums).for_each(|(total, sum)| total.merge(sum));
         visit(&used);
     };
-    query_owners(shared, &owners, false, QueueStatsReplyTo::Totals, add).await;
-    for (total, (counts, flow)) in totals.iter_mut().zip(shared.statistics.deleted_queue_counts()) {
+    query_owners(queues, &owners, false, QueueStatsReplyTo::Totals, add).await;
+    for (total, (counts, flow)) in totals.iter_mut().zip(statistics.deleted_queue_counts()) {
         total.counts.add(&counts);
         total.flow.add(&flow);
     }

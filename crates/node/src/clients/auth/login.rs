@@ -4,12 +4,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
+use warren_config::Config;
 use warren_core::broker::topology::User;
 
 use super::passwords::run_hashing;
 use super::{Identity, LoginError, LoginProtocol, Oauth};
+use crate::base::clock::Clock;
+use crate::base::current_topology::CurrentTopology;
 use crate::base::events::emit::text;
-use crate::base::shared::Shared;
 use crate::clients::Clients;
 
 /// Maximum time that an attempt waits for others with the same user and address. Together with the delay of a
@@ -47,11 +50,11 @@ pub(crate) async fn authenticate(
 ) -> Result<Identity, LoginError> {
     let shared = &clients.shared;
     if let Some(oauth) = clients.logins.oauth.load_full().filter(|_| Oauth::is_token(password)) {
-        let found = check_token(shared, &oauth, password, source).await;
+        let found = check_token(&shared.live_config, &shared.clock, &oauth, password, source).await;
         record(clients, protocol, name, source, found.is_ok());
         return found;
     }
-    let user = find_user(shared, name, source).and_then(|user| {
+    let user = find_user( &shared.live_config, &shared.current_topology, name, source).and_then(|user| {
         // Every web page knows this login, so it must stay closed to them even where `guest` is no loopback user.
         if source.may_be_foreign_page && name == "guest" && password == b"guest" {
             return Err(LoginError::new(
@@ -106,7 +109,7 @@ fn record(
     let shared = &clients.shared;
     let event = if is_right { "user.authentication.success" } else { "user.authentication.failure" };
     let address = source.address;
-    shared.emit_event(event, || vec![("name", text(user)), ("peer_host", text(&address.to_string()))]);
+    shared.events.emit(event, || vec![("name", text(user)), ("peer_host", text(&address.to_string()))]);
     clients.logins.attempts.record(protocol, address, user, is_right, shared.clock.steady_ms())
 }
 
@@ -122,7 +125,7 @@ pub(crate) async fn authenticate_token(
 ) -> Result<Identity, LoginError> {
     let shared = &clients.shared;
     let outcome = match clients.logins.oauth.load_full() {
-        Some(oauth) => check_token(shared, &oauth, token, source).await,
+        Some(oauth) => check_token(&shared.live_config, &shared.clock, &oauth, token, source).await,
         None => Err(LoginError::new("logins with tokens are disabled (security.oauth2)")),
     };
     let name = outcome.as_ref().map_or("", |identity| &identity.name);
@@ -131,13 +134,14 @@ pub(crate) async fn authenticate_token(
 }
 
 async fn check_token(
-    shared: &Shared,
+    live_config: &ArcSwap<Config>,
+    clock: &Clock,
     oauth: &Oauth,
     token: &[u8],
     source: LoginSource,
 ) -> Result<Identity, LoginError> {
-    let identity = oauth.identity(token, shared.clock.steady_ms()).await?;
-    check_source(shared, &identity.name, source)?;
+    let identity = oauth.identity(token, clock.steady_ms()).await?;
+    check_source(live_config, &identity.name, source)?;
     Ok(identity)
 }
 
@@ -151,21 +155,27 @@ pub(super) fn authenticate_without_password(
     source: LoginSource,
 ) -> Result<Identity, LoginError> {
     let shared = &clients.shared;
-    let found = find_user(shared, name, source).map(|user| Identity::of(&user));
+    let found = find_user(&shared.live_config, &shared.current_topology, name, source)
+        .map(|user| Identity::of(&user));
     let now_ms = shared.clock.steady_ms();
     clients.logins.attempts.record(LoginProtocol::Amqp, source.address, name, found.is_ok(), now_ms);
     found
 }
 
 /// Finds a user and checks that it may connect from this address.
-fn find_user(shared: &Shared, name: &str, source: LoginSource) -> Result<User, LoginError> {
-    check_source(shared, name, source)?;
-    shared.topology().user(name).cloned().ok_or_else(|| LoginError::new("no such user"))
+fn find_user(
+    live_config: &ArcSwap<Config>,
+    current_topology: &CurrentTopology,
+    name: &str,
+    source: LoginSource,
+) -> Result<User, LoginError> {
+    check_source(live_config, name, source)?;
+    current_topology.snapshot().user(name).cloned().ok_or_else(|| LoginError::new("no such user"))
 }
 
-fn check_source(shared: &Shared, name: &str, source: LoginSource) -> Result<(), LoginError> {
+fn check_source(live_config: &ArcSwap<Config>, name: &str, source: LoginSource) -> Result<(), LoginError> {
     let is_restricted =
-        shared.live_config.load().security.loopback_users.iter().any(|restricted| restricted == name);
+        live_config.load().security.loopback_users.iter().any(|restricted| restricted == name);
     if !is_restricted || source.is_local() {
         return Ok(());
     }

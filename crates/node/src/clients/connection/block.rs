@@ -166,7 +166,8 @@ impl Session {
             None if input.method_id() == TX_COMMIT && connection.is_running() => {
                 let channel = context.channels.get(input.channel());
                 let transaction = channel.and_then(|channel| channel.transaction.as_deref());
-                transaction.is_none_or(|transaction| context.shared.pass_alarm(transaction.bytes() as u64))
+                transaction
+                    .is_none_or(|transaction| context.shared.resources.pass_alarm(transaction.bytes() as u64))
             }
             None => true,
         }

@@ -24,7 +24,7 @@ use super::release::{UNCOUNTED_REQUEUES, channel_consumers};
 use super::session::Session;
 use super::timeouts::{ack_timed_out, ack_timeout_ms, queue_ack_timeout_ms};
 use crate::base::connections::replies::REPLY_TO;
-use crate::base::errors::stopped_error;
+use crate::base::queue_mailboxes::stopped_error;
 use crate::base::requests::{ConsumeError, QueueRequest, QueueResponse};
 use crate::base::statistics::{Failure, FailureReason};
 
@@ -74,7 +74,7 @@ impl Session {
         let channel = self.context.channel(number)?;
         channel.shared_prefetch.set_limit(limit);
         for (id, target) in channel_consumers(channel) {
-            self.context.shared.send(target, QueueRequest::Resume(id));
+            self.context.shared.queues.send(target, QueueRequest::Resume(id));
         }
         Ok(())
     }
@@ -114,15 +114,16 @@ impl Session {
             self.context.shared.admit_to_disk(bytes, "the offset of a named consumer")?;
         }
         let initial_timeout_ms = ack_timeout_ms(
-            &self.context.shared,
+            &self.context.shared.live_config,
+            &self.context.shared.current_topology,
             &DeliverySource { target: entry.target(), consumer: id, timeout_ms, is_named },
         );
         let consumer_spec = Box::new(spec.clone());
         self.context.output.unmark_deliveries();
         let QueueResponse::Consume(result) =
-            self.context.shared.consume(entry.target(), consumer_spec, &self.context.link).await
+            self.context.shared.queues.consume(entry.target(), consumer_spec, &self.context.link).await
         else {
-            return Err(self.context.shared.unavailable_error(&entry));
+            return Err(self.context.shared.queues.unavailable_error(&entry));
         };
         result.map_err(|reason| consume_error(reason, &entry))?;
         self.consumers.add(id, number);
@@ -231,7 +232,7 @@ impl Session {
     /// Ends a consumer. Handles deliveries that are already in the mailbox first, so that none follows
     /// `basic.cancel-ok`. Returns false if its queue has cancelled it first.
     pub(super) async fn end_consumer(&mut self, id: ConsumerId, target: TargetQueue) -> bool {
-        self.context.shared.request(target, QueueRequest::Cancel(id)).wait().await;
+        self.context.shared.queues.request(target, QueueRequest::Cancel(id)).wait().await;
         self.drain_mailbox();
         self.consumers.remove(&mut self.context, id).is_some()
     }
@@ -312,7 +313,7 @@ impl Session {
         self.publisher.send_pending(&mut self.context);
         // The requeued messages are older than the next ready ones. Suspending the consumer keeps others from
         // taking over before they are back.
-        self.context.shared.request(target, QueueRequest::Suspend(consumer)).wait().await;
+        self.context.shared.queues.request(target, QueueRequest::Suspend(consumer)).wait().await;
         self.drain_mailbox();
         self.context.requeue_from(number, Settlement::Release, |other| *other == source);
         // If its queue was deleted in the meantime, the consumer has been cancelled. A second `basic.cancel` would make
@@ -329,7 +330,7 @@ impl Session {
         check_get(&entry)?;
         let target = entry.target();
         let no_ack = get.no_ack;
-        let reply = self.context.shared.get(&entry, no_ack).await?;
+        let reply = self.context.shared.queues.get(&entry, no_ack).await?;
         let reply = reply.ok_or_else(|| queue_not_found(&entry.name, &entry.vhost))?;
         let GetReply::Message { consumer, seq, record, redelivered, requeues, ready } = reply else {
             self.context.count_messages(number, |counts| counts.get_empty += 1);
@@ -343,7 +344,7 @@ impl Session {
         let source = DeliverySource { target, consumer, timeout_ms: None, is_named: false };
         if !no_ack {
             self.ack_timeouts.schedule_check(
-                queue_ack_timeout_ms(&self.context.shared, &entry, None),
+                queue_ack_timeout_ms(&self.context.shared.live_config, &entry, None),
                 self.context.now_ms,
             );
         }

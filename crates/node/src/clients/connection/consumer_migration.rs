@@ -50,7 +50,7 @@ impl Session {
             self.context.requeue_from(number, Settlement::Withdraw, |source| source.target.id == queue);
         }
         for (id, target) in consumers {
-            self.context.shared.request(target, QueueRequest::Cancel(id)).wait().await;
+            self.context.shared.queues.request(target, QueueRequest::Cancel(id)).wait().await;
             self.drain_mailbox();
             self.consume_from_successor(number, id, successor).await;
         }
@@ -87,7 +87,7 @@ impl Session {
             ),
         });
         let target = successor.target();
-        let result = self.context.shared.consume(target, spec, &self.context.link).await;
+        let result = self.context.shared.queues.consume(target, spec, &self.context.link).await;
         if !matches!(result, QueueResponse::Consume(Ok(()))) {
             return self.on_consumer_cancelled(id);
         }

@@ -66,7 +66,7 @@ impl Context {
 
     /// Counts publishes that this connection drops before they reach a queue.
     pub(super) fn count_refused(&self, reason: RefusalReason, count: u64) {
-        self.shared.count_refused(reason, self.access.vhost(), None, count);
+        self.shared.failures.count_refused(reason, self.access.vhost(), None, count);
     }
 
     /// Returns a channel that the protocol machine knows to be open.

@@ -132,7 +132,7 @@ impl Context {
             connected_at_ms: self.shared.clock.to_unix_ms(self.now_ms),
             activity: ConnectionActivity::default(),
         });
-        events::emit_connection_created(&self.shared, &record);
+        events::emit_connection_created(&self.shared.config, &self.shared.events, &record);
         self.shared.statistics.count_churn(|churn| churn.connection_created += 1);
         self.shared.statistics.connections.insert(self.link.id, Arc::clone(&record));
         self.counters.record = Some(record);
@@ -144,7 +144,7 @@ impl Context {
         if let Some(record) = self.counters.record.take() {
             self.shared.statistics.connections.remove(&self.link.id);
             self.shared.statistics.count_churn(|churn| churn.connection_closed += 1);
-            events::emit_connection_closed(&self.shared, &record);
+            events::emit_connection_closed(&self.shared.config, &self.shared.events, &record);
             let is_short =
                 self.shared.clock.to_unix_ms(self.now_ms) < record.connected_at_ms + SHORT_CONNECTION_MS;
             if is_short && FEW_MESSAGES.contains(&self.counters.reported_publishes) {
@@ -169,7 +169,7 @@ impl Context {
     /// Emits `channel.created` or `channel.closed`.
     pub(super) fn emit_channel_event(&self, event: &str, number: u16) {
         if let Some(record) = &self.counters.record {
-            events::emit_channel_event(&self.shared, record, event, number);
+            events::emit_channel_event(&self.shared.events, record, event, number);
         }
     }
 
@@ -196,7 +196,7 @@ impl Context {
             timeout_ms: consumer.timeout_ms,
         };
         self.shared.connections.registry.add_consumer(self.link.id, consumer_bytes(&record.arguments));
-        events::emit_consumer_event(&self.shared, "consumer.created", &record);
+        events::emit_consumer_event(&self.shared.events, "consumer.created", &record);
         self.shared.statistics.consumers.insert(consumer.id, Arc::new(record));
         self.counters.report_soon();
     }
@@ -204,7 +204,7 @@ impl Context {
     pub(super) fn unregister_consumer(&mut self, id: ConsumerId) {
         if let Some((_, record)) = self.shared.statistics.consumers.remove(&id) {
             self.shared.connections.registry.remove_consumer(self.link.id, consumer_bytes(&record.arguments));
-            events::emit_consumer_event(&self.shared, "consumer.deleted", &record);
+            events::emit_consumer_event(&self.shared.events, "consumer.deleted", &record);
         }
         self.counters.report_soon();
     }
@@ -250,7 +250,7 @@ impl Context {
         let object = Some(FailureObject::Exchange(exchange));
         let name = self.counters.record.as_ref().and_then(|record| client_name(&record.client_properties));
         let failure = Failure { object, ..Failure::new(FailureReason::DelayIgnored, text) };
-        self.shared.record_failure(self.failing_client(name), failure, 1);
+        self.shared.failures.record(self.failing_client(name), failure, 1);
     }
 
     pub(super) fn count_messages(&mut self, number: u16, change: impl Fn(&mut MessageCounts)) {

@@ -159,7 +159,7 @@ impl Context {
                 QueueCounts::default()
             } else {
                 // As in RabbitMQ, a passive declare counts as use of the queue and restarts `x-expires`.
-                let Some(counts) = self.shared.counts(&entry).await? else {
+                let Some(counts) = self.shared.queues.counts(&entry).await? else {
                     self.shared.wait_for_deletion(&entry).await;
                     continue;
                 };
@@ -197,7 +197,7 @@ impl Context {
         let request =
             DeleteQueue { vhost: self.access.vhost().to_owned(), name, connection: self.link.id, condition };
         let (ready, applied) = self.shared.delete_queue(request).await?;
-        publish_deletions(&self.shared, self.access.user(), &applied.outcome);
+        publish_deletions(&self.shared.events, self.access.user(), &applied.outcome);
         self.hold_until_synced(applied.log_index);
         let message_count = u32::try_from(ready).unwrap_or(u32::MAX);
         let ok = queue::AMQPMethod::DeleteOk(queue::DeleteOk { message_count });
@@ -209,8 +209,12 @@ impl Context {
         let name = self.queue_name(number, purge.queue.as_str())?;
         let entry = self.find_readable_queue(name)?;
         entry.check_not_stream("queue.purge")?;
-        let purged =
-            self.shared.purge(&entry).await?.ok_or_else(|| queue_not_found(&entry.name, &entry.vhost))?;
+        let purged = self
+            .shared
+            .queues
+            .purge(&entry)
+            .await?
+            .ok_or_else(|| queue_not_found(&entry.name, &entry.vhost))?;
         let message_count = u32::try_from(purged).unwrap_or(u32::MAX);
         let ok = queue::AMQPMethod::PurgeOk(queue::PurgeOk { message_count });
         self.reply(number, purge.nowait, AMQPClass::Queue(ok));

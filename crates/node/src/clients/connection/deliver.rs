@@ -131,6 +131,7 @@ impl Consumers {
         for queue in self.unsynced.drain(..) {
             context
                 .shared
+                .queues
                 .request(queue, QueueRequest::Operator(Box::new(OperatorRequest::Sync)))
                 .wait()
                 .await;
@@ -144,7 +145,7 @@ impl Consumers {
             let channel = self.numbers.get(&id).and_then(|number| channels.get_mut(*number));
             if let Some(consumer) = channel.and_then(|channel| channel.consumers.get_mut(id)) {
                 let bytes = std::mem::take(&mut consumer.used_window_bytes);
-                shared.send(consumer.target, QueueRequest::RefillWindow(id, bytes));
+                shared.queues.send(consumer.target, QueueRequest::RefillWindow(id, bytes));
             }
         }
     }

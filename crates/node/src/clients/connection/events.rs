@@ -2,14 +2,14 @@
 
 use amq_protocol::types::AMQPValue;
 
+use crate::base::events::Events;
 use crate::base::events::emit::{EventFields, number, text};
-use crate::base::shared::Shared;
 use crate::base::statistics::{ConnectionRecord, ConsumerRecord};
 use warren_config::Config;
 
-pub(super) fn emit_connection_created(shared: &Shared, record: &ConnectionRecord) {
-    shared.emit_event("connection.created", || {
-        let mut fields = connection_fields(&shared.config, record);
+pub(super) fn emit_connection_created(config: &Config, events: &Events, record: &ConnectionRecord) {
+    events.emit("connection.created", || {
+        let mut fields = connection_fields(config, record);
         fields.extend([
             ("peer_host", text(&record.peer.ip().to_string())),
             ("peer_port", number(record.peer.port().into())),
@@ -28,13 +28,13 @@ pub(super) fn emit_connection_created(shared: &Shared, record: &ConnectionRecord
     });
 }
 
-pub(super) fn emit_connection_closed(shared: &Shared, record: &ConnectionRecord) {
-    shared.emit_event("connection.closed", || connection_fields(&shared.config, record));
+pub(super) fn emit_connection_closed(config: &Config, events: &Events, record: &ConnectionRecord) {
+    events.emit("connection.closed", || connection_fields(config, record));
 }
 
 /// Emits `channel.created` or `channel.closed`.
-pub(super) fn emit_channel_event(shared: &Shared, record: &ConnectionRecord, event: &str, channel: u16) {
-    shared.emit_event(event, || {
+pub(super) fn emit_channel_event(events: &Events, record: &ConnectionRecord, event: &str, channel: u16) {
+    events.emit(event, || {
         let connection = record.name();
         vec![
             ("name", text(&format!("{connection} ({channel})"))),
@@ -47,9 +47,9 @@ pub(super) fn emit_channel_event(shared: &Shared, record: &ConnectionRecord, eve
     });
 }
 
-pub(super) fn emit_consumer_event(shared: &Shared, event: &str, consumer: &ConsumerRecord) {
+pub(super) fn emit_consumer_event(events: &Events, event: &str, consumer: &ConsumerRecord) {
     let record = &consumer.connection;
-    shared.emit_event(event, || {
+    events.emit(event, || {
         vec![
             ("consumer_tag", text(&String::from_utf8_lossy(&consumer.tag))),
             ("exclusive", AMQPValue::Boolean(consumer.exclusive)),

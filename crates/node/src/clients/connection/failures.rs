@@ -32,18 +32,18 @@ impl Session {
     }
 
     pub(super) fn record_failure(&self, failure: Failure) {
-        self.context.shared.record_failure(self.failing_client(), failure, 1);
+        self.context.shared.failures.record(self.failing_client(), failure, 1);
     }
 
     pub(super) fn record_refused_login(&self, user: &str, reason: &str) {
         let client = FailingClient { vhost: None, user: Some(user.to_owned()), ..self.failing_client() };
-        self.context.shared.record_failure(client, Failure::new(FailureReason::LoginRefused, reason), 1);
+        self.context.shared.failures.record(client, Failure::new(FailureReason::LoginRefused, reason), 1);
     }
 
     /// `vhost` is given only if the user may access it, so that others cannot add to its entries.
     pub(super) fn record_refused_connection(&self, vhost: Option<String>, error: &AmqpError) {
         let client = FailingClient { vhost, ..self.failing_client() };
-        self.context.shared.record_failure(client, failure_of(error, CONNECTION_OPEN), 1);
+        self.context.shared.failures.record(client, failure_of(error, CONNECTION_OPEN), 1);
     }
 
     /// Records an error that closes a channel or the connection.

@@ -18,7 +18,8 @@ use super::publisher::Publisher;
 use crate::base::inputs::ClientInput;
 use crate::base::patience::OUTDATED;
 use crate::base::requests::{QueueRequest, QueueResponse};
-use crate::base::shared::{Shared, shutdown_error};
+use crate::base::shared::Shared;
+use crate::base::shutdown::shutdown_error;
 use crate::clients::Clients;
 use crate::clients::auth::Identity;
 use crate::clients::client_endpoint::ClientEndpoint;
@@ -65,7 +66,7 @@ pub(crate) async fn publish(
     tokio::select! {
         biased;
         outcome = outcome => outcome,
-        () = clients.shared.stopped() => Err(shutdown_error()),
+        () = clients.shared.shutdown.begun() => Err(shutdown_error()),
         () = tokio::time::sleep(CONFIRM_TIMEOUT) => {
             let text =
                 "the message was not confirmed in time: it may have been published or may still be published";
@@ -81,8 +82,15 @@ async fn check_targets(shared: &Shared, vhost: &str, publish: &Publish<'_>) -> R
     }
     let message = Message { routing_key: publish.routing_key, header: publish.header, ..Message::default() };
     let mut targets = Vec::new();
-    let routed =
-        route(shared, vhost, &String::from_utf8_lossy(publish.exchange), &message, false, &mut targets);
+    let routed = route(
+        &shared.config,
+        &shared.current_topology,
+        vhost,
+        &String::from_utf8_lossy(publish.exchange),
+        &message,
+        false,
+        &mut targets,
+    );
     targets.extend(routed.unwrap_or_default().delay_queues);
     // One queue answers for its node or group.
     targets.sort_by_key(|target| target.shard);
@@ -90,7 +98,7 @@ async fn check_targets(shared: &Shared, vhost: &str, publish: &Publish<'_>) -> R
     for target in targets {
         let Some(queue) = shared.topology().queue_by_id(target.id).cloned() else { continue };
         if matches!(
-            shared.request(target, QueueRequest::MessageBytes).wait().await,
+            shared.queues.request(target, QueueRequest::MessageBytes).wait().await,
             QueueResponse::Unavailable
         ) {
             let queue = describe_object("queue", &queue.name, vhost);

@@ -193,7 +193,7 @@ impl Session {
     /// queues, which no other node could. The majority deletes its temporary ones.
     pub(super) fn must_leave(&self, reason: OutOfService) -> bool {
         let Context { shared, channels, endpoint, .. } = &self.context;
-        let (topology, here) = (shared.topology(), Home::Node(shared.own_node()));
+        let (topology, here) = (shared.topology(), Home::Node(shared.queues.own_node()));
         let consumers = channels.iter().flat_map(|(_, channel)| channel.consumers.iter());
         let mut queues = consumers.filter_map(|consumer| topology.queue_by_id(consumer.target.id)).peekable();
         let is_served = reason == OutOfService::Isolated

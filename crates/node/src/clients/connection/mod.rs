@@ -266,7 +266,7 @@ impl Client {
         tokio::select! {
             biased;
             _ = tokio::time::timeout(LINGER_TIMEOUT, self.socket.discard_until_closed()) => {}
-            () = self.session.context.shared.stopped() => {}
+            () = self.session.context.shared.shutdown.begun() => {}
         }
     }
 

@@ -33,7 +33,11 @@ impl PendingCommit {
     #[expect(clippy::disallowed_methods, reason = "a task for each commit over several places")]
     pub(super) fn start(context: &Context, channel: ChannelId, arrival: Arrival) -> Self {
         let (shared, link) = (Arc::clone(&context.shared), Arc::clone(&context.link));
-        let wait = async move { link.mailbox.push(ClientInput::CommitArrived(arrival.wait(&shared).await)) };
+        let wait = async move {
+            link.mailbox.push(ClientInput::CommitArrived(
+                arrival.wait(&shared.current_topology, &shared.queues, shared.cluster.as_deref()).await,
+            ));
+        };
         let check_at_ms = context.shared.clock.now_ms() + CHECK_INTERVAL_MS;
         Self { channel, task: task::spawn(wait), has_arrived: None, check_at_ms }
     }

@@ -39,14 +39,15 @@ impl Session {
         let Context { shared, access, .. } = &self.context;
         let is_user_deleted =
             access.identity().token.is_none() && shared.topology().user(access.user()).is_none();
-        let is_excused =
-            is_user_deleted || shared.is_stopping() || self.connection.has_capability(UNCOUNTED_REQUEUES);
+        let is_excused = is_user_deleted
+            || shared.shutdown.has_begun()
+            || self.connection.has_capability(UNCOUNTED_REQUEUES);
         if is_excused { Settlement::Withdraw } else { settlement }
     }
 
     /// Suspends consumers. When this returns, all their deliveries have been handled.
     pub(super) async fn suspend_consumers(&mut self, consumers: &[(ConsumerId, TargetQueue)]) {
-        self.context.shared.request_for_each(consumers, QueueRequest::Suspend).await;
+        self.context.shared.queues.request_for_each(consumers, QueueRequest::Suspend).await;
         self.drain_mailbox();
     }
 
@@ -73,7 +74,7 @@ impl Session {
         // are back.
         let mut cancelled = consumers.clone();
         cancelled.retain(|(_, queue)| !self.ends_with_node(*queue));
-        self.context.shared.request_for_each(&cancelled, QueueRequest::Cancel).await;
+        self.context.shared.queues.request_for_each(&cancelled, QueueRequest::Cancel).await;
         self.drain_mailbox();
         for (id, _) in consumers {
             self.consumers.remove(&mut self.context, id);
@@ -92,7 +93,7 @@ impl Session {
     /// ends with its node begins the queue's grace period instead, in which the client can connect to another node.
     fn ends_with_node(&self, queue: TargetQueue) -> bool {
         let shared = &self.context.shared;
-        shared.is_stopping()
+        shared.shutdown.has_begun()
             && shared
                 .topology()
                 .queue_by_id(queue.id)
@@ -141,7 +142,7 @@ impl Session {
         }
         self.context.send_settled();
         let before = self.context.channels.len();
-        if self.context.shared.has_event_listeners() {
+        if self.context.shared.events.has_listeners() {
             let idle = self.context.channels.iter().filter(|(_, channel)| is_idle(channel));
             idle.for_each(|(number, _)| self.context.emit_channel_event("channel.closed", number));
         }
@@ -180,7 +181,7 @@ impl Drop for Session {
         let Context { shared, channels, .. } = &self.context;
         for consumer in channels.iter().flat_map(|(_, channel)| channel.consumers.iter()) {
             shared.statistics.consumers.remove(&consumer.id);
-            shared.send(consumer.target, QueueRequest::Cancel(consumer.id));
+            shared.queues.send(consumer.target, QueueRequest::Cancel(consumer.id));
         }
         for replies in channels.iter().filter_map(|(_, channel)| channel.reply_consumer.as_ref()) {
             shared.connections.replies.remove(&replies.name);

@@ -63,7 +63,7 @@ impl Session {
                 }
                 _ => error,
             };
-            patience.pause(shared, error).await?;
+            patience.pause(&shared.clock, &shared.shutdown, error).await?;
             self.refresh_time();
         }
     }

@@ -77,7 +77,15 @@ impl Context {
     fn has_other_way(&self, message: &Message<'_>, gone: QueueId) -> bool {
         let (vhost, exchange) = (self.access.vhost(), String::from_utf8_lossy(message.exchange));
         let mut targets = Vec::new();
-        let routed = route(&self.shared, vhost, &exchange, message, false, &mut targets);
+        let routed = route(
+            &self.shared.config,
+            &self.shared.current_topology,
+            vhost,
+            &exchange,
+            message,
+            false,
+            &mut targets,
+        );
         targets.retain(|target| target.id != gone);
         routed.is_ok_and(|routed| targets.len() > routed.history_targets)
             || self.shared.topology().exchange(vhost, &exchange).is_some_and(|it| it.alternate.is_some())

@@ -7,8 +7,8 @@ use warren_core::protocol::reply_code::ReplyCode;
 
 use super::context::Context;
 use crate::base::inputs::ShardInput;
+use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::requests::QueueRequest;
-use crate::base::shared::Shared;
 
 impl Context {
     #[inline]
@@ -72,30 +72,30 @@ impl Context {
     #[inline]
     pub(super) fn send_settled(&mut self) {
         for channel in self.channels.iter_mut().filter(|channel| channel.unacked.has_settled()) {
-            send_settled(channel, &self.shared);
+            send_settled(channel, &self.shared.queues);
         }
     }
 }
 
-fn send_settled(channel: &mut Channel, shared: &Shared) {
+fn send_settled(channel: &mut Channel, queues: &QueueMailboxes) {
     let is_limited = channel.shared_prefetch.is_limited();
     for settled in channel.unacked.take_settled() {
         if is_limited {
             channel.consumers.record_turn(settled.source.consumer);
         }
-        let shard = shared.shard(settled.source.target);
+        let shard = queues.of(settled.source.target);
         shard.push(ShardInput::settle(settled));
     }
     if is_limited {
-        resume_consumers(channel, shared);
+        resume_consumers(channel, queues);
     }
 }
 
 /// Resumes the channel's consumers in turn after the shared prefetch limit has free places.
-pub(super) fn resume_consumers(channel: &Channel, shared: &Shared) {
+pub(super) fn resume_consumers(channel: &Channel, queues: &QueueMailboxes) {
     if channel.shared_prefetch.is_limited() {
         for (id, target) in channel.consumers.in_turn_order() {
-            shared.send(target, QueueRequest::Resume(id));
+            queues.send(target, QueueRequest::Resume(id));
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::base::clock::Clock;
 use crate::base::inputs::{ClientInput, ShardInput};
 use crate::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::base::resources::large_message_budget::Usage;
-use crate::base::shared::shutdown_error;
+use crate::base::shutdown::shutdown_error;
 use crate::clients::Shared;
 
 /// Limit for each script.
@@ -95,8 +95,8 @@ fn purge() -> AMQPClass {
 /// Returns the next request to the shard, and checks that it is the only one.
 async fn next_shard_input(shared: &Shared) -> ShardInput {
     let mut inputs = Vec::new();
-    shared.shards[0].wait_until_filled().await;
-    shared.shards[0].take(&mut inputs);
+    shared.queues.all()[0].wait_until_filled().await;
+    shared.queues.all()[0].take(&mut inputs);
     assert_eq!(inputs.len(), 1, "{inputs:?}");
     inputs.remove(0)
 }
@@ -330,9 +330,9 @@ async fn play_shard(shared: &Shared) {
     };
     let (mut active, mut inputs) = (None, Vec::new());
     loop {
-        shared.shards[0].wait_until_filled().await;
-        shared.shards[0].capacity_available().await;
-        shared.shards[0].take(&mut inputs);
+        shared.queues.all()[0].wait_until_filled().await;
+        shared.queues.all()[0].capacity_available().await;
+        shared.queues.all()[0].take(&mut inputs);
         for input in inputs.drain(..) {
             let ShardInput::Request(_, request, reply) = input else { continue };
             let mut response = QueueResponse::Done;
@@ -405,7 +405,7 @@ async fn assert_delivery_precedes_close(cause: impl AsyncFnOnce(&Shared, &mut Tc
         assert_eq!(next_method(peer).await, CONNECTION_CLOSE);
         assert_eq!(
             shared.connections.links.len(),
-            usize::from(shared.is_stopping()),
+            usize::from(shared.shutdown.has_begun()),
             "a stop waits for the client"
         );
     })
@@ -414,15 +414,15 @@ async fn assert_delivery_precedes_close(cause: impl AsyncFnOnce(&Shared, &mut Tc
 
 #[tokio::test]
 async fn deliveries_precede_the_close_at_a_stop() {
-    assert_delivery_precedes_close(async |shared, _| shared.begin_stop()).await;
+    assert_delivery_precedes_close(async |shared, _| shared.shutdown.begin()).await;
 }
 
 #[tokio::test]
 async fn a_stop_closes_the_connection_although_a_shard_has_failed() {
     let (shared, _) = node();
     with_consumer(&shared, true, async |peer| {
-        shared.shards[0].set_paused(true);
-        shared.begin_stop();
+        shared.queues.all()[0].set_paused(true);
+        shared.shutdown.begin();
         assert_eq!(next_method(peer).await, CONNECTION_CLOSE);
     })
     .await;

@@ -1,13 +1,15 @@
 //! Delivery acknowledgement timeout: requeues the messages, and closes the channel or cancels the consumer
 //! (RabbitMQ: Consumers, Delivery Acknowledgement Timeout).
 
+use arc_swap::ArcSwap;
+use warren_config::Config;
 use warren_core::broker::channel::unacked::{AckTimeout, DeliverySource};
 use warren_core::broker::topology::QueueEntry;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
 
 use super::context::Context;
+use crate::base::current_topology::CurrentTopology;
 use crate::base::inputs::DueReply;
-use crate::base::shared::Shared;
 
 /// Maximum time between checks, because the timeout of a queue may change while messages are unacknowledged.
 const CHECK_INTERVAL_MAX_MS: u64 = 60_000;
@@ -64,10 +66,18 @@ impl AckTimeouts {
     /// Returns the source of an overdue delivery and its timeout. If there is none, schedules the next check.
     pub(super) fn overdue(&mut self, context: &Context, number: u16) -> Option<(DeliverySource, u64)> {
         let unacked = &context.channels.get(number)?.unacked;
-        let timeouts_ms: Vec<_> =
-            unacked.sources().iter().map(|source| ack_timeout_ms(&context.shared, source)).collect();
+        let timeouts_ms: Vec<_> = unacked
+            .sources()
+            .iter()
+            .map(|source| {
+                ack_timeout_ms(&context.shared.live_config, &context.shared.current_topology, source)
+            })
+            .collect();
         match unacked.check_timeouts(context.now_ms, &timeouts_ms)? {
-            AckTimeout::Exceeded(source) => Some((source, ack_timeout_ms(&context.shared, &source))),
+            AckTimeout::Exceeded(source) => Some((
+                source,
+                ack_timeout_ms(&context.shared.live_config, &context.shared.current_topology, &source),
+            )),
             AckTimeout::NextCheckIn(left_ms) => {
                 let due_at_ms = context.now_ms.saturating_add(left_ms);
                 self.due_at_ms = Some(self.due_at_ms.map_or(due_at_ms, |old_ms| old_ms.min(due_at_ms)));
@@ -87,16 +97,24 @@ pub(super) fn ack_timed_out(number: u16, timeout_ms: u64) -> AmqpError {
 
 /// Returns the acknowledgement timeout for a source. The consumer's setting precedes that of the queue
 /// and of the node.
-pub(super) fn ack_timeout_ms(shared: &Shared, source: &DeliverySource) -> u64 {
-    let topology = shared.topology();
+pub(super) fn ack_timeout_ms(
+    live_config: &ArcSwap<Config>,
+    current_topology: &CurrentTopology,
+    source: &DeliverySource,
+) -> u64 {
+    let topology = current_topology.snapshot();
     // Messages of a deleted queue cannot be requeued, so they never time out.
     let queue = topology.queue_by_id(source.target.id);
-    queue.map_or(u64::MAX, |queue| queue_ack_timeout_ms(shared, queue, source.timeout_ms))
+    queue.map_or(u64::MAX, |queue| queue_ack_timeout_ms(live_config, queue, source.timeout_ms))
 }
 
 /// Returns the acknowledgement timeout for a queue, given the consumer's own setting.
-pub(super) fn queue_ack_timeout_ms(shared: &Shared, queue: &QueueEntry, own_ms: Option<u64>) -> u64 {
+pub(super) fn queue_ack_timeout_ms(
+    live_config: &ArcSwap<Config>,
+    queue: &QueueEntry,
+    own_ms: Option<u64>,
+) -> u64 {
     let timeout_ms = own_ms.or(queue.settings.consumer_timeout_ms);
-    let timeout_ms = timeout_ms.unwrap_or_else(|| shared.live_config.load().limits.consumer_timeout_ms);
+    let timeout_ms = timeout_ms.unwrap_or_else(|| live_config.load().limits.consumer_timeout_ms);
     if timeout_ms == 0 { u64::MAX } else { timeout_ms }
 }

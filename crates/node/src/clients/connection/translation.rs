@@ -129,7 +129,7 @@ impl Session {
             && let Some(channel) = self.context.channels.get_mut(number)
             && let Some(ChannelConsumer { target, .. }) = channel.consumers.get_mut(delivery.consumer)
             && target.durable
-            && target.shard < self.context.shared.layout.shards
+            && self.context.shared.queues.is_local(*target)
         {
             self.consumers.await_sync_of(*target);
             self.needs_upkeep = true;
@@ -165,7 +165,7 @@ impl Context {
         channel.credit = Some(credit);
         let consumer = channel.consumers.iter().next().map(|consumer| (consumer.id, consumer.target));
         if let Some((id, target)) = consumer {
-            self.shared.send(target, QueueRequest::SetCredit(id, credit));
+            self.shared.queues.send(target, QueueRequest::SetCredit(id, credit));
         }
         Ok(())
     }
@@ -198,7 +198,7 @@ impl Context {
         let Some(queue) = self.shared.topology().queue(self.access.vhost(), name).cloned() else {
             return if was_up_to_date { Ok(None) } else { Err(AmqpError::temporary(OUTDATED)) };
         };
-        let Some(counts) = self.shared.counts(&queue).await? else { return Ok(None) };
+        let Some(counts) = self.shared.queues.counts(&queue).await? else { return Ok(None) };
         let (leader, replicas) = self.nodes_of(&queue).await.unwrap_or_default();
         Ok(Some(Box::new(QueueInfo {
             kind: queue.settings.queue_type.name().to_owned(),

@@ -21,7 +21,7 @@ use warren_core::protocol::inbound::{InboundError, Input};
 
 use super::session::Session;
 use super::{Client, IDLE_AFTER_MS, READ_BYTES_MIN, block};
-use crate::base::shared::shutdown_error;
+use crate::base::shutdown::shutdown_error;
 
 /// After this time, output is written before further requests are handled.
 const HANDLING_TIME_MAX_MS: u64 = 1000;
@@ -202,7 +202,7 @@ impl Client {
         if let Some(reason) = self.session.end_reason(self.is_socket_ended) {
             return Next::End(reason);
         }
-        if !self.is_stop_sent && self.session.context.shared.is_stopping() {
+        if !self.is_stop_sent && self.session.context.shared.shutdown.has_begun() {
             self.is_stop_sent = true;
             // The node waits only for connections that are not released, and this one still has output.
             self.session.close_connection(&shutdown_error(), (0, 0)).await;
@@ -237,7 +237,7 @@ impl Client {
             self.session.flush(&mut self.socket);
             let interval = Duration::from_millis(block::CHECK_INTERVAL_MS);
             while tokio::time::timeout(interval, &mut answered).await.is_err() {
-                if self.session.context.shared.is_stopping() || self.socket.is_half_closed().await {
+                if self.session.context.shared.shutdown.has_begun() || self.socket.is_half_closed().await {
                     return false;
                 }
             }

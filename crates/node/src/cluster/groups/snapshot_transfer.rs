@@ -101,9 +101,16 @@ impl GroupTask {
     pub(super) fn process_snapshot_work(&mut self, work: &mut Work) {
         if !work.replaced.is_empty() {
             let (messages, report) = (entry::messages_in(&work.replaced), self.reporter());
-            rescue::save_replaced(&self.shared, self.raft.number(), messages, move || {
-                report(SnapshotEvent::ReplacedSaved);
-            });
+            rescue::save_replaced(
+                &self.shared.config,
+                &self.shared.clock,
+                &self.shared.current_topology,
+                self.raft.number(),
+                messages,
+                move || {
+                    report(SnapshotEvent::ReplacedSaved);
+                },
+            );
         }
         for to in work.needs_snapshot.drain(..) {
             if self.snapshots.postponed.get(&to).is_some_and(|until_ms| self.now_ms < *until_ms) {

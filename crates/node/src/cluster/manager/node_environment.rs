@@ -133,7 +133,7 @@ impl Environment for NodeEnvironment {
     }
 
     fn versions(&self) -> NodeVersions {
-        upgrade::own_versions(&self.shared)
+        upgrade::own_versions(&self.shared.config, &self.shared.clock, &self.shared.current_topology)
     }
 
     async fn raise_version(&self, version: ClusterVersion) -> Result<(), String> {
@@ -198,7 +198,7 @@ impl Environment for NodeEnvironment {
         let queues = self.shared.topology().all_queues();
         let mut remaining = 0;
         for queue in queues.iter().filter(|queue| queue.home == home && queue.successor.is_some()) {
-            let counts = self.shared.counts(queue).await.ok();
+            let counts = self.shared.queues.counts(queue).await.ok();
             let is_empty = |counts: QueueCounts| {
                 counts.ready + counts.delayed + counts.unacked + counts.dead_lettering == 0
                     && counts.pending_commits.is_none()
@@ -302,7 +302,7 @@ impl Environment for NodeEnvironment {
     async fn left_cluster(&self) {
         // The other nodes reject this node even if the file cannot be written.
         let _ = self.update_membership_file(|membership| membership.has_left = true).await;
-        self.shared.begin_stop();
+        self.shared.shutdown.begin();
     }
 
     async fn removed_from_cluster(&self, own: &Membership) {

@@ -25,7 +25,7 @@ pub(crate) async fn run(environment: NodeEnvironment, own: Membership, options: 
     let manager = Arc::new(Manager::new(environment, own, options));
     tokio::select! {
         biased;
-        () = shared.stopped() => {}
+        () = shared.shutdown.begun() => {}
         () = Arc::clone(&manager).run() => {}
         () = manager.local.monitor_membership(&manager.options) => {}
         () = serve(&manager, &mailbox) => {}

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use warren_config::Config;
 use warren_config::Minority;
 use warren_core::broker::ids::Home;
 
@@ -46,8 +47,8 @@ pub(super) struct LeaderLoss {
 }
 
 impl LeaderLoss {
-    pub(super) fn new(shared: &Shared, home: QueueHome, now_ms: u64) -> Self {
-        let config = shared.config.cluster.as_ref();
+    pub(super) fn new(config: &Config, home: QueueHome, now_ms: u64) -> Self {
+        let config = config.cluster.as_ref();
         Self {
             home,
             timeout_ms: config.map_or(DEFAULT_LEADER_TIMEOUT_MS, |config| config.leader_timeout_ms),
@@ -224,7 +225,7 @@ impl QueueClient {
         }
         let count = request.publish_count();
         if count > 0 {
-            self.shared.count_refused_by(RefusalReason::QueueUnavailable, queue, count);
+            self.shared.failures.count_refused_by(RefusalReason::QueueUnavailable, queue, count);
         }
         match (request, reply) {
             (QueueRequest::Commit(commit), reply) => {

@@ -89,12 +89,12 @@ impl QueueClient {
         };
         // All queues of a home share one mailbox, so any ID will do.
         let mailbox_index = cluster.layout.mailbox_of(location, QueueId(0));
-        let requests = Arc::clone(shared.shards.get(usize::from(mailbox_index))?);
+        let requests = Arc::clone(shared.queues.all().get(usize::from(mailbox_index))?);
         let now_ms = shared.clock.now_ms();
         let mut client = Self {
             sender: RequestSender::new(&cluster, home, shared.next_id()),
             discovery: LeaderDiscovery::new(home, now_ms),
-            leader_loss: LeaderLoss::new(shared, home, now_ms),
+            leader_loss: LeaderLoss::new(&shared.config, home, now_ms),
             in_flight: InFlight::new(),
             consumers: AttachedConsumers::default(),
             unacked: UnackedDeliveries::default(),

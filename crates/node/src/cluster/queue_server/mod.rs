@@ -14,15 +14,16 @@ use std::task::Poll;
 
 use crate::base::inputs::{ShardInput, TransactionInput};
 use crate::base::mailbox::Mailbox;
+use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::requests::QueueRequest;
-use crate::base::shared::Shared;
 use crate::cluster::handle::{Cluster, QueueServerInput};
 use crate::cluster::peer::{LinkState, PeerMessage};
 use crate::cluster::queue_requests::QueueHome;
 use crate::cluster::queue_server::remote_sessions::{RemoteSessions, SessionTable};
 
 pub(crate) struct QueueServer {
-    shared: Arc<Shared>,
+    queues: Arc<QueueMailboxes>,
+    transactions: Arc<Mailbox<TransactionInput>>,
     cluster: Arc<Cluster>,
     mailbox: Arc<Mailbox<QueueServerInput>>,
     sessions: RemoteSessions,
@@ -31,10 +32,15 @@ pub(crate) struct QueueServer {
 }
 
 impl QueueServer {
-    pub(crate) fn new(shared: &Arc<Shared>, cluster: Arc<Cluster>) -> Self {
+    pub(crate) fn new(
+        queues: &Arc<QueueMailboxes>,
+        transactions: &Arc<Mailbox<TransactionInput>>,
+        cluster: Arc<Cluster>,
+    ) -> Self {
         let home = QueueHome::Node(cluster.own_node());
         Self {
-            shared: Arc::clone(shared),
+            queues: Arc::clone(queues),
+            transactions: Arc::clone(transactions),
             mailbox: Arc::clone(&cluster.queue_server),
             cluster,
             sessions: RemoteSessions::new(home, SessionTable::default()),
@@ -54,9 +60,9 @@ impl QueueServer {
 
     /// Waits for an input, or until overloaded shards accept messages again.
     async fn wait(&mut self) {
-        let Self { shared, mailbox, sessions, accepts_messages, .. } = self;
+        let Self { queues, mailbox, sessions, accepts_messages, .. } = self;
         let mut capacity = pin!(async {
-            for shard in shared.local_shards() {
+            for shard in queues.local() {
                 shard.capacity_available().await;
             }
         });
@@ -84,8 +90,8 @@ impl QueueServer {
         inputs.drain(..).for_each(|input| self.handle_input(input));
         self.inputs = inputs;
         let metadata_index = self.cluster.metadata_index();
-        let Self { shared, sessions, .. } = self;
-        sessions.take_requests(metadata_index, &mut |input| hand_over(shared, input));
+        let Self { queues, transactions, sessions, .. } = self;
+        sessions.take_requests(metadata_index, &mut |input| hand_over(queues, transactions, input));
         // Passing a request to the shard is enough, as for local clients.
         sessions.logged(0);
         self.check_backpressure();
@@ -102,7 +108,7 @@ impl QueueServer {
     }
 
     fn check_backpressure(&mut self) {
-        self.accepts_messages = self.shared.local_shards().iter().all(|shard| shard.has_capacity());
+        self.accepts_messages = self.queues.local().iter().all(|shard| shard.has_capacity());
         self.sessions.set_accepts_messages(self.accepts_messages);
     }
 
@@ -113,12 +119,12 @@ impl QueueServer {
     }
 }
 
-fn hand_over(shared: &Shared, input: ShardInput) {
+fn hand_over(queues: &QueueMailboxes, transactions: &Mailbox<TransactionInput>, input: ShardInput) {
     let ShardInput::Request(queue, request, reply_to) = input else { return };
     if let QueueRequest::Commit(commit) = request {
-        return shared.transactions.push(TransactionInput::Commit(commit, reply_to));
+        return transactions.push(TransactionInput::Commit(commit, reply_to));
     }
-    let Some(shard) = shared.local_shards().get(usize::from(shared.layout.local_shard(queue))) else {
+    let Some(shard) = queues.local().get(usize::from(queues.layout().local_shard(queue))) else {
         return;
     };
     let bytes = request.message_bytes();

@@ -24,7 +24,7 @@ struct TestServer {
 impl TestServer {
     fn new() -> Self {
         let (shared, cluster, peers) = shared(1, "");
-        let queue_server = QueueServer::new(&shared, cluster);
+        let queue_server = QueueServer::new(&shared.queues, &shared.transactions, cluster);
         Self { shared, peers, queue_server }
     }
 
@@ -55,7 +55,7 @@ impl TestServer {
 
     fn shard(&self) -> Vec<ShardInput> {
         let mut inputs = Vec::new();
-        self.shared.local_shards()[0].take(&mut inputs);
+        self.shared.queues.local()[0].take(&mut inputs);
         inputs
     }
 
@@ -269,12 +269,12 @@ fn unsettled_messages_are_requeued_before_other_consumers_continue() {
 fn sessions_are_notified_when_shards_are_overloaded() {
     let mut server = TestServer::new();
     server.forward(1, 0, Vec::new());
-    server.shared.local_shards()[0].set_paused(true);
+    server.shared.queues.local()[0].set_paused(true);
     assert!(matches!(server.responses()[..], [Response::AcceptsMessages(false)]));
     let is_woken =
         |server: &mut TestServer| futures_util::FutureExt::now_or_never(server.queue_server.wait()).is_some();
     assert!(!is_woken(&mut server));
-    server.shared.local_shards()[0].set_paused(false);
+    server.shared.queues.local()[0].set_paused(false);
     assert!(is_woken(&mut server));
     assert!(server.responses().is_empty());
     assert!(!is_woken(&mut server));

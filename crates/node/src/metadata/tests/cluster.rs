@@ -407,7 +407,7 @@ impl MetadataCluster {
 
     /// Processes the inputs of shards and groups. Inputs for shards of other nodes are delivered there.
     fn process_shard_inputs(&mut self, number: NodeId) {
-        let shards = self.nodes[&number].shared.shards.clone();
+        let shards = self.nodes[&number].shared.queues.all().to_vec();
         for (position, shard) in shards.iter().enumerate() {
             let mut inputs = Vec::new();
             shard.take(&mut inputs);

@@ -171,7 +171,7 @@ impl Shard {
         } else {
             RefusalReason::QueueFull
         };
-        self.shared.count_refused(reason, &entry.vhost, Some(&entry.name), count);
+        self.shared.failures.count_refused(reason, &entry.vhost, Some(&entry.name), count);
     }
 
     /// Whether the vhost of a queue has room for more than one copy of a message that leaves it.

@@ -20,10 +20,11 @@ use super::pending_transfers::{PendingTransfer, PendingTransfers};
 use super::undeliverable::UndeliverableMessages;
 use super::{Shard, Slot};
 use crate::base::hold::Held;
+use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::requests::{Leadership, PublishSource};
-use crate::base::resources::disk_budget;
 use crate::base::resources::disk_budget::copied_bytes;
 use crate::base::shared::Shared;
+use crate::base::statistics::FailureRecorder;
 use crate::base::statistics::{Failure, FailureReason};
 use crate::base::ticket::{Origin, Ticket};
 use crate::queues::transfer::{BATCH_BYTES, TransferBatch, TransferBatches};
@@ -212,14 +213,14 @@ impl Shard {
         };
         self.transfers
             .sent_while_full
-            .retain(|id, sent| waits_on(id, self.shared.shard(sent.target).has_capacity()));
+            .retain(|id, sent| waits_on(id, self.shared.queues.of(sent.target).has_capacity()));
         // All reasons must have ended. Otherwise the dead letter would be blocked again in each round, without a pause.
         self.transfers.blocked.retain(|id, (target, disk_bytes)| {
             let is_free = |slot: &Slot| {
                 !self.transfers.is_held
                     && !self.shared.hold.holds(Held::Transfers)
                     && is_node_ready(&self.shared, *disk_bytes, now_ms)
-                    && may_transfer(&self.shared, &slot.entry, *target)
+                    && may_transfer(&self.shared.queues, &slot.entry, *target)
             };
             waits_on(id, self.slots.get(id).is_none_or(|slot| is_free(slot)))
         });
@@ -234,7 +235,7 @@ impl Shard {
         }
         for (id, target) in std::mem::take(&mut self.transfers.paused_checks) {
             let Some(slot) = self.slots.get_mut(&id) else { continue };
-            if slot.must_pause_checks(&self.shared, target) {
+            if slot.must_pause_checks(&self.shared.queues, &self.shared.resources, target) {
                 self.transfers.paused_checks.insert(id, target);
             } else {
                 slot.queue.set_checks_paused(false);
@@ -313,7 +314,7 @@ impl Shard {
             self.note_sent_while_full(source.id, full, WHOLE_ALLOWANCE_BYTES);
             return self.return_to_queue(pending);
         }
-        let bytes_for = |queues| copied_bytes(&self.shared, queues, record.len());
+        let bytes_for = |queues| copied_bytes(&self.shared.queues, queues, record.len());
         let disk_bytes = (bytes_for(&targets) + bytes_for(transfer.delay_queues())).max(record.len() as u64);
         let blocked_by = || {
             if self.transfers.is_held
@@ -323,7 +324,7 @@ impl Shard {
                 return Some(source.target());
             }
             let mut all = targets.iter().chain(transfer.delay_queues()).copied();
-            all.find(|target| !may_transfer(&self.shared, source, *target))
+            all.find(|target| !may_transfer(&self.shared.queues, source, *target))
         };
         // An undeliverable message needs disk space too. The whole backlog of a queue that an operator deletes to free the
         // disk would otherwise be written once more, and stop the node.
@@ -358,7 +359,7 @@ impl Shard {
             Ok(copies) => {
                 if self.log.is_group() {
                     // Sending spends too, but a group sends only after its commit, which may be many rounds later.
-                    disk_budget::spend(&self.shared, disk_bytes);
+                    self.shared.resources.spend(disk_bytes);
                 }
                 ticket.split_target(count);
                 // If the only target of a dead letter is gone, a retry may look for another. That would be wrong if
@@ -382,7 +383,7 @@ impl Shard {
                 if let Some(slot) = self.slots.get_mut(&source.id).filter(|_| seq.is_none()) {
                     slot.queue.count_undeliverable(failure);
                 }
-                let (description, message) = transfer.describe(&self.shared, source, failure, now_ms);
+                let (description, message) = transfer.describe(&self.shared.clock, source, failure, now_ms);
                 self.transfers.undeliverable.add(
                     &self.shared,
                     source,
@@ -406,7 +407,7 @@ impl Shard {
         }
         self.shared.statistics.count_deaths(*reason, 1);
         if matches!(reason, DeathReason::Rejected | DeathReason::DeliveryLimit) {
-            note_retries(&self.shared, source, record, *reason);
+            note_retries(&self.shared.failures, source, record, *reason);
         }
         self.transfers.targets = targets;
     }
@@ -490,7 +491,7 @@ impl Shard {
     }
 
     fn is_local_and_full(&self, target: TargetQueue) -> bool {
-        self.shared.local_shards().get(usize::from(target.shard)).is_some_and(|shard| !shard.has_capacity())
+        self.shared.queues.local().get(usize::from(target.shard)).is_some_and(|shard| !shard.has_capacity())
     }
 
     fn send_transfer_batch(&mut self, batch: TransferBatch) {
@@ -500,7 +501,7 @@ impl Shard {
                 .for_each(|(id, bytes)| self.note_sent_while_full(id, batch.target(), bytes));
         }
         sometimes!("dead letters or due messages leave their queue");
-        batch.send(&self.shared);
+        batch.send(&self.shared.queues);
     }
 
     /// Notes bytes sent to a full shard. A source that exceeds its allowance keeps its next dead letters.
@@ -533,13 +534,13 @@ fn is_node_ready(shared: &Shared, disk_bytes: u64, now_ms: u64) -> bool {
 /// Committed half messages do not wait for room in the mailbox of a remote target, because that would be a deadlock. If
 /// the exchange is in the same place, the mailbox may be full of commits. Each of them stays there until its message has
 /// arrived, and that message would wait for them to leave.
-fn may_transfer(shared: &Shared, source: &QueueEntry, target: TargetQueue) -> bool {
-    shared.accepts_dead_letters(target)
-        || source.settings.features().transactions.is_some() && !shared.has_dead_letter_backlog(target)
+fn may_transfer(queues: &QueueMailboxes, source: &QueueEntry, target: TargetQueue) -> bool {
+    queues.accepts_dead_letters(target)
+        || source.settings.features().transactions.is_some() && !queues.has_dead_letter_backlog(target)
 }
 
 /// Records a message that keeps returning from its dead-letter exchange, and failing again.
-fn note_retries(shared: &Shared, source: &QueueEntry, record: &[u8], reason: DeathReason) {
+fn note_retries(failures: &FailureRecorder, source: &QueueEntry, record: &[u8], reason: DeathReason) {
     /// Applications that count their attempts seldom allow more.
     const ATTEMPTS_MAX: i64 = 10;
     let before = batch::read(record).map_or(0, |(message, _)| death_count(&message, &source.name, reason));
@@ -547,6 +548,6 @@ fn note_retries(shared: &Shared, source: &QueueEntry, record: &[u8], reason: Dea
         let text =
             format!("a message was rejected again after {before} rounds through the dead-letter exchange");
         let failure = Failure::new(FailureReason::RejectedAgain, text).of_queue(Some(&source.name));
-        shared.record_failure_in(&source.vhost, failure, 1);
+        failures.record_in(&source.vhost, failure, 1);
     }
 }

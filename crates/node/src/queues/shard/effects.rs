@@ -60,7 +60,7 @@ impl Shard {
                 }
                 Effect::Notify(notice) => {
                     if let Some(slot) = self.slots.get(&id) {
-                        slot.report(&self.shared, *notice);
+                        slot.report(&self.shared.events, *notice);
                     }
                 }
                 // Written before, together with those of deliveries.

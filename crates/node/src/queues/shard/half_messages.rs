@@ -13,7 +13,9 @@ use warren_core::broker::{batch, named};
 use super::dead_letters::Transfers;
 use super::{ShardLog, Slot};
 use crate::base::events::emit::text;
+use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::requests::ReplyTo;
+use crate::base::resources::Resources;
 use crate::base::shared::Shared;
 
 /// Confirms that wait until committed messages have left their exchange, with the log indexes of their outcomes.
@@ -82,7 +84,7 @@ impl Shard {
             // The messages were deleted with their exchange.
             None if request.action == Action::Cancel && !request.is_mandatory && self.is_deleted(id) => {}
             None => {
-                self.shared.count_refused(RefusalReason::QueueDeleted, "", None, 1);
+                self.shared.failures.count_refused(RefusalReason::QueueDeleted, "", None, 1);
                 return self.log.reject(reply_to);
             }
         }
@@ -117,12 +119,12 @@ impl Slot {
         let target = shared.topology().queue(vhost, name).map(|queue| queue.target());
         if target.is_none() && self.warnings.is_due(now_ms) {
             tracing::warn!(vhost, exchange, queue = name, "transaction checks are lost: declare their queue");
-            shared.emit_event("transaction.check_queue.missing", || {
+            shared.events.emit("transaction.check_queue.missing", || {
                 vec![("vhost", text(vhost)), ("exchange", text(exchange)), ("queue", text(name))]
             });
         }
         // Each check copies its message to the log and to the check queue, and no publisher sets the pace.
-        if !has_capacity || self.must_pause_checks(shared, target) {
+        if !has_capacity || self.must_pause_checks(&shared.queues, &shared.resources, target) {
             self.queue.set_checks_paused(true);
             transfers.paused_checks.insert(self.entry.id, target);
         }
@@ -143,12 +145,17 @@ impl Slot {
 
     /// Whether further checks must wait. No alarm stops them, because their answers free space. So they wait for room like
     /// dead letters; otherwise they would copy all half messages to a disk or a vhost that is full.
-    pub(super) fn must_pause_checks(&self, shared: &Shared, check_queue: Option<TargetQueue>) -> bool {
-        !shared.resources.disk_budget.has_room_for(1)
+    pub(super) fn must_pause_checks(
+        &self,
+        queues: &QueueMailboxes,
+        resources: &Resources,
+        check_queue: Option<TargetQueue>,
+    ) -> bool {
+        !resources.disk_budget.has_room_for(1)
             || self.meter.account.room_for_copies_bytes() == 0
-            || check_queue.is_some_and(|target| match shared.local_shards().get(usize::from(target.shard)) {
+            || check_queue.is_some_and(|target| match queues.local().get(usize::from(target.shard)) {
                 Some(shard) => !shard.has_capacity(),
-                None => shared.has_dead_letter_backlog(target),
+                None => queues.has_dead_letter_backlog(target),
             })
     }
 }

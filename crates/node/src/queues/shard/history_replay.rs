@@ -85,7 +85,8 @@ impl HistoryReplays {
             }
             // A kept message has already been delayed. If the exchange was deleted, there are no targets.
             ReplayTarget::Exchange(name) => drop(transfer_routing::route(
-                shared,
+                &shared.config,
+                &shared.current_topology,
                 &replay.history.vhost,
                 name,
                 &message,

@@ -142,7 +142,7 @@ impl Shard {
                 let count = request.publish_count();
                 let accepted = slot.refuse(request, reply_to, &mut self.log, now_ms);
                 if accepted.is_none() {
-                    self.shared.count_refused_by(RefusalReason::QueueStopped, id, count);
+                    self.shared.failures.count_refused_by(RefusalReason::QueueStopped, id, count);
                 }
                 accepted
             }
@@ -234,7 +234,7 @@ impl Shard {
                 let forms = exchange_dedup::forms(&shared.topology(), &batch, &check);
                 let routed = check.targets.iter().flatten().count() as u64;
                 let existing = forms.iter().flat_map(|(_, targets)| targets).count() as u64;
-                shared.count_refused(RefusalReason::QueueDeleted, "", None, routed - existing);
+                shared.failures.count_refused(RefusalReason::QueueDeleted, "", None, routed - existing);
                 if let Some(message) = exchange_dedup.check(id, &check, &forms, has_seen, reply_to, log) {
                     let cancellation = check.cancellation.and_then(|(id, request)| {
                         Some((shared.topology().queue_by_id(id)?.target(), request))
@@ -248,7 +248,7 @@ impl Shard {
                         &mut transfers.batches,
                     );
                 } else {
-                    shared.count_refused(RefusalReason::Duplicate, "", None, existing);
+                    shared.failures.count_refused(RefusalReason::Duplicate, "", None, existing);
                 }
                 return;
             }
@@ -330,7 +330,7 @@ impl Shard {
     ) {
         let count = batch.count;
         if source == PublishSource::Publisher && self.is_deleted(id) {
-            self.shared.count_refused(RefusalReason::QueueDeleted, "", None, count.into());
+            self.shared.failures.count_refused(RefusalReason::QueueDeleted, "", None, count.into());
             return reply_to.report_gone(id, batch);
         }
         let dead_letters = source.is_final().then(|| batch.clone());
@@ -367,7 +367,7 @@ impl Shard {
         // The queue has stopped, or was deleted. Moved messages stay in their source.
         if !is_applied {
             if source == PublishSource::Publisher {
-                self.shared.count_refused_by(RefusalReason::QueueStopped, id, count.into());
+                self.shared.failures.count_refused_by(RefusalReason::QueueStopped, id, count.into());
             }
             return self.log.reject(reply_to);
         }
@@ -495,7 +495,12 @@ impl Shard {
         let id = entry.id;
         // The queue may have been deleted.
         let Some(slot) = self.slots.get_mut(&id) else { return };
-        let options = undeliverable::with_limits(queue_options(&entry), &entry, &self.shared);
+        let options = undeliverable::with_limits(
+            queue_options(&entry),
+            &entry,
+            &self.shared.config,
+            &self.shared.resources,
+        );
         slot.entry = entry;
         self.apply(id, QueueCommand::SetOptions(Box::new(options)), now_ms);
     }

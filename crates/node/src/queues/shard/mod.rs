@@ -445,7 +445,14 @@ impl Shard {
             if !self.effects.is_empty() {
                 planted_panic("queue", &self.effects);
                 if slot.entry.settings.features().is_traced && slot.queue.has_features() {
-                    slot.trace(&self.shared, &mut self.transfers, &self.effects, now_ms);
+                    slot.trace(
+                        &self.shared.clock,
+                        &self.shared.resources,
+                        &self.shared.events,
+                        &mut self.transfers,
+                        &self.effects,
+                        now_ms,
+                    );
                 }
                 match applied {
                     Some(applied) => self.execute_effects(id, applied, now_ms),

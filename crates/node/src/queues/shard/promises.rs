@@ -81,5 +81,5 @@ async fn is_done_or_deleted(shared: &Shared, id: QueueId, request: QueueRequest)
         return is_up_to_date || id < topology.next_queue_id();
     };
     drop(topology);
-    matches!(shared.request(queue, request).wait().await, QueueResponse::Done)
+    matches!(shared.queues.request(queue, request).wait().await, QueueResponse::Done)
 }

@@ -83,12 +83,25 @@ impl Shard {
         ticket: Arc<Ticket>,
     ) {
         let is_persistent = batch::summarize(&record).is_some_and(|summary| summary.persistent);
-        let is_kept =
-            |sender: &QueueEntry| undeliverable::is_kept(&self.shared, sender, &ticket, is_persistent);
+        let is_kept = |sender: &QueueEntry| {
+            undeliverable::is_kept(
+                &self.shared.live_config,
+                &self.shared.current_topology,
+                sender,
+                &ticket,
+                is_persistent,
+            )
+        };
         if ticket.sender().is_none_or(is_kept) {
             ticket.refuse(queue.id, record);
         } else {
-            self.transfers.undeliverable.give_up(&self.shared, queue, reason, &ticket);
+            self.transfers.undeliverable.give_up(
+                &self.shared.current_topology,
+                &self.shared.statistics,
+                queue,
+                reason,
+                &ticket,
+            );
         }
     }
 

@@ -7,8 +7,10 @@ use warren_core::broker::{batch, trace};
 
 use super::Slot;
 use super::dead_letters::Transfers;
+use crate::base::clock::Clock;
+use crate::base::events::Events;
 use crate::base::events::emit::{EventFields, number, text};
-use crate::base::shared::Shared;
+use crate::base::resources::Resources;
 
 /// The fields of events that are headers of messages.
 const MESSAGE_FIELDS: [&str; 2] = ["producer", "transaction_id"];
@@ -18,13 +20,15 @@ impl Slot {
     /// while the stream cannot take them.
     pub(super) fn trace(
         &mut self,
-        shared: &Shared,
+        clock: &Clock,
+        resources: &Resources,
+        events: &Events,
         transfers: &mut Transfers,
         effects: &[Effect],
         now_ms: u64,
     ) {
         let (vhost, queue) = (&*self.entry.vhost, &*self.entry.name);
-        let Some(target) = shared.trace_stream(vhost) else {
+        let Some(target) = events.trace_stream(vhost) else {
             if self.warnings.is_due(now_ms) {
                 tracing::warn!(
                     vhost,
@@ -35,13 +39,13 @@ impl Slot {
             }
             return;
         };
-        let at_ms = shared.clock.to_unix_ms(now_ms);
+        let at_ms = clock.to_unix_ms(now_ms);
         let mut write = |event, seq, record: Option<&[u8]>| {
             let message = record.and_then(batch::read).map(|(message, _)| message);
             // The entry of a private message has only its number. The queue may have left the topology already.
             let message = message.filter(|it| self.entry.exclusive.is_none() || !it.exchange.is_empty());
             Entry::new(event, Some((queue, seq)), message, at_ms).send(now_ms, |entry| {
-                if self.meter.account.room_bytes() > 0 && shared.pass_alarm_for_node(entry.length()) {
+                if self.meter.account.room_bytes() > 0 && resources.pass_alarm_for_node(entry.length()) {
                     transfers.add(&[target], entry, 0, None);
                 }
             });
@@ -62,14 +66,13 @@ impl Slot {
         }
     }
 
-    pub(super) fn report(&self, shared: &Shared, notice: Notice) {
+    pub(super) fn report(&self, events: &Events, notice: Notice) {
         let (vhost, name) = (&*self.entry.vhost, &*self.entry.name);
         // The listeners of events are users of one vhost, so they get no parts of the messages of others.
         let is_shown = vhost == EVENT_VHOST && self.entry.exclusive.is_none();
         let emit = |event, mut fields: EventFields| {
             fields.retain(|(field, _)| is_shown || !MESSAGE_FIELDS.contains(field));
-            shared
-                .emit_event(event, || [vec![("vhost", text(vhost)), ("name", text(name))], fields].concat());
+            events.emit(event, || [vec![("vhost", text(vhost)), ("name", text(name))], fields].concat());
         };
         match notice {
             Notice::MissedMessages { consumer, count } => {

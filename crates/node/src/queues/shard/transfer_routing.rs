@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use warren_config::Config;
 use warren_core::broker::batch::{Message, Role};
 use warren_core::broker::dead_letter::{Death, automatic_deaths_after, dead_letter_header, visited_queues};
 use warren_core::broker::exit::Exit;
@@ -17,7 +18,10 @@ use warren_core::protocol::table;
 
 use super::dead_letters::Transfers;
 use super::undeliverable;
+use crate::base::clock::Clock;
+use crate::base::current_topology::CurrentTopology;
 use crate::base::requests::PublishSource;
+use crate::base::routing::route_query;
 use crate::base::shared::Shared;
 use crate::base::ticket::Ticket;
 
@@ -104,7 +108,7 @@ impl<'a> Transfer<'a> {
     /// Returns what the queue for undeliverable messages stores.
     pub(super) fn describe(
         &self,
-        shared: &Shared,
+        clock: &Clock,
         source: &QueueEntry,
         reason: Reason,
         now_ms: u64,
@@ -122,7 +126,7 @@ impl<'a> Transfer<'a> {
                 .filter(|_| is_orphan && matches!(self.cause, Cause::DelayOver))
                 .or(self.expires_at_ms),
             is_uncommitted: is_orphan && matches!(self.cause, Cause::Commit),
-            ..undeliverable::describe(shared, &source.object_name(), reason, &routed, now_ms)
+            ..undeliverable::describe(clock, &source.object_name(), reason, &routed, now_ms)
         };
         // The message may have reached a delayed exchange through other exchanges.
         let exchange = source.delay_queue_of.as_deref().map_or(description.exchange, str::to_owned);
@@ -230,7 +234,7 @@ impl Transfers {
         let mut failure = failure_of(&routed, targets);
         if shared.events.taps.watches(&entry.vhost) {
             let message = Message { exchange: exchange.as_bytes(), ..dead_letter };
-            shared.events.taps.offer(shared, &entry.vhost, &message, failure.is_none());
+            shared.events.offer_to_taps(&entry.vhost, &message, failure.is_none());
         }
         let visited = visited_queues(&dead_letter);
         if !visited.is_empty() {
@@ -252,7 +256,15 @@ impl Transfers {
         is_delay_over: bool,
         targets: &mut Vec<TargetQueue>,
     ) -> Result<RouteInfo, RouteError> {
-        let routed = route(shared, &entry.vhost, exchange, message, is_delay_over, targets);
+        let routed = route(
+            &shared.config,
+            &shared.current_topology,
+            &entry.vhost,
+            exchange,
+            message,
+            is_delay_over,
+            targets,
+        );
         let steps = routed.as_ref().map_or(shared.config.limits.routing_steps_max, |routed| routed.steps);
         self.count_routing_steps(steps);
         routed
@@ -275,7 +287,8 @@ const KEY_LISTS: [&[u8]; 2] = [b"CC", b"BCC"];
 
 /// Finds the queues for a message by its routing key and its `CC` and `BCC` headers.
 pub(crate) fn route(
-    shared: &Shared,
+    config: &Config,
+    current_topology: &CurrentTopology,
     vhost: &str,
     exchange: &str,
     message: &Message<'_>,
@@ -284,8 +297,10 @@ pub(crate) fn route(
 ) -> Result<RouteInfo, RouteError> {
     let properties = Properties::parse(message.header).unwrap_or_default();
     let keys = routing_keys(message, &properties);
-    let query = shared.route_query(vhost, exchange, &keys);
-    shared.topology().route(&RouteQuery { properties: Some(&properties), is_delay_over, ..query }, targets)
+    let query = route_query(config, vhost, exchange, &keys);
+    current_topology
+        .snapshot()
+        .route(&RouteQuery { properties: Some(&properties), is_delay_over, ..query }, targets)
 }
 
 /// Returns the routing key, followed by the other keys in `CC` and `BCC`.

@@ -10,8 +10,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use arc_swap::ArcSwap;
 use bytes::Bytes;
 use tokio::sync::oneshot;
+use warren_config::Config;
 use warren_core::broker::arguments::Overflow;
 use warren_core::broker::batch::{self, Message};
 use warren_core::broker::exit::Exit;
@@ -23,8 +25,11 @@ use warren_core::protocol::properties::Properties;
 
 use super::Slot;
 use super::transfer_routing::routing_keys;
+use crate::base::clock::Clock;
+use crate::base::current_topology::CurrentTopology;
 use crate::base::inputs::MetadataInput;
 use crate::base::requests::PublishSource;
+use crate::base::resources::Resources;
 use crate::base::resources::storage_accounts::charged_queue;
 use crate::base::shared::Shared;
 use crate::base::statistics::Statistics;
@@ -55,15 +60,16 @@ impl UndeliverableMessages {
     /// Counts and logs a message that is not kept, and ends its pending target on the ticket.
     pub(super) fn give_up(
         &mut self,
-        shared: &Shared,
+        current_topology: &CurrentTopology,
+        statistics: &Statistics,
         source: &Arc<QueueEntry>,
         reason: Reason,
         ticket: &Ticket,
     ) {
         ticket.mark_undeliverable(reason);
         // Alerts watch the counters of the node. Drops on purpose appear only in those of their source.
-        if shared.topology().keeps_undeliverable(source) {
-            shared.statistics.count_undeliverable(1, 1);
+        if current_topology.snapshot().keeps_undeliverable(source) {
+            statistics.count_undeliverable(1, 1);
         }
         self.reports.add(
             source.id,
@@ -103,8 +109,10 @@ impl UndeliverableMessages {
         // No queue holds back refused publishes, and their publishers have got a nack.
         let is_excess = ticket.origin() == Origin::RefusedPublish
             && self.unsent.get(&key).is_some_and(|unsent| unsent.bytes > shared.config.limits.mailbox_bytes);
-        if is_excess || !is_kept(shared, source, &ticket, is_persistent) {
-            return self.give_up(shared, source, reason, &ticket);
+        if is_excess
+            || !is_kept(&shared.live_config, &shared.current_topology, source, &ticket, is_persistent)
+        {
+            return self.give_up(&shared.current_topology, &shared.statistics, source, reason, &ticket);
         }
         ticket.mark_undeliverable(reason);
         shared.statistics.count_undeliverable(1, 0);
@@ -161,7 +169,7 @@ impl UndeliverableMessages {
         let wrap = || {
             let description = Undeliverable {
                 is_routed,
-                ..describe(shared, &sender.object_name(), reason, &message, now_ms)
+                ..describe(&shared.clock, &sender.object_name(), reason, &message, now_ms)
             };
             match &name {
                 Some(name) => description.wrap_for(name, &message, now_ms),
@@ -193,7 +201,7 @@ impl UndeliverableMessages {
             return ticket.target_done();
         }
         let description =
-            Undeliverable { is_routed: true, ..describe(shared, &source, reason, &message, now_ms) };
+            Undeliverable { is_routed: true, ..describe(&shared.clock, &source, reason, &message, now_ms) };
         let wrapped = description.wrap_for(&target_name, &message, now_ms);
         self.keep(shared, (target, is_at_least_once), &vhost, wrapped, ticket);
     }
@@ -262,8 +270,9 @@ impl Unsent {
         // Undeliverable messages do not wait for room in the mailbox, because that could be a deadlock. The mailbox may
         // be full of commits of half messages. Each stays there until its message has arrived, and that message would
         // wait for them to leave.
-        let Some(target) =
-            queue.map(|queue| queue.target()).filter(|target| !shared.has_dead_letter_backlog(*target))
+        let Some(target) = queue
+            .map(|queue| queue.target())
+            .filter(|target| !shared.queues.has_dead_letter_backlog(*target))
         else {
             return false;
         };
@@ -277,17 +286,23 @@ impl Unsent {
 }
 
 /// Whether an undeliverable message from this source is kept, and not only counted and logged.
-pub(super) fn is_kept(shared: &Shared, source: &QueueEntry, ticket: &Ticket, is_persistent: bool) -> bool {
+pub(super) fn is_kept(
+    live_config: &ArcSwap<Config>,
+    current_topology: &CurrentTopology,
+    source: &QueueEntry,
+    ticket: &Ticket,
+    is_persistent: bool,
+) -> bool {
     // Exchanges store their waiting messages whatever the delivery mode.
     ticket.is_at_least_once()
         || (is_persistent || source.delay_queue_of.is_some())
-            && shared.live_config.load().undeliverable.is_kept
-            && shared.topology().keeps_undeliverable(source)
+            && live_config.load().undeliverable.is_kept
+            && current_topology.snapshot().keeps_undeliverable(source)
 }
 
 /// Describes a message that was to take the exchange and the routing keys that it has.
 pub(super) fn describe(
-    shared: &Shared,
+    clock: &Clock,
     source: &ObjectName,
     reason: Reason,
     message: &Message<'_>,
@@ -296,7 +311,7 @@ pub(super) fn describe(
     let properties = Properties::parse(message.header).unwrap_or_default();
     Undeliverable {
         reason,
-        at_ms: shared.clock.to_unix_ms(now_ms),
+        at_ms: clock.to_unix_ms(now_ms),
         source_kind: source.kind,
         source: source.name.to_string(),
         exchange: String::from_utf8_lossy(message.exchange).into_owned(),
@@ -310,13 +325,18 @@ pub(super) fn describe(
 }
 
 /// Adds the configured limits to the options if they are those of a queue for undeliverable messages.
-pub(super) fn with_limits(options: Options, entry: &QueueEntry, shared: &Shared) -> Options {
+pub(super) fn with_limits(
+    options: Options,
+    entry: &QueueEntry,
+    config: &Config,
+    resources: &Resources,
+) -> Options {
     if entry.vhost_queue != Some(VhostQueue::Undeliverable) {
         return options;
     }
     Options {
-        message_ttl_ms: Some(shared.config.undeliverable.age_max_s * 1000),
-        max_length_bytes: Some(shared.resources.undeliverable_bytes_max(&shared.config)),
+        message_ttl_ms: Some(config.undeliverable.age_max_s * 1000),
+        max_length_bytes: Some(resources.undeliverable_bytes_max(config)),
         ..options
     }
 }

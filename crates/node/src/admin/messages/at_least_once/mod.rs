@@ -35,7 +35,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 pub(crate) async fn run(admin: Arc<Admin>) {
     let shared = &admin.shared;
     let mut passes: Map<QueueId, JoinHandle<()>> = Map::default();
-    while timeout(shared.clock.until_next(INTERVAL), shared.stopped()).await.is_err() {
+    while timeout(shared.clock.until_next(INTERVAL), shared.shutdown.begun()).await.is_err() {
         passes.retain(|_, pass| !pass.is_finished());
         let topology = shared.topology();
         for vhost in topology.vhosts() {
@@ -57,7 +57,7 @@ async fn retry_and_pause(admin: Arc<Admin>, entry: Arc<QueueEntry>) {
     if !is_led_here(&admin, &entry).await {
         return;
     }
-    let queue = QueueAccess::new(shared, entry);
+    let queue = QueueAccess::new(&shared.queues, entry);
     if !queue.counts().await.is_ok_and(|counts| counts.ready > 0) {
         return;
     }

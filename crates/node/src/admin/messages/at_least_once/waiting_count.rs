@@ -12,7 +12,8 @@ use warren_core::broker::undeliverable::SourceKind;
 use crate::admin::messages::filter::MessageFilter;
 use crate::admin::messages::pages::{FIRST_PAGE, MessagePages};
 use crate::admin::messages::queue_access::{AccessError, QueueAccess};
-use crate::base::shared::Shared;
+use crate::base::clock::Clock;
+use crate::base::current_topology::CurrentTopology;
 use crate::base::statistics::QueueStats;
 
 /// A step ends after this time, so that the backlog of one vhost does not delay the accounts of the others.
@@ -39,7 +40,8 @@ impl WaitingCount {
     /// Continues to count. `stats` were requested at the steady time `asked_ms`. A cancelled call keeps its progress.
     pub(crate) async fn step(
         &mut self,
-        shared: &Arc<Shared>,
+        clock: &Clock,
+        current_topology: &Arc<CurrentTopology>,
         queue: QueueAccess,
         stats: &QueueStats,
         asked_ms: u64,
@@ -54,7 +56,7 @@ impl WaitingCount {
         }
         if remaining > 0
             && self.complete_at_entered != Some(entered)
-            && !self.read_more(shared, queue).await?
+            && !self.read_more(clock, current_topology, queue).await?
         {
             return Ok(());
         }
@@ -64,10 +66,15 @@ impl WaitingCount {
     }
 
     /// Returns whether the end of the queue was reached.
-    async fn read_more(&mut self, shared: &Arc<Shared>, queue: QueueAccess) -> Result<bool, AccessError> {
-        let until_ms = shared.clock.steady_ms() + STEP_MS;
+    async fn read_more(
+        &mut self,
+        clock: &Clock,
+        current_topology: &Arc<CurrentTopology>,
+        queue: QueueAccess,
+    ) -> Result<bool, AccessError> {
+        let until_ms = clock.steady_ms() + STEP_MS;
         let mut pages = MessagePages::new(queue, BrowseRequest { from: self.from, ..FIRST_PAGE });
-        pages.narrow(&MessageFilter::default(), shared).await?;
+        pages.narrow(&MessageFilter::default(), clock, current_topology).await?;
         while let Some(page) = pages.next(None).await? {
             for message in page {
                 self.from = message.seq + 1;
@@ -79,7 +86,7 @@ impl WaitingCount {
                 let usage = self.read.entry(source.filter(|_| is_listed)).or_default();
                 *usage = usage.plus(Usage { messages: 1, bytes: batch::body_length(&message.record).into() });
             }
-            if shared.clock.steady_ms() >= until_ms {
+            if clock.steady_ms() >= until_ms {
                 break;
             }
         }

@@ -78,7 +78,7 @@ pub(crate) async fn begin(
 
 /// Sends a request without a result to all nodes. Returns those that have responded.
 pub(crate) async fn tell_all(admin: &Arc<Admin>, id: BackupId, request: BackupRequest) -> Vec<NodeId> {
-    let mut nodes = vec![admin.shared.own_node()];
+    let mut nodes = vec![admin.shared.queues.own_node()];
     let _ = ask(admin, nodes[0], id, request.clone()).await;
     if let Some(cluster) = &admin.cluster {
         let others = cluster.request_all(NodeRequest::Backup(id, Box::new(request)).to(None)).await;

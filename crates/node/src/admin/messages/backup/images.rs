@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
+use warren_config::Config;
 use warren_core::broker::ids::{GroupId, Home, QueueId};
 use warren_core::broker::queue::SegmentImage;
 use warren_machine::{sometimes, task};
@@ -18,10 +19,12 @@ use super::requests::BackupError::{Failed, Lost, Unavailable};
 use super::requests::{BackupError, BackupId, BackupRequest, BackupResponse, BackupResult, ImageSummary};
 use super::selection::BackupSelection;
 use crate::admin::Admin;
+use crate::base::current_topology::CurrentTopology;
+use crate::base::hold::Hold;
 use crate::base::hold::{Held, HoldInput, ImageRequest, ShardImage};
 use crate::base::inputs::ShardInput;
+use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::requests::ReplyTo;
-use crate::base::shared::Shared;
 use crate::lock;
 
 const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -66,45 +69,57 @@ pub(crate) async fn respond(admin: &Arc<Admin>, id: BackupId, request: BackupReq
     state().backups.entry(id).and_modify(|backup| backup.used_at = Instant::now());
     match request {
         BackupRequest::HoldCommits => start(admin, id)?,
-        BackupRequest::HoldTransfers => state().hold(shared, id, Held::Transfers)?,
+        BackupRequest::HoldTransfers => {
+            state().hold(&shared.config, &shared.queues, &shared.hold, id, Held::Transfers)?;
+        }
         BackupRequest::TakeImages(selection) => return take_images(admin, id, &selection).await,
         BackupRequest::Release => return release(admin, id).await,
         BackupRequest::Read { name, position, start, bytes_max } => {
             let queue = state()
-                .find(shared, id)?
+                .find(&shared.config, id)?
                 .queues
                 .get(&position.queue)
                 .filter(|it| it.has_name(&name))
                 .cloned();
             let queue = queue.ok_or_else(|| Failed(format!("the backup has no image of {name}")))?;
-            return queue.read(shared, position, start, bytes_max).await.map(BackupResponse::Page);
+            return queue
+                .read(&shared.config, &shared.clock, &shared.shutdown, position, start, bytes_max)
+                .await
+                .map(BackupResponse::Page);
         }
         BackupRequest::Renew => _ = state().backups.entry(id).and_modify(|backup| backup.is_claimed = true),
-        BackupRequest::End => state().end(shared, id),
+        BackupRequest::End => state().end(&shared.config, &shared.queues, &shared.hold, id),
     }
     Ok(BackupResponse::Done)
 }
 
 impl State {
     /// Changes the stage of the hold. Fails if it has ended, because the queues may have changed since.
-    fn hold(&mut self, shared: &Shared, id: BackupId, stage: Held) -> Result<(), BackupError> {
+    fn hold(
+        &mut self,
+        config: &Config,
+        queues: &QueueMailboxes,
+        hold: &Hold,
+        id: BackupId,
+        stage: Held,
+    ) -> Result<(), BackupError> {
         if self.holder != Some(id) {
             return Err(Unavailable(format!(
                 "node '{}' did not get the next step in time",
-                shared.config.node.name
+                config.node.name
             )));
         }
-        let had_held_requests = shared.hold.holds(Held::Requests);
-        shared.hold.set(stage);
+        let had_held_requests = hold.holds(Held::Requests);
+        hold.set(stage);
         self.holder.take_if(|_| matches!(stage, Held::Nothing));
         if had_held_requests {
-            (1..=shared.layout.groups).for_each(|group| tell_group(shared, group, HoldInput::Resume));
+            (1..=queues.layout().groups).for_each(|group| tell_group(queues, group, HoldInput::Resume));
         }
         Ok(())
     }
 
-    fn find(&mut self, shared: &Shared, id: BackupId) -> Result<&mut Backup, BackupError> {
-        let node = &shared.config.node.name;
+    fn find(&mut self, config: &Config, id: BackupId) -> Result<&mut Backup, BackupError> {
+        let node = &config.node.name;
         match self.backups.get_mut(&id) {
             Some(backup) if backup.has_lacked_room => Err(Failed(format!(
                 "the disk of node '{node}' was filling up, and a backup keeps the space of consumed messages: let it run \
@@ -119,17 +134,15 @@ impl State {
         }
     }
 
-    fn end(&mut self, shared: &Shared, id: BackupId) {
+    fn end(&mut self, config: &Config, queues: &QueueMailboxes, hold: &Hold, id: BackupId) {
         // Usually the hold has ended long before.
-        let _ = self.hold(shared, id, Held::Nothing);
+        let _ = self.hold(config, queues, hold, id, Held::Nothing);
         self.backups.remove(&id);
     }
 }
 
-fn tell_group(shared: &Shared, group: GroupId, input: HoldInput) {
-    if let Some(cluster) = &shared.cluster {
-        cluster.groups().inspect(group, ShardInput::Hold(Box::new(input)));
-    }
+fn tell_group(queues: &QueueMailboxes, group: GroupId, input: HoldInput) {
+    queues.tell_led_group(group, ShardInput::Hold(Box::new(input)));
 }
 
 #[expect(clippy::disallowed_methods, reason = "one task for each backup")]
@@ -156,7 +169,7 @@ fn start(admin: &Arc<Admin>, id: BackupId) -> Result<(), BackupError> {
     };
     state.backups.insert(id, backup);
     task::spawn(watch(Arc::clone(admin), id));
-    state.hold(&admin.shared, id, Held::Commits)
+    state.hold(&admin.shared.config, &admin.shared.queues, &admin.shared.hold, id, Held::Commits)
 }
 
 /// Ends the hold and drops the images if their backup does not.
@@ -174,9 +187,9 @@ async fn watch(admin: Arc<Admin>, id: BackupId) {
         let mut state = lock(&admin.backups.0);
         let is_late = state.holder == Some(id) && started.elapsed() >= HOLD_TIMEOUT;
         let Some(backup) = state.backups.get_mut(&id) else { return };
-        if is_late || backup.used_at.elapsed() >= IDLE_TIMEOUT || shared.is_stopping() {
+        if is_late || backup.used_at.elapsed() >= IDLE_TIMEOUT || shared.shutdown.has_begun() {
             tracing::info!(backup = id, "giving up a backup that has not continued in time");
-            return state.end(shared, id);
+            return state.end(&shared.config, &shared.queues, &shared.hold, id);
         }
         // A backup may be the way out of an alarm, but a stalled one would prolong it.
         let prolongs_alarm =
@@ -195,16 +208,17 @@ async fn watch(admin: Arc<Admin>, id: BackupId) {
 
 async fn take_images(admin: &Admin, id: BackupId, selection: &BackupSelection) -> BackupResult {
     let shared = &admin.shared;
-    let excluded = Arc::new(excluded_queues(shared, selection)?);
-    lock(&admin.backups.0).hold(shared, id, Held::Requests)?;
+    let excluded = Arc::new(excluded_queues(&shared.current_topology, selection)?);
+    lock(&admin.backups.0).hold(&shared.config, &shared.queues, &shared.hold, id, Held::Requests)?;
     let mut pending = Vec::new();
     let mut request = |group: Option<GroupId>| {
         let (reply, image) = oneshot::channel();
         pending.push((group, image));
         HoldInput::Image(ImageRequest { excluded: Arc::clone(&excluded), reply })
     };
-    shared.local_shards().iter().for_each(|shard| shard.push(ShardInput::Hold(Box::new(request(None)))));
-    (1..=shared.layout.groups).for_each(|group| tell_group(shared, group, request(Some(group))));
+    shared.queues.local().iter().for_each(|shard| shard.push(ShardInput::Hold(Box::new(request(None)))));
+    (1..=shared.queues.layout().groups)
+        .for_each(|group| tell_group(&shared.queues, group, request(Some(group))));
     let (mut kept, mut terms, mut summaries) = (BTreeMap::new(), Vec::new(), Vec::new());
     for (group, image) in pending {
         // A group drops the request unless this node leads it.
@@ -231,8 +245,11 @@ async fn take_images(admin: &Admin, id: BackupId, selection: &BackupSelection) -
     Ok(BackupResponse::Images(summaries))
 }
 
-fn excluded_queues(shared: &Shared, selection: &BackupSelection) -> Result<BTreeSet<QueueId>, BackupError> {
-    let topology = shared.topology();
+fn excluded_queues(
+    current_topology: &CurrentTopology,
+    selection: &BackupSelection,
+) -> Result<BTreeSet<QueueId>, BackupError> {
+    let topology = current_topology.snapshot();
     let mut excluded: BTreeSet<_> = topology.all_queues().iter().map(|queue| queue.id).collect();
     for queue in &selection.entries(&topology).map_err(Failed)? {
         topology.predecessor_of(queue).into_iter().chain([queue]).for_each(|it| _ = excluded.remove(&it.id));
@@ -248,12 +265,12 @@ async fn release(admin: &Admin, id: BackupId) -> BackupResult {
     let mut pending = Vec::new();
     for (group, term) in terms.into_iter().flatten() {
         let (reply, confirmed) = oneshot::channel();
-        tell_group(shared, group, HoldInput::Confirm(term, ReplyTo::Requester(reply)));
+        tell_group(&shared.queues, group, HoldInput::Confirm(term, ReplyTo::Requester(reply)));
         pending.push((group, confirmed));
     }
     // The common moment has passed, so clients need not wait for the confirmations.
-    lock(&admin.backups.0).hold(shared, id, Held::Nothing)?;
-    let mut homes = vec![Home::Node(shared.own_node())];
+    lock(&admin.backups.0).hold(&shared.config, &shared.queues, &shared.hold, id, Held::Nothing)?;
+    let mut homes = vec![Home::Node(shared.queues.own_node())];
     for (group, confirmed) in pending {
         homes
             .extend(matches!(timeout_at(deadline, confirmed).await, Ok(Ok(_))).then_some(Home::Group(group)));

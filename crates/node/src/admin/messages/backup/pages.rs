@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
+use warren_config::Config;
 use warren_core::broker::queue::SegmentImage;
 use warren_core::broker::topology::QueueEntry;
 
@@ -9,8 +10,9 @@ use super::convert;
 use super::requests::{BackupError, Page, ReadPosition};
 use super::selection::name_of;
 use crate::admin::messages::requests::QueueName;
+use crate::base::clock::Clock;
 use crate::base::hold::KeptChunks;
-use crate::base::shared::Shared;
+use crate::base::shutdown::Shutdown;
 use crate::lock;
 
 /// A page ends at this size. A larger message has a page of its own.
@@ -51,7 +53,9 @@ impl KeptQueue {
     /// Returns up to `bytes_max` bytes of a page, from the byte `start` on.
     pub(super) async fn read(
         &self,
-        shared: &Shared,
+        config: &Config,
+        clock: &Clock,
+        shutdown: &Shutdown,
         position: ReadPosition,
         start: usize,
         bytes_max: usize,
@@ -59,7 +63,7 @@ impl KeptQueue {
         let open = lock(&self.open_page).take().filter(|(at, _)| *at == position);
         let page = match open {
             Some((_, page)) => page,
-            None => self.read_page(shared, position).await?,
+            None => self.read_page(config, clock, shutdown, position).await?,
         };
         let end = start.saturating_add(bytes_max).min(page.length);
         let part = Page { bytes: page.bytes.slice(start.min(end)..end), ..page };
@@ -67,10 +71,16 @@ impl KeptQueue {
         Ok(part)
     }
 
-    async fn read_page(&self, shared: &Shared, mut position: ReadPosition) -> Result<Page, BackupError> {
+    async fn read_page(
+        &self,
+        config: &Config,
+        clock: &Clock,
+        shutdown: &Shutdown,
+        mut position: ReadPosition,
+    ) -> Result<Page, BackupError> {
         let (mut bytes, is_stream) = (Vec::new(), self.entry.settings.is_stream());
-        let (from, node) = (position.from, &shared.config.node.name);
-        let unreadable = || match shared.is_stopping() {
+        let (from, node) = (position.from, &config.node.name);
+        let unreadable = || match shutdown.has_begun() {
             true => BackupError::Unavailable(format!("node '{node}' is stopping")),
             false => BackupError::Failed(format!(
                 "messages cannot be read from the disk; see the log of node '{node}'"
@@ -88,8 +98,7 @@ impl KeptQueue {
                     position.from = seq;
                     break 'page;
                 }
-                convert::save(&shared.clock, &record, is_stream.then_some(seq), &mut bytes)
-                    .ok_or_else(unreadable)?;
+                convert::save(clock, &record, is_stream.then_some(seq), &mut bytes).ok_or_else(unreadable)?;
             }
             position.from = segment.end();
             if bytes.len() >= PAGE_BYTES {

@@ -108,7 +108,7 @@ pub(crate) async fn ask(
     id: BackupId,
     request: BackupRequest,
 ) -> BackupResult {
-    if node == admin.shared.own_node() {
+    if node == admin.shared.queues.own_node() {
         return super::images::respond(admin, id, request).await;
     }
     let response = ask_manager(admin, &NodeRequest::Backup(id, Box::new(request)).to(Some(node))).await;

@@ -89,7 +89,8 @@ impl Backups {
     ) -> Result<(Option<ReadPosition>, Vec<u8>), ControlError> {
         self.check_messages(name)?;
         let (admin, mut messages) = (&self.0.admin, Vec::new());
-        let bytes_max = if position.node == self.0.shared.own_node() { usize::MAX } else { PART_BYTES };
+        let bytes_max =
+            if position.node == self.0.shared.queues.own_node() { usize::MAX } else { PART_BYTES };
         loop {
             let request =
                 BackupRequest::Read { name: name.clone(), position, start: messages.len(), bytes_max };
@@ -182,11 +183,11 @@ impl Backups {
         let interrupted = async {
             tokio::select! {
                 biased;
-                () = shared.stopped() => {}
+                () = shared.shutdown.begun() => {}
                 () = sleep(STORE_TIMEOUT) => {}
             }
         };
-        let outcomes = transfers.store(shared, interrupted, Duration::ZERO).await;
+        let outcomes = transfers.store(&shared.queues, interrupted, Duration::ZERO).await;
         let stored = outcomes.iter().filter(|is_stored| **is_stored).count() as u64;
         let refused = outcomes.len() as u64 - stored + left_out.count;
         Ok(RestoreOutcome::Done { stored, refused, reason: left_out.reason })

@@ -15,8 +15,8 @@ use warren_machine::task;
 
 use super::{ControlError, Messages, control_error};
 use crate::admin::control::no_queue;
+use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::requests::QueueRequest;
-use crate::base::shared::Shared;
 use crate::clients::auth::Place;
 
 /// Limits of one request, because all fetched messages are held in memory.
@@ -102,14 +102,14 @@ impl Messages {
     ) -> FetchResult {
         let no_ack = mode == Settlement::Ack;
         let mut unsettled = UnsettledMessages {
-            shared: Arc::clone(&self.shared),
+            queues: Arc::clone(&self.shared.queues),
             target: entry.target(),
             mode,
             seqs: BTreeMap::new(),
         };
         let (mut fetched, mut bytes) = (Vec::new(), 0);
         while fetched.len() < count.min(GET_MESSAGES_MAX) && bytes < GET_BYTES_MAX && !requester.is_closed() {
-            let reply = match self.shared.get(entry, no_ack).await {
+            let reply = match self.shared.queues.get(entry, no_ack).await {
                 Ok(Some(reply)) => reply,
                 // The messages so far may have left the queue, so an error would lose them.
                 Ok(None) | Err(_) if !fetched.is_empty() => break,
@@ -142,7 +142,7 @@ impl Messages {
 
 /// Fetched messages, settled on drop.
 struct UnsettledMessages {
-    shared: Arc<Shared>,
+    queues: Arc<QueueMailboxes>,
     target: TargetQueue,
     mode: Settlement,
     seqs: BTreeMap<ConsumerId, SeqSet>,
@@ -151,7 +151,7 @@ struct UnsettledMessages {
 impl Drop for UnsettledMessages {
     fn drop(&mut self) {
         for (consumer, seqs) in std::mem::take(&mut self.seqs) {
-            self.shared
+            self.queues
                 .send(self.target, QueueRequest::Settle { consumer, kind: self.mode, ranges: seqs.ranges() });
         }
     }
@@ -173,6 +173,7 @@ mod tests {
     use crate::base::clock::Clock;
     use crate::base::inputs::ShardInput;
     use crate::base::requests::{QueueResponse, ReplyTo};
+    use crate::base::shared::Shared;
 
     /// Returns a node with one queue. The test acts as its shard.
     fn node() -> (Arc<Shared>, Arc<QueueEntry>) {
@@ -184,8 +185,8 @@ mod tests {
 
     async fn next_input(shared: &Shared) -> ShardInput {
         let mut inputs = Vec::new();
-        shared.shards[0].wait_until_filled().await;
-        shared.shards[0].take(&mut inputs);
+        shared.queues.all()[0].wait_until_filled().await;
+        shared.queues.all()[0].take(&mut inputs);
         assert_eq!(inputs.len(), 1);
         inputs.remove(0)
     }

@@ -124,14 +124,14 @@ impl Messages {
         node: NodeId,
         request: MessagesRequest,
     ) -> Result<MessagesResponse, ControlError> {
-        if node == self.shared.own_node() {
+        if node == self.shared.queues.own_node() {
             return Ok(messages::handle_request(&self.admin, request).await);
         }
         messages::jobs::handover::ask_node(&self.admin, node, request).await
     }
 
     fn nodes(&self) -> Vec<NodeId> {
-        let own = self.shared.own_node();
+        let own = self.shared.queues.own_node();
         let members = self.shared.cluster.as_ref().map(|cluster| cluster.members());
         let mut nodes: Vec<_> = members.iter().flat_map(|members| members.nodes.keys().copied()).collect();
         if !nodes.contains(&own) {

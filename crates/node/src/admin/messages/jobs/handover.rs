@@ -30,7 +30,7 @@ pub(super) async fn follow_leader(
 ) -> Result<Option<NodeId>, String> {
     let shared = &admin.shared;
     let until = Instant::now() + LEADER_TIMEOUT;
-    while matches!(queue.home, Home::Group(_)) && Instant::now() < until && !shared.is_stopping() {
+    while matches!(queue.home, Home::Group(_)) && Instant::now() < until && !shared.shutdown.has_begun() {
         sleep(RETRY_INTERVAL).await;
         if job.is_cancelled() {
             return Ok(None);
@@ -39,7 +39,7 @@ pub(super) async fn follow_leader(
             return Err(AccessError::Deleted.into());
         }
         let Ok(leader) = find_leader(admin, queue).await else { continue };
-        if leader == shared.own_node() {
+        if leader == shared.queues.own_node() {
             return Ok(Some(leader));
         }
         let mut status = super::status(admin, job);

@@ -78,7 +78,7 @@ pub(in crate::admin::messages) async fn run(
             Err(Interruption::LeaderMoved) => {}
         }
         match follow_leader(admin, &job_run.queue.entry, job, &job_run.position).await {
-            Ok(Some(leader)) if leader == shared.own_node() => {}
+            Ok(Some(leader)) if leader == shared.queues.own_node() => {}
             Ok(Some(leader)) => {
                 tracing::info!(
                     job = id,
@@ -169,7 +169,13 @@ impl JobRun<'_> {
         let mut pages =
             MessagePages::new(self.queue.clone(), request).with_end_seqs(self.position.end_seqs.clone());
         let requester = self.spec.filter.requester.clone().filter(|_| self.spec.reads_messages());
-        pages.narrow(&MessageFilter { requester, ..self.spec.filter.clone() }, self.shared).await?;
+        pages
+            .narrow(
+                &MessageFilter { requester, ..self.spec.filter.clone() },
+                &self.shared.clock,
+                &self.shared.current_topology,
+            )
+            .await?;
         let mut refusal = None;
         let (started, processed_before) = (Instant::now(), self.processed());
         while self.remaining() > 0
@@ -197,7 +203,7 @@ impl JobRun<'_> {
         tokio::select! {
             biased;
             () = job.cancelled() => Ok(()),
-            () = shared.stopped() => Err(Interruption::Failed("the node has stopped; start the job again".to_owned())),
+            () = shared.shutdown.begun() => Err(Interruption::Failed("the node has stopped; start the job again".to_owned())),
             result = self.complete_removals() => result.and_then(|()| refusal.map_or(Ok(()), Err)),
         }
     }
@@ -265,7 +271,7 @@ impl JobRun<'_> {
                 () = self.interrupted() => {}
             }
         }
-        !self.job.is_cancelled() && !self.shared.is_stopping()
+        !self.job.is_cancelled() && !self.shared.shutdown.has_begun()
     }
 
     /// Waits until the job is cancelled or the node stops.
@@ -273,7 +279,7 @@ impl JobRun<'_> {
         tokio::select! {
             biased;
             () = self.job.cancelled() => {}
-            () = self.shared.stopped() => {}
+            () = self.shared.shutdown.begun() => {}
         }
     }
 

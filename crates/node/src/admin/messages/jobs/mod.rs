@@ -25,7 +25,7 @@ use registry::MessageJob;
 pub(super) fn status(admin: &Admin, job: &MessageJob) -> JobStatus {
     let shared = &admin.shared;
     let mut status = job.status().clone();
-    status.node = shared.node_name(shared.own_node());
+    status.node = shared.node_name(shared.queues.own_node());
     status.started_ms = shared.clock.to_unix_ms(status.started_ms);
     status.ended_ms = status.ended_ms.map(|ended_ms| shared.clock.to_unix_ms(ended_ms));
     status
@@ -39,7 +39,7 @@ pub(super) fn start_job(
     let shared = &admin.shared;
     prepare_filter(&mut spec.filter, &queue).map_err(MessagesResponse::Rejected)?;
     transfers::check_destination(&shared.topology(), &spec)?;
-    let job = admin.message_jobs.begin(shared.own_node(), spec, shared.clock.now_ms());
+    let job = admin.message_jobs.begin(shared.queues.own_node(), spec, shared.clock.now_ms());
     let job = job.map_err(MessagesResponse::Rejected)?;
     let position = JobPosition::start_of(queue.entry.id);
     Ok(spawn_job(admin, queue, job, position))
@@ -51,8 +51,10 @@ pub(super) fn finish_empty_job(admin: &Admin, mut spec: JobSpec) -> Result<JobSt
     spec.filter.prepare().map_err(MessagesResponse::Rejected)?;
     transfers::check_destination(&shared.topology(), &spec)?;
     let now_ms = shared.clock.now_ms();
-    let job =
-        admin.message_jobs.begin(shared.own_node(), spec, now_ms).map_err(MessagesResponse::Rejected)?;
+    let job = admin
+        .message_jobs
+        .begin(shared.queues.own_node(), spec, now_ms)
+        .map_err(MessagesResponse::Rejected)?;
     job.end(JobState::Finished, now_ms);
     Ok(status(admin, &job))
 }

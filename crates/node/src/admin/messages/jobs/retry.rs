@@ -26,6 +26,8 @@ use crate::admin::messages::pages::PageMessage;
 use crate::admin::messages::requests::{JobAction, JobSpec};
 use crate::admin::messages::undeliverable::access_of;
 use crate::base::requests::PublishSource;
+use crate::base::routing::route_query;
+use crate::base::routing::too_many_steps;
 use crate::base::shared::Shared;
 use crate::clients::auth::{ObjectKind, VhostAccess, access_refused};
 use crate::queues::routed_transfers::{Arrived, Purpose, RoutedTransfers};
@@ -223,11 +225,11 @@ impl<'a> Retries<'a> {
         let query = RouteQuery {
             properties: Some(&properties),
             is_delay_over: description.due_at_ms.is_some() && description.source_kind == SourceKind::Exchange,
-            ..self.shared.route_query(vhost, exchange, &keys)
+            ..route_query(&self.shared.config, vhost, exchange, &keys)
         };
         let routed = self.shared.topology().route(&query, &mut retry.targets);
         let routed = routed.map_err(|error| match error {
-            RouteError::TooManySteps => self.shared.too_many_steps(vhost, exchange),
+            RouteError::TooManySteps => too_many_steps(&self.shared.config, vhost, exchange),
             RouteError::NoExchange | RouteError::InternalExchange => {
                 format!("no exchange '{exchange}' in vhost '{vhost}'")
             }

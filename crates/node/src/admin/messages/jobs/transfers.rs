@@ -1,6 +1,7 @@
 //! Prepares messages for another queue or exchange, and finds their targets.
 
 use amq_protocol::types::AMQPValue;
+use warren_config::Config;
 use warren_core::broker::batch::Message;
 use warren_core::broker::deduplication::with_former_place;
 use warren_core::broker::delay;
@@ -11,7 +12,10 @@ use warren_core::protocol::properties::Properties;
 use warren_core::protocol::table;
 
 use crate::admin::messages::requests::{JobSpec, MessagesResponse, TransferDestination};
+use crate::base::current_topology::CurrentTopology;
 use crate::base::requests::PublishSource;
+use crate::base::routing::route_query;
+use crate::base::routing::too_many_steps;
 use crate::base::shared::Shared;
 use crate::queues::routed_transfers::RoutedTransfers;
 use crate::queues::shard;
@@ -67,7 +71,7 @@ pub(super) fn prepare_transfer(
         TransferDestination::Exchange(name, new_key) => {
             exchange.clone_from(name);
             new_key.iter().for_each(|new_key| key.clone_from(new_key));
-            route(shared, vhost, &exchange, &key, &properties)?
+            route(&shared.config, &shared.current_topology, vhost, &exchange, &key, &properties)?
         }
         TransferDestination::FirstDeathQueue => {
             let death = first_death(&properties).ok_or_else(no_death_header)?;
@@ -76,15 +80,24 @@ pub(super) fn prepare_transfer(
         }
         TransferDestination::FirstDeathExchange => {
             let death = first_death(&properties).ok_or_else(no_death_header)?;
-            let targets = route_to_former_queue(shared, vhost, &death, &properties)?;
+            let targets =
+                route_to_former_queue(&shared.config, &shared.current_topology, vhost, &death, &properties)?;
             (exchange, key) = (death.exchange, death.key);
             targets
         }
         // Keys in `BCC` are used for routing, but are only in the stored header.
         TransferDestination::DelayOver(name) => {
             let mut targets = Vec::new();
-            let routed = shard::route(shared, vhost, name, stored, true, &mut targets);
-            found_targets(shared, vhost, name, &key, routed, targets)?
+            let routed = shard::route(
+                &shared.config,
+                &shared.current_topology,
+                vhost,
+                name,
+                stored,
+                true,
+                &mut targets,
+            );
+            found_targets(&shared.config, vhost, name, &key, routed, targets)?
         }
     };
     // A client can forge `x-death` with names of any length.
@@ -130,51 +143,57 @@ pub(super) fn queue(topology: &Topology, vhost: &str, name: &str) -> Result<Vec<
 /// does not contain the keys of `BCC`. So if no key leads to the queue although it is still bound, the message goes to
 /// that queue alone. Otherwise another queue would get it twice, and the one that has not processed it never.
 fn route_to_former_queue(
-    shared: &Shared,
+    config: &Config,
+    current_topology: &CurrentTopology,
     vhost: &str,
     death: &FirstDeath,
     properties: &Properties<'_>,
 ) -> Result<Vec<TargetQueue>, String> {
-    let route_by = |key: &str| route(shared, vhost, &death.exchange, key, properties);
+    let route_by = |key: &str| route(config, current_topology, vhost, &death.exchange, key, properties);
     let by_first_key = route_by(&death.key);
-    let Some(former) = shared.topology().queue(vhost, &death.queue).map(|queue| queue.target()) else {
+    let Some(former) = current_topology.snapshot().queue(vhost, &death.queue).map(|queue| queue.target())
+    else {
         return by_first_key;
     };
     let reaches_former = |targets: &Vec<TargetQueue>| targets.iter().any(|target| target.id == former.id);
     let is_usable = death.exchange.is_empty()
-        || shared.topology().exchange(vhost, &death.exchange).is_some_and(|exchange| !exchange.internal);
+        || current_topology
+            .snapshot()
+            .exchange(vhost, &death.exchange)
+            .is_some_and(|exchange| !exchange.internal);
     if !is_usable || by_first_key.as_ref().is_ok_and(reaches_former) {
         return by_first_key;
     }
     if let Some(targets) = death.cc_keys.iter().filter_map(|key| route_by(key).ok()).find(reaches_former) {
         return Ok(targets);
     }
-    let is_bound = death.exchange.is_empty() || shared.topology().has_bindings(vhost, &death.queue);
+    let is_bound = death.exchange.is_empty() || current_topology.snapshot().has_bindings(vhost, &death.queue);
     if is_bound { Ok(vec![former]) } else { by_first_key }
 }
 
 /// Returns the queues that an exchange routes a message to. `CC` and `BCC` keys are ignored; they had their
 /// effect when the message was published.
 fn route(
-    shared: &Shared,
+    config: &Config,
+    current_topology: &CurrentTopology,
     vhost: &str,
     exchange: &str,
     key: &str,
     properties: &Properties<'_>,
 ) -> Result<Vec<TargetQueue>, String> {
     let keys = [key];
-    let query = shared.route_query(vhost, exchange, &keys);
+    let query = route_query(config, vhost, exchange, &keys);
     // A requested delay has already passed.
     let query =
         RouteQuery { properties: Some(properties), is_delay_over: true, allow_internal: false, ..query };
     let mut targets = Vec::new();
-    let routed = shared.topology().route(&query, &mut targets);
-    found_targets(shared, vhost, exchange, key, routed, targets)
+    let routed = current_topology.snapshot().route(&query, &mut targets);
+    found_targets(config, vhost, exchange, key, routed, targets)
 }
 
 /// Returns the targets of a routed message, or the reason why it must stay where it is.
 fn found_targets(
-    shared: &Shared,
+    config: &Config,
     vhost: &str,
     exchange: &str,
     key: &str,
@@ -184,7 +203,7 @@ fn found_targets(
     let routed = routed.map_err(|error| match error {
         RouteError::NoExchange => format!("no exchange '{exchange}' in vhost '{vhost}'"),
         RouteError::InternalExchange => internal_exchange(vhost, exchange),
-        RouteError::TooManySteps => shared.too_many_steps(vhost, exchange),
+        RouteError::TooManySteps => too_many_steps(config, vhost, exchange),
     })?;
     // Exchange history alone is not enough, because it may drop the message.
     if targets.len() == routed.history_targets {

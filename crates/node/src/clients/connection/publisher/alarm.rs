@@ -23,7 +23,7 @@ impl Publisher {
         publish: &Publish<'_>,
     ) -> bool {
         // An invalid publish passes, because it only causes an error.
-        self.needed_bytes(context, publish).is_none_or(|bytes| context.shared.pass_alarm(bytes))
+        self.needed_bytes(context, publish).is_none_or(|bytes| context.shared.resources.pass_alarm(bytes))
     }
 
     fn needed_bytes(&mut self, context: &mut Context, publish: &Publish<'_>) -> Option<u64> {
@@ -36,13 +36,14 @@ impl Publisher {
         // A resolution or cancellation is not stored, and may be the only way to end the alarm. It needs memory only
         // while it waits in a mailbox. If that is full, connections that leave at once could add any number of them.
         if route.waiting().is_some_and(Waiting::is_only_request)
-            && delay_queues.iter().all(|queue| shared.shard(*queue).has_capacity())
+            && delay_queues.iter().all(|queue| shared.queues.of(*queue).has_capacity())
         {
             return Some(0);
         }
         let Publish { exchange, routing_key, header, body, .. } = publish;
         let bytes = OVERHEAD_BYTES + exchange.len() + routing_key.len() + header.len() + body.len();
-        let queued_bytes = copied_bytes(shared, targets, bytes) + copied_bytes(shared, delay_queues, bytes);
+        let queued_bytes =
+            copied_bytes(&shared.queues, targets, bytes) + copied_bytes(&shared.queues, delay_queues, bytes);
         // An exchange with deduplication also remembers a message without a target.
         Some((queued_bytes + replies.len() as u64 * bytes as u64).max(bytes as u64))
     }

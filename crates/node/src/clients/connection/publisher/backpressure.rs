@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use warren_core::broker::ids::{QueueId, TargetQueue};
 
+use crate::base::clock::Clock;
 use crate::base::connections::replies::Requester;
+use crate::base::queue_mailboxes::QueueMailboxes;
+use crate::base::resources::Resources;
 use crate::base::shared::Shared;
 
 /// While a shard is full, a connection may still send it this fraction of its limit, so that light publishers
@@ -28,19 +31,19 @@ pub(super) enum FullReceiver {
 }
 
 impl FullReceiver {
-    fn has_capacity(&self, shared: &Shared, now_ms: u64) -> bool {
+    fn has_capacity(&self, queues: &QueueMailboxes, resources: &Resources, now_ms: u64) -> bool {
         match self {
-            Self::Shard(target) => shared.shard(*target).has_capacity(),
-            Self::Queue(id, until_ms) => !shared.resources.full_queues.contains(*id) || *until_ms <= now_ms,
+            Self::Shard(target) => queues.of(*target).has_capacity(),
+            Self::Queue(id, until_ms) => !resources.full_queues.contains(*id) || *until_ms <= now_ms,
             Self::Requester(requester, until_ms) => requester.has_capacity() || *until_ms <= now_ms,
         }
     }
 
-    pub(super) async fn capacity_available(&self, shared: &Shared) {
+    pub(super) async fn capacity_available(&self, queues: &QueueMailboxes, resources: &Resources) {
         match self {
-            Self::Shard(target) => shared.shard(*target).capacity_available().await,
+            Self::Shard(target) => queues.of(*target).capacity_available().await,
             Self::Requester(requester, _) => requester.capacity_available().await,
-            Self::Queue(id, _) => shared.resources.full_queues.capacity_available(*id).await,
+            Self::Queue(id, _) => resources.full_queues.capacity_available(*id).await,
         }
     }
 }
@@ -75,25 +78,31 @@ impl FullReceivers {
     }
 
     /// Notes the receivers of messages for this queue that are full.
-    pub(super) fn add_if_full(&mut self, shared: &Shared, target: TargetQueue) {
-        self.add_queue_if_full(shared, target);
-        if !shared.shard(target).has_capacity() {
+    pub(super) fn add_if_full(
+        &mut self,
+        clock: &Clock,
+        queues: &QueueMailboxes,
+        resources: &Resources,
+        target: TargetQueue,
+    ) {
+        self.add_queue_if_full(clock, resources, target);
+        if !queues.of(target).has_capacity() {
             self.add(FullReceiver::Shard(target));
         }
     }
 
     #[inline]
-    fn add_queue_if_full(&mut self, shared: &Shared, target: TargetQueue) {
-        if shared.resources.full_queues.contains(target.id) {
-            self.add(FullReceiver::Queue(target.id, shared.clock.now_ms() + QUEUE_WAIT_MAX_MS));
+    fn add_queue_if_full(&mut self, clock: &Clock, resources: &Resources, target: TargetQueue) {
+        if resources.full_queues.contains(target.id) {
+            self.add(FullReceiver::Queue(target.id, clock.now_ms() + QUEUE_WAIT_MAX_MS));
         }
     }
 
     /// Notes that `bytes` were sent to the shard of a queue.
     #[inline]
     pub(super) fn note_sent(&mut self, shared: &Shared, target: TargetQueue, bytes: usize) {
-        self.add_queue_if_full(shared, target);
-        if shared.shard(target).has_capacity() {
+        self.add_queue_if_full(&shared.clock, &shared.resources, target);
+        if shared.queues.of(target).has_capacity() {
             return;
         }
         self.extra_bytes = self.extra_bytes.saturating_add(bytes);
@@ -104,11 +113,11 @@ impl FullReceivers {
 
     /// Removes receivers that have capacity again or whose wait has timed out. Reading continues when none is
     /// left.
-    pub(super) fn check(&mut self, shared: &Shared, now_ms: u64) {
+    pub(super) fn check(&mut self, queues: &QueueMailboxes, resources: &Resources, now_ms: u64) {
         if self.is_empty() {
             return;
         }
-        self.receivers.retain(|receiver| !receiver.has_capacity(shared, now_ms));
+        self.receivers.retain(|receiver| !receiver.has_capacity(queues, resources, now_ms));
         if self.is_empty() {
             self.extra_bytes = 0;
         }

@@ -22,6 +22,7 @@ use warren_core::protocol::{properties, table};
 use super::Publisher;
 use super::send_batch;
 use crate::base::events::tracing::TRACE_EXCHANGE;
+use crate::base::routing::route_internal;
 use crate::clients::connection::context::Context;
 
 /// A routing key is a short string.
@@ -49,7 +50,7 @@ impl Publisher {
         let (shared, vhost) = (&context.shared, context.access.vhost());
         let is_private =
             private_to(&shared.topology(), vhost, message.exchange, message.routing_key).is_some();
-        let Some(target) = shared.trace_stream(vhost).filter(|_| !is_private) else { return };
+        let Some(target) = shared.events.trace_stream(vhost).filter(|_| !is_private) else { return };
         let entry = Entry::new(
             Event::Published,
             None,
@@ -57,7 +58,7 @@ impl Publisher {
             context.shared.clock.to_unix_ms(context.now_ms),
         );
         entry.send(context.now_ms, |entry| {
-            if context.shared.pass_alarm_for_node(entry.length()) {
+            if context.shared.resources.pass_alarm_for_node(entry.length()) {
                 let batch = ClosedBatch { target, batch: Batch::of([*entry]), confirm: None };
                 send_batch(context, &mut self.full_receivers, batch);
             }
@@ -166,9 +167,10 @@ impl Publisher {
         owner: Option<ConnectionId>,
     ) {
         let key = truncate(key, KEY_BYTES_MAX);
-        let mut targets = context.shared.route_internal(context.access.vhost(), TRACE_EXCHANGE, key);
+        let topology = context.shared.topology();
+        let mut targets =
+            route_internal(&context.shared.config, &topology, context.access.vhost(), TRACE_EXCHANGE, key);
         if owner.is_some() {
-            let topology = context.shared.topology();
             targets.retain(|target| {
                 topology.queue_by_id(target.id).is_some_and(|queue| queue.exclusive == owner)
             });
@@ -190,7 +192,7 @@ impl Publisher {
             ..Message::default()
         };
         // Consumers continue during an alarm, and each of their deliveries would add a copy.
-        if !context.shared.pass_alarm_for_node(message.length().saturating_mul(targets.len())) {
+        if !context.shared.resources.pass_alarm_for_node(message.length().saturating_mul(targets.len())) {
             return;
         }
         let channel = ChannelId { number, epoch };

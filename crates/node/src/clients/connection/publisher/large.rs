@@ -69,8 +69,7 @@ impl Publisher {
         self.sent_large_bytes += records.len();
         // Earlier publishes must keep their place.
         self.send_batches(context);
-        let is_logged_here =
-            |target: &TargetQueue| target.durable && target.shard < context.shared.layout.shards;
+        let is_logged_here = |target: &TargetQueue| target.durable && context.shared.queues.is_local(*target);
         if let Some(log) = context.clients.log.as_ref().filter(|log| log.is_large(&records))
             && persistent
             // A publisher that repeats its message for a full queue would keep the disk busy for nothing.

@@ -63,7 +63,7 @@ use crate::base::inputs::UnplacedBatch;
 use crate::base::refused_publishes::RefusalReason;
 use crate::base::requests::{PublishSource, QueueRequest, ReplyTo};
 use crate::base::resources::disk_budget::copied_bytes;
-use crate::base::shared::Shared;
+use crate::base::statistics::FailureRecorder;
 use crate::cluster::handle::Cluster;
 use crate::cluster::peer::PeerMessage;
 
@@ -144,7 +144,7 @@ impl Publisher {
         if self.order.can_release() {
             self.send_held(context);
         }
-        self.full_receivers.check(&context.shared, context.now_ms);
+        self.full_receivers.check(&context.shared.queues, &context.shared.resources, context.now_ms);
         if !self.is_waiting() {
             self.sent_large_bytes = 0;
         }
@@ -157,7 +157,9 @@ impl Publisher {
         async move {
             match first {
                 _ if can_release => {}
-                Some((receiver, shared)) => receiver.capacity_available(&shared).await,
+                Some((receiver, shared)) => {
+                    receiver.capacity_available(&shared.queues, &shared.resources).await;
+                }
                 None => std::future::pending().await,
             }
         }
@@ -315,12 +317,7 @@ impl Publisher {
             context.note_undelayed(publish.exchange, properties.headers.unwrap_or_default());
         }
         if self.watchers.is_tapped {
-            context.shared.events.taps.offer(
-                &context.shared,
-                context.access.vhost(),
-                &message,
-                !is_unroutable,
-            );
+            context.shared.events.offer_to_taps(context.access.vhost(), &message, !is_unroutable);
         }
         match route {
             // Publishes with a direct reply name are checked each time, because the reply consumer may be
@@ -401,7 +398,7 @@ impl Publisher {
         }
         if !replies.is_empty() {
             self.send_replies(
-                &context.shared,
+                &context.shared.failures,
                 context.clients.cluster.as_deref(),
                 context.access.vhost(),
                 replies,
@@ -429,7 +426,7 @@ impl Publisher {
     #[inline(never)]
     fn send_replies(
         &mut self,
-        shared: &Shared,
+        failures: &FailureRecorder,
         cluster: Option<&Cluster>,
         vhost: &str,
         routes: &[ReplyRoute],
@@ -441,7 +438,7 @@ impl Publisher {
             match route {
                 ReplyRoute::Local(requester) => {
                     if !requester.reply(now_ms, &encode) {
-                        shared.count_refused(RefusalReason::ReplyDropped, vhost, None, 1);
+                        failures.count_refused(RefusalReason::ReplyDropped, vhost, None, 1);
                     }
                     if !requester.has_capacity() && requester.may_accept(now_ms) {
                         full_receiver = Some(FullReceiver::Requester(
@@ -531,7 +528,7 @@ fn send_now(
     confirm: Option<PendingConfirms>,
 ) {
     let bytes = request.message_bytes();
-    context.shared.send_messages(target, request, reply_to(context, confirm));
+    context.shared.queues.send_messages(target, request, reply_to(context, confirm));
     full.note_sent(&context.shared, target, bytes);
 }
 
@@ -555,7 +552,8 @@ fn check_disk_budget(
     let channel = context.channels.get(publish.channel).ok_or_else(channel_not_open)?;
     let RouteParts { targets, delay_queues, .. } = route.parts(&channel.routes);
     let (shared, bytes) = (&*context.shared, publish.header.len() + publish.body.len());
-    let copied = copied_bytes(shared, targets, bytes) + copied_bytes(shared, delay_queues, bytes);
+    let copied =
+        copied_bytes(&shared.queues, targets, bytes) + copied_bytes(&shared.queues, delay_queues, bytes);
     let queues = targets.len() + delay_queues.len();
     shared.resources.disk_budget.check(copied, || format!("a message of {bytes} bytes for {queues} queues"))
 }

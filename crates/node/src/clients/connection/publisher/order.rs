@@ -70,7 +70,7 @@ impl Publisher {
         let waiter = Arc::new(waiter);
         for shard in &self.order.remote_shards {
             let input = ShardInput::AwaitPublishes(publisher_id(context), Arc::clone(&waiter));
-            context.shared.shards[usize::from(*shard)].push(input);
+            context.shared.queues.all()[usize::from(*shard)].push(input);
         }
         Some(ended)
     }
@@ -137,7 +137,7 @@ impl PublishOrder {
     /// Notes a message that goes directly to its queue.
     #[inline]
     pub(super) fn note_direct(&mut self, context: &Context, TargetQueue { shard, .. }: TargetQueue) {
-        if usize::from(shard) >= context.shared.local_shards().len() && !self.direct_shards.contains(&shard) {
+        if usize::from(shard) >= context.shared.queues.local().len() && !self.direct_shards.contains(&shard) {
             self.direct_shards.push(shard);
             self.remote_shards.insert(shard);
         }
@@ -166,14 +166,21 @@ impl PublishOrder {
         let Detour { internal_queue, targets, request, confirm } = detour;
         let confirm = if targets.is_empty() { confirm } else { Some(self.await_result(confirm)) };
         self.paths.extend(targets.iter().map(|target| (target.id, internal_queue.id)));
-        if usize::from(internal_queue.shard) >= context.shared.local_shards().len() {
+        if usize::from(internal_queue.shard) >= context.shared.queues.local().len() {
             self.remote_shards.insert(internal_queue.shard);
         }
         let bytes = request.message_bytes();
         let input = ShardInput::Request(internal_queue.id, request, reply_to(context, confirm));
-        context.shared.shard(internal_queue).push_counted(input, bytes);
+        context.shared.queues.of(internal_queue).push_counted(input, bytes);
         // The internal queue does not apply back-pressure for its targets, so the publisher must.
-        targets.iter().chain([&internal_queue]).for_each(|target| full.add_if_full(&context.shared, *target));
+        targets.iter().chain([&internal_queue]).for_each(|target| {
+            full.add_if_full(
+                &context.shared.clock,
+                &context.shared.queues,
+                &context.shared.resources,
+                *target,
+            );
+        });
     }
 
     /// Returns the confirm by which [`Self::on_result`] recognises the result of one message.

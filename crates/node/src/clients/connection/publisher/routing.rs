@@ -15,6 +15,8 @@ use super::headers::RoutingHeaders;
 use super::named::{LastHalfQueue, Waiting};
 use super::text;
 use crate::base::connections::replies::ReplyRoute;
+use crate::base::routing::route_query;
+use crate::base::routing::too_many_steps;
 use crate::clients::auth::ObjectKind;
 use crate::clients::connection::context::Context;
 use crate::clients::connection::direct_reply::is_reply_name;
@@ -191,7 +193,8 @@ impl Router {
         keys.extend(&headers.keys);
         remove_repeated_keys(&mut keys);
         context.access.check_write(ObjectKind::Exchange, text(publish.exchange))?;
-        let query = context.shared.route_query(context.access.vhost(), text(publish.exchange), &keys);
+        let query =
+            route_query(&context.shared.config, context.access.vhost(), text(publish.exchange), &keys);
         let query = RouteQuery { properties: Some(properties), allow_internal: false, ..query };
         self.targets.clear();
         let routed = context.shared.topology().route(&query, &mut self.targets);
@@ -243,6 +246,8 @@ pub(in crate::clients::connection) fn route_error(
             let text = format!("cannot publish to internal exchange '{exchange}' in vhost '{vhost}'");
             AmqpError::channel(ReplyCode::AccessRefused, text)
         }
-        RouteError::TooManySteps => precondition_failed(context.shared.too_many_steps(vhost, exchange)),
+        RouteError::TooManySteps => {
+            precondition_failed(too_many_steps(&context.shared.config, vhost, exchange))
+        }
     }
 }

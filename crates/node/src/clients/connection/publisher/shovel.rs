@@ -57,14 +57,14 @@ impl Publisher {
             &[(targets, *message), (delay_queues, *delayed)],
             0,
         );
-        transfers.send_now(&shared);
+        transfers.send_now(&shared.queues);
         for target in targets.iter().chain(delay_queues) {
             self.order.note_direct(context, *target);
             self.full_receivers.note_sent(&shared, *target, message.length());
         }
         let publisher = reply_to(context, Some(PendingConfirms::of_one(channel, number)));
         task::spawn(async move {
-            let arrived = transfers.store(&shared, || shared.stopped(), STOP_GRACE_PERIOD).await;
+            let arrived = transfers.store(&shared, || shared.shutdown.begun(), STOP_GRACE_PERIOD).await;
             publisher.complete(arrived.into_iter().all(Arrived::has_left));
         });
         true

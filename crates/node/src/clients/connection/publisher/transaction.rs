@@ -91,7 +91,7 @@ impl Publisher {
             targets.iter().filter(|target| transaction.add_target(**target, || name(target))).count()
         });
         let deleted = targets.len() + delay_queues.len() - queues - delays;
-        shared.count_refused(RefusalReason::QueueDeleted, "", None, deleted as u64);
+        shared.failures.count_refused(RefusalReason::QueueDeleted, "", None, deleted as u64);
         let is_returned = (is_unroutable || queues + delays + replies.len() == 0) && publish.mandatory;
         let copies = queues + replies.len() + usize::from(is_returned);
         let bytes = message.length().saturating_mul(copies);
@@ -157,7 +157,7 @@ impl Publisher {
         for (record, route) in replies {
             let encode = |out: &mut Vec<u8>| out.extend_from_slice(&record);
             self.send_replies(
-                &context.shared,
+                &context.shared.failures,
                 context.clients.cluster.as_deref(),
                 context.access.vhost(),
                 &[route],
@@ -165,13 +165,20 @@ impl Publisher {
                 encode,
             );
         }
-        targets.iter().for_each(|target| self.full_receivers.add_if_full(&context.shared, *target));
+        targets.iter().for_each(|target| {
+            self.full_receivers.add_if_full(
+                &context.shared.clock,
+                &context.shared.queues,
+                &context.shared.resources,
+                *target,
+            );
+        });
         if !served.is_empty()
             && let Some(channel) = context.channels.get_mut(number)
         {
             served.into_iter().for_each(|consumer| channel.consumers.record_turn(consumer));
             channel.shared_prefetch.release(channel.unacked.take_freed_places());
-            resume_consumers(channel, &context.shared);
+            resume_consumers(channel, &context.shared.queues);
         }
         Ok(())
     }

@@ -42,14 +42,14 @@ fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
     let deliveries = super::cluster::delivered(&cluster.answers[&leader]);
     session.request(&cluster, leader, queue, settle(5, Settlement::Reject, &[(deliveries[0].0, 3)]));
     cluster.advance(500);
-    assert!(shared.shard(target).is_empty(), "the target is full");
+    assert!(shared.queues.of(target).is_empty(), "the target is full");
     assert_eq!(message_count(&mut cluster, queue), 4);
     handle.set_dead_letter_backlog(target.shard, false);
     // Dead-lettered when there is capacity again, but before the earlier ones were sent.
     session.request(&cluster, leader, queue, settle(5, Settlement::Reject, &[(deliveries[3].0, 1)]));
     cluster.advance(100);
     let mut sent = Vec::new();
-    shared.shard(target).take(&mut sent);
+    shared.queues.of(target).take(&mut sent);
     let mut bodies = Vec::new();
     for input in sent {
         let ShardInput::Request(_, QueueRequest::Publish { batch, source, .. }, ReplyTo::Tickets(tickets)) =
@@ -97,7 +97,7 @@ fn a_handover_waits_a_while_for_dead_letters_in_flight_and_sends_no_others() {
     for target_answers in [true, false] {
         let mut cluster = TestCluster::new();
         let (queue, leader, target) = declare_with_target(&mut cluster);
-        let mailbox = Arc::clone(cluster.nodes[&leader].task.shared.shard(target));
+        let mailbox = Arc::clone(cluster.nodes[&leader].task.shared.queues.of(target));
         let (mut session, next, mut sent) = (Session::new(leader), leader % 3 + 1, Vec::new());
         session.request(&cluster, leader, queue, consume(5, false));
         session.request(&cluster, leader, queue, publish(&["a", "b"]));

@@ -319,11 +319,11 @@ fn dead_letters_stay_in_their_queue_when_too_many_wait_for_a_node() {
     let mut test = TestClient::new(QueueHome::Node(2), "");
     test.limit_bytes(2000);
     let home = Home::Node(2);
-    let shard = test.shared.layout.mailbox_of(home, QUEUE);
+    let shard = test.shared.queues.layout().mailbox_of(home, QUEUE);
     let target = TargetQueue { id: QUEUE, shard, durable: true, drops_duplicates: false };
     test.break_link(2);
     let mut sources = Vec::new();
-    while test.shared.accepts_dead_letters(target) {
+    while test.shared.queues.accepts_dead_letters(target) {
         let (ticket, source) = dead_letter_ticket(33);
         sources.push(source);
         let reply_to = ReplyTo::Tickets(vec![Some(ticket)]);
@@ -344,7 +344,9 @@ fn dead_letters_stay_in_their_queue_when_too_many_wait_for_a_node() {
     let sent = test.sent_batches(2).remove(0);
     test.answer(&sent, vec![Response::Done(1, sources.len() as u64)]);
     test.round(0);
-    assert!(test.shared.accepts_dead_letters(target) && sources.iter().all(|source| !source.is_empty()));
+    assert!(
+        test.shared.queues.accepts_dead_letters(target) && sources.iter().all(|source| !source.is_empty())
+    );
 }
 
 #[test]

@@ -199,7 +199,7 @@ impl TestGroup {
     }
 
     fn queues(&self) -> &Mailbox<ShardInput> {
-        &self.shared.shards[usize::from(SHARDS)]
+        &self.shared.queues.all()[usize::from(SHARDS)]
     }
 
     pub(in crate::cluster) fn notify(&self, input: QueueClientInput) {

@@ -55,7 +55,7 @@ impl TestShard {
         let dir = tempfile::tempdir().unwrap();
         let store = Arc::new(ColdStore::in_memory(Arc::default(), dir.path()).unwrap());
         let (threads, cold) = SteppedColdThreads::new(Arc::clone(&store));
-        let mailbox = Arc::clone(&shared.shards[0]);
+        let mailbox = Arc::clone(&shared.queues.all()[0]);
         let shard = Shard::new(ShardStart {
             cold: threads.link(Arc::clone(&mailbox)),
             shared,
@@ -332,7 +332,7 @@ fn request(role: Role, id: &str, body: &[u8], now_ms: u64) -> Batch {
 fn commits_are_confirmed_with_their_outcomes_and_settled_with_one_log_record() {
     let (mut test, _) = TestShard::new();
     // The messages match no queue. They leave at once, because they are not kept.
-    let mut config = test.shard.shared.config.clone();
+    let mut config = Config::clone(&test.shard.shared.config);
     config.undeliverable.is_kept = false;
     test.shard.shared.live_config.store(Arc::new(config));
     let (id, confirms) = (test.add_half_queue(), Arc::new(Mailbox::new(usize::MAX)));

@@ -1,4 +1,4 @@
-//! Errors for queues that do not respond, and for messages that are too expensive to route.
+//! Errors for queues that do not respond.
 
 use warren_core::broker::arguments::describe_object;
 use warren_core::broker::ids::{Home, QueueId};
@@ -6,8 +6,11 @@ use warren_core::broker::topology::QueueEntry;
 use warren_core::protocol::error::{AmqpError, not_found};
 use warren_core::protocol::reply_code::ReplyCode;
 
-use super::patience::Patience;
-use super::shared::{Shared, shutdown_error};
+use super::QueueMailboxes;
+use crate::base::clock::Clock;
+use crate::base::cluster::node_name;
+use crate::base::patience::Patience;
+use crate::base::shutdown::shutdown_error;
 
 /// Returns the error for a queue that has stopped. RabbitMQ has the same code for a queue that has crashed.
 pub(crate) fn stopped_error(queue: &QueueEntry) -> AmqpError {
@@ -15,14 +18,14 @@ pub(crate) fn stopped_error(queue: &QueueEntry) -> AmqpError {
     not_found(format!("{name} has stopped and keeps its messages; `warren status` says why")).excused()
 }
 
-impl Shared {
+impl QueueMailboxes {
     /// Returns the error for a queue that does not respond: this node is stopping, or the leader or home node
     /// is unreachable.
     ///
     /// Clients take 404 for final, so they get it only when the cluster has declared the home node down. Until then the
     /// link may return, or the queue may be deleted with its node.
     pub(crate) fn unavailable_error(&self, queue: &QueueEntry) -> AmqpError {
-        if self.is_stopping() {
+        if self.shutdown.has_begun() {
             return shutdown_error();
         }
         let name = describe_object("queue", &queue.name, &queue.vhost);
@@ -35,9 +38,9 @@ impl Shared {
         };
         let may_return =
             home != self.own_node() && self.cluster.as_ref().is_some_and(|it| it.members().is_up(home));
-        let node = self.node_name(home);
+        let node = node_name(&self.config, self.cluster.as_deref(), home);
         // In this order: when a node counts as down, its transient queues have left the topology.
-        if may_return || self.topology().queue_by_id(queue.id).is_none() {
+        if may_return || self.current_topology.snapshot().queue_by_id(queue.id).is_none() {
             let text =
                 format!("node '{node}' of {name} does not respond; try another node, or try again later");
             return AmqpError::temporary(text);
@@ -47,10 +50,10 @@ impl Shared {
 
     /// Like [`Self::unavailable_error`], for a queue that may no longer exist, and a request that cannot be repeated.
     /// Waits until the home node has returned or is declared down.
-    pub(crate) async fn unavailable_error_for(&self, queue: QueueId) -> AmqpError {
+    pub(crate) async fn unavailable_error_for(&self, clock: &Clock, queue: QueueId) -> AmqpError {
         let mut patience = Patience::default();
         loop {
-            let entry = self.topology().queue_by_id(queue).cloned();
+            let entry = self.current_topology.snapshot().queue_by_id(queue).cloned();
             let Some(entry) = entry else {
                 // Not 404, because the same transaction succeeds now.
                 let text = "a queue was deleted before it had answered, usually because its node has failed; try again";
@@ -60,18 +63,9 @@ impl Shared {
             if error.is_temporary && self.counts(&entry).await.is_ok() {
                 return error;
             }
-            if let Err(error) = patience.pause(self, error).await {
+            if let Err(error) = patience.pause(clock, &self.shutdown, error).await {
                 return error;
             }
         }
-    }
-
-    /// Describes [`RouteError::TooManySteps`](warren_core::broker::topology::RouteError::TooManySteps).
-    pub(crate) fn too_many_steps(&self, vhost: &str, exchange: &str) -> String {
-        let max = self.config.limits.routing_steps_max;
-        format!(
-            "routing a message of exchange '{exchange}' in vhost '{vhost}' takes more than {max} steps \
-             (limits.routing_steps_max): use fewer keys, or bindings with fewer wildcards and headers"
-        )
     }
 }
