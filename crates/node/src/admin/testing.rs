@@ -229,9 +229,7 @@ impl TestControl {
         shared.clock.rewind();
         admin.clients.logins.attempts.clear();
         shared.statistics.clear();
-        let restored = restore.await;
-        admin.shovels.notify_change();
-        Ok(restored)
+        Ok(restore.await)
     }
 
     /// Returns the commands that delete all objects. Most of them end with their vhost.

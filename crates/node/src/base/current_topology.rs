@@ -48,6 +48,12 @@ impl CurrentTopology {
         self.changed.until(|| condition(&self.snapshot())).await;
     }
 
+    /// Returns a future for the first change after this call, also for one that leaves the version as it is.
+    pub(crate) fn next_change(&self) -> impl Future<Output = ()> {
+        let seen = Arc::downgrade(&self.snapshot());
+        self.until(move |topology| !std::ptr::eq(topology, seen.as_ptr()))
+    }
+
     pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }

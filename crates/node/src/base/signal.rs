@@ -11,6 +11,11 @@ impl Signal {
         self.0.notify_waiters();
     }
 
+    /// Waits for the next raise. That suits only a signal that is raised regularly, because an earlier one is missed.
+    pub(crate) async fn raised(&self) {
+        self.0.notified().await;
+    }
+
     /// Waits until `condition` holds.
     pub(crate) async fn until(&self, mut condition: impl FnMut() -> bool) {
         loop {

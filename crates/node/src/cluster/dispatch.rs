@@ -84,6 +84,18 @@ impl PeerHandler for Dispatcher {
         cluster.queue_server.push(QueueServerInput::Link(node, state));
         cluster.metadata.push(MetadataGroupInput::Link(node, state));
         cluster.manager.push(ManagerInput::Link(node, state));
+        cluster.state.note_change();
+    }
+
+    fn capacity_available(&self) {
+        let Some((_, cluster)) = self.tasks() else { return };
+        cluster.queue_clients.values().for_each(|client| client.push(QueueClientInput::LinkHasCapacity));
+    }
+
+    fn responsiveness_changed(&self) {
+        if let Some((_, cluster)) = self.tasks() {
+            cluster.manager.push(ManagerInput::ResponsivenessChanged);
+        }
     }
 
     fn request(&self, request: Bytes, reply: oneshot::Sender<Bytes>) {

@@ -103,6 +103,8 @@ pub(crate) enum ManagerInput {
     /// Sends a request to all other members. Replies with their responses after a short timeout.
     RequestAll(AdminRequest, oneshot::Sender<Vec<(NodeId, Option<AdminResponse>)>>),
     Link(NodeId, LinkState),
+    /// A linked node has fallen silent, or responds again.
+    ResponsivenessChanged,
     /// The node stops and must hand over leadership first. Replies with the number of groups that it still
     /// leads.
     Drain(oneshot::Sender<usize>),
@@ -116,6 +118,8 @@ pub(crate) enum QueueClientInput {
     /// The group's leader, if it is known, and the term.
     Leader(Option<NodeId>, u64),
     Link(NodeId, LinkState),
+    /// A link that was busy takes requests again.
+    LinkHasCapacity,
 }
 
 /// Inputs of the metadata task in a cluster, besides those that it has on a single node too.

@@ -49,8 +49,8 @@ pub(crate) async fn run(
 ) {
     if let Some(cluster) = &shared.cluster {
         // The messages of these queues are only in the log, and no shard would write them to the cold store yet.
-        while !cluster.undeclared_queues().is_empty() && !cluster.is_up_to_date(shared.clock.now_ms()) {
-            tokio::time::sleep(shared.clock.until_next(CHECK_INTERVAL)).await;
+        if !cluster.undeclared_queues().is_empty() {
+            cluster.up_to_date(&shared.clock).await;
         }
     }
     if is_damaged {

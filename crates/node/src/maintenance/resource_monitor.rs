@@ -41,7 +41,9 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Option<Arc<Cluster>>) {
         monitor.update_memory_limit();
         monitor.trim_allocator();
         monitor.check_memory();
-        if let Some(spare_bytes) = monitor.check_disk() {
+        let spare_bytes = monitor.check_disk();
+        monitor.shared.resources.checked.raise();
+        if let Some(spare_bytes) = spare_bytes {
             monitor.maintain_reserve(spare_bytes).await;
         }
         tokio::time::sleep(monitor.shared.clock.until_next(CHECK_INTERVAL)).await;

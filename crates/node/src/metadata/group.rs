@@ -399,6 +399,7 @@ impl MetadataGroup {
     }
 
     fn role_changed(&mut self, role: Role) {
+        self.cluster.state.note_change();
         match role {
             Role::Leader { term } => {
                 tracing::info!(term, "became leader of the metadata group");

@@ -69,7 +69,7 @@ impl Control {
         expected: Option<ShovelSpec>,
     ) -> Result<bool, ControlError> {
         let command = Command::PutShovel { vhost: vhost.to_owned(), name: name.to_owned(), spec, expected };
-        self.apply(command).await.inspect(|_| self.admin.shovels.notify_change())
+        self.apply(command).await
     }
 
     /// A hidden password stands for the stored one. Another user could keep it, change the source queue, and so read

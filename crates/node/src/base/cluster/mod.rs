@@ -22,6 +22,7 @@ use crate::base::clock::Clock;
 use crate::base::signal::Signal;
 use crate::lock;
 use members::ClusterMembers;
+use tokio::sync::watch;
 use warren_config::Config;
 
 /// The tasks of the groups on this node, as far as those that know nothing of Raft need them.
@@ -49,6 +50,9 @@ pub(crate) struct ClusterState {
     /// For each remote mailbox, whether too many dead letters wait for its leader or home node. If so,
     /// further ones stay in their source queues.
     dead_letter_backlogs: Vec<AtomicBool>,
+    backlog_cleared: Signal,
+    /// See [`Self::changes`].
+    changes: watch::Sender<()>,
     /// The highest known term of each group, by its number.
     terms: Vec<AtomicU64>,
     /// Number of this node's replicas that wait for a repair.
@@ -70,6 +74,8 @@ impl ClusterState {
             is_applying: AtomicBool::new(false),
             members: ArcSwap::default(),
             dead_letter_backlogs: (0..layout.mailbox_count()).map(|_| AtomicBool::new(false)).collect(),
+            backlog_cleared: Signal::default(),
+            changes: watch::Sender::default(),
             terms: (0..=layout.groups).map(|_| AtomicU64::new(0)).collect(),
             damaged_replicas: AtomicU64::new(0),
             rescued_files: AtomicU64::new(0),
@@ -146,9 +152,27 @@ impl ClusterState {
 
     /// Only the queue client of this mailbox may call this.
     pub(crate) fn set_dead_letter_backlog(&self, mailbox: u16, is_full: bool) {
-        if let Some(full) = self.dead_letter_backlogs.get(usize::from(mailbox)) {
-            full.store(is_full, Ordering::Release);
+        if let Some(full) = self.dead_letter_backlogs.get(usize::from(mailbox))
+            && full.swap(is_full, Ordering::AcqRel)
+            && !is_full
+        {
+            self.backlog_cleared.raise();
         }
+    }
+
+    pub(crate) async fn dead_letter_backlog_cleared(&self, mailbox: u16) {
+        self.backlog_cleared.until(|| !self.has_dead_letter_backlog(mailbox)).await;
+    }
+
+    /// Returns a receiver that is marked by each later change of the members, of a link, or of the groups that this node
+    /// leads.
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
+    }
+
+    /// Reports one of the [`Self::changes`], after it has taken effect.
+    pub(crate) fn note_change(&self) {
+        self.changes.send_replace(());
     }
 
     /// Records that a group has reached a term. Returns its highest known term.
@@ -165,5 +189,6 @@ impl ClusterState {
     /// Only the metadata task may call this.
     pub(crate) fn set_members(&self, members: ClusterMembers) {
         self.members.store(Arc::new(members));
+        self.note_change();
     }
 }

@@ -110,7 +110,7 @@ impl QueueMailboxes {
 
     /// Waits until the disks have room for this many bytes of messages.
     pub(crate) async fn disk_room_available(&self, copied_bytes: u64) {
-        self.resources.disk_budget.room_available(copied_bytes).await;
+        self.resources.checked.until(|| self.resources.disk_budget.has_room_for(copied_bytes)).await;
     }
 
     /// Sends a request whose result is not needed.

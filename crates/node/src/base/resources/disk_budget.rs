@@ -27,7 +27,6 @@ use warren_storage::shared_buffers::{SHARED_CHUNK_BYTES, SHARING_QUEUES_MIN, sha
 use super::Resources;
 use super::resource_alarm::Resource;
 use crate::base::queue_mailboxes::QueueMailboxes;
-use crate::base::signal::Signal;
 use crate::lock;
 
 /// A message is written to the log, and to the cold store before the log is released.
@@ -53,7 +52,6 @@ pub(crate) struct DiskBudget {
     rooms: Mutex<BTreeMap<NodeId, u64>>,
     /// The free space on the own disk that no checkpoint needs, minus what was admitted since its measurement.
     unclaimed_bytes: AtomicU64,
-    measured: Signal,
 }
 
 impl Default for DiskBudget {
@@ -65,7 +63,6 @@ impl Default for DiskBudget {
             returned_bytes: 0.into(),
             rooms: Mutex::default(),
             unclaimed_bytes: u64::MAX.into(),
-            measured: Signal::default(),
         }
     }
 }
@@ -86,7 +83,6 @@ impl DiskBudget {
         let smallest = rooms.values().copied().fold(room_bytes, u64::min);
         self.budget_bytes.store(smallest / (rooms.len() as u64 + 1), Ordering::Relaxed);
         self.unclaimed_bytes.store(unclaimed_bytes, Ordering::Relaxed);
-        self.measured.raise();
     }
 
     /// Whether the own disk has room for what a checkpoint writes before it releases the log.
@@ -117,11 +113,6 @@ impl DiskBudget {
     /// Whether the disks have room for this many bytes of copies now.
     pub(crate) fn has_room_for(&self, copied_bytes: u64) -> bool {
         copied_bytes.saturating_mul(WRITES_PER_COPY) <= self.left_bytes()
-    }
-
-    /// Waits until [`Self::has_room_for`] holds.
-    pub(crate) async fn room_available(&self, copied_bytes: u64) {
-        self.measured.until(|| self.has_room_for(copied_bytes)).await;
     }
 
     /// Like [`Self::has_room_for`], for work that the alarms stop too.
@@ -212,7 +203,6 @@ impl Returns {
             bytes = bytes.min((newly_logged * WRITES_PER_COPY).max(bytes / RETURNED_FRACTION_MIN));
         }
         budget.returned_bytes.fetch_add(bytes, Ordering::Relaxed);
-        budget.measured.raise();
     }
 }
 

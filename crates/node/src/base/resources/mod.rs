@@ -22,6 +22,7 @@ use std::sync::atomic::AtomicUsize;
 use warren_config::Config;
 
 use crate::base::resources::full_queues::FullQueues;
+use crate::base::signal::Signal;
 use alarm_budget::AlarmBudget;
 use disk_budget::DiskBudget;
 use large_message_budget::LargeMessageBudget;
@@ -47,6 +48,8 @@ pub(crate) struct Resources {
     pub(crate) message_id_bytes: Arc<AtomicUsize>,
     pub(crate) full_queues: FullQueues,
     pub(crate) storage: StorageAccounts,
+    /// Raised after each check of the resource monitor.
+    pub(crate) checked: Signal,
     /// Memory of the machine or container, if it is known.
     machine_bytes: Option<u64>,
     /// Size of the file system with the data directory, if it is known.
@@ -63,6 +66,7 @@ impl Resources {
             message_id_bytes: Arc::default(),
             full_queues: FullQueues::default(),
             storage: StorageAccounts::default(),
+            checked: Signal::default(),
             machine_bytes: machine::memory_bytes(),
             disk_bytes: machine::disk_bytes(&config.node.data_dir),
         }

@@ -49,7 +49,7 @@ pub(super) struct Leader {
     group: GroupId,
     pub(super) term: u64,
     pub(super) mailbox: Arc<Mailbox<ShardInput>>,
-    shard: Shard,
+    pub(super) shard: Shard,
     pub(super) sessions: RemoteSessions,
     /// Recovery of consumers from before this leadership.
     consumer_recovery: Option<ConsumerRecovery>,

@@ -93,6 +93,7 @@ impl GroupTask {
 
     fn announce_leader(&self, leader: Option<NodeId>, term: u64) {
         notify_queue_client(&self.cluster, self.raft.number(), QueueClientInput::Leader(leader, term));
+        self.cluster.state.note_change();
     }
 
     /// Announces this node as leader to another node, if it leads.

@@ -216,6 +216,7 @@ impl GroupTask {
                 Stage::Leader(leader) => {
                     is_ready |= leader.mailbox.poll_filled(cx).is_ready();
                     is_ready |= leader.sessions.poll(cx).is_ready();
+                    is_ready |= leader.shard.poll_blockers(cx).is_ready();
                 }
                 Stage::Replica(replica) => is_ready |= replica.mailbox.poll_filled(cx).is_ready(),
                 Stage::AwaitsMetadata(_) | Stage::Loading => {}

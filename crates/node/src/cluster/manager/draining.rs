@@ -15,7 +15,8 @@ use super::{Environment, Manager};
 use crate::cluster::inputs::GroupStatus;
 use crate::lock;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// Interval in which a draining node asks the others whether they can take its groups.
+const REPORT_INTERVAL: Duration = Duration::from_millis(25);
 /// Time after which a transfer is requested again.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -127,6 +128,7 @@ impl<E: Environment> Manager<E> {
     pub(super) async fn drain(self: &Arc<Self>) -> usize {
         if !self.handover.is_draining.swap(true, Ordering::AcqRel) {
             tracing::info!("draining: transferring leadership to other nodes");
+            self.wake();
         }
         let deadline = Instant::now() + self.options.drain;
         let mut requested = BTreeMap::new();
@@ -141,7 +143,7 @@ impl<E: Environment> Manager<E> {
             {
                 return led.len();
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(REPORT_INTERVAL).await;
         }
     }
 }

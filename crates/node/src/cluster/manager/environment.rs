@@ -34,6 +34,9 @@ pub(crate) trait Environment: Send + Sync + 'static {
     fn until_next(&self, interval: std::time::Duration) -> std::time::Duration {
         interval
     }
+    /// Returns a future for the first change after this call of the members, a link, or the role of this node in a group.
+    /// It may also end without one.
+    fn next_change(&self) -> impl Future<Output = ()> + Send;
     /// Returns how long the node's disk has recently delayed writes and syncs; 0 if it is fast or idle.
     fn disk_delay_ms(&self) -> u64;
     /// Returns whether this node knows all confirmed declarations.

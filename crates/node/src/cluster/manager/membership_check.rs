@@ -39,6 +39,11 @@ impl<E: Environment> LocalNode<E> {
     /// Periodically asks members without a link whether this node is still a member. Returns when it is not.
     pub(super) async fn monitor_membership(&self, options: &ManagerOptions) {
         loop {
+            let changed = self.environment.next_change();
+            if self.environment.members().keys().all(|node| self.is_up(*node)) {
+                changed.await;
+                continue;
+            }
             match self.own_membership_status().await {
                 MembershipStatus::Member => {
                     self.find_moved_nodes(options).await;

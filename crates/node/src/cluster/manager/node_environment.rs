@@ -148,6 +148,11 @@ impl Environment for NodeEnvironment {
         self.shared.clock.until_next(interval)
     }
 
+    fn next_change(&self) -> impl Future<Output = ()> + Send {
+        let mut changes = self.cluster.state.changes();
+        async move { drop(changes.changed().await) }
+    }
+
     fn disk_delay_ms(&self) -> u64 {
         self.shared.statistics.disk_delay_ms()
     }

@@ -16,13 +16,11 @@ use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 use crate::cluster::manager::cluster_status::GroupOverview;
 use crate::cluster::manager::planner::{ClusterView, NodeIntent, NodeView, PlanStep};
 
-/// Intervals without and with recent changes.
+/// Intervals for asking the other nodes for their reports, without and with recent changes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const ACTIVE_INTERVAL: Duration = Duration::from_millis(200);
-/// Interval for checking which nodes are responsive.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Interval for checking whether the other nodes know this node's current address.
-const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval for reporting a new address of this node, until the others know it.
+const ADDRESS_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 impl<E: Environment> Manager<E> {
     /// Runs until dropped.
@@ -36,14 +34,18 @@ impl<E: Environment> Manager<E> {
         let mut requested_transfers = BTreeMap::new();
         let mut last_report = None;
         loop {
+            let changed = self.local.environment.next_change();
             self.update_links(&mut linked);
-            if last_report.is_none_or(|at: Instant| at.elapsed() >= ADDRESS_CHECK_INTERVAL) {
+            let has_new_address = self.has_new_address();
+            if has_new_address && last_report.is_none_or(|at: Instant| at.elapsed() >= ADDRESS_RETRY_INTERVAL)
+            {
                 last_report = Some(Instant::now());
                 self.report_address().await;
             }
             let groups = self.local.environment.groups().await;
-            let is_leader =
-                groups.iter().any(|group| group.group == METADATA_GROUP && self.local.leads(group));
+            let leader =
+                groups.iter().find(|group| group.group == METADATA_GROUP).and_then(|group| group.leader);
+            let is_leader = leader == Some(self.local.own.node);
             if !is_leader {
                 self.planner().forget_absences();
             }
@@ -52,20 +54,16 @@ impl<E: Environment> Manager<E> {
             let is_less_connected = self.handover.compare_connectivity(&reports);
             self.handover.continue_drain(&groups, &reports, &mut requested_transfers);
             let is_active = is_leader && self.reconcile(started, &reports).await || is_less_connected;
-            self.wait_for_work(if is_active { ACTIVE_INTERVAL } else { IDLE_INTERVAL }).await;
-        }
-    }
-
-    /// Waits until there may be work, or `at_most` has passed.
-    async fn wait_for_work(&self, at_most: Duration) {
-        let reachable = self.local.reachable_nodes();
-        for _ in 0..self.local.environment.until_next(at_most).as_millis().div_ceil(POLL_INTERVAL.as_millis())
-        {
-            let pause = self.local.environment.until_next(POLL_INTERVAL);
-            if timeout(pause, self.wake_up.notified()).await.is_ok()
-                || self.local.reachable_nodes() != reachable
-            {
-                return;
+            // Without a known leader, the metadata group may only have answered too late, and this node may lead it.
+            if needs_reports || has_new_address || leader.is_none() {
+                let interval = if is_active { ACTIVE_INTERVAL } else { IDLE_INTERVAL };
+                let _ = timeout(self.local.environment.until_next(interval), self.wake_up.notified()).await;
+            } else {
+                tokio::select! {
+                    biased;
+                    () = self.wake_up.notified() => {}
+                    () = changed => {}
+                }
             }
         }
     }
@@ -84,16 +82,19 @@ impl<E: Environment> Manager<E> {
         *linked = members;
     }
 
-    /// Reports this node's address if it has changed since the last start. The other nodes may be unable to
-    /// connect, so this node contacts them.
+    /// Whether the list of members has another address of this node than its configuration.
+    fn has_new_address(&self) -> bool {
+        let ManagerOptions { peer_address, client_address, .. } = &self.options;
+        self.local.environment.members().get(&self.local.own.node).is_some_and(|known| {
+            known.peer_address != *peer_address
+                || !known.client_address.is_empty() && known.client_address != *client_address
+        })
+    }
+
+    /// Reports this node's new address. The other nodes may be unable to connect, so this node contacts them.
     async fn report_address(self: &Arc<Self>) {
         let members = self.local.environment.members();
-        let Some(known) = members.get(&self.local.own.node) else { return };
         let ManagerOptions { peer_address, client_address, .. } = &self.options;
-        let is_client_known = known.client_address.is_empty() || known.client_address == *client_address;
-        if known.peer_address == *peer_address && is_client_known {
-            return;
-        }
         let request = AdminRequest::AddressesChanged {
             node: self.local.own.node,
             name: self.local.own.name.clone(),

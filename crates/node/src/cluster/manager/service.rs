@@ -73,6 +73,7 @@ fn handle(manager: &Arc<Manager<NodeEnvironment>>, permits: &Arc<Semaphore>, inp
             }
             manager.wake();
         }
+        ManagerInput::ResponsivenessChanged => manager.wake(),
         ManagerInput::Drain(reply) => {
             let manager = Arc::clone(manager);
             task::spawn(async move { reply.send(manager.drain().await).ok() });

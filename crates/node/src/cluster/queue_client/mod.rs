@@ -140,7 +140,6 @@ impl QueueClient {
             self.discovery.next_query_ms(),
             self.leader_loss.timeout_at_ms(),
             self.dead_letter_check_at_ms(),
-            self.sender.next_due_ms(),
         ];
         all.into_iter().flatten().min()
     }
@@ -159,7 +158,7 @@ impl QueueClient {
         self.discover_if_due();
         self.check_leader_timeout();
         self.check_dead_letters();
-        self.sender.send(&mut self.in_flight, &self.discovery, now_ms);
+        self.sender.send(&mut self.in_flight, &self.discovery);
         self.requests.set_paused(self.must_pause_publishers());
         let is_full = self.in_flight.dead_letter_bytes() > self.bytes_max / 2;
         self.cluster.state.set_dead_letter_backlog(self.mailbox_index, is_full);
@@ -174,6 +173,8 @@ impl QueueClient {
     fn handle_control(&mut self, input: QueueClientInput) {
         match input {
             QueueClientInput::Responses(batch) => self.handle_responses(batch),
+            // Each round sends what it can.
+            QueueClientInput::LinkHasCapacity => {}
             QueueClientInput::Leader(node, term) => self.leadership_announced(node, term),
             QueueClientInput::Link(node, LinkState::Up) => {
                 if self.discovery.is_led_by(node) && !self.discovery.is_connected() {

@@ -11,9 +11,6 @@ use crate::cluster::inputs::GroupInput;
 use crate::cluster::peer::PeerMessage;
 use crate::cluster::queue_requests::{ForwardedRequest, QueueHome, RequestBatch, ResponseBatch, SessionId};
 
-/// Interval for checking whether a busy link accepts more requests.
-pub(super) const BUSY_RETRY_MS: u64 = 5;
-
 pub(super) struct RequestSender {
     cluster: Arc<Cluster>,
     home: QueueHome,
@@ -27,8 +24,6 @@ pub(super) struct RequestSender {
     holds_since: Option<u64>,
     /// Send a message even without requests, so that the server learns of the attempt.
     must_say_hello: bool,
-    /// The link to the server is busy; check again at this time.
-    busy_until_ms: Option<u64>,
 }
 
 impl RequestSender {
@@ -42,7 +37,6 @@ impl RequestSender {
             recovered_below: 0,
             holds_since: None,
             must_say_hello: false,
-            busy_until_ms: None,
         }
     }
 
@@ -78,14 +72,8 @@ impl RequestSender {
         batch.session == self.session && batch.attempt == self.attempt
     }
 
-    /// Returns when to try again to send the waiting requests.
-    pub(super) fn next_due_ms(&self) -> Option<u64> {
-        self.busy_until_ms
-    }
-
     /// Sends the unsent requests, unless there is no server or its link is busy.
-    pub(super) fn send(&mut self, in_flight: &mut InFlight, discovery: &LeaderDiscovery, now_ms: u64) {
-        self.busy_until_ms = None;
+    pub(super) fn send(&mut self, in_flight: &mut InFlight, discovery: &LeaderDiscovery) {
         let Some(leader) = discovery.server() else { return };
         if discovery.is_guess() {
             if std::mem::take(&mut self.must_say_hello) {
@@ -96,7 +84,7 @@ impl RequestSender {
             }
             return;
         }
-        if self.is_leader_busy(leader, now_ms) {
+        if self.is_leader_busy(leader) {
             return;
         }
         let is_awaited = in_flight.has_awaited();
@@ -107,18 +95,16 @@ impl RequestSender {
             }
             self.must_say_hello = false;
             self.send_batch(leader, RequestBatch { is_awaited, ..self.batch(in_flight, first, requests) });
-            if self.is_leader_busy(leader, now_ms) {
+            if self.is_leader_busy(leader) {
                 return;
             }
         }
     }
 
     /// Returns whether the link to the server is busy. Requests then wait here instead of delaying other
-    /// messages.
-    fn is_leader_busy(&mut self, leader: NodeId, now_ms: u64) -> bool {
-        let is_busy = !self.must_say_hello && !self.cluster.peers.has_capacity(leader);
-        self.busy_until_ms = is_busy.then_some(now_ms + BUSY_RETRY_MS);
-        is_busy
+    /// messages, until `QueueClientInput::LinkHasCapacity` arrives.
+    fn is_leader_busy(&self, leader: NodeId) -> bool {
+        !self.must_say_hello && !self.cluster.peers.has_capacity(leader)
     }
 
     fn batch(

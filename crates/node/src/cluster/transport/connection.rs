@@ -82,7 +82,7 @@ impl Connection {
         // `try_join!` polls them in turns. With a fixed order, a busy direction could use up the task's budget each time.
         let Err(reason) = tokio::try_join!(
             self.read(context, peer, reader),
-            self.write(ticks(context), writer),
+            self.write(context, writer),
             self.watch(context)
         );
         reason
@@ -118,9 +118,10 @@ impl Connection {
         }
     }
 
-    async fn write(&self, mut tick: Interval, mut writer: WriteHalf<Stream>) -> Result<Infallible, Error> {
+    async fn write(&self, context: &LinkContext, mut writer: WriteHalf<Stream>) -> Result<Infallible, Error> {
         let (mut priority, mut normal, mut frames) = (Vec::new(), Vec::new(), FrameBuffer::default());
         let (mut backlog, mut is_quiet) = (Backlog::new(), true);
+        let mut tick = ticks(context);
         loop {
             tokio::select! {
                 biased;
@@ -146,7 +147,7 @@ impl Connection {
                 let is_large = weight > FRAGMENT_BYTES_MAX;
                 if is_large || frames.len() >= WRITE_BYTES {
                     write_out(&mut frames, &mut writer).await?;
-                    self.subtract_sent(std::mem::take(&mut sent));
+                    self.subtract_sent(context, std::mem::take(&mut sent));
                 }
                 if !is_large && frames.len() == 0 {
                     self.encode_priority_messages(&mut priority, &mut frames);
@@ -158,20 +159,27 @@ impl Connection {
                 if is_large {
                     // A large request stops counting now. It could fill `forwarded_bytes_max` alone, and the queue
                     // clients would then hold back the small requests that should pass it.
-                    self.forwarded_bytes
-                        .fetch_sub(std::mem::take(&mut sent.forwarded_bytes), Ordering::AcqRel);
-                    self.write_fragmented(&mut frames, home, &mut backlog, &mut writer).await?;
+                    self.subtract_forwarded(context, std::mem::take(&mut sent.forwarded_bytes));
+                    self.write_fragmented(context, &mut frames, home, &mut backlog, &mut writer).await?;
                 }
             }
             write_out(&mut frames, &mut writer).await?;
-            self.subtract_sent(sent);
+            self.subtract_sent(context, sent);
             writer.flush().await?;
         }
     }
 
-    fn subtract_sent(&self, sent: SentBytes) {
+    fn subtract_sent(&self, context: &LinkContext, sent: SentBytes) {
         self.outbox_bytes.fetch_sub(sent.bytes, Ordering::AcqRel);
-        self.forwarded_bytes.fetch_sub(sent.forwarded_bytes, Ordering::AcqRel);
+        self.subtract_forwarded(context, sent.forwarded_bytes);
+    }
+
+    fn subtract_forwarded(&self, context: &LinkContext, bytes: usize) {
+        let (before, max) =
+            (self.forwarded_bytes.fetch_sub(bytes, Ordering::AcqRel), context.options.forwarded_bytes_max);
+        if before >= max && before - bytes < max {
+            context.incoming.capacity_available();
+        }
     }
 
     /// Writes a large message for `home` in fragments. Priority messages and small ones for other homes go between them.
@@ -180,6 +188,7 @@ impl Connection {
     /// the messages without a home, which renew the lease for the metadata.
     async fn write_fragmented(
         &self,
+        context: &LinkContext,
         frames: &mut FrameBuffer,
         home: Option<QueueHome>,
         backlog: &mut Backlog,
@@ -212,7 +221,7 @@ impl Connection {
                 }
             }
             write_out(&mut between, writer).await?;
-            self.subtract_sent(sent);
+            self.subtract_sent(context, sent);
             let bytes = remaining.min(FRAGMENT_BYTES_MAX);
             writer.write_all(&fragment_header(bytes)).await?;
             write(frames, bytes, writer).await?;
@@ -249,7 +258,10 @@ impl Connection {
             } else {
                 silence + every
             };
-            self.is_silent.store(silence >= context.options.unresponsive_after, Ordering::Relaxed);
+            let is_silent = silence >= context.options.unresponsive_after;
+            if self.is_silent.swap(is_silent, Ordering::Relaxed) != is_silent {
+                context.incoming.responsiveness_changed();
+            }
             if silence >= context.options.link_timeout {
                 return Err(Error::new(ErrorKind::TimedOut, "the node has sent nothing for too long"));
             }

@@ -18,6 +18,7 @@ use warren_core::broker::topology::QueueEntry;
 use warren_machine::sometimes;
 
 use super::Shard;
+use super::blockers::Blocker;
 use super::deletion::WaitingDeletions;
 use super::half_messages::CommitConfirms;
 use crate::base::commit::{Commit, CommitRefusal};
@@ -63,10 +64,6 @@ impl Commits {
 
     pub(super) fn holds_back(&self) -> bool {
         !self.held_back.is_empty()
-    }
-
-    pub(super) fn has_unsent_forwards(&self) -> bool {
-        !self.unsent_forwards.is_empty()
     }
 
     /// Whether nothing waits for the arrival of committed messages.
@@ -262,6 +259,7 @@ impl Shard {
                 && id >= self.shared.topology().next_queue_id()
                 && !self.shared.is_up_to_date(now_ms)
             {
+                self.transfers.blockers.note(Some(Blocker::Outdated));
                 self.commits.unsent_forwards.push((source, key, forward));
                 continue;
             }

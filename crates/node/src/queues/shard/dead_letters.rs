@@ -15,6 +15,7 @@ use warren_core::broker::topology::{QueueEntry, Topology};
 use warren_core::broker::undeliverable::Reason;
 use warren_machine::sometimes;
 
+use super::blockers::{Blocker, Blockers};
 use super::log::take_up_to;
 use super::pending_transfers::{PendingTransfer, PendingTransfers};
 use super::undeliverable::UndeliverableMessages;
@@ -28,9 +29,6 @@ use crate::base::statistics::FailureRecorder;
 use crate::base::statistics::{Failure, FailureReason};
 use crate::base::ticket::{Origin, Ticket};
 use crate::queues::transfer::{BATCH_BYTES, TransferBatch, TransferBatches};
-
-/// Retry interval for dead letters whose target is full.
-const RETRY_DELAY_MS: u64 = 20;
 
 /// Maximum work for transfers per round, so that publishes and other tasks have their turn. A unit takes about a
 /// microsecond. It is a copy of a small message, or this number of copied bytes or steps for routing.
@@ -67,6 +65,7 @@ pub(super) struct Transfers {
     sent_while_full: BTreeMap<QueueId, SentWhileFull>,
     /// Queues of half messages that wait before their next checks, with their check queues.
     pub(super) paused_checks: BTreeMap<QueueId, Option<TargetQueue>>,
+    pub(super) blockers: Blockers,
     targets: Vec<TargetQueue>,
 }
 
@@ -170,23 +169,21 @@ impl Shard {
         self.transfers.is_blocked(id) || self.transfers.sent_while_full.get(&id).is_some_and(is_paused)
     }
 
-    /// When blocked transfers are retried.
-    pub(super) fn transfer_retry_ms(&self, now_ms: u64) -> Option<u64> {
-        let is_waiting = !self.transfers.blocked.is_empty()
-            || !self.transfers.sent_while_full.is_empty()
-            || !self.transfers.paused_checks.is_empty()
-            || self.commits.has_unsent_forwards()
-            || !self.commits.deletions.is_empty();
-        let is_waiting = is_waiting || self.transfers.undeliverable.is_waiting();
-        is_waiting
-            .then_some(now_ms + RETRY_DELAY_MS)
-            .or_else(|| self.transfers.undeliverable.next_report_ms())
+    /// Returns when transfers need a round although no blocker has ended.
+    #[inline]
+    pub(super) fn transfers_due_ms(&self) -> Option<u64> {
+        self.commits
+            .deletions
+            .timeout_at_ms()
+            .into_iter()
+            .chain(self.transfers.undeliverable.next_due_ms())
+            .min()
     }
 
     /// Sends and logs the undeliverable messages of this round, and resumes the queues that have waited for that.
     pub(super) fn send_undeliverable(&mut self, now_ms: u64) {
-        let Transfers { undeliverable, batches, .. } = &mut self.transfers;
-        for id in undeliverable.send(&self.shared, batches, now_ms) {
+        let Transfers { undeliverable, batches, blockers, .. } = &mut self.transfers;
+        for id in undeliverable.send(&self.shared, batches, blockers, now_ms) {
             self.apply(id, QueueCommand::ResumeDeadLetters, now_ms);
         }
     }
@@ -206,23 +203,20 @@ impl Shard {
         self.transfers
             .closing
             .retain(|id| self.slots.get(id).is_some_and(|slot| slot.queue.dead_letter_count() > 0));
+        let Transfers { sent_while_full, blocked, blockers, is_held, .. } = &mut self.transfers;
         let mut sources = Vec::new();
-        let mut waits_on = |id: &QueueId, has_capacity: bool| {
-            sources.extend(has_capacity.then_some(*id));
-            !has_capacity
+        let mut keeps_waiting = |id: &QueueId, blocker: Option<Blocker>| {
+            sources.extend(blocker.is_none().then_some(*id));
+            blockers.note(blocker)
         };
-        self.transfers
-            .sent_while_full
-            .retain(|id, sent| waits_on(id, self.shared.queues.of(sent.target).has_capacity()));
-        // All reasons must have ended. Otherwise the dead letter would be blocked again in each round, without a pause.
-        self.transfers.blocked.retain(|id, (target, disk_bytes)| {
-            let is_free = |slot: &Slot| {
-                !self.transfers.is_held
-                    && !self.shared.hold.holds(Held::Transfers)
-                    && is_node_ready(&self.shared, *disk_bytes, now_ms)
-                    && may_transfer(&self.shared.queues, &slot.entry, *target)
+        sent_while_full
+            .retain(|id, sent| keeps_waiting(id, Blocker::of_mailbox(&self.shared.queues, sent.target)));
+        blocked.retain(|id, (target, disk_bytes)| {
+            let blocker = |slot: &Slot| {
+                blocker_of_node(&self.shared, *is_held, *disk_bytes, now_ms)
+                    .or_else(|| blocker_of_target(&self.shared.queues, &slot.entry, *target))
             };
-            waits_on(id, self.slots.get(id).is_none_or(|slot| is_free(slot)))
+            keeps_waiting(id, self.slots.get(id).and_then(|slot| blocker(slot)))
         });
         for id in sources {
             self.apply(id, QueueCommand::ResumeDeadLetters, now_ms);
@@ -230,12 +224,17 @@ impl Shard {
     }
 
     fn resume_checks(&mut self) {
-        if self.transfers.paused_checks.is_empty() || !self.mailbox.has_capacity() {
+        let own_mailbox = (!self.mailbox.has_capacity()).then_some(Blocker::OwnMailbox);
+        if self.transfers.paused_checks.is_empty() || self.transfers.blockers.note(own_mailbox) {
             return;
         }
         for (id, target) in std::mem::take(&mut self.transfers.paused_checks) {
             let Some(slot) = self.slots.get_mut(&id) else { continue };
-            if slot.must_pause_checks(&self.shared.queues, &self.shared.resources, target) {
+            if self.transfers.blockers.note(slot.blocker_of_checks(
+                &self.shared.queues,
+                &self.shared.resources,
+                target,
+            )) {
                 self.transfers.paused_checks.insert(id, target);
             } else {
                 slot.queue.set_checks_paused(false);
@@ -317,14 +316,11 @@ impl Shard {
         let bytes_for = |queues| copied_bytes(&self.shared.queues, queues, record.len());
         let disk_bytes = (bytes_for(&targets) + bytes_for(transfer.delay_queues())).max(record.len() as u64);
         let blocked_by = || {
-            if self.transfers.is_held
-                || self.shared.hold.holds(Held::Transfers)
-                || !is_node_ready(&self.shared, disk_bytes, now_ms)
-            {
-                return Some(source.target());
+            if let Some(blocker) = blocker_of_node(&self.shared, self.transfers.is_held, disk_bytes, now_ms) {
+                return Some((source.target(), blocker));
             }
-            let mut all = targets.iter().chain(transfer.delay_queues()).copied();
-            all.find(|target| !may_transfer(&self.shared.queues, source, *target))
+            let mut all = targets.iter().chain(transfer.delay_queues());
+            all.find_map(|target| Some((*target, blocker_of_target(&self.shared.queues, source, *target)?)))
         };
         // An undeliverable message needs disk space too. The whole backlog of a queue that an operator deletes to free the
         // disk would otherwise be written once more, and stop the node.
@@ -337,7 +333,8 @@ impl Shard {
         let is_deferred = count > 1 && transfer.failure().is_none() && !self.may_copy(source.id);
         let copies = match seq.is_some().then(blocked_by).flatten() {
             Some(_) if may_give_up() => Err(Reason::SourceDeleted),
-            Some(target) => {
+            Some((target, blocker)) => {
+                self.transfers.blockers.note(Some(blocker));
                 self.transfers.blocked.insert(source.id, (target, disk_bytes));
                 self.transfers.targets = targets;
                 return self.return_to_queue(pending);
@@ -509,6 +506,7 @@ impl Shard {
         // Messages rejected by a queue of this shard may come from another shard.
         let Some(slot) = self.slots.get_mut(&id) else { return };
         let sent = self.transfers.sent_while_full.entry(id).or_insert(SentWhileFull { target, bytes: 0 });
+        self.transfers.blockers.note(Some(Blocker::FullMailbox(target.shard)));
         sent.target = target;
         sent.bytes += bytes;
         if sent.bytes >= WHOLE_ALLOWANCE_BYTES {
@@ -523,20 +521,30 @@ fn name_targets<'a>(topology: &Topology, ticket: &Ticket, targets: impl Iterator
     ticket.name_targets(queues.map(|queue| (queue.id, queue.object_name())));
 }
 
-/// A dead letter stays in its queue until this node knows all declarations, because a binding may be missing. It also
-/// waits for disk space, even with one target: that may be on other disks, and the source frees its space only later.
-fn is_node_ready(shared: &Shared, disk_bytes: u64, now_ms: u64) -> bool {
-    shared.is_up_to_date(now_ms) && shared.resources.disk_budget.has_room_for(disk_bytes)
+/// Returns why no dead letter of this size can leave its queue now.
+///
+/// It stays until this node knows all declarations, because a binding may be missing. It also waits for disk space, even
+/// with one target: that may be on other disks, and the source frees its space only later.
+fn blocker_of_node(shared: &Shared, is_handing_over: bool, disk_bytes: u64, now_ms: u64) -> Option<Blocker> {
+    if is_handing_over {
+        Some(Blocker::Handover)
+    } else if shared.hold.holds(Held::Transfers) {
+        Some(Blocker::Backup)
+    } else if !shared.is_up_to_date(now_ms) {
+        Some(Blocker::Outdated)
+    } else {
+        (!shared.resources.disk_budget.has_room_for(disk_bytes)).then_some(Blocker::Space)
+    }
 }
 
-/// Whether a message can be sent to this target now.
+/// Returns why a message cannot be sent to this target now. Local queues always accept it, and respond later if they are full.
 ///
 /// Committed half messages do not wait for room in the mailbox of a remote target, because that would be a deadlock. If
 /// the exchange is in the same place, the mailbox may be full of commits. Each of them stays there until its message has
 /// arrived, and that message would wait for them to leave.
-fn may_transfer(queues: &QueueMailboxes, source: &QueueEntry, target: TargetQueue) -> bool {
-    queues.accepts_dead_letters(target)
-        || source.settings.features().transactions.is_some() && !queues.has_dead_letter_backlog(target)
+fn blocker_of_target(queues: &QueueMailboxes, source: &QueueEntry, target: TargetQueue) -> Option<Blocker> {
+    let needs_room = !queues.is_local(target) && source.settings.features().transactions.is_none();
+    Blocker::of_backlog(queues, target).or_else(|| Blocker::of_mailbox(queues, target).filter(|_| needs_room))
 }
 
 /// Records a message that keeps returning from its dead-letter exchange, and failing again.

@@ -36,6 +36,11 @@ impl WaitingDeletions {
         self.0.is_empty()
     }
 
+    #[inline]
+    pub(super) fn timeout_at_ms(&self) -> Option<u64> {
+        self.0.iter().map(|(.., since_ms)| since_ms + COMMITS_TIMEOUT_MS).min()
+    }
+
     pub(super) fn contains(&self, id: QueueId) -> bool {
         self.0.iter().any(|(queue, ..)| *queue == id)
     }

@@ -10,6 +10,7 @@ use warren_core::broker::maps::Map;
 use warren_core::broker::named::{Action, Refusal};
 use warren_core::broker::{batch, named};
 
+use super::blockers::Blocker;
 use super::dead_letters::Transfers;
 use super::{ShardLog, Slot};
 use crate::base::events::emit::text;
@@ -124,7 +125,11 @@ impl Slot {
             });
         }
         // Each check copies its message to the log and to the check queue, and no publisher sets the pace.
-        if !has_capacity || self.must_pause_checks(&shared.queues, &shared.resources, target) {
+        let blocker = match has_capacity {
+            true => self.blocker_of_checks(&shared.queues, &shared.resources, target),
+            false => Some(Blocker::OwnMailbox),
+        };
+        if transfers.blockers.note(blocker) {
             self.queue.set_checks_paused(true);
             transfers.paused_checks.insert(self.entry.id, target);
         }
@@ -143,19 +148,22 @@ impl Slot {
         Some(())
     }
 
-    /// Whether further checks must wait. No alarm stops them, because their answers free space. So they wait for room like
+    /// Returns why further checks must wait. No alarm stops them, because their answers free space. So they wait for room like
     /// dead letters; otherwise they would copy all half messages to a disk or a vhost that is full.
-    pub(super) fn must_pause_checks(
+    pub(super) fn blocker_of_checks(
         &self,
         queues: &QueueMailboxes,
         resources: &Resources,
         check_queue: Option<TargetQueue>,
-    ) -> bool {
-        !resources.disk_budget.has_room_for(1)
-            || self.meter.account.room_for_copies_bytes() == 0
-            || check_queue.is_some_and(|target| match queues.local().get(usize::from(target.shard)) {
-                Some(shard) => !shard.has_capacity(),
-                None => queues.has_dead_letter_backlog(target),
-            })
+    ) -> Option<Blocker> {
+        if !resources.disk_budget.has_room_for(1) || self.meter.account.room_for_copies_bytes() == 0 {
+            return Some(Blocker::Space);
+        }
+        let target = check_queue?;
+        if queues.is_local(target) {
+            Blocker::of_mailbox(queues, target)
+        } else {
+            Blocker::of_backlog(queues, target)
+        }
     }
 }

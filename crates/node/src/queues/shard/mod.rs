@@ -10,7 +10,7 @@
 //! - `effects`: effects that queues request
 //! - `dead_letters`: dead letters and other transfers between queues
 //! - `transfer_routing`: their new headers and targets
-//! - `pending_transfers`: messages that wait for their transfer
+//! - `pending_transfers`: messages that wait for their transfer; `blockers`: the reasons, and the wake-up at their end
 //! - `refusals`: messages that a full queue does not take
 //! - `undeliverable`: messages whose transfer has failed
 //! - `commits`: the shard's part of a `tx.commit`, and the messages that it forwards
@@ -29,6 +29,7 @@
 //! - `log`: records, and what waits until they are durable
 
 mod awaited_counts;
+mod blockers;
 mod charges;
 mod commits;
 mod dead_letters;
@@ -149,7 +150,6 @@ pub(crate) struct Shard {
     effects: Vec<Effect>,
     /// Queues that still need new settings.
     reconfigurations: VecDeque<Reconfiguration>,
-
     requesters: Requesters,
     /// The queue for which the shard works at the moment. A panic stops this one.
     current_queue: Option<QueueId>,
@@ -202,7 +202,6 @@ impl Shard {
             message_ids,
             effects: Vec::new(),
             reconfigurations: VecDeque::new(),
-
             requesters: Requesters::default(),
             current_queue: None,
             has_panicked: false,
@@ -373,7 +372,7 @@ impl Shard {
         let appends_ms = self.log.due_at_ms();
         let counts_ms = self.requesters.counts.first().map(|awaited| awaited.until_ms);
         let others = memory_ms.into_iter().chain(appends_ms).chain(counts_ms);
-        others.chain(timer_ms).chain(self.transfer_retry_ms(now_ms)).min()
+        others.chain(timer_ms).chain(self.transfers_due_ms()).min()
     }
 
     /// Waits for inputs or due work after the round of `now_ms`.
@@ -382,10 +381,12 @@ impl Shard {
         if round_ms.is_some_and(|round_ms| round_ms <= now_ms) {
             return tokio::task::yield_now().await;
         }
-        let Self { shared, mailbox, timer, .. } = self;
         let mut has_slept = false;
         poll_fn(|cx| {
-            if mailbox.poll_filled(cx).is_ready() || timer.poll(&shared.clock, round_ms, cx).is_ready() {
+            if self.mailbox.poll_filled(cx).is_ready()
+                || self.poll_blockers(cx).is_ready()
+                || self.timer.poll(&self.shared.clock, round_ms, cx).is_ready()
+            {
                 return Poll::Ready(());
             }
             has_slept = true;

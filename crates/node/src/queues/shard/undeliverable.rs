@@ -24,6 +24,7 @@ use warren_core::broker::undeliverable::{ObjectName, Reason, SourceKind, Undeliv
 use warren_core::protocol::properties::Properties;
 
 use super::Slot;
+use super::blockers::{Blocker, Blockers};
 use super::transfer_routing::routing_keys;
 use crate::base::clock::Clock;
 use crate::base::current_topology::CurrentTopology;
@@ -53,7 +54,8 @@ struct Unsent {
     bytes: usize,
     /// An attempt to send the messages has failed.
     is_stalled: bool,
-    create_at_ms: u64,
+    /// While the queue for these messages is missing: when to ask for it again.
+    create_at_ms: Option<u64>,
 }
 
 impl UndeliverableMessages {
@@ -139,7 +141,7 @@ impl UndeliverableMessages {
             messages: Vec::new(),
             bytes: 0,
             is_stalled: false,
-            create_at_ms: 0,
+            create_at_ms: None,
         });
         unsent.bytes += record.len();
         unsent.messages.push((record, ticket));
@@ -212,12 +214,13 @@ impl UndeliverableMessages {
         &mut self,
         shared: &Shared,
         batches: &mut TransferBatches,
+        blockers: &mut Blockers,
         now_ms: u64,
     ) -> Vec<QueueId> {
         self.reports.write(now_ms);
         let mut resumed = Vec::new();
         self.unsent.retain(|(id, is_at_least_once), unsent| {
-            let is_sent = unsent.send(shared, *is_at_least_once, batches, now_ms);
+            let is_sent = unsent.send(shared, *is_at_least_once, batches, blockers, now_ms);
             resumed.extend((is_sent && unsent.is_stalled).then_some(*id));
             unsent.is_stalled = true;
             !is_sent
@@ -238,6 +241,16 @@ impl UndeliverableMessages {
         self.reports.next_ms
     }
 
+    /// Returns when [`Self::send`] must run although no blocker has ended.
+    #[inline]
+    pub(super) fn next_due_ms(&self) -> Option<u64> {
+        if self.unsent.is_empty() {
+            return self.reports.next_ms;
+        }
+        let due_ms = |unsent: &Unsent| if unsent.is_stalled { unsent.create_at_ms } else { Some(0) };
+        self.unsent.values().filter_map(due_ms).chain(self.reports.next_ms).min()
+    }
+
     /// Counts and logs messages that the limits have removed from a queue for undeliverable messages.
     pub(super) fn report_evicted(&mut self, statistics: &Statistics, queue: &Arc<QueueEntry>, count: u64) {
         statistics.count_undeliverable(0, count);
@@ -252,6 +265,7 @@ impl Unsent {
         shared: &Shared,
         is_at_least_once: bool,
         batches: &mut TransferBatches,
+        blockers: &mut Blockers,
         now_ms: u64,
     ) -> bool {
         let vhost = &*self.vhost;
@@ -262,18 +276,20 @@ impl Unsent {
             self.messages.iter().for_each(|(_, ticket)| ticket.target_done());
             return true;
         }
-        if queue.is_none() && now_ms >= self.create_at_ms {
-            self.create_at_ms = now_ms + CREATE_INTERVAL_MS;
+        self.create_at_ms.take_if(|at_ms| queue.is_some() || *at_ms <= now_ms);
+        if queue.is_none() && self.create_at_ms.is_none() {
+            self.create_at_ms = Some(now_ms + CREATE_INTERVAL_MS);
             let create = Command::CreateUndeliverableQueue { vhost: vhost.to_owned(), is_at_least_once };
             shared.metadata.push(MetadataInput::Apply(Box::new(create), oneshot::channel().0));
         }
         // Undeliverable messages do not wait for room in the mailbox, because that could be a deadlock. The mailbox may
         // be full of commits of half messages. Each stays there until its message has arrived, and that message would
         // wait for them to leave.
-        let Some(target) = queue
-            .map(|queue| queue.target())
-            .filter(|target| !shared.queues.has_dead_letter_backlog(*target))
+        let target = queue.map(|queue| queue.target());
+        let Some(target) = target.filter(|it| !blockers.note(Blocker::of_backlog(&shared.queues, *it)))
         else {
+            // The queue may be created, or deleted with its vhost.
+            blockers.note(Some(Blocker::Topology(topology.version())));
             return false;
         };
         for (record, ticket) in &self.messages {

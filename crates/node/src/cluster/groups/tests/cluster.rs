@@ -340,7 +340,7 @@ impl TestCluster {
                     QueueClientInput::Leader(leader, term) => {
                         self.leader_announced(number, leader, term);
                     }
-                    QueueClientInput::Link(..) => {}
+                    QueueClientInput::Link(..) | QueueClientInput::LinkHasCapacity => {}
                 }
             }
         }

@@ -27,6 +27,11 @@ impl Environment for FakeEnvironment {
         0
     }
 
+    /// Tests change the state directly, and report nothing.
+    async fn next_change(&self) {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+
     fn disk_delay_ms(&self) -> u64 {
         let state = self.state();
         state.sync_ms.get(&self.node).copied().filter(|_| !state.idle.contains(&self.node)).unwrap_or(0)

@@ -21,7 +21,6 @@ use crate::base::ticket::{Origin, Ticket};
 use crate::cluster::inputs::{GroupInput, QueueClientInput};
 use crate::cluster::peer::LinkState;
 use crate::cluster::queue_client::QueueClient;
-use crate::cluster::queue_client::sender::BUSY_RETRY_MS;
 use crate::cluster::queue_requests::{QueueHome, RequestBatch, Response, ResponseBatch};
 
 /// A queue client without a server.
@@ -135,8 +134,8 @@ fn requests_wait_while_the_link_is_busy() {
     }
     let sent = test.sent_batches(2);
     assert_eq!(sent.len(), BUSY_BATCHES);
-    assert!(test.queue_client.next_due_ms().is_some_and(|due_ms| due_ms <= test.now_ms + BUSY_RETRY_MS));
-    test.round(BUSY_RETRY_MS);
+    test.notify(QueueClientInput::LinkHasCapacity);
+    test.round(0);
     let rest = test.sent_batches(2);
     let requests: usize = sent.iter().chain(&rest).map(|sent| sent.requests.len()).sum();
     assert_eq!((requests, rest.len()), (10, 1));

@@ -1,6 +1,9 @@
 //! Dead letters for a shard that is full.
 
+use std::task::{Context, Waker};
+
 use super::*;
+use crate::base::hold::Held;
 
 /// The target is in the same shard as the source. A full shard must not wait for itself.
 #[test]
@@ -21,12 +24,43 @@ fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
         most = most.max(test.hot_bytes());
     }
     assert!(most < 16 * MIB, "{most} bytes are in memory");
-    assert!(test.shard.next_round_ms(due_at_ms) > Some(due_at_ms), "it waits");
+    assert!(test.shard.next_round_ms(due_at_ms).is_none_or(|at_ms| at_ms > due_at_ms), "it waits");
     for _ in 0..1000 {
         test.write();
         test.round(due_at_ms);
     }
     assert_eq!((test.counts(target), test.counts(source)), ((COUNT, 0), (0, 0)));
+}
+
+#[test]
+fn a_shard_sleeps_until_its_dead_letters_can_leave() {
+    let blockers: [fn(&Shard, bool); 3] = [
+        |shard, is_on| shard.shared.hold.set(if is_on { Held::Transfers } else { Held::Nothing }),
+        |shard, is_on| match is_on {
+            true => shard.mailbox.push_counted(ShardInput::LogSynced(0), 2 * MIB),
+            false => shard.mailbox.take(&mut Vec::new()),
+        },
+        |shard, is_on| {
+            shard.shared.resources.disk_budget.set_own_room(if is_on { 0 } else { u64::MAX }, u64::MAX);
+            shard.shared.resources.checked.raise();
+        },
+    ];
+    for set_blocker in blockers {
+        let (mut test, _) = TestShard::new();
+        test.shard.set_lease(LEADERSHIP, u64::MAX);
+        let (source, due_at_ms) = (test.add_source("source"), NOW_MS + 1000);
+        test.enqueue(source, MIB / 4, due_at_ms);
+        set_blocker(&test.shard, true);
+        test.shard.apply(source, QueueCommand::Tick, due_at_ms);
+        test.shard.finish_round(due_at_ms);
+        let cx = &mut Context::from_waker(Waker::noop());
+        assert!(test.shard.transfers.is_busy() && test.shard.poll_blockers(cx).is_pending());
+        assert_eq!(test.shard.transfers_due_ms(), None, "it needs no timer");
+        set_blocker(&test.shard, false);
+        assert!(test.shard.poll_blockers(cx).is_ready());
+        test.round(due_at_ms);
+        assert!(!test.shard.transfers.has_paused_sources());
+    }
 }
 
 #[test]

@@ -362,7 +362,10 @@ fn transaction_checks_wait_for_the_log() {
         (start_ms..start_ms + 100).for_each(|now_ms| test.round(now_ms));
         let bytes: usize = test.shard.log.take_appends().iter().map(|append| append.body.len()).sum();
         assert!((20 * MIB..40 * MIB).contains(&bytes), "{bytes} bytes are not synced");
-        assert!(test.shard.next_round_ms(start_ms + 99) > Some(start_ms + 99), "it waits");
+        assert!(
+            test.shard.next_round_ms(start_ms + 99).is_none_or(|at_ms| at_ms > start_ms + 99),
+            "it waits"
+        );
         test.shard.log.synced(test.shard.log.last_index());
     }
 }
@@ -464,7 +467,7 @@ fn a_queue_is_not_deleted_before_the_messages_of_its_reserved_commit_have_arrive
     let [TransactionInput::Reserved(_, _, Ok(reserved))] = &inputs[..] else { panic!("{inputs:?}") };
     test.shard
         .handle(ShardInput::FinishCommit(vec![(id, QueueCommand::Commit(reserved[0].1.number))]), NOW_MS);
-    assert!(test.shard.commits.has_unsent_forwards() && response.get().is_none());
+    assert_eq!((test.shard.transfers_due_ms(), response.get().is_none()), (Some(NOW_MS + 1000), true));
     // The messages never arrive, so the deletion fails.
     test.shard.continue_deletions(NOW_MS + 1000);
     assert!(matches!(response.get(), Some(QueueResponse::Delete(Err(_)))) && test.shard.has_queue(id));
