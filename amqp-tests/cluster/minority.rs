@@ -12,9 +12,13 @@ use super::declarations::{declare, open};
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
 use super::program;
+use crate::support::waiting::{acked, confirming};
+use crate::support::wire::Encoder;
 
 /// Time limit for each step.
 const TIMEOUT: Duration = Duration::from_secs(60);
+const BLOCKED: (u16, u16) = (10, 60);
+const UNBLOCKED: (u16, u16) = (10, 61);
 
 #[test]
 fn a_minority_blocks_publishers_until_it_has_a_majority() {
@@ -70,6 +74,43 @@ fn a_minority_blocks_publishers_until_it_has_a_majority() {
         assert!(!connection.status().blocked());
         assert_eq!(declare(&channel, "kept").await, 1, "the message is stored once");
     });
+}
+
+#[test]
+fn a_group_without_a_majority_blocks_only_its_own_publishers() {
+    let mut nodes = Nodes::not_started(5);
+    let settings = [("WARREN_CLUSTER__REPLICAS", "3"), ("WARREN_CLUSTER__LEADER_TIMEOUT_MS", "1000")];
+    (0..5).for_each(|index| nodes.start_program(index, &program(), &settings));
+    nodes.await_healthy();
+    let setup = nodes.connect(0);
+    setup.channel(1).queue_declare("lost").durable().arg("x-queue-type", "quorum").ok();
+    let members = HttpApi::at(&nodes.management()[0]).get("/queues/%2F/lost").1["members"].to_string();
+    // The metadata keeps its majority with three of five nodes.
+    let (mut killed, others): (Vec<_>, Vec<_>) =
+        (0..5).partition(|at| members.contains(&format!("node{}", at + 1)));
+    killed.truncate(2);
+    let conns: Vec<_> = (0..3).map(|_| nodes.connect(others[0])).collect();
+    let [first, late, bystander] = [0, 1, 2].map(|at| confirming(&conns[at], 1));
+    bystander.queue_declare("local").durable().ok();
+    killed.iter().for_each(|index| nodes.kill(*index));
+    // This waits for the election of the metadata group, if there is one.
+    bystander.queue_declare("after").ok();
+    for (ch, conn) in [(first, &conns[0]), (late, &conns[1])] {
+        ch.put("lost", "waits");
+        assert!(conn.next_within(0, TIMEOUT).method().is(BLOCKED).short().contains("no majority"));
+        acked(bystander, bystander.publish("", "local", "passes").persistent());
+    }
+    // The node routes a publish before it reads the body, so waiting clients do not fill its memory.
+    let unread = nodes.connect(others[0]);
+    unread.channel(1);
+    unread.send(1, Encoder::method(60, 40).u16(0).short("").short("lost").u8(0));
+    unread.frame(2, 1, &[[0, 60, 0, 0].as_slice(), &200_000_u64.to_be_bytes(), &[0, 0]].concat());
+    unread.next_within(0, TIMEOUT).method().is(BLOCKED);
+    nodes.start_program(killed[0], &program(), &settings);
+    for (ch, conn) in [(first, &conns[0]), (late, &conns[1])] {
+        conn.next_within(0, TIMEOUT).method().is(UNBLOCKED);
+        assert!(ch.confirm().acked);
+    }
 }
 
 #[test]

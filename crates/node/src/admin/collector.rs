@@ -285,7 +285,7 @@ pub(crate) async fn node_stats_with(admin: &Admin, [classic, quorum, stream]: To
         resources: ResourceStats {
             memory_alarm: alarms.has_memory_alarm(),
             disk_alarm: alarms.has_disk_alarm(),
-            majority_alarm: alarms.is_active(Resource::Majority),
+            majority_alarm: alarms.is_active(Resource::Majority) || shared.resources.missing_majorities.any(),
             ..statistics.resources()
         },
         clients: client_stats(admin),

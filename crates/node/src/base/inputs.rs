@@ -69,10 +69,10 @@ pub(crate) enum ClientInput {
     ContinueLargeMessage,
     /// The log has written the body of a large message, which can now go to its queues.
     BodyWritten,
-    /// All resource alarms have ended, or one for memory or a disk has begun.
+    /// All resource alarms have ended, a group has its majority again, or an alarm for memory or a disk has begun.
     AlarmsChanged,
-    /// Published messages cannot be confirmed because a group has no majority.
-    MajorityMissing,
+    /// Published messages cannot be confirmed because the group behind this mailbox has no majority.
+    MajorityMissing(u16),
     /// The connection must close, unless this reason does not concern it.
     Dismiss(OutOfService),
     /// The connection must be closed with this error.

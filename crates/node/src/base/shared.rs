@@ -191,8 +191,8 @@ impl Shared {
         bytes / (usize::from(shards) + usize::from(groups)).max(1)
     }
 
-    /// Counts a group of queues that lost or regained its majority. Notifies all clients when the last alarm has
-    /// ended.
+    /// Counts a connection that begins or ends to wait for a majority for the metadata. Notifies all clients when the last
+    /// alarm has ended.
     pub(crate) fn track_missing_majority(&self, is_missing: bool) {
         if self.resources.alarms.track_missing_majority(is_missing) {
             self.unblock_publishers();

@@ -31,7 +31,8 @@ const KEEP_ALIVE_INTERVAL_MS: u64 = 500;
 const CONSUMER_TIMEOUT_MS: i32 = i32::MAX;
 
 const REJECTED: &str = "the destination rejects messages: make room in its queues, or start their node";
-const BLOCKED: &str = "the destination blocks publishers: end its memory or disk alarm";
+const BLOCKED: &str =
+    "the destination blocks publishers: end its memory or disk alarm, or start its missing nodes";
 const UNROUTABLE: &str = "no queue is bound for them: add a binding, or set dest-drop-unroutable";
 const DELAYED: &str =
     "they have x-delay, so another broker does not tell if they were routed: set dest-drop-unroutable";

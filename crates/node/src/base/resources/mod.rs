@@ -4,6 +4,7 @@
 //! - `alarm_budget`: limits the sum of all exceptions to the alarms
 //! - `disk_budget`: disk space for accepted messages that are not written yet
 //! - `full_queues`: queues whose publishers must wait
+//! - `missing_majorities`: groups whose publishers are blocked
 //! - `large_message_budget`: memory for incomplete messages
 //! - `storage_accounts`: the storage that each vhost and queue is charged for
 //! - `machine`: the limits of the machine
@@ -13,6 +14,7 @@ pub(crate) mod disk_budget;
 pub(crate) mod full_queues;
 pub(crate) mod large_message_budget;
 pub(crate) mod machine;
+pub(crate) mod missing_majorities;
 pub(crate) mod resource_alarm;
 pub(crate) mod storage_accounts;
 
@@ -26,6 +28,7 @@ use crate::base::signal::Signal;
 use alarm_budget::AlarmBudget;
 use disk_budget::DiskBudget;
 use large_message_budget::LargeMessageBudget;
+use missing_majorities::MissingMajorities;
 use resource_alarm::ResourceAlarms;
 use storage_accounts::StorageAccounts;
 
@@ -47,6 +50,7 @@ pub(crate) struct Resources {
     /// Memory for message IDs in the queues of all shards and groups.
     pub(crate) message_id_bytes: Arc<AtomicUsize>,
     pub(crate) full_queues: FullQueues,
+    pub(crate) missing_majorities: MissingMajorities,
     pub(crate) storage: StorageAccounts,
     /// Raised after each check of the resource monitor.
     pub(crate) checked: Signal,
@@ -65,6 +69,7 @@ impl Resources {
             large_message_budget: LargeMessageBudget::new(config.memory.large_messages_bytes),
             message_id_bytes: Arc::default(),
             full_queues: FullQueues::default(),
+            missing_majorities: MissingMajorities::default(),
             storage: StorageAccounts::default(),
             checked: Signal::default(),
             machine_bytes: machine::memory_bytes(),

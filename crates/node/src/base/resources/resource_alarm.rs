@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use serde::{Deserialize, Serialize};
 use warren_core::broker::ids::NodeId;
 
+use super::missing_majorities::NO_MAJORITY;
 use crate::base::events::emit::text;
 use crate::base::inputs::ClientInput;
 use crate::base::shared::Shared;
@@ -30,7 +31,7 @@ pub(crate) enum Resource {
     OtherMemory,
     /// Disk space for messages that were accepted and are not written yet.
     DiskBudget,
-    /// A majority of nodes for each group that this node's publishers use.
+    /// A majority for the metadata, without which this node cannot know whether it routes correctly.
     Majority,
     /// Alarms that a test has started. They have bits of their own, because the monitor would end them at once.
     TestMemory,
@@ -46,7 +47,7 @@ impl Resource {
 #[derive(Debug, Default)]
 pub(crate) struct ResourceAlarms {
     bits: AtomicU8,
-    /// Number of queue clients whose group has no majority.
+    /// Number of connections that have found [`Resource::Majority`] missing.
     missing_majorities: Mutex<usize>,
     /// The alarms of other nodes.
     full_nodes: Mutex<BTreeSet<(Resource, NodeId)>>,
@@ -77,9 +78,7 @@ impl ResourceAlarms {
             self.has_disk_alarm() || is_active(Resource::OtherDisks) || is_active(Resource::DiskBudget);
         match (self.has_memory_alarm() || is_active(Resource::OtherMemory), is_disk_low) {
             // A missing majority is the most important reason.
-            _ if is_active(Resource::Majority) => {
-                Some("the cluster has no majority for queues of this node's publishers")
-            }
+            _ if is_active(Resource::Majority) => Some(NO_MAJORITY),
             (false, false) => None,
             (true, false) => Some("low on memory"),
             (false, true) => Some("low on disk"),
@@ -111,7 +110,7 @@ impl ResourceAlarms {
         was_last
     }
 
-    /// Counts a group that lost or regained its majority. Returns true if this ended the last alarm.
+    /// Counts a connection that begins or ends to wait for [`Resource::Majority`]. Returns true if this ended the last alarm.
     pub(crate) fn track_missing_majority(&self, is_missing: bool) -> bool {
         let mut count = lock(&self.missing_majorities);
         *count = if is_missing { *count + 1 } else { count.saturating_sub(1) };
@@ -223,14 +222,14 @@ mod tests {
     }
 
     #[test]
-    fn the_majority_alarm_lasts_until_all_groups_have_a_majority() {
+    fn the_majority_alarm_lasts_while_a_connection_waits() {
         let alarms = ResourceAlarms::default();
         assert!(!alarms.track_missing_majority(true) && !alarms.track_missing_majority(true));
         alarms.set(Resource::Memory, true);
         let reason = "the cluster has no majority for queues of this node's publishers";
         assert_eq!(alarms.reason(), Some(reason));
         assert!(!alarms.track_missing_majority(false));
-        assert_eq!(alarms.reason(), Some(reason), "another group still has no majority");
+        assert_eq!(alarms.reason(), Some(reason), "another connection still waits");
         assert!(!alarms.track_missing_majority(false));
         assert_eq!(alarms.reason(), Some("low on memory"));
         assert!(alarms.set(Resource::Memory, false));

@@ -6,6 +6,8 @@
 //! size is known only after they have been parsed and routed, so one that does not fit is *held*, and tried again each
 //! second.
 //!
+//! A group without a majority is an alarm only for the connections that have published to it.
+//!
 //! A client with flow control is stopped by its translator instead. Its publishes that were in flight pass within the same
 //! budget, so that the acknowledgements behind them are read.
 //!
@@ -14,20 +16,26 @@
 //! without a result. Likewise, `close-ok` would tell a client that its messages are stored. The test
 //! `resources::alarms::leaving_clients_share_one_budget` shows both.
 
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::time::Duration;
 
 use warren_core::broker::channel::unacked::Settlement;
+use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::named;
 use warren_core::protocol::connection::Connection;
 use warren_core::protocol::error::MethodId;
-use warren_core::protocol::inbound::{Input, LARGE_BODY_BYTES};
+use warren_core::protocol::frame::{self, Head};
+use warren_core::protocol::inbound::{Input, LARGE_BODY_BYTES, Publish};
+use warren_core::protocol::method::BASIC_PUBLISH;
+use warren_core::protocol::wire::Reader;
 
 use super::context::Context;
 use super::session::Session;
 use super::{Client, READ_BYTES_MAX};
 use crate::base::refused_publishes::RefusalReason;
 use crate::base::resources::Resources;
+use crate::base::resources::missing_majorities::NO_MAJORITY;
 
 /// How often a blocked connection is checked for a closed socket or a pending `connection.close`.
 pub(super) const CHECK_INTERVAL_MS: u64 = 1000;
@@ -52,9 +60,20 @@ pub(super) struct BlockState {
     has_flow_control: bool,
     /// A publish or commit for which the budget was too small.
     held: Option<Box<Input<'static>>>,
+    /// The mailboxes of the groups without a majority to which the client has published.
+    awaited_groups: BTreeSet<u16>,
 }
 
 impl BlockState {
+    fn awaits_group(&self, resources: &Resources) -> bool {
+        self.awaited_groups.iter().any(|mailbox| resources.missing_majorities.contains(*mailbox))
+    }
+
+    /// Returns the reason for `connection.blocked`, if an alarm concerns this connection.
+    fn reason(&self, resources: &Resources) -> Option<&'static str> {
+        if self.awaits_group(resources) { Some(NO_MAJORITY) } else { resources.alarms.reason() }
+    }
+
     /// Whether the next method must wait. Closing connections are never blocked.
     pub(super) fn is_blocked(&self, connection: &Connection) -> bool {
         self.next_check_ms.is_some() && connection.is_running()
@@ -102,12 +121,14 @@ impl BlockState {
     /// small. If such connections waited, they would take the places of consumers, and keep their exclusive queues and
     /// unacknowledged messages.
     pub(super) fn must_drop_input(&self, resources: &Resources) -> bool {
-        self.is_gone && self.next_check_ms.is_some() && resources.alarms.is_lasting()
+        self.is_gone
+            && self.next_check_ms.is_some()
+            && (resources.alarms.is_lasting() || self.awaits_group(resources))
     }
 
     /// Blocks the connection if an alarm is on. Called before a publish is read.
     pub(super) fn block(&mut self, context: &mut Context, connection: &Connection) -> bool {
-        let Some(reason) = context.shared.resources.alarms.reason() else { return false };
+        let Some(reason) = self.reason(&context.shared.resources) else { return false };
         if !connection.is_running() {
             return false;
         }
@@ -127,7 +148,7 @@ impl BlockState {
         if self.has_flow_control
             && !self.is_notified
             && connection.is_running()
-            && let Some(reason) = context.shared.resources.alarms.reason()
+            && let Some(reason) = self.reason(&context.shared.resources)
         {
             self.is_notified = connection.send_blocked(reason, &mut context.output.frames);
             context.counters.report_soon();
@@ -146,6 +167,14 @@ impl BlockState {
     pub(super) fn block_for_missing_majority(&mut self, context: &mut Context, connection: &Connection) {
         if self.next_check_ms.is_none() && !self.is_leaving && !self.has_flow_control {
             self.block(context, connection);
+        }
+    }
+
+    /// Blocks a connection that has published to the group behind this mailbox, until that has a majority again.
+    pub(super) fn await_group(&mut self, context: &mut Context, connection: &Connection, mailbox: u16) {
+        if context.shared.resources.missing_majorities.contains(mailbox) {
+            self.awaited_groups.insert(mailbox);
+            self.block_for_missing_majority(context, connection);
         }
     }
 
@@ -208,6 +237,9 @@ impl Client {
     /// messages free space, so they pass.
     #[cold]
     pub(super) fn must_wait_for_alarm(&mut self) -> bool {
+        if self.must_wait_for_group() {
+            return true;
+        }
         let bytes = self.read.get(self.consumed..).unwrap_or_default();
         let Session { context, connection, block, .. } = &mut self.session;
         self.inbound.continues_with_publish(bytes)
@@ -218,6 +250,27 @@ impl Client {
                 .is_none_or(|passes| !passes && block.block(context, connection))
     }
 
+    /// Whether the next input is a publish for a group without a majority that must stay unread.
+    ///
+    /// It is routed before its body is read. Otherwise clients that connect for each message would fill the memory, and the
+    /// alarm for that would block everyone. A client that is leaving or has flow control may still fill the group's mailbox.
+    fn must_wait_for_group(&mut self) -> bool {
+        let Session { context, connection, publisher, block, .. } = &mut self.session;
+        if !context.shared.resources.missing_majorities.any() || !self.inbound.is_between_inputs() {
+            return false;
+        }
+        let publish = peek_publish(self.read.get(self.consumed..).unwrap_or_default());
+        let Some(publish) = publish.filter(|publish| connection.is_channel_open(publish.channel)) else {
+            return false;
+        };
+        let targets = publisher.targets_without_majority(context, &publish);
+        block.awaited_groups.extend(targets.iter().map(|target| target.shard));
+        let has_exception = block.is_leaving || block.has_flow_control;
+        let may_pass =
+            |target: &TargetQueue| has_exception && context.shared.queues.of(*target).has_capacity();
+        !targets.iter().all(may_pass) && block.block(context, connection)
+    }
+
     /// Unblocks the connection when all alarms are over. Until then, checks periodically whether the client has closed
     /// its socket or has sent `connection.close`, and lets it try the budget.
     pub(super) async fn check_block(&mut self) {
@@ -225,8 +278,9 @@ impl Client {
         if block.next_check_ms.is_none() && !block.is_notified {
             return;
         }
-        if !context.shared.resources.alarms.any_active() {
+        if block.reason(&context.shared.resources).is_none() {
             (block.next_check_ms, self.has_unhandled_inputs) = (None, true);
+            block.awaited_groups.clear();
             context.counters.report_soon();
             // A client that has closed its socket cannot read the notification.
             if std::mem::take(&mut block.is_notified)
@@ -304,4 +358,24 @@ impl Client {
             }
         }
     }
+}
+
+/// Returns the publish at the start of `bytes` without its body, if its method and its header are there.
+fn peek_publish(bytes: &[u8]) -> Option<Publish<'_>> {
+    let mut rest = bytes;
+    let mut next_frame = |kind| {
+        let head = Head::parse(rest).filter(|head| head.kind == kind)?;
+        let (payload, _) = frame::payload(rest, &head)?;
+        rest = rest.get(frame::OVERHEAD + payload.len()..)?;
+        Some((head.channel, payload))
+    };
+    let ((channel, method), (header_channel, header)) =
+        (next_frame(frame::METHOD)?, next_frame(frame::HEADER)?);
+    let mut method = Reader::new(method);
+    let (id, _reserved) = ((method.u16()?, method.u16()?), method.u16()?);
+    let (exchange, routing_key) = (method.short_str()?, method.short_str()?);
+    let is_valid = [exchange, routing_key].iter().all(|name| str::from_utf8(name).is_ok());
+    let publish =
+        Publish { channel, exchange, routing_key, mandatory: false, immediate: false, header, body: &[] };
+    (id == BASIC_PUBLISH && channel == header_channel && is_valid).then_some(publish)
 }

@@ -18,6 +18,7 @@ use super::publisher::Publisher;
 use crate::base::inputs::ClientInput;
 use crate::base::patience::OUTDATED;
 use crate::base::requests::{QueueRequest, QueueResponse};
+use crate::base::resources::missing_majorities::NO_MAJORITY;
 use crate::base::shared::Shared;
 use crate::base::shutdown::shutdown_error;
 use crate::clients::Clients;
@@ -133,10 +134,18 @@ impl PendingPublish {
         publisher.check_tracing(context);
         publisher.begin_turn(context);
         let message = Publish { channel: CHANNEL, mandatory: true, immediate: false, ..*message };
-        // Commits and rollbacks free space.
-        if let Some(reason) = clients.shared.resources.alarms.reason()
-            && !(named::is_resolution(message.header) && publisher.pass_alarm(context, &message))
-        {
+        let resources = &clients.shared.resources;
+        let reason = match resources.alarms.reason() {
+            // Commits and rollbacks free space.
+            Some(_) if named::is_resolution(message.header) && publisher.pass_alarm(context, &message) => {
+                None
+            }
+            None if resources.missing_majorities.any() => {
+                publisher.targets_without_majority(context, &message).first().map(|_| NO_MAJORITY)
+            }
+            reason => reason,
+        };
+        if let Some(reason) = reason {
             return Err(AmqpError::channel(
                 ReplyCode::ResourceError,
                 format!("publishers are blocked: {reason}"),

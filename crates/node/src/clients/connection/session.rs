@@ -469,8 +469,8 @@ impl Session {
                 ClientInput::Reply { channel, consumer, record } => {
                     self.context.deliver_reply(channel, consumer, &record);
                 }
-                ClientInput::MajorityMissing => {
-                    self.block.block_for_missing_majority(&mut self.context, &self.connection);
+                ClientInput::MajorityMissing(mailbox) => {
+                    self.block.await_group(&mut self.context, &self.connection, mailbox);
                 }
                 ClientInput::Close(error) => self.forced_close = Some(error),
                 ClientInput::Dismiss(reason) if self.must_leave(reason) => {

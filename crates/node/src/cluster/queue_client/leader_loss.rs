@@ -1,6 +1,6 @@
 //! Behaviour without a reachable leader or home node.
 //!
-//! A group usually elects a new leader soon. If it does not because it has no majority, publishers are
+//! A group usually elects a new leader soon. If it does not because it has no majority, its publishers are
 //! blocked after a timeout, or their messages are rejected. Requests with a reply fail later, since most
 //! interruptions are short.
 //!
@@ -17,10 +17,11 @@ use warren_core::broker::ids::Home;
 use super::QueueClient;
 use super::consumers::{AttachedConsumer, ConsumerState};
 use super::in_flight::{InFlight, PendingRequest};
+use crate::base::connections::Connections;
 use crate::base::inputs::ClientInput;
 use crate::base::refused_publishes::RefusalReason;
 use crate::base::requests::{QueueRequest, QueueResponse, ReplyTo};
-use crate::base::shared::Shared;
+use crate::base::resources::Resources;
 use crate::cluster::queue_requests::QueueHome;
 
 /// Default for `cluster.leader_timeout_ms`.
@@ -41,7 +42,7 @@ pub(super) struct LeaderLoss {
     is_publish_timed_out: bool,
     /// New requests with a reply fail at once.
     is_reply_timed_out: bool,
-    /// The majority alarm of this node counts this group.
+    /// The group is among the [missing majorities](crate::base::resources::missing_majorities).
     has_alarm: bool,
     check_dead_letters_at_ms: u64,
 }
@@ -76,14 +77,14 @@ impl LeaderLoss {
     }
 
     /// Blocks publishers after the timeout. Without publishers there is no reason for an alarm.
-    fn raise_alarm_if_due(&mut self, shared: &Shared, in_flight: &InFlight) {
+    fn raise_alarm_if_due(&mut self, resources: &Resources, mailbox: u16, in_flight: &InFlight) {
         let is_due = self.is_publish_timed_out && self.minority == Minority::Block && !self.has_alarm;
         if !is_due || !in_flight.all().any(PendingRequest::has_publishes) {
             return;
         }
         self.has_alarm = true;
-        tracing::warn!(home = ?self.home, "no majority: publishers are blocked");
-        shared.track_missing_majority(true);
+        tracing::warn!(home = ?self.home, "no majority: the publishers of this group's queues are blocked");
+        resources.missing_majorities.set(mailbox, true);
         // Publishers that wait for confirms may send nothing more and would otherwise not notice the alarm.
         let publisher = |pending: &PendingRequest| match &pending.reply {
             ReplyTo::Publisher(client, _) => Some((client.id, Arc::clone(client))),
@@ -91,12 +92,12 @@ impl LeaderLoss {
         };
         let waiting: BTreeMap<_, _> = in_flight.all().filter_map(publisher).collect();
         for client in waiting.values() {
-            client.mailbox.push(ClientInput::MajorityMissing);
+            client.mailbox.push(ClientInput::MajorityMissing(mailbox));
         }
     }
 
     /// Ends the outage.
-    pub(super) fn end(&mut self, shared: &Shared) {
+    pub(super) fn end(&mut self, resources: &Resources, connections: &Connections, mailbox: u16) {
         if self.since_ms.take().is_none() {
             return;
         }
@@ -104,7 +105,8 @@ impl LeaderLoss {
         self.is_reply_timed_out = false;
         if std::mem::take(&mut self.has_alarm) {
             tracing::info!(home = ?self.home, "majority restored: publishers are unblocked");
-            shared.track_missing_majority(false);
+            resources.missing_majorities.set(mailbox, false);
+            connections.notify_all(|| ClientInput::AlarmsChanged);
         }
     }
 }
@@ -164,7 +166,7 @@ impl QueueClient {
                 self.fail_all(can_be_rejected);
             }
         }
-        self.leader_loss.raise_alarm_if_due(&self.shared, &self.in_flight);
+        self.leader_loss.raise_alarm_if_due(&self.shared.resources, self.mailbox_index, &self.in_flight);
     }
 
     /// Fails all requests that wait for a reply. Gets, consumes and cancels that were already sent stay in

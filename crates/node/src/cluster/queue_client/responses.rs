@@ -27,7 +27,7 @@ impl QueueClient {
             if self.discovery.leader_confirmed() {
                 self.resend_all();
             }
-            self.leader_loss.end(&self.shared);
+            self.leader_loss.end(&self.shared.resources, &self.shared.connections, self.mailbox_index);
         }
         match response {
             Response::Rejected(number, positions) => {

@@ -1,12 +1,14 @@
-//! Finds out how much a publish needs of the [budget for alarms](crate::base::resources::alarm_budget).
+//! Finds out whether a publish may be stored: how much it needs of the [budget for alarms](crate::base::resources::alarm_budget),
+//! and whether it goes to a [group without a majority](crate::base::resources::missing_majorities).
 
+use warren_core::broker::ids::TargetQueue;
 use warren_core::protocol::inbound::Publish;
 use warren_core::protocol::properties::Properties;
 
 use super::Publisher;
 use super::headers::routing_headers;
 use super::named::Waiting;
-use super::routing::RouteParts;
+use super::routing::{PublishRoute, RouteParts};
 use crate::base::resources::disk_budget::copied_bytes;
 use crate::clients::connection::context::Context;
 
@@ -26,10 +28,27 @@ impl Publisher {
         self.needed_bytes(context, publish).is_none_or(|bytes| context.shared.resources.pass_alarm(bytes))
     }
 
-    fn needed_bytes(&mut self, context: &mut Context, publish: &Publish<'_>) -> Option<u64> {
+    /// Returns the queues of a publish that have no majority. Its body does not matter.
+    pub(in crate::clients::connection) fn targets_without_majority(
+        &mut self,
+        context: &mut Context,
+        publish: &Publish<'_>,
+    ) -> Vec<TargetQueue> {
+        let (route, channel) = (self.route_ahead(context, publish), context.channels.get(publish.channel));
+        let Some((route, channel)) = route.zip(channel) else { return Vec::new() };
+        let RouteParts { targets, delay_queues, .. } = route.parts(&channel.routes);
+        let missing = &context.shared.resources.missing_majorities;
+        targets.iter().chain(delay_queues).filter(|target| missing.contains(target.shard)).copied().collect()
+    }
+
+    fn route_ahead(&mut self, context: &mut Context, publish: &Publish<'_>) -> Option<PublishRoute> {
         let properties = Properties::parse(publish.header).ok()?;
         let keys = properties.headers.map(routing_headers).transpose().ok()?.unwrap_or_default();
-        let route = self.router.route(context, !self.watchers.any(), publish, &properties, &keys).ok()?;
+        self.router.route(context, !self.watchers.any(), publish, &properties, &keys).ok()
+    }
+
+    fn needed_bytes(&mut self, context: &mut Context, publish: &Publish<'_>) -> Option<u64> {
+        let route = self.route_ahead(context, publish)?;
         let channel = context.channels.get(publish.channel)?;
         let RouteParts { targets, replies, delay_queues, .. } = route.parts(&channel.routes);
         let shared = &*context.shared;

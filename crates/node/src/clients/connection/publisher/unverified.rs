@@ -36,7 +36,7 @@ struct UnverifiedRange {
     count: u64,
 }
 
-/// Counts as a group without a majority while it exists: publishers are blocked.
+/// Blocks all publishers of this node while it exists.
 struct MissingMajority(Arc<Shared>);
 
 impl MissingMajority {

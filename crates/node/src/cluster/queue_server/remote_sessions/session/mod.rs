@@ -438,7 +438,7 @@ impl RemoteSession {
                 | ClientInput::AlarmsChanged
                 | ClientInput::NextDue(_)
                 | ClientInput::DeliveriesReturned(..)
-                | ClientInput::MajorityMissing
+                | ClientInput::MajorityMissing(_)
                 | ClientInput::Dismiss(_)
                 | ClientInput::CommitArrived(_)
                 | ClientInput::Close(_)
