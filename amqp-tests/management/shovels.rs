@@ -61,7 +61,7 @@ fn a_shovel_has_the_permissions_of_its_creator() {
     assert_eq!([bob.delete(STATUS).status, bob.delete(&format!("{STATUS}/restart")).status], [401; 2]);
     http.delete("/permissions/%2F/bob");
     assert_eq!((bob.get(STATUS).status, bob.get("/shovels").body), (401, json!([])));
-    assert_eq!(put(&ann, "src-uri", "amqp://guest:wrong@").status, 204);
+    assert_eq!(put(&ann, "src-uri", "amqp://bob:wrong@").status, 204);
     await_text(&http, STATUS, "reason", "Login was refused");
     assert_eq!(put(&ann, "src-queue", "ann").status, 204);
     await_text(&http, STATUS, "state", "running");
@@ -116,11 +116,13 @@ fn only_the_shovels_of_administrators_log_in_as_guest_on_this_machine() {
     let eve = http.user("eve", "policymaker");
     let rights = json!({"configure": ".*", "write": ".*", "read": "^eve"});
     assert_eq!(http.put("/permissions/%2F/eve", rights.to_string()).status, 204);
-    let uri = format!("amqp://{}", broker.address());
-    assert_eq!(put(&eve, "src-uri", &*uri).status, 201);
-    await_text(&http, STATUS, "reason", "security.loopback_users");
-    assert_eq!(put(&http, "src-uri", uri).status, 204);
-    await_text(&http, STATUS, "state", "running");
+    for uri in [format!("amqp://{}", broker.address()), "amqp://guest:guest@".to_owned()] {
+        assert_eq!(put(&eve, "src-uri", &*uri).status, 201);
+        await_text(&http, STATUS, "reason", "security.loopback_users");
+        assert_eq!(put(&http, "src-uri", uri).status, 204);
+        await_text(&http, STATUS, "state", "running");
+        assert_eq!(http.delete(PARAMETER).status, 204);
+    }
 }
 
 #[test]

@@ -33,21 +33,22 @@ pub(super) async fn open(
     uri: &AmqpUri,
     owner: Option<&str>,
 ) -> Result<Pin<Box<dyn ByteStream>>, OpenError> {
+    let shared = &clients.shared;
+    let check_login =
+        || check_local_login(&shared.live_config, &shared.current_topology, uri.login().0, owner);
     let Some((host, port)) = uri.address() else {
-        let identity =
-            if uri.has_password() { None } else { Some(identity_of(&clients.shared.topology(), owner)?) };
+        // A pipe counts as a connection from this machine.
+        let identity = match uri.has_password() {
+            true => check_login().map(|()| None)?,
+            false => Some(identity_of(&shared.topology(), owner)?),
+        };
         return Ok(Box::pin(open_pipe(clients, identity)?));
     };
     let socket = TcpStream::connect((host, port)).await?;
     socket.set_nodelay(true)?;
     // The address decides and not the URI, because any name can lead to this machine.
     if socket.peer_addr()?.ip().to_canonical().is_loopback() {
-        check_local_login(
-            &clients.shared.live_config,
-            &clients.shared.current_topology,
-            uri.login().0,
-            owner,
-        )?;
+        check_login()?;
     }
     if !uri.is_tls() {
         return Ok(Box::pin(socket));
@@ -74,7 +75,7 @@ fn check_local_login(
     }
     Err(format!(
         "only the shovels of administrators may log in on this machine as '{user}' (security.loopback_users): name \
-         another user in the URI, or leave out its host"
+         another user in the URI, or leave out its host and login"
     ))
 }
 
