@@ -25,6 +25,8 @@ use crate::base::clock::Clock;
 use crate::base::current_topology::CurrentTopology;
 
 const ENTRIES_PER_OWNER_MAX: usize = 100;
+/// Number of entries for one address, or for the logins as one user, after which clients without a vhost share entries.
+const CLAIMS_MAX: usize = 50;
 const ENTRIES_MAX: usize = 5000;
 /// Longer names and texts are cut. An entry therefore has at most about 3 KiB.
 const TEXT_BYTES_MAX: usize = 512;
@@ -107,7 +109,8 @@ pub struct FailingClient {
     pub vhost: Option<String>,
     /// For a refused login, the name that the client has claimed.
     pub user: Option<String>,
-    /// `None` for failures that a queue notices, because messages do not name their publishers.
+    /// `None` for failures that a queue notices, because messages do not name their publishers, and for an entry that many
+    /// addresses share.
     pub host: Option<IpAddr>,
     /// The name that the client has chosen for its connection.
     pub name: Option<String>,
@@ -192,15 +195,27 @@ pub(crate) struct Failures {
 }
 
 impl Failures {
-    fn add(&mut self, owner: Owner, client: FailingClient, failure: Failure, count: u64, now_ms: u64) {
+    fn add(&mut self, owner: Owner, mut client: FailingClient, failure: Failure, count: u64, now_ms: u64) {
         self.totals[failure.reason as usize] += count;
+        let (is_stranger, is_claimant) = (owner == Owner::Strangers, matches!(owner, Owner::Claimant(_)));
         let own = self.by_owner.entry(owner).or_default();
-        let is_same = |entry: &&mut FailureEntry| {
+        let is_same = |entry: &FailureEntry, client: &FailingClient| {
             let Failure { reason, detail, object, .. } = &entry.failure;
             (reason, detail, object, &entry.client)
-                == (&failure.reason, &failure.detail, &failure.object, &client)
+                == (&failure.reason, &failure.detail, &failure.object, client)
         };
-        if let Some(entry) = own.iter_mut().find(is_same) {
+        // Before its login, a client can invent any number of names, and may have many addresses. Its entries would replace
+        // those of honest clients. So the further names of one address share an entry, and so do the further addresses
+        // that claim to be one user.
+        if client.vhost.is_none() && !own.iter().any(|entry| is_same(entry, &client)) {
+            if is_claimant && own.len() >= CLAIMS_MAX {
+                (client.host, client.name) = (None, None);
+            } else if own.iter().filter(|entry| entry.client.host == client.host).count() >= CLAIMS_MAX {
+                client.name = None;
+                client.user.take_if(|_| is_stranger);
+            }
+        }
+        if let Some(entry) = own.iter_mut().find(|entry| is_same(entry, &client)) {
             (entry.failure, entry.count, entry.last_ms) = (failure, entry.count + count, now_ms);
             return entry.episode.add(count, EPISODE_GAP_MS_MAX, now_ms);
         }
@@ -357,5 +372,17 @@ mod tests {
         }
         assert_eq!(record.entries().count(), ENTRIES_MAX);
         assert_eq!(record.entries().filter(|entry| entry.first_ms == 0).count(), 30);
+    }
+
+    #[test]
+    fn strangers_replace_no_login_of_a_user_or_of_their_own_address() {
+        let mut record = Failures::default();
+        ["ann", "deleted"].into_iter().for_each(|user| add(&mut record, None, user, 1, 0, 0));
+        for name in (1..1000).flat_map(|name| [name, name]) {
+            add(&mut record, None, "ann", u8::try_from(name % 200).unwrap(), name, 1);
+            add(&mut record, None, &name.to_string(), 1, name, 1);
+        }
+        assert_eq!(record.entries().filter(|entry| entry.first_ms == 0).count(), 2);
+        assert_eq!(record.entries().map(|entry| entry.count).sum::<u64>(), record.totals()["login_refused"]);
     }
 }
