@@ -31,6 +31,8 @@ fn a_node_that_is_drained_or_has_no_majority_fails_its_probe_and_closes_clients(
     eventually("the record on another node", || {
         (failures()[0]["reason"] == "closed_by_broker").then_some(())
     });
+    let waited = nodes.command(1, &["status", "--wait", "5"]).expect_err("a node serves no clients");
+    assert!(waited.contains("node1 is drained"), "{waited}");
     nodes.command(1, &["drain", "node1", "--end"]).expect("the end of the drain");
     assert!(is_ready(&nodes, 0));
 

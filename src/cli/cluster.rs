@@ -34,7 +34,7 @@ enum ClusterCommand {
         /// Also show replicated queues
         #[arg(long)]
         queues: bool,
-        /// Wait until all nodes are up, and have their replicas in sync; fails after this time
+        /// Wait until all nodes are up, serve clients, and have their replicas in sync; fails after this time
         #[arg(long, value_name = "SECONDS")]
         wait: Option<u64>,
         /// With --wait: also wait for this number of nodes
@@ -156,6 +156,18 @@ fn unexpected_reply() -> CliError {
     CliError::usage("unexpected reply: the node runs another version of Warren")
 }
 
+/// Returns why the next node should not be stopped yet.
+fn unfinished_work(status: &ClusterStatus) -> Option<String> {
+    if !status.is_complete() {
+        Some("not all nodes are up and in sync".to_owned())
+    } else if status.is_moving_replicas {
+        Some("replicas are still being moved".to_owned())
+    } else {
+        let drained = status.nodes.iter().find(|node| node.is_draining && !node.is_leaving)?;
+        Some(format!("{} is drained and serves no clients: restart it, or end its drain", drained.name))
+    }
+}
+
 fn wait_until_in_sync(client: &ApiClient, timeout: Duration, nodes: usize) -> Result<(), CliError> {
     let until = Instant::now() + timeout;
     loop {
@@ -164,14 +176,10 @@ fn wait_until_in_sync(client: &ApiClient, timeout: Duration, nodes: usize) -> Re
             Ok(status) if status.nodes.len() < nodes => {
                 CliError::usage(format!("the cluster has only {} of {nodes} nodes", status.nodes.len()))
             }
-            Ok(status) if status.is_complete() && !status.is_moving_replicas => return Ok(()),
             Ok(status) => {
+                let Some(problem) = unfinished_work(&status) else { return Ok(()) };
                 table = status_lines(&status, Output::Text, None);
-                CliError::usage(if status.is_complete() {
-                    "replicas are still being moved"
-                } else {
-                    "not all nodes are up and in sync"
-                })
+                CliError::usage(problem)
             }
             Err(problem) => problem,
         };
