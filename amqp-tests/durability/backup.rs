@@ -208,6 +208,39 @@ fn messages_that_move_during_a_backup_are_saved_where_they_were() {
 }
 
 #[test]
+fn a_restored_stream_gives_no_used_offset_to_a_publish_before_its_messages() {
+    let Some(broker) = Broker::own() else { return };
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+    let (ch, tx) = (conn.channel(1), conn.channel(2));
+    ch.queue_declare("existing").durable().arg("x-queue-type", "stream").ok();
+    // This is the first step of a restore.
+    let stream = |name| json!({"name": name, "durable": true, "type": "stream", "restored_below": 3});
+    assert_eq!(api.post("/definitions/%2F", &json!({"queues": [stream("existing"), stream("new")]})).0, 204);
+    fill(&conn, "existing", 0..1);
+    tx.tx_select().ok();
+    tx.put("new", "0");
+    tx.tx_commit().ok();
+    for name in ["existing", "new"] {
+        fill(&conn, name, 1..2);
+        let read = read_stream(&conn, name, 2);
+        assert!(read[0].0 > 1_000_000 && read[1].0 == read[0].0 + 1, "{name}: {read:?}");
+    }
+}
+
+#[test]
+fn a_stream_that_was_saved_before_its_first_message_skips_its_initial_offset() {
+    let Some(broker) = Broker::own() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.queue_declare("s").durable().arg("x-queue-type", "stream").arg("x-stream-initial-offset", 1000).ok();
+    let file = BackupFile::of(broker.management());
+    ch.queue_delete("s").ok();
+    file.run("restore", broker.management(), &[]).expect_success();
+    fill(&conn, "s", 0..1);
+    assert!(read_stream(&conn, "s", 1)[0].0 > 1_000_000);
+}
+
+#[test]
 fn each_restore_gives_new_offsets_to_new_messages() {
     let Some(broker) = Broker::own() else { return };
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));

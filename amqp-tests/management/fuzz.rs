@@ -7,9 +7,8 @@ use serde_json::{Value, json};
 use super::http::Http;
 use crate::support::broker::Broker;
 
-const PATHS: [(&str, &str); 30] = [
+const PATHS: [(&str, &str); 29] = [
     ("POST", "/backup/messages"),
-    ("POST", "/restore/offsets"),
     ("POST", "/restore/check"),
     ("POST", "/restore/messages?vhost=%2F&queue=f"),
     ("PUT", "/queues/%2F/s/offsets/f"),

@@ -76,6 +76,7 @@ fn declare(name: &str) -> Command {
         auto_delete: false,
         arguments: FieldTable::default(),
         owner: 1,
+        restored_below: 0,
     }
 }
 

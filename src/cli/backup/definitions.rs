@@ -97,6 +97,33 @@ pub(super) fn take(definitions: &mut Value, is_taken: impl Fn(&str, &Value) -> b
     taken
 }
 
+/// Marks the streams among these sources as restored, so that no new message gets an offset of their originals.
+pub(super) fn reserve_offsets<'s>(
+    definitions: &mut Value,
+    existing: &Value,
+    sources: impl Iterator<Item = &'s BackupSource>,
+) {
+    let streams = sources.filter(|source| source.is_stream);
+    let streams: BTreeMap<_, _> =
+        streams.map(|it| ((&*it.name.vhost, &*it.name.queue), it.next_offset)).collect();
+    let existing: BTreeMap<_, _> = items(&existing["queues"])
+        .iter()
+        .map(|queue| ((text(queue, "vhost"), text(queue, "name")), queue))
+        .collect();
+    for queue in definitions.get_mut("queues").and_then(Value::as_array_mut).into_iter().flatten() {
+        let key = (text(queue, "vhost"), text(queue, "name"));
+        let (Some(&next_offset), existing) =
+            (streams.get(&key), existing.get(&key).map(|it| Value::clone(it)))
+        else {
+            continue;
+        };
+        // The import would skip a stream that exists with other arguments, and its mark with it.
+        *queue = existing.unwrap_or_else(|| queue.take());
+        // The original may have given the next offset away after the backup.
+        queue["restored_below"] = json!(next_offset.saturating_add(1));
+    }
+}
+
 /// Removes the bindings to the streams among these sources, and returns them by vhost.
 pub(super) fn take_stream_bindings<'s>(
     definitions: &mut Value,

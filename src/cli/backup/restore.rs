@@ -96,6 +96,7 @@ pub(crate) fn restore(restore: &Restore) -> Result<(), CliError> {
     let node = restore.access.client()?;
     let existing = node.get("definitions")?;
     let mut definitions = restore.definitions(contents.definitions, &existing)?;
+    definitions::reserve_offsets(&mut definitions, &existing, targets.iter().flatten().map(|it| &it.source));
     restore.check_broker(&node, checked.as_ref().unwrap_or(&targets), checked.is_some())?;
     if restore.dry_run {
         let targets = checked.map_or_else(|| count_messages(reader, targets, None).map_err(refused), Ok)?;
@@ -122,20 +123,24 @@ pub(crate) fn restore(restore: &Restore) -> Result<(), CliError> {
         // Unlike an import, this gives the user permissions in the vhost.
         node.call("PUT", &format!("vhosts/{}", encode_segment(vhost)), None)?;
     }
-    let mut failures = import(&definitions)?;
+    let objects = restore.import(&node, &definitions, false)?;
+    let mut failures = report_problems(&objects);
+    // A client may have declared a stream with other arguments since the definitions were read.
+    let is_skipped = |name: &QueueName| {
+        let is_it =
+            |it: &&Value| it["kind"] == "queue" && it["vhost"] == *name.vhost && it["name"] == *name.queue;
+        objects.iter().filter(is_it).any(|object| object["outcome"] == "skipped")
+    };
+    for Target { source, .. } in
+        targets.iter().flatten().filter(|it| it.source.is_stream && is_skipped(&it.source.name))
+    {
+        failures.push(format!("{} may use offsets twice: delete it, and restore it again", source.name));
+    }
     for Target { source, .. } in targets.iter().flatten().filter(|target| target.source.is_paused) {
         let paused = node.call("PUT", &format!("{}/pause", queue_path(&source.name)), None);
         failures.extend(paused.err().map(|error| format!("{} is not paused: {}", source.name, error.text)));
     }
-    let streams = targets.iter().enumerate().filter_map(|(at, it)| Some((at, &it.as_ref()?.source)));
-    let mut streams: Vec<_> =
-        streams.filter(|(_, it)| it.is_stream).map(|(at, it)| (at, it.name.clone())).collect();
-    let mut skip_offsets = |before: usize| {
-        let restored = streams.extract_if(.., |(at, _)| *at < before);
-        restored.filter_map(|(_, name)| restore.skip_offsets(&node, &name).err()).collect::<Vec<_>>()
-    };
-    let mut finish_streams = |at: usize, next: &BackupSource| {
-        failures.extend(skip_offsets(at));
+    let mut finish_streams = |next: &BackupSource| {
         if !next.is_stream
             && let Some(bindings) = bindings.remove(&next.name.vhost)
         {
@@ -144,10 +149,6 @@ pub(crate) fn restore(restore: &Restore) -> Result<(), CliError> {
         Ok(())
     };
     let sent = restore.send_messages(&node, &mut reader, &mut targets, length, &mut finish_streams);
-    // Also after a file that was cut short, because the operator may keep what was restored.
-    if sent.as_ref().err().is_none_or(|error| error.code != CliError::UNREACHABLE) {
-        failures.extend(skip_offsets(usize::MAX));
-    }
     if checked.is_none() {
         restore.report_late(&targets);
     }
@@ -276,14 +277,14 @@ impl Restore {
         reader: &mut FileReader<impl Read>,
         targets: &mut Targets,
         length: Option<u64>,
-        finish_streams: &mut dyn FnMut(usize, &BackupSource) -> Result<(), CliError>,
+        finish_streams: &mut dyn FnMut(&BackupSource) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
         let mut progress = ProgressBar::new("restoring", || length);
         let unreadable = |reason| CliError::usage(format!("{}: {reason}", self.file.display()));
         while let Some(block) = reader.next_block().map_err(unreadable)? {
             let Some(target) = &mut targets[block.source] else { continue };
             target.count(&block);
-            finish_streams(block.source, &target.source)?;
+            finish_streams(&target.source)?;
             if target.failure.is_none() {
                 self.send_block(node, &block, target, &mut progress)?;
             }
@@ -329,12 +330,6 @@ impl Restore {
             }
             std::thread::sleep(ALARM_CHECK_INTERVAL);
         }
-    }
-
-    fn skip_offsets(&self, node: &ApiClient, name: &QueueName) -> Result<(), String> {
-        let skipped = self.selection.call(node, "POST", "restore/offsets", &json!({"name": name}));
-        let remedy = "delete it, and restore it again";
-        skipped.map(drop).map_err(|error| format!("{name} may use offsets twice: {}; {remedy}", error.text))
     }
 
     fn set_offsets(&self, node: &ApiClient, source: &BackupSource) -> Result<(), String> {

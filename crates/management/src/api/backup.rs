@@ -22,7 +22,6 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/backup/messages", post(read))
         .route("/api/restore/check", post(check))
         .route("/api/restore/messages", post(restore))
-        .route("/api/restore/offsets", post(skip_offsets))
 }
 
 async fn begin(caller: Administrator, body: Body) -> ApiResult {
@@ -92,11 +91,6 @@ async fn restore(
         );
     }
     Ok(reply::json(&outcome))
-}
-
-async fn skip_offsets(caller: Administrator, body: Body) -> ApiResult {
-    caller.control.messages().backups().skip_offsets(&field(&body, "name")?).await.map_err(api_error)?;
-    Ok(reply::no_content())
 }
 
 fn field<T: DeserializeOwned>(body: &Body, name: &str) -> Result<T, ApiError> {

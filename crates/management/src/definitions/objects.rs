@@ -2,6 +2,7 @@
 
 use amq_protocol::types::AMQPValue;
 use serde_json::Value;
+use warren_core::broker::arguments::OFFSET_MAX;
 use warren_core::broker::arguments::QueueType;
 use warren_core::broker::topology::{Command, Destination};
 use warren_node::NO_CONNECTION;
@@ -46,6 +47,9 @@ pub(super) fn queue(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportS
     if let Some(kind) = queue_type.filter(|_| !arguments.contains_key(QUEUE_TYPE)) {
         arguments.insert(QUEUE_TYPE.into(), AMQPValue::LongString(kind.into()));
     }
+    let restored_below = u64::try_from(fields.integer("restored_below")?.unwrap_or(0)).ok();
+    let restored_below =
+        restored_below.filter(|offset| *offset <= OFFSET_MAX).ok_or("'restored_below' is no offset")?;
     Ok(ImportStep::declaration(Some(&vhost), &name).with(Command::DeclareQueue {
         // A client can have a queue with such a name, but with no other that begins with `amq.`.
         generated: name.starts_with(GENERATED_PREFIX),
@@ -57,6 +61,7 @@ pub(super) fn queue(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportS
         auto_delete: fields.boolean("auto_delete")?,
         arguments,
         owner: NO_CONNECTION,
+        restored_below,
     }))
 }
 

@@ -28,7 +28,7 @@ pub use retry::{RequeueCause, RetrySchedule, RetrySettings, RetryType};
 pub(crate) use settings::merge_delivery_limits;
 pub use settings::{Features, Overflow, QueueSettings, QueueType};
 pub(crate) use stream::age_ms;
-pub use stream::{FILTER_VALUE, OFFSET, StreamConsumer, StreamSettings, StreamStart};
+pub use stream::{FILTER_VALUE, OFFSET, OFFSET_MAX, StreamConsumer, StreamSettings, StreamStart};
 pub(crate) use transactions::ARGUMENTS as TRANSACTION_ARGUMENTS;
 pub use transactions::{CHECK_QUEUE, TransactionSettings};
 pub(crate) use validate::{ArgumentCheck, LEADER_LOCATORS, QUEUE_ARGUMENTS};

@@ -21,6 +21,9 @@ const CONSUMER_NAME: &str = "x-stream-consumer-name";
 /// LavinMQ's way to name a consumer by its tag.
 const AUTOMATIC_TRACKING: &str = "x-stream-automatic-offset-tracking";
 
+/// Above the highest `x-stream-initial-offset` plus all messages that a stream can ever get, and far from an overflow.
+pub const OFFSET_MAX: u64 = 3 << 61;
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamSettings {
     /// `x-max-age`.
@@ -29,6 +32,8 @@ pub struct StreamSettings {
     pub bytes_max: Option<u64>,
     /// `x-stream-initial-offset`.
     pub initial_offset: u64,
+    /// No argument, but [`QueueEntry::restored_below`](crate::broker::topology::QueueEntry::restored_below).
+    pub restored_below: u64,
 }
 
 impl StreamSettings {
@@ -39,6 +44,7 @@ impl StreamSettings {
             age_max_ms: age.and_then(|age| age_ms(age.as_bytes())),
             bytes_max: number(policy, "max-length-bytes").or_else(|| number(arguments, "x-max-length-bytes")),
             initial_offset: number(arguments, "x-stream-initial-offset").unwrap_or(0),
+            restored_below: 0,
         }
     }
 }

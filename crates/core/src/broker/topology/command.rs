@@ -80,6 +80,8 @@ pub enum Command {
         #[serde(with = "field_table")]
         arguments: FieldTable,
         owner: ConnectionId,
+        /// Raises [`QueueEntry::restored_below`](super::QueueEntry::restored_below), also of an existing stream.
+        restored_below: u64,
     },
     /// Unused, and always refused; see [`Self::DeleteQueueById`]. It only keeps its place in the format.
     DeleteQueue {
@@ -181,6 +183,7 @@ impl Command {
             auto_delete: false,
             arguments: FieldTable::default(),
             owner: 1,
+            restored_below: 0,
         }
     }
 }

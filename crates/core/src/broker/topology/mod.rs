@@ -221,10 +221,18 @@ impl Topology {
                 auto_delete,
                 arguments,
                 owner,
+                restored_below,
                 ..
             } => {
                 let exclusive = exclusive.then_some(owner);
-                let declaration = QueueDeclaration { generated, durable, exclusive, auto_delete, arguments };
+                let declaration = QueueDeclaration {
+                    generated,
+                    durable,
+                    exclusive,
+                    auto_delete,
+                    arguments,
+                    restored_below,
+                };
                 let name = declaration.clean_name(name)?;
                 self.change_objects(&vhost, |vhost, queues| {
                     vhost.declare_queue(&name, declaration, requesting_node, queues)

@@ -61,6 +61,11 @@ pub struct QueueEntry {
     pub effective_policy: Option<Arc<EffectivePolicy>>,
     /// Whether an operator has paused deliveries. The queue still accepts messages.
     pub paused: bool,
+    /// For a stream that a backup was restored to: only restored messages get lower offsets than this. Otherwise 0.
+    ///
+    /// It is part of the declaration, so that it holds from the first moment. A client that published before the restore has
+    /// ended, or after it was interrupted, would otherwise get an offset that consumers have seen with another message.
+    pub restored_below: u64,
     /// State of the migration from the predecessor, if this queue is a replicated successor.
     pub migration: Option<MigrationState>,
     /// The replicated successor, which has taken over the name of this queue.
@@ -98,6 +103,7 @@ impl QueueEntry {
             arguments: self.arguments.clone(),
             home: queues.persisted_home(self.home),
             paused: self.paused,
+            restored_below: self.restored_below,
             migration: self.migration,
         })
     }
@@ -151,6 +157,7 @@ pub(super) struct QueueDeclaration {
     pub(super) exclusive: Option<ConnectionId>,
     pub(super) auto_delete: bool,
     pub(super) arguments: FieldTable,
+    pub(super) restored_below: u64,
 }
 
 impl QueueDeclaration {
@@ -217,6 +224,11 @@ impl Vhost {
         let declaration = declaration.with_default_type(self.settings.default_queue_type.as_deref());
         if let Some(existing) = self.queues.get(name) {
             existing.check_equivalence(&declaration)?;
+            if declaration.restored_below > existing.restored_below {
+                let queue =
+                    QueueEntry { restored_below: declaration.restored_below, ..QueueEntry::clone(existing) };
+                return Ok(self.change_queue(queue, queues));
+            }
             return Ok(Outcome { queue: Some(Arc::clone(existing)), ..Outcome::default() });
         }
         let mut settings = declaration.settings(name, &self.name)?;
@@ -236,6 +248,7 @@ impl Vhost {
             durable: declaration.is_durable(),
             exclusive: declaration.exclusive,
             auto_delete: declaration.auto_delete,
+            restored_below: declaration.restored_below,
             arguments: declaration.arguments,
             settings,
             effective_policy,
@@ -275,11 +288,15 @@ impl Vhost {
         if entry.paused == paused {
             return Ok(Outcome { queue: Some(Arc::clone(entry)), ..Outcome::default() });
         }
-        let queue = Arc::new(QueueEntry { paused, ..QueueEntry::clone(entry) });
+        Ok(self.change_queue(QueueEntry { paused, ..QueueEntry::clone(entry) }, queues))
+    }
+
+    fn change_queue(&mut self, queue: QueueEntry, queues: &mut Queues) -> Outcome {
+        let queue = Arc::new(queue);
         self.replace_queue(&queue);
         queues.insert(&queue);
         let outcome = Outcome::of(queue.row(queues).map(Change::Put));
-        Ok(Outcome { changed_queues: vec![Arc::clone(&queue)], queue: Some(queue), ..outcome })
+        Outcome { changed_queues: vec![Arc::clone(&queue)], queue: Some(queue), ..outcome }
     }
 
     /// Removes a queue, its predecessor and bindings, and the auto-delete exchanges that lose their last binding.
@@ -420,6 +437,7 @@ impl Queues {
             delay_queue_of: None,
             vhost_queue: None,
             paused: false,
+            restored_below: 0,
             migration: None,
             successor: None,
         }

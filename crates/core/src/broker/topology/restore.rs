@@ -35,6 +35,7 @@ struct StoredQueue {
     arguments: FieldTable,
     home: Option<Home>,
     paused: bool,
+    restored_below: u64,
     migration: Option<MigrationState>,
 }
 
@@ -105,10 +106,19 @@ impl Topology {
                 arguments,
                 home,
                 paused,
+                restored_below,
                 migration,
             } => {
-                let stored =
-                    StoredQueue { durable, exclusive, auto_delete, arguments, home, paused, migration };
+                let stored = StoredQueue {
+                    durable,
+                    exclusive,
+                    auto_delete,
+                    arguments,
+                    home,
+                    paused,
+                    restored_below,
+                    migration,
+                };
                 self.restore_queue(id, &vhost, &name, stored)?;
             }
             Row::InternalQueue { vhost, exchange, id, home } => {
@@ -177,7 +187,16 @@ impl Topology {
         name: &str,
         stored: StoredQueue,
     ) -> Result<(), Reason> {
-        let StoredQueue { durable, exclusive, auto_delete, arguments, home, paused, migration } = stored;
+        let StoredQueue {
+            durable,
+            exclusive,
+            auto_delete,
+            arguments,
+            home,
+            paused,
+            restored_below,
+            migration,
+        } = stored;
         let predecessor = migration.and_then(|migration| migration.predecessor).map(|(id, _)| id);
         let is_used = |id: QueueId| self.queues.get(id).is_some();
         if is_used(id) || predecessor.is_some_and(is_used) || self.queue(vhost, name).is_some() {
@@ -199,6 +218,7 @@ impl Topology {
             settings,
             effective_policy,
             paused,
+            restored_below,
             migration,
             ..self.queues.plain_entry(id, home, &vhost.name, name)
         });

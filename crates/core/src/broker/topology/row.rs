@@ -82,6 +82,7 @@ pub enum Row {
         arguments: FieldTable,
         home: Option<Home>,
         paused: bool,
+        restored_below: u64,
         /// State of the migration if this is a replicated successor, which exists only in a cluster.
         migration: Option<MigrationState>,
     },

@@ -41,6 +41,7 @@ impl QueueSpec {
             auto_delete: self.auto_delete,
             arguments: self.arguments,
             owner: NO_CONNECTION,
+            restored_below: 0,
         }
     }
 }

@@ -79,7 +79,6 @@ impl<'a> Permissions<'a> {
             | Operation::Rollback(_)
             | Operation::Reschedule(..)
             | Operation::PrepareMove(_)
-            | Operation::SkipOffsets
             | Operation::Check(_) => self.check_right(Right::Write, name),
         }
     }

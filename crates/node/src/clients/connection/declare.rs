@@ -150,6 +150,7 @@ impl Context {
                 auto_delete: declare.auto_delete,
                 arguments: declare.arguments.clone(),
                 owner: self.link.id,
+                restored_below: 0,
             };
             let applied = self.change_topology(command).await?;
             self.shared.statistics.count_churn(|churn| churn.queue_declared += 1);

@@ -121,6 +121,7 @@ fn declare(name: &str, durable: bool, owner: Option<u64>) -> MetadataCommand {
         auto_delete: false,
         arguments: FieldTable::default(),
         owner: owner.unwrap_or_default(),
+        restored_below: 0,
     })
 }
 
@@ -283,6 +284,7 @@ fn any_topology_command() -> impl Strategy<Value = Command> {
         10 => (vhost(), any_name(), any::<[bool; 3]>(), any_table(), owner()).prop_map(
             |(vhost, name, [durable, exclusive, auto_delete], arguments, owner)| Command::DeclareQueue {
                 vhost, name, generated: false, passive: false, durable, exclusive, auto_delete, arguments, owner,
+                restored_below: 0,
             }
         ),
         8 => (vhost(), binding(), owner()).prop_map(|(vhost, (source, destination), owner)| Command::Bind {

@@ -503,6 +503,7 @@ pub(super) fn queue(name: &str, durable: bool, quorum: bool) -> Command {
         auto_delete: false,
         arguments,
         owner: 0,
+        restored_below: 0,
     }
 }
 

@@ -15,6 +15,9 @@ pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
     if entry.drops_duplicates() {
         features.get_or_insert_default().queue_name = Some(Arc::clone(&entry.name));
     }
+    if let Some(stream) = features.as_mut().and_then(|features| features.stream.as_mut()) {
+        stream.restored_below = entry.restored_below;
+    }
     Options {
         durable: entry.survives_restart(),
         replicated: matches!(entry.home, Home::Group(_)),

@@ -363,6 +363,7 @@ impl Salvage {
             arguments,
             home: None,
             paused: false,
+            restored_below: 0,
             migration: None,
         };
         [Row::Vhost { name: vhost }, row]

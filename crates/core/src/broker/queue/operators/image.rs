@@ -13,6 +13,8 @@ pub struct QueueImage {
     pub segments: Vec<SegmentImage>,
     /// The offsets of a stream's named consumers.
     pub offsets: BTreeMap<String, u64>,
+    /// For a stream: the offset of its next message.
+    pub next_offset: u64,
     pub unfinished: Option<Unfinished>,
 }
 
@@ -43,6 +45,7 @@ impl Queue {
                 .iter()
                 .map(|(name, stored)| (name.clone(), stored.offset.max(reached(name))))
                 .collect(),
+            next_offset: if self.has_stream_state() { store.next_seq(0) } else { 0 },
             unfinished: is_committing.then_some(Unfinished::Commit).or(transfer),
         }
     }

@@ -39,8 +39,6 @@ pub enum Operation {
     Check(String),
     /// A job is about to move these delayed messages, which it has claimed. It must wait for the result.
     PrepareMove(Vec<u64>),
-    /// See [`Queue::skip_offsets`].
-    SkipOffsets,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -95,7 +93,6 @@ impl Queue {
             }
             Operation::Offsets => Result::Offsets(self.stream_offsets(now_ms)?),
             Operation::SetOffset(name, start) => self.set_offset(name, start, now_ms)?,
-            Operation::SkipOffsets => self.skip_offsets(now_ms).map(|_| Result::Done(1))?,
             Operation::Groups(count) => Result::Groups(self.kind.groups()?.list(count, to_unix_ms)),
             Operation::Tenants(count) => {
                 Result::Tenants(self.kind.tenants()?.list(&self.states, count, now_ms))

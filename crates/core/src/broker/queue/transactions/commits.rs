@@ -139,6 +139,9 @@ impl Queue {
                 return Err(PartRefusal::Rule(ABANDONED.to_owned()));
             }
             let (verdicts, claims) = queue.judge_part(&part, now_ms)?;
+            if part.batch.count > 0 {
+                queue.skip_restored_offsets(now_ms);
+            }
             let mut changes = Vec::new();
             if let Some(TransactionId { deciding, token }) = part.promised_to {
                 let settlements = std::mem::take(&mut part).settlements;

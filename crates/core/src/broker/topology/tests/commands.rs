@@ -122,6 +122,7 @@ fn any_object_command() -> impl Strategy<Value = Command> {
                     auto_delete,
                     arguments,
                     owner,
+                    restored_below: 0,
                 }
             }
         ),

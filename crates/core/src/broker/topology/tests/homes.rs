@@ -199,6 +199,7 @@ fn transient_queues_are_deleted_with_their_node() {
             auto_delete: false,
             arguments,
             owner,
+            restored_below: 0,
         },
         other => other,
     };

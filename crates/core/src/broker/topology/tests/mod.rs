@@ -134,6 +134,7 @@ fn queue_with(name: &str, arguments: FieldTable) -> Command {
         auto_delete: false,
         arguments,
         owner: ME,
+        restored_below: 0,
     }
 }
 

@@ -112,6 +112,7 @@ fn inconsistent_rows_are_rejected() {
         arguments: FieldTable::default(),
         home: None,
         paused: false,
+        restored_below: 0,
         migration: None,
     };
     let error = Topology::restore(MailboxLayout::single_node(1), std::iter::once(row)).unwrap_err();
@@ -237,6 +238,7 @@ fn any_row() -> impl Strategy<Value = Row> {
                     arguments,
                     home,
                     paused,
+                    restored_below: 0,
                     migration,
                 }
             }),
@@ -287,6 +289,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         8 => (vhost(), any_name(), any::<(bool, bool, bool)>(), 0..3u64, any_table()).prop_map(
             |(vhost, name, (durable, exclusive, auto_delete), owner, arguments)| Command::DeclareQueue {
                 vhost, name, generated: true, passive: false, durable, exclusive, auto_delete, arguments, owner,
+                restored_below: 0,
             }
         ),
         2 => (vhost(), any_name(), any::<bool>())

@@ -157,7 +157,8 @@ impl Attempt<'_> {
                 return Err(unavailable(&queue, MIGRATING));
             }
             let node = keeper(&queue).ok_or_else(|| unavailable(&queue, NO_LEADER))?;
-            let Some(ImageSummary { messages, offsets, unfinished, .. }) = images.remove(&(node, queue.id))
+            let Some(ImageSummary { messages, offsets, next_offset, unfinished, .. }) =
+                images.remove(&(node, queue.id))
             else {
                 if declared.contains(&queue.id) {
                     return Err(unavailable(
@@ -173,7 +174,9 @@ impl Attempt<'_> {
                     "one of its transactions waits for a queue that is not available",
                 ));
             }
-            let source = BackupSource { offsets, ..source_of(&self.admin.shared.config, &queue) };
+            let source = source_of(&self.admin.shared.config, &queue);
+            // A stream takes on its initial offset only with its first command.
+            let source = BackupSource { offsets, next_offset: next_offset.max(source.next_offset), ..source };
             let position =
                 (messages > 0).then_some(ReadPosition { backup: self.id, node, queue: queue.id, from: 0 });
             sources.push(PlannedSource { source, messages, position });

@@ -1,6 +1,7 @@
 //! Converts the records of a queue to saved messages, and saved messages to transfers into a queue.
 
 use bytes::Bytes;
+use warren_core::broker::arguments::OFFSET_MAX;
 use warren_core::broker::batch::{Message, Role};
 use warren_core::broker::dead_letter::death_queues;
 use warren_core::broker::topology::{QueueEntry, Topology};
@@ -15,8 +16,6 @@ use crate::base::requests::PublishSource;
 use crate::base::shared::Shared;
 use crate::queues::transfer::{BATCH_BYTES, TaskTransfers};
 
-/// Above the highest `x-stream-initial-offset` plus all messages that a stream can ever get, and far from an overflow.
-const OFFSET_MAX: u64 = 3 << 61;
 /// Room above `limits.frame_max_bytes` for the headers that the broker has added, such as `x-death`. Without it, a publisher
 /// could make a message that is stored and backed up, but never restored.
 const OWN_HEADERS_BYTES: u32 = 32 << 10;

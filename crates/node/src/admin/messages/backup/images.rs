@@ -20,11 +20,11 @@ use super::requests::{BackupError, BackupId, BackupRequest, BackupResponse, Back
 use super::selection::BackupSelection;
 use crate::admin::Admin;
 use crate::base::current_topology::CurrentTopology;
-use crate::base::hold::Hold;
 use crate::base::hold::{Held, HoldInput, ImageRequest, ShardImage};
 use crate::base::inputs::ShardInput;
 use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::requests::ReplyTo;
+use crate::base::shared::Shared;
 use crate::lock;
 
 const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -69,9 +69,7 @@ pub(crate) async fn respond(admin: &Arc<Admin>, id: BackupId, request: BackupReq
     state().backups.entry(id).and_modify(|backup| backup.used_at = Instant::now());
     match request {
         BackupRequest::HoldCommits => start(admin, id)?,
-        BackupRequest::HoldTransfers => {
-            state().hold(&shared.config, &shared.queues, &shared.hold, id, Held::Transfers)?;
-        }
+        BackupRequest::HoldTransfers => state().hold(shared, id, Held::Transfers)?,
         BackupRequest::TakeImages(selection) => return take_images(admin, id, &selection).await,
         BackupRequest::Release => return release(admin, id).await,
         BackupRequest::Read { name, position, start, bytes_max } => {
@@ -88,32 +86,26 @@ pub(crate) async fn respond(admin: &Arc<Admin>, id: BackupId, request: BackupReq
                 .map(BackupResponse::Page);
         }
         BackupRequest::Renew => _ = state().backups.entry(id).and_modify(|backup| backup.is_claimed = true),
-        BackupRequest::End => state().end(&shared.config, &shared.queues, &shared.hold, id),
+        BackupRequest::End => state().end(shared, id),
     }
     Ok(BackupResponse::Done)
 }
 
 impl State {
     /// Changes the stage of the hold. Fails if it has ended, because the queues may have changed since.
-    fn hold(
-        &mut self,
-        config: &Config,
-        queues: &QueueMailboxes,
-        hold: &Hold,
-        id: BackupId,
-        stage: Held,
-    ) -> Result<(), BackupError> {
+    fn hold(&mut self, shared: &Shared, id: BackupId, stage: Held) -> Result<(), BackupError> {
         if self.holder != Some(id) {
             return Err(Unavailable(format!(
                 "node '{}' did not get the next step in time",
-                config.node.name
+                shared.config.node.name
             )));
         }
-        let had_held_requests = hold.holds(Held::Requests);
-        hold.set(stage);
+        let had_held_requests = shared.hold.holds(Held::Requests);
+        shared.hold.set(stage);
         self.holder.take_if(|_| matches!(stage, Held::Nothing));
         if had_held_requests {
-            (1..=queues.layout().groups).for_each(|group| tell_group(queues, group, HoldInput::Resume));
+            (1..=shared.queues.layout().groups)
+                .for_each(|group| tell_group(&shared.queues, group, HoldInput::Resume));
         }
         Ok(())
     }
@@ -134,9 +126,9 @@ impl State {
         }
     }
 
-    fn end(&mut self, config: &Config, queues: &QueueMailboxes, hold: &Hold, id: BackupId) {
+    fn end(&mut self, shared: &Shared, id: BackupId) {
         // Usually the hold has ended long before.
-        let _ = self.hold(config, queues, hold, id, Held::Nothing);
+        let _ = self.hold(shared, id, Held::Nothing);
         self.backups.remove(&id);
     }
 }
@@ -169,7 +161,7 @@ fn start(admin: &Arc<Admin>, id: BackupId) -> Result<(), BackupError> {
     };
     state.backups.insert(id, backup);
     task::spawn(watch(Arc::clone(admin), id));
-    state.hold(&admin.shared.config, &admin.shared.queues, &admin.shared.hold, id, Held::Commits)
+    state.hold(&admin.shared, id, Held::Commits)
 }
 
 /// Ends the hold and drops the images if their backup does not.
@@ -189,7 +181,7 @@ async fn watch(admin: Arc<Admin>, id: BackupId) {
         let Some(backup) = state.backups.get_mut(&id) else { return };
         if is_late || backup.used_at.elapsed() >= IDLE_TIMEOUT || shared.shutdown.has_begun() {
             tracing::info!(backup = id, "giving up a backup that has not continued in time");
-            return state.end(&shared.config, &shared.queues, &shared.hold, id);
+            return state.end(shared, id);
         }
         // A backup may be the way out of an alarm, but a stalled one would prolong it.
         let prolongs_alarm =
@@ -209,7 +201,7 @@ async fn watch(admin: Arc<Admin>, id: BackupId) {
 async fn take_images(admin: &Admin, id: BackupId, selection: &BackupSelection) -> BackupResult {
     let shared = &admin.shared;
     let excluded = Arc::new(excluded_queues(&shared.current_topology, selection)?);
-    lock(&admin.backups.0).hold(&shared.config, &shared.queues, &shared.hold, id, Held::Requests)?;
+    lock(&admin.backups.0).hold(shared, id, Held::Requests)?;
     let mut pending = Vec::new();
     let mut request = |group: Option<GroupId>| {
         let (reply, image) = oneshot::channel();
@@ -230,6 +222,7 @@ async fn take_images(admin: &Admin, id: BackupId, selection: &BackupSelection) -
                 queue,
                 messages,
                 offsets: image.offsets,
+                next_offset: image.next_offset,
                 unfinished: image.unfinished,
             });
             if messages > 0 {
@@ -269,11 +262,72 @@ async fn release(admin: &Admin, id: BackupId) -> BackupResult {
         pending.push((group, confirmed));
     }
     // The common moment has passed, so clients need not wait for the confirmations.
-    lock(&admin.backups.0).hold(&shared.config, &shared.queues, &shared.hold, id, Held::Nothing)?;
+    lock(&admin.backups.0).hold(shared, id, Held::Nothing)?;
     let mut homes = vec![Home::Node(shared.queues.own_node())];
     for (group, confirmed) in pending {
         homes
             .extend(matches!(timeout_at(deadline, confirmed).await, Ok(Ok(_))).then_some(Home::Group(group)));
     }
     Ok(BackupResponse::Confirmed(homes))
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use warren_core::broker::ids::MailboxLayout;
+    use warren_core::broker::topology::{Command, Topology};
+
+    use super::*;
+    use crate::base::clock::Clock;
+    use crate::base::hold::KeptChunks;
+
+    const ID: BackupId = 7;
+
+    #[derive(Debug)]
+    struct ChunksOnDisk;
+
+    impl KeptChunks for ChunksOnDisk {
+        fn read(&self, _: QueueId, _: u64) -> oneshot::Receiver<Bytes> {
+            oneshot::channel().1
+        }
+    }
+
+    fn node() -> Arc<Admin> {
+        let mut topology = Topology::new(MailboxLayout::single_node(1));
+        topology.apply(Command::CreateVhost { name: "/".to_owned() }).unwrap();
+        topology.apply(Command::declare_queue("/", "q", true)).unwrap();
+        Admin::of_single_node(&Arc::new(Shared::single_node(
+            Config::load(None).unwrap(),
+            Clock::start(),
+            topology,
+            1,
+        )))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_hold_ends_by_itself_if_its_backup_dies() {
+        let (admin, started) = (node(), Instant::now());
+        respond(&admin, ID, BackupRequest::HoldCommits).await.unwrap();
+        respond(&admin, ID, BackupRequest::HoldTransfers).await.unwrap();
+        tokio::time::timeout(2 * HOLD_TIMEOUT, admin.shared.hold.pass(Held::Commits)).await.unwrap();
+        assert!(started.elapsed() >= HOLD_TIMEOUT);
+        assert!(respond(&admin, ID, BackupRequest::HoldTransfers).await.is_err(), "queues may have changed");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backup_fails_before_its_images_fill_the_disk() {
+        let admin = node();
+        admin.shared.statistics.update_resources(|disk| disk.disk_free_bytes = 1000 << 20);
+        respond(&admin, ID, BackupRequest::HoldCommits).await.unwrap();
+        let entry = admin.shared.topology().queue("/", "q").cloned().unwrap();
+        let image = (entry.id, Arc::new(KeptQueue::new(entry, Vec::new(), Some(Arc::new(ChunksOnDisk)))));
+        lock(&admin.backups.0).backups.get_mut(&ID).unwrap().queues.extend([image]);
+        for (free_mib, continues) in [(1000, true), (300, true), (200, false)] {
+            admin.shared.statistics.update_resources(|disk| disk.disk_free_bytes = free_mib << 20);
+            sleep(2 * CHECK_INTERVAL).await;
+            let mut state = lock(&admin.backups.0);
+            assert_eq!(state.backups[&ID].queues.is_empty(), !continues);
+            assert_eq!(state.find(&admin.shared.config, ID).is_ok(), continues);
+        }
+    }
 }

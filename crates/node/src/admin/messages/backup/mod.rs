@@ -40,6 +40,8 @@ pub struct BackupSource {
     pub ttl_ms: Option<u64>,
     /// The stored offsets of a stream's named consumers.
     pub offsets: BTreeMap<String, u64>,
+    /// For a stream: the offset of its next message.
+    pub next_offset: u64,
 }
 
 impl QueueName {

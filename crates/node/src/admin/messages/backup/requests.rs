@@ -65,6 +65,7 @@ pub(crate) struct ImageSummary {
     pub(super) queue: QueueId,
     pub(super) messages: u64,
     pub(super) offsets: BTreeMap<String, u64>,
+    pub(super) next_offset: u64,
     pub(super) unfinished: Option<Unfinished>,
 }
 

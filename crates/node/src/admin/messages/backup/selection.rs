@@ -65,7 +65,7 @@ pub(crate) fn name_of(queue: &QueueEntry) -> QueueName {
     }
 }
 
-/// Returns the source without its offsets.
+/// Returns the source as if it were new: without the offsets of its consumers, and at its initial offset.
 pub(super) fn source_of(config: &Config, queue: &QueueEntry) -> BackupSource {
     let (name, stream) = (name_of(queue), queue.settings.features().stream);
     let ttl_ms = match name.source {
@@ -79,5 +79,6 @@ pub(super) fn source_of(config: &Config, queue: &QueueEntry) -> BackupSource {
         is_paused: queue.paused,
         ttl_ms,
         offsets: Default::default(),
+        next_offset: stream.map_or(0, |stream| stream.initial_offset),
     }
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
-use warren_core::broker::queue::Operation;
 use warren_core::broker::rights::Right;
 use warren_core::broker::topology::Topology;
 use warren_core::broker::topology::{Command, QueueEntry};
@@ -106,19 +105,6 @@ impl Backups {
             if messages.len() >= page.length {
                 return Ok((page.next, messages));
             }
-        }
-    }
-
-    /// Lets a restored stream continue above all offsets that its messages after the backup may have had.
-    ///
-    /// # Errors
-    /// Fails if the stream does not exist, or cannot be reached.
-    pub async fn skip_offsets(&self, name: &QueueName) -> Result<(), ControlError> {
-        self.authorize(Right::Write, name)?;
-        let request = MessagesRequest::Operate(name.clone(), Operation::SkipOffsets);
-        match self.ask_leader(&*self.find(name)?, request).await? {
-            MessagesResponse::Operated(_) => Ok(()),
-            other => Err(unavailable(other)),
         }
     }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 
-use amq_protocol::types::{AMQPValue, FieldTable};
+use amq_protocol::types::AMQPValue;
 use bytes::Bytes;
 use warren_config::Config;
 use warren_core::broker::batch::{Batch, Message};
@@ -538,21 +538,12 @@ impl Session {
 
 /// Returns a queue declaration with these arguments.
 pub(super) fn declare(name: &str, arguments: &[(&str, &str)]) -> Command {
-    let mut table = FieldTable::default();
+    let mut command = Command::declare_queue("/", name, true);
+    let Command::DeclareQueue { arguments: table, .. } = &mut command else { unreachable!() };
     for (key, value) in arguments.iter().chain([&("x-queue-type", "quorum")]) {
         table.insert((*key).into(), AMQPValue::LongString((*value).into()));
     }
-    Command::DeclareQueue {
-        vhost: "/".to_owned(),
-        name: name.to_owned(),
-        generated: false,
-        passive: false,
-        durable: true,
-        exclusive: false,
-        auto_delete: false,
-        arguments: table,
-        owner: 1,
-    }
+    command
 }
 
 /// Returns a publish request with these bodies.

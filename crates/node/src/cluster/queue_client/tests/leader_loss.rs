@@ -214,6 +214,7 @@ fn declared(test: &TestClient) -> QueueId {
         auto_delete: false,
         arguments: Default::default(),
         owner: 1,
+        restored_below: 0,
     };
     test.shared.change_topology(|topology| topology.apply_from(2, queue)).unwrap().queue.unwrap().id
 }

@@ -1,7 +1,7 @@
 //! The commands and requests that a stream executes differently from other queues.
 
 use super::{OffsetInfo, Stream, offset_of};
-use crate::broker::arguments::StreamStart;
+use crate::broker::arguments::{StreamSettings, StreamStart};
 use crate::broker::queue::store::Change;
 use crate::broker::queue::{ConsumerId, Effect, GetReply, OperationResult, Queue, QueueCommand};
 
@@ -42,6 +42,11 @@ impl Queue {
                     self.states.store.record(&Change::SkipTo(unused));
                 }
             }
+            Command::Enqueue(_)
+            | Command::EnqueueDeadLetters(_)
+            | Command::EnqueueMoved(_)
+            | Command::EnqueueHalfMessage(..)
+            | Command::EnqueueForwarded(..) => self.skip_restored_offsets(now_ms),
             _ => {}
         }
         let ends_recovery = matches!(command, Command::DeliveriesRecovered | Command::ConsumersRecovered);
@@ -91,14 +96,23 @@ impl Queue {
         self.states.store.layout().is_stream
     }
 
+    /// Must run before a message that is not from a backup gets its offset. The first one in a restored stream skips all
+    /// offsets that the original stream may have used.
+    pub(in crate::broker::queue) fn skip_restored_offsets(&mut self, now_ms: u64) {
+        if self.options.settings().stream.is_some_and(|it| self.states.store.next_seq(0) < it.restored_below)
+        {
+            self.skip_offsets(now_ms);
+        }
+    }
+
     /// Lets a stream that may have lost its newest messages continue above their offsets. Returns the offset of its next
     /// message, or `None` if the queue is no stream.
     ///
     /// The new offset follows from the time. A fixed distance would not do: two restores of one backup would continue at
     /// the same offset, and a consumer that has read the messages after the first would miss those after the second.
     pub fn skip_offsets(&mut self, now_ms: u64) -> Option<u64> {
-        let initial = self.options.settings().stream?.initial_offset;
-        let used = self.states.store.next_seq(0).max(initial);
+        let StreamSettings { initial_offset: initial, restored_below, .. } = self.options.settings().stream?;
+        let used = self.states.store.next_seq(0).max(initial).max(restored_below);
         let by_time = now_ms
             .checked_sub(OFFSETS_EPOCH_MS)
             .map(|ms| initial.saturating_add(ms.saturating_mul(OFFSETS_PER_MS)));

@@ -16,7 +16,7 @@ use crate::broker::queue::{
 };
 
 fn stream(age_max_ms: Option<u64>, bytes_max: Option<u64>) -> StoredQueue {
-    let stream = Some(StreamSettings { age_max_ms, bytes_max, initial_offset: 0 });
+    let stream = Some(StreamSettings { age_max_ms, bytes_max, ..StreamSettings::default() });
     StoredQueue::new(options(Features { stream, ..Features::default() }))
 }
 
