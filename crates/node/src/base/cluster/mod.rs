@@ -181,6 +181,11 @@ impl ClusterState {
         known.map_or(term, |known| known.fetch_max(term, Ordering::AcqRel).max(term))
     }
 
+    /// Whether the group has had a later leader, which may have sent the same dead letters.
+    pub(crate) fn is_replaced(&self, leadership: Leadership) -> bool {
+        leadership.term < self.observe_term(leadership)
+    }
+
     /// Returns the members of the cluster, as far as this node knows.
     pub(crate) fn members(&self) -> Arc<ClusterMembers> {
         self.members.load_full()

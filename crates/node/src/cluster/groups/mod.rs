@@ -59,6 +59,7 @@ use self::row::GroupRow;
 use self::snapshot_transfer::Snapshots;
 use crate::base::containment::contain;
 use crate::base::mailbox::Mailbox;
+use crate::base::requests::Leadership;
 use crate::base::shared::Shared;
 use crate::base::timer::Timer;
 use crate::cluster::handle::Cluster;
@@ -148,6 +149,8 @@ impl GroupTask {
             now_ms,
         )?;
         raft.skip_entries(&params.shared.config.recovery);
+        // Late dead letters of a former leader may arrive before the present one has announced itself to this run.
+        params.cluster.state.observe_term(Leadership { group: number, term: raft.group.term() });
         let metadata_index = params.cluster.metadata_index();
         Ok(Self {
             shared: params.shared,

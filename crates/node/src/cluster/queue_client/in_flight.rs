@@ -9,6 +9,7 @@ use warren_core::broker::batch::mark_as_duplicates;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::named::Failure;
 
+use crate::base::cluster::ClusterState;
 use crate::base::requests::{PublishSource, QueueRequest, ReplyTo};
 use crate::cluster::queue_requests::ForwardedRequest;
 
@@ -172,6 +173,20 @@ impl InFlight {
         let fitting = self.requests.iter().filter(|(_, pending)| fits(pending));
         let numbers: Vec<_> = fitting.map(|(number, _)| *number).collect();
         numbers.into_iter().filter_map(|number| self.take(number)).collect()
+    }
+
+    /// Marks the dead letters of leaders that were replaced while the server could not be reached. The server does the same,
+    /// but one that is no member of their group forgets the later leader when it restarts.
+    pub(super) fn mark_late_transfers(&mut self, cluster: &ClusterState) {
+        for pending in self.requests.values_mut() {
+            if let QueueRequest::Publish { batch, source, leadership: Some(leadership) } =
+                &mut pending.request
+                && !source.is_commit()
+                && cluster.is_replaced(*leadership)
+            {
+                batch.records = mark_as_duplicates(&batch.records);
+            }
+        }
     }
 
     /// Marks the dead letters that were sent, before they are sent again. The server may have forgotten the session,

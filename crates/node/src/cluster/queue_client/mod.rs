@@ -234,6 +234,7 @@ impl QueueClient {
 
     /// Repeats all incomplete requests and restores the consumers.
     fn resend_all(&mut self) {
+        self.in_flight.mark_late_transfers(&self.cluster.state);
         if !self.sender.begin_sending() {
             return;
         }

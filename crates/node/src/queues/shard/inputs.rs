@@ -161,7 +161,7 @@ impl Shard {
         let response = match request {
             QueueRequest::Publish { mut batch, source, leadership } => {
                 if let (Some(leadership), Some(cluster)) = (leadership, &self.shared.cluster)
-                    && leadership.term < cluster.observe_term(leadership)
+                    && cluster.is_replaced(leadership)
                     && !source.is_commit()
                 {
                     // The next leader may have sent these messages already.
