@@ -160,9 +160,13 @@ impl Load {
                 publisher.await.expect("a publisher");
             }
         });
-        let start_time = Instant::now();
-        while !self.missing().is_empty() && start_time.elapsed() < TIMEOUT {
+        // The consumers need the lock for each delivery. A search through all confirmed messages in each step would hold
+        // it most of the time on a busy machine, so each step ends at the first one that is missing.
+        let (start_time, mut awaited) = (Instant::now(), self.missing());
+        while !awaited.is_empty() && start_time.elapsed() < TIMEOUT {
             std::thread::sleep(Duration::from_millis(100));
+            let observations = self.shared.observations.lock().expect("no client has failed");
+            while awaited.pop_if(|id| observations.delivered.contains_key(id)).is_some() {}
         }
         self.shared.stop_consuming.store(true, Ordering::Relaxed);
         let consumers = std::mem::take(&mut self.consumers);
