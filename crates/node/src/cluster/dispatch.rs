@@ -95,6 +95,7 @@ impl PeerHandler for Dispatcher {
     fn responsiveness_changed(&self) {
         if let Some((_, cluster)) = self.tasks() {
             cluster.manager.push(ManagerInput::ResponsivenessChanged);
+            cluster.state.note_change();
         }
     }
 

@@ -73,7 +73,9 @@ fn handle(manager: &Arc<Manager<NodeEnvironment>>, permits: &Arc<Semaphore>, inp
             }
             manager.wake();
         }
-        ManagerInput::ResponsivenessChanged => manager.wake(),
+        // A round that is running has usually waited for the silent node's report. Another one at once would not see its
+        // transfers yet, and move a second leader to the same node.
+        ManagerInput::ResponsivenessChanged => manager.wake_up.notify_waiters(),
         ManagerInput::Drain(reply) => {
             let manager = Arc::clone(manager);
             task::spawn(async move { reply.send(manager.drain().await).ok() });
