@@ -248,6 +248,10 @@ fn the_metrics_and_labels_of_the_alert_rules_exist() {
     }
     let shovel = r#"{"src-uri": "amqp://", "src-queue": "from", "dest-uri": "amqp://", "dest-queue": "to"}"#;
     warren(&broker, &["set", "parameter", "shovel", "s", shovel]).expect_success();
+    warren(&broker, &["set", "parameter", "federation-upstream", "u", r#"{"uri": "amqp://127.0.0.1:1"}"#])
+        .expect_success();
+    warren(&broker, &["set", "policy", "p", "^amq.topic$", r#"{"federation-upstream": "u"}"#])
+        .expect_success();
     let rules: Vec<_> =
         include_str!("../../config/prometheus/alerts.yml").split("- alert: ").skip(1).collect();
     assert!(rules.len() > 10);

@@ -44,7 +44,10 @@ fn node_names_are_the_same_in_all_responses() {
         });
         let (_, overview) = api.get("/overview");
         assert_eq!(overview["node"].as_str(), members.iter().nth(index).map(String::as_str));
-        assert_eq!(overview["cluster_name"].as_str(), members.first().map(String::as_str));
+        assert_eq!(
+            overview["cluster_name"],
+            HttpApi::at(&nodes.management()[0]).get("/cluster-name").1["name"]
+        );
     }
 }
 

@@ -275,6 +275,26 @@ fn thresholds_of_alarms_change_until_the_next_start() {
 }
 
 #[test]
+fn federation_links_are_listed_and_restarted() {
+    let mut container = Container::new();
+    container.start();
+    container
+        .run(r#"rabbitmqctl set_parameter federation-upstream far {"uri":"amqp://127.0.0.1:1"}"#)
+        .expect_success();
+    container.run(r#"rabbitmqctl set_policy far ^amq.topic$ {"federation-upstream":"far"}"#).expect_success();
+    let id = eventually("the link", || {
+        Some(container.http().get("/federation-links/state/down").1[0]["id"].as_str()?.to_owned())
+    });
+    let expected = format!(
+        r#"id => <<"{id}">>,status => error,type => exchange,exchange => <<"amq.topic">>,queue => <<>>,"#
+    );
+    assert!(
+        container.run("rabbitmqctl federation_status --only-down").expect_success().out.contains(&expected)
+    );
+    container.run(&format!("rabbitmqctl restart_federation_link {id}")).expect_success();
+}
+
+#[test]
 fn a_new_node_starts_with_an_export_and_has_the_passwords_of_its_shovels() {
     let mut container = Container::new();
     container.start();

@@ -108,7 +108,7 @@ fn rates_of_active_objects_have_a_history() {
 fn unsupported_features_return_empty_lists() {
     let Some(broker) = Broker::own() else { return };
     let http = Http::of(&broker);
-    for path in ["/federation-links", "/stream/connections", "/traces", "/deprecated-features"] {
+    for path in ["/stream/connections", "/traces", "/deprecated-features"] {
         assert_eq!(http.get(path).body, serde_json::json!([]), "{path}");
     }
     let flags = http.get("/feature-flags").body;

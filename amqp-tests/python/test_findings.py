@@ -146,6 +146,8 @@ def stage_incidents(stage):
     stage.queue("outbox", messages=3)
     ends = '"src-uri": "amqp://", "src-queue": "outbox", "dest-uri": "amqp://127.0.0.1:1", "dest-queue": "inbox"'
     run(f"warren set parameter shovel abroad '{{{ends}}}'")
+    run("""warren set parameter federation-upstream oslo '{"uri": "amqp://127.0.0.1:1"}'""")
+    run("""warren set policy from-oslo '^amq.match$' '{"federation-upstream": "oslo"}'""")
 
     checks = {"x-transaction-timeout": 1, "x-transaction-check-interval": 100, "x-transaction-check-max": 1}
     stage.queue("checks")
@@ -177,7 +179,7 @@ def stage_incidents(stage):
         stage.publish("", "history", body=b"x" * 1000)
 
     stage.queue("sessions", {"x-message-tll": 1000})
-    run("""warren set policy federate '^far$' '{"federation-upstream-set": "all"}'""")
+    run("""warren set policy federate '^far$' '{"federation-upstream": "olso"}'""")
 
     def connect_and_publish(_):
         with stage.brokers.channel(2, "webshop").connection as connection:
@@ -217,12 +219,13 @@ def stage_incidents(stage):
         ("dead_end", "events"): ("does not exist", lambda finding: declare_and_bind(finding, "rest")),
         ("undeliverable", "mails"): ("too often", repair_and_retry),
         ("stuck_shovel", "abroad"): ("127.0.0.1:1", lambda _: run("warren delete parameter shovel abroad; warren purge outbox")),
+        ("stuck_federation_link", "amq.match"): ("127.0.0.1:1", lambda _: run("warren delete policy from-oslo")),
         ("transactions_in_doubt", "shop"): ("1 message", lambda _: run("warren transactions commit shop 7")),
         ("sequence_gap", "invoices"): ("1 sequence number", lambda _: publish_invoice(2)),
         ("stalled_group", "accounts"): ("Group 'accounts'", lambda _: run("warren delete queue accounts")),
         ("stream_overrun", "history"): ("consumer 'audit'", lambda _: run("warren offsets delete history audit")),
         ("ineffective_setting", "sessions"): ("Did you mean 'x-message-ttl'?", lambda _: run("warren delete queue sessions")),
-        ("ineffective_setting", "federate"): ("Use a shovel", lambda _: run("warren delete policy federate")),
+        ("ineffective_setting", "federate"): ("names no upstream", lambda _: run("warren delete policy federate")),
         ("connection_per_message", "guest"): ("'webshop'", lambda _: stage.stopped.add("connects")),
         ("declaration_per_message", "guest"): ("'declares'", lambda _: stage.stopped.add("declares")),
     }

@@ -87,10 +87,11 @@ DEFINITIONS = {
     "global_parameters": [{"name": "relay", "value": "on"}],
     "parameters": in_shop(
         {"component": "shovel", "name": "relay", "value": SHOVEL},
+        {"component": "federation-upstream", "name": "far", "value": {"uri": "amqp://127.0.0.1:1"}},
         {"component": "operator_policy", "name": "limit", "value": LIMIT},
         {"component": "vhost-limits", "name": "limits", "value": {"max-queues": 1000}},
     ),
-    "policies": in_shop({"name": "limit", **LIMIT}),
+    "policies": in_shop({"name": "limit", **LIMIT}, {"name": "far", "pattern": "^amq.match$", "definition": {"federation-upstream": "far"}}),
     "queues": in_shop(*({"name": name, "durable": True, "arguments": arguments} for name, arguments in QUEUES.items())),
     "exchanges": in_shop(
         *({"name": name, "type": kind, "durable": True, "arguments": more} for name, (kind, more) in EXCHANGES.items())
@@ -171,6 +172,7 @@ class Shop:
         self.wait_for("undeliverable/shop")
         consumer = self.wait_for("consumers/shop")["channel_details"]
         self.names = {"job": job["id"], "connection": consumer["connection_name"], "channel": consumer["name"], "port": self.port}
+        self.names["link"] = self.wait_for("federation-links/state/down")["id"]
 
     def example_path(self, path, method):
         """Returns parameters for a path that name existing objects."""

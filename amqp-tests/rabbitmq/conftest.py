@@ -45,11 +45,11 @@ class Broker:
         os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
 
-    def connect(self):
-        return pika.BlockingConnection(pika.URLParameters(self.uri))
+    def connect(self, vhost="%2F"):
+        return pika.BlockingConnection(pika.URLParameters(f"{self.uri}/{vhost}"))
 
-    def ready_messages(self, queue):
-        with self.connect() as connection:
+    def ready_messages(self, queue, vhost="%2F"):
+        with self.connect(vhost) as connection:
             return connection.channel().queue_declare(queue, passive=True).method.message_count
 
     def api(self, method, path, body=None):
@@ -59,8 +59,7 @@ class Broker:
             return json.loads(response.read() or "null")
 
 
-@pytest.fixture
-def warren(tmp_path_factory, request):
+def start_warren(tmp_path_factory, request):
     broker = Broker(tmp_path_factory.mktemp("warren"))
     broker.command = [PROGRAM, "server", f"--data-dir={broker.folder}/data", f"--bind=127.0.0.1:{broker.port}"]
     broker.variables = {"WARREN_LIMITS__MESSAGE_BYTES_MAX": "100000"}
@@ -70,11 +69,10 @@ def warren(tmp_path_factory, request):
     return broker
 
 
-@pytest.fixture
-def rabbitmq(tmp_path_factory, request):
+def start_rabbitmq(tmp_path_factory, request, plugins=()):
     folder, mapper_port = tmp_path_factory.mktemp("rabbitmq"), str(next(PORTS))
     broker = Broker(folder)
-    (folder / "plugins").write_text("[rabbitmq_management, rabbitmq_mqtt].")
+    (folder / "plugins").write_text(f"[{', '.join(['rabbitmq_management', 'rabbitmq_mqtt', *plugins])}].")
     (folder / "rabbitmq.conf").write_text(
         f"listeners.tcp.1 = 127.0.0.1:{broker.port}\nmqtt.listeners.tcp.1 = 127.0.0.1:{next(PORTS)}\n"
         f"management.tcp.ip = 127.0.0.1\nmanagement.tcp.port = {broker.http_port}\n"
@@ -97,3 +95,11 @@ def rabbitmq(tmp_path_factory, request):
     request.addfinalizer(broker.kill)
     broker.start()
     return broker
+
+
+warren = pytest.fixture(start_warren, name="warren")
+
+
+@pytest.fixture
+def rabbitmq(tmp_path_factory, request):
+    return start_rabbitmq(tmp_path_factory, request)

@@ -43,6 +43,30 @@ impl Brokers {
 }
 
 #[test]
+fn federation_between_vhosts_begins_at_once_and_without_the_old_queue() {
+    let Some(brokers) = Brokers::start() else { return };
+    let definitions = json!({
+        "vhosts": [{"name": "paris"}],
+        "parameters": [{"component": "federation-upstream", "vhost": "paris", "name": "u", "value": {"uri": "amqp:///%2F"}}],
+        "policies": [{"vhost": "paris", "name": "p", "pattern": "^amq.topic$", "definition": {"federation-upstream": "u"}}],
+    });
+    let [old, new] = [&brokers.old, &brokers.new].map(HttpApi::of);
+    let await_link = |api: &HttpApi| {
+        eventually("the link", || (api.get("/federation-links").1[0]["status"] == "running").then_some(()));
+    };
+    old.post("/definitions", &definitions);
+    await_link(&old);
+    brokers.migrate_with_addresses(&["--no-wait"]);
+    await_link(&new);
+    let name = new.get("/cluster-name").1["name"].as_str().expect("a name").to_owned();
+    assert_eq!(
+        new.get("/queues?columns=name").1,
+        json!([{"name": format!("federation: amq.topic -> {name}:paris:amq.topic")}])
+    );
+    assert_eq!(new.get("/shovels").1, json!([]));
+}
+
+#[test]
 fn a_dry_run_lists_queues_and_clients_and_changes_nothing() {
     let Some(brokers) = Brokers::start() else { return };
     fill(&brokers.old, "orders", 0..3);

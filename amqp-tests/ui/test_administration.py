@@ -174,6 +174,30 @@ def test_a_shovel_is_added_restarted_and_deleted(screen, api, unique):
     assert api("GET", "parameters", "shovel", "/", name) is None
 
 
+def test_an_upstream_is_added_and_deleted_and_its_link_restarted(screen, api, unique):
+    name = unique("upstream")
+    api("PUT", "queues", "/", name, body={"durable": True})
+    api("PUT", "policies", "/", name, body={"pattern": f"^{name}$", "priority": 9, "definition": {"federation-upstream": name}})
+    screen.open("federation")
+    screen.click("Add an upstream")
+    screen.fill("Name", name)
+    screen.fill("URIs", "amqp://ann:secret@127.0.0.1:1")
+    screen.click("Add", "//dialog")
+    screen.closed()
+    screen.until(lambda: api("GET", "federation-links", "state", "down"), "the link to fail")
+    screen.open("federation")
+    screen.wait_for("cannot connect to amqp://127.0.0.1:1")
+    assert "secret" not in screen.text()
+    for action, label in [("Restart", f"queue {name} from {name}"), ("Delete", name)]:
+        screen.field(f"Select {label}").click()
+        screen.click(action)
+        screen.click(action, "//dialog")
+        screen.closed()
+        screen.until(lambda: "1 selected" not in screen.text(), "the selection to be cleared")
+    assert api("GET", "federation-links") == []
+    api("DELETE", "policies", "/", name)
+
+
 def test_the_cluster_page_shows_every_node(screen, api):
     screen.open("cluster")
     for node in api("GET", "nodes"):

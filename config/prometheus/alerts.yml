@@ -119,6 +119,14 @@ groups:
           summary: Shovel {{ $labels.shovel }} in vhost {{ $labels.vhost }} cannot move messages
           description: Run `warren list shovels` for the reason. The messages wait in the source.
 
+      - alert: WarrenFederationLinkDown
+        expr: rabbitmq_federation_links{status="error"} > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Federation links on {{ $labels.instance }} cannot connect
+          description: Run `warren list federation-links` for the reason. The messages wait upstream.
+
       - alert: WarrenSequenceGap
         expr: warren_queue_sequence_missing > 0
         for: 1m

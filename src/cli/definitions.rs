@@ -20,9 +20,10 @@ const WARREN_HASHES: &str = "argon2";
 /// The algorithm of RabbitMQ's password hashes: base64 of a salt, and of the SHA-256 digest of salt and password.
 const RABBITMQ_HASHES: &str = "rabbit_password_hashing_sha256";
 /// RabbitMQ's plugins that add exchange types.
-const EXCHANGE_PLUGINS: [(&str, &str); 6] = [
+const EXCHANGE_PLUGINS: [(&str, &str); 7] = [
     ("x-consistent-hash", "rabbitmq_consistent_hash_exchange"),
     ("x-delayed-message", "rabbitmq_delayed_message_exchange"),
+    ("x-federation-upstream", "rabbitmq_federation"),
     ("x-message-deduplication", "rabbitmq_message_deduplication"),
     ("x-modulus-hash", "rabbitmq_sharding"),
     ("x-random", "rabbitmq_random_exchange"),
@@ -112,14 +113,14 @@ fn hash_warning(file: &Value) -> Option<String> {
     })
 }
 
-/// Returns a warning about shovels that another broker cannot run, because their passwords are hidden.
+/// Returns a warning about shovels and upstreams that another broker cannot run, because their passwords are hidden.
 pub(super) fn shovel_warning(file: &Value) -> Option<String> {
     let parameters = items(&file["parameters"]).iter();
     let hidden =
         parameters.filter(|parameter| parameter.to_string().contains(&format!(":{HIDDEN_PASSWORD}@")));
     let names = hidden.map(|shovel| field_text(shovel, "name")).collect::<Vec<_>>().join(", ");
     (!names.is_empty()).then(|| {
-        format!("for another broker, replace {HIDDEN_PASSWORD} by the passwords of these shovels: {names}")
+        format!("for another broker, replace {HIDDEN_PASSWORD} by the passwords of these shovels and upstreams: {names}")
     })
 }
 

@@ -50,6 +50,7 @@ enum ObjectKind {
     Parameters,
     GlobalParameters,
     Shovels,
+    FederationLinks,
     Limits,
     Nodes,
 }
@@ -81,6 +82,7 @@ impl ObjectKind {
             Self::Parameters => "vhost,component,name,value",
             Self::GlobalParameters => "name,value",
             Self::Shovels => "vhost,name,state,forwarded,pending,node,reason",
+            Self::FederationLinks => "vhost,upstream,exchange,queue,status,forwarded,pending,node,reason",
             Self::Limits => "kind,name,limits",
             Self::Nodes => "name,type,running,mem_used,mem_alarm,disk_free_alarm,uptime",
         }
@@ -126,8 +128,17 @@ impl ObjectKind {
     fn fetch(self, node: &ApiClient, vhost: Option<&str>) -> Result<Vec<Value>, CliError> {
         use ObjectKind::*;
         let mut path = self.to_possible_value().unwrap_or_default().get_name().to_owned();
-        let has_vhost_path =
-            matches!(self, Queues | Exchanges | Bindings | Consumers | Policies | OperatorPolicies | Shovels);
+        let has_vhost_path = matches!(
+            self,
+            Queues
+                | Exchanges
+                | Bindings
+                | Consumers
+                | Policies
+                | OperatorPolicies
+                | Shovels
+                | FederationLinks
+        );
         if let Some(vhost) = vhost.filter(|_| has_vhost_path) {
             path = format!("{path}/{}", encode_segment(vhost));
         }

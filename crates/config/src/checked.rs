@@ -65,7 +65,7 @@ pub struct Config {
 pub struct Node {
     /// Directory for all persistent data.
     pub data_dir: PathBuf,
-    /// Node name, shown to clients as the cluster name.
+    /// Node name, as operators see it.
     pub name: String,
     /// Number of shards; 0 means one per core.
     pub shards: u16,

@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 use warren_config::Overlay;
 use warren_node::ControlError;
 
-use crate::definitions::shovels_with_passwords;
+use crate::definitions::parameters_with_passwords;
 use crate::http::{Administrator, Api, ApiError, ApiResult, Body, reply};
 
 /// A request on the control socket that only the process around the node can carry out.
@@ -50,7 +50,7 @@ async fn override_setting(_: Administrator, Extension(process): Extension<Proces
 }
 
 async fn shovels(caller: Administrator) -> Response {
-    reply::json(&shovels_with_passwords(&caller.control.topology()).collect::<Vec<_>>())
+    reply::json(&parameters_with_passwords(&caller.control.topology()).collect::<Vec<_>>())
 }
 
 /// Answers `true` if the user exists and has the password, whatever its tags.

@@ -30,7 +30,7 @@ const REPORTS_MS: u64 = 2_000 * SLOWNESS;
 /// The interval between the checks of a half message, and time for one of them.
 const CHECK_MS: u64 = 30_000 + WORK_MS;
 /// A host that has lost its power does not close connections, so each dialogue has this limit.
-const DIALOGUE_MS: u64 = 15_000 * SLOWNESS;
+pub(crate) const DIALOGUE_MS: u64 = 15_000 * SLOWNESS;
 
 type MethodId = (u16, u16);
 const CHANNEL_CLOSE: MethodId = (20, 40);
@@ -64,6 +64,7 @@ pub(crate) async fn hold(subject: Subject, [node, other]: [NodeId; 2], number: u
             Subject::ConsumerTimeout => consumer_timeout(name, node).await,
             Subject::SlowRate => slow_rate(name, node).await,
             Subject::Credit(kind) => Box::pin(crate::credit::rounds(name, kind, node, other)).await,
+            Subject::Federation(_) => unreachable!("the run keeps its sites"),
             Subject::Backup(handover) => Box::pin(crate::backups::ring(name, handover, node, other)).await,
         }
     })
@@ -205,7 +206,7 @@ pub(crate) async fn failover(mut client: Client) -> Outcome {
     Rule::FailoverIsQuick.require(outcome.is_ok(), || format!("{outcome:?}")).map_err(Failure::Wrong)
 }
 
-async fn within<T>(ms: u64, steps: impl Future<Output = Outcome<T>>) -> Outcome<T> {
+pub(crate) async fn within<T>(ms: u64, steps: impl Future<Output = Outcome<T>>) -> Outcome<T> {
     let late = |_| Failure::Interrupted(format!("no answer within {ms} ms"));
     timeout(Duration::from_millis(ms), steps).await.map_err(late)?
 }
@@ -244,6 +245,11 @@ impl Client {
         Self::log_in(node, USER, 0).await
     }
 
+    pub(crate) async fn open_in(node: NodeId, vhost: &str) -> Outcome<Self> {
+        let mut client = Self::connect_to(node, vhost, USER, 0).await?;
+        client.call(&Encoder::method(85, 10).u8(0)).await.map(|()| client)
+    }
+
     async fn log_in(node: NodeId, user: &str, heartbeat_s: u16) -> Outcome<Self> {
         let mut client = Self::connect(node, user, heartbeat_s).await?;
         client.call(&Encoder::method(85, 10).u8(0)).await.map(|()| client)
@@ -251,8 +257,12 @@ impl Client {
 
     /// Opens the channel without selecting confirms.
     pub(crate) async fn connect(node: NodeId, user: &str, heartbeat_s: u16) -> Outcome<Self> {
+        Self::connect_to(node, "/", user, heartbeat_s).await
+    }
+
+    async fn connect_to(node: NodeId, vhost: &str, user: &str, heartbeat_s: u16) -> Outcome<Self> {
         let mut client = Self { socket: TcpStream::connect(address(node, Port::Amqp)).await?, deliveries: 0 };
-        for (frames, answer) in wire::handshake(user, heartbeat_s).into_iter().zip([10, 30, 41]) {
+        for (frames, answer) in wire::handshake(vhost, user, heartbeat_s).into_iter().zip([10, 30, 41]) {
             client.send(&frames).await?;
             client.expect((10, answer)).await?;
         }
@@ -322,7 +332,17 @@ impl Client {
         Ok(Some(self.next_frame().await?.1))
     }
 
-    async fn consume(&mut self, queue: &str, no_ack: bool) -> Outcome {
+    /// Returns the tag and the body of the next delivery, which must have one frame.
+    pub(crate) async fn next_delivery(&mut self) -> Outcome<(u64, Vec<u8>)> {
+        let (method, fields) = self.next_method().await?;
+        if method != DELIVER {
+            return Err(unexpected(method, &fields));
+        }
+        self.next_frame().await?;
+        Ok((Decoder(&fields[1 + usize::from(fields[0])..]).u64(), self.next_frame().await?.1))
+    }
+
+    pub(crate) async fn consume(&mut self, queue: &str, no_ack: bool) -> Outcome {
         self.call(&wire::consume(queue, "", &QueueSpec::default(), no_ack)).await
     }
 

@@ -4,7 +4,7 @@
 //!
 //! - `scenario`: a run as data; `generator`: makes one from a seed; `shrink`: shortens one that fails
 //! - `phases`: start, operations and end of a run; `run`, `faults`: execute the operations
-//! - `machines`: run the nodes; `client`, `dialogues`, `backups`, `credit`, `http`, `wire`: talk to them
+//! - `machines`: run the nodes; `client`, `dialogues`, `backups`, `credit`, `federation`, `http`, `wire`: talk to them
 //! - `model`: decides whether what the clients observe is allowed
 //! - `../found/`: scenarios of faults that the simulation has found; `../mutants/`: faults that it must find
 //!
@@ -29,6 +29,7 @@ mod client;
 mod credit;
 mod dialogues;
 mod faults;
+mod federation;
 mod generator;
 mod http;
 mod machines;

@@ -65,7 +65,10 @@ pub(crate) fn run(scenario: &Scenario) -> Report<Outcome> {
 /// Whether the drain empties this queue of the HTTP API's list.
 fn is_drained(queue: &Value) -> bool {
     let name = queue["name"].as_str().unwrap_or_default();
-    queue["type"] != "stream" && name != CHECKS && !name.starts_with(dialogues::PREFIX)
+    queue["vhost"] == "/"
+        && queue["type"] != "stream"
+        && name != CHECKS
+        && !name.starts_with(dialogues::PREFIX)
 }
 
 /// The methods return `None` as soon as there is a problem.
@@ -306,6 +309,9 @@ impl Run {
             self.hold("a half message is forgotten", dialogues::checks(unresolved)).await?;
         }
         self.await_none(async |run| run.open_dialogue()).await?;
+        for sites in std::mem::take(&mut self.federations) {
+            self.hold("a federation link fails", Box::pin(sites.finish())).await?;
+        }
         self.await_none(async |run| {
             (run.dialogue_count > 0).then_some(())?;
             let queues = run.get("queues").await?;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use crate::client::{Channel, Connection};
 use crate::codec::Encoder;
 use crate::dialogues::{self, Failure, Outcome};
 use crate::faults::Faults;
+use crate::federation::Sites;
 use crate::http::Request;
 use crate::machines::Machines;
 use crate::model::{ChangeId, ChannelId, Fact, Harm, Model, Origin, Place, Sent};
@@ -41,6 +43,7 @@ pub(crate) struct Run {
     pub(crate) dialogue_count: u64,
     calls: Vec<Call>,
     pub(crate) shovels: BTreeSet<(QueueId, QueueId)>,
+    pub(crate) federations: Vec<Rc<Sites>>,
 }
 
 struct Dialogue {
@@ -72,6 +75,7 @@ impl Run {
             dialogue_count: 0,
             calls: Vec::new(),
             shovels: BTreeSet::new(),
+            federations: Vec::new(),
         }
     }
 
@@ -237,7 +241,18 @@ impl Run {
             Op::MoveToBoth { node, from, to } => self.move_to_both(node, from, to).await,
             Op::Dialogue { subject, nodes } => {
                 self.dialogue_count += 1;
-                let outcome = Box::pin(dialogues::hold(subject, nodes, self.dialogue_count));
+                let outcome: Pin<Box<dyn Future<Output = Outcome>>> = match subject {
+                    // A relaxed sync may lose confirmed messages.
+                    Subject::Federation(_) if self.setup.limits.is_sync_relaxed || self.setup.is_rabbitmq => {
+                        return;
+                    }
+                    Subject::Federation(federated) => {
+                        let sites = Sites::new(federated, self.dialogue_count);
+                        self.federations.push(Rc::clone(&sites));
+                        Box::pin(sites.exchange_messages(nodes))
+                    }
+                    _ => Box::pin(dialogues::hold(subject, nodes, self.dialogue_count)),
+                };
                 self.dialogues.push(Dialogue { subject, began_ms: crate::model::now(), outcome });
             }
             _ => self.execute_request(op),

@@ -210,6 +210,14 @@ pub(crate) enum Subject {
     SlowRate,
     Backup(Handover),
     Credit(QueueType),
+    Federation(Federated),
+}
+
+/// The object that a federation link leads to.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Federated {
+    Exchange,
+    Queue,
 }
 
 /// How a worker passes a message to the next queue.

@@ -270,13 +270,13 @@ pub(crate) fn message(exchange: &str, key: &str, is_mandatory: bool, props: &Pro
 /// Returns the steps that open a connection, each of which has one answer. All users have the password [`USER`].
 ///
 /// Most clients ask for no heartbeats, so that a pause of a node or an outage does not look like their own fault.
-pub(crate) fn handshake(user: &str, heartbeat_s: u16) -> [Vec<u8>; 3] {
+pub(crate) fn handshake(vhost: &str, user: &str, heartbeat_s: u16) -> [Vec<u8>; 3] {
     let capabilities = table([("consumer_cancel_notify", true.into()), ("connection.blocked", true.into())]);
     let start_ok = Encoder::method(10, 11).table(&table([("capabilities", capabilities.into())]));
     let tune_ok = Encoder::method(10, 31).u16(CHANNELS_MAX).u32(FRAME_BYTES_MAX as u32).u16(heartbeat_s);
     [
         b"AMQP\0\0\x09\x01".to_vec(),
         method(&start_ok.short("PLAIN").long(format!("\0{user}\0{USER}")).short("en_US")),
-        [method(&tune_ok), method(&Encoder::method(10, 40).short("/").short("").u8(0))].concat(),
+        [method(&tune_ok), method(&Encoder::method(10, 40).short(vhost).short("").u8(0))].concat(),
     ]
 }

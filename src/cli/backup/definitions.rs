@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use warren_core::broker::shovel;
+use warren_core::broker::shovel::Component;
 use warren_node::BackupSource;
 
 use super::Selection;
@@ -27,8 +27,9 @@ fn text<'a>(object: &'a Value, field: &str) -> &'a str {
     object[field].as_str().unwrap_or_default()
 }
 
-pub(super) fn is_shovel(section: &str, object: &Value) -> bool {
-    section == "parameters" && object["component"] == shovel::COMPONENT
+/// Returns whether an object starts to move messages by itself: a shovel, or the upstream of federation links.
+pub(super) fn is_shovel_or_upstream(section: &str, object: &Value) -> bool {
+    section == "parameters" && Component::of_json(object).is_some()
 }
 
 pub(super) fn vhosts(definitions: &Value) -> Vec<String> {
@@ -48,7 +49,7 @@ pub(super) fn select(definitions: &mut Value, selection: &Selection) {
         "queues" => queues.contains(&key(object, "name")),
         "bindings" if object["destination_type"] == "queue" => queues.contains(&key(object, "destination")),
         // A shovel would declare its queues, with other arguments than they had.
-        _ => selection.queues.is_none() || !is_shovel(section, object),
+        _ => selection.queues.is_none() || !is_shovel_or_upstream(section, object),
     });
 }
 

@@ -113,7 +113,7 @@ pub(crate) fn restore(restore: &Restore) -> Result<(), CliError> {
         |definitions: &Value| restore.import(&node, definitions, false).map(|it| report_problems(&it));
     let user = node.login().map(|(user, _)| user);
     let deferred = definitions::take(&mut definitions, |section, object| {
-        definitions::is_shovel(section, object)
+        definitions::is_shovel_or_upstream(section, object)
             || user.is_some_and(|it| definitions::is_of_user(section, object, it))
     });
     let mut bindings =
@@ -235,8 +235,12 @@ impl Restore {
                 let vhosts = vhosts.join("', '");
                 return Err(CliError::usage(format!("--into-vhost needs --vhost with one of '{vhosts}'")));
             }
-            if !items(&definitions::take(&mut definitions, definitions::is_shovel)["parameters"]).is_empty() {
-                print_warning("shovels are left out, because their URIs may lead to the original queues");
+            if !items(&definitions::take(&mut definitions, definitions::is_shovel_or_upstream)["parameters"])
+                .is_empty()
+            {
+                print_warning(
+                    "shovels and upstreams are left out, because their URIs may lead to the original queues",
+                );
             }
             definitions::rename_vhost(&mut definitions, vhost);
         }

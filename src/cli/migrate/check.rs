@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use super::progress::{clients, publish_rate};
-use super::{Migration, is_warren, limits, links, must_wait};
+use super::{Migration, is_upstream, is_warren, limits, links, must_wait};
 use crate::cli::definitions::send_import;
 use crate::cli::error::CliError;
 use crate::cli::output::{cell_text, items};
@@ -90,7 +90,13 @@ fn cautions(migration: &Migration, definitions: &Value) -> Vec<Value> {
     add(
         "parameter",
         "the shovel is imported in the last step; until then it runs only on the old broker",
-        &must_wait,
+        &|parameter| must_wait(parameter) && !is_upstream(parameter),
+    );
+    add(
+        "parameter",
+        "the upstream is imported in the last step, without the cluster's name; then delete it on the old broker, or \
+         messages arrive twice",
+        &|parameter| must_wait(parameter) && is_upstream(parameter),
     );
     add("exchange", "delayed messages are not counted: wait until all are due", &|exchange| {
         exchange["type"] == "x-delayed-message"

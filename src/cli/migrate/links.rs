@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 use warren_core::broker::shovel::hide_passwords;
 
+use super::federation::OwnLinks;
 use super::{Migration, QueueKey, key_of};
 use crate::cli::definitions::send_import;
 use crate::cli::error::CliError;
@@ -129,7 +130,8 @@ pub(super) fn create(migration: &Migration, direction: Direction, pace: Pace) ->
 }
 
 fn linkable_queues(broker: &ApiClient) -> Result<BTreeMap<QueueKey, Value>, CliError> {
-    let queues = broker.list_pages("queues")?;
+    let (mut queues, own_links) = (broker.list_pages("queues")?, OwnLinks::of(broker)?);
+    queues.retain(|queue| !own_links.has(&queue["name"]));
     Ok(queues
         .into_iter()
         .filter(|queue| obstacle(queue).is_none())

@@ -3,10 +3,12 @@
 //!
 //! - `old_broker`: its addresses, which are saved for later commands
 //! - `check`: compares the old broker with the features of Warren; `limits`: with its limits
+//! - `federation`: what belongs to the federation links of the old broker
 //! - `links`: one shovel for each queue
 //! - `progress`: the clients and messages that have not moved yet; `tally`: messages that are missing
 
 mod check;
+mod federation;
 mod limits;
 mod links;
 mod old_broker;
@@ -19,6 +21,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde_json::Value;
 
+use self::federation::{OwnLinks, is_upstream};
 use super::access::{Access, Output};
 use super::definitions::send_import;
 use super::error::CliError;
@@ -28,6 +31,7 @@ use links::{Direction, Pace};
 use old_broker::OldBroker;
 use progress::Progress;
 use tally::Tally;
+use warren_core::broker::shovel::Component;
 
 /// RabbitMQ updates its statistics in this interval.
 const POLL_INTERVAL_S: u64 = 5;
@@ -108,9 +112,16 @@ impl Migration {
         print_result(line, self.output);
     }
 
+    /// Returns those definitions of the old broker that belong in Warren.
+    fn old_definitions(&self) -> Result<Value, CliError> {
+        let mut definitions = self.old.api().get("definitions")?;
+        OwnLinks::of(self.old.api())?.remove_from(&mut definitions);
+        Ok(definitions)
+    }
+
     /// Prints the result of the check. Returns the definitions of the old broker.
     fn check(&self) -> Result<Value, CliError> {
-        let definitions = self.old.api().get("definitions")?;
+        let definitions = self.old_definitions()?;
         print_rows(&check::findings(self, &definitions)?, &check::COLUMNS, true, self.output);
         Ok(definitions)
     }
@@ -185,7 +196,7 @@ impl Migration {
                 (pace, tally) = (Pace::Unlimited, progress.tally().clone());
                 self.old.save_tally(&tally);
                 if direction == Direction::ToWarren {
-                    self.import_definitions(self.old.api().get("definitions")?, |_| false)?;
+                    self.import_definitions(self.old_definitions()?, |_| false)?;
                 }
                 links::create(self, direction, pace)?;
             } else if !is_unused && (pace == Pace::Unlimited || tally != Tally::default()) {
@@ -205,15 +216,18 @@ impl Migration {
 }
 
 fn is_shovel(parameter: &Value) -> bool {
-    parameter["component"] == "shovel"
+    Component::of_json(parameter) == Some(Component::Shovel)
 }
 
 /// Returns whether a parameter is a shovel that must wait for the last step. Earlier it would count as a consumer, attract
 /// the messages of its source queue, and put them into a queue whose consumers are still on the old broker. A shovel that
 /// takes copies from an exchange of its own broker must not wait, or it would miss those of the publishers that have moved.
+///
+/// An upstream with a host waits too. The links of both brokers would each bring every message, and the migration moves the old one's here.
 fn must_wait(parameter: &Value) -> bool {
-    is_shovel(parameter)
-        && !(parameter["value"]["src-queue"].is_null() && progress::has_local_source(parameter))
+    is_upstream(parameter) && !progress::has_local_source(parameter)
+        || is_shovel(parameter)
+            && !(parameter["value"]["src-queue"].is_null() && progress::has_local_source(parameter))
 }
 
 fn is_warren(overview: &Value) -> bool {

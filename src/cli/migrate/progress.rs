@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 use warren_core::protocol::uri::AmqpUri;
 
+use super::federation::{OwnLinks, is_upstream};
 use super::links::{self, Direction};
 use super::tally::Tally;
 use super::{Migration, key_of};
@@ -49,7 +50,10 @@ impl Progress {
         let targets = destination.list_pages("queues")?.into_iter();
         let targets: BTreeMap<_, _> = targets.map(|queue| (key_of(&queue), queue)).collect();
         let (mut queues, mut next_tally) = (Vec::new(), tally.clone());
-        for queue in source.list_pages("queues")? {
+        // The source empties the queues of its own federation links by itself.
+        let own_links = OwnLinks::of(source)?;
+        let is_shown = |queue: &Value| !own_links.has(&queue["name"]) || is_positive(&queue["messages"]);
+        for queue in source.list_pages("queues")?.into_iter().filter(is_shown) {
             let [link, target] =
                 [&links, &targets].map(|all| all.get(&key_of(&queue)).unwrap_or(&Value::Null));
             queues.push(queue_row(&queue, link, target, tally.missing(&queue, target)));
@@ -187,10 +191,10 @@ fn own_shovels(broker: &ApiClient) -> BTreeSet<String> {
     local.map(|shovel| format!("Shovel {}", cell_text(&shovel["name"]))).collect()
 }
 
-/// Returns whether the source of a shovel, given as a parameter, is the broker that runs it.
+/// Returns whether the source of a shovel or an upstream, given as a parameter, is the broker that runs it.
 pub(super) fn has_local_source(shovel: &Value) -> bool {
     let is_local = |uri: &Value| cell_text(uri).parse::<AmqpUri>().is_ok_and(|uri| uri.address().is_none());
-    match &shovel["value"]["src-uri"] {
+    match &shovel["value"][if is_upstream(shovel) { "uri" } else { "src-uri" }] {
         Value::Array(uris) => uris.iter().all(is_local),
         uri => is_local(uri),
     }
@@ -201,13 +205,18 @@ pub(super) fn publish_rate(queue: &Value) -> f64 {
     field(queue, "message_stats.publish_details.rate").as_f64().unwrap_or_default().round()
 }
 
-/// Returns the connections of a broker except those of links and of its own shovels, grouped by client.
+/// Returns the connections of a broker except those of links and of its own shovels and federation, grouped by client.
 pub(super) fn clients(broker: &ApiClient) -> Result<Vec<Value>, CliError> {
     let mut counts = BTreeMap::<_, u64>::new();
     let shovels = own_shovels(broker);
     let is_client = |connection: &&Value| {
-        !links::owns(connection)
-            && !shovels.contains(&field_text(connection, "client_properties.connection_name"))
+        let name = field_text(connection, "client_properties.connection_name");
+        // The links of other sites come through the network, and must move like any client. RabbitMQ's own have no name.
+        let is_in_process = connection["peer_port"].as_u64().is_none_or(|port| port == 0);
+        let is_own_federation = is_in_process
+            && (name.starts_with("Federation link")
+                || name.is_empty() && connection["protocol"] == "Direct 0-9-1");
+        !links::owns(connection) && !shovels.contains(&name) && !is_own_federation
     };
     for connection in broker.list_pages("connections")?.iter().filter(is_client) {
         let client = ["peer_host", "user", "vhost", "protocol"].map(|name| cell_text(&connection[name]));

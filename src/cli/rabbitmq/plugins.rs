@@ -24,7 +24,7 @@ use crate::cli::output::{print_line, print_warning};
 use crate::cli::terminal::Line;
 
 /// The plugins whose function Warren has built in, and those that they depend on.
-const BUILT_IN: [&str; 16] = [
+const BUILT_IN: [&str; 22] = [
     "amqp_client",
     "rabbitmq_amqp1_0",
     "rabbitmq_auth_backend_oauth2",
@@ -32,10 +32,16 @@ const BUILT_IN: [&str; 16] = [
     "rabbitmq_consistent_hash_exchange",
     "rabbitmq_delayed_message_exchange",
     "rabbitmq_event_exchange",
+    "rabbitmq_exchange_federation",
+    "rabbitmq_federation",
+    "rabbitmq_federation_common",
+    "rabbitmq_federation_management",
+    "rabbitmq_federation_prometheus",
     "rabbitmq_management",
     "rabbitmq_management_agent",
     "rabbitmq_message_deduplication",
     "rabbitmq_prometheus",
+    "rabbitmq_queue_federation",
     "rabbitmq_random_exchange",
     "rabbitmq_recent_history_exchange",
     "rabbitmq_shovel",

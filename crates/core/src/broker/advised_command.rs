@@ -54,6 +54,7 @@ commands! {
     ListQueuesByBytes "list queues --sort=-message_bytes",
     ListExchanges { vhost } "list exchanges --vhost={vhost}",
     ListShovels { vhost } "list shovels --vhost={vhost}",
+    ListFederationLinks { vhost } "list federation-links --vhost={vhost}",
     ListConnections { host } "list connections --filter=peer_host={host}",
     ListFailures { failure } "failures --reason={failure}",
     ListChannelsByUnacked { vhost } "list channels --vhost={vhost} --sort=-messages_unacknowledged",

@@ -4,7 +4,7 @@
 //! - [`topology`], [`exchange`], [`arguments`]: declarations and routing
 //! - [`policy`]: settings for queues and exchanges by name
 //! - [`rights`]: permissions of users
-//! - [`shovel`]: definitions of shovels, and their messages in transfer
+//! - [`shovel`]: definitions of shovels and federation links, and their messages in transfer
 //! - [`queue`]: messages and consumers of one queue; `settlement`, `token_bucket`: values that it both uses and stores
 //! - [`dead_letter`], [`delay`], [`delivery_count`]: headers of dead-lettered, delayed and requeued messages
 //! - [`exit`]: why messages leave their queues; [`undeliverable`]: those that the broker could not place

@@ -33,11 +33,13 @@ pub enum Reason {
     /// leave before its queue was deleted.
     SourceDeleted,
     InvalidHeaders,
+    /// A federation link has fetched a message that this broker takes from no publisher.
+    Refused,
 }
 
 impl Reason {
     /// In the order of the variants.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::NoExchange,
         Self::NoRoute,
         Self::Cycle,
@@ -48,6 +50,7 @@ impl Reason {
         Self::DeliveryLimit,
         Self::SourceDeleted,
         Self::InvalidHeaders,
+        Self::Refused,
     ];
 
     /// Returns the name in logs, metrics and the HTTP API.
@@ -64,6 +67,7 @@ impl Reason {
             Self::DeliveryLimit => "delivery_limit",
             Self::SourceDeleted => "source_deleted",
             Self::InvalidHeaders => "invalid_headers",
+            Self::Refused => "refused",
         }
     }
 
@@ -101,6 +105,10 @@ impl Reason {
                  declare the source again and retry once the message is due"
             }
             Self::InvalidHeaders => "the headers of the message cannot be read: move or delete it",
+            Self::Refused => {
+                "a federation link has fetched a message that is too large or invalid here: its header \
+                 x-federation-refusal says why; retry, move or delete it"
+            }
         }
     }
 }

@@ -25,6 +25,72 @@ pub struct AmqpUri {
 }
 
 impl AmqpUri {
+    /// Parses a URI. `default_vhost` applies if it names none.
+    ///
+    /// # Errors
+    /// The text never quotes the URI, because any part of a malformed one may be the password.
+    pub fn parse(text: &str, default_vhost: &str) -> Result<Self, &'static str> {
+        let (scheme, login, location) = split(text);
+        let (is_tls, default_port) = match scheme {
+            "amqp" => (false, 5672),
+            "amqps" => (true, 5671),
+            _ => return Err("it must begin with amqp:// or amqps://"),
+        };
+        let (user, password) = login.split_once(':').map_or((login, None), |(user, rest)| (user, Some(rest)));
+        // Only the login is hidden when a URI is shown. A second URI, or a password with an unencoded `/` or `?`, would
+        // put a password into the other parts.
+        let (plain_user, is_blank) = (decode(user)?, |c: char| c.is_whitespace() || c.is_control());
+        if location.contains('@') || location.contains("://") || text.contains(is_blank) {
+            return Err(
+                "use a list for several URIs, and percent-encode spaces, @, / and ? within their parts",
+            );
+        }
+        if password.is_none() && plain_user.contains(':') {
+            return Err("the colon between user and password must not be percent-encoded");
+        }
+        let (path, query) = location.split_once('?').unwrap_or((location, ""));
+        let (address, vhost) = path.split_once('/').unwrap_or((path, ""));
+        let options = query.split('&').filter_map(|option| option.split_once('='));
+        let options = options.map(|(name, value)| Ok((name.to_owned(), decode(value)?)));
+        let uri = Self {
+            without_login: format!("{scheme}://{location}"),
+            is_tls,
+            user: Some(plain_user).filter(|user| !user.is_empty()),
+            password: password.map(decode).transpose()?,
+            address: (!address.is_empty()).then(|| parse_address(address, default_port)).transpose()?,
+            vhost: if vhost.is_empty() { default_vhost.to_owned() } else { decode(vhost)? },
+            options: options.collect::<Result<_, &'static str>>()?,
+        };
+        if uri.vhost.len() > 255 {
+            return Err("the vhost is longer than 255 bytes");
+        }
+        if uri.address().is_some_and(|(host, _)| host.contains('@')) {
+            return Err("the @ before the host must not be percent-encoded");
+        }
+        if query
+            .split('&')
+            .any(|option| option.split('=').next().is_some_and(|name| name.to_lowercase().contains("pass")))
+        {
+            return Err("encrypted key files are not supported");
+        }
+        Ok(uri)
+    }
+
+    /// Returns the URI of a vhost of this broker.
+    #[must_use]
+    pub fn local(vhost: &str) -> Self {
+        let (without_login, vhost) = ("amqp://".to_owned(), vhost.to_owned());
+        Self {
+            without_login,
+            is_tls: false,
+            user: None,
+            password: None,
+            address: None,
+            vhost,
+            options: BTreeMap::new(),
+        }
+    }
+
     /// Returns host and port, or `None` if the URI means this broker, as `amqp:///vhost` does.
     #[must_use]
     pub fn address(&self) -> Option<(&str, u16)> {
@@ -66,54 +132,10 @@ impl AmqpUri {
 }
 
 impl FromStr for AmqpUri {
-    /// Never quotes the URI, because any part of a malformed one may be the password.
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (scheme, login, location) = split(text);
-        let (is_tls, default_port) = match scheme {
-            "amqp" => (false, 5672),
-            "amqps" => (true, 5671),
-            _ => return Err("it must begin with amqp:// or amqps://"),
-        };
-        let (user, password) = login.split_once(':').map_or((login, None), |(user, rest)| (user, Some(rest)));
-        // Only the login is hidden when a URI is shown. A second URI, or a password with an unencoded `/` or `?`, would
-        // put a password into the other parts.
-        let (plain_user, is_blank) = (decode(user)?, |c: char| c.is_whitespace() || c.is_control());
-        if location.contains('@') || location.contains("://") || text.contains(is_blank) {
-            return Err(
-                "use a list for several URIs, and percent-encode spaces, @, / and ? within their parts",
-            );
-        }
-        if password.is_none() && plain_user.contains(':') {
-            return Err("the colon between user and password must not be percent-encoded");
-        }
-        let (path, query) = location.split_once('?').unwrap_or((location, ""));
-        let (address, vhost) = path.split_once('/').unwrap_or((path, ""));
-        let options = query.split('&').filter_map(|option| option.split_once('='));
-        let options = options.map(|(name, value)| Ok((name.to_owned(), decode(value)?)));
-        let uri = Self {
-            without_login: format!("{scheme}://{location}"),
-            is_tls,
-            user: Some(plain_user).filter(|user| !user.is_empty()),
-            password: password.map(decode).transpose()?,
-            address: (!address.is_empty()).then(|| parse_address(address, default_port)).transpose()?,
-            vhost: decode(if vhost.is_empty() { "/" } else { vhost })?,
-            options: options.collect::<Result<_, Self::Err>>()?,
-        };
-        if uri.vhost.len() > 255 {
-            return Err("the vhost is longer than 255 bytes");
-        }
-        if uri.address().is_some_and(|(host, _)| host.contains('@')) {
-            return Err("the @ before the host must not be percent-encoded");
-        }
-        if query
-            .split('&')
-            .any(|option| option.split('=').next().is_some_and(|name| name.to_lowercase().contains("pass")))
-        {
-            return Err("encrypted key files are not supported");
-        }
-        Ok(uri)
+        Self::parse(text, "/")
     }
 }
 

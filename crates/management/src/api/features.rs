@@ -10,11 +10,8 @@ use serde_json::json;
 
 use crate::http::{Administrator, Api, ApiError, ApiResult, Caller, Monitoring, reply};
 
-/// Lists that are always empty, because Warren has no federation, stream protocol or traces.
-const EMPTY: [&str; 13] = [
-    "/api/federation-links",
-    "/api/federation-links/{vhost}",
-    "/api/federation-links/state/down",
+/// Lists that are always empty, because Warren has no stream protocol or traces.
+const EMPTY: [&str; 10] = [
     "/api/stream/connections",
     "/api/stream/connections/{vhost}",
     "/api/stream/consumers",

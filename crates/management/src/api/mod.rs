@@ -10,6 +10,7 @@ mod consumers;
 mod exchanges;
 mod failures;
 mod features;
+mod federation;
 mod findings;
 mod health;
 mod limits;
@@ -34,6 +35,7 @@ use axum::Router;
 
 use super::http::Api;
 pub(super) use common::split_tags;
+pub(super) use federation::status_name as link_status_name;
 pub(super) use limits::{limits_object, negative_limit};
 pub(super) use permissions::{PermissionRow, Row as VhostPermission, TopicRow as TopicPermission};
 
@@ -64,5 +66,6 @@ pub(super) fn routes() -> Router<Api> {
         .merge(policies::routes())
         .merge(queues::routes())
         .merge(shovels::routes())
+        .merge(federation::routes())
         .merge(vhosts::routes())
 }

@@ -7,17 +7,14 @@ use axum::routing::get;
 use serde_json::{Value, json};
 use warren_core::broker::policy::PolicyScope;
 use warren_core::broker::shovel;
-use warren_core::broker::topology::{Command, VhostLimits};
+use warren_core::broker::topology::{CLUSTER_NAME, Command, VhostLimits};
 use warren_node::Control;
 
 use super::limits::parse_vhost_limits;
 use super::policies::{self, invalid, validation_error};
-use super::shovels;
-use crate::definitions::{limits_parameter, policy_parameter, shovel_parameter};
+use crate::definitions::{limits_parameter, policy_parameter, vhost_parameter};
 use crate::http::{Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, Policymaker, reply};
 
-/// Global parameter that contains the name of the cluster.
-const CLUSTER_NAME: &str = "cluster_name";
 const CLUSTER_TAGS: &str = "cluster_tags";
 /// Name of the only parameter of the component `vhost-limits`.
 const LIMITS: &str = "limits";
@@ -38,12 +35,19 @@ pub(super) fn routes() -> Router<Api> {
 enum Component {
     VhostLimits,
     Policy(PolicyScope),
-    Shovel,
+    /// A shovel, a federation upstream, or a set of them.
+    Stored(shovel::Component),
 }
 
 impl Component {
     /// Components in the list of all parameters. Policies have separate lists.
-    const LISTED: [Self; 3] = [Self::VhostLimits, Self::Policy(PolicyScope::Operator), Self::Shovel];
+    const LISTED: [Self; 5] = [
+        Self::VhostLimits,
+        Self::Policy(PolicyScope::Operator),
+        Self::Stored(shovel::Component::Shovel),
+        Self::Stored(shovel::Component::Upstream),
+        Self::Stored(shovel::Component::UpstreamSet),
+    ];
 
     fn of(name: &str) -> Option<Self> {
         let mut all = Self::LISTED.into_iter().chain([Self::Policy(PolicyScope::User)]);
@@ -55,7 +59,7 @@ impl Component {
             Self::VhostLimits => "vhost-limits",
             Self::Policy(PolicyScope::User) => "policy",
             Self::Policy(PolicyScope::Operator) => "operator_policy",
-            Self::Shovel => shovel::COMPONENT,
+            Self::Stored(component) => component.name(),
         }
     }
 
@@ -67,8 +71,8 @@ impl Component {
                 let policies = control.topology().policies(vhost, scope).into_iter();
                 policies.map(|policy| policy_parameter(self.name(), vhost, &policy)).collect()
             }
-            Self::Shovel => {
-                shovels::of_vhost(control, vhost).iter().map(|shovel| shovel_parameter(shovel)).collect()
+            Self::Stored(component) => {
+                control.topology().parameters_of_vhost(component, vhost).map(vhost_parameter).collect()
             }
         }
     }
@@ -132,9 +136,12 @@ async fn put(
             let value = value.as_object().ok_or_else(|| invalid(&format!("not an object: {value}")))?;
             policies::set(&caller.control, &vhost, scope, &name, &Body(value.clone())).await
         }
-        Component::Shovel => {
-            caller.control.set_shovel(&vhost, &name, value).await.map(reply::put).map_err(validation_error)
-        }
+        Component::Stored(component) => caller
+            .control
+            .set_vhost_parameter(component, &vhost, &name, value)
+            .await
+            .map(reply::put)
+            .map_err(validation_error),
     }
 }
 
@@ -155,8 +162,8 @@ async fn delete(
             Ok(reply::no_content())
         }
         Component::Policy(scope) => policies::clear(&caller.control, &vhost, scope, &name).await,
-        Component::Shovel => {
-            caller.control.delete_shovel(&vhost, &name).await?;
+        Component::Stored(component) => {
+            caller.control.delete_vhost_parameter(component, &vhost, &name).await?;
             Ok(reply::no_content())
         }
     }
@@ -165,7 +172,7 @@ async fn delete(
 /// Limits and operator policies need the tag `administrator`, whichever path is used.
 fn require_tag(caller: &Caller, component: Component) -> Result<(), ApiError> {
     if caller.is_administrator()
-        || matches!(component, Component::Policy(PolicyScope::User) | Component::Shovel)
+        || matches!(component, Component::Policy(PolicyScope::User) | Component::Stored(_))
     {
         return Ok(());
     }

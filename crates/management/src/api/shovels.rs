@@ -6,7 +6,7 @@ use axum::Router;
 use axum::extract::Path;
 use axum::routing::{delete, get};
 use serde_json::{Value, json};
-use warren_core::broker::shovel::Shovel;
+use warren_core::broker::shovel::{Component, Shovel};
 use warren_node::{Control, ShovelState, ShovelStatus};
 
 use super::numbers::time_text;
@@ -35,7 +35,7 @@ async fn show(caller: Caller, Path((vhost, name)): ObjectPath) -> ApiResult {
 async fn remove(caller: Policymaker, Path((vhost, name)): ObjectPath) -> ApiResult {
     caller.require_access(&vhost)?;
     find(&caller.control, &vhost, &name)?;
-    caller.control.delete_shovel(&vhost, &name).await?;
+    caller.control.delete_vhost_parameter(Component::Shovel, &vhost, &name).await?;
     Ok(reply::no_content())
 }
 
@@ -47,7 +47,7 @@ async fn restart(caller: Policymaker, Path((vhost, name)): ObjectPath) -> ApiRes
 }
 
 /// Returns the shovels of a virtual host, sorted by name.
-pub(super) fn of_vhost(control: &Control, vhost: &str) -> Vec<Arc<Shovel>> {
+fn of_vhost(control: &Control, vhost: &str) -> Vec<Arc<Shovel>> {
     control.topology().shovels().filter(|shovel| shovel.vhost() == vhost).cloned().collect()
 }
 
@@ -61,7 +61,7 @@ async fn rows(control: &Control, shovels: Vec<Arc<Shovel>>) -> Vec<Value> {
     }
     let running = control.statistics().running_shovels().await;
     let not_started = ShovelStatus { since_ms: control.now_ms(), ..ShovelStatus::default() };
-    let status_of = |shovel: &Shovel| running.get(&(shovel.vhost().to_owned(), shovel.name().to_owned()));
+    let status_of = |shovel: &Shovel| running.get(shovel.id());
     shovels.iter().map(|shovel| row(shovel, status_of(shovel).unwrap_or(&not_started))).collect()
 }
 

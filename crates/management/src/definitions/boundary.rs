@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use warren_core::broker::policy::{Policy, PolicyScope};
-use warren_core::broker::shovel::{Shovel, ShovelSettings, hide_passwords};
+use warren_core::broker::shovel::{Component, Definition, ParameterSpec, VhostParameter, hide_passwords};
 use warren_core::broker::topology::{
     Command, EVENT_VHOST, LOG_EXCHANGE, Topology, VhostLimits, without_line_breaks,
 };
@@ -57,8 +57,17 @@ impl<'a> BoundaryCheck<'a> {
             Some((ImportOutcome::Skipped, reason))
         };
         match command {
-            Command::PutShovel { name, spec: Some(spec), .. } => {
-                self.check_shovel(name, &spec.definition).err().map(|reason| (ImportOutcome::Failed, reason))
+            Command::PutVhostParameter { component, name, spec: Some(spec), .. } => self
+                .check_parameter(*component, name, spec)
+                .err()
+                .map(|reason| (ImportOutcome::Failed, reason)),
+            Command::SetPolicy { scope: PolicyScope::User, name, spec, .. }
+                if spec.definition.inner().keys().any(|key| key.as_str().starts_with("federation-")) =>
+            {
+                let policy = Policy::new(name, PolicyScope::User, spec.clone()).ok();
+                let is_known =
+                    self.before.policy(vhost, PolicyScope::User, name).map(|it| &**it) == policy.as_ref();
+                self.check_use_of_upstreams(is_known).err().map(|reason| (ImportOutcome::Failed, reason))
             }
             Command::Bind { source, .. } if self.is_log(source) => {
                 Some((ImportOutcome::Failed, self.untrusted(READS_LOG)))
@@ -78,27 +87,50 @@ impl<'a> BoundaryCheck<'a> {
         }
     }
 
-    /// The file chooses the owner of a shovel, so only its URIs confine it. Those with a host count too: any name may
+    /// The file chooses the owner of a shovel or an upstream, so only its URIs confine it. Those with a host count too: any name may
     /// lead back to this broker, where the connection would be a local one and could log in as `guest`.
-    fn check_shovel(&self, name: &str, definition: &str) -> Result<(), String> {
-        let parsed = serde_json::from_str(definition).unwrap_or_default();
-        let settings = ShovelSettings::parse(&parsed)?;
-        for uri in settings.source.uris.iter().chain(&settings.destination.uris) {
+    fn check_parameter(&self, component: Component, name: &str, spec: &ParameterSpec) -> Result<(), String> {
+        let definition = Definition::parse(component, self.vhost, name, spec)?;
+        for uri in definition.uris() {
             if uri.vhost() != self.vhost {
                 return Err(self.untrusted(&format!("leads to vhost '{}'", uri.vhost())));
             } else if uri.option("keyfile").is_some() {
                 return Err(self.untrusted("uses a key file of the node"));
             }
         }
-        if settings.source.exchange.as_ref().is_some_and(|exchange| self.is_log(exchange.as_str())) {
+        if definition.trusts_user_id() {
+            return Err(self.untrusted("lets another broker choose user IDs"));
+        }
+        if definition.source_exchanges().into_iter().any(|exchange| self.is_log(exchange)) {
             return Err(self.untrusted(READS_LOG));
         }
         // A hidden password stands for the stored one, which must not serve for another queue.
-        let is_changed = |old: &Arc<Shovel>| hide_passwords(&old.spec().definition) != parsed;
-        if definition.contains(&format!(":{HIDDEN_PASSWORD}@"))
-            && self.before.shovel(self.vhost, name).is_some_and(is_changed)
+        let parsed: serde_json::Value = serde_json::from_str(&spec.definition).unwrap_or_default();
+        let is_changed = |old: &VhostParameter| hide_passwords(&old.spec().definition) != parsed;
+        if component == Component::UpstreamSet {
+            return self.check_use_of_upstreams(
+                self.before.vhost_parameter(component, self.vhost, name).is_some_and(|old| !is_changed(old)),
+            );
+        }
+        if spec.definition.contains(&format!(":{HIDDEN_PASSWORD}@"))
+            && self.before.vhost_parameter(component, self.vhost, name).is_some_and(is_changed)
         {
-            return Err(self.untrusted("changes a shovel and keeps its password"));
+            return Err(self.untrusted(&format!("changes a {} and keeps its password", component.name())));
+        }
+        Ok(())
+    }
+
+    /// A new policy or set could fetch any queue that the login of an existing upstream may read.
+    fn check_use_of_upstreams(&self, is_known: bool) -> Result<(), String> {
+        let mut uris = self
+            .before
+            .parameters_of_vhost(Component::Upstream, self.vhost)
+            .flat_map(|it| it.definition().uris());
+        if !is_known
+            && uris
+                .any(|uri| uri.has_password() || uri.vhost() != self.vhost || uri.option("keyfile").is_some())
+        {
+            return Err(self.untrusted("could use the login of an existing upstream"));
         }
         Ok(())
     }
@@ -128,7 +160,7 @@ fn vhost_of(command: &Command) -> Option<&str> {
         | Command::DeclareExchange { vhost, .. }
         | Command::DeclareQueue { vhost, .. }
         | Command::Bind { vhost, .. }
-        | Command::PutShovel { vhost, .. } => Some(vhost),
+        | Command::PutVhostParameter { vhost, .. } => Some(vhost),
         _ => None,
     }
 }
@@ -178,6 +210,12 @@ mod tests {
             (shovel(&json!(["amqp:///t", "amqp:///%2F"])), Failed),
             (shovel(&json!("amqp://guest:guest@/%2F")), Failed),
             (shovel(&json!("amqp://localhost")), Failed),
+            (parameter("federation-upstream", "u", &json!({"uri": "amqp://host"})), Imported),
+            (parameter("federation-upstream", "u", &json!({"uri": "amqp:///%2F"})), Failed),
+            (
+                parameter("federation-upstream-set", "s", &json!([{"upstream": "u", "trust-user-id": true}])),
+                Failed,
+            ),
             (shovel(&json!("amqps://host/t?certfile=c&keyfile=k")), Failed),
             (parameter("vhost-limits", "limits", &json!({"max-queues": 5})), Imported),
             (parameter("vhost-limits", "limits", &json!({})), Skipped),

@@ -2,8 +2,9 @@
 
 use serde_json::Value;
 use warren_core::broker::policy::PolicyScope;
-use warren_core::broker::shovel::{ShovelEnd, ShovelSettings};
+use warren_core::broker::shovel::{Definition, ShovelEnd, ShovelSettings};
 use warren_core::broker::topology::Command;
+use warren_core::protocol::uri::AmqpUri;
 
 use crate::api::limits_object;
 use crate::json::table_to_json;
@@ -23,23 +24,32 @@ pub(super) fn describe(command: &Command) -> Option<String> {
             format!("{} for '{}', priority {}", table_to_json(&spec.definition), spec.pattern, spec.priority)
         }
         Command::PutParameter { .. } => "for the whole broker".to_owned(),
-        Command::PutShovel { spec: Some(spec), .. } => {
-            let settings = ShovelSettings::parse(&serde_json::from_str(&spec.definition).ok()?).ok()?;
+        Command::PutVhostParameter { component, vhost, name, spec: Some(spec), .. } => {
+            let definition = Definition::parse(*component, vhost, name, spec).ok()?;
             let rights = spec
                 .owner
                 .as_ref()
                 .map_or_else(|| "all permissions".to_owned(), |user| format!("the permissions of '{user}'"));
-            format!(
-                "from {} to {}, with {rights}",
-                describe_end(&settings.source),
-                describe_end(&settings.destination)
-            )
+            let trust = if definition.trusts_user_id() { ", trusting its user IDs" } else { "" };
+            match &definition {
+                Definition::Shovel(shovel) => {
+                    let ShovelSettings { source, destination, .. } = shovel.settings();
+                    format!("from {} to {}, with {rights}", describe_end(source), describe_end(destination))
+                }
+                Definition::Upstream(upstream) => {
+                    format!("from {}, with {rights}{trust}", describe_uris(upstream.uris()))
+                }
+                Definition::UpstreamSet(_) => format!("a set of upstreams{trust}"),
+            }
         }
         _ => return None,
     })
 }
 
+fn describe_uris(uris: &[AmqpUri]) -> String {
+    uris.iter().map(ToString::to_string).collect::<Vec<_>>().join(" or ")
+}
+
 fn describe_end(end: &ShovelEnd) -> String {
-    let uris: Vec<_> = end.uris.iter().map(ToString::to_string).collect();
-    end.names().fold(uris.join(" or "), |text, (key, name)| format!("{text} {key} '{name}'"))
+    end.names().fold(describe_uris(&end.uris), |text, (key, name)| format!("{text} {key} '{name}'"))
 }

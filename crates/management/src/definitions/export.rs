@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use warren_core::broker::policy::{Policy, PolicyScope};
-use warren_core::broker::shovel::{self, Shovel};
+use warren_core::broker::shovel::{Component, VhostParameter, hide_passwords};
 use warren_core::broker::topology::{BindingEntry, Destination, QueueEntry, Topology, User, VhostSettings};
 use warren_core::protocol::negotiation::COMPATIBLE_VERSION;
 
@@ -26,21 +26,21 @@ pub(crate) fn export(topology: &Topology) -> Value {
     file
 }
 
-/// Exports all definitions, with the passwords of shovels. The result must not leave the process.
+/// Exports all definitions, with the passwords of shovels and upstreams. The result must not leave the process.
 #[must_use]
 pub fn export_with_passwords(topology: &Topology) -> Value {
     let mut file = export(topology);
     let parameters = file["parameters"].as_array_mut().into_iter().flatten();
-    let exported = parameters.filter(|parameter| parameter["component"] == shovel::COMPONENT);
-    exported.zip(shovels_with_passwords(topology)).for_each(|(hidden, shown)| *hidden = shown);
+    let exported = parameters.filter(|parameter| Component::of_json(parameter).is_some());
+    exported.zip(parameters_with_passwords(topology)).for_each(|(hidden, shown)| *hidden = shown);
     file
 }
 
-/// Formats all shovels as parameters, with their passwords. The result must not be sent over the network.
-pub(crate) fn shovels_with_passwords(topology: &Topology) -> impl Iterator<Item = Value> {
-    topology.shovels().map(|shovel| {
-        let mut parameter = show_shovel(topology, shovel);
-        parameter["value"] = serde_json::from_str(&shovel.spec().definition).unwrap_or(Value::Null);
+/// Formats all shovels and upstreams, with their passwords. The result must not be sent over the network.
+pub(crate) fn parameters_with_passwords(topology: &Topology) -> impl Iterator<Item = Value> {
+    topology.vhost_parameters().map(|stored| {
+        let mut parameter = with_owner(topology, stored);
+        parameter["value"] = serde_json::from_str(&stored.spec().definition).unwrap_or(Value::Null);
         parameter
     })
 }
@@ -74,9 +74,10 @@ fn insert_common_fields(file: &mut Value, topology: &Topology, vhosts: &[Arc<str
     let limits = vhosts.iter().filter_map(|vhost| limits_parameter(topology, vhost));
     let operator = policies(PolicyScope::Operator)
         .map(|(vhost, policy)| policy_parameter("operator_policy", vhost, &policy));
-    let shovels = topology.shovels().filter(|shovel| vhosts.iter().any(|vhost| **vhost == *shovel.vhost()));
+    let stored =
+        topology.vhost_parameters().filter(|stored| vhosts.iter().any(|vhost| **vhost == *stored.vhost()));
     file["parameters"] =
-        limits.chain(operator).chain(shovels.map(|shovel| show_shovel(topology, shovel))).collect();
+        limits.chain(operator).chain(stored.map(|stored| with_owner(topology, stored))).collect();
     file["policies"] =
         policies(PolicyScope::User).map(|(vhost, policy)| show_policy(vhost, &policy)).collect();
     file["queues"] = vhosts.iter().flat_map(|vhost| queues(topology, vhost)).collect();
@@ -129,20 +130,20 @@ fn global_parameter((name, value): (&str, &str)) -> Value {
 /// Names the owner, because an imported shovel without one has all permissions. Otherwise a user could create a shovel from
 /// a forbidden queue, and wait for the next restore. Administrators can give themselves any permission, so their shovels
 /// need no owner, and also work on a broker without that user.
-fn show_shovel(topology: &Topology, shovel: &Shovel) -> Value {
+fn with_owner(topology: &Topology, stored: &VhostParameter) -> Value {
     let is_administrator = |name: &str| topology.user(name).is_some_and(|user| user.is_administrator());
-    let mut parameter = shovel_parameter(shovel);
-    if let Some(owner) = shovel.spec().owner.as_deref().filter(|owner| !is_administrator(owner)) {
+    let mut parameter = vhost_parameter(stored);
+    if let Some(owner) = stored.spec().owner.as_deref().filter(|owner| !is_administrator(owner)) {
         parameter["owner"] = json!(owner);
     }
     parameter
 }
 
-/// Formats a shovel as a parameter, with hidden passwords.
+/// Formats a shovel, an upstream or a set, with hidden passwords.
 #[must_use]
-pub fn shovel_parameter(shovel: &Shovel) -> Value {
-    let value = shovel.visible_definition();
-    json!({"value": value, "vhost": shovel.vhost(), "component": shovel::COMPONENT, "name": shovel.name()})
+pub fn vhost_parameter(stored: &VhostParameter) -> Value {
+    let value = hide_passwords(&stored.spec().definition);
+    json!({"value": value, "vhost": stored.vhost(), "component": stored.component().name(), "name": stored.name()})
 }
 
 /// Formats a policy like RabbitMQ: as a parameter of this component.

@@ -28,8 +28,8 @@ mod vhosts;
 
 pub use at_start::import_at_start;
 pub use boundary::Boundary;
-pub(crate) use export::{export, shovels_with_passwords};
-pub use export::{export_with_passwords, limits_parameter, policy_parameter, shovel_parameter};
+pub(crate) use export::{export, parameters_with_passwords};
+pub use export::{export_with_passwords, limits_parameter, policy_parameter, vhost_parameter};
 pub use http::routes;
 pub use import::{Mode, dry_run, import, read};
 pub use report::{ImportCounts, ImportOutcome, ImportReport, ReportedObject};

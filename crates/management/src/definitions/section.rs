@@ -1,7 +1,7 @@
 //! The sections of a definitions file, in the order of their dependencies.
 
 use serde_json::{Map, Value};
-use warren_core::broker::shovel;
+use warren_core::broker::shovel::Component;
 
 use super::fields::Fields;
 use super::step::{Context, ImportStep};
@@ -27,19 +27,20 @@ pub(super) struct Section {
 pub(super) const BINDING: &str = "binding";
 
 /// All sections in import order. Policies come before queues and exchanges, so that new objects need no later
-/// change. Shovels come last, because they would declare missing queues with other arguments.
+/// change. Shovels and upstreams come last, because they would declare missing queues with other arguments, and links
+/// must find the bindings and the name of the cluster.
 pub(super) const SECTIONS: &[Section] = &[
     Section::global("vhosts", "vhost", vhosts::vhost),
     Section::global("users", "user", users::user),
     Section::global("permissions", "permission", users::permissions),
     Section::global("topic_permissions", "topic permission", users::topic_permissions),
-    Section { includes: |object| object["component"] != shovel::COMPONENT, ..PARAMETERS },
+    Section { includes: |object| Component::of_json(object).is_none(), ..PARAMETERS },
     Section::global("global_parameters", "global parameter", settings::global_parameter),
     Section::per_vhost("policies", "policy", settings::policy),
     Section::per_vhost("exchanges", "exchange", objects::exchange),
     Section::per_vhost("queues", "queue", objects::queue),
     Section::per_vhost("bindings", BINDING, objects::binding),
-    Section { includes: |object| object["component"] == shovel::COMPONENT, ..PARAMETERS },
+    Section { includes: |object| Component::of_json(object).is_some(), ..PARAMETERS },
 ];
 const PARAMETERS: Section = Section::per_vhost("parameters", "parameter", settings::parameter);
 

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use warren_core::broker::policy::{PolicyScope, PolicySpec};
-use warren_core::broker::shovel::{self, ShovelSpec};
+use warren_core::broker::shovel::{Component, ParameterSpec};
 use warren_core::broker::topology::{Command, VhostLimits};
 
 use super::fields::{Fields, limits};
@@ -35,16 +35,14 @@ pub(super) fn parameter(fields: &Fields<'_>, context: Context<'_>) -> Result<Imp
         }
         "operator_policy" => with_policy(step, vhost, name, PolicyScope::Operator, &Fields::new(value)?),
         "policy" => with_policy(step, vhost, name, PolicyScope::User, &Fields::new(value)?),
-        shovel::COMPONENT => {
+        other => {
+            let component =
+                Component::from_name(other).ok_or_else(|| format!("component {other} not found"))?;
             // The importing user is no default: administrators often have no permissions in the vhosts of the file.
             let owner = fields.text("owner")?.map(str::to_owned);
-            let spec = Some(ShovelSpec { definition: value.to_string(), owner });
-            Ok(step.with(Command::PutShovel { vhost, name, spec, expected: None }))
+            let spec = Some(ParameterSpec { definition: value.to_string(), owner });
+            Ok(step.with(Command::PutVhostParameter { component, vhost, name, spec, expected: None }))
         }
-        "federation-upstream" | "federation-upstream-set" => {
-            Err(format!("component {component} not found: federation is not supported"))
-        }
-        other => Err(format!("component {other} not found")),
     }
 }
 
@@ -82,10 +80,6 @@ fn notes(spec: &PolicySpec) -> Vec<String> {
             settings => format!("; {} have no effect", settings.join(", ")),
         };
         notes.push(format!("{MIRRORING}: in a cluster, queues are replicated like quorum queues{details}"));
-    }
-    let federation: Vec<_> = keys().filter(|key| key.starts_with("federation-")).collect();
-    if !federation.is_empty() {
-        notes.push(format!("{} have no effect, because federation is not supported", federation.join(", ")));
     }
     notes
 }

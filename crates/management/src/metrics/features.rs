@@ -10,6 +10,7 @@ use warren_node::{Control, MessageSource, QueueName, ShovelState, ShovelStatus};
 
 use super::text::{Kind, Text, to_f64};
 use super::{ObjectQuery, fetch_queues};
+use crate::api::link_status_name;
 
 const PREFIX: &str = "warren_";
 /// Number of tenants of a queue that get samples: those with most ready messages.
@@ -60,12 +61,22 @@ const OF_SHOVELS: &[Family<ShovelStatus>] = &[
         |status| Some(to_f64(status.forwarded))),
 ];
 
-fn write_shovels(text: &mut Text, control: &Control, query: &ObjectQuery) {
-    let shovels = control.statistics().own_shovels();
+fn write_shovels(text: &mut Text, prefix: &str, control: &Control, query: &ObjectQuery) {
+    let mut shovels = control.statistics().own_shovels();
+    shovels.retain(|status| query.has_vhost(&status.id.vhost));
+    let links: Vec<_> = shovels.extract_if(.., |status| status.id.is_link).collect();
+    text.family(prefix, "federation_links", Kind::Gauge, "Number of federation links");
+    for state in [ShovelState::Starting, ShovelState::Running, ShovelState::Terminated]
+        .into_iter()
+        .filter(|_| !links.is_empty())
+    {
+        let count = links.iter().filter(|status| status.state == state).count();
+        text.sample(&[("status", link_status_name(state))], to_f64(count as u64));
+    }
     for (family, kind, help, value) in OF_SHOVELS {
         text.family(PREFIX, family, *kind, help);
-        for status in shovels.iter().filter(|status| query.has_vhost(&status.vhost)) {
-            let labels = [("vhost", status.vhost.as_str()), ("shovel", &status.name)];
+        for status in &shovels {
+            let labels = [("vhost", status.id.vhost.as_str()), ("shovel", &status.id.name)];
             text.sample(&labels, value(status).unwrap_or_default());
         }
     }
@@ -88,7 +99,7 @@ fn exchange_queues(topology: &Topology) -> Vec<Arc<QueueEntry>> {
 
 /// `prefix` is that of RabbitMQ's names on this path. Without it, a server that scrapes two paths would count streams twice.
 pub(super) async fn write(text: &mut Text, prefix: &str, control: &Control, query: &ObjectQuery) {
-    write_shovels(text, control, query);
+    write_shovels(text, prefix, control, query);
     let queues = fetch(control, query).await;
     for (family, kind, help, value) in OF_QUEUES {
         text.family(PREFIX, family, *kind, help);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use warren_core::broker::ids::{ConnectionId, NodeId};
+use warren_core::broker::shovel::ShovelId;
 
 use super::collector::StatsRequest;
 use super::control::statistics::close_own_connection;
@@ -25,6 +26,8 @@ pub(super) enum NodeRequest {
     Storage,
     /// The response is a `BackupResult`.
     Backup(BackupId, Box<BackupRequest>),
+    /// The response says whether the node runs this federation link.
+    RestartLink(ShovelId),
 }
 
 impl NodeRequest {
@@ -54,6 +57,7 @@ pub(crate) async fn answer(admin: Arc<Admin>, request: Opaque) -> AdminResponse 
         }
         Some(NodeRequest::Storage) => Opaque::of(&storage::own_report(&admin)),
         Some(NodeRequest::Backup(id, request)) => Opaque::of(&images::respond(&admin, id, *request).await),
+        Some(NodeRequest::RestartLink(id)) => Opaque::of(&admin.shovels.restart(&id)),
         None => return AdminResponse::reject("unknown request; the node runs another version"),
     })
 }

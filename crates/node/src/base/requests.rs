@@ -227,6 +227,8 @@ pub(crate) enum Goal {
     NoConsumers,
     /// The queue has neither consumers nor unacknowledged messages.
     NoHolders,
+    /// [`QueueCounts::is_starved`] has this value.
+    Starved(bool),
 }
 
 impl Goal {
@@ -236,6 +238,7 @@ impl Goal {
             Self::CommitsArrived(last) => counts.pending_commits.is_none_or(|(oldest, _)| oldest > last),
             Self::NoConsumers => counts.consumers == 0,
             Self::NoHolders => counts.consumers == 0 && counts.unacked == 0,
+            Self::Starved(is_starved) => counts.is_starved == is_starved,
         }
     }
 }

@@ -164,15 +164,9 @@ impl Shared {
         node_name(&self.config, self.cluster.as_deref(), node)
     }
 
-    /// Returns the configured cluster name, or the name of the first node.
+    /// Returns the name of the cluster. That of the node stands in until the first start has generated one.
     pub(crate) fn cluster_name(&self) -> String {
-        let configured_name = self.topology().parameter("cluster_name").map(str::to_owned);
-        let configured_name = configured_name.and_then(|text| serde_json::from_str::<String>(&text).ok());
-        let members = self.cluster.as_ref().map(|cluster| cluster.members());
-        let first = members.as_ref().and_then(|members| members.nodes.values().next());
-        configured_name
-            .or_else(|| first.map(|first| first.name.clone()))
-            .unwrap_or_else(|| self.config.node.name.clone())
+        self.topology().cluster_name().unwrap_or_else(|| self.config.node.name.clone())
     }
 
     /// Returns the memory for messages of each shard and each group, in bytes.

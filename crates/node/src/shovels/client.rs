@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use bytes::BytesMut;
 use serde_json::json;
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
+use warren_core::broker::arguments::text;
 use warren_core::broker::shovel::ShovelEnd;
 use warren_core::protocol::json::table_from_json;
 use warren_core::protocol::method::method_id;
@@ -34,16 +36,18 @@ const SPARE_OUTPUT_BYTES: usize = 512 * 1024;
 const FRAME_OVERHEAD_BYTES: u64 = 8;
 const REPLY_SUCCESS: u16 = 200;
 
-/// The limits that client and broker have agreed on.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Tuning {
+/// The limits that client and broker have agreed on, and the broker's name.
+#[derive(Clone, Debug)]
+pub(crate) struct Handshake {
+    /// Empty if the broker does not tell it.
+    cluster_name: Arc<str>,
     pub(crate) channel_max: u16,
     pub(crate) heartbeat_s: u16,
     frame_max: u32,
 }
 
 pub(crate) struct AmqpClient {
-    tuning: Tuning,
+    handshake: Handshake,
     /// Whether the stream is a pipe to a connection that other shovels use too.
     is_shared: bool,
     stream: Pin<Box<dyn ByteStream>>,
@@ -58,14 +62,14 @@ pub(crate) struct AmqpClient {
 }
 
 impl AmqpClient {
-    fn new(stream: Pin<Box<dyn ByteStream>>, tuning: Tuning, is_shared: bool) -> Self {
+    fn new(stream: Pin<Box<dyn ByteStream>>, handshake: Handshake, is_shared: bool) -> Self {
         Self {
-            tuning,
+            output: Outbound::new(handshake.frame_max),
+            handshake,
             is_shared,
             stream,
             received: BytesMut::new(),
             frames: ServerFrames::default(),
-            output: Outbound::new(tuning.frame_max),
             written: 0,
             heartbeat: None,
             silent_ticks: 0,
@@ -73,18 +77,28 @@ impl AmqpClient {
         }
     }
 
-    pub(crate) fn on_shared_connection(pipe: Pin<Box<dyn ByteStream>>, tuning: Tuning) -> Self {
-        Self::new(pipe, tuning, true)
+    pub(crate) fn on_shared_connection(pipe: Pin<Box<dyn ByteStream>>, handshake: Handshake) -> Self {
+        Self::new(pipe, handshake, true)
     }
 
     /// Gives up a connection that has just been opened, so that it can be shared.
-    pub(crate) fn into_stream(self) -> (Pin<Box<dyn ByteStream>>, Tuning) {
-        (self.stream, self.tuning)
+    pub(crate) fn into_stream(self) -> (Pin<Box<dyn ByteStream>>, Handshake) {
+        (self.stream, self.handshake)
     }
 
-    /// Returns whether a content header can be sent. A larger one would make the broker close the connection.
-    pub(crate) fn fits_one_frame(&self, header: &[u8]) -> bool {
-        header.len() as u64 + FRAME_OVERHEAD_BYTES <= u64::from(self.tuning.frame_max)
+    pub(crate) fn is_shared(&self) -> bool {
+        self.is_shared
+    }
+
+    /// Returns the broker's name for its cluster, which may be empty.
+    pub(crate) fn cluster_name(&self) -> &str {
+        &self.handshake.cluster_name
+    }
+
+    /// Returns whether a content header or a method of this size can be sent. A larger one would make the broker close the
+    /// connection.
+    pub(crate) fn fits_one_frame(&self, bytes: usize) -> bool {
+        bytes as u64 + FRAME_OVERHEAD_BYTES <= u64::from(self.handshake.frame_max)
     }
 
     /// Logs in. The broker shows `name` to its operators.
@@ -93,12 +107,18 @@ impl AmqpClient {
         uri: &AmqpUri,
         name: &str,
     ) -> Result<Self, String> {
-        use connection::AMQPMethod::{Open, StartOk, Tune, TuneOk};
+        use connection::AMQPMethod::{Open, Start, StartOk, Tune, TuneOk};
 
-        let mut client =
-            Self::new(stream, Tuning { channel_max: 0, heartbeat_s: 0, frame_max: FRAME_MAX }, false);
+        let initial =
+            Handshake { cluster_name: "".into(), channel_max: 0, heartbeat_s: 0, frame_max: FRAME_MAX };
+        let mut client = Self::new(stream, initial, false);
         client.output.buf.extend_from_slice(b"AMQP\x00\x00\x09\x01");
-        let _start = client.next_method().await?;
+        let cluster_name = match client.next_method().await? {
+            AMQPClass::Connection(Start(start)) => {
+                text(&start.server_properties, "cluster_name").unwrap_or_default().into()
+            }
+            other => return Err(describe_unexpected(&other)),
+        };
         client.send(&AMQPClass::Connection(StartOk(login(uri, name)?)));
         let tune = match client.next_method().await? {
             AMQPClass::Connection(Tune(tune)) => tune,
@@ -108,7 +128,7 @@ impl AmqpClient {
             uri.option("heartbeat").and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_HEARTBEAT_S);
         let frame_max = if tune.frame_max == 0 { FRAME_MAX } else { tune.frame_max.min(FRAME_MAX) };
         let channel_max = if tune.channel_max == 0 { u16::MAX } else { tune.channel_max };
-        client.tuning = Tuning { channel_max, heartbeat_s: heartbeat, frame_max };
+        client.handshake = Handshake { cluster_name, channel_max, heartbeat_s: heartbeat, frame_max };
         client.output.set_frame_max(frame_max);
         client.heartbeat = (heartbeat > 0).then(|| heartbeat_timer(heartbeat));
         client.send(&AMQPClass::Connection(TuneOk(connection::TuneOk { channel_max, frame_max, heartbeat })));
@@ -141,18 +161,26 @@ impl AmqpClient {
         name: &ShortString,
     ) -> Result<queue::DeclareOk, String> {
         self.probe_queue(name);
-        match self.next_method().await? {
-            AMQPClass::Queue(queue::AMQPMethod::DeclareOk(found)) => Ok(found),
-            AMQPClass::Channel(channel::AMQPMethod::Close(close))
-                if close.reply_code == ReplyCode::NotFound.id() && !end.is_predeclared =>
-            {
-                self.send(&AMQPClass::Channel(channel::AMQPMethod::CloseOk(channel::CloseOk {})));
-                self.open_channel().await?;
-                let (queue, arguments) = (name.clone(), end.queue_arguments.clone());
-                self.declare_queue(queue::Declare { queue, durable: true, arguments, ..Default::default() })
-                    .await
+        match self.next_reply().await? {
+            Ok(AMQPClass::Queue(queue::AMQPMethod::DeclareOk(found))) => Ok(found),
+            Ok(other) => Err(describe_unexpected(&other)),
+            Err(close) if is_not_found(&close) && !end.is_predeclared => {
+                let (queue, durable, arguments) =
+                    (name.clone(), !end.is_transient, end.queue_arguments.clone());
+                self.declare_queue(queue::Declare { queue, durable, arguments, ..Default::default() }).await
             }
-            other => Err(describe_unexpected(&other)),
+            Err(close) => Err(close.reply_text.to_string()),
+        }
+    }
+
+    /// Waits for the reply to a request that the broker may refuse. After a refusal, the channel is open again.
+    pub(super) async fn next_reply(&mut self) -> Result<Result<AMQPClass, channel::Close>, String> {
+        match self.next_method().await? {
+            AMQPClass::Channel(channel::AMQPMethod::Close(close)) => {
+                self.send(&AMQPClass::Channel(channel::AMQPMethod::CloseOk(channel::CloseOk {})));
+                self.open_channel().await.map(|()| Err(close))
+            }
+            reply => close_reason(&reply).map_or(Ok(Ok(reply)), Err),
         }
     }
 
@@ -213,7 +241,7 @@ impl AmqpClient {
         }
     }
 
-    async fn next_method(&mut self) -> Result<AMQPClass, String> {
+    pub(super) async fn next_method(&mut self) -> Result<AMQPClass, String> {
         loop {
             match self.next_input()? {
                 Some(ServerInput::Method(method)) => return Ok(method),
@@ -313,6 +341,10 @@ fn heartbeat_timer(interval_s: u16) -> Interval {
 /// Returns the error for a method that the caller did not expect, which is usually a close.
 pub(crate) fn describe_unexpected(method: &AMQPClass) -> String {
     close_reason(method).unwrap_or_else(|| format!("unexpected method {:?}", method_id(method)))
+}
+
+pub(super) fn is_not_found(close: &channel::Close) -> bool {
+    close.reply_code == ReplyCode::NotFound.id()
 }
 
 fn close_reason(method: &AMQPClass) -> Option<String> {

@@ -5,6 +5,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use amq_protocol::types::ShortString;
+use warren_core::broker::shovel::Shovel;
 
 use super::client::AmqpClient;
 use super::worker::{Worker, in_time};
@@ -18,6 +19,30 @@ const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(30);
 pub(super) enum Side {
     Source = 0,
     Destination = 1,
+}
+
+/// The delays between the attempts to connect, which double with each failure.
+pub(super) struct ReconnectDelays {
+    first: Duration,
+    next: Duration,
+}
+
+impl ReconnectDelays {
+    pub(super) fn new(shovel: &Shovel) -> Self {
+        let first = shovel.settings().reconnect_delay;
+        Self { first, next: first }
+    }
+
+    pub(super) fn reset(&mut self) {
+        self.next = self.first;
+    }
+
+    /// The jitter keeps the shovels to a failed broker from reconnecting all at once.
+    pub(super) fn take_next(&mut self) -> Duration {
+        let delay = self.next;
+        self.next = delay.saturating_mul(2).min(RECONNECT_DELAY_MAX).max(self.first);
+        delay - delay / 1000 * (warren_machine::random::u32().unwrap_or(0) % 250)
+    }
 }
 
 type Opening<'a> = Pin<Box<dyn Future<Output = Result<(AmqpClient, ShortString), String>> + Send + 'a>>;
@@ -34,7 +59,7 @@ pub(super) struct End<'a> {
     error: Option<String>,
     is_new: bool,
     opened_ms: u64,
-    delay: Duration,
+    delays: ReconnectDelays,
 }
 
 impl<'a> End<'a> {
@@ -49,7 +74,7 @@ impl<'a> End<'a> {
             error: None,
             is_new: false,
             opened_ms: 0,
-            delay: worker.shovel().settings().reconnect_delay,
+            delays: ReconnectDelays::new(worker.shovel()),
         }
     }
 
@@ -98,7 +123,7 @@ impl<'a> End<'a> {
 
     /// Resets the delay before the next connection.
     pub(super) fn note_progress(&mut self) {
-        self.delay = self.worker.shovel().settings().reconnect_delay;
+        self.delays.reset();
     }
 
     /// Records a failure and reconnects after a delay. Returns its description, as an error if the shovel must end.
@@ -109,10 +134,8 @@ impl<'a> End<'a> {
         if self.is_open() && uptime > RECONNECT_DELAY_MAX {
             self.note_progress();
         }
-        let (delay, first_delay) = (self.delay, self.worker.shovel().settings().reconnect_delay);
-        // The jitter keeps the shovels to a failed broker from reconnecting all at once.
-        self.open_after(delay - delay / 1000 * (warren_machine::random::u32().unwrap_or(0) % 250));
-        self.delay = delay.saturating_mul(2).min(RECONNECT_DELAY_MAX).max(first_delay);
+        let delay = self.delays.take_next();
+        self.open_after(delay);
         if delay.is_zero() { Err(error) } else { Ok(error) }
     }
 
@@ -132,6 +155,11 @@ impl<'a> End<'a> {
     }
 
     fn describe(&self, error: &str) -> String {
-        format!("{}: {error}", if self.side == Side::Source { "source" } else { "destination" })
+        let names = if self.worker.shovel().link().is_some() {
+            ["upstream", "downstream"]
+        } else {
+            ["source", "destination"]
+        };
+        format!("{}: {error}", names[self.side as usize])
     }
 }

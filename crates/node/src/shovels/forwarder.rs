@@ -10,6 +10,7 @@ use std::task::Poll;
 use amq_protocol::protocol::basic::AMQPMethod as Basic;
 use amq_protocol::protocol::{AMQPClass, basic, channel, queue};
 use amq_protocol::types::{AMQPValue, ShortString};
+use tokio::sync::watch;
 use warren_core::broker::arguments::QueueType;
 use warren_core::broker::shovel::{Demand, HeaderEditor, ShovelSettings, Window};
 use warren_core::protocol::reply_code::ReplyCode;
@@ -17,7 +18,9 @@ use warren_core::protocol::server_frames::{ReceivedMessage, ServerInput};
 
 use super::client::{AmqpClient, CHANNEL, describe_unexpected};
 use super::end::{End, Side};
-use super::worker::Worker;
+use super::federation::InvalidMessage;
+use super::worker::{LinkState, Worker};
+use crate::base::resources::disk_budget::LACK_OF_SPACE;
 use crate::base::shared::Shared;
 use crate::base::timer::Timer;
 
@@ -73,20 +76,21 @@ pub(super) struct Forwarder<'a> {
     keep_alive_ms: Option<u64>,
     /// The source is not read, because the shovel is stalled and the budget of a memory alarm is used up.
     is_out_of_memory: bool,
+    link_state: watch::Receiver<LinkState>,
+    invalid: Option<InvalidMessage<'a>>,
     is_stopping: bool,
 }
 
 impl<'a> Forwarder<'a> {
     pub(super) fn new(worker: &'a Worker, shared: &'a Arc<Shared>) -> Self {
         let settings = worker.shovel().settings();
-        let (from, to) = (&settings.source.uris[0], &settings.destination.uris[0]);
         Self {
             worker,
             settings,
             shared,
             source: End::new(worker, &shared.clock, Side::Source),
             destination: End::new(worker, &shared.clock, Side::Destination),
-            editor: HeaderEditor::new(worker.shovel(), &shared.cluster_name(), from, to),
+            editor: HeaderEditor::new(worker.shovel(), &shared.cluster_name(), worker.uris_in_use(), ""),
             subscription: Subscription::None,
             window: Window::default(),
             demand: settings.is_on_demand.then(Demand::default),
@@ -98,6 +102,8 @@ impl<'a> Forwarder<'a> {
             length_due_ms: Some(0),
             keep_alive_ms: None,
             is_out_of_memory: false,
+            link_state: worker.link_state(),
+            invalid: None,
             is_stopping: false,
         }
     }
@@ -109,7 +115,7 @@ impl<'a> Forwarder<'a> {
         loop {
             self.advance(self.shared.clock.now_ms())?;
             let is_quiet = self.window.is_quiet() || !self.destination.is_open();
-            let is_idle = self.subscription == Subscription::None && is_quiet;
+            let is_idle = self.subscription == Subscription::None && is_quiet && self.invalid.is_none();
             if is_idle && (self.is_stopping || self.worker.status().remaining == Some(0)) {
                 let (source, destination) = tokio::join!(self.source.close(), self.destination.close());
                 return source.and(destination);
@@ -117,12 +123,15 @@ impl<'a> Forwarder<'a> {
             let wake_at_ms = self.wake_at_ms();
             let may_read = self.has_capacity()
                 && self.source.client().is_some_and(|it| it.output().length() < SOURCE_OUTPUT_BYTES_MAX);
+            let mut link_changed = pin!(self.link_state.changed());
             poll_fn(|cx| {
-                let ends = [self.destination.poll(cx, true), self.source.poll(cx, may_read)];
+                let invalid = self.invalid.as_mut().map_or(Poll::Pending, |invalid| invalid.poll(cx));
+                let parts = [self.destination.poll(cx, true), self.source.poll(cx, may_read), invalid];
                 let must_stop = !self.is_stopping && stop.as_mut().poll(cx).is_ready();
                 self.is_stopping |= must_stop;
                 let has_work = must_stop
-                    || ends.contains(&Poll::Ready(()))
+                    || parts.contains(&Poll::Ready(()))
+                    || link_changed.as_mut().poll(cx).is_ready()
                     || timer.poll(&self.shared.clock, wake_at_ms, cx).is_ready();
                 if has_work { Poll::Ready(()) } else { Poll::Pending }
             })
@@ -131,36 +140,79 @@ impl<'a> Forwarder<'a> {
     }
 
     fn advance(&mut self, now_ms: u64) -> Result<(), String> {
-        if self.source.take_is_new() | self.destination.take_is_new() {
-            let [from, to] = self.worker.uris_in_use();
-            self.editor = HeaderEditor::new(self.worker.shovel(), &self.shared.cluster_name(), from, to);
+        let link = self.link_state.borrow_and_update().clone();
+        if let (true, Some(source)) =
+            (self.source.take_is_new() | self.destination.take_is_new(), self.source.client())
+        {
+            let (own_name, uris) = (self.shared.cluster_name(), self.worker.uris_in_use());
+            self.editor = HeaderEditor::new(self.worker.shovel(), &own_name, uris, source.cluster_name());
         }
         if let Err(error) = self.read_confirms(now_ms).and_then(|()| self.destination.check()) {
-            self.lose_destination(false, now_ms);
+            self.lose_destination(None, now_ms);
             self.failure = Some(self.destination.fail(&error)?);
         }
         self.collect_accepted();
         if let Err(error) = self.read_deliveries().and_then(|()| self.source.check()) {
-            self.window.lose_source(self.failure.is_some() || self.window.is_paused());
-            self.accepted_tags.clear();
-            self.subscription = Subscription::None;
+            self.lose_source();
             self.source.fail(&error)?;
         }
         self.publish(now_ms);
+        self.keep_invalid();
         self.probe_destination(now_ms);
+        if !link.wants_messages {
+            // The cancel comes first, because the upstream would answer each acknowledgement with another message.
+            self.update_subscription(false);
+        }
         self.acknowledge();
-        self.update_subscription();
+        self.update_subscription(link.wants_messages);
         let problem = self.problem();
+        if problem.is_some() {
+            self.leave_shared_source();
+        }
         self.keep_source_alive(problem.is_some() || !self.destination.is_open(), now_ms);
-        let pending = self.window.count() + self.accepted_tags.len() as u64;
-        let is_connected = self.source.is_open() && self.destination.is_open();
+        let pending =
+            self.window.count() + self.accepted_tags.len() as u64 + u64::from(self.invalid.is_some());
+        let is_connected = self.source.is_open() && self.destination.is_open() && link.is_bound;
         self.worker.report(
             &self.shared.clock,
             is_connected,
-            problem,
+            problem.or(link.problem),
             [pending, self.window.set_aside_count()],
         );
         Ok(())
+    }
+
+    fn lose_source(&mut self) {
+        self.window.lose_source(self.failure.is_some() || self.window.is_paused());
+        self.accepted_tags.clear();
+        self.invalid.iter_mut().for_each(InvalidMessage::lose_source);
+        self.subscription = Subscription::None;
+    }
+
+    /// A stalled link with a full window stops reading, and so would all others on its connection. No user has asked it to
+    /// share one, so it moves to its own.
+    fn leave_shared_source(&mut self) {
+        let is_shared_link =
+            self.worker.shovel().link().is_some() && self.source.client().is_some_and(|it| it.is_shared());
+        if is_shared_link && !self.window.has_capacity() {
+            self.worker.stop_sharing_source();
+            self.lose_source();
+            self.source.reopen();
+        }
+    }
+
+    /// A shovel leaves an invalid message in its source, where its operator can reach it. That of a link may belong to others.
+    fn keep_invalid(&mut self) {
+        let Some(link) = self.worker.shovel().link() else { return };
+        if let Some(tag) = self.invalid.take_if(|invalid| invalid.is_kept()).and_then(|kept| kept.tag()) {
+            self.accepted_tags.push_back(tag);
+            self.accepted_count += 1;
+        }
+        if self.invalid.is_none()
+            && let Some((message, tag, error)) = self.window.take_invalid()
+        {
+            self.invalid = Some(InvalidMessage::keep(self.shared, link, &self.editor, message, tag, &error));
+        }
     }
 
     fn wake_at_ms(&self) -> Option<u64> {
@@ -224,7 +276,7 @@ impl<'a> Forwarder<'a> {
                     if self.is_refusal(&close) =>
                 {
                     self.refusal = Some(close.reply_text.to_string());
-                    self.lose_destination(true, now_ms);
+                    self.lose_destination(Some(close.reply_text.as_str()), now_ms);
                     self.destination.reopen();
                 }
                 ServerInput::Method(other) => return Err(describe_unexpected(&other)),
@@ -246,14 +298,17 @@ impl<'a> Forwarder<'a> {
         let end = &self.settings.destination;
         let uses_own_exchange = end.queue.is_none() && end.exchange.is_none();
         let is_topic_refused = close.reply_text.as_str().contains("access to topic");
+        // A link would make the message undeliverable, although it only has to wait.
+        let must_wait = self.editor.is_for_link() && close.reply_text.as_str().contains(LACK_OF_SPACE);
         !self.window.is_quiet()
+            && !must_wait
             && (close.reply_code == ReplyCode::PreconditionFailed.id()
                 || uses_own_exchange
                 || is_topic_refused && end.exchange_key.is_none())
     }
 
-    fn lose_destination(&mut self, is_refusal: bool, now_ms: u64) {
-        self.window.lose_destination(is_refusal, now_ms);
+    fn lose_destination(&mut self, refusal: Option<&str>, now_ms: u64) {
+        self.window.lose_destination(refusal, now_ms);
         self.length_due_ms = Some(0);
         if let Some(demand) = &mut self.demand {
             demand.abandon_probe();
@@ -290,10 +345,7 @@ impl<'a> Forwarder<'a> {
         {
             match input {
                 ServerInput::Delivery(_) if self.has_enough() => {}
-                // The exclusive queue has only a copy of a message that this shovel has forwarded before.
-                ServerInput::Delivery(message)
-                    if self.settings.source.queue.is_none() && self.editor.has_looped(&message) =>
-                {
+                ServerInput::Delivery(message) if self.editor.is_unwanted_copy(&message) => {
                     self.accepted_tags.push_back(message.tag);
                     self.accepted_count += 1;
                 }
@@ -314,8 +366,8 @@ impl<'a> Forwarder<'a> {
         let Some(client) = self.destination.client() else { return };
         let unix_ms = self.shared.clock.to_unix_ms(now_ms);
         self.window.publish(now_ms, |message| {
-            let result = publish(client, &self.editor, message, unix_ms);
-            result.map_err(|reason| self.refusal = Some(reason)).is_ok()
+            publish(client, &self.editor, message, unix_ms)
+                .inspect_err(|reason| self.refusal = Some(reason.clone()))
         });
     }
 
@@ -365,8 +417,9 @@ impl<'a> Forwarder<'a> {
         is_stalled && self.settings.source.local_queue().is_some_and(is_plain)
     }
 
-    fn update_subscription(&mut self) {
-        let wants_messages = !self.is_stopping
+    fn update_subscription(&mut self, is_wanted_by_link: bool) {
+        let wants_messages = is_wanted_by_link
+            && !self.is_stopping
             && !self.should_yield()
             && !self.has_enough()
             && self.demand.as_ref().is_none_or(Demand::wants_messages);
@@ -402,7 +455,15 @@ impl<'a> Forwarder<'a> {
         let withheld = demand.map_or(0, |demand| self.accepted_count - demand.consumed_count());
         let count = self.accepted_tags.len().saturating_sub(usize::try_from(withheld).unwrap_or(usize::MAX));
         let Some(client) = self.source.client().filter(|_| count > 0) else { return };
-        let kept = self.accepted_tags.iter().skip(count).copied().chain(self.window.oldest_tag()).min();
+        let invalid = self.invalid.as_ref().and_then(InvalidMessage::tag);
+        let kept = self
+            .accepted_tags
+            .iter()
+            .skip(count)
+            .copied()
+            .chain(self.window.oldest_tag())
+            .chain(invalid)
+            .min();
         let mut last_of_run = None;
         for tag in self.accepted_tags.drain(..count) {
             if kept.is_some_and(|kept| kept < tag) {
@@ -435,10 +496,14 @@ fn publish(
         return Err(DELAYED.to_owned());
     }
     let header = editor.edit(message, unix_ms).map_err(|error| error.to_string())?;
-    if !client.fits_one_frame(&header) {
+    if !client.fits_one_frame(header.len()) {
         return Err("their headers exceed the destination's frame_max: raise it".to_owned());
     }
     let (exchange, routing_key) = editor.route(message);
+    // The destination would close the connection, and no message could pass.
+    if editor.is_for_link() && std::str::from_utf8(routing_key).is_err() {
+        return Err("their routing key is not valid UTF-8".to_owned());
+    }
     let mandatory = editor.is_mandatory();
     client.output().publish(CHANNEL, exchange, routing_key, mandatory, &header, &message.body);
     Ok(())

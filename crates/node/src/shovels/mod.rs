@@ -4,10 +4,12 @@
 //! - `supervisor`: starts and stops the tasks; `placement`: selects the shovels of this node
 //! - `worker`: the task of one shovel; `end`: reconnects one of its connections; `forwarder`: moves the messages
 //! - `client`: an AMQP client; `transport`, `tls`: its socket, TLS stream or pipe; `sharing`: one connection for many
+//! - `federation`: what a federation link does besides moving messages
 //! - `status`: state and counters for operators
 
 pub(super) mod client;
 mod end;
+mod federation;
 mod forwarder;
 mod placement;
 mod sharing;

@@ -11,13 +11,14 @@ use warren_core::broker::ids::{Home, NodeId};
 use warren_core::broker::shovel::{DeleteAfter, Shovel};
 use warren_core::broker::topology::{QueueEntry, Topology};
 
+use super::federation::LinkShovels;
 use crate::base::cluster::members::ClusterMembers;
 use crate::base::shared::Shared;
 use crate::base::statistics::queues::own_queue_stats;
 
-/// Returns the shovels that this node should run now.
-pub(super) async fn own_shovels(shared: &Shared) -> Vec<Arc<Shovel>> {
-    let mut shovels: Vec<_> = shared.topology().shovels().cloned().collect();
+/// Returns the shovels and links that this node should run now.
+pub(super) async fn own_shovels(shared: &Shared, links: &LinkShovels) -> Vec<Arc<Shovel>> {
+    let mut shovels: Vec<_> = shared.topology().shovels().chain(links.iter()).cloned().collect();
     let Some(cluster) = &shared.cluster else { return shovels };
     let members = cluster.members();
     let queue_of = |shovel: &Arc<Shovel>| followed_queue(shovel, &shared.topology(), &members);

@@ -1,4 +1,5 @@
-//! Lets shovels with the same `connection-name` share connections, as the links of a migration do.
+//! Lets shovels with the same `connection-name` share connections, as the links of a migration do. So do the links of
+//! federated queues with the same upstream.
 //!
 //! Each shovel gets a pipe, on which it uses channel 1 as if it had the connection to itself. Its frames pass with
 //! another channel number. Sources and destinations never share a connection, because a broker with a resource alarm
@@ -13,12 +14,12 @@ use std::time::Duration;
 use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use warren_core::protocol::server_frames::{RawFrame, close_ok_frame, closing_frame, is_channel_close};
 use warren_core::protocol::uri::AmqpUri;
 use warren_machine::task;
 
-use super::client::{AmqpClient, CHANNEL, Tuning};
+use super::client::{AmqpClient, CHANNEL, Handshake};
 use super::end::Side;
 use crate::clients::connection::ByteStream;
 use crate::lock;
@@ -28,12 +29,27 @@ const READ_BYTES: usize = 16 * 1024;
 /// Frames, or complete publishes, that wait between a pipe and the connection.
 const BACKLOG_MAX: usize = 8;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+const FAILURE_LIFETIME: Duration = Duration::from_millis(250);
 
 /// Name, URI with the login, owner and side. Shovels share a connection only if all of them are equal.
 pub(super) type SharingKey = (String, AmqpUri, Option<String>, Side);
-type Slot = Arc<tokio::sync::Mutex<Weak<Connection>>>;
+type Slot = Arc<tokio::sync::Mutex<LastAttempt>>;
 /// The receivers of frames by channel number; `None` after the connection has ended.
 type Members = Arc<Mutex<Option<BTreeMap<u16, mpsc::Sender<BytesMut>>>>>;
+
+/// The result of the last attempt to open a shared connection.
+#[derive(Debug, Default)]
+struct LastAttempt {
+    connection: Weak<Connection>,
+    /// The error, and until when it also answers other members. A thousand of them must not each try a wrong password.
+    failure: Option<(String, Instant)>,
+}
+
+impl LastAttempt {
+    fn recent_failure(&self) -> Option<&String> {
+        self.failure.as_ref().filter(|(_, until)| Instant::now() < *until).map(|(error, _)| error)
+    }
+}
 
 /// The shared connections of a node.
 #[derive(Debug, Default)]
@@ -48,18 +64,27 @@ impl SharedConnections {
     ) -> Result<AmqpClient, String> {
         let slot = self.slot(key);
         let mut current = slot.lock().await;
-        if let Some(client) = current.upgrade().and_then(Connection::add_member) {
+        if let Some(client) = current.connection.upgrade().and_then(Connection::add_member) {
             return Ok(client);
         }
-        let connection = Connection::start(open.await?);
-        *current = Arc::downgrade(&connection);
+        if let Some(error) = current.recent_failure() {
+            return Err(error.clone());
+        }
+        let opened = open.await;
+        current.failure =
+            opened.as_ref().err().map(|error| (error.clone(), Instant::now() + FAILURE_LIFETIME));
+        let connection = Connection::start(opened?);
+        current.connection = Arc::downgrade(&connection);
         connection.add_member().ok_or_else(|| "the broker closed the connection".to_owned())
     }
 
     fn slot(&self, key: SharingKey) -> Slot {
         let mut slots = lock(&self.0);
         slots.retain(|(_, slot)| {
-            Arc::strong_count(slot) > 1 || slot.try_lock().is_ok_and(|current| current.strong_count() > 0)
+            Arc::strong_count(slot) > 1
+                || slot
+                    .try_lock()
+                    .is_ok_and(|last| last.connection.strong_count() > 0 || last.recent_failure().is_some())
         });
         if let Some((_, slot)) = slots.iter().find(|(known, _)| *known == key) {
             return Arc::clone(slot);
@@ -77,28 +102,28 @@ struct Connection {
     members: Members,
     /// Numbers are not used again, because frames for a closed channel may still arrive.
     last_channel: Mutex<u16>,
-    tuning: Tuning,
+    handshake: Handshake,
 }
 
 impl Connection {
     #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
     fn start(client: AmqpClient) -> Arc<Self> {
-        let ((stream, tuning), (output, frames)) = (client.into_stream(), mpsc::channel(BACKLOG_MAX));
+        let ((stream, handshake), (output, frames)) = (client.into_stream(), mpsc::channel(BACKLOG_MAX));
         let members = Arc::new(Mutex::new(Some(BTreeMap::new())));
-        task::spawn(run_connection(stream, tuning, frames, Arc::clone(&members)));
-        Arc::new(Self { output, members, last_channel: Mutex::new(0), tuning })
+        task::spawn(run_connection(stream, handshake.heartbeat_s, frames, Arc::clone(&members)));
+        Arc::new(Self { output, members, last_channel: Mutex::new(0), handshake })
     }
 
     #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
     fn add_member(self: Arc<Self>) -> Option<AmqpClient> {
         let number = {
             let mut last = lock(&self.last_channel);
-            *last = last.checked_add(1).filter(|number| *number <= self.tuning.channel_max)?;
+            *last = last.checked_add(1).filter(|number| *number <= self.handshake.channel_max)?;
             *last
         };
         let ((sender, frames), (near, far)) = (mpsc::channel(BACKLOG_MAX), tokio::io::duplex(PIPE_BYTES));
         lock(&self.members).as_mut()?.insert(number, sender);
-        let client = AmqpClient::on_shared_connection(Box::pin(near), self.tuning);
+        let client = AmqpClient::on_shared_connection(Box::pin(near), self.handshake.clone());
         task::spawn(self.run_member(number, far, frames));
         Some(client)
     }
@@ -148,14 +173,12 @@ impl Connection {
 
 async fn run_connection(
     stream: Pin<Box<dyn ByteStream>>,
-    tuning: Tuning,
+    heartbeat_s: u16,
     mut frames: mpsc::Receiver<BytesMut>,
     members: Members,
 ) {
     let (mut reader, mut writer) = tokio::io::split(stream);
-    let heartbeat = Duration::from_secs(
-        if tuning.heartbeat_s == 0 { u32::MAX } else { tuning.heartbeat_s.into() }.into(),
-    );
+    let heartbeat = Duration::from_secs(if heartbeat_s == 0 { u32::MAX } else { heartbeat_s.into() }.into());
     let write = async {
         loop {
             let bytes = match timeout(heartbeat / 2, frames.recv()).await {

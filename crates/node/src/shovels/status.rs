@@ -1,6 +1,8 @@
 //! State and counters of a shovel.
 
 use serde::{Deserialize, Serialize};
+use warren_core::broker::shovel::ShovelId;
+use warren_core::broker::shovel::federation::LinkName;
 
 /// The state of a shovel, with RabbitMQ's names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,8 +20,9 @@ pub enum ShovelState {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ShovelStatus {
-    pub vhost: String,
-    pub name: String,
+    pub id: ShovelId,
+    /// Present for a federation link.
+    pub link: Option<LinkName>,
     /// Empty if no node runs the shovel.
     pub node: String,
     pub state: ShovelState,
@@ -40,4 +43,13 @@ pub struct ShovelStatus {
     /// Messages until the shovel deletes itself.
     pub remaining: Option<u64>,
     pub last_error: Option<String>,
+}
+
+impl ShovelStatus {
+    /// Returns the kind and the name for the log.
+    pub(super) fn label(&self) -> (&'static str, String) {
+        self.link
+            .as_ref()
+            .map_or_else(|| ("shovel", self.id.name.clone()), |link| ("federation link", link.to_string()))
+    }
 }

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::future::pending;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, SetOnce, watch};
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
-use warren_core::broker::shovel::Shovel;
+use tokio::time::{Instant, sleep};
+use warren_core::broker::shovel::{Shovel, ShovelId};
 use warren_machine::task;
 
+use super::federation::{LinkShovels, clean_up};
 use super::placement::own_shovels;
 use super::sharing::SharedConnections;
 use super::status::ShovelStatus;
@@ -24,12 +24,15 @@ use crate::lock;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// A check looks at all shovels, and clients may change the topology thousands of times per second.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
+/// The pause also grows with the time for finding the links, so that this takes about a tenth of a core.
+const PAUSE_PER_SEARCH: u32 = 10;
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Number of removed links that may keep trying to delete their queues upstream.
+const CLEANUPS_MAX: usize = 1024;
 /// A node without a majority stops its shovels this long after it was last up to date, before the others declare it down and start them.
 const ISOLATION_MS_MAX: u64 = 4500;
 
-/// Vhost and name.
-type ShovelKey = (String, String);
-type Workers = BTreeMap<ShovelKey, (Arc<Worker>, JoinHandle<()>)>;
+type Workers = BTreeMap<ShovelId, (Arc<Worker>, JoinHandle<()>)>;
 
 /// The handle for the shovels that run on this node.
 #[derive(Debug)]
@@ -39,13 +42,26 @@ pub(crate) struct Shovels {
     workers: Mutex<Workers>,
     connections: Arc<SharedConnections>,
     worker_ended: Notify,
-    is_stopping: AtomicBool,
+    cleanups: Semaphore,
+    /// The vhosts that have more federation links than they may run.
+    crowded_vhosts: Mutex<Vec<String>>,
+    must_stop: SetOnce<()>,
 }
 
 impl Shovels {
     pub(crate) fn new(clients: Arc<Clients>) -> Self {
-        let (workers, connections, worker_ended, is_stopping) = Default::default();
-        Self { clients, workers, connections, worker_ended, is_stopping }
+        let (workers, connections, worker_ended, crowded_vhosts, must_stop) = Default::default();
+        let cleanups = Semaphore::new(CLEANUPS_MAX);
+        Self { clients, workers, connections, worker_ended, cleanups, crowded_vhosts, must_stop }
+    }
+
+    pub(crate) fn crowded_vhosts(&self) -> Vec<String> {
+        lock(&self.crowded_vhosts).clone()
+    }
+
+    /// Lets a shovel of this node complete its messages and start again. Returns whether it runs here.
+    pub(crate) fn restart(&self, id: &ShovelId) -> bool {
+        lock(&self.workers).get(id).map(|(worker, _)| worker.request_stop()).is_some()
     }
 
     pub(crate) fn statuses(&self) -> Vec<ShovelStatus> {
@@ -54,7 +70,8 @@ impl Shovels {
 
     /// Stops all shovels permanently, and waits until they have completed their messages or timed out.
     pub(crate) async fn stop(&self) {
-        self.is_stopping.store(true, Ordering::SeqCst);
+        // Fails if a stop was requested before.
+        let _ = self.must_stop.set(());
         let workers = std::mem::take(&mut *lock(&self.workers));
         workers.values().for_each(|(worker, _)| worker.request_stop());
         for (_, task) in workers.into_values() {
@@ -62,9 +79,17 @@ impl Shovels {
         }
     }
 
+    /// Tells workers that their links exist, and leaves only those of the `removed` links that have no worker here.
+    fn note_links(&self, links: &LinkShovels, removed: &mut Vec<Arc<Shovel>>) {
+        links.crowded_vhosts().clone_into(&mut lock(&self.crowded_vhosts));
+        let workers = lock(&self.workers);
+        removed.retain(|link| !workers.contains_key(link.id()));
+        workers.iter().for_each(|(id, (worker, _))| worker.set_has_link(links.contains(id)));
+    }
+
     /// Stops the workers that are not wanted. Returns the wanted shovels that have no worker, not even a stopping one.
-    fn stop_unwanted(&self, wanted: Vec<Arc<Shovel>>) -> BTreeMap<ShovelKey, Arc<Shovel>> {
-        let with_key = |shovel: Arc<Shovel>| ((shovel.vhost().to_owned(), shovel.name().to_owned()), shovel);
+    fn stop_unwanted(&self, wanted: Vec<Arc<Shovel>>) -> BTreeMap<ShovelId, Arc<Shovel>> {
+        let with_key = |shovel: Arc<Shovel>| (shovel.id().clone(), shovel);
         let mut missing: BTreeMap<_, _> = wanted.into_iter().map(with_key).collect();
         for (key, (worker, _)) in &*lock(&self.workers) {
             if !missing.remove(key).is_some_and(|shovel| Arc::ptr_eq(&shovel, worker.shovel())) {
@@ -75,21 +100,33 @@ impl Shovels {
     }
 
     #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
-    fn start(self: &Arc<Self>, key: ShovelKey, shovel: Arc<Shovel>) {
-        let shared = &self.clients.shared;
-        let is_current =
-            shared.topology().shovel(&key.0, &key.1).is_some_and(|now| Arc::ptr_eq(now, &shovel));
+    fn start(self: &Arc<Self>, shovel: Arc<Shovel>, only_cleans_up: bool) {
+        let (shared, key) = (&self.clients.shared, shovel.id().clone());
+        let is_current = key.is_link
+            || shared.topology().shovel(&key.vhost, &key.name).is_some_and(|now| Arc::ptr_eq(now, &shovel));
         let mut workers = lock(&self.workers);
-        if is_current && !self.is_stopping.load(Ordering::SeqCst) {
+        if is_current && !self.must_stop.initialized() {
             let worker =
                 Arc::new(Worker::new(Arc::clone(&self.clients), Arc::clone(&self.connections), shovel));
             let (shared, running) = (Arc::clone(shared), Arc::clone(&worker));
-            let work = task::spawn(async move { running.run(&shared).await });
+            let work = task::spawn(async move {
+                if !only_cleans_up {
+                    running.run(&shared).await;
+                }
+            });
             // A task of its own, so that a worker that panics is started again too.
-            let (shovels, own_key) = (Arc::clone(self), key.clone());
+            let (shovels, stopped) = (Arc::clone(self), Arc::clone(&worker));
             let cleanup = async move {
                 let _ = work.await;
-                lock(&shovels.workers).remove(&own_key);
+                let must_end = async {
+                    tokio::select! {
+                        biased;
+                        _ = shovels.must_stop.wait() => {}
+                        () = stopped.link_exists() => {}
+                    }
+                };
+                Box::pin(clean_up(&stopped, &shovels.clients.shared, &shovels.cleanups, must_end)).await;
+                lock(&shovels.workers).remove(stopped.shovel().id());
                 shovels.worker_ended.notify_one();
             };
             workers.insert(key, (worker, task::spawn(cleanup)));
@@ -98,30 +135,37 @@ impl Shovels {
 }
 
 /// Supervises the shovels until the node stops. `running` returns the shovels of all nodes that respond.
-pub(crate) async fn run<F: Future<Output = BTreeMap<ShovelKey, ShovelStatus>>>(
+pub(crate) async fn run<F: Future<Output = BTreeMap<ShovelId, ShovelStatus>>>(
     shovels: Arc<Shovels>,
     running: impl Fn() -> F,
 ) {
-    let shared = &shovels.clients.shared;
+    let (shared, mut links) = (&shovels.clients.shared, LinkShovels::default());
     while !shared.shutdown.has_begun() {
         let topology_changed = shared.current_topology.next_change();
         let changes = shared.cluster.as_ref().map(|cluster| cluster.changes());
         let may_run = time_to_run(shared).is_some();
-        let wanted = if may_run { own_shovels(shared).await } else { Vec::new() };
+        let began = Instant::now();
+        let mut removed = shared.current_topology.run_aside(async { links.update(shared) }).await;
+        shovels.note_links(&links, &mut removed);
+        let pause = (began.elapsed() * PAUSE_PER_SEARCH).clamp(PAUSE_MIN, PAUSE_MAX);
+        let wanted = if may_run { own_shovels(shared, &links).await } else { Vec::new() };
         let mut missing = shovels.stop_unwanted(wanted);
         let count = missing.len();
-        if count > 0 {
+        if count + removed.len() > 0 {
             // A shovel that moves waits until its previous node has stopped it. This keeps the messages in order.
             let running = running().await;
             missing.retain(|key, _| !running.contains_key(key));
+            removed.retain(|link| !running.contains_key(link.id()));
         }
         let waits_for_others = missing.len() < count;
-        missing.into_iter().for_each(|(key, shovel)| shovels.start(key, shovel));
-        if lock(&shovels.workers).is_empty() && shared.topology().shovels().next().is_none() {
-            shared.await_topology(|topology| topology.shovels().next().is_some()).await;
+        missing.into_values().for_each(|shovel| shovels.start(shovel, false));
+        // A link that was removed between two workers, or while its node was failing, has none that would clean up.
+        removed.into_iter().for_each(|link| shovels.start(link, true));
+        if lock(&shovels.workers).is_empty() && shared.topology().vhost_parameters().next().is_none() {
+            shared.await_topology(|topology| topology.vhost_parameters().next().is_some()).await;
             continue;
         }
-        sleep(PAUSE_MIN).await;
+        sleep(pause).await;
         tokio::select! {
             biased;
             () = shared.shutdown.begun() => {}

@@ -74,7 +74,7 @@ fn check_local_login(
         return Ok(());
     }
     Err(format!(
-        "only the shovels of administrators may log in on this machine as '{user}' (security.loopback_users): name \
+        "only the shovels and upstreams of administrators may log in on this machine as '{user}' (security.loopback_users): name \
          another user in the URI, or leave out its host and login"
     ))
 }
@@ -86,7 +86,9 @@ fn identity_of(topology: &Topology, owner: Option<&str>) -> Result<Identity, Str
     if let Some(administrator) = found.as_mut().filter(|identity| identity.has_tag("administrator")) {
         administrator.tags.push("impersonator".to_owned());
     }
-    found.ok_or_else(|| format!("user '{owner}' created the shovel and was deleted: create the shovel again"))
+    found.ok_or_else(|| {
+        format!("user '{owner}' has set this URI and was deleted: set the shovel or the upstream again")
+    })
 }
 
 #[expect(clippy::disallowed_methods, reason = "tasks are started here")]

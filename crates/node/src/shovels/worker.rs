@@ -1,13 +1,15 @@
 //! The task of one shovel: its status, the steps that open its connections, and its deletion at the end.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, basic, confirm, exchange, queue};
 use amq_protocol::types::ShortString;
-use tokio::sync::SetOnce;
+use tokio::sync::{Notify, SetOnce, watch};
 use tokio::time::{sleep, timeout};
-use warren_core::broker::shovel::{DeleteAfter, Shovel, ShovelEnd};
+use warren_core::broker::shovel::federation::{Link, LinkKind};
+use warren_core::broker::shovel::{Component, DeleteAfter, Shovel, ShovelEnd};
 use warren_core::broker::topology::Command;
 use warren_core::protocol::uri::AmqpUri;
 
@@ -16,7 +18,7 @@ use super::end::Side;
 use super::forwarder::Forwarder;
 use super::sharing::SharedConnections;
 use super::status::{ShovelState, ShovelStatus};
-use super::transport;
+use super::{federation, transport};
 use crate::base::clock::Clock;
 use crate::base::events::topology::INTERNAL_USER;
 use crate::base::shared::Shared;
@@ -29,6 +31,17 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const RATE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The results of a federation link's other work, for the part that moves its messages.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct LinkState {
+    /// False while a federated queue has no consumer that waits.
+    pub(super) wants_messages: bool,
+    /// False until the upstream has the bindings. Users who see the state `running` rely on them.
+    pub(super) is_bound: bool,
+    /// Describes bindings that the upstream refuses.
+    pub(super) problem: Option<String>,
+}
+
 /// A shovel on this node.
 #[derive(Debug)]
 pub(super) struct Worker {
@@ -36,6 +49,13 @@ pub(super) struct Worker {
     connections: Arc<SharedConnections>,
     shovel: Arc<Shovel>,
     status: Mutex<ShovelStatus>,
+    /// Never changes for a shovel that is no link.
+    link_state: watch::Sender<LinkState>,
+    source_opened: Notify,
+    /// Whether the supervisor has last found this link in the topology, for whichever node.
+    has_link: watch::Sender<bool>,
+    /// Set when the link has stalled with a full window, and so has stopped reading.
+    needs_own_source: AtomicBool,
     must_stop: SetOnce<()>,
 }
 
@@ -47,8 +67,8 @@ impl Worker {
     ) -> Self {
         let shared = &clients.shared;
         let status = ShovelStatus {
-            vhost: shovel.vhost().to_owned(),
-            name: shovel.name().to_owned(),
+            id: shovel.id().clone(),
+            link: shovel.link().map(Link::name),
             node: shared.config.node.name.clone(),
             since_ms: shared.clock.now_unix_ms(),
             remaining: match shovel.settings().delete_after {
@@ -57,7 +77,61 @@ impl Worker {
             },
             ..ShovelStatus::default()
         };
-        Self { clients, connections, shovel, status: Mutex::new(status), must_stop: SetOnce::new() }
+        let kind = shovel.link().map(Link::kind);
+        let link_state = LinkState {
+            wants_messages: kind != Some(LinkKind::Queue),
+            is_bound: kind != Some(LinkKind::Exchange),
+            problem: None,
+        };
+        let (link_state, status) = (watch::Sender::new(link_state), Mutex::new(status));
+        let (source_opened, has_link, needs_own_source, must_stop) = Default::default();
+        Self {
+            clients,
+            connections,
+            shovel,
+            status,
+            link_state,
+            source_opened,
+            has_link,
+            needs_own_source,
+            must_stop,
+        }
+    }
+
+    /// Returns a worker that is not run, and only connects to the brokers of another shovel.
+    pub(super) fn for_shovel(&self, shovel: Shovel) -> Self {
+        Self::new(Arc::clone(&self.clients), Arc::clone(&self.connections), Arc::new(shovel))
+    }
+
+    pub(super) fn link_state(&self) -> watch::Receiver<LinkState> {
+        self.link_state.subscribe()
+    }
+
+    pub(super) fn change_link_state(&self, change: impl FnOnce(&mut LinkState)) {
+        self.link_state.send_if_modified(|state| {
+            let before = state.clone();
+            change(state);
+            *state != before
+        });
+    }
+
+    /// Waits until the source has been opened since the last call. Its queue exists then.
+    pub(super) async fn source_opened(&self) {
+        self.source_opened.notified().await;
+    }
+
+    pub(super) fn set_has_link(&self, has_link: bool) {
+        self.has_link.send_replace(has_link);
+    }
+
+    pub(super) async fn link_exists(&self) {
+        // The sender lives as long as this worker.
+        let _ = self.has_link.subscribe().wait_for(|has_link| *has_link).await;
+    }
+
+    /// Gives the source a connection of its own from now on.
+    pub(super) fn stop_sharing_source(&self) {
+        self.needs_own_source.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn shovel(&self) -> &Arc<Shovel> {
@@ -85,6 +159,8 @@ impl Worker {
         };
         tokio::select! {
             biased;
+            // First, so that a link sees the end of the demand before the confirms of the messages that have ended it.
+            never = Box::pin(federation::accompany(self, shared)) => match never {},
             // A shovel that has ended keeps its status and must not be started again.
             () = self.forward_with_retries(shared) => {
                 self.status().rate = 0.0;
@@ -126,7 +202,8 @@ impl Worker {
     pub(super) fn record_failure(&self, clock: &Clock, error: String) {
         let mut status = self.status();
         if status.state != ShovelState::Terminated || status.last_error.as_ref() != Some(&error) {
-            tracing::warn!(vhost = status.vhost, name = status.name, error, "shovel failed");
+            let (kind, name) = status.label();
+            tracing::warn!(vhost = status.id.vhost, name, error, "{kind} failed");
             (status.state, status.since_ms) = (ShovelState::Terminated, clock.now_unix_ms());
         }
         status.last_error = Some(error);
@@ -142,17 +219,14 @@ impl Worker {
     ) {
         let mut status = self.status();
         if is_connected && status.state != ShovelState::Running {
-            tracing::info!(vhost = status.vhost, name = status.name, "shovel connected");
+            let (kind, name) = status.label();
+            tracing::info!(vhost = status.id.vhost, name, "{kind} connected");
             (status.state, status.since_ms) = (ShovelState::Running, clock.now_unix_ms());
         }
         let [pending, refused] = counts;
         if refused > 0 && status.refused == 0 {
-            tracing::warn!(
-                vhost = status.vhost,
-                name = status.name,
-                problem,
-                "shovel cannot forward some messages"
-            );
+            let (kind, name) = status.label();
+            tracing::warn!(vhost = status.id.vhost, name, problem, "{kind} cannot forward some messages");
         }
         (status.pending, status.refused, status.problem) = (pending, refused, problem);
     }
@@ -176,8 +250,13 @@ impl Worker {
         }
         if self.status().remaining == Some(0) {
             tracing::info!(vhost, name, "shovel has forwarded all messages: deleting it");
-            let delete =
-                Command::PutShovel { vhost, name, spec: None, expected: Some(self.shovel.spec().clone()) };
+            let delete = Command::PutVhostParameter {
+                component: Component::Shovel,
+                vhost,
+                name,
+                spec: None,
+                expected: self.shovel.spec().cloned(),
+            };
             shared.apply(INTERNAL_USER, delete).await.map_err(|error| error.text)?;
         }
         Ok(())
@@ -190,23 +269,31 @@ impl Worker {
         delay: Duration,
     ) -> Result<(AmqpClient, ShortString), String> {
         sleep(delay).await;
-        let settings = self.shovel.settings();
+        let is_shared = self.shovel.shares_connections();
         if side == Side::Source {
-            let mut client = self.dial(&settings.source, side).await?;
+            let mut client =
+                self.dial(side, is_shared && !self.needs_own_source.load(Ordering::Relaxed)).await?;
             let queue = in_time(self.prepare_source(&mut client)).await?;
+            // A queue that had to be declared again has no bindings.
+            if self.shovel.link().is_some_and(|link| link.kind() == LinkKind::Exchange) {
+                self.change_link_state(|state| state.is_bound = false);
+                self.source_opened.notify_one();
+            }
             return Ok((client, queue));
         }
-        let mut client = self.dial(&settings.destination, side).await?;
+        let mut client = self.dial(side, is_shared).await?;
         in_time(self.prepare_destination(&mut client)).await?;
         Ok((client, ShortString::default()))
     }
 
     /// Tries the URIs of an end in turn, beginning with the one that worked last.
-    async fn dial(&self, end: &ShovelEnd, side: Side) -> Result<AmqpClient, String> {
+    pub(super) async fn dial(&self, side: Side, is_shared: bool) -> Result<AmqpClient, String> {
+        let settings = self.shovel.settings();
+        let end = if side == Side::Source { &settings.source } else { &settings.destination };
         let first = self.status().uri_indexes[side as usize];
         let mut errors = Vec::new();
         for (index, uri) in end.uris.iter().enumerate().cycle().skip(first).take(end.uris.len()) {
-            match in_time(Box::pin(self.open_channel(uri, side))).await {
+            match in_time(Box::pin(self.open_channel(end, uri, side, is_shared))).await {
                 Ok(client) => {
                     self.status().uri_indexes[side as usize] = index;
                     return Ok(client);
@@ -217,17 +304,21 @@ impl Worker {
         Err(errors.join("; "))
     }
 
-    async fn open_channel(&self, uri: &AmqpUri, side: Side) -> Result<AmqpClient, String> {
-        let (shared_name, owner) =
-            (self.shovel.settings().connection_name.as_ref(), &self.shovel.spec().owner);
-        let name = format!("Shovel {}", shared_name.map_or_else(|| self.shovel.name(), ShortString::as_str));
+    async fn open_channel(
+        &self,
+        end: &ShovelEnd,
+        uri: &AmqpUri,
+        side: Side,
+        is_shared: bool,
+    ) -> Result<AmqpClient, String> {
+        let (name, owner) = (self.shovel.connection_name(is_shared), &end.owner);
         let open = async {
             let stream = transport::open(&self.clients, uri, owner.as_deref())
                 .await
                 .map_err(|error| error.to_string())?;
             AmqpClient::open(stream, uri, &name).await
         };
-        let mut client = if shared_name.is_some() {
+        let mut client = if is_shared {
             self.connections.join((name.clone(), uri.clone(), owner.clone(), side), open).await?
         } else {
             open.await?
@@ -238,7 +329,7 @@ impl Worker {
 
     async fn prepare_destination(&self, client: &mut AmqpClient) -> Result<(), String> {
         let settings = self.shovel.settings();
-        if settings.keeps_originals() {
+        if self.shovel.keeps_originals() {
             client.output().keep_originals();
         }
         if let Some(name) = &settings.destination.queue {

@@ -250,9 +250,15 @@ impl Node {
         self.cluster_member.as_ref().map(|member| Arc::clone(&member.cluster))
     }
 
-    /// Creates the default vhost on a new node, and the default user unless the caller will create users.
+    /// Creates the name of the cluster and the default vhost on a new node, and the default user unless the caller will
+    /// create users.
     async fn create_defaults(&self, skip_default_user: bool) -> Result<(), StartError> {
-        let control = self.control();
+        let (control, failed) =
+            (self.control(), |error: &dyn std::fmt::Display| StartError::System(error.to_string()));
+        // Federation tells sites apart by their names, and would take two with the same one for a loop.
+        let number = || warren_machine::random::u32().map_err(|error| failed(&error));
+        let name = format!("warren-{:08x}{:04x}", number()?, number()? >> 16);
+        control.apply(Command::SetDefaultClusterName { name }).await.map_err(|error| failed(&error))?;
         let result = if skip_default_user {
             control
                 .apply(Command::CreateVhost { name: self.shared.config.security.default_vhost.clone() })
@@ -261,7 +267,7 @@ impl Node {
         } else {
             control.create_default_user().await
         };
-        result.map_err(|error| StartError::System(error.to_string()))
+        result.map_err(|error| failed(&error))
     }
 
     /// Returns whether the node has no vhost and at most the default user. An empty user list alone is no

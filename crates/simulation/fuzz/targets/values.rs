@@ -9,7 +9,7 @@ use warren_core::broker::arguments::QueueSettings;
 use warren_core::broker::codec;
 use warren_core::broker::ids::MailboxLayout;
 use warren_core::broker::policy::{Pattern, Policy, PolicyScope, PolicySpec};
-use warren_core::broker::shovel::{ShovelSettings, hide_passwords};
+use warren_core::broker::shovel::{Component, Definition, ParameterSpec, ShovelSettings, hide_passwords};
 use warren_core::broker::topology::{Change, Command, Row, Topology};
 use warren_core::protocol::properties::{self, Edit, Properties};
 use warren_core::protocol::{json, table, uri};
@@ -39,7 +39,7 @@ fn check_table(fields: &FieldTable) {
     assert_eq!(table::from_field_table(&table::to_field_table(&raw).unwrap()), raw);
 }
 
-/// A JSON object as the arguments of a queue, as a policy, and as a shovel.
+/// A JSON object as the arguments of a queue, as a policy, as an upstream, and as a shovel.
 pub(super) fn json(input: &[u8]) {
     let Ok(value) = serde_json::from_slice(input) else { return };
     if let Ok(fields) = json::table_from_json(&value) {
@@ -50,6 +50,10 @@ pub(super) fn json(input: &[u8]) {
         if Policy::new("p", PolicyScope::Operator, spec).is_ok() {
             let _ = QueueSettings::from_arguments_and_policy(&FieldTable::default(), &fields);
         }
+    }
+    let spec = ParameterSpec { definition: value.to_string(), owner: None };
+    for component in [Component::Upstream, Component::UpstreamSet] {
+        drop(Definition::parse(component, "/", "u", &spec));
     }
     let Ok(shovel) = ShovelSettings::parse(&value) else { return };
     let _ = hide_passwords(&value.to_string());

@@ -95,7 +95,8 @@ pub(crate) struct Channel {
 impl Channel {
     /// The first channel of a connection also makes its handshake.
     pub(super) fn open(id: ChannelId, spec: ClientSpec, is_first: bool) -> Self {
-        let handshake = wire::handshake(USER, 0).map(|frames| Step { frames, request: Some(Purpose::None) });
+        let handshake =
+            wire::handshake("/", USER, 0).map(|frames| Step { frames, request: Some(Purpose::None) });
         let mut channel = Self {
             id,
             spec,

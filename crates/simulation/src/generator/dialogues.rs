@@ -1,7 +1,7 @@
 //! Begins [dialogues](crate::dialogues).
 
 use super::Generator;
-use crate::scenario::{Op, QueueType, Subject};
+use crate::scenario::{Federated, Op, QueueType, Subject};
 
 impl Generator {
     pub(super) fn backup(&mut self) -> Vec<Op> {
@@ -30,6 +30,17 @@ impl Generator {
             }
         }
         ops
+    }
+
+    pub(super) fn federation(&mut self) -> Vec<Op> {
+        self.swarm.spend("federation");
+        let subject = Subject::Federation(self.random.pick(&[
+            Federated::Exchange,
+            Federated::Exchange,
+            Federated::Queue,
+        ]));
+        let ms = self.random.pick(&[700, 1200, 2000]);
+        vec![Op::Dialogue { subject, nodes: [self.node(), self.node()] }, Op::Wait { ms }]
     }
 
     pub(super) fn credit(&mut self) -> Vec<Op> {

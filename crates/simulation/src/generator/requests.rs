@@ -14,7 +14,7 @@ const LISTS: [&str; 8] =
     ["overview", "queues", "exchanges", "connections", "channels", "consumers", "nodes", "definitions"];
 
 /// The switches of requests beyond publishing, consuming and acknowledging.
-pub(super) const CLIENT_REQUESTS: [&str; 25] = [
+pub(super) const CLIENT_REQUESTS: [&str; 26] = [
     "backlog",
     "requeue",
     "reject",
@@ -40,6 +40,7 @@ pub(super) const CLIENT_REQUESTS: [&str; 25] = [
     "dialogues",
     "backups",
     "credit",
+    "federation",
 ];
 pub(super) const ADMIN_REQUESTS: [&str; 12] = [
     "delete",
@@ -215,6 +216,7 @@ impl Generator {
             "dialogues" => self.dialogue(),
             "backups" => self.backup(),
             "credit" => self.credit(),
+            "federation" => self.federation(),
             "workers" => self.workers(),
             "collect" => self.collect_jobs(),
             "quiet tenant" => self.quiet_tenant(),

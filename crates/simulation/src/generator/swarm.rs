@@ -65,7 +65,7 @@ const FAULT_SUBJECTS: [FaultSubject; 19] = [
 
 /// With the faults that their code has to handle. Half of the seeds take one of these, the others any. Requests are in an
 /// order in which each gives the next one something to work on.
-const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 37] = [
+const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 38] = [
     (
         &[
             "rates",
@@ -152,6 +152,7 @@ const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 37] = [
     ),
     (&["backups"], &[NEW_LEADERS, FAILOVERS, SLOW_TASKS]),
     (&["credit"], &[NEW_LEADERS, FAILOVERS]),
+    (&["federation"], &[CRASHES, FAILOVERS, NETWORK, CHAOS]),
     (&["dialogues", "dialogues", "fanout", "late binding", "get"], &[NONE, LINKS]),
     (&["no consumers", "full queues", "jobs", "copies"], &[LAST_WORDS, FAILOVERS]),
     (&["no consumers", "full queues", "jobs", "crash after an answer"], &[LAST_WORDS]),

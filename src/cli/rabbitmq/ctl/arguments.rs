@@ -29,8 +29,8 @@ pub(super) struct Arguments {
     pub(super) is_silent: bool,
     #[arg(long = "no-table-headers")]
     pub(super) omits_headers: bool,
-    #[arg(long, value_enum, default_value = "table")]
-    pub(super) formatter: Formatter,
+    #[arg(long, value_enum)]
+    pub(super) formatter: Option<Formatter>,
     #[arg(short, long, allow_hyphen_values = true, value_parser = timeout)]
     pub(super) timeout: Option<Duration>,
     #[arg(short = 'p', long, value_parser = NonEmptyStringValueParser::new())]
@@ -77,6 +77,8 @@ pub(super) struct CommandOptions {
     pub(super) only_offline: bool,
     #[arg(long = "local")]
     pub(super) only_local: bool,
+    #[arg(long)]
+    pub(super) only_down: bool,
     #[arg(long = "idempotent")]
     pub(super) is_idempotent: bool,
     /// The most connections to close; 0 means all.
@@ -111,6 +113,10 @@ fn timeout(text: &str) -> Result<Duration, &'static str> {
 }
 
 impl Arguments {
+    pub(super) fn formatter(&self) -> Formatter {
+        self.formatter.unwrap_or(Formatter::Table)
+    }
+
     /// Parses the arguments of this process.
     pub(super) fn read() -> Result<Self, CliError> {
         let mut arguments = Self::try_parse().map_err(|error| {
@@ -128,6 +134,6 @@ impl Arguments {
     pub(super) fn has_banner(&self) -> bool {
         !self.is_quiet
             && !self.is_silent
-            && matches!(self.formatter, Formatter::Table | Formatter::PrettyTable)
+            && matches!(self.formatter(), Formatter::Table | Formatter::PrettyTable)
     }
 }

@@ -126,7 +126,7 @@ impl<'a> Call<'a> {
 
     /// Prints what a command has done.
     pub(super) fn print_message(&self, message: &str) {
-        match self.arguments.formatter {
+        match self.arguments.formatter() {
             Formatter::Json => Line::json(&json!({"message": message})).print(),
             _ => print_line(message),
         }
@@ -157,7 +157,7 @@ impl<'a> Call<'a> {
 
     /// Prints the result of a command that is no table.
     pub(super) fn print_value(&self, value: &str) {
-        match self.arguments.formatter {
+        match self.arguments.formatter() {
             Formatter::Json => {
                 Line::json(&json!({"node": self.text("{node}"), "result": "ok", "value": value})).print();
             }
@@ -186,7 +186,7 @@ impl<'a> Call<'a> {
         self.client().get(&self.path(path))
     }
 
-    /// Puts the passwords into the shovels among these parameters. Ansible compares them with its own, and an export is a
+    /// Puts the passwords into the shovels and upstreams among these parameters. Ansible compares them with its own, and an export is a
     /// backup only with them. A parameter that names no vhost belongs to that of the command.
     pub(super) fn reveal_passwords(&self, parameters: &mut Value) -> Outcome {
         let (shovels, own_vhost) = (self.get("local/shovels")?, json!(self.text("{vhost}")));

@@ -96,6 +96,7 @@ pub(super) const COMMANDS: &[Command] = &[
         |call| call.delete("parameters/shovel/{vhost}/{NAME}")),
     command("restart_shovel NAME", "Restarting dynamic Shovel {NAME} in virtual host {vhost} on node {node}",
         |call| call.delete("shovels/vhost/{vhost}/{NAME}/restart")),
+    command("restart_federation_link ID", "Restarting federation link {ID} on node {node}", restart_link),
 
     command("purge_queue NAME", "Purging queue '{NAME}' in vhost '{vhost}' ...",
         |call| call.delete("queues/{vhost}/{NAME}/contents")).if_no_object(EXIT_BAD_DATA),
@@ -337,4 +338,12 @@ fn hash_password(call: &Call<'_>) -> Outcome {
     let hash = warren_node::rabbitmq_hash(&call.password()?);
     call.print_value(&hash.map_err(|error| CliError::usage(format!("no random numbers: {error}")))?);
     Ok(())
+}
+
+fn restart_link(call: &Call<'_>) -> Outcome {
+    let links = call.get("federation-links?columns=id,vhost")?;
+    let link = items(&links).iter().find(|link| link["id"] == call.value("ID"));
+    let link = link.ok_or_else(|| CliError::new(EXIT_UNAVAILABLE, "Link with the given ID was not found"))?;
+    let vhost = encode_segment(link["vhost"].as_str().unwrap_or_default());
+    call.delete(&format!("federation-links/vhost/{vhost}/{{ID}}/{{node}}/restart"))
 }

@@ -156,8 +156,27 @@ impl Table {
         self.columns.iter().map(|column| column.field).collect()
     }
 
+    /// Prints a list of Erlang's maps, one on each line. The columns named in `atoms` get no quotes.
+    pub(super) fn print_maps(&self, objects: &[&Value], atoms: &[&str]) {
+        for (at, object) in objects.iter().enumerate() {
+            let pair = |column: &Column| match atoms.contains(&column.name) {
+                true => format!("{} => {}", column.name, column.text(object)),
+                false => {
+                    format!("{} => {}", column.name, binary_term(&column.json(object)).replace("\"\"", ""))
+                }
+            };
+            let pairs = self.columns.iter().map(pair).collect::<Vec<_>>().join(",");
+            let (start, end) =
+                (if at == 0 { '[' } else { ' ' }, if at + 1 == objects.len() { ']' } else { ',' });
+            print_line(&format!("{start}#{{{pairs}}}{end}"));
+        }
+        if objects.is_empty() {
+            print_line("[]");
+        }
+    }
+
     pub(super) fn print<'v>(&self, objects: impl Iterator<Item = &'v Value>, arguments: &Arguments) {
-        if arguments.formatter == Formatter::Json {
+        if arguments.formatter() == Formatter::Json {
             return self.print_json(&objects.collect::<Vec<_>>());
         }
         let names: Vec<_> = self.columns.iter().map(Column::name).collect();
@@ -170,7 +189,7 @@ impl Table {
             return;
         }
         let skipped = usize::from(!self.has_headers || arguments.omits_headers || arguments.is_silent);
-        if arguments.formatter == Formatter::PrettyTable {
+        if arguments.formatter() == Formatter::PrettyTable {
             return text_table(&names, &rows, None, false)
                 .lines
                 .iter()
@@ -179,7 +198,7 @@ impl Table {
         }
         let headers = names.into_iter().map(str::to_owned).collect();
         for row in std::iter::once(headers).chain(rows).skip(skipped) {
-            if arguments.formatter == Formatter::Csv {
+            if arguments.formatter() == Formatter::Csv {
                 let quoted: Vec<_> =
                     row.iter().map(|cell| format!("\"{}\"", cell.replace('"', "\"\""))).collect();
                 print_line(&quoted.join(","));

@@ -47,6 +47,7 @@ pub(super) const COMMANDS: &[Command] = &[
         |call| fixed("protocol auth_attempts auth_attempts_failed auth_attempts_succeeded", &[])
             .print(call, "auth/attempts/{node}")),
     command("shovel_status", "Shovel status on node {node}", |call| SHOVELS.print(call, "shovels")),
+    command("federation_status", "Listing federation links on node {node}...", federation_status),
 ];
 
 /// The columns of one type of objects, by their names with spaces between them.
@@ -230,6 +231,23 @@ fn list_queues(call: &Call<'_>) -> Outcome {
         let is_excluded = if queue["state"] == "down" { options.only_online } else { options.only_offline };
         !is_excluded && own_node.as_ref().is_none_or(|node| queue["node"] == *node)
     })
+}
+
+/// Unlike the other lists of RabbitMQ, this one is a table only on request.
+fn federation_status(call: &Call<'_>) -> Outcome {
+    let names = "error id status type exchange queue uri vhost consumer_tag last_changed local_connection upstream_exchange \
+                 upstream_queue upstream";
+    let table = fixed(names, &[Column::new("last_changed", "timestamp", Style::Time)]).table(call)?;
+    if call.options().only_down {
+        call.announce("Listing federation links which are down on node {node}...");
+    }
+    let links =
+        call.get(if call.options().only_down { "federation-links/state/down" } else { "federation-links" })?;
+    match call.arguments().formatter {
+        Some(_) => table.print(items(&links).iter(), call.arguments()),
+        None => table.print_maps(&Vec::from_iter(items(&links)), &["status", "type"]),
+    }
+    Ok(())
 }
 
 /// RabbitMQ prints no headers for this list.

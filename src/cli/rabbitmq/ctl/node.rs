@@ -163,7 +163,7 @@ fn describe_listener(listener: &Value) -> String {
 fn print_listeners(call: &Call<'_>) -> Outcome {
     let overview = call.get("overview")?;
     let own = listeners(&overview, &overview["node"]);
-    match call.arguments().formatter {
+    match call.arguments().formatter() {
         Formatter::Json => {
             Line::json(&json!({"result": "ok", "node": overview["node"], "listeners": own})).print();
         }
@@ -191,7 +191,7 @@ fn describe_alarm(alarm: &Value) -> String {
 
 fn print_alarms(call: &Call<'_>) -> Outcome {
     let active: Vec<_> = items(&call.get("nodes")?).iter().flat_map(alarms).collect();
-    match call.arguments().formatter {
+    match call.arguments().formatter() {
         Formatter::Json => {
             Line::json(&json!({"result": "ok", "node": call.node_name()?, "alarms": active})).print();
         }
@@ -205,7 +205,7 @@ fn print_alarms(call: &Call<'_>) -> Outcome {
 
 /// Prints `whole` in the format `json`, and otherwise the sections with their titles.
 fn print_status(call: &Call<'_>, whole: &Value, sections: &[(&str, Vec<String>)]) {
-    if call.arguments().formatter == Formatter::Json {
+    if call.arguments().formatter() == Formatter::Json {
         return Line::json(whole).print();
     }
     for (title, lines) in sections {

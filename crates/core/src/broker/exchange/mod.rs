@@ -2,6 +2,7 @@
 //!
 //! - `direct`, `topic`, `headers`: any number of destinations per message
 //! - `consistent_hash`, `destinations`, `hash`: one destination per message
+//! - `hop_limit`: the messages that may cross a federation link
 //! - `hop_set`: the destinations for one key, pattern or condition
 //! - `steps`: limits the work for one message or search
 
@@ -10,9 +11,12 @@ mod destinations;
 mod direct;
 pub(super) mod hash;
 mod headers;
+pub(super) mod hop_limit;
 mod hop_set;
 mod steps;
 mod topic;
+
+use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
 use serde::{Deserialize, Serialize};
@@ -27,6 +31,7 @@ use destinations::Destinations;
 use direct::Direct;
 use hash::{SplitMix64, hash};
 use headers::Headers;
+use hop_limit::HopLimit;
 pub(crate) use hop_set::HopSet;
 pub use steps::Steps;
 use topic::Topic;
@@ -53,6 +58,8 @@ pub enum ExchangeKind {
     RecentHistory,
     /// All bindings, without messages whose ID was seen before.
     Deduplication,
+    /// All bindings, without messages that must not cross a federation link.
+    FederationUpstream,
 }
 
 impl ExchangeKind {
@@ -70,6 +77,7 @@ impl ExchangeKind {
             "x-local-random" => Some(Self::LocalRandom),
             "x-recent-history" => Some(Self::RecentHistory),
             "x-message-deduplication" => Some(Self::Deduplication),
+            "x-federation-upstream" => Some(Self::FederationUpstream),
             _ => None,
         }
     }
@@ -88,6 +96,7 @@ impl ExchangeKind {
             Self::LocalRandom => "x-local-random",
             Self::RecentHistory => "x-recent-history",
             Self::Deduplication => "x-message-deduplication",
+            Self::FederationUpstream => "x-federation-upstream",
         }
     }
 
@@ -108,7 +117,8 @@ impl ExchangeKind {
             | Self::ModulusHash
             | Self::Random
             | Self::RecentHistory
-            | Self::Deduplication => Ok(()),
+            | Self::Deduplication
+            | Self::FederationUpstream => Ok(()),
         }
     }
 }
@@ -155,6 +165,7 @@ pub(crate) enum Matcher {
     ModulusHash(Destinations),
     /// The generator is seeded with the exchange name, so that exchanges choose independently.
     Random(Destinations, SplitMix64),
+    FederationUpstream(HopSet, Arc<HopLimit>),
 }
 
 impl Matcher {
@@ -164,6 +175,9 @@ impl Matcher {
             ExchangeKind::Direct => Self::Direct(Direct::default()),
             ExchangeKind::Fanout | ExchangeKind::RecentHistory | ExchangeKind::Deduplication => {
                 Self::Fanout(HopSet::default())
+            }
+            ExchangeKind::FederationUpstream => {
+                Self::FederationUpstream(HopSet::default(), Arc::new(HopLimit::from_arguments(arguments)))
             }
             ExchangeKind::Topic => Self::Topic(Topic::default()),
             ExchangeKind::Headers => Self::Headers(Headers::default()),
@@ -179,7 +193,7 @@ impl Matcher {
     pub(crate) fn add(&mut self, binding: BindingRef<'_>, name: &str) {
         match self {
             Self::Direct(direct) => direct.add(binding),
-            Self::Fanout(hops) => hops.add(binding.hop),
+            Self::Fanout(hops) | Self::FederationUpstream(hops, _) => hops.add(binding.hop),
             Self::Topic(topic) => topic.add(binding),
             Self::Headers(headers) => headers.add(binding),
             Self::ConsistentHash(hash) => hash.add(binding, name),
@@ -191,7 +205,7 @@ impl Matcher {
     pub(crate) fn remove(&mut self, binding: BindingRef<'_>, name: &str) {
         match self {
             Self::Direct(direct) => direct.remove(binding),
-            Self::Fanout(hops) => hops.remove(binding.hop),
+            Self::Fanout(hops) | Self::FederationUpstream(hops, _) => hops.remove(binding.hop),
             Self::Topic(topic) => topic.remove(binding),
             Self::Headers(headers) => headers.remove(binding),
             Self::ConsistentHash(hash) => hash.remove(binding, name),
@@ -214,6 +228,11 @@ impl Matcher {
                 allowed_keys.filter_map(|key| direct.matching(key)).for_each(visitor);
             }
             Self::Fanout(hops) => visitor(hops),
+            Self::FederationUpstream(hops, limit) => {
+                if limit.allows(properties.and_then(|properties| properties.headers).unwrap_or_default()) {
+                    visitor(hops);
+                }
+            }
             Self::Topic(topic) => topic.visit(keys, steps, visitor),
             Self::Headers(headers) => {
                 let raw = properties.and_then(|properties| properties.headers).unwrap_or_default();
@@ -234,7 +253,7 @@ impl Matcher {
     pub(crate) fn uses_more_than_key(&self) -> bool {
         match self {
             Self::Direct(_) | Self::Fanout(_) | Self::Topic(_) | Self::ModulusHash(_) => false,
-            Self::Headers(_) | Self::Random(..) => true,
+            Self::Headers(_) | Self::Random(..) | Self::FederationUpstream(..) => true,
             Self::ConsistentHash(hash) => hash.uses_more_than_key(),
         }
     }
@@ -243,7 +262,7 @@ impl Matcher {
     pub(crate) fn hops(&self, steps: &Steps) -> Vec<Hop> {
         let sets: Box<dyn Iterator<Item = &HopSet>> = match self {
             Self::Direct(direct) => Box::new(direct.hop_sets()),
-            Self::Fanout(all) => Box::new(std::iter::once(all)),
+            Self::Fanout(all) | Self::FederationUpstream(all, _) => Box::new(std::iter::once(all)),
             Self::Topic(topic) => Box::new(topic.hop_sets()),
             Self::Headers(headers) => Box::new(headers.hop_sets()),
             Self::ConsistentHash(hash) => Box::new(hash.hop_sets()),

@@ -270,6 +270,12 @@ pub(super) fn check(definition: &FieldTable, scope: PolicyScope) -> Result<(), A
             return Err(precondition_failed(format!("{header} and {property} are mutually exclusive")));
         }
     }
+    if unknown.is_empty() && terms.keys().filter(|name| name.as_str().starts_with("federation-")).count() > 1
+    {
+        return Err(precondition_failed(
+            "cannot specify federation-upstream, federation-upstream-set or federation-upstream-pattern together",
+        ));
+    }
     if unknown.is_empty() {
         return Ok(());
     }

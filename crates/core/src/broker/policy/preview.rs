@@ -87,5 +87,6 @@ fn exclusion(policy: &Policy, object: &MatchedObject, next: Option<&Policy>) -> 
 /// Whether objects of this kind use a policy key.
 pub(in crate::broker) fn concerns(key: &str, kind: ObjectKind) -> bool {
     let is_for_exchanges = key == "alternate-exchange" || key.starts_with("transaction-");
-    is_for_exchanges == (kind == ObjectKind::Exchange) || matches!(key, "trace" | "keep-undeliverable")
+    let is_for_both = matches!(key, "trace" | "keep-undeliverable") || key.starts_with("federation-");
+    is_for_both || is_for_exchanges == (kind == ObjectKind::Exchange)
 }

@@ -156,6 +156,8 @@ pub struct QueueCounts {
     /// The numbers of the oldest and the newest transaction whose messages the queue keeps for other places.
     pub pending_commits: Option<(u64, u64)>,
     pub consumers: u32,
+    /// No message is ready, although a consumer with a priority of 0 or more could take one.
+    pub is_starved: bool,
 }
 
 impl Queue {
@@ -216,6 +218,7 @@ impl Queue {
             pending_commits: self.states.store.tables().forward_numbers(),
             dead_lettering: (self.states.withheld().len() as u64).saturating_sub(self.states.retries().len()),
             consumers: u32::try_from(self.consumers.len()).unwrap_or(u32::MAX),
+            is_starved: self.states.ready() == 0 && !self.options.paused && self.consumers.has_own_demand(),
         }
     }
 

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
 use serde_json::Value;
 
+use super::federation::LinkHeaders;
 use super::{Shovel, ShovelSettings};
 use crate::broker::delay::delay_ms;
 use crate::protocol::properties::{self, Properties, PropertiesError, encode_header};
@@ -33,12 +34,19 @@ pub struct HeaderEditor<'a> {
     description: AMQPValue,
     /// The entry of this shovel in `x-shovel-path`.
     path_entry: Vec<u8>,
+    /// A link has the headers of federation instead of those above.
+    link: Option<LinkHeaders>,
 }
 
 impl<'a> HeaderEditor<'a> {
-    /// Creates the editor of a shovel that is connected to these two URIs.
+    /// Creates the editor of a shovel that is connected to these two URIs. `source_name` is the cluster name of the source.
     #[must_use]
-    pub fn new(shovel: &'a Shovel, cluster_name: &str, source: &AmqpUri, destination: &AmqpUri) -> Self {
+    pub fn new(
+        shovel: &'a Shovel,
+        cluster_name: &str,
+        [source, destination]: [&AmqpUri; 2],
+        source_name: &str,
+    ) -> Self {
         let (settings, mut description) = (shovel.settings(), FieldTable::default());
         let mut insert = |key: &str, text: &str| {
             description.insert(key.into(), AMQPValue::LongString(text.into()));
@@ -54,7 +62,8 @@ impl<'a> HeaderEditor<'a> {
             end.names().for_each(|(key, name)| insert(&format!("{prefix}-{key}"), name));
         }
         let path_entry = format!("{cluster_name} {} {}", shovel.vhost(), shovel.name()).into_bytes();
-        Self { settings, description: AMQPValue::FieldTable(description), path_entry }
+        let link = shovel.link().map(|link| LinkHeaders::new(link, cluster_name, source, source_name));
+        Self { settings, description: AMQPValue::FieldTable(description), path_entry, link }
     }
 
     /// Returns the exchange and the routing key with which a message is published.
@@ -95,6 +104,22 @@ impl<'a> HeaderEditor<'a> {
         passed_shovels(message).contains(&self.path_entry.as_slice())
     }
 
+    /// Returns whether the destination is this broker, on behalf of a federation link.
+    #[must_use]
+    pub fn is_for_link(&self) -> bool {
+        self.link.is_some()
+    }
+
+    /// Returns whether a message is only a copy that must not be forwarded, so that it is acknowledged at once.
+    #[must_use]
+    pub fn is_unwanted_copy(&self, message: &ReceivedMessage) -> bool {
+        match &self.link {
+            Some(link) => link.has_travelled_enough(message),
+            // The exclusive queue has only a copy of a message that this shovel has forwarded before.
+            None => self.settings.source.queue.is_none() && self.has_looped(message),
+        }
+    }
+
     /// Returns the content header with which a message is published.
     ///
     /// # Errors
@@ -104,6 +129,9 @@ impl<'a> HeaderEditor<'a> {
         message: &'m ReceivedMessage,
         unix_ms: u64,
     ) -> Result<Cow<'m, [u8]>, PropertiesError> {
+        if let Some(link) = &self.link {
+            return link.edit(message).map(Cow::Owned);
+        }
         let settings = self.settings;
         let (end, old_headers) = (&settings.destination, properties::headers(&message.header));
         let cc =

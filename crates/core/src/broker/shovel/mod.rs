@@ -1,76 +1,80 @@
-//! Definitions of shovels, which consume from a source and publish to a destination (RabbitMQ: Configuring Dynamic
-//! Shovels). The node runs them.
+//! Shovels, which consume from a source and publish to a destination (RabbitMQ: Configuring Dynamic Shovels). A
+//! parameter defines one, or a policy creates one as a federation link. The node runs them.
 //!
-//! - `settings`: the checked definition; `keys`: reads its values
-//! - `passwords`: hides the passwords in a definition
+//! - `parameter`: the stored definitions of shovels and upstreams; `keys`: reads their values; `passwords`: hides these
+//! - `settings`: the checked definition of a shovel
+//! - `federation`: upstreams, and what is special about links
 //! - `header`: changes to the properties of forwarded messages
 //! - `window`: messages between their delivery and their acknowledgement
 //! - `demand`: decides when the consumers of the destination need messages
 
 mod demand;
+pub mod federation;
 mod header;
 mod keys;
+mod parameter;
 mod passwords;
 mod settings;
 mod window;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 pub use demand::Demand;
+use federation::{Link, LinkKind};
 pub use header::HeaderEditor;
+pub use parameter::{Component, Definition, ParameterSpec, VhostParameter};
 pub use passwords::hide_passwords;
 pub use settings::{DeleteAfter, ShovelEnd, ShovelSettings};
 pub use window::Window;
 
-/// The component of the runtime parameters that define shovels.
-pub const COMPONENT: &str = "shovel";
-
-/// A shovel as it is stored.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShovelSpec {
-    /// The value of the parameter as JSON, with passwords.
-    pub definition: String,
-    /// The user whose permissions apply to URIs without host and password. A shovel without an owner has
-    /// all permissions.
-    pub owner: Option<String>,
+/// Identifies a shovel or a federation link in its cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ShovelId {
+    pub vhost: String,
+    /// For a link, [`Link::id`].
+    pub name: String,
+    pub is_link: bool,
 }
 
 /// A shovel with a valid definition.
 #[derive(Debug)]
 pub struct Shovel {
-    vhost: String,
-    name: String,
-    spec: ShovelSpec,
+    id: ShovelId,
+    origin: Origin,
     settings: ShovelSettings,
 }
 
+#[derive(Debug)]
+enum Origin {
+    Parameter(ParameterSpec),
+    Policy(Link),
+}
+
 impl Shovel {
-    /// Checks a definition. Hidden passwords are taken from the shovel that this one replaces.
-    ///
-    /// # Errors
-    /// Describes the first invalid value, with RabbitMQ's text if it has one.
-    pub fn new(vhost: &str, name: &str, spec: ShovelSpec, replaced: Option<&Self>) -> Result<Self, String> {
-        let definition =
-            passwords::restore(&spec.definition, replaced.map_or("", |old| &old.spec.definition))?;
-        let settings = ShovelSettings::parse(&definition)?;
-        let spec = ShovelSpec { definition: definition.to_string(), ..spec };
-        Ok(Self { vhost: vhost.to_owned(), name: name.to_owned(), spec, settings })
+    #[must_use]
+    pub fn id(&self) -> &ShovelId {
+        &self.id
     }
 
     #[must_use]
     pub fn vhost(&self) -> &str {
-        &self.vhost
+        &self.id.vhost
     }
 
     #[must_use]
     pub fn name(&self) -> &str {
-        &self.name
+        &self.id.name
+    }
+
+    /// Returns the parameter that defines the shovel; `None` for a link.
+    #[must_use]
+    pub fn spec(&self) -> Option<&ParameterSpec> {
+        if let Origin::Parameter(spec) = &self.origin { Some(spec) } else { None }
     }
 
     #[must_use]
-    pub fn spec(&self) -> &ShovelSpec {
-        &self.spec
+    pub fn link(&self) -> Option<&Link> {
+        if let Origin::Policy(link) = &self.origin { Some(link) } else { None }
     }
 
     #[must_use]
@@ -78,9 +82,34 @@ impl Shovel {
         &self.settings
     }
 
-    /// Returns the definition with hidden passwords.
+    /// Whether messages keep their [original parts](crate::protocol::properties::Properties::original). Another broker could
+    /// not read them, or could forge a user ID in them. And they would hide the properties that the shovel or link sets.
     #[must_use]
-    pub fn visible_definition(&self) -> Value {
-        hide_passwords(&self.spec.definition)
+    pub fn keeps_originals(&self) -> bool {
+        let ShovelSettings { source, destination, publish_properties, .. } = &self.settings;
+        let is_local = source.uris.iter().chain(&destination.uris).all(|uri| uri.address().is_none());
+        is_local && publish_properties.is_empty() && self.link().is_none()
+    }
+
+    /// Returns whether messages move through connections that others use too. Federated queues come in thousands and are
+    /// mostly idle. The link of an exchange has its own connections, so that a blocked queue of another cannot stop it.
+    #[must_use]
+    pub fn shares_connections(&self) -> bool {
+        self.settings.connection_name.is_some()
+            || self.link().is_some_and(|link| link.kind() == LinkKind::Queue)
+    }
+
+    /// Returns the name of a connection, which its broker shows to operators. Only equal names share one.
+    #[must_use]
+    pub fn connection_name(&self, is_shared: bool) -> String {
+        let Some(link) = self.link() else {
+            return format!(
+                "Shovel {}",
+                self.settings.connection_name.as_ref().map_or_else(|| self.name(), |it| it.as_str())
+            );
+        };
+        let object =
+            if is_shared { String::new() } else { format!(", {}: {}", link.kind().name(), link.object()) };
+        format!("Federation link (upstream: {}, vhost: {}{object})", link.upstream().name(), self.vhost())
     }
 }

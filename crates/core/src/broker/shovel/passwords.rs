@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::protocol::uri::{HIDDEN_PASSWORD, hide_password};
 
-const URI_KEYS: [&str; 2] = ["src-uri", "dest-uri"];
+const URI_KEYS: [&str; 3] = ["src-uri", "dest-uri", "uri"];
 
 /// Parses a definition and hides its passwords.
 #[must_use]

@@ -10,11 +10,12 @@ use super::keys::Keys;
 use crate::protocol::properties::Properties;
 use crate::protocol::uri::AmqpUri;
 
-const DEFAULT_PREFETCH: u16 = 1000;
-const DEFAULT_RECONNECT_DELAY: Duration = Duration::from_secs(1);
+pub(super) const AMQP_091: &str = "amqp091";
+pub(super) const DEFAULT_PREFETCH: u16 = 1000;
+pub(super) const DEFAULT_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// The values of a definition, with defaults.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ShovelSettings {
     /// Has either a queue or an exchange.
     pub source: ShovelEnd,
@@ -40,14 +41,18 @@ pub struct ShovelSettings {
 }
 
 /// The source or destination of a shovel.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ShovelEnd {
     /// `amqp091` or `local`.
     pub protocol: &'static str,
     /// Alternative addresses; at least one.
     pub uris: Vec<AmqpUri>,
+    /// See [`ParameterSpec::owner`](super::ParameterSpec::owner).
+    pub owner: Option<String>,
     pub queue: Option<ShortString>,
     pub queue_arguments: FieldTable,
+    /// Whether a missing queue is declared without the flag `durable`.
+    pub is_transient: bool,
     /// Whether a missing queue is an error. Otherwise it is declared.
     pub is_predeclared: bool,
     pub exchange: Option<ShortString>,
@@ -55,8 +60,9 @@ pub struct ShovelEnd {
 }
 
 /// The number of messages after which a shovel deletes itself.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DeleteAfter {
+    #[default]
     Never,
     /// The messages that are ready when the shovel connects.
     QueueLength,
@@ -69,11 +75,9 @@ impl ShovelSettings {
     /// # Errors
     /// Describes the first invalid value.
     pub fn parse(definition: &Value) -> Result<Self, String> {
-        let mut keys = Keys::new(definition)?;
-        // All modes wait for confirms. Otherwise a destination that refuses messages would empty the source.
-        let ack_mode = keys.choice("ack-mode", ["on-confirm", "on-publish", "no-ack"])?;
+        let mut keys = Keys::of_shovel(definition)?;
+        let ack_mode = keys.ack_mode()?;
         let count = |value: &Value| u16::try_from(value.as_u64()?).ok();
-        let seconds = |value: &Value| Duration::try_from_secs_f64(value.as_f64()?).ok();
         let source = ShovelEnd::parse(&mut keys, "src")?;
         let settings = Self {
             drops_unroutable: keys
@@ -89,9 +93,7 @@ impl ShovelSettings {
             delete_after: delete_after(&mut keys)?,
             connection_name: keys.name("connection-name")?,
             is_on_demand: keys.flag("dest-on-demand")?,
-            reconnect_delay: keys
-                .take("reconnect-delay", "a number", seconds)?
-                .unwrap_or(DEFAULT_RECONNECT_DELAY),
+            reconnect_delay: keys.seconds("reconnect-delay")?.unwrap_or(DEFAULT_RECONNECT_DELAY),
             publish_properties: publish_properties(&mut keys)?,
             adds_forward_headers: keys.flag("dest-add-forward-headers")?,
             adds_timestamp: keys.flag("dest-add-timestamp-header")?,
@@ -99,7 +101,7 @@ impl ShovelSettings {
         if settings.source.queue.is_none() && settings.source.exchange.is_none() {
             return Err("Must specify 'src-exchange' or 'src-queue'".to_owned());
         }
-        if ack_mode == "no-ack" && matches!(settings.delete_after, DeleteAfter::Count(_)) {
+        if ack_mode == Some("no-ack") && matches!(settings.delete_after, DeleteAfter::Count(_)) {
             return Err("Cannot specify 'no-ack' and numerical 'delete-after'".to_owned());
         }
         if settings.is_on_demand && settings.destination.queue.is_none() {
@@ -107,28 +109,16 @@ impl ShovelSettings {
         }
         keys.finish().map(|()| settings)
     }
-
-    /// Whether messages keep their [original parts](Properties::original). Another broker could not read them, or could forge a
-    /// user ID in them. And they would hide the properties that the shovel sets.
-    #[must_use]
-    pub fn keeps_originals(&self) -> bool {
-        let mut uris = self.source.uris.iter().chain(&self.destination.uris);
-        self.publish_properties.is_empty() && uris.all(|uri| uri.address().is_none())
-    }
-
-    /// Returns the vhosts of this broker that the shovel uses with the permissions of its owner.
-    pub fn owner_vhosts(&self) -> impl Iterator<Item = &str> {
-        let uris = self.source.uris.iter().chain(&self.destination.uris);
-        uris.filter(|uri| uri.address().is_none() && !uri.has_password()).map(AmqpUri::vhost)
-    }
 }
 
 impl ShovelEnd {
     fn parse(keys: &mut Keys, prefix: &str) -> Result<Self, String> {
         let key = |name: &str| format!("{prefix}-{name}");
         let mut end = Self {
-            protocol: keys.choice(&key("protocol"), ["amqp091", "local", "amqp10"])?,
-            uris: keys.uris(&key("uri"))?,
+            protocol: keys.choice(&key("protocol"), &["amqp091", "local", "amqp10"])?.unwrap_or(AMQP_091),
+            uris: keys.uris(&key("uri"), "/")?,
+            owner: None,
+            is_transient: false,
             queue: keys.name(&key("queue"))?,
             queue_arguments: keys.table(&key("queue-args"))?,
             is_predeclared: keys.flag(&key("predeclared"))?,

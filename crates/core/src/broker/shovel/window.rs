@@ -116,6 +116,8 @@ pub struct Window {
     returned: BTreeSet<u64>,
     /// The size of each message that the destination refuses. It stays here during its retries.
     set_aside: BTreeMap<u64, usize>,
+    /// Those of them that are invalid at the destination, so that no wait can help, each with its error.
+    invalid: BTreeMap<u64, String>,
     last_retried: u64,
     retry: Backoff,
     /// Delays all publishes after a rejection.
@@ -148,15 +150,17 @@ impl Window {
         self.bytes - set_aside < BYTES_MAX && set_aside < SET_ASIDE_BYTES_MAX
     }
 
-    /// Passes the messages that are due to `publish`. If it returns false, it has sent nothing and the message is set aside.
-    pub fn publish(&mut self, now_ms: u64, mut publish: impl FnMut(&ReceivedMessage) -> bool) {
+    /// Passes the messages that are due to `publish`. If it fails, it has sent nothing and the message is set aside.
+    pub fn publish(&mut self, now_ms: u64, mut publish: impl FnMut(&ReceivedMessage) -> Result<(), String>) {
         while let Some(position) = self.next(now_ms) {
             self.waiting.remove(&position);
-            if self.entries.get(&position).is_some_and(|entry| publish(&entry.message)) {
+            let Some(entry) = self.entries.get(&position) else { continue };
+            if let Err(error) = publish(&entry.message) {
+                self.refuse(position, now_ms, false);
+                self.invalid.insert(position, error);
+            } else {
                 self.publishes += 1;
                 self.unconfirmed.insert(self.publishes, position);
-            } else {
-                self.refuse(position, now_ms, false);
             }
         }
     }
@@ -265,6 +269,7 @@ impl Window {
     fn remove(&mut self, position: u64) -> Option<Entry> {
         self.waiting.remove(&position);
         self.set_aside.remove(&position);
+        self.invalid.remove(&position);
         self.entries.remove(&position).inspect(|entry| self.bytes -= entry.bytes())
     }
 
@@ -279,13 +284,14 @@ impl Window {
         self.pause.until_ms = 0;
     }
 
-    /// The channel to the destination has ended. `is_refusal` tells that a message was the reason. That message is
+    /// The channel to the destination has ended. `refusal` is the error if a message was the reason. That message is
     /// known only if it was published alone; otherwise the single publishes that follow find it.
-    pub fn lose_destination(&mut self, is_refusal: bool, now_ms: u64) {
-        let is_known = is_refusal && self.unconfirmed.len() == 1;
+    pub fn lose_destination(&mut self, refusal: Option<&str>, now_ms: u64) {
+        let refusal = refusal.filter(|_| self.unconfirmed.len() == 1);
         for position in std::mem::take(&mut self.unconfirmed).into_values() {
-            if is_known || self.set_aside.contains_key(&position) {
+            if refusal.is_some() || self.set_aside.contains_key(&position) {
                 self.refuse(position, now_ms, false);
+                self.invalid.extend(refusal.map(|error| (position, error.to_owned())));
             } else {
                 self.waiting.insert(position);
                 // The destination may have stored it.
@@ -313,6 +319,17 @@ impl Window {
         self.entries.values_mut().for_each(|entry| entry.is_held = false);
         self.accepted_tags.clear();
         self.suspect = None;
+    }
+
+    /// Removes a message that is invalid at the destination, for a caller that has another place for it. Also returns its
+    /// delivery tag, unless the source has taken it back, and its error.
+    pub fn take_invalid(&mut self) -> Option<(ReceivedMessage, Option<u64>, String)> {
+        let position =
+            *self.invalid.keys().find(|position| !self.unconfirmed.values().any(|it| it == *position))?;
+        let error = self.invalid.remove(&position)?;
+        let Entry { message, is_held } = self.remove(position)?;
+        let tag = is_held.then_some(message.tag);
+        Some((message, tag, error))
     }
 
     /// Removes the delivery tags of the messages that were accepted since the last call.
@@ -375,7 +392,7 @@ mod tests {
             let (first, mut answers) = (window.publishes + 1, Vec::new());
             window.publish(now_ms, |message| {
                 answers.push(accepts(message));
-                true
+                Ok(())
             });
             (first..).zip(answers).for_each(|(number, is_ack)| window.confirm(number, false, is_ack, now_ms));
         }
@@ -396,9 +413,18 @@ mod tests {
     }
 
     #[test]
+    fn each_invalid_message_keeps_its_own_error() {
+        let mut window = window_of(&[1, 1, 1]);
+        window.publish(0, |message| if message.tag < 3 { Err(message.tag.to_string()) } else { Ok(()) });
+        window.lose_destination(Some("3"), 0);
+        let errors = std::iter::from_fn(|| window.take_invalid()).map(|(_, _, error)| error);
+        assert_eq!(errors.collect::<Vec<_>>(), ["1", "2", "3"]);
+    }
+
+    #[test]
     fn a_message_that_some_queues_may_have_is_marked_when_it_is_published_again() {
         let mut window = window_of(&[1]);
-        window.publish(0, |message| !message.redelivered);
+        window.publish(0, |message| if message.redelivered { Err(String::new()) } else { Ok(()) });
         window.mark_partly_stored(1, false);
         window.confirm(1, false, false, 0);
         run(&mut window, 1000, |message| message.redelivered);

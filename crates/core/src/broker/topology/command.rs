@@ -9,7 +9,7 @@ use crate::broker::codec::field_table;
 use crate::broker::ids::{ConnectionId, NodeId, QueueId};
 use crate::broker::policy::{PolicyScope, PolicySpec};
 use crate::broker::rights::{PermissionSpec, TopicPermissionSpec};
-use crate::broker::shovel::ShovelSpec;
+use crate::broker::shovel::{Component, ParameterSpec};
 use crate::broker::versions::ClusterVersion;
 
 use super::{BindingEntry, Change, HistoryReplay, QueueEntry, Row, UserLimits, VhostLimits};
@@ -135,11 +135,19 @@ pub enum Command {
     /// Switches to newer formats. The caller has checked that all nodes support them. No effect if the version is
     /// in use already.
     RaiseClusterVersion { version: ClusterVersion },
-    /// Creates a shovel, or replaces and restarts it; `None` deletes it. With `expected`, fails unless that is the
-    /// stored shovel.
-    PutShovel { vhost: String, name: String, spec: Option<ShovelSpec>, expected: Option<ShovelSpec> },
+    /// Creates or replaces a shovel, an upstream or a set of them; `None` deletes it. A replaced shovel restarts. With
+    /// `expected`, fails unless that is the stored parameter.
+    PutVhostParameter {
+        component: Component,
+        vhost: String,
+        name: String,
+        spec: Option<ParameterSpec>,
+        expected: Option<ParameterSpec>,
+    },
     /// Creates one of a vhost's two queues for undeliverable messages. No effect if it exists.
     CreateUndeliverableQueue { vhost: String, is_at_least_once: bool },
+    /// Sets the name that the cluster has without the global parameter `cluster_name`. No effect if it has one.
+    SetDefaultClusterName { name: String },
 }
 
 /// The destination of a binding.

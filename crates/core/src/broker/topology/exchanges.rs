@@ -15,6 +15,7 @@ use crate::broker::arguments::{
     deduplication_cache, describe_object, string_argument, text,
 };
 use crate::broker::deduplication::Deduplication;
+use crate::broker::exchange::hop_limit::{HopLimit, MAX_HOPS};
 use crate::broker::exchange::{ExchangeKind, ExchangeSlot, Hop, Matcher, validate_consistent_hash};
 use crate::broker::ids::NodeId;
 use crate::broker::maps::{PersistentMap, PersistentSortedMap};
@@ -192,6 +193,9 @@ impl Vhost {
         if kind == ExchangeKind::RecentHistory {
             check_history_length(&declaration.arguments)?;
         }
+        if kind == ExchangeKind::FederationUpstream {
+            HopLimit::validate(&declaration.arguments)?;
+        }
         check_deduplication(&declaration.arguments, &object)?;
         for (name, check) in TRANSACTION_ARGUMENTS {
             check.require(name, &declaration.arguments, &object)?;
@@ -295,6 +299,9 @@ fn check_equivalence(
         compare(DELAYED_TYPE)?;
     }
     DEDUPLICATION_ARGUMENTS.into_iter().try_for_each(compare)?;
+    if current.kind == ExchangeKind::FederationUpstream {
+        compare(MAX_HOPS)?;
+    }
     if current.keeps_history() {
         compare(HISTORY_LENGTH)?;
     }

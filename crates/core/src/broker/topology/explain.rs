@@ -204,7 +204,7 @@ impl Vhost {
         }
     }
 
-    fn bindings_between<'v>(
+    pub(super) fn bindings_between<'v>(
         &'v self,
         source: ExchangeSlot,
         hops: &[Hop],
@@ -282,6 +282,8 @@ fn note(
         "The exchange is internal, so clients cannot publish to it.".to_owned()
     } else if let Some(delay_ms) = exchange.delay_queue.as_ref().and_then(|_| delay::delay_ms(headers)) {
         format!("The message waits here for {} first.", readable::duration(delay_ms))
+    } else if exchange.kind == ExchangeKind::FederationUpstream && is_unmatched {
+        "The message has made its hops, or has been at the site behind this federation link.".to_owned()
     } else if matches!(exchange.kind, ExchangeKind::Random | ExchangeKind::LocalRandom) {
         "The exchange chooses a binding at random, so the next message may go elsewhere.".to_owned()
     } else {

@@ -13,7 +13,9 @@ use crate::broker::arguments::{
 };
 use crate::broker::exchange::ExchangeKind;
 use crate::broker::exchange::Steps;
+use crate::broker::exchange::hop_limit::{HOP_LIMIT_ARGUMENTS, INTERNAL_PURPOSE};
 use crate::broker::policy::{ApplyTo, EffectivePolicy, ObjectKind, Policy, PolicyScope, concerns};
+use crate::broker::shovel::federation::{self, LinkKind};
 use crate::broker::spelling::nearest_setting;
 
 const CONSUMER_ARGUMENTS: [&str; 10] = [
@@ -79,9 +81,11 @@ impl Owner {
     fn arguments(self) -> Box<dyn Iterator<Item = &'static str>> {
         let of_transactions = TRANSACTION_ARGUMENTS.map(|(name, _)| name);
         match self {
-            Self::Queue => Box::new(QUEUE_ARGUMENTS.iter().map(|spec| spec.name)),
+            Self::Queue => Box::new(QUEUE_ARGUMENTS.iter().map(|spec| spec.name).chain([INTERNAL_PURPOSE])),
             Self::Exchange => {
-                Box::new(EXCHANGE_ARGUMENTS.into_iter().chain(DEDUPLICATION_ARGUMENTS).chain(of_transactions))
+                let of_features =
+                    DEDUPLICATION_ARGUMENTS.into_iter().chain(of_transactions).chain(HOP_LIMIT_ARGUMENTS);
+                Box::new(EXCHANGE_ARGUMENTS.into_iter().chain(of_features).chain([INTERNAL_PURPOSE]))
             }
             Self::Consumer => Box::new(CONSUMER_ARGUMENTS.into_iter()),
         }
@@ -254,6 +258,9 @@ impl Topology {
             for policy in vhost.policies.in_scope(scope).iter() {
                 let keys = policy.definition.inner().keys().map(|key| key.as_str());
                 found.extend(keys.filter_map(|key| Some((&**policy, foreign_key(key, policy.apply_to)?))));
+                found.extend(
+                    self.missing_upstream(&vhost.name, policy, steps).map(|setting| (&**policy, setting)),
+                );
                 // A policy for some types of queues, or behind others, is normal as long as it applies anywhere.
                 if used.contains(&*policy.name) {
                     continue;
@@ -267,11 +274,19 @@ impl Topology {
         }
         found
     }
+
+    fn missing_upstream(&self, vhost: &str, policy: &Policy, steps: &Steps) -> Option<IneffectiveSetting> {
+        let key = federation::POLICY_KEYS.into_iter().find(|key| policy.definition.contains_key(key))?;
+        let is_missing =
+            self.upstreams_of(vhost, policy, LinkKind::Exchange, steps).is_empty() && !steps.is_exceeded();
+        let reason =
+            "It names no upstream of its vhost. Set a parameter of the component federation-upstream.";
+        is_missing.then(|| IneffectiveSetting::new(key, reason))
+    }
 }
 
 pub(super) fn foreign_key(key: &str, apply_to: ApplyTo) -> Option<IneffectiveSetting> {
     let reason = match apply_to {
-        _ if key.starts_with("federation-") => "Warren has no federation. Use a shovel.",
         _ if matches!(key, "shards-per-node" | "routing-key") => {
             "Warren has no sharding plugin. Bind queues to an exchange of the type x-consistent-hash."
         }

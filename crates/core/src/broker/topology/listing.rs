@@ -6,11 +6,11 @@ use amq_protocol::types::FieldTable;
 
 use super::{
     Destination, ExchangeEntry, MatchedObject, Outcome, QueueEntry, Row, Topology, User, VhostQueue,
-    VhostSettings, shovels, vhost_queues, without_line_breaks,
+    VhostSettings, vhost_parameters, vhost_queues, without_line_breaks,
 };
 use crate::broker::ids::{ConnectionId, GroupId, QueueId};
 use crate::broker::policy::{EffectivePolicy, ObjectKind, Policy, PolicyScope, RankedPolicies};
-use crate::broker::shovel::Shovel;
+use crate::broker::shovel::{Component, Shovel, VhostParameter};
 use crate::protocol::error::AmqpError;
 
 /// A binding as declared.
@@ -126,12 +126,31 @@ impl Topology {
     /// Returns a shovel. Each command creates a new allocation, even for an equal definition.
     #[must_use]
     pub fn shovel(&self, vhost: &str, name: &str) -> Option<&Arc<Shovel>> {
-        self.shovels.get(vhost, name)
+        self.vhost_parameter(Component::Shovel, vhost, name)?.shovel()
     }
 
     /// Returns all shovels, sorted by vhost and name.
     pub fn shovels(&self) -> impl Iterator<Item = &Arc<Shovel>> {
-        self.shovels.iter()
+        self.vhost_parameters.shovels()
+    }
+
+    #[must_use]
+    pub fn vhost_parameter(&self, component: Component, vhost: &str, name: &str) -> Option<&VhostParameter> {
+        self.vhost_parameters.get(component, vhost, name)
+    }
+
+    /// Returns all shovels, upstreams and sets of upstreams, sorted by component, vhost and name.
+    pub fn vhost_parameters(&self) -> impl Iterator<Item = &VhostParameter> {
+        self.vhost_parameters.iter()
+    }
+
+    /// Returns the parameters of one component in a vhost, sorted by name.
+    pub fn parameters_of_vhost<'a>(
+        &'a self,
+        component: Component,
+        vhost: &'a str,
+    ) -> impl Iterator<Item = &'a VhostParameter> {
+        self.vhost_parameters.of_vhost(component, vhost)
     }
 
     /// Returns copies of a vhost's policies in one scope and of the objects, to try a change.
@@ -177,7 +196,8 @@ impl Topology {
         let parameter =
             |(name, value): (&str, &str)| Row::Parameter { name: name.to_owned(), value: value.to_owned() };
         rows.extend(self.parameters().map(parameter));
-        rows.extend(self.shovels().map(shovels::row));
+        rows.extend(self.vhost_parameters().map(vhost_parameters::row));
+        rows.extend(self.default_cluster_name.clone().map(Row::DefaultClusterName));
         self.vhosts.values().for_each(|vhost| vhost.put_rows(&self.queues, &mut rows));
         rows.sort_by_cached_key(Row::key);
         rows

@@ -6,20 +6,21 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use crate::broker::arguments::CHECK_QUEUE;
 use crate::broker::exchange::ExchangeKind;
 use crate::broker::ids::TargetQueue;
-use crate::broker::shovel::ShovelSpec;
+use crate::broker::shovel::{Component, ParameterSpec};
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 use super::bindings::Binding;
 use super::vhost::Vhost;
 use super::{Command, Destination, ExchangeEntry, QueueEntry, Topology, without_line_breaks};
+use crate::broker::shovel::federation::UPSTREAMS_MAX;
 
 /// Memory for an empty queue, with its state in the shard and its statistics.
 const QUEUE_BYTES: usize = 4096;
 const EXCHANGE_BYTES: usize = 2048;
 const BINDING_BYTES: usize = 384;
 const CONSUMER_BYTES: usize = 1024;
-/// Memory for a shovel with its two connections, without messages.
-const SHOVEL_BYTES: usize = 64 << 10;
+/// Memory for a shovel or a federation link with its two connections, without messages.
+pub(super) const SHOVEL_BYTES: usize = 64 << 10;
 /// Memory that a decoded table needs besides its fields, unless it is empty.
 const TABLE_BYTES: usize = 640;
 /// Memory that a decoded field needs besides its name and value.
@@ -31,8 +32,8 @@ const DESTINATION_BYTES: usize = 384;
 
 /// Refuses a command that would create an object in a vhost whose objects need more than `bytes_max`.
 pub(super) fn check(topology: &Topology, command: &Command, bytes_max: usize) -> Result<(), AmqpError> {
-    if let Command::PutShovel { vhost, name, spec: Some(spec), expected: None } = command {
-        return check_shovel(topology, vhost, name, spec, bytes_max);
+    if let Command::PutVhostParameter { component, vhost, name, spec: Some(spec), expected: None } = command {
+        return check_parameter(topology, *component, vhost, name, spec, bytes_max);
     }
     let Some((vhost, arguments)) = declaration_of(topology, command) else { return Ok(()) };
     if vhost.object_bytes + arguments_bytes(arguments) < bytes_max || vhost.has_object_of(command) {
@@ -45,23 +46,31 @@ pub(super) fn check(topology: &Topology, command: &Command, bytes_max: usize) ->
     )))
 }
 
-/// Refuses a new or larger shovel if those of its vhost would need more than `bytes_max`.
-fn check_shovel(
+/// Refuses a new or larger shovel or upstream if those of its vhost would need more than `bytes_max`.
+fn check_parameter(
     topology: &Topology,
+    component: Component,
     vhost: &str,
     name: &str,
-    spec: &ShovelSpec,
+    spec: &ParameterSpec,
     bytes_max: usize,
 ) -> Result<(), AmqpError> {
-    let bytes_of = |spec: &ShovelSpec| SHOVEL_BYTES * (1 + 4 * spec.definition.len() / SHOVEL_BYTES);
-    let replaced = topology.shovels.get(vhost, name).map_or(0, |old| bytes_of(old.spec()));
+    let is_new_upstream =
+        component == Component::Upstream && topology.vhost_parameter(component, vhost, name).is_none();
+    if is_new_upstream && topology.parameters_of_vhost(component, vhost).count() >= UPSTREAMS_MAX {
+        return Err(precondition_failed(format!(
+            "vhost '{vhost}' has {UPSTREAMS_MAX} upstreams, which is the limit: delete some"
+        )));
+    }
+    let bytes_of = |spec: &ParameterSpec| SHOVEL_BYTES * (1 + 4 * spec.definition.len() / SHOVEL_BYTES);
+    let replaced = topology.vhost_parameter(component, vhost, name).map_or(0, |old| bytes_of(old.spec()));
     let all: usize =
-        topology.shovels.iter().filter(|it| it.vhost() == vhost).map(|it| bytes_of(it.spec())).sum();
+        topology.vhost_parameters().filter(|it| it.vhost() == vhost).map(|it| bytes_of(it.spec())).sum();
     if bytes_of(spec) <= replaced || all - replaced + bytes_of(spec) <= bytes_max {
         return Ok(());
     }
     Err(precondition_failed(format!(
-        "the shovels in vhost '{vhost}' need more than {bytes_max} bytes: delete some, or raise memory.vhost_bytes"
+        "the shovels and upstreams in vhost '{vhost}' need more than {bytes_max} bytes: delete some, or raise memory.vhost_bytes"
     )))
 }
 
@@ -131,7 +140,8 @@ pub(super) fn binding_bytes(binding: &Binding, kind: ExchangeKind) -> usize {
         | ExchangeKind::Fanout
         | ExchangeKind::Headers
         | ExchangeKind::RecentHistory
-        | ExchangeKind::Deduplication => 0,
+        | ExchangeKind::Deduplication
+        | ExchangeKind::FederationUpstream => 0,
     };
     BINDING_BYTES + 2 * binding.key.len() + 4 * binding.arguments.len() + routing_bytes
 }

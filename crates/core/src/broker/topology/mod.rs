@@ -6,7 +6,8 @@
 //! - `half_queues`: queues in which exchanges store transactional messages
 //! - `vhost_queues`: queues in which vhosts keep undeliverable messages
 //! - `memory`: estimates and limits the memory for the objects of a vhost
-//! - `vhost`, `users`, `exchanges`, `queues`, `bindings`, `shovels`: one kind of object each
+//! - `vhost`, `users`, `exchanges`, `queues`, `bindings`, `vhost_parameters`: one kind of object each
+//! - `federation`: the links that follow from policies and upstreams
 //! - `permissions`: permissions of users in vhosts
 //! - `policies`: policies for queues and exchanges
 //! - `homes`: queues whose owner or node has stopped, or that move to another; `queue_migration`: replicated
@@ -23,6 +24,7 @@ mod command;
 mod errors;
 mod exchanges;
 mod explain;
+mod federation;
 mod group_load;
 mod half_queues;
 mod homes;
@@ -38,9 +40,9 @@ mod queues;
 mod restore;
 mod route;
 mod row;
-mod shovels;
 mod users;
 mod vhost;
+mod vhost_parameters;
 mod vhost_queues;
 
 use std::collections::BTreeSet;
@@ -57,6 +59,7 @@ pub use command::{Command, Destination, Outcome};
 pub use errors::without_line_breaks;
 pub use exchanges::ExchangeEntry;
 pub use explain::{RoutePath, RouteStep};
+pub use federation::{CLUSTER_NAME, VhostLinks};
 pub use group_load::ReplicaRequest;
 pub use ineffective::{IneffectiveSetting, ineffective_consumer_arguments, steps_to_examine};
 pub use internal_queues::{DedupCheck, HistoryReplay, ReplayTarget};
@@ -75,9 +78,9 @@ pub use vhost_queues::VhostQueue;
 use bindings::BindingRequest;
 use exchanges::ExchangeDeclaration;
 use queues::{QueueDeclaration, Queues};
-use shovels::Shovels;
 use users::Users;
 use vhost::Vhost;
+use vhost_parameters::VhostParameters;
 
 /// Memory for the objects or the policies of a vhost from which work on all of them can take tens of milliseconds.
 const LARGE_VHOST_BYTES: usize = 16 << 20;
@@ -92,7 +95,9 @@ pub struct Topology {
     users: Users,
     /// JSON values by name, which the broker stores and does not interpret (RabbitMQ: Runtime Parameters).
     parameters: PersistentSortedMap<String, String>,
-    shovels: Shovels,
+    vhost_parameters: VhostParameters,
+    /// Unique, and not among the parameters, because a definitions file must not give it to a second cluster.
+    default_cluster_name: Option<String>,
     queues: Queues,
     cluster_version: ClusterVersion,
     /// Vhosts with policies that are not applied to queues and exchanges yet.
@@ -111,7 +116,8 @@ impl Topology {
             vhosts: PersistentMap::default(),
             users: Users::default(),
             parameters: PersistentSortedMap::default(),
-            shovels: Shovels::default(),
+            vhost_parameters: VhostParameters::default(),
+            default_cluster_name: None,
             queues: Queues::new(layout),
             cluster_version: versions::FIRST,
             vhosts_with_new_policies: BTreeSet::new(),
@@ -165,9 +171,10 @@ impl Topology {
             }
             Command::SetUserLimits { name, limits } => Ok(self.users.get_mut(&name)?.set_limits(limits)),
             Command::PutParameter { name, value } => self.put_parameter(name, value),
-            Command::PutShovel { vhost, name, spec, expected } => {
+            Command::SetDefaultClusterName { name } => Ok(self.set_default_cluster_name(name)),
+            Command::PutVhostParameter { component, vhost, name, spec, expected } => {
                 self.vhost(&vhost)?;
-                self.shovels.put(&vhost, &name, spec, expected.as_ref())
+                self.vhost_parameters.put(component, &vhost, &name, spec, expected.as_ref())
             }
             Command::SetPermissions { user, vhost, spec } => {
                 let permission = Permission::new(spec).map_err(precondition_failed)?;
@@ -298,7 +305,7 @@ impl Topology {
         vhost.check_deletable()?;
         self.vhosts.remove_mut(name);
         let mut dependent = self.users.remove_vhost(name);
-        dependent.extend(self.shovels.remove_vhost(name));
+        dependent.extend(self.vhost_parameters.remove_vhost(name));
         self.version += 1;
         Ok(Outcome { deleted_vhost: Some(name.to_owned()), ..vhost.delete(&mut self.queues, dependent) })
     }
@@ -393,9 +400,11 @@ impl Topology {
     /// checked again.
     ///
     /// # Errors
-    /// 406 if a name is empty or too long, or if a new object does not fit into `vhost_bytes_max`.
+    /// 406 if a name is empty or too long, if a new object does not fit into `vhost_bytes_max`, or if federation
+    /// needs the name of the cluster.
     pub fn check_request(&self, command: &Command, vhost_bytes_max: usize) -> Result<(), AmqpError> {
         check_name_lengths(command)?;
+        self.check_cluster_name(command)?;
         memory::check(self, command, vhost_bytes_max)
     }
 
@@ -444,7 +453,7 @@ fn check_name_lengths(command: &Command) -> Result<(), AmqpError> {
         Command::CreateVhost { name }
         | Command::PutUser { name, .. }
         | Command::PutParameter { name, value: Some(_) }
-        | Command::PutShovel { name, spec: Some(_), .. }
+        | Command::PutVhostParameter { name, spec: Some(_), .. }
         | Command::SetPolicy { name, .. }
         | Command::DeclareQueue { name, passive: false, .. }
             if name.is_empty() =>

@@ -16,6 +16,7 @@ use crate::broker::arguments::{QueueSettings, erlang_term, integer, number, text
 use crate::broker::ids::Home;
 use crate::broker::policy::{ApplyTo, EffectivePolicy, ObjectKind, Policy, PolicyScope, concerns};
 use crate::broker::readable::count;
+use crate::broker::shovel::federation;
 
 impl QueueEntry {
     /// Returns sentences about the keys of the effective policy that do nothing. `replicas` is the number of nodes with
@@ -66,6 +67,7 @@ impl QueueEntry {
         let (settings, is_in_group) = (&self.settings, matches!(self.home, Home::Group(_)));
         let word = text(&policy.definition, key).unwrap_or_default();
         let reason = match key {
+            _ if federation::POLICY_KEYS.contains(&key) => self.federation_obstacle()?,
             "ha-mode" if self.exclusive.is_some() => "Exclusive queues are never replicated.",
             "ha-mode" if replicas.is_none() => "The node is not in a cluster.",
             "ha-params" if text(&policy.definition, "ha-mode").as_deref() != Some("exactly") => {

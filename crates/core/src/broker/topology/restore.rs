@@ -136,8 +136,15 @@ impl Topology {
                 self.queues.resume_ids_at(id.0 + 1);
             }
             Row::Parameter { name, value } => self.parameters.insert_mut(name, value),
-            Row::Shovel { vhost, name, spec } => {
-                self.apply(Command::PutShovel { vhost, name, spec: Some(spec), expected: None })?;
+            Row::DefaultClusterName(name) => self.default_cluster_name = Some(name),
+            Row::VhostParameter { component, vhost, name, spec } => {
+                self.apply(Command::PutVhostParameter {
+                    component,
+                    vhost,
+                    name,
+                    spec: Some(spec),
+                    expected: None,
+                })?;
             }
             Row::Binding { vhost, source, destination, routing_key, arguments } => {
                 let vhost = self.vhost_mut(&vhost)?;
@@ -270,7 +277,7 @@ fn describe(row: &Row) -> String {
         Row::InternalQueue { exchange, .. } => format!("the internal queue of exchange '{exchange}'"),
         Row::HalfQueue { exchange, .. } => format!("the half messages of exchange '{exchange}'"),
         Row::VhostQueue { vhost, .. } => format!("the undeliverable messages of vhost '{vhost}'"),
-        Row::Shovel { name, .. } => format!("shovel '{name}'"),
+        Row::VhostParameter { component, name, .. } => format!("{} '{name}'", component.name()),
         Row::Binding { source, destination, .. } => {
             format!("binding from '{source}' to '{}'", destination.name())
         }
@@ -278,6 +285,7 @@ fn describe(row: &Row) -> String {
         Row::VhostSettings { .. } => "a setting".to_owned(),
         // Restoring these never fails.
         Row::ClusterVersion(_)
+        | Row::DefaultClusterName(_)
         | Row::Counter { .. }
         | Row::User { .. }
         | Row::Vhost { .. }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::broker::delay;
-use crate::broker::exchange::{ExchangeSlot, Hop, Steps};
+use crate::broker::exchange::{ExchangeKind, ExchangeSlot, Hop, Steps};
 use crate::broker::ids::TargetQueue;
 use crate::broker::maps::Set;
 use crate::protocol::properties::Properties;
@@ -55,6 +55,8 @@ pub struct RouteInfo {
     pub dedup_check: Option<DedupCheck>,
     /// Whether an exchange on the route is traced; for the default exchange, a queue.
     pub is_traced: bool,
+    /// Whether a federation link wants the message, but it has made its hops or has been at that site.
+    pub is_held_back: bool,
     pub steps: usize,
 }
 
@@ -175,8 +177,12 @@ impl<'a, 'out> Walk<'a, 'out> {
         if exchange.keeps_history() {
             self.add_history_queue(exchange);
         }
-        if let Some(alternate) = exchange.alternate.as_ref().filter(|_| !matched) {
-            self.visit_alternate(alternate);
+        if !matched {
+            self.info.is_held_back |=
+                exchange.kind == ExchangeKind::FederationUpstream && exchange.bindings_from > 0;
+            if let Some(alternate) = &exchange.alternate {
+                self.visit_alternate(alternate);
+            }
         }
     }
 

@@ -9,7 +9,7 @@ use crate::broker::exchange::ExchangeKind;
 use crate::broker::ids::{ConnectionId, Home, QueueId};
 use crate::broker::policy::{PolicyScope, PolicySpec};
 use crate::broker::rights::{PermissionSpec, TopicPermissionSpec};
-use crate::broker::shovel::ShovelSpec;
+use crate::broker::shovel::{Component, ParameterSpec};
 use crate::broker::versions::ClusterVersion;
 use crate::protocol::table;
 use crate::protocol::wire::put_long_str;
@@ -32,7 +32,8 @@ const USER_LIMITS: u8 = 9;
 const PARAMETER: u8 = 12;
 const PERMISSION: u8 = 10;
 const TOPIC_PERMISSION: u8 = 11;
-const SHOVEL: u8 = 13;
+const VHOST_PARAMETER: u8 = 13;
+const DEFAULT_CLUSTER_NAME: u8 = 14;
 const INTERNAL_QUEUE: u8 = 20;
 const HALF_QUEUE: u8 = 21;
 const VHOST_QUEUE: u8 = 22;
@@ -111,10 +112,12 @@ pub enum Row {
     ClusterVersion(ClusterVersion),
     /// The queue for the half messages of an exchange.
     HalfQueue { vhost: String, exchange: String, id: QueueId, home: Option<Home> },
-    /// A shovel.
-    Shovel { vhost: String, name: String, spec: ShovelSpec },
+    /// A shovel, a federation upstream, or a set of upstreams.
+    VhostParameter { component: Component, vhost: String, name: String, spec: ParameterSpec },
     /// An internal queue that belongs to a vhost.
     VhostQueue { vhost: String, name: String, purpose: VhostQueue, id: QueueId, home: Option<Home> },
+    /// The name that was generated for the cluster.
+    DefaultClusterName(String),
 }
 
 /// The key of a row. Its bytes define the order of the rows.
@@ -170,7 +173,10 @@ impl Row {
                 RowKey::new(TOPIC_PERMISSION, &[user, vhost, exchange])
             }
             Self::Parameter { name, .. } => RowKey::new(PARAMETER, &[name]),
-            Self::Shovel { vhost, name, .. } => RowKey::new(SHOVEL, &[vhost, name]),
+            Self::VhostParameter { component, vhost, name, .. } => {
+                RowKey::new(VHOST_PARAMETER, &[vhost, component.name(), name])
+            }
+            Self::DefaultClusterName(_) => RowKey::new(DEFAULT_CLUSTER_NAME, &[]),
             Self::InternalQueue { vhost, exchange, .. } => RowKey::new(INTERNAL_QUEUE, &[vhost, exchange]),
             Self::HalfQueue { vhost, exchange, .. } => RowKey::new(HALF_QUEUE, &[vhost, exchange]),
             Self::VhostQueue { vhost, id, .. } => RowKey::new(VHOST_QUEUE, &[vhost, &id.0.to_string()]),

@@ -130,6 +130,11 @@ impl<'a> Field<'a> {
         std::iter::from_fn(move || item(&mut reader).ok())
     }
 
+    /// Returns the raw tables among the items of an array.
+    pub fn tables(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        self.items().filter(|(kind, _)| *kind == b'F').filter_map(|(_, item)| item.get(4..))
+    }
+
     /// Returns the long strings among the items of an array, such as the routing keys in `CC`.
     pub fn strings(self) -> impl Iterator<Item = &'a [u8]> {
         self.items().filter(|(kind, _)| *kind == b'S').filter_map(|(_, item)| item.get(4..))

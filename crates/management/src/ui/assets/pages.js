@@ -48,6 +48,13 @@ export const PAGES = [
     { at: ['cluster', ':name'], under: 'cluster', needs: 'monitoring', load: () => import('./pages/node.js') },
     { at: ['policies'], name: 'policies', title: 'Policies', menu: 'Administration', load: () => import('./pages/policies.js') },
     { at: ['shovels'], name: 'shovels', title: 'Shovels', menu: 'Administration', load: () => import('./pages/shovels.js') },
+    {
+        at: ['federation'],
+        name: 'federation',
+        title: 'Federation',
+        menu: 'Administration',
+        load: () => import('./pages/federation.js'),
+    },
     { at: ['vhosts'], name: 'vhosts', title: 'Virtual hosts', menu: 'Administration', load: () => import('./pages/vhosts.js') },
     { at: ['vhosts', ':name'], under: 'vhosts', load: () => import('./pages/vhost.js') },
     {

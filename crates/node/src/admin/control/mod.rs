@@ -233,12 +233,12 @@ impl Control {
         }
     }
 
-    /// Returns whether a command would create an exchange, a queue, a binding or a shovel.
+    /// Returns whether a command would create an exchange, a queue, a binding, a shovel or an upstream.
     #[must_use]
     pub fn is_addition(&self, command: &Command) -> bool {
         let topology = self.topology();
-        if let Command::PutShovel { vhost, name, spec: Some(_), .. } = command {
-            return topology.shovel(vhost, name).is_none();
+        if let Command::PutVhostParameter { component, vhost, name, spec: Some(_), .. } = command {
+            return topology.vhost_parameter(*component, vhost, name).is_none();
         }
         topology.addition_of(command).is_some()
             || policies::missing_trace_stream(command, &topology).is_some()
@@ -274,7 +274,7 @@ impl Control {
         all
     }
 
-    /// Returns the configured cluster name, or by default that of the cluster's first node.
+    /// Returns the configured cluster name, or the one that was generated at the first start.
     #[must_use]
     pub fn cluster_name(&self) -> String {
         self.shared.cluster_name()

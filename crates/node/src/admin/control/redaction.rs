@@ -36,8 +36,15 @@ impl Control {
 
     /// The errors of a destination quote the routing key or the property for which it refuses a message.
     pub(super) fn redact_shovel(&self, mut status: ShovelStatus) -> ShovelStatus {
-        let ShovelStatus { vhost, name, problem, last_error, .. } = &mut status;
-        if (problem.is_some() || last_error.is_some()) && !self.may_read_shovel(vhost, name) {
+        let ShovelStatus { id, problem, last_error, .. } = &mut status;
+        let may_read = || {
+            if id.is_link {
+                self.may_read(&id.vhost, Place::Anywhere)
+            } else {
+                self.may_read_shovel(&id.vhost, &id.name)
+            }
+        };
+        if (problem.is_some() || last_error.is_some()) && !may_read() {
             problem.iter_mut().chain(last_error).for_each(mask_quotes);
         }
         status
@@ -65,7 +72,7 @@ impl Control {
                 self.may_read(vhost, Place::Undeliverable(kind, name, None))
             }
             FindingKind::StuckShovel => self.may_read_shovel(vhost, name),
-            FindingKind::InvalidMessages => self.may_read(vhost, Place::Anywhere),
+            FindingKind::InvalidMessages | FindingKind::StuckLink => self.may_read(vhost, Place::Anywhere),
             FindingKind::ResourceAlarm
             | FindingKind::RefusedClient
             | FindingKind::RefusedRequest

@@ -1,36 +1,52 @@
-//! Shovels.
+//! Shovels, federation upstreams and their links.
 
 use serde_json::{Value, json};
-use warren_core::broker::shovel::{Shovel, ShovelSettings, ShovelSpec};
+use warren_core::broker::shovel::federation::Link;
+use warren_core::broker::shovel::{Component, Definition, ParameterSpec, Shovel, ShovelId};
 use warren_core::broker::topology::Command;
 use warren_core::protocol::uri::HIDDEN_PASSWORD;
 
 use super::{Control, ControlError};
+use crate::admin::node_requests::{NodeRequest, read_response};
 use crate::clients::auth::VhostAccess;
 
 impl Control {
-    /// Creates or replaces a shovel that has the permissions of this handle's user. Returns true if it is new.
+    /// Creates or replaces a shovel, an upstream or a set, with the permissions of this handle's user. Returns true if it is
+    /// new.
     ///
     /// # Errors
-    /// Fails if the definition is invalid, or names a vhost of this broker that the user may not access.
-    pub async fn set_shovel(
+    /// Fails if the definition is invalid, or needs permissions that the user lacks.
+    pub async fn set_vhost_parameter(
         &self,
+        component: Component,
         vhost: &str,
         name: &str,
-        definition: &Value,
+        value: &Value,
     ) -> Result<bool, ControlError> {
-        let settings = ShovelSettings::parse(definition).map_err(ControlError::Invalid)?;
-        // A shovel without an owner has all permissions.
         let owner = (!self.identity.is_unrestricted()).then(|| self.identity.name.to_string());
-        if owner.is_some() {
-            settings
-                .owner_vhosts()
-                .try_for_each(|vhost| self.check_shovel_owner(vhost))
-                .map_err(ControlError::Invalid)?;
+        let spec = ParameterSpec { definition: value.to_string(), owner };
+        let definition = Definition::parse(component, vhost, name, &spec).map_err(ControlError::Invalid)?;
+        if spec.owner.is_some() {
+            self.check_owner(&definition).map_err(ControlError::Invalid)?;
         }
-        let spec = ShovelSpec { definition: definition.to_string(), owner };
-        self.check_hidden_passwords(vhost, name, &spec).map_err(ControlError::Invalid)?;
-        self.put_shovel(vhost, name, Some(spec), None).await
+        self.check_hidden_passwords(component, vhost, name, &spec).map_err(ControlError::Invalid)?;
+        self.put_vhost_parameter(component, vhost, name, Some(spec), None).await
+    }
+
+    /// Returns the federation links of a vhost, whether they run or not.
+    #[must_use]
+    pub fn links(&self, vhost: &str) -> Vec<Link> {
+        self.topology().links(vhost, self.shared.vhost_bytes_max()).links
+    }
+
+    /// Restarts a federation link. Returns false if no node that responds runs it.
+    pub async fn restart_link(&self, id: ShovelId) -> bool {
+        if self.admin.shovels.restart(&id) {
+            return true;
+        }
+        let Some(cluster) = &self.admin.cluster else { return false };
+        let responses = cluster.request_all(NodeRequest::RestartLink(id).to(None)).await;
+        responses.iter().any(|(_, response)| response.as_ref().and_then(read_response) == Some(true))
     }
 
     /// Returns the limits of this node that decide whether messages and clients can move here.
@@ -44,12 +60,17 @@ impl Control {
         })
     }
 
-    /// Deletes a shovel. It stops shortly afterwards.
+    /// Deletes a shovel, an upstream or a set. Its shovel or links stop shortly afterwards.
     ///
     /// # Errors
-    /// Fails if the shovel does not exist.
-    pub async fn delete_shovel(&self, vhost: &str, name: &str) -> Result<(), ControlError> {
-        self.put_shovel(vhost, name, None, None).await.map(drop)
+    /// Fails if it does not exist.
+    pub async fn delete_vhost_parameter(
+        &self,
+        component: Component,
+        vhost: &str,
+        name: &str,
+    ) -> Result<(), ControlError> {
+        self.put_vhost_parameter(component, vhost, name, None, None).await.map(drop)
     }
 
     /// Restarts a shovel.
@@ -57,46 +78,68 @@ impl Control {
     /// # Errors
     /// Fails if the shovel has been changed or deleted.
     pub async fn restart_shovel(&self, shovel: &Shovel) -> Result<(), ControlError> {
-        let spec = Some(shovel.spec().clone());
-        self.put_shovel(shovel.vhost(), shovel.name(), spec.clone(), spec).await.map(drop)
+        let spec = shovel.spec().cloned();
+        self.put_vhost_parameter(Component::Shovel, shovel.vhost(), shovel.name(), spec.clone(), spec)
+            .await
+            .map(drop)
     }
 
-    async fn put_shovel(
+    async fn put_vhost_parameter(
         &self,
+        component: Component,
         vhost: &str,
         name: &str,
-        spec: Option<ShovelSpec>,
-        expected: Option<ShovelSpec>,
+        spec: Option<ParameterSpec>,
+        expected: Option<ParameterSpec>,
     ) -> Result<bool, ControlError> {
-        let command = Command::PutShovel { vhost: vhost.to_owned(), name: name.to_owned(), spec, expected };
-        self.apply(command).await
+        let (vhost, name) = (vhost.to_owned(), name.to_owned());
+        self.apply(Command::PutVhostParameter { component, vhost, name, spec, expected }).await
     }
 
     /// A hidden password stands for the stored one. Another user could keep it, change the source queue, and so read
     /// everything that the user of that password may read, also in other vhosts.
-    fn check_hidden_passwords(&self, vhost: &str, name: &str, spec: &ShovelSpec) -> Result<(), String> {
-        let is_of_another =
-            self.shared.topology().shovel(vhost, name).is_some_and(|old| old.spec().owner != spec.owner);
+    fn check_hidden_passwords(
+        &self,
+        component: Component,
+        vhost: &str,
+        name: &str,
+        spec: &ParameterSpec,
+    ) -> Result<(), String> {
+        let is_of_another = self
+            .shared
+            .topology()
+            .vhost_parameter(component, vhost, name)
+            .is_some_and(|old| old.spec().owner != spec.owner);
         if is_of_another
             && !self.identity.has_tag("administrator")
             && spec.definition.contains(&format!(":{HIDDEN_PASSWORD}@"))
         {
             return Err(format!(
-                "shovel '{name}' has the hidden password of another user: replace {HIDDEN_PASSWORD} by the password"
+                "{} '{name}' has the hidden password of another user: replace {HIDDEN_PASSWORD} by the password",
+                component.name()
             ));
         }
         Ok(())
     }
 
-    fn check_shovel_owner(&self, vhost: &str) -> Result<(), String> {
-        if self.identity.token.is_some() {
-            return Err(
-                "a shovel cannot use the permissions of a token: add a user and a password to its URIs"
-                    .to_owned(),
-            );
+    fn check_owner(&self, definition: &Definition) -> Result<(), String> {
+        // The user may run the upstream, and could then write any name into its messages.
+        if definition.trusts_user_id()
+            && !["administrator", "impersonator"].iter().any(|tag| self.identity.has_tag(tag))
+        {
+            return Err("trust-user-id needs the tag administrator or impersonator".to_owned());
         }
-        if !VhostAccess::of(&self.identity, vhost, &self.shared.topology()).may_access_vhost() {
-            return Err(format!("user \"{}\" may not connect to vhost \"{vhost}\"", self.identity.name));
+        for uri in definition.uris().into_iter().filter(|uri| uri.address().is_none() && !uri.has_password())
+        {
+            if self.identity.token.is_some() {
+                return Err(
+                    "a URI cannot use the permissions of a token: add a user and a password to it".to_owned()
+                );
+            }
+            let vhost = uri.vhost();
+            if !VhostAccess::of(&self.identity, vhost, &self.shared.topology()).may_access_vhost() {
+                return Err(format!("user \"{}\" may not connect to vhost \"{vhost}\"", self.identity.name));
+            }
         }
         Ok(())
     }

@@ -8,6 +8,7 @@ use warren_core::broker::ids::{ConnectionId, Home, NodeId, node_of};
 use warren_core::broker::maps::Map;
 use warren_core::broker::policy::PolicyScope;
 use warren_core::broker::queue::{ConsumerId, WaitReason};
+use warren_core::broker::shovel::ShovelId;
 use warren_core::broker::topology::QueueEntry;
 use warren_core::protocol::error::AmqpError;
 use warren_core::protocol::reply_code::ReplyCode;
@@ -477,21 +478,21 @@ impl ClusterStatistics {
         sums
     }
 
-    /// Returns the status of the shovels on this node.
+    /// Returns the status of the shovels and federation links on this node.
     #[must_use]
     pub fn own_shovels(&self) -> Vec<ShovelStatus> {
         self.admin.shovels.statuses().into_iter().map(|status| self.control.redact_shovel(status)).collect()
     }
 
-    /// Returns the status of the shovels on all nodes that respond, by vhost and name.
-    pub async fn running_shovels(&self) -> BTreeMap<(String, String), ShovelStatus> {
+    /// Returns the status of the shovels and federation links on all nodes that respond.
+    pub async fn running_shovels(&self) -> BTreeMap<ShovelId, ShovelStatus> {
         let responses = self.query_nodes(StatsRequest::Shovels).await.value;
         let statuses = responses.into_iter().flat_map(|(_, response)| match response {
             StatsResponse::Shovels(statuses) => statuses,
             _ => Vec::new(),
         });
         let statuses = statuses.map(|status| self.control.redact_shovel(status));
-        statuses.map(|status| ((status.vhost.clone(), status.name.clone()), status)).collect()
+        statuses.map(|status| (status.id.clone(), status)).collect()
     }
 
     /// Closes a connection with a reason. Returns whether it existed, or `None` if its node does not respond.

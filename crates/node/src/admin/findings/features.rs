@@ -1,7 +1,8 @@
-//! Findings about shovels, transactional messages, producer sequences, message groups and streams.
+//! Findings about shovels, federation links, transactional messages, producer sequences, message groups and streams.
 
 use warren_core::broker::advised_command::AdvisedCommand;
 use warren_core::broker::readable::{count, duration};
+use warren_core::broker::shovel::federation::LinkKind;
 
 use super::report::{Advice, Report, consumer_name, messages, queue};
 use super::survey::{Survey, SurveyedQueue};
@@ -15,6 +16,7 @@ pub(super) fn examine(survey: &Survey, report: &mut Report) {
     for (status, forwarded_before) in &survey.shovels {
         stuck_shovel(status, *forwarded_before, report);
     }
+    survey.crowded_vhosts.iter().for_each(|vhost| too_many_links(vhost, report));
     for surveyed in &survey.queues {
         transactions_in_doubt(surveyed, report);
         sequence_gap(surveyed, report);
@@ -26,6 +28,10 @@ pub(super) fn examine(survey: &Survey, report: &mut Report) {
 fn stuck_shovel(status: &ShovelStatus, forwarded_before: Option<u64>, report: &mut Report) {
     let is_still = forwarded_before == Some(status.forwarded);
     let evidence = match (status.state, &status.problem, &status.last_error) {
+        // Bindings that the upstream refuses hold no message, and others may flow meanwhile.
+        (ShovelState::Running, Some(problem), _) if status.id.is_link && status.pending == 0 => {
+            format!("It is connected, but {problem}.")
+        }
         (ShovelState::Running, Some(problem), _) if is_still || status.refused > 0 => {
             format!("It holds {}: {problem}.", messages(status.pending))
         }
@@ -36,14 +42,43 @@ fn stuck_shovel(status: &ShovelStatus, forwarded_before: Option<u64>, report: &m
         (_, _, Some(error)) => format!("Its last error was: {error}."),
         (_, _, None) => "It has not connected yet.".to_owned(),
     };
-    let object = (ObjectType::Shovel, Some(&*status.vhost), &*status.name);
+    let vhost = &*status.id.vhost;
+    if let Some(link) = &status.link {
+        let object_type =
+            if link.kind == LinkKind::Exchange { ObjectType::Exchange } else { ObjectType::Queue };
+        return report.add(
+            FindingKind::StuckLink,
+            (object_type, Some(vhost), &link.object),
+            &status.id.name,
+            || Advice {
+                summary: format!("The federation link from upstream '{}' makes no progress.", link.upstream),
+                evidence,
+                remedy:
+                    "Repair the end that fails, or correct the upstream. Until then, messages wait there."
+                        .to_owned(),
+                command: AdvisedCommand::ListFederationLinks { vhost }.line(),
+                since_ms: None,
+            },
+        );
+    }
+    let object = (ObjectType::Shovel, Some(vhost), &*status.id.name);
     report.add(FindingKind::StuckShovel, object, "", || Advice {
         summary: "The shovel makes no progress.".to_owned(),
         evidence,
         remedy:
             "Repair the end that fails, or correct or delete the shovel. Its messages stay at the source."
                 .to_owned(),
-        command: AdvisedCommand::ListShovels { vhost: &status.vhost }.line(),
+        command: AdvisedCommand::ListShovels { vhost }.line(),
+        since_ms: None,
+    });
+}
+
+fn too_many_links(vhost: &str, report: &mut Report) {
+    report.add(FindingKind::StuckLink, (ObjectType::Vhost, Some(vhost), vhost), "", || Advice {
+        summary: "Some federation links do not run.".to_owned(),
+        evidence: "The policies of the vhost ask for more links than fit into its memory, or take too long to match.".to_owned(),
+        remedy: "Federate fewer queues or use fewer upstreams, or raise memory.vhost_bytes.".to_owned(),
+        command: AdvisedCommand::ListFederationLinks { vhost }.line(),
         since_ms: None,
     });
 }

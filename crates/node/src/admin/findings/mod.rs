@@ -142,6 +142,7 @@ kinds! {
     StoppedPart "stopped_part" Critical 0,
     Undeliverable "undeliverable" Critical 5,
     StuckShovel "stuck_shovel" Critical 15,
+    StuckLink "stuck_federation_link" Critical 15,
     StalledGroup "stalled_group" Critical 10,
     TransactionsInDoubt "transactions_in_doubt" Critical 0,
     StreamOverrun "stream_overrun" Critical 20,

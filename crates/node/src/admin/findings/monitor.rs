@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::maps::Map;
 use warren_core::broker::queue::ConsumerId;
+use warren_core::broker::shovel::ShovelId;
 use warren_core::broker::topology::{QueueEntry, VhostQueue};
 use warren_machine::task;
 
@@ -100,8 +101,8 @@ struct Memory {
     backlogs: Map<QueueId, Vec<BacklogSample>>,
     attendances: Map<QueueId, Attendance>,
     hoards: Hoards,
-    /// For each shovel by vhost and name: the forwarded messages at the last two samples.
-    forwarded: BTreeMap<(String, String), [Option<u64>; 2]>,
+    /// For each shovel: the forwarded messages at the last two samples.
+    forwarded: BTreeMap<ShovelId, [Option<u64>; 2]>,
     /// For each queue of undeliverable messages: its counts of entered and ready ones when it was last read.
     undeliverable: BTreeMap<QueueId, ((u64, u64), Vec<UndeliverableGroup>)>,
 }
@@ -187,6 +188,7 @@ impl Memory {
             unroutable: shared.statistics.unroutable(now_ms),
             undeliverable: self.undeliverable(shared, &undeliverable_queues).await,
             shovels: self.shovels(admin, is_sample_due),
+            crowded_vhosts: admin.shovels.crowded_vhosts(),
             habits: shared.statistics.habits(now_ms),
         }
     }
@@ -217,7 +219,7 @@ impl Memory {
     fn shovels(&mut self, admin: &Admin, is_sample_due: bool) -> Vec<(ShovelStatus, Option<u64>)> {
         let mut before = std::mem::take(&mut self.forwarded);
         let survey = |status: ShovelStatus| {
-            let name = (status.vhost.clone(), status.name.clone());
+            let name = status.id.clone();
             let mut samples = before.remove(&name).unwrap_or_default();
             if is_sample_due {
                 samples = [samples[1], Some(status.forwarded)];

@@ -36,6 +36,8 @@ pub(super) struct Survey {
     pub(super) undeliverable: Vec<(Arc<QueueEntry>, UndeliverableGroup)>,
     /// The shovels on this node, each with the number of messages that it had forwarded some seconds ago.
     pub(super) shovels: Vec<(ShovelStatus, Option<u64>)>,
+    /// The vhosts that have more federation links than they may run.
+    pub(super) crowded_vhosts: Vec<String>,
     pub(super) habits: Habits,
     /// The recent failures of this node's clients.
     pub(super) failures: Vec<FailureEntry>,

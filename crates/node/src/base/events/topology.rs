@@ -62,9 +62,9 @@ fn command_events(command: Command, outcome: &Outcome) -> Vec<NamedEvent> {
         Command::PutParameter { name, value } => {
             vec![json_parameter_event(None, "global", &name, value.as_deref())]
         }
-        Command::PutShovel { vhost, name, spec, .. } => {
+        Command::PutVhostParameter { component, vhost, name, spec, .. } => {
             let value = spec.map(|spec| shovel::hide_passwords(&spec.definition).to_string());
-            vec![json_parameter_event(Some(&vhost), shovel::COMPONENT, &name, value.as_deref())]
+            vec![json_parameter_event(Some(&vhost), component.name(), &name, value.as_deref())]
         }
         Command::SetPermissions { user, vhost, spec } => {
             let patterns = [("configure", spec.configure), ("write", spec.write), ("read", spec.read)];

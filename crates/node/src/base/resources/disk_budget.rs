@@ -29,6 +29,8 @@ use super::resource_alarm::Resource;
 use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::lock;
 
+/// A part of the error for a lack of disk space. It has the code of invalid messages, but the lack passes.
+pub(crate) const LACK_OF_SPACE: &str = "bytes of disk space,";
 /// A message is written to the log, and to the cold store before the log is released.
 const WRITES_PER_COPY: u64 = 2;
 /// See [`margin_bytes`].
@@ -130,7 +132,7 @@ impl DiskBudget {
             return Ok(());
         }
         let text = format!(
-            "{} needs {} bytes of disk space, but only {} can be used now: try again later, or free disk space",
+            "{} needs {} {LACK_OF_SPACE} but only {} can be used now: try again later, or free disk space",
             what(),
             copied_bytes.saturating_mul(WRITES_PER_COPY),
             self.left_bytes()

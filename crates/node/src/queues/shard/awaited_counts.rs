@@ -1,4 +1,8 @@
 //! Requests that get their response when a queue has reached a [`Goal`].
+//!
+//! Each federated queue has such a request all the time. So a round looks only at the queues that it has changed.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use warren_core::broker::ids::QueueId;
 
@@ -8,29 +12,64 @@ use crate::base::requests::{Goal, QueueResponse, ReplyTo};
 /// A request is answered after this time in any case, because the shard cannot see that a requester on another node has left.
 const WAIT_MAX_MS: u64 = 5000;
 
+#[derive(Default)]
 pub(super) struct AwaitedCounts {
-    queue: QueueId,
-    goal: Goal,
-    reply_to: ReplyTo,
-    pub(super) until_ms: u64,
+    /// By queue, and then by the end of the wait.
+    requests: BTreeMap<QueueId, Vec<(u64, Goal, ReplyTo)>>,
+    /// The end of the first wait for each queue.
+    deadlines: BTreeSet<(u64, QueueId)>,
+    changed: Vec<QueueId>,
+}
+
+impl AwaitedCounts {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    #[inline]
+    pub(super) fn next_due_ms(&self) -> Option<u64> {
+        if self.changed.is_empty() { self.deadlines.first().map(|(until_ms, _)| *until_ms) } else { Some(0) }
+    }
+
+    #[inline]
+    pub(super) fn note_change(&mut self, queue: QueueId) {
+        if !self.is_empty() && self.changed.last() != Some(&queue) && self.requests.contains_key(&queue) {
+            self.changed.push(queue);
+        }
+    }
+
+    pub(super) fn add(&mut self, queue: QueueId, goal: Goal, reply_to: ReplyTo, now_ms: u64) {
+        let requests = self.requests.entry(queue).or_default();
+        requests.push((now_ms + WAIT_MAX_MS, goal, reply_to));
+        self.deadlines.insert((requests[0].0, queue));
+        self.changed.push(queue);
+    }
 }
 
 impl Shard {
-    pub(super) fn await_counts(&mut self, queue: QueueId, goal: Goal, reply_to: ReplyTo, now_ms: u64) {
-        self.requesters.counts.push(AwaitedCounts { queue, goal, reply_to, until_ms: now_ms + WAIT_MAX_MS });
-    }
-
     #[inline(never)]
     pub(super) fn answer_awaited_counts(&mut self, now_ms: u64) {
-        self.requesters.counts.retain_mut(|awaited| {
-            let slot = self.slots.get(&awaited.queue).filter(|slot| !slot.is_closed);
-            let counts = slot.map(|slot| slot.queue.counts());
-            let waits =
-                now_ms < awaited.until_ms && counts.is_some_and(|counts| !awaited.goal.is_reached(&counts));
-            if !waits {
-                std::mem::take(&mut awaited.reply_to).respond(QueueResponse::Counts(counts));
+        let AwaitedCounts { requests, deadlines, changed } = &mut self.requesters.counts;
+        changed.extend(
+            deadlines.iter().take_while(|(until_ms, _)| *until_ms <= now_ms).map(|(_, queue)| *queue),
+        );
+        for queue in changed.drain(..) {
+            let Some(waiting) = requests.get_mut(&queue) else { continue };
+            let counts =
+                self.slots.get(&queue).filter(|slot| !slot.is_closed).map(|slot| slot.queue.counts());
+            let first_ms = waiting[0].0;
+            let is_over = |(until_ms, goal, _): &mut (u64, Goal, ReplyTo)| {
+                *until_ms <= now_ms || counts.is_none_or(|counts| goal.is_reached(&counts))
+            };
+            waiting
+                .extract_if(.., is_over)
+                .for_each(|(.., reply_to)| _ = reply_to.respond(QueueResponse::Counts(counts)));
+            deadlines.remove(&(first_ms, queue));
+            match waiting.first() {
+                Some((until_ms, ..)) => _ = deadlines.insert((*until_ms, queue)),
+                None => _ = requests.remove(&queue),
             }
-            waits
-        });
+        }
     }
 }

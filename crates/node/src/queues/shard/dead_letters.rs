@@ -359,6 +359,10 @@ impl Shard {
                     self.shared.resources.spend(disk_bytes);
                 }
                 ticket.split_target(count);
+                // Only a federation link has matched, which holds the message back.
+                if count == 0 {
+                    ticket.target_done();
+                }
                 // If the only target of a dead letter is gone, a retry may look for another. That would be wrong if
                 // other queues have the message, if it has a delay, or if a full queue passes it on.
                 if targets.len() != 1 || count > 1 || pending.ticket.is_some() {

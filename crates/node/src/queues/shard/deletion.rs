@@ -118,6 +118,7 @@ impl Shard {
     pub(super) fn note_closed(&mut self, id: QueueId) {
         let Some(slot) = self.slots.get_mut(&id) else { return };
         slot.is_closed = true;
+        self.requesters.counts.note_change(id);
         let metadata = Arc::clone(&self.shared.metadata);
         self.log.when_synced(move || metadata.push(MetadataInput::QueueClosed(id)));
         self.update_slot(id);
@@ -167,6 +168,7 @@ impl Shard {
     fn remove(&mut self, id: QueueId) {
         self.shared.stopped_parts.remove_queue(id);
         let Some(mut slot) = self.slots.remove(&id) else { return };
+        self.requesters.counts.note_change(id);
         if slot.queue.is_broken() {
             slot.queue = TrackedQueue::new(Queue::default());
         }

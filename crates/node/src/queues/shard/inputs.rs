@@ -222,7 +222,7 @@ impl Shard {
             }
             QueueRequest::Delete(condition) => return self.delete(id, condition, reply_to, now_ms),
             QueueRequest::Counts => QueueResponse::Counts(self.counts(id, now_ms)),
-            QueueRequest::AwaitCounts(goal) => return self.await_counts(id, goal, reply_to, now_ms),
+            QueueRequest::AwaitCounts(goal) => return self.requesters.counts.add(id, goal, reply_to, now_ms),
             QueueRequest::MessageBytes => {
                 QueueResponse::MessageBytes(self.slots.get(&id).map_or(0, |slot| slot.queue.sizes().bytes))
             }

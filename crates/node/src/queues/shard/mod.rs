@@ -160,8 +160,7 @@ pub(crate) struct Shard {
 /// Reply channels of the requests that are answered between rounds.
 #[derive(Default)]
 struct Requesters {
-    /// The oldest first.
-    counts: Vec<awaited_counts::AwaitedCounts>,
+    counts: awaited_counts::AwaitedCounts,
     next_due: Option<DueReply>,
     image: Option<ImageRequest>,
     stop: Option<oneshot::Sender<()>>,
@@ -370,7 +369,7 @@ impl Shard {
         let timer_ms = self.timers.first().map(|(tick_at_ms, _)| *tick_at_ms);
         let memory_ms = self.memory.next_check_ms(now_ms);
         let appends_ms = self.log.due_at_ms();
-        let counts_ms = self.requesters.counts.first().map(|awaited| awaited.until_ms);
+        let counts_ms = self.requesters.counts.next_due_ms();
         let others = memory_ms.into_iter().chain(appends_ms).chain(counts_ms);
         others.chain(timer_ms).chain(self.transfers_due_ms()).min()
     }
@@ -468,6 +467,7 @@ impl Shard {
 
     /// Updates the queue's timer and its memory usage.
     fn update_slot(&mut self, id: QueueId) {
+        self.requesters.counts.note_change(id);
         let Some(slot) = self.slots.get_mut(&id) else { return };
         let tick_at_ms = if slot.takes_commands() { slot.queue.next_due_at_ms() } else { None };
         if tick_at_ms != slot.tick_at_ms {

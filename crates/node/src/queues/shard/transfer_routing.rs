@@ -239,9 +239,11 @@ impl Transfers {
         let visited = visited_queues(&dead_letter);
         if !visited.is_empty() {
             let is_visited = |queue: &Arc<QueueEntry>| visited.binary_search(&queue.name.as_bytes()).is_ok();
-            let topology = shared.topology();
+            let (topology, before) = (shared.topology(), targets.len());
             targets.retain(|target| !topology.queue_by_id(target.id).is_some_and(is_visited));
-            failure = failure.or_else(|| failure_of(&routed, targets).map(|_| Reason::Cycle));
+            let is_cycle =
+                targets.len() < before && routed.as_ref().is_ok_and(|routed| !has_place(routed, targets));
+            failure = failure.or_else(|| is_cycle.then_some(Reason::Cycle));
         }
         let delay_queues = routed.unwrap_or_default().delay_queues;
         Some(Transfer { original, header, delay_queues, cause, expires_at_ms: None, failure })
@@ -271,11 +273,17 @@ impl Transfers {
     }
 }
 
-/// Returns why a routed message is undeliverable. The history of an exchange is no place for it, because it keeps
-/// only the latest messages.
+/// The history of an exchange is no place for a message, because it keeps only the latest ones.
+fn has_place(routed: &RouteInfo, targets: &[TargetQueue]) -> bool {
+    targets.len() > routed.history_targets || !routed.delay_queues.is_empty()
+}
+
+/// Returns why a routed message is undeliverable.
 fn failure_of(routed: &Result<RouteInfo, RouteError>, targets: &[TargetQueue]) -> Option<Reason> {
     match routed {
-        Ok(routed) if targets.len() > routed.history_targets || !routed.delay_queues.is_empty() => None,
+        Ok(routed) if has_place(routed, targets) => None,
+        // Such a message is not meant to travel further, and a retry could never change that.
+        Ok(routed) if routed.is_held_back => None,
         Ok(_) => Some(Reason::NoRoute),
         Err(RouteError::TooManySteps) => Some(Reason::TooManySteps),
         Err(RouteError::NoExchange | RouteError::InternalExchange) => Some(Reason::NoExchange),

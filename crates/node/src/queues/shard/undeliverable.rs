@@ -202,8 +202,10 @@ impl UndeliverableMessages {
         if !is_kept {
             return ticket.target_done();
         }
-        let description =
-            Undeliverable { is_routed: true, ..describe(&shared.clock, &source, reason, &message, now_ms) };
+        let description = Undeliverable {
+            is_routed: reason != Reason::Refused || source.kind == SourceKind::Queue,
+            ..describe(&shared.clock, &source, reason, &message, now_ms)
+        };
         let wrapped = description.wrap_for(&target_name, &message, now_ms);
         self.keep(shared, (target, is_at_least_once), &vhost, wrapped, ticket);
     }

@@ -263,6 +263,12 @@ impl QueueConsumers {
         Some(WaitReason::Prefetch { consumer: slowest.spec.id })
     }
 
+    /// Whether a consumer has room. Those with a priority below 0 do not count, because federation links have one. Two
+    /// queues that federate each other would otherwise keep their links consuming after the last application has left.
+    pub(super) fn has_own_demand(&self) -> bool {
+        self.slots.iter().flatten().any(|consumer| consumer.spec.priority >= 0 && consumer.has_capacity())
+    }
+
     pub(super) fn spec(&self, id: ConsumerId) -> Option<&ConsumerSpec> {
         Some(&self.slots.get(*self.by_id.get(&id)?)?.as_ref()?.spec)
     }

@@ -16,7 +16,10 @@ fn order_is_kept_with_and_without_a_waiting_consumer() {
     queue.publish_bodies(&[5, 6]);
     queue.publish_bodies(&[7]);
     assert_eq!(bodies(&queue.take_delivered()), [1, 2, 3, 4, 5, 6, 7]);
-    assert_eq!(queue.queue.counts(), QueueCounts { unacked: 7, consumers: 1, ..QueueCounts::default() });
+    assert_eq!(
+        queue.queue.counts(),
+        QueueCounts { unacked: 7, consumers: 1, is_starved: true, ..QueueCounts::default() }
+    );
 }
 
 #[test]
@@ -154,7 +157,10 @@ fn deliveries_without_acknowledgement_are_settled_at_once() {
     queue.consume(7, |spec| (spec.no_ack, spec.prefetch) = (true, 1));
     queue.consume(8, |_| {});
     queue.publish_bodies(&[1, 2, 3, 4]);
-    assert_eq!(queue.queue.counts(), QueueCounts { unacked: 2, consumers: 2, ..QueueCounts::default() });
+    assert_eq!(
+        queue.queue.counts(),
+        QueueCounts { unacked: 2, consumers: 2, is_starved: true, ..QueueCounts::default() }
+    );
     assert_eq!(queue.seqs(ExpectedState::Settled), [0, 2]);
     queue.cancel(8);
     queue.settle(Settlement::Requeue, 8, &[1, 3]);

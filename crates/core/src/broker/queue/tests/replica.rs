@@ -216,7 +216,10 @@ fn an_ack_settles_deliveries_of_the_previous_leader() {
     // The message was delivered to another consumer in the meantime.
     next.model.get_mut(&2).unwrap().state = ExpectedState::Settled;
     next.apply(QueueCommand::Settle(Settlement::Ack, 7, vec![(2, 1)]));
-    assert_eq!(next.queue.counts(), QueueCounts { unacked: 1, consumers: 1, ..QueueCounts::default() });
+    assert_eq!(
+        next.queue.counts(),
+        QueueCounts { unacked: 1, consumers: 1, is_starved: true, ..QueueCounts::default() }
+    );
 }
 
 /// Creates a new leader with dead-lettering and a retry delay of one second. The previous leader has
@@ -326,7 +329,10 @@ fn a_consumer_keeps_its_deliveries_and_its_prefetch_on_the_next_leader() {
     next.apply(QueueCommand::RecoverDeliveries(7, vec![(0, 2)]));
     next.model.values_mut().skip(2).for_each(|expected| expected.state = ExpectedState::Settled);
     next.apply(QueueCommand::DeliveriesRecovered);
-    assert_eq!(next.queue.counts(), QueueCounts { unacked: 2, consumers: 2, ..QueueCounts::default() });
+    assert_eq!(
+        next.queue.counts(),
+        QueueCounts { unacked: 2, consumers: 2, is_starved: true, ..QueueCounts::default() }
+    );
     next.cancel(8);
     next.publish_bodies(&[5]);
     assert!(next.take_delivered().is_empty(), "the prefetch is used up");

@@ -73,7 +73,7 @@ fn messages_beyond_the_delivery_limit_are_dead_lettered() {
     assert_eq!(queue.dead_letters, [(0, DeathReason::DeliveryLimit), (1, DeathReason::DeliveryLimit)]);
     assert_eq!(
         queue.queue.counts(),
-        QueueCounts { dead_lettering: 2, consumers: 1, ..QueueCounts::default() }
+        QueueCounts { dead_lettering: 2, consumers: 1, is_starved: true, ..QueueCounts::default() }
     );
     queue.complete_dead_letters(2);
     assert_eq!(queue.seqs(ExpectedState::Settled), [0, 1]);

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use crate::broker::codec::{DecodeError, decode, encode};
 use crate::broker::ids::QueueId;
-use crate::broker::shovel::ShovelSpec;
+use crate::broker::shovel::{Component, ParameterSpec};
 use crate::protocol::table::DEPTH_MAX;
 
 use super::rows::{any_destination, any_permissions, any_table, any_topic_permissions};
@@ -72,8 +72,9 @@ fn any_settings_command() -> impl Strategy<Value = Command> {
             limits: UserLimits { max_connections, max_channels }
         }),
         (text(), prop::option::of(text())).prop_map(|(name, value)| Command::PutParameter { name, value }),
-        (text(), text(), any_shovel(), any_shovel())
-            .prop_map(|(vhost, name, spec, expected)| Command::PutShovel { vhost, name, spec, expected }),
+        (text(), text(), any_shovel(), any_shovel()).prop_map(|(vhost, name, spec, expected)| {
+            Command::PutVhostParameter { component: Component::Shovel, vhost, name, spec, expected }
+        }),
         (text(), any_scope(), text(), any_spec()).prop_map(|(vhost, scope, name, spec)| Command::SetPolicy {
             vhost,
             scope,
@@ -166,9 +167,10 @@ fn any_object_command() -> impl Strategy<Value = Command> {
     ]
 }
 
-fn any_shovel() -> impl Strategy<Value = Option<ShovelSpec>> {
+fn any_shovel() -> impl Strategy<Value = Option<ParameterSpec>> {
     prop::option::of(
-        (text(), prop::option::of(text())).prop_map(|(definition, owner)| ShovelSpec { definition, owner }),
+        (text(), prop::option::of(text()))
+            .prop_map(|(definition, owner)| ParameterSpec { definition, owner }),
     )
 }
 

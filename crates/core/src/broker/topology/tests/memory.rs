@@ -96,10 +96,11 @@ fn the_memory_is_the_same_after_a_restart_and_free_after_deletions() {
 #[test]
 fn shovels_are_limited_but_can_be_replaced() {
     let definition = r#"{"src-uri": "amqp://", "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b"}"#;
-    let put = |number: usize| Command::PutShovel {
+    let put = |number: usize| Command::PutVhostParameter {
+        component: crate::broker::shovel::Component::Shovel,
         vhost: "/".to_owned(),
         name: number.to_string(),
-        spec: Some(crate::broker::shovel::ShovelSpec { definition: definition.to_owned(), owner: None }),
+        spec: Some(crate::broker::shovel::ParameterSpec { definition: definition.to_owned(), owner: None }),
         expected: None,
     };
     let mut topology = TestTopology::new().topology;

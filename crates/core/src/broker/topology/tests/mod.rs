@@ -4,6 +4,7 @@ mod bindings;
 mod commands;
 mod declare;
 mod delays;
+mod federation;
 mod homes;
 mod internal_queues;
 mod memory;

@@ -412,11 +412,17 @@ fn search_all_bindings(topology: &Topology, source: &str, key: &str) -> Vec<Stri
 
 #[test]
 fn the_format_is_unchanged() {
-    let spec = crate::broker::shovel::ShovelSpec { definition: "{}".to_owned(), owner: Some("u".to_owned()) };
-    let shovel = Row::Shovel { vhost: "/".to_owned(), name: "s".to_owned(), spec };
+    let spec =
+        crate::broker::shovel::ParameterSpec { definition: "{}".to_owned(), owner: Some("u".to_owned()) };
+    let shovel = Row::VhostParameter {
+        component: crate::broker::shovel::Component::Shovel,
+        vhost: "/".to_owned(),
+        name: "s".to_owned(),
+        spec,
+    };
     let half_queue =
         Row::HalfQueue { vhost: "/".to_owned(), exchange: "x".to_owned(), id: QueueId(7), home: None };
-    let rows = prop_oneof![9 => any_row(), 1 => Just(half_queue), 1 => Just(shovel), 1 => Just(Row::ClusterVersion(2))];
+    let rows = prop_oneof![9 => any_row(), 1 => Just(half_queue), 1 => Just(shovel), 1 => Just(Row::ClusterVersion(2)), 1 => Just(Row::DefaultClusterName("c".to_owned()))];
     // The deletion contains the key of the row.
     let encode = |row: &Row| {
         let mut bytes = Vec::new();

@@ -16,6 +16,7 @@ const PATHS = {
     users: 'M12 4a4 4 0 1 0 0 8 4 4 0 0 0 0-8zM4 20c1-4 4-5.5 8-5.5s7 1.5 8 5.5',
     vhosts: 'M4 5h7v6H4zM13 5h7v6h-7zM4 13h7v6H4zM13 13h7v6h-7z',
     policies: 'M6 3h9l4 4v14H6zM14 3v5h5M9 12h7M9 16h7',
+    federation: 'M3 4h7v6H3zM14 14h7v6h-7zM6.5 10v7H14M17.5 14V7H10',
     shovels: 'M6 5H3v14h3M18 5h3v14h-3M7 12h10M13 8l4 4-4 4',
     definitions: 'M12 3v11M8 10l4 4 4-4M4 17v3h16v-3',
     jobs: 'M12 4a8 8 0 1 0 0 16 8 8 0 0 0 0-16zM12 8v4l3 2',

@@ -124,6 +124,8 @@ export const POLICY_KEYS = [
     ...TRANSACTIONS,
     flag('trace', 'Write each event of a message to the stream warren.trace'),
     nameOf('exchanges', 'alternate-exchange', 'Exchange for messages that match no binding'),
+    text('federation-upstream', 'Fetches messages from this upstream'),
+    text('federation-upstream-set', 'Fetches messages from these upstreams', 'all'),
     choice('ha-mode', ['all', 'exactly', 'nodes'], 'Replicates queues that are not exclusive'),
     { name: 'ha-params', type: 'number', help: 'Number of replicas (for ha-mode exactly)', example: '3' },
     number('target-group-size', 'Number of replicas of a quorum queue', '3'),

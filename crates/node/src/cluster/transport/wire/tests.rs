@@ -235,6 +235,7 @@ fn replies() -> impl Strategy<Value = QueueResponse> {
                 dead_lettering,
                 consumers,
                 pending_commits: Some((delayed, unacked)),
+                is_starved: ready % 2 == 0,
             }
         }))
     });
