@@ -48,6 +48,8 @@ impl AwaitedCounts {
 }
 
 impl Shard {
+    /// Must be the last step of a round. A later change would cause another round, and above the memory limit each round
+    /// updates queues, so the shard would never rest.
     #[inline(never)]
     pub(super) fn answer_awaited_counts(&mut self, now_ms: u64) {
         let AwaitedCounts { requests, deadlines, changed } = &mut self.requesters.counts;

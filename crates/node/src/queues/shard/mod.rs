@@ -509,12 +509,12 @@ impl Shard {
         if self.has_work_for_other_queues() {
             self.work_for_other_queues(now_ms);
         }
-        if !self.requesters.counts.is_empty() {
-            self.answer_awaited_counts(now_ms);
-        }
         self.log.flush_if_due(now_ms);
         self.log.send_results();
         self.manage_memory(now_ms);
+        if !self.requesters.counts.is_empty() {
+            self.answer_awaited_counts(now_ms);
+        }
         if cfg!(debug_assertions) {
             self.check_invariants();
         }

@@ -22,7 +22,7 @@ use crate::base::clock::Clock;
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::inputs::{MetadataInput, ReservationRequest, TransactionInput};
 use crate::base::requests::QueueResponse;
-use crate::base::requests::{DeleteCondition, Leadership, PublishSource, QueueRequest};
+use crate::base::requests::{DeleteCondition, Goal, Leadership, PublishSource, QueueRequest};
 use crate::base::ticket::{Origin, Ticket, TransferOutcome};
 use crate::queues::cold::{ColdThreads, SteppedColdThreads};
 
@@ -165,6 +165,20 @@ fn a_large_queue_with_nothing_to_spill_does_not_keep_smaller_ones_in_memory() {
         test.write();
     }
     assert!(test.hot_bytes() <= 4 * MIB, "{} bytes are in memory", test.hot_bytes());
+}
+
+#[test]
+fn a_request_that_waits_at_a_queue_above_the_memory_limit_causes_no_rounds() {
+    let (mut test, _) = TestShard::new();
+    for name in ["a", "b"] {
+        let id = test.add_source(name);
+        (0..3).for_each(|_| test.enqueue(id, 900 * 1024, NOW_MS + 3_600_000));
+        let request = QueueRequest::AwaitCounts(Goal::Starved(true));
+        test.shard.mailbox.push(ShardInput::Request(id, request, ReplyTo::None));
+    }
+    test.round(NOW_MS);
+    assert!(test.hot_bytes() > 4 * MIB);
+    assert!(test.shard.requesters.counts.next_due_ms() > Some(NOW_MS));
 }
 
 #[test]
