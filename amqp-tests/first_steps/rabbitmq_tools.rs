@@ -186,7 +186,7 @@ fn only_plugins_that_are_built_in_can_be_enabled() {
     assert_eq!(container.run("rabbitmq-plugins is_enabled rabbitmq_mqtt").code, 69);
     assert_eq!(container.run("rabbitmq-plugins is_enabled rabbitmq_prometheus").code, 69);
     assert_eq!(
-        container.run("rabbitmq-plugins list -e -m -q prometheus|random").out,
+        container.run("rabbitmq-plugins list -e -m -q q_prometheus|random").out,
         "rabbitmq_random_exchange\n"
     );
     assert!(container.run("rabbitmq-plugins list").out.contains("[  ] rabbitmq_prometheus"));

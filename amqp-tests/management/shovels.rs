@@ -66,7 +66,7 @@ fn a_shovel_has_the_permissions_of_its_creator() {
     assert_eq!(put(&ann, "src-queue", "ann").status, 204);
     await_text(&http, STATUS, "state", "running");
     http.delete("/users/ann");
-    await_text(&http, STATUS, "reason", "user 'ann' created the shovel and was deleted");
+    await_text(&http, STATUS, "reason", "user 'ann' has set this URI and was deleted");
     assert_eq!([http.delete(STATUS).status, http.get(PARAMETER).status], [204, 404]);
 }
 

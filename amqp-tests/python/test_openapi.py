@@ -84,7 +84,8 @@ DEFINITIONS = {
     "users": [{"name": "alice", "password_hash": "", "tags": ["management"], "limits": {"max-channels": 9}}],
     "permissions": in_shop({"user": "alice", **EVERYTHING}, {"user": LOGIN[0], **EVERYTHING}),
     "topic_permissions": in_shop({"user": "alice", "exchange": "events", "write": ".*", "read": ".*"}),
-    "global_parameters": [{"name": "relay", "value": "on"}],
+    # With a federated exchange, the cluster can be given only the name that it has.
+    "global_parameters": [{"name": "relay", "value": "on"}, {"name": "cluster_name", "value": "production"}],
     "parameters": in_shop(
         {"component": "shovel", "name": "relay", "value": SHOVEL},
         {"component": "federation-upstream", "name": "far", "value": {"uri": "amqp://127.0.0.1:1"}},

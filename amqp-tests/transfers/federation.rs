@@ -141,7 +141,8 @@ fn the_queue_upstream_stays_if_asked_or_if_another_upstream_uses_it() {
 fn of_two_upstreams_only_one_at_another_cluster_loses_its_queue() {
     let (Some(there), Some(here)) = (Broker::own(), Broker::own()) else { return };
     let (far, near, down) = (Site::new(&there, "shop"), Site::new(&here, "shop"), Site::new(&here, "down"));
-    subscribe(down.conn.channel(1), &["#"]);
+    let to = down.conn.channel(1);
+    subscribe(to, &["#"]);
     let set =
         |name, uri: String| down.put("parameters/federation-upstream", name, &json!({"value": {"uri": uri}}));
     set("far", format!("{}/shop", uri(&there)));
@@ -160,7 +161,7 @@ fn of_two_upstreams_only_one_at_another_cluster_loses_its_queue() {
     down.api.delete("/parameters/federation-upstream/down/far");
     eventually("the deletion at the other cluster", || far.list("queues").is_empty().then_some(()));
     set("u", "amqp:///shop".to_owned());
-    assert_eq!(down.conn.channel(1).pull_soon("q").body, b"waits");
+    assert_eq!(to.pull_soon("q").body, b"waits");
 }
 
 #[test]
