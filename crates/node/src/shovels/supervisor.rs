@@ -68,6 +68,14 @@ impl Shovels {
         lock(&self.workers).values().map(|(worker, _)| worker.status().clone()).collect()
     }
 
+    /// Returns the statuses for findings and metrics. A removed link that still tries to reach its upstream is left out,
+    /// because it would raise an alert for an hour that no remedy ends.
+    pub(crate) fn monitored_statuses(&self) -> Vec<ShovelStatus> {
+        let workers = lock(&self.workers);
+        let monitored = workers.values().filter(|(worker, _)| !worker.is_removed_link());
+        monitored.map(|(worker, _)| worker.status().clone()).collect()
+    }
+
     /// Stops all shovels permanently, and waits until they have completed their messages or timed out.
     pub(crate) async fn stop(&self) {
         // Fails if a stop was requested before.
@@ -108,6 +116,7 @@ impl Shovels {
         if is_current && !self.must_stop.initialized() {
             let worker =
                 Arc::new(Worker::new(Arc::clone(&self.clients), Arc::clone(&self.connections), shovel));
+            worker.set_has_link(key.is_link && !only_cleans_up);
             let (shared, running) = (Arc::clone(shared), Arc::clone(&worker));
             let work = task::spawn(async move {
                 if !only_cleans_up {

@@ -120,6 +120,11 @@ impl Worker {
         self.source_opened.notified().await;
     }
 
+    /// Returns whether this is a link that the topology no longer has.
+    pub(super) fn is_removed_link(&self) -> bool {
+        self.shovel().id().is_link && !*self.has_link.borrow()
+    }
+
     pub(super) fn set_has_link(&self, has_link: bool) {
         self.has_link.send_replace(has_link);
     }

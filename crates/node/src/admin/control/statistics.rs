@@ -481,7 +481,12 @@ impl ClusterStatistics {
     /// Returns the status of the shovels and federation links on this node.
     #[must_use]
     pub fn own_shovels(&self) -> Vec<ShovelStatus> {
-        self.admin.shovels.statuses().into_iter().map(|status| self.control.redact_shovel(status)).collect()
+        self.admin
+            .shovels
+            .monitored_statuses()
+            .into_iter()
+            .map(|status| self.control.redact_shovel(status))
+            .collect()
     }
 
     /// Returns the status of the shovels and federation links on all nodes that respond.

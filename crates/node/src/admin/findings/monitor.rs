@@ -227,7 +227,7 @@ impl Memory {
             self.forwarded.insert(name, samples);
             (status, samples[0])
         };
-        admin.shovels.statuses().into_iter().map(survey).collect()
+        admin.shovels.monitored_statuses().into_iter().map(survey).collect()
     }
 
     /// Counting reads the messages, so it is repeated only if they have changed, and stops after its first step.
