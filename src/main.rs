@@ -23,7 +23,7 @@ use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use warren_allocator as _;
-use warren_config::{Config, EffectiveConfig};
+use warren_config::{Config, EffectiveConfig, PortProtocol};
 use warren_core::broker::versions;
 use warren_management as management;
 use warren_management::ProcessRequest;
@@ -330,9 +330,9 @@ async fn exit_on_signal<T>(
 
 /// Prints how to reach the node, and opens the shop of a demo.
 async fn announce(node: &Node, config: &Config, demo: Option<settings::Demo>) -> Result<(), String> {
-    let Some(&(amqp, _)) = node.addresses().first() else { return Ok(()) };
+    let Some(&(_, amqp)) = node.addresses().first() else { return Ok(()) };
     if config.node.is_temporary && demo.is_none() {
-        temporary::print_addresses(config, amqp);
+        temporary::print_addresses(config, amqp, node.addresses());
         return Ok(());
     }
     print_addresses(node, config);
@@ -360,9 +360,16 @@ fn print_addresses(node: &Node, config: &Config) {
     for (address, protocol) in http {
         address.into_iter().for_each(|address| print_address(address, protocol));
     }
-    if let [(first, _), additional @ ..] = node.addresses() {
-        for (address, is_tls) in additional {
-            print_address(*address, if *is_tls { "AMQP 0-9-1, TLS" } else { "AMQP 0-9-1, additional" });
+    if let [(_, first), others @ ..] = node.addresses() {
+        for (port, address) in others {
+            let transport = match (port.is_websocket(), port.is_tls()) {
+                (true, true) => ", WebSocket, TLS",
+                (true, false) => ", WebSocket",
+                (false, true) => ", TLS",
+                (false, false) if port.protocol == PortProtocol::Amqp => ", additional",
+                (false, false) => "",
+            };
+            print_address(*address, &format!("{}{transport}", port.protocol.name()));
         }
         print_address(*first, "AMQP 0-9-1");
     }

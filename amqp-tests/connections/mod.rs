@@ -7,5 +7,6 @@ mod handshake;
 mod logins;
 mod permissions;
 mod proxy_protocol;
+mod stomp;
 mod tls;
 mod websocket;

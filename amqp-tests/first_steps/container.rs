@@ -125,7 +125,7 @@ fn one_warning_lists_the_ignored_settings_and_one_names_each_missing_plugin() {
         "etc/rabbitmq/advanced.config",
         "% {cluster_nodes, []}\n[{rabbit, [{auth_backends, [rabbit_auth_backend_internal]}]}, {kernel, [{a, 1}]}].",
     );
-    container.put("etc/rabbitmq/enabled_plugins", "[rabbitmq_management,\n rabbitmq_mqtt,rabbitmq_stomp].\n");
+    container.put("etc/rabbitmq/enabled_plugins", "[rabbitmq_management,\n rabbitmq_stream,rabbitmq_top].\n");
     container.set("RABBITMQ_ERLANG_COOKIE", "crumbs");
     container.set("RABBITMQ_DIST_PORT", "25673");
     container.start();
@@ -136,9 +136,23 @@ fn one_warning_lists_the_ignored_settings_and_one_names_each_missing_plugin() {
     assert!(!warning.contains("listeners") && !warning.contains("crumbs"), "{warning}");
     let plugins = container.lines_with("this plugin");
     assert!(
-        plugins.len() == 2 && plugins[0].contains("rabbitmq_mqtt") && plugins[1].contains("rabbitmq_stomp")
+        plugins.len() == 2 && plugins[0].contains("rabbitmq_stream") && plugins[1].contains("rabbitmq_top")
     );
     assert!(container.log().contains(STARTUP_LINE) && !container.log().contains("INFO"));
+}
+
+#[test]
+fn the_list_of_plugins_decides_about_the_ports_of_other_protocols() {
+    for (plugin, expected) in [("rabbitmq_shovel", 0), ("rabbitmq_stomp", 1), ("rabbitmq_web_stomp", 2)] {
+        let mut container = Container::new();
+        container.put(
+            CONF,
+            "stomp.listeners.tcp.1 = 127.0.0.1:0\nweb_stomp.tcp.ip = 127.0.0.1\nweb_stomp.tcp.port = 0\n",
+        );
+        container.put("etc/rabbitmq/enabled_plugins", &format!("[{plugin}]."));
+        container.start();
+        assert_eq!(container.log().matches(" (STOMP").count(), expected, "{plugin}");
+    }
 }
 
 #[test]

@@ -173,8 +173,8 @@ fn only_plugins_that_are_built_in_can_be_enabled() {
     assert_eq!(enabled(), "rabbitmq_management\nrabbitmq_prometheus\n");
     container.run("rabbitmq-plugins enable --offline rabbitmq_management rabbitmq_shovel").expect_success();
     let output =
-        container.run("rabbitmq-plugins enable rabbitmq_mqtt rabbitmq_event_exchange rabbitmq_stomp");
-    assert!(output.code == 70 && output.err.contains(": rabbitmq_mqtt, rabbitmq_stomp."), "{}", output.err);
+        container.run("rabbitmq-plugins enable rabbitmq_stream rabbitmq_event_exchange rabbitmq_top");
+    assert!(output.code == 70 && output.err.contains(": rabbitmq_stream, rabbitmq_top."), "{}", output.err);
     assert!(
         container
             .run("rabbitmq-plugins disable rabbitmq_prometheus")
@@ -183,7 +183,7 @@ fn only_plugins_that_are_built_in_can_be_enabled() {
             .contains("stays on")
     );
     assert_eq!(enabled(), "rabbitmq_management\nrabbitmq_shovel\n");
-    assert_eq!(container.run("rabbitmq-plugins is_enabled rabbitmq_mqtt").code, 69);
+    assert_eq!(container.run("rabbitmq-plugins is_enabled rabbitmq_stomp").code, 69);
     assert_eq!(container.run("rabbitmq-plugins is_enabled rabbitmq_prometheus").code, 69);
     assert_eq!(
         container.run("rabbitmq-plugins list -e -m -q q_prometheus|random").out,

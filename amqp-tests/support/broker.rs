@@ -4,6 +4,7 @@
 //! With `WARREN_TEST_ADDR` the tests use a running broker, for instance RabbitMQ, and skip tests that restart
 //! it. `WARREN_TEST_BIN` selects another program to start.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
@@ -62,6 +63,8 @@ struct Addresses {
     additional: Vec<String>,
     tls: String,
     https: String,
+    /// Those of other protocols, by the words in which the broker announces them.
+    others: BTreeMap<String, String>,
 }
 
 impl Broker {
@@ -111,6 +114,7 @@ impl Broker {
             let addresses = Addresses {
                 amqp: address("amqp_url"),
                 management: address("http_url"),
+                others: [("STOMP".to_owned(), address("stomp_url"))].into(),
                 ..Addresses::default()
             };
             Self { watchdog: watch(child.id(), &dir), child, addresses, dir, _ports: Vec::new() }
@@ -184,6 +188,11 @@ impl Broker {
     /// Returns the address for AMQP over TLS.
     pub(crate) fn tls(&self) -> &str {
         &self.addresses.tls
+    }
+
+    /// Returns the address of a port such as `STOMP` or `STOMP, WebSocket`.
+    pub(crate) fn port(&self, name: &str) -> &str {
+        &self.addresses.others[name]
     }
 
     /// Returns the address of the HTTP API over TLS.
@@ -425,7 +434,7 @@ impl Addresses {
             "AMQP 0-9-1, TLS" => self.tls = address,
             "HTTPS, management" => self.https = address,
             "AMQP 0-9-1, additional" => self.additional.push(address),
-            _ => {}
+            other => _ = self.others.insert(other.to_owned(), address),
         }
     }
 }

@@ -16,6 +16,7 @@ pub(crate) mod program;
 pub(crate) mod publish;
 pub(crate) mod request;
 pub(crate) mod setup;
+pub(crate) mod stomp;
 pub(crate) mod tunnel;
 pub(crate) mod wait;
 pub(crate) mod waiting;

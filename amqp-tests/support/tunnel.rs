@@ -119,7 +119,7 @@ async fn forward_websocket(near: TcpStream, mut far: TcpStream, path: &str, head
     let request = format!(
         "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
          Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\
-         Sec-WebSocket-Protocol: amqp\r\n{headers}\r\n"
+         Sec-WebSocket-Protocol: amqp, v12.stomp\r\n{headers}\r\n"
     );
     far.write_all(request.as_bytes()).await?;
     let mut head = Vec::new();
@@ -130,7 +130,7 @@ async fn forward_websocket(near: TcpStream, mut far: TcpStream, path: &str, head
     // The expected response for this key is given in the RFC.
     let is_accepted = head.starts_with("http/1.1 101")
         && head.contains("sec-websocket-accept: s3pplmbitxaq9kygzzhzrbk+xoo=")
-        && head.contains("sec-websocket-protocol: amqp");
+        && head.contains("sec-websocket-protocol: ");
     if !is_accepted {
         return Err(io::Error::other(head));
     }
@@ -163,7 +163,8 @@ async fn forward_websocket(near: TcpStream, mut far: TcpStream, path: &str, head
             let mut payload = vec![0; usize::try_from(length).expect("a length")];
             far_read.read_exact(&mut payload).await?;
             match kind {
-                0x82 => near_write.write_all(&payload).await?,
+                // Whole messages of text or bytes, and fragments.
+                0x81 | 0x82 | 0x02 | 0x00 | 0x80 => near_write.write_all(&payload).await?,
                 0x88 => return near_write.shutdown().await,
                 other => return Err(io::Error::other(format!("unexpected frame type {other:#x}"))),
             }

@@ -26,6 +26,10 @@ service:
   type: ClusterIP
   annotations: {}
 
+# Further protocols for clients. The service offers each on its usual ports, plain and over WebSocket.
+protocols:
+  stomp: false
+
 tls:
   # Secret with tls.crt and tls.key. The service then offers only TLS: AMQP on port 5671, HTTPS on 15671.
   secretName: ""

@@ -24,13 +24,15 @@ async function start(options = []) {
     // A test that forgets `stop` still ends, and the broker with it.
     [child, child.stdin, child.stdout].forEach((handle) => handle.unref());
 
-    const { amqp_url: amqpUrl, http_url: httpUrl, pid } = JSON.parse(line);
+    const { amqp_url: amqpUrl, http_url: httpUrl, pid, ...urls } = JSON.parse(line);
     const { username, password } = new URL(amqpUrl);
     const auth = decodeURIComponent(`${username}:${password}`);
     const send = (method, name, body) => request(`${httpUrl}/api/test/${name}`, { method, auth }, body);
     return {
         amqpUrl,
         httpUrl,
+        stompUrl: urls.stomp_url,
+        webStompUrl: urls.web_stomp_url,
         pid,
         advance: (ms) => send('POST', 'clock', JSON.stringify({ advance_ms: ms })),
         reset: () => send('POST', 'reset'),

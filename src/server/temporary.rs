@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 use tokio::sync::oneshot;
-use warren_config::{Config, Overlay};
+use warren_config::{Config, Overlay, Port};
 
 use crate::cli::print_warning;
 use crate::cli::terminal::Line;
@@ -38,6 +38,8 @@ pub(crate) fn overlays(config: &Config, mut options: Vec<Overlay>) -> Result<Vec
         ("management.bind", "127.0.0.1:0".to_owned()),
         ("metrics.enabled", has_option("metrics.bind").to_string()),
     ];
+    let plain_ports = Port::OPTIONAL.iter().filter(|port| !port.is_tls());
+    settings.extend(plain_ports.map(|port| (port.setting, "127.0.0.1:0".to_owned())));
     settings.retain(|(key, _)| !has_option(key));
     let overlay =
         |(key, value): (&str, _)| Overlay { setting: "--temporary".to_owned(), key: key.to_owned(), value };
@@ -96,9 +98,18 @@ pub(crate) async fn input_closed(is_watched: bool) {
 }
 
 /// Prints the one line from which a test learns how to reach the broker.
-pub(crate) fn print_addresses(config: &Config, amqp: SocketAddr) {
+pub(crate) fn print_addresses(config: &Config, amqp: SocketAddr, ports: &[(&Port, SocketAddr)]) {
     let http_url = config.management.bind.map(|address| format!("http://{}", reachable(address)));
-    let line = json!({"amqp_url": amqp_url(config, amqp), "http_url": http_url, "pid": std::process::id()});
+    let mut line =
+        json!({"amqp_url": amqp_url(config, amqp), "http_url": http_url, "pid": std::process::id()});
+    for (port, address) in ports.iter().filter(|(port, _)| !port.is_tls() && Port::OPTIONAL.contains(port)) {
+        let (protocol, address) = (port.protocol.name().to_lowercase(), reachable(*address));
+        if port.is_websocket() {
+            line[format!("web_{protocol}_url")] = json!(format!("ws://{address}/ws"));
+        } else {
+            line[format!("{protocol}_url")] = json!(format!("{protocol}://{address}"));
+        }
+    }
     Line::json(&line).print();
 }
 

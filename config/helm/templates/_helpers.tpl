@@ -2,6 +2,18 @@
 {app.kubernetes.io/name: warren, app.kubernetes.io/instance: {{ quote .Release.Name }}}
 {{- end }}
 
+{{/* The ports of the further protocols that are turned on. With TLS, they have no others. */}}
+{{- define "warren.ports" -}}
+ports:
+  {{- if and .Values.protocols.stomp .Values.tls.secretName }}
+  - {name: stomps, port: 61614, key: stomp.tls_bind}
+  - {name: web-stomps, port: 15673, key: stomp.websocket_tls_bind}
+  {{- else if .Values.protocols.stomp }}
+  - {name: stomp, port: 61613, key: stomp.bind}
+  - {name: web-stomp, port: 15674, key: stomp.websocket_bind}
+  {{- end }}
+{{- end }}
+
 {{/* The keys of warren.toml that the chart sets. */}}
 {{- define "warren.settings" -}}
 {{- $domain := printf "%s-nodes.%s.svc" .Release.Name .Release.Namespace -}}
@@ -25,6 +37,9 @@ cluster.client_address: $(POD_NAME).{{ $domain }}:5671
 # Unencrypted logins only from within the pod.
 listener.bind: 127.0.0.1:5672
 management.bind: 127.0.0.1:15672
+{{- end }}
+{{- range (include "warren.ports" . | fromYaml).ports }}
+{{ .key }}: 0.0.0.0:{{ int .port }}
 {{- end }}
 {{- if .Values.tls.nodesSecretName }}
 cluster.tls_ca: /run/warren/nodes-tls/ca.crt

@@ -16,6 +16,9 @@ spec:
     - {name: amqp, port: 5672}
     - {name: http, port: 15672}
     {{- end }}
+    {{- range (include "warren.ports" . | fromYaml).ports }}
+    - {name: {{ .name }}, port: {{ int .port }}}
+    {{- end }}
 ---
 # Host names of the single nodes.
 apiVersion: v1

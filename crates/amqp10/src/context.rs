@@ -1,10 +1,8 @@
 //! The parts of a connection that its sessions and links use.
 
-use amq_protocol::protocol::{AMQPClass, basic, channel, confirm, connection, exchange, queue};
-use amq_protocol::types::ShortString;
 use warren_core::protocol::connection::Limits;
-use warren_core::protocol::translation::{Request, Wires};
-use warren_core::protocol::wire::truncate;
+pub(crate) use warren_core::protocol::translation::short;
+use warren_core::protocol::translation::{Method, Request, Wires};
 
 use crate::channels::Channels;
 use crate::error::{Error, Origin};
@@ -40,7 +38,7 @@ impl Context<'_> {
     }
 
     pub(crate) fn send(&mut self, channel: u16, method: impl Method) {
-        self.wires.broker.method(channel, &method.into_class());
+        self.wires.send(channel, method);
     }
 
     pub(crate) fn request(&mut self, channel: u16, request: &Request) {
@@ -59,33 +57,4 @@ impl Context<'_> {
             );
         }
     }
-}
-
-/// Cuts a text to a short string. Names are checked before, because a part of one would name another object.
-pub(crate) fn short(text: &str) -> ShortString {
-    truncate(text, 255).into()
-}
-
-/// A method of AMQP 0-9-1 that the translator sends.
-pub(crate) trait Method {
-    fn into_class(self) -> AMQPClass;
-}
-
-macro_rules! methods {
-    ($($class:ident $module:ident: $($method:ident)+;)+) => {$($(
-        impl Method for $module::$method {
-            fn into_class(self) -> AMQPClass {
-                AMQPClass::$class($module::AMQPMethod::$method(self))
-            }
-        }
-    )+)+};
-}
-
-methods! {
-    Connection connection: StartOk TuneOk Open Close CloseOk UpdateSecret;
-    Channel channel: Open Close CloseOk;
-    Exchange exchange: Declare Delete Bind Unbind;
-    Queue queue: Declare Delete Purge Bind Unbind;
-    Basic basic: Consume Cancel;
-    Confirm confirm: Select;
 }

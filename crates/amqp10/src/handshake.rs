@@ -165,6 +165,8 @@ impl Handshake {
             heartbeat_after_ms: idle_ms / 2,
             silence_ms_max,
             has_flow_control: true,
+            takes_refusals: true,
+            version: String::new(),
         };
         context.request(0, &Request::Configure(settings));
         context.send(0, connection::Open { virtual_host: short(vhost) });

@@ -12,6 +12,7 @@ use super::effective::EffectiveConfig;
 use super::network::{HttpConfig, IP_NETWORK, IpNetwork, PATH_PREFIX, TlsConfig};
 use super::oauth2::Oauth2;
 use super::overlay::Overlay;
+use super::ports::Protocols;
 use super::recovery::Recovery;
 use super::section::{BIND_ADDRESS, SHORT_STRING, Section, TextForm};
 use super::values::Sources;
@@ -38,6 +39,7 @@ pub struct Config {
     pub tls: Option<TlsConfig>,
     /// `proxy_protocol.trusted`: proxies that may set the client address with a PROXY header.
     pub trusted_proxies: Vec<IpNetwork>,
+    pub protocols: Protocols,
     pub management: HttpConfig,
     /// `management.load_definitions`: a definitions file, or a folder of them, that is imported at each start.
     pub load_definitions: Option<PathBuf>,
@@ -411,6 +413,7 @@ impl Config {
             listener: Listener::read(&root.table("listener"))?,
             tls: TlsConfig::read(root)?,
             trusted_proxies: root.table("proxy_protocol").parse_list("trusted", &IP_NETWORK)?,
+            protocols: Protocols::read(root)?,
             management: HttpConfig::read(&management)?,
             load_definitions: management.optional_text("load_definitions"),
             management_requests_per_user: management.number("requests_per_user", 1..=10_000)?,

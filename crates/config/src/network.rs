@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use super::ConfigError;
 use super::cluster::Secret;
+use super::ports::Port;
 use super::section::{BIND_ADDRESS, Section, TextForm};
 
 const HOST_NAME: TextForm<String> = TextForm {
@@ -69,7 +70,8 @@ impl TlsConfig {
         if tls.text("certificate").is_empty() && tls.text("key").is_empty() {
             let has_https =
                 ["management", "metrics"].iter().any(|name| !root.table(name).text("tls_bind").is_empty());
-            if has_https || bind.is_some() || ca.is_some() || !named.is_empty() {
+            let has_tls_port = Port::read_optional(root)?.iter().any(|(port, _)| port.is_tls());
+            if has_https || has_tls_port || bind.is_some() || ca.is_some() || !named.is_empty() {
                 return Err(tls.invalid("certificate", "a PEM file, because other settings need TLS"));
             }
             return Ok(None);

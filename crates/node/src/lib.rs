@@ -78,6 +78,7 @@ pub use clients::bound_socket::ListenError;
 pub use clients::control_socket::control_socket_path;
 pub use clients::http_listeners::{HttpClient, HttpConnection, HttpListener, HttpListeners, HttpStream};
 pub use clients::proxy::read as read_proxy_header;
+pub use clients::websocket;
 pub use cluster::decode_peer_bytes;
 pub use cluster::manager::cluster_status::{
     ClusterStatus, GroupMember, GroupOverview, NodeStatus, QueueOverview,

@@ -10,8 +10,8 @@ use std::time::Duration;
 #[derive(Debug)]
 pub struct Broker {
     child: Child,
-    amqp_url: String,
-    http_url: String,
+    /// The line of JSON that the broker has printed.
+    addresses: String,
 }
 
 impl Broker {
@@ -32,26 +32,28 @@ impl Broker {
         let missing =
             |error| io::Error::other(format!("cannot start warren: {error}; set WARREN_BIN to its path"));
         let child = command.spawn().map_err(missing)?;
-        let mut broker = Self { child, amqp_url: String::new(), http_url: String::new() };
-        let mut line = String::new();
+        let mut broker = Self { child, addresses: String::new() };
         if let Some(output) = broker.child.stdout.take() {
-            BufReader::new(output).read_line(&mut line)?;
+            BufReader::new(output).read_line(&mut broker.addresses)?;
         }
-        // The line is JSON, and its URLs contain nothing that must be escaped.
-        let url = |scheme| line.split('"').find(|text| text.starts_with(scheme)).map(str::to_owned);
-        let urls = url("amqp://").zip(url("http://"));
-        (broker.amqp_url, broker.http_url) = urls.ok_or_else(|| io::Error::other("warren did not start"))?;
+        broker.url("amqp").ok_or_else(|| io::Error::other("warren did not start"))?;
         Ok(broker)
     }
 
     /// Returns the URL for clients, with user, password and vhost.
     pub fn amqp_url(&self) -> &str {
-        &self.amqp_url
+        self.url("amqp").unwrap_or_default()
     }
 
     /// Returns the URL of the HTTP API and the web UI.
     pub fn http_url(&self) -> &str {
-        &self.http_url
+        self.url("http").unwrap_or_default()
+    }
+
+    /// Returns the URL for a protocol, such as `stomp` or `web_stomp`. Only that for `amqp` has a login.
+    pub fn url(&self, protocol: &str) -> Option<&str> {
+        // The URLs contain nothing that JSON must escape.
+        self.addresses.split_once(&format!(r#""{protocol}_url":""#))?.1.split('"').next()
     }
 
     /// Skips time. Blocks until everything that became due has reached its queue.
@@ -70,7 +72,7 @@ impl Broker {
     }
 
     fn request(&self, method: &str, path: &str, body: &str) -> io::Result<()> {
-        let (host, length) = (self.http_url.trim_start_matches("http://"), body.len());
+        let (host, length) = (self.http_url().trim_start_matches("http://"), body.len());
         let request = format!(
             "{method} /api/test/{path} HTTP/1.0\r\nhost: {host}\r\nauthorization: Basic Z3Vlc3Q6Z3Vlc3Q=\r\n\
              content-type: application/json\r\ncontent-length: {length}\r\n\r\n{body}"

@@ -27,7 +27,7 @@ const FLOORS: [&str; 10] =
 const PURE_LAYERS: [&str; 3] = [LAYERS[0], LAYERS[1], LAYERS[3]];
 
 /// These have no side effects either, and use only the first layer.
-const TRANSLATORS: [&str; 1] = ["crates/amqp10"];
+const TRANSLATORS: [&str; 2] = ["crates/amqp10", "crates/stomp"];
 
 /// Names that these layers must not use, because they stand for I/O, threads, clocks or random numbers.
 const SIDE_EFFECTS: [&str; 8] =

@@ -31,6 +31,7 @@ class Broker:
             raise RuntimeError("warren did not start; the reason is on standard error")
         started = json.loads(line)
         self.amqp_url, self.http_url, self.pid = started["amqp_url"], started["http_url"], started["pid"]
+        self.stomp_url, self.web_stomp_url = started["stomp_url"], started["web_stomp_url"]
 
     def advance(self, delta=datetime.timedelta(), **parts):
         """Skips a `timedelta`, or its parts such as `minutes=30`. Returns when all that became due has arrived."""

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
+use warren_config::Port;
 
 use super::progress::{clients, publish_rate};
 use super::{Migration, is_upstream, is_warren, limits, links, must_wait};
@@ -17,7 +18,7 @@ pub(super) const DIFFERS: &str = "differs";
 const UNSUPPORTED: &str = "unsupported";
 
 /// Parts of the names of listeners for protocols that Warren lacks.
-const MISSING_PROTOCOLS: [&str; 3] = ["mqtt", "stomp", "stream"];
+const MISSING_PROTOCOLS: [&str; 2] = ["mqtt", "stream"];
 
 /// Returns rows with [`COLUMNS`].
 pub(super) fn findings(migration: &Migration, definitions: &Value) -> Result<Vec<Value>, CliError> {
@@ -26,7 +27,7 @@ pub(super) fn findings(migration: &Migration, definitions: &Value) -> Result<Vec
     let (report, _) = send_import(node, definitions, None, true)?;
     let (own_overview, queues) = (node.get("overview")?, old.list_pages("queues")?);
     let mut rows = vec![version("old", &overview), version("new", &own_overview)];
-    rows.extend(listeners(&overview));
+    rows.extend(listeners(&overview, &own_overview));
     rows.extend(imports(&report));
     rows.extend(cautions(migration, definitions));
     rows.extend(leftovers(migration, definitions)?);
@@ -47,13 +48,20 @@ fn version(name: &str, overview: &Value) -> Value {
     finding(OK, "broker", &json!({"name": name}), &format!("{product} {}", cell_text(version)))
 }
 
-fn listeners(overview: &Value) -> impl Iterator<Item = Value> {
-    let names: BTreeSet<_> =
-        items(&overview["listeners"]).iter().map(|listener| cell_text(&listener["protocol"])).collect();
-    let missing = names.into_iter().filter(|name| MISSING_PROTOCOLS.iter().any(|part| name.contains(part)));
-    missing.map(|name| {
-        finding(UNSUPPORTED, "listener", &json!({"name": name}), "clients must use AMQP 0-9-1 or 1.0")
-    })
+/// Reports the ports of the old broker for protocols that Warren lacks, or for which its port is closed.
+fn listeners(overview: &Value, own_overview: &Value) -> Vec<Value> {
+    let names = |overview: &Value| -> BTreeSet<_> {
+        items(&overview["listeners"]).iter().map(|listener| cell_text(&listener["protocol"])).collect()
+    };
+    let report = |name: &String| {
+        let object = json!({"name": name});
+        if MISSING_PROTOCOLS.iter().any(|part| name.contains(part)) {
+            return Some(finding(UNSUPPORTED, "listener", &object, "clients must use another protocol"));
+        }
+        let port = Port::OPTIONAL.iter().find(|port| port.name == name)?;
+        Some(finding(DIFFERS, "listener", &object, &format!("closed in Warren; set {}", port.setting)))
+    };
+    names(overview).difference(&names(own_overview)).filter_map(report).collect()
 }
 
 /// Counts the definitions that can be imported unchanged. Lists the others, and those that give access.
@@ -163,7 +171,8 @@ fn queue(queue: &Value) -> Value {
 fn client(client: &Value) -> Value {
     let [count, user, protocol] = ["connections", "user", "protocol"].map(|name| cell_text(&client[name]));
     // RabbitMQ reports the protocol of a new connection only after some seconds.
-    let result = if protocol.is_empty() || protocol.contains(" 0-9") { OK } else { UNSUPPORTED };
+    let is_missing = MISSING_PROTOCOLS.iter().any(|part| protocol.to_lowercase().contains(part));
+    let result = if is_missing { UNSUPPORTED } else { OK };
     let object = json!({"vhost": client["vhost"], "name": client["address"]});
     finding(result, "client", &object, &format!("{count} connections of {user}, {protocol}"))
 }

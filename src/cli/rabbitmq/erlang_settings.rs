@@ -8,15 +8,17 @@ use super::conf::Entries;
 use super::erlang::Term;
 
 /// Applications whose keys begin with another word in `rabbitmq.conf`.
-const APPLICATIONS: [(&str, &str); 4] = [
+const APPLICATIONS: [(&str, &str); 6] = [
     ("rabbit", ""),
     ("rabbitmq_auth_backend_oauth2", "auth_oauth2."),
     ("rabbitmq_management", "management."),
     ("rabbitmq_prometheus", "prometheus."),
+    ("rabbitmq_stomp", "stomp."),
+    ("rabbitmq_web_stomp", "web_stomp."),
 ];
 
 /// Keys that have another name in `rabbitmq.conf`.
-const RENAMED: [(&str, &str); 9] = [
+const RENAMED: [(&str, &str); 13] = [
     ("cluster_nodes", "cluster_formation.classic_config.nodes"),
     ("definitions.local_path", "definitions.local.path"),
     ("disk_free_limit.mem_relative", "disk_free_limit.relative"),
@@ -25,7 +27,11 @@ const RENAMED: [(&str, &str); 9] = [
     ("prometheus.ssl_config", "prometheus.ssl"),
     ("prometheus.tcp_config", "prometheus.tcp"),
     ("ssl_listeners", "listeners.ssl"),
+    ("stomp.ssl_listeners", "stomp.listeners.ssl"),
+    ("stomp.tcp_listeners", "stomp.listeners.tcp"),
     ("tcp_listeners", "listeners.tcp"),
+    ("web_stomp.ssl_config", "web_stomp.ssl"),
+    ("web_stomp.tcp_config", "web_stomp.tcp"),
 ];
 
 /// Adds the settings in the text of `advanced.config` or `rabbitmq.config`. `place` names the file.

@@ -1,7 +1,7 @@
 //! `rabbitmq-plugins` and the list of enabled plugins.
 //!
 //! Warren has no plugins: what it has built in is always on. It keeps the list all the same, because tools compare it with
-//! the one that they want, and because it decides about the two HTTP ports.
+//! the one that they want, and because it decides about the ports besides those of AMQP.
 
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -24,7 +24,7 @@ use crate::cli::output::{print_line, print_warning};
 use crate::cli::terminal::Line;
 
 /// The plugins whose function Warren has built in, and those that they depend on.
-const BUILT_IN: [&str; 22] = [
+const BUILT_IN: [&str; 24] = [
     "amqp_client",
     "rabbitmq_amqp1_0",
     "rabbitmq_auth_backend_oauth2",
@@ -46,11 +46,17 @@ const BUILT_IN: [&str; 22] = [
     "rabbitmq_recent_history_exchange",
     "rabbitmq_shovel",
     "rabbitmq_shovel_management",
+    "rabbitmq_stomp",
     "rabbitmq_web_dispatch",
+    "rabbitmq_web_stomp",
 ];
 
 /// The plugins that open the two HTTP ports. They are also the list of the image `rabbitmq:management`.
 pub(super) const HTTP_PLUGINS: [&str; 2] = ["rabbitmq_management", "rabbitmq_prometheus"];
+
+/// The plugins of other protocols, with the ports that they open by default.
+pub(super) const PROTOCOL_PLUGINS: [(&str, u16); 2] =
+    [("rabbitmq_stomp", 61613), ("rabbitmq_web_stomp", 15674)];
 
 /// The variables with the list, and with the name of its file.
 pub(super) const VARIABLES: [&str; 2] = ["RABBITMQ_ENABLED_PLUGINS", "RABBITMQ_ENABLED_PLUGINS_FILE"];
@@ -78,10 +84,14 @@ pub(super) fn is_built_in(plugin: &str) -> bool {
     BUILT_IN.contains(&plugin)
 }
 
-/// Returns whether the list enables `plugin`, one of [`HTTP_PLUGINS`]. The ends of the names are compared, because
-/// plugins such as `rabbitmq_shovel_management` enable `rabbitmq_management` too.
+/// Returns whether the list enables `plugin`, which has a port. The ends of the names are compared, because
+/// `rabbitmq_shovel_management` enables `rabbitmq_management` too, and `rabbitmq_web_stomp` enables `rabbitmq_stomp`.
 pub(super) fn opens_port(listed: &[String], plugin: &str) -> bool {
     listed.iter().any(|name| name.ends_with(plugin.trim_start_matches("rabbitmq")))
+}
+
+fn with_ports() -> impl Iterator<Item = &'static str> {
+    HTTP_PLUGINS.into_iter().chain(PROTOCOL_PLUGINS.map(|(plugin, _)| plugin))
 }
 
 /// Returns the plugins that work on a node with these listeners.
@@ -92,6 +102,8 @@ pub(super) fn active(listeners: &[Value]) -> Vec<&'static str> {
     let is_active = |plugin: &&str| match *plugin {
         "rabbitmq_management" => has(["http", "https"]),
         "rabbitmq_prometheus" => has(["http/prometheus", "https/prometheus"]),
+        "rabbitmq_stomp" => has(["stomp", "stomp/ssl"]),
+        "rabbitmq_web_stomp" => has(["http/web-stomp", "https/web-stomp"]),
         _ => true,
     };
     BUILT_IN.into_iter().filter(is_active).collect()
@@ -111,7 +123,7 @@ impl State {
     fn of(plugin: &str, listed: &[String]) -> Self {
         if listed.iter().any(|name| name == plugin) {
             Self::Listed
-        } else if HTTP_PLUGINS.contains(&plugin) && !opens_port(listed, plugin) {
+        } else if with_ports().any(|name| name == plugin) && !opens_port(listed, plugin) {
             Self::Off
         } else {
             Self::Implicit
@@ -194,7 +206,7 @@ pub(super) fn run() -> Result<(), CliError> {
         _ => return Err(usage()),
     }
     let listed = names(&listed.join(","));
-    let changes_port = HTTP_PLUGINS.iter().any(|it| opens_port(&before, it) != opens_port(&listed, it));
+    let changes_port = with_ports().any(|it| opens_port(&before, it) != opens_port(&listed, it));
     if listed != before
         && let Err(error) = write_list(&file, &listed)
     {
@@ -207,7 +219,7 @@ pub(super) fn run() -> Result<(), CliError> {
     }
     if changes_port || before.iter().any(|plugin| is_built_in(plugin) && !listed.contains(plugin)) {
         print_warning(&format!(
-            "what Warren has built in stays on; HTTP ports open or close at the next start ({REFERENCE})"
+            "what Warren has built in stays on; ports open or close at the next start ({REFERENCE})"
         ));
     }
     if !arguments.is_quiet {

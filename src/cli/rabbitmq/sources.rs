@@ -66,6 +66,7 @@ impl Sources {
         sources.read_files()?;
         sources.read_variables()?;
         sources.close_ports_without_plugin();
+        sources.open_ports_of_protocols();
         sources.ignored.extend(sources.env_file.ignored());
         Ok(sources)
     }
@@ -122,6 +123,20 @@ impl Sources {
                 std::env::vars_os().any(|(name, _)| name.to_string_lossy().starts_with(variable_prefix));
             if !is_enabled && !has_variable && self.entries.below(part).next().is_none() {
                 self.entries.add_variable("enabled_plugins", &format!("{part}.enabled"), "false");
+            }
+        }
+    }
+
+    /// Gives each enabled protocol its usual port unless it has another. The settings of the others have no effect.
+    fn open_ports_of_protocols(&mut self) {
+        for (plugin, port) in plugins::PROTOCOL_PLUGINS {
+            let part = plugin.trim_start_matches("rabbitmq_");
+            let key = format!("{part}.{}", if part.starts_with("web_") { "port" } else { "listeners.tcp" });
+            if !plugins::opens_port(&self.plugins, plugin) {
+                self.ignored.extend(self.entries.below(part).map(|entry| entry.name().to_owned()));
+                self.entries.remove_below(part);
+            } else if self.entries.below(&key).next().is_none() {
+                self.entries.add_variable("enabled_plugins", &key, &port.to_string());
             }
         }
     }

@@ -15,7 +15,7 @@ use super::refusals;
 pub(super) const ASSUMED_MEMORY: &str = "total_memory_available_override_value";
 
 /// Keys whose values need no change. Warren understands RabbitMQ's units of sizes.
-const SAME: [(&str, &str); 9] = [
+const SAME: [(&str, &str); 10] = [
     ("default_user", "security.default_user"),
     ("default_pass", "security.default_password"),
     ("default_vhost", "security.default_vhost"),
@@ -25,6 +25,7 @@ const SAME: [(&str, &str); 9] = [
     ("management.path_prefix", "management.path_prefix"),
     ("prometheus.enabled", "metrics.enabled"),
     ("prometheus.return_per_object_metrics", "metrics.per_object"),
+    ("stomp.default_vhost", "stomp.default_vhost"),
 ];
 
 /// Warren's settings for those of RabbitMQ.
@@ -44,6 +45,7 @@ impl Translation {
         translator.amqp_listeners()?;
         translator.http_listeners("management", "management", 15672)?;
         translator.http_listeners("prometheus", "metrics", 15692)?;
+        translator.protocol_listeners("stomp")?;
         translator.tls()?;
         translator.definitions()?;
         translator.log_level()?;
@@ -149,6 +151,9 @@ impl Translator {
         if let Some(entry) = self.entries.take("max_message_size")? {
             self.set("limits.message_bytes_max", size_bytes(&entry)?.min(512 << 20), &entry);
         }
+        if let Some(entry) = self.entries.take("stomp.max_frame_size")? {
+            self.set("stomp.frame_bytes_max", size_bytes(&entry)?.clamp(8192, 512 << 20), &entry);
+        }
         if let Some(entry) = self.entries.take("consumer_timeout")? {
             let timeout_ms = match entry.value() {
                 "false" | "undefined" | "infinity" => 0,
@@ -216,11 +221,37 @@ impl Translator {
                 self.set("listener.additional_binds", Value::from(additional.to_vec()), last);
             }
         }
-        let mut keys: Vec<_> =
-            self.entries.below("listeners.ssl").map(|entry| entry.key().to_owned()).collect();
-        keys.insert(0, "listeners.ssl.default".to_owned());
+        self.one_listener("listeners.ssl", "tls.bind")
+    }
+
+    /// Translates the default listener below `prefix`, or else the first one.
+    fn one_listener(&mut self, prefix: &str, key: &str) -> Result<(), String> {
+        let mut keys: Vec<_> = self.entries.below(prefix).map(|entry| entry.key().to_owned()).collect();
+        keys.insert(0, format!("{prefix}.default"));
         if let Some(entry) = self.entries.take_first(&keys)?.filter(|entry| entry.value() != "none") {
-            self.set("tls.bind", address(entry.value()), &entry);
+            self.set(key, address(entry.value()), &entry);
+        }
+        Ok(())
+    }
+
+    /// Translates the listeners of a protocol's plugin, and those of its plugin for WebSocket.
+    fn protocol_listeners(&mut self, name: &str) -> Result<(), String> {
+        self.one_listener(&format!("{name}.listeners.tcp"), &format!("{name}.bind"))?;
+        self.one_listener(&format!("{name}.listeners.ssl"), &format!("{name}.tls_bind"))?;
+        let mut take = |key: &str| self.entries.take(&format!("web_{name}.{key}"));
+        let (plain, secure) = (take("tcp.port")?.or(take("port")?), take("ssl.port")?);
+        let listeners = [
+            ("websocket_bind", plain, take("tcp.ip")?, take("tcp.listener")?),
+            ("websocket_tls_bind", secure, take("ssl.ip")?, take("ssl.listener")?),
+        ];
+        for (key, port, host, listener) in listeners {
+            let (key, host) = (format!("{name}.{key}"), host.as_ref().map_or("0.0.0.0", Entry::value));
+            match (listener, port) {
+                (Some(listener), _) if listener.value() == "none" => {}
+                (Some(listener), _) => self.set(&key, address(listener.value()), &listener),
+                (None, Some(port)) => self.set(&key, address(&format!("{host}:{}", port.value())), &port),
+                (None, None) => {}
+            }
         }
         Ok(())
     }
@@ -261,11 +292,18 @@ impl Translator {
 
     /// Translates the certificates. Without a listener for TLS, RabbitMQ does not open their files, so they are ignored.
     fn tls(&mut self) -> Result<(), String> {
-        if !["tls.bind", "management.tls_bind", "metrics.tls_bind"].iter().any(|key| self.is_set(key)) {
+        if !self.overlays.iter().any(|overlay| overlay.key == "tls.bind" || overlay.key.ends_with("tls_bind"))
+        {
             return Ok(());
         }
         // Warren has one certificate for all listeners.
-        let prefixes = ["ssl_options", "management.ssl", "management.listener.ssl_opts", "prometheus.ssl"];
+        let prefixes = [
+            "ssl_options",
+            "management.ssl",
+            "management.listener.ssl_opts",
+            "prometheus.ssl",
+            "web_stomp.ssl",
+        ];
         for (name, key) in
             [("certfile", "tls.certificate"), ("keyfile", "tls.key"), ("password", "tls.key_password")]
         {

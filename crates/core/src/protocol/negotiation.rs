@@ -61,19 +61,20 @@ pub fn is_supported(header: &[u8; 8]) -> bool {
     matches!(*header, PROTOCOL_HEADER | PROTOCOL_HEADER_0_9)
 }
 
-/// Names the protocol of a client with these first bytes, unless it is supported.
+/// Names the protocol of a client with these first bytes, if it is a known one.
 #[must_use]
-pub fn other_protocol(header: &[u8; 8]) -> Option<&'static str> {
+pub fn protocol_of(header: &[u8; 8]) -> Option<&'static str> {
     let begins_with = |words: &[&str]| words.iter().any(|word| header.starts_with(word.as_bytes()));
     Some(match header {
-        _ if is_supported(header) => return None,
+        _ if is_supported(header) => "AMQP 0-9-1",
+        [b'A', b'M', b'Q', b'P', _, 1, 0, 0] => "AMQP 1.0",
         [b'A', b'M', b'Q', b'P', ..] => "another version of AMQP",
         [0x16, 3, ..] => "TLS",
         [0x10, _, _, _, b'M', b'Q', ..] | [0x10, _, _, _, _, b'M', b'Q', _] => "MQTT",
         _ if begins_with(&["CONNECT\n", "CONNECT\r", "STOMP"]) => "STOMP",
         _ if begins_with(&["GET ", "HEAD ", "POST ", "PUT ", "OPTIONS "]) => "HTTP",
         _ if begins_with(&["PROXY ", "\r\n\r\n\0"]) => "the PROXY protocol",
-        _ => "an unknown protocol",
+        _ => return None,
     })
 }
 

@@ -264,18 +264,23 @@ impl Outbound {
     /// Writes `basic.ack`.
     #[inline]
     pub fn ack(&mut self, channel: u16, tag: u64, multiple: bool) {
-        self.settle(channel, 80, tag, multiple);
+        self.settle(channel, 80, tag, u8::from(multiple));
     }
 
     /// Writes `basic.nack` for publishes. `requeue` has no meaning in this direction and is always false.
     #[inline]
     pub fn nack(&mut self, channel: u16, tag: u64, multiple: bool) {
-        self.settle(channel, 120, tag, multiple);
+        self.settle(channel, 120, tag, u8::from(multiple));
+    }
+
+    /// Writes `basic.nack` for one delivery, as a client does.
+    pub fn nack_delivery(&mut self, channel: u16, tag: u64, requeue: bool) {
+        self.settle(channel, 120, tag, u8::from(requeue) << 1);
     }
 
     /// Writes `basic.reject`, as a client does.
     pub fn reject(&mut self, channel: u16, tag: u64, requeue: bool) {
-        self.settle(channel, 90, tag, requeue);
+        self.settle(channel, 90, tag, u8::from(requeue));
     }
 
     /// Writes `basic.cancel`, by which the broker cancels a consumer.
@@ -292,10 +297,9 @@ impl Outbound {
     }
 
     #[inline]
-    fn settle(&mut self, channel: u16, method: u8, tag: u64, flag: bool) {
+    fn settle(&mut self, channel: u16, method: u8, tag: u64, bits: u8) {
         let [c0, c1] = channel.to_be_bytes();
         let [t0, t1, t2, t3, t4, t5, t6, t7] = tag.to_be_bytes();
-        let bits = u8::from(flag);
         self.buf.extend_from_slice(&[
             METHOD, c0, c1, 0, 0, 0, 13, 0, 60, 0, method, t0, t1, t2, t3, t4, t5, t6, t7, bits, END,
         ]);

@@ -181,6 +181,9 @@ fn protocol(name: &str) -> String {
         "amqp" | "amqp091" | "amqp0-9-1" | "amqp0.9.1" | "amqp091/0-9-1" | "amqp10" | "amqp1.0"
         | "amqp1_0" => "amqp".to_owned(),
         "amqps" | "amqp-ssl" | "amqp_ssl" => "amqp/ssl".to_owned(),
+        "stomps" | "stomp-ssl" | "stomp_ssl" | "stomp+tls" => "stomp/ssl".to_owned(),
+        "web-stomp" | "web_stomp" | "webstomp" => "http/web-stomp".to_owned(),
+        "web-stomp/ssl" | "web_stomp/ssl" => "https/web-stomp".to_owned(),
         other => other.to_owned(),
     }
 }

@@ -6,7 +6,7 @@
 //! - `user_slots`: limits the concurrent requests and the memory of each user
 //! - `body`: JSON request bodies; `reply`: responses; `error`: error responses
 //! - `web_pages`: protection against web pages of other sites
-//! - `websocket`, `websocket_stream`, `websocket_frames`: AMQP on the same port
+//! - `websocket`: AMQP on the same port
 //! - `list`: lists with filters, sorting, pages and columns; `select`: selects columns during serialization;
 //!   `pattern`: regular expressions for names
 
@@ -24,8 +24,6 @@ mod unread_body;
 mod user_slots;
 mod web_pages;
 mod websocket;
-mod websocket_frames;
-mod websocket_stream;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -46,7 +44,6 @@ pub use server::HttpServer;
 use user_slots::MESSAGE_MEMORY_SLOTS;
 pub use user_slots::{CallerCell, Turns, UserSlots};
 pub(crate) use websocket::amqp_over_websocket;
-pub use websocket_frames::{FrameDecoder, FrameError};
 
 /// The virtual host and the name of an object in a path.
 pub type ObjectPath = Path<(String, String)>;

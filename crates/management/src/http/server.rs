@@ -17,10 +17,10 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_io_timeout::TimeoutStream;
 use warren_machine::task;
+use warren_node::websocket::has_public_host;
 use warren_node::{HttpClient, HttpConnection, HttpListener, Identity, LoginSource};
 
 use super::unread_body::RequestBody;
-use super::web_pages::has_public_host;
 use super::{Peer, handle_request};
 
 /// Timeout for the headers of a request.

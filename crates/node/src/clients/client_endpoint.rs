@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use warren_config::PortProtocol;
+
 use super::auth::{Identity, LoginSource};
 use crate::base::statistics::ClientProtocol;
 use crate::base::tls::TlsSession;
@@ -16,9 +18,12 @@ pub(crate) struct ClientEndpoint {
     pub(crate) local: Option<SocketAddr>,
     /// TLS parameters and client certificate.
     pub(crate) tls: Option<Arc<TlsSession>>,
-    /// AMQP over WebSocket.
     pub(crate) is_websocket: bool,
+    /// The protocol that the port serves.
+    pub(crate) port: PortProtocol,
     pub(crate) protocol: ClientProtocol,
+    /// The version that a translator has negotiated, or nothing.
+    pub(crate) version: Box<str>,
     /// A browser may have connected for a web page of another host.
     pub(crate) may_be_foreign_page: bool,
     /// A shovel of this node, which connects through a pipe.
@@ -35,7 +40,9 @@ impl ClientEndpoint {
             local,
             tls: None,
             is_websocket: false,
+            port: PortProtocol::Amqp,
             protocol: ClientProtocol::Amqp091,
+            version: Box::default(),
             may_be_foreign_page: false,
             is_shovel: false,
             identity: None,
@@ -59,7 +66,7 @@ impl ClientEndpoint {
 
     /// Returns the protocol as RabbitMQ's tools show it.
     pub(crate) fn protocol_name(&self) -> String {
-        let name = self.protocol.name();
-        if self.is_websocket { format!("Web {name}") } else { name.to_owned() }
+        let transport = if self.is_websocket { "Web" } else { "" };
+        format!("{transport} {} {}", self.protocol.name(), self.version).trim().to_owned()
     }
 }

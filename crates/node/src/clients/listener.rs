@@ -1,4 +1,4 @@
-//! Accepts connections and handles the PROXY protocol and TLS before AMQP begins.
+//! Accepts connections and handles the PROXY protocol, TLS and WebSocket before their own protocol begins.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use warren_config::Config;
+use warren_config::{Config, Port};
 use warren_machine::net::{TcpListener, TcpStream};
 use warren_machine::task;
 
 use super::bound_socket::BoundSocket;
-use super::proxy;
+use super::{proxy, websocket};
 use crate::base::connections::Connections;
 use crate::base::connections::slots::ConnectionSlot;
 use crate::base::statistics::FailureRecorder;
@@ -30,11 +30,12 @@ pub(crate) async fn run(
     clients: Arc<Clients>,
     mut listener: TcpListener,
     address: SocketAddr,
+    port: &'static Port,
     tls: Option<Arc<Tls>>,
 ) {
     let shared = &clients.shared;
     loop {
-        accept_while_in_service(&clients, &listener, tls.as_ref()).await;
+        accept_while_in_service(&clients, &listener, port, tls.as_ref()).await;
         let _closed = shared.connections.drain.close_port();
         drop(listener);
         listener = tokio::select! {
@@ -61,7 +62,12 @@ async fn listen_after_drain(connections: &Connections, address: SocketAddr) -> T
 }
 
 #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
-async fn accept_while_in_service(clients: &Arc<Clients>, listener: &TcpListener, tls: Option<&Arc<Tls>>) {
+async fn accept_while_in_service(
+    clients: &Arc<Clients>,
+    listener: &TcpListener,
+    port: &'static Port,
+    tls: Option<&Arc<Tls>>,
+) {
     let shared = &clients.shared;
     loop {
         let (socket, peer) = tokio::select! {
@@ -89,7 +95,7 @@ async fn accept_while_in_service(clients: &Arc<Clients>, listener: &TcpListener,
         };
         let (clients, tls) = (Arc::clone(clients), tls.cloned());
         task::spawn(async move {
-            let mut serving = pin!(serve(clients, socket, peer, tls, Arc::clone(&slot)));
+            let mut serving = pin!(serve(clients, socket, peer, port, tls, Arc::clone(&slot)));
             // `ConnectionSlot::run` would also check the slot after the login, and cause cache misses on each wake-up.
             let is_replaced = tokio::select! {
                 biased;
@@ -113,36 +119,42 @@ async fn serve(
     clients: Arc<Clients>,
     socket: TcpStream,
     peer: SocketAddr,
+    port: &Port,
     tls: Option<Arc<Tls>>,
     slot: Arc<ConnectionSlot>,
 ) {
     let shared = &clients.shared;
     let timeout = Duration::from_millis(shared.live_config.load().listener.handshake_timeout_ms);
-    match tokio::time::timeout(timeout, prepare(&shared.live_config, &shared.failures, socket, peer, tls))
-        .await
+    match tokio::time::timeout(
+        timeout,
+        prepare(&shared.live_config, &shared.failures, socket, peer, port, tls),
+    )
+    .await
     {
         Ok(Some((socket, endpoint))) => connection::run(clients, socket, endpoint, slot).await,
         Ok(None) => {}
         Err(_) => {
-            let text = "the PROXY or TLS handshake timed out";
+            let text = "the PROXY, TLS or WebSocket handshake timed out";
             tracing::info!(%peer, "connection closed: {text}");
             shared.failures.record_at(peer.ip(), Failure::new(FailureReason::HandshakeFailed, text));
         }
     }
 }
 
-/// Reads the PROXY header and runs the TLS handshake. Returns `None` if one of them fails.
+/// Reads the PROXY header and runs the handshakes of TLS and WebSocket. Returns `None` if one of them fails.
 async fn prepare(
     live_config: &ArcSwap<Config>,
     failures: &FailureRecorder,
     mut socket: TcpStream,
     peer: SocketAddr,
+    port: &Port,
     tls: Option<Arc<Tls>>,
 ) -> Option<(Socket, ClientEndpoint)> {
     if let Err(error) = socket.set_nodelay(true) {
         tracing::debug!(%peer, %error, "cannot set TCP_NODELAY");
     }
-    let mut endpoint = ClientEndpoint::new(peer, socket.local_addr().ok());
+    let mut endpoint =
+        ClientEndpoint { port: port.protocol, ..ClientEndpoint::new(peer, socket.local_addr().ok()) };
     if live_config.load().trusted_proxies.iter().any(|proxies| proxies.contains(peer.ip())) {
         match proxy::read(&mut socket).await {
             Ok(Some((source, destination))) => (endpoint.peer, endpoint.local) = (source, Some(destination)),
@@ -154,8 +166,14 @@ async fn prepare(
             }
         }
     }
-    let Some(tls) = tls else { return Some((Socket::Plain(socket), endpoint)) };
-    let stream = tls.amqp().accept(socket).await.inspect_err(|error| match certificate_refusal(error) {
+    let tls = match tls {
+        None if port.is_websocket() => return Box::pin(websocket::accept(socket, endpoint, failures)).await,
+        None => return Some((Socket::Plain(socket), endpoint)),
+        // A request for a certificate would make each browser ask its user for one.
+        Some(tls) if port.is_websocket() => tls.http(),
+        Some(tls) => tls.amqp(),
+    };
+    let stream = tls.accept(socket).await.inspect_err(|error| match certificate_refusal(error) {
         Some((reason, remedy)) => {
             tracing::warn!(peer = %endpoint.peer, reason, remedy, %error, "client certificate refused");
             let failure =
@@ -169,6 +187,9 @@ async fn prepare(
     });
     let stream = stream.ok()?;
     endpoint.tls = Some(Arc::new(TlsSession::of(stream.get_ref().1)));
+    if port.is_websocket() {
+        return Box::pin(websocket::accept(stream, endpoint, failures)).await;
+    }
     Some((Socket::buffered(stream), endpoint))
 }
 

@@ -1,6 +1,7 @@
 //! Connections of clients.
 //!
-//! - `listener`: accepts connections; `proxy`: the PROXY protocol
+//! - `listener`: accepts connections; `proxy`: the PROXY protocol; `websocket`: the transport of web pages;
+//!   `other_protocol`: clients at the wrong port
 //! - `connection`: one task for each connection
 //! - `service`: closes connections while the node is drained or cut off
 //! - `auth`: authentication and permissions
@@ -14,8 +15,10 @@ pub(crate) mod connection;
 pub(crate) mod control_socket;
 pub(crate) mod http_listeners;
 pub(crate) mod listener;
+mod other_protocol;
 pub(crate) mod proxy;
 pub(crate) mod service;
+pub mod websocket;
 
 use std::sync::Arc;
 

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-use warren_config::Config;
+use warren_config::{Config, Port};
 use warren_core::broker::ids::{METADATA_GROUP, MailboxLayout};
 use warren_core::broker::topology::{Command, Topology};
 use warren_machine::task;
@@ -69,26 +69,15 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const MAJORITY_TIMEOUT_MS: u64 = 5_000;
 const METADATA_REMINDER_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Socket for AMQP clients that does not accept connections yet.
-struct ClientSocket {
-    socket: BoundSocket,
-    /// Name of the setting that contains the address.
-    setting: &'static str,
-    is_tls: bool,
-}
-
-/// Binds the sockets of all AMQP listeners. Comes first, so that a start with wrong addresses fails early. Replaces
-/// the configured addresses by the bound ones, which differ if the system has chosen the port.
-fn bind(config: &mut Config) -> Result<Vec<ClientSocket>, StartError> {
-    let first = (&mut config.listener.bind, "listener.bind or --bind");
-    let additional =
-        config.listener.additional_binds.iter_mut().map(|bind| (bind, "listener.additional_binds"));
-    let tls = config.tls.as_mut().and_then(|tls| Some((tls.bind.as_mut()?, "tls.bind")));
+/// Binds the sockets for clients, which do not accept connections yet. Comes first, so that a start with wrong addresses
+/// fails early. Replaces the configured addresses by the bound ones.
+fn bind(config: &mut Config) -> Result<Vec<(&'static Port, BoundSocket)>, StartError> {
     let mut sockets = Vec::new();
-    for (bind, setting) in std::iter::once(first).chain(additional).chain(tls) {
+    for (port, bind) in config.client_ports() {
+        let setting = if sockets.is_empty() { "listener.bind or --bind" } else { port.setting };
         let socket = BoundSocket::bind(*bind).map_err(|error| ListenError(*bind, setting, error))?;
         *bind = socket.address();
-        sockets.push(ClientSocket { socket, setting, is_tls: setting == "tls.bind" });
+        sockets.push((port, socket));
     }
     Ok(sockets)
 }
@@ -110,10 +99,9 @@ fn limit_connections(config: &mut Config, file_limits: usize) {
 pub struct Node {
     shared: Arc<Shared>,
     admin: Arc<Admin>,
-    /// AMQP listeners, and whether they use TLS. The first one is `listener.bind`.
-    addresses: Vec<(SocketAddr, bool)>,
-    /// Sockets of these listeners until [`Self::accept_clients`].
-    sockets: Vec<ClientSocket>,
+    addresses: Vec<(&'static Port, SocketAddr)>,
+    /// The sockets for these addresses, until [`Self::accept_clients`].
+    sockets: Vec<(&'static Port, BoundSocket)>,
     tls: Option<Arc<Tls>>,
     log: LogHandle,
     cold: ColdThreads,
@@ -153,7 +141,7 @@ impl Node {
         skip_default_user: bool,
     ) -> Result<Self, StartError> {
         let sockets = bind(&mut config)?;
-        let addresses = sockets.iter().map(|socket| (socket.socket.address(), socket.is_tls)).collect();
+        let addresses = sockets.iter().map(|(port, socket)| (*port, socket.address())).collect();
         limit_connections(&mut config, file_limits.client_connections);
         let directory = lock_directory(config.node.data_dir.clone()).await?;
         disk_reserve::release_if_needed(&config);
@@ -318,18 +306,18 @@ impl Node {
         }
     }
 
-    /// Opens the ports for AMQP clients and starts the tasks that move messages. Until then, connections are
+    /// Opens the ports for clients and starts the tasks that move messages. Until then, connections are
     /// refused.
     ///
     /// # Errors
     /// If another process listens on one of the addresses.
     #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
     pub fn accept_clients(&mut self) -> Result<(), StartError> {
-        for ClientSocket { socket, setting, is_tls } in std::mem::take(&mut self.sockets) {
+        for (port, socket) in std::mem::take(&mut self.sockets) {
             let address = socket.address();
-            let listener = socket.listen().map_err(|error| ListenError(address, setting, error))?;
-            let tls = self.tls.clone().filter(|_| is_tls);
-            task::spawn(listener::run(Arc::clone(&self.admin.clients), listener, address, tls));
+            let listener = socket.listen().map_err(|error| ListenError(address, port.setting, error))?;
+            let tls = self.tls.clone().filter(|_| port.is_tls());
+            task::spawn(listener::run(Arc::clone(&self.admin.clients), listener, address, port, tls));
         }
         self.supervise_optional("service", service::run(Arc::clone(&self.shared)));
         self.supervise_optional("at-least-once", at_least_once::run(Arc::clone(&self.admin)));
@@ -342,9 +330,9 @@ impl Node {
         Ok(())
     }
 
-    /// Returns the AMQP listeners, and whether they use TLS. The first one is `listener.bind`.
+    /// Returns the ports for clients. The first one is `listener.bind`.
     #[must_use]
-    pub fn addresses(&self) -> &[(SocketAddr, bool)] {
+    pub fn addresses(&self) -> &[(&'static Port, SocketAddr)] {
         &self.addresses
     }
 

@@ -14,9 +14,10 @@ use peak_alloc::PeakAlloc;
 
 pub(crate) type Target = fn(&[u8]);
 
-pub(crate) const ALL: [(&str, Target); 15] = [
+pub(crate) const ALL: [(&str, Target); 16] = [
     ("connection", network::connection),
     ("amqp10", translators::amqp10),
+    ("stomp", translators::stomp),
     ("other-broker", network::other_broker),
     ("envelopes", network::envelopes),
     ("peer", network::peer),

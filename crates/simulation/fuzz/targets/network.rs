@@ -10,7 +10,7 @@ use warren_core::protocol::inbound::{Inbound, Input};
 use warren_core::protocol::outbound::Outbound;
 use warren_core::protocol::server_frames::{RawFrame, ServerFrames};
 use warren_core::protocol::{method, negotiation};
-use warren_management::http::FrameDecoder;
+use warren_node::websocket::FrameDecoder;
 use warren_node::{decode_peer_bytes, read_proxy_header};
 
 pub(super) fn reads(input: &[u8]) -> std::slice::Chunks<'_, u8> {
@@ -104,7 +104,7 @@ pub(super) fn envelopes(input: &[u8]) {
             let length = decoder.decode(&mut read)?;
             payload.extend_from_slice(&read[..length]);
         }
-        Ok::<_, warren_management::http::FrameError>(payload)
+        Ok::<_, warren_node::websocket::FrameError>(payload)
     };
     assert_eq!(payload(reads(input)), payload(stream.chunks(usize::MAX)));
 }

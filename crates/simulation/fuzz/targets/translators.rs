@@ -4,6 +4,7 @@
 //! translator sends. It agrees to everything except names with `!`, and delivers each message to the last consumer.
 
 use amq_protocol::protocol::{AMQPClass, basic, exchange, queue};
+use warren_core::broker::arguments::queue_argument_from_text;
 use warren_core::protocol::connection::{Connection, Event, Limits};
 use warren_core::protocol::error::not_found;
 use warren_core::protocol::inbound::{Inbound, Input};
@@ -39,12 +40,7 @@ pub(super) fn amqp10(input: &[u8]) {
     match stage % 4 {
         0 | 1 => reads(&input[1..]).for_each(|read| run.receive(read)),
         2 => run.receive(&amqp10::transfer(u32::from(read_bytes % 3), 0).frame(rest)),
-        // A publisher of AMQP 0-9-1, or the file of a backup, may give a message any valid content header.
-        _ => {
-            let header = [&[0, 60, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], rest].concat();
-            run.broker.out.deliver(run.broker.consumer, b"", 1, true, b"", b"q", &header, &[]);
-            run.receive(&[]);
-        }
+        _ => run.deliver_header(rest),
     }
     // The sums of memory must return to zero with the last session.
     for session in 0..64 {
@@ -53,6 +49,36 @@ pub(super) fn amqp10(input: &[u8]) {
         run.translator.receive(&end, &mut run.wires);
     }
     assert_eq!((run.translator.incomplete_bytes(), run.translator.withheld_bytes()), (0, 0));
+}
+
+/// The first byte chooses whether the client has logged in and subscribed, and whether the others are frames or one message.
+pub(super) fn stomp(input: &[u8]) {
+    let [stage, _, rest @ ..] = input else { return };
+    let mut run = Run::new(warren_stomp::Connection::new(warren_stomp::Settings {
+        limits: Limits::default(),
+        session: "S".to_owned(),
+        default_vhost: "/".to_owned(),
+        frame_bytes_max: 900,
+        transaction_bytes_max: 1500,
+        queue_argument: queue_argument_from_text,
+    }));
+    if stage % 3 > 0 {
+        run.receive(
+            b"STOMP\naccept-version:1.2\nlogin:u\n\n\0SUBSCRIBE\nid:a\nack:client\ndestination:q\n\n\0",
+        );
+    }
+    if stage % 3 < 2 {
+        reads(&input[1..]).for_each(|read| run.receive(read));
+    } else {
+        run.deliver_header(rest);
+    }
+    // A WebSocket must be able to divide the output into its frames.
+    let mut output = &run.wires.client[..];
+    while !output.is_empty() {
+        let frame;
+        (frame, output) = output.split_at(warren_stomp::output_length(output).unwrap());
+        assert!(frame == b"\n" || frame.ends_with(b"\0\n"));
+    }
 }
 
 struct Run<T> {
@@ -66,7 +92,8 @@ struct Run<T> {
 struct Broker {
     connection: Connection,
     out: Outbound,
-    consumer: u16,
+    /// Its channel and its tag.
+    consumer: (u16, String),
     publishes: u64,
 }
 
@@ -75,8 +102,17 @@ impl<T: Translator> Run<T> {
         let (limits, mut wires) = (Limits::default(), Wires::default());
         wires.broker.buf.extend(PROTOCOL_HEADER);
         let connection = Connection::new(limits, server_properties("node"), 0);
-        let broker = Broker { connection, out: Wires::default().broker, consumer: 0, publishes: 0 };
+        let broker =
+            Broker { connection, out: Wires::default().broker, consumer: Default::default(), publishes: 0 };
         Self { translator, wires, received: Vec::new(), inbound: Inbound::for_translator(&limits), broker }
+    }
+
+    /// A publisher of AMQP 0-9-1, or the file of a backup, may give a message any content header.
+    fn deliver_header(&mut self, properties: &[u8]) {
+        let header = [&[0, 60, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], properties].concat();
+        let (channel, tag) = &self.broker.consumer;
+        self.broker.out.deliver(*channel, tag.as_bytes(), 1, true, b"", b"q", &header, &[]);
+        self.receive(&[]);
     }
 
     fn receive(&mut self, bytes: &[u8]) {
@@ -139,8 +175,8 @@ impl Broker {
                 self.publishes += 1;
                 out.ack(channel, self.publishes, true);
                 out.deliver(
-                    self.consumer,
-                    b"",
+                    self.consumer.0,
+                    self.consumer.1.as_bytes(),
                     self.publishes,
                     false,
                     it.exchange,
@@ -168,8 +204,14 @@ impl Broker {
             }
             Input::Method { method, .. } => {
                 let reply = match &**method {
-                    AMQPClass::Basic(basic::AMQPMethod::Consume(_)) => {
-                        self.consumer = channel;
+                    AMQPClass::Basic(basic::AMQPMethod::Cancel(cancel)) => {
+                        let consumer_tag = cancel.consumer_tag.clone();
+                        AMQPClass::Basic(basic::AMQPMethod::CancelOk(basic::CancelOk { consumer_tag }))
+                    }
+                    AMQPClass::Queue(queue::AMQPMethod::Declare(queue::Declare { nowait: true, .. }))
+                    | AMQPClass::Queue(queue::AMQPMethod::Bind(queue::Bind { nowait: true, .. })) => return,
+                    AMQPClass::Basic(basic::AMQPMethod::Consume(consume)) => {
+                        self.consumer = (channel, consume.consumer_tag.to_string());
                         AMQPClass::Basic(basic::AMQPMethod::ConsumeOk(Default::default()))
                     }
                     AMQPClass::Queue(queue::AMQPMethod::Declare(_)) => {

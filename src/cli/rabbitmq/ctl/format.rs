@@ -31,7 +31,7 @@ pub(super) enum Style {
     Pid,
     /// An IP address, which is a list of numbers in the format `json`.
     Address,
-    /// `{0,9,1}` for `AMQP 0-9-1`.
+    /// `{0,9,1}` for `AMQP 0-9-1`. Other protocols keep their names.
     Version,
     /// `2026-12-31 04:18:05`, in UTC.
     Time,
@@ -66,6 +66,7 @@ impl Column {
                 Ok(IpAddr::V6(address)) => json!(address.segments()),
                 Err(_) => value.clone(),
             },
+            Style::Version if !text.contains("AMQP") => text.into(),
             Style::Version => text.chars().filter_map(|digit| digit.to_digit(10)).collect(),
             Style::Time => text.get(..19).unwrap_or(text).replace('T', " ").into(),
         }
@@ -77,7 +78,9 @@ impl Column {
             Style::FieldTable if !value.is_null() => quoted_term(value),
             Style::Definition if !value.is_null() => binary_term(value),
             Style::Address => plain_term(value),
-            Style::Version => self.json(object).to_string().replace('[', "{").replace(']', "}"),
+            Style::Version if self.json(object).is_array() => {
+                self.json(object).to_string().replace('[', "{").replace(']', "}")
+            }
             _ => plain_term(&self.json(object)),
         }
     }

@@ -18,6 +18,7 @@ pub(super) const COMMANDS: &[Command] = &[
     command("list_bindings [COLUMNS...]", "Listing bindings for vhost {vhost}...",
         |call| BINDINGS.print(call, "bindings/{vhost}")).if_no_vhost(0),
     command("list_connections [COLUMNS...]", "Listing connections ...", |call| CONNECTIONS.print(call, "connections")),
+    command("list_stomp_connections [COLUMNS...]", "Listing STOMP connections ...", |call| list_by_protocol(call, "STOMP")),
     command("list_channels [COLUMNS...]", "Listing channels ...", |call| CHANNELS.print(call, "channels")),
     command("list_consumers [COLUMNS...]", "Listing consumers in vhost {vhost} ...",
         |call| CONSUMERS.print(call, "consumers/{vhost}")).if_no_vhost(0),
@@ -234,6 +235,23 @@ fn list_queues(call: &Call<'_>) -> Outcome {
 }
 
 /// Unlike the other lists of RabbitMQ, this one is a table only on request.
+fn list_by_protocol(call: &Call<'_>, protocol: &str) -> Outcome {
+    let columns = Columns {
+        default: "conn_name",
+        further: "auth_login auth_mechanism host peer_host peer_port port protocol ssl ssl_cipher ssl_protocol state user vhost",
+        special: &[
+            plain("conn_name", "name"),
+            plain("auth_login", "user"),
+            styled("host", Style::Address),
+            styled("peer_host", Style::Address),
+        ],
+        can_be_long: true,
+    };
+    let speaks =
+        |connection: &Value| connection["protocol"].as_str().is_some_and(|name| name.contains(protocol));
+    columns.print_matching(call, "connections", ",protocol", speaks)
+}
+
 fn federation_status(call: &Call<'_>) -> Outcome {
     let names = "error id status type exchange queue uri vhost consumer_tag last_changed local_connection upstream_exchange \
                  upstream_queue upstream";

@@ -31,6 +31,7 @@ pub(crate) use stream::age_ms;
 pub use stream::{FILTER_VALUE, OFFSET, OFFSET_MAX, StreamConsumer, StreamSettings, StreamStart};
 pub(crate) use transactions::ARGUMENTS as TRANSACTION_ARGUMENTS;
 pub use transactions::{CHECK_QUEUE, TransactionSettings};
+pub use validate::queue_argument_from_text;
 pub(crate) use validate::{ArgumentCheck, LEADER_LOCATORS, QUEUE_ARGUMENTS};
 pub use value::text;
 pub(crate) use value::{erlang_term, flag, number, string_argument};

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::broker::readable::alternatives;
 use crate::protocol::error::{AmqpError, precondition_failed};
+use crate::protocol::translation::parse_flag;
 
 /// Maximum time to live and queue expiry, as in RabbitMQ: ten years.
 const EXPIRY_MAX_MS: i64 = 315_360_000_000;
@@ -152,6 +153,20 @@ pub(crate) const QUEUE_ARGUMENTS: &[ArgumentSpec] = &[
     all("x-producer-sequences", ArgumentCheck::OneOf(PRODUCER_MODES, "unknown_value")),
     all("x-max-producers", ArgumentCheck::Between(1, PRODUCERS_MAX)),
 ];
+
+/// Returns the value of a queue argument that a client has given as text, or `None` if there is no such argument. Text that
+/// does not fit the argument's type stays a string, so that the declaration fails with its usual error.
+#[must_use]
+pub fn queue_argument_from_text(name: &str, text: &str) -> Option<AMQPValue> {
+    use ArgumentCheck::{Bool, DeadLetterRoutingKey, Identifier, Name, Tag, Text};
+    let typed = match QUEUE_ARGUMENTS.iter().find(|spec| spec.name == name)?.check {
+        Bool => parse_flag(text).map(AMQPValue::Boolean),
+        Text | Name | DeadLetterRoutingKey | Tag | Identifier => None,
+        ArgumentCheck::Multiplier if text.contains('.') => text.parse().ok().map(AMQPValue::Double),
+        _ => text.parse().ok().map(AMQPValue::LongLongInt),
+    };
+    Some(typed.unwrap_or_else(|| AMQPValue::LongString(text.into())))
+}
 
 const fn all(name: &'static str, check: ArgumentCheck) -> ArgumentSpec {
     ArgumentSpec { name, check, types: &QueueType::ALL }

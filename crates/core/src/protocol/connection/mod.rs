@@ -116,6 +116,7 @@ pub struct Connection {
     tuning: Tuning,
     heartbeat: Heartbeat,
     channels: Channels,
+    takes_refusals: bool,
 }
 
 /// Start -> Login -> Tune -> Open -> Opening -> Running -> Closing or Failed -> Closed. Silent can follow
@@ -165,6 +166,7 @@ impl Connection {
             tuning: Tuning { frame_max, channel_max, heartbeat_s },
             heartbeat: Heartbeat::new(now_ms),
             channels: Channels::default(),
+            takes_refusals: false,
             limits,
         }
     }
@@ -179,6 +181,13 @@ impl Connection {
     pub fn configure(&mut self, settings: &ClientSettings) {
         self.client_properties = table::to_field_table(&settings.properties).unwrap_or_default().into();
         self.heartbeat.set_times(settings.heartbeat_after_ms, settings.silence_ms_max);
+        self.takes_refusals = settings.takes_refusals;
+    }
+
+    /// See [`ClientSettings::takes_refusals`].
+    #[must_use]
+    pub fn takes_refusals(&self) -> bool {
+        self.takes_refusals
     }
 
     /// Returns whether `handle` would return this publish or settlement unchanged as [`Event::Channel`]. The

@@ -9,16 +9,23 @@
 //!
 //! - `requests`: typed requests for all that AMQP 0-9-1 cannot express
 //! - `output`: parses the frames of the broker for a translator
+//! - `methods`, `login`, `text_headers`: parts that several translators need
 //!
 //! The broker treats a translator differently from a client in three ways. A mistake on a channel closes only that channel.
-//! A publish that fails in confirm mode gets [`Response::Refused`] and closes nothing. And content headers may have the
+//! If it [asks for that](ClientSettings::takes_refusals), a failed publish closes nothing. And content headers may have the
 //! [original parts](super::properties::Properties::original) of their message.
 
+mod login;
+mod methods;
 mod output;
 mod requests;
+mod text_headers;
 
+pub use login::Login;
+pub use methods::{Method, short};
 pub use output::{BrokerOutput, Delivery, OutputParser};
 pub use requests::{BindingQuery, ClientSettings, Credit, Link, LinkRole, QueueInfo, Request, Response};
+pub use text_headers::{header_text, parse_flag, put_text_header};
 
 use super::outbound::Outbound;
 

@@ -30,6 +30,7 @@ pub enum BrokerOutput<'a> {
 /// `basic.deliver` with the start of its content.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Delivery<'a> {
+    pub consumer_tag: &'a [u8],
     pub tag: u64,
     pub redelivered: bool,
     pub exchange: &'a [u8],
@@ -99,8 +100,8 @@ fn parse_method(payload: &[u8]) -> Option<BrokerOutput<'static>> {
 
 fn parse_delivery<'a>(frames: &mut Frames<'a>) -> Option<Delivery<'a>> {
     let mut fields = Reader::new(method::split(frames.next(frame::METHOD)?.1)?.1);
-    let _consumer_tag = fields.short_str()?;
     Some(Delivery {
+        consumer_tag: fields.short_str()?,
         tag: fields.u64()?,
         redelivered: fields.u8()? != 0,
         exchange: fields.short_str()?,

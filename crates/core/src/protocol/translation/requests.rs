@@ -74,6 +74,11 @@ pub struct ClientSettings {
     /// The translator can stop the client's publishes. It then gets `connection.blocked` at the start of each alarm, and its
     /// connection is still read, so that consumers can continue.
     pub has_flow_control: bool,
+    /// A publish that fails in confirm mode gets [`Response::Refused`]. Otherwise it closes its channel, so that nothing that
+    /// follows it there takes effect.
+    pub takes_refusals: bool,
+    /// The negotiated version as operators see it, such as `1.2`; empty if the name of the protocol has it.
+    pub version: String,
 }
 
 /// A sender or receiver of the client. Its translator uses one channel for it.

@@ -24,6 +24,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 use tokio::io::{AsyncRead, AsyncWrite};
+use warren_config::Config;
 use warren_core::broker::topology::{Command, Topology};
 use warren_core::protocol::error::AmqpError;
 use warren_core::protocol::reply_code::ReplyCode;
@@ -39,6 +40,7 @@ use crate::base::shared::Shared;
 use crate::clients::auth::Identity;
 use crate::clients::client_endpoint::ClientEndpoint;
 use crate::clients::connection::{self, Socket};
+use crate::clients::websocket::WebSocketStream;
 pub(super) use cluster::ask_manager;
 pub use cluster::{ClusterAdmin, ClusterCommand};
 pub(super) use policies::PolicyTurns;
@@ -260,10 +262,9 @@ impl Control {
     #[must_use]
     pub fn listeners(&self) -> Vec<(&'static str, SocketAddr)> {
         let config = &self.shared.config;
-        let mut all = vec![("amqp", config.listener.bind)];
-        all.extend(config.listener.additional_binds.iter().map(|bind| ("amqp", *bind)));
+        let mut all: Vec<_> =
+            Config::clone(config).client_ports().map(|(port, bind)| (port.name, *bind)).collect();
         let optional = [
-            ("amqp/ssl", config.tls.as_ref().and_then(|tls| tls.bind)),
             ("http", config.management.bind),
             ("https", config.management.tls_bind),
             ("http/prometheus", config.metrics.bind),
@@ -299,19 +300,19 @@ impl Control {
         self.shared.events.tracing.is_on(vhost)
     }
 
-    /// Serves AMQP over a stream until the connection ends. Returns false if the connection limit is reached.
+    /// Serves AMQP over a WebSocket whose handshake is done, until the connection ends. Returns false if the connection limit is reached.
     ///
     /// Set `may_be_foreign_page` if a web page of another host may have opened the stream: users restricted
     /// to this machine cannot log in over it.
-    pub async fn serve_stream(
+    pub async fn serve_websocket(
         &self,
-        stream: impl AsyncRead + AsyncWrite + Send + 'static,
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         peer: SocketAddr,
         may_be_foreign_page: bool,
     ) -> bool {
         let client =
             ClientEndpoint { is_websocket: true, may_be_foreign_page, ..ClientEndpoint::new(peer, None) };
-        self.serve_socket(Socket::buffered(stream), client).await
+        self.serve_socket(Socket::buffered(WebSocketStream::new(stream, None)), client).await
     }
 
     /// An `async fn` is compiled in the crate that polls it. The box keeps the caller from compiling the whole

@@ -60,7 +60,7 @@ macro_rules! reasons {
 }
 
 reasons! {
-    OtherProtocol "other_protocol" "use a client of AMQP 0-9-1 or 1.0, and check its port and whether it should use TLS",
+    OtherProtocol "other_protocol" "check the client's protocol, its port, and whether it should use TLS",
     HandshakeFailed "handshake_failed" "compare the client's settings for TLS, login and limits with those of the listener",
     LoginRefused "login_refused" "give the client the current password, token or certificate of an existing user",
     ConnectionRefused "connection_refused"

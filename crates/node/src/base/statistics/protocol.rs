@@ -6,12 +6,13 @@ use serde::{Deserialize, Serialize};
 pub enum ClientProtocol {
     Amqp091,
     Amqp10,
+    Stomp,
 }
 
 impl ClientProtocol {
-    pub(crate) const ALL: [Self; 2] = [Self::Amqp091, Self::Amqp10];
+    pub(crate) const ALL: [Self; 3] = [Self::Amqp091, Self::Amqp10, Self::Stomp];
 
-    /// Returns the name that RabbitMQ shows for a connection.
+    /// Returns the name that RabbitMQ shows for a connection. A negotiated version may follow it.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.names().0
@@ -27,6 +28,7 @@ impl ClientProtocol {
         match self {
             Self::Amqp091 => ("AMQP 0-9-1", "amqp091"),
             Self::Amqp10 => ("AMQP 1-0", "amqp10"),
+            Self::Stomp => ("STOMP", "stomp"),
         }
     }
 }

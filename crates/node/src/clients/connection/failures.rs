@@ -4,7 +4,6 @@ use warren_core::broker::ids::QueueId;
 use warren_core::protocol::error::{AmqpError, MethodId};
 use warren_core::protocol::inbound::InboundError;
 use warren_core::protocol::method::BASIC_PUBLISH;
-use warren_core::protocol::negotiation;
 use warren_core::protocol::reply_code::ReplyCode;
 
 use super::context::Context;
@@ -78,16 +77,6 @@ impl Session {
         let held = channels.iter().flat_map(|(_, channel)| channel.unacked.by_source(*now_ms));
         let oldest = held.min_by_key(|(.., at_ms)| *at_ms);
         self.record_for_queue(oldest.map(|(source, ..)| source.target.id), failure);
-    }
-
-    /// Records a client whose first bytes are not those of AMQP 0-9-1.
-    pub(super) fn check_protocol(&self, header: &[u8; 8]) {
-        if let Some(protocol) = negotiation::other_protocol(header) {
-            let (peer, reason) = (self.context.endpoint.peer, FailureReason::OtherProtocol);
-            let text = format!("the client speaks {protocol}, but this port expects AMQP 0-9-1 or 1.0");
-            tracing::info!(%peer, hint = reason.hint(), "connection closed: {text}");
-            self.record_failure(Failure { detail: protocol.to_owned(), ..Failure::new(reason, text) });
-        }
     }
 }
 

@@ -225,9 +225,6 @@ impl Session {
         let (was_running, length_before) =
             (self.connection.is_running(), self.context.output.frames.buf.len());
         let had_failed = self.connection.failure().is_some();
-        if let Input::Preamble(header) = &input {
-            self.check_protocol(header);
-        }
         if let Input::Request { channel: 0, request } = &input {
             let result = self.on_request(0, request).await;
             debug_assert!(result.is_ok(), "requests without a channel cannot fail");
@@ -354,7 +351,9 @@ impl Session {
         let scope = if is_translated && error.blames_client() { Scope::Channel } else { error.scope };
         match scope {
             Scope::Channel
-                if is_translated && cause == BASIC_PUBLISH && self.context.refuse_publish(number, error) => {}
+                if cause == BASIC_PUBLISH
+                    && self.connection.takes_refusals()
+                    && self.context.refuse_publish(number, error) => {}
             Scope::Channel => {
                 self.release_channel(number, settlement).await;
                 self.connection.fail_channel(number, error, cause, &mut self.context.output.frames);

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use warren_config::PortProtocol;
+use warren_core::broker::arguments::queue_argument_from_text;
 use warren_core::broker::batch;
 use warren_core::broker::channel::consumers::ChannelConsumer;
 use warren_core::broker::channel::unacked::Settlement;
@@ -11,10 +13,11 @@ use warren_core::broker::topology::{Destination, QueueEntry, RouteError};
 use warren_core::protocol::error::AmqpError;
 use warren_core::protocol::inbound::Inbound;
 use warren_core::protocol::properties::Properties;
-use warren_core::protocol::table;
 use warren_core::protocol::translation::{BindingQuery, Credit, QueueInfo, Request, Response, Translator};
+use warren_core::protocol::{negotiation, table};
 
 use super::context::{Context, queue_not_found};
+use super::declare::generate_name;
 use super::direct_reply::is_reply_name;
 use super::driver::Driver;
 use super::publisher::route_error;
@@ -25,22 +28,56 @@ use crate::base::refused_publishes::RefusalReason;
 use crate::base::requests::QueueRequest;
 use crate::base::statistics::{ClientProtocol, Failure, FailureReason};
 use crate::clients::auth::{self, ObjectKind};
+use crate::clients::other_protocol::record_other_protocol;
 use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 
 /// The nodes of a queue are only a hint for clients, so a node that hangs must not delay declarations for long.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Client {
-    /// Starts a translator if the protocol header is that of AMQP 1.0. Returns whether it is.
+    /// Looks at the first bytes of a client, and starts a translator or ends the connection if they call for that. Returns
+    /// false if they are left to the state machine of AMQP 0-9-1.
     pub(super) fn detect_protocol(&mut self, header: &[u8; 8]) -> bool {
-        if !warren_amqp10::is_protocol_header(header) {
+        let Context { shared, endpoint, .. } = &self.session.context;
+        if endpoint.is_translated() {
             return false;
         }
-        let node = self.session.context.shared.config.node.name.clone();
-        let translator = warren_amqp10::Connection::new(self.session.limits(), node);
+        let (limits, spoken) = (self.session.limits(), negotiation::protocol_of(header));
+        let (protocol, translator): (_, Box<dyn Translator>) = match endpoint.port {
+            PortProtocol::Amqp if warren_amqp10::is_protocol_header(header) => {
+                let node = shared.config.node.name.clone();
+                (ClientProtocol::Amqp10, Box::new(warren_amqp10::Connection::new(limits, node)))
+            }
+            PortProtocol::Amqp => {
+                if !negotiation::is_supported(header) {
+                    record_other_protocol(&shared.failures, endpoint.peer, spoken, "AMQP 0-9-1 or 1.0");
+                }
+                return false;
+            }
+            port if spoken.is_some_and(|spoken| spoken != port.name()) => {
+                record_other_protocol(&shared.failures, endpoint.peer, spoken, port.name());
+                self.session.close_reason = Some("the client speaks another protocol".to_owned());
+                return true;
+            }
+            PortProtocol::Stomp => {
+                let Ok(session) = generate_name("session-") else {
+                    self.session.close_reason = Some("the system returns no random numbers".to_owned());
+                    return true;
+                };
+                let settings = warren_stomp::Settings {
+                    limits,
+                    session,
+                    default_vhost: shared.config.protocols.stomp.default_vhost.clone(),
+                    frame_bytes_max: shared.config.protocols.stomp.frame_bytes_max,
+                    transaction_bytes_max: shared.live_config.load().limits.transaction_bytes_max,
+                    queue_argument: queue_argument_from_text,
+                };
+                (ClientProtocol::Stomp, Box::new(warren_stomp::Connection::new(settings)))
+            }
+        };
         let received =
             [header, &std::mem::take(&mut self.read)[std::mem::take(&mut self.consumed)..]].concat();
-        self.start_translator(ClientProtocol::Amqp10, Box::new(translator), received);
+        self.start_translator(protocol, translator, received);
         true
     }
 
@@ -72,6 +109,7 @@ impl Session {
         match request {
             Request::Configure(settings) => {
                 self.connection.configure(settings);
+                context.endpoint.version = settings.version.as_str().into();
                 self.block.set_flow_control(settings.has_flow_control);
             }
             Request::Report { text, is_about_message } => self.report_mistake(text, *is_about_message),
@@ -124,7 +162,8 @@ impl Session {
             let (message, _) = batch::read(delivery.data.get(usize::try_from(entry.offset).ok()?..)?)?;
             Some(message.persistent && Properties::parse(message.header).ok()?.reply_to.is_some())
         };
-        if delivery.entries.iter().any(|entry| is_stored_call(entry) == Some(true))
+        if self.context.endpoint.protocol == ClientProtocol::Amqp10
+            && delivery.entries.iter().any(|entry| is_stored_call(entry) == Some(true))
             && let Some(number) = self.consumers.channel_of(delivery.consumer)
             && let Some(channel) = self.context.channels.get_mut(number)
             && let Some(ChannelConsumer { target, .. }) = channel.consumers.get_mut(delivery.consumer)

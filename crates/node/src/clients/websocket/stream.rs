@@ -6,18 +6,62 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::websocket_frames::{
-    FrameDecoder, FrameError, NORMAL_CLOSURE, encode_binary, encode_close, encode_pong,
+use super::frames::{
+    FrameDecoder, FrameError, NORMAL_CLOSURE, encode_binary, encode_close, encode_fragment, encode_pong,
+    encode_text_or_binary,
 };
 
 /// Maximum payload of a sent frame.
 const FRAME_BYTES_MAX: usize = 64 * 1024;
 
-/// Sends and receives bytes in binary messages.
+/// A longer message is sent while it arrives, as binary, because it is not known in time whether it is UTF-8.
+const TEXT_BYTES_MAX: usize = 1024 * 1024;
+
+/// Returns the length of the message at the start of some output, if that is known yet.
+pub(super) type MessageLength = fn(&[u8]) -> Option<usize>;
+
+/// Divides the output of a text protocol into one message for each of its frames, which simple web pages rely on.
 #[derive(Debug)]
-pub(super) struct WebSocketStream<T> {
+struct TextMessages {
+    length_of: MessageLength,
+    incomplete: Vec<u8>,
+    /// The rest of a long message that has begun.
+    missing_bytes: usize,
+}
+
+impl TextMessages {
+    fn encode(&mut self, bytes: &[u8], out: &mut Vec<u8>) {
+        self.incomplete.extend_from_slice(bytes);
+        let mut rest = &self.incomplete[..];
+        while !rest.is_empty() {
+            let is_first = self.missing_bytes == 0;
+            let Some(length) = (if is_first { (self.length_of)(rest) } else { Some(self.missing_bytes) })
+            else {
+                break;
+            };
+            let (part, next) = rest.split_at(length.min(rest.len()));
+            if !is_first || length > TEXT_BYTES_MAX {
+                self.missing_bytes = length - part.len();
+                encode_fragment(part, is_first, self.missing_bytes == 0, out);
+            } else if part.len() == length {
+                encode_text_or_binary(part, out);
+            } else {
+                self.incomplete.drain(..self.incomplete.len() - rest.len());
+                return;
+            }
+            rest = next;
+        }
+        self.incomplete = rest.to_vec();
+    }
+}
+
+/// Sends and receives bytes in messages.
+#[derive(Debug)]
+pub(crate) struct WebSocketStream<T> {
     stream: T,
     decoder: FrameDecoder,
+    /// `None` for a binary protocol, whose messages may end anywhere.
+    text: Option<TextMessages>,
     /// Encoded frames; those bytes from `written` on are not written yet.
     output: Vec<u8>,
     written: usize,
@@ -26,8 +70,21 @@ pub(super) struct WebSocketStream<T> {
 }
 
 impl<T: AsyncRead + AsyncWrite + Unpin> WebSocketStream<T> {
-    pub(super) fn new(stream: T) -> Self {
-        Self { stream, decoder: FrameDecoder::default(), output: Vec::new(), written: 0, is_closing: false }
+    /// `message_length` is given for a text protocol.
+    pub(crate) fn new(stream: T, message_length: Option<MessageLength>) -> Self {
+        let text = message_length.map(|length_of| TextMessages {
+            length_of,
+            incomplete: Vec::new(),
+            missing_bytes: 0,
+        });
+        Self {
+            stream,
+            decoder: FrameDecoder::new(text.is_some()),
+            text,
+            output: Vec::new(),
+            written: 0,
+            is_closing: false,
+        }
     }
 
     /// Writes all encoded frames, and answers the latest ping.
@@ -97,7 +154,11 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for WebSocketStream<T> {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         let payload = bytes.get(..FRAME_BYTES_MAX).unwrap_or(bytes);
-        encode_binary(payload, &mut self.output);
+        let Self { text, output, .. } = &mut *self;
+        match text {
+            Some(text) => text.encode(payload, output),
+            None => encode_binary(payload, output),
+        }
         match self.poll_output(cx) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
             // The next call continues.
@@ -128,7 +189,7 @@ mod tests {
     #[tokio::test]
     async fn bytes_pass_in_both_directions_until_the_client_closes() {
         let (mut client, server) = duplex(1000);
-        let mut server = WebSocketStream::new(server);
+        let mut server = WebSocketStream::new(server, None);
         // "hello" in two frames with an empty ping between them, masked with zeros.
         client.write_all(b"\x02\x82\0\0\0\0he\x89\x80\0\0\0\0\x80\x83\0\0\0\0llo").await.unwrap();
         let mut received = [0; 5];
@@ -149,12 +210,30 @@ mod tests {
     #[tokio::test]
     async fn text_ends_the_connection_with_a_reason() {
         let (mut client, server) = duplex(1000);
-        let mut server = WebSocketStream::new(server);
+        let mut server = WebSocketStream::new(server, None);
         client.write_all(b"\x81\x82\0\0\0\0hi").await.unwrap();
         assert_eq!(server.read(&mut [0; 10]).await.unwrap(), 0);
         server.shutdown().await.unwrap();
         let mut sent = Vec::new();
         client.read_to_end(&mut sent).await.unwrap();
-        assert_eq!(sent, b"\x88\x1c\x03\xebAMQP needs binary messages");
+        assert_eq!(sent, b"\x88\x16\x03\xebsend binary messages");
     }
+
+    #[test]
+    fn each_frame_of_a_text_protocol_is_one_message() {
+        let mut text =
+            TextMessages { length_of: warren_stomp::output_length, incomplete: Vec::new(), missing_bytes: 0 };
+        let mut out = Vec::new();
+        b"A\n\n\0\n\nB\ncontent-length:1\n\n\xff\0\n".chunks(3).for_each(|part| text.encode(part, &mut out));
+        assert_eq!(out, b"\x81\x05A\n\n\0\n\x81\x01\n\x82\x17B\ncontent-length:1\n\n\xff\0\n");
+        out.clear();
+        text.encode(b"C\ncontent-length:2000000\n\n", &mut out);
+        assert_eq!((&out[..3], text.incomplete.capacity()), (&b"\x02\x1aC"[..], 0));
+        text.encode(&vec![0; 2_000_001], &mut out);
+        text.encode(b"\n\n", &mut out);
+        assert!(out[28] == CONTINUES && out.ends_with(b"\x80\x01\n\x81\x01\n"));
+    }
+
+    /// The first byte of a fragment that is neither the first nor the last.
+    const CONTINUES: u8 = 0;
 }

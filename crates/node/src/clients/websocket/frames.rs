@@ -29,7 +29,7 @@ pub struct FrameError {
     pub(super) text: &'static str,
 }
 
-/// Extracts the payload of binary messages from received bytes.
+/// Extracts the payload of messages from received bytes.
 #[derive(Debug, Default)]
 pub struct FrameDecoder {
     /// Header of the current frame, as far as it was received.
@@ -47,13 +47,18 @@ pub struct FrameDecoder {
     pub(super) ping: Option<Vec<u8>>,
     /// The client has sent a close frame. Nothing follows it.
     pub(super) is_closed: bool,
+    accepts_text: bool,
 }
 
 impl FrameDecoder {
+    pub(super) fn new(accepts_text: bool) -> Self {
+        Self { accepts_text, ..Self::default() }
+    }
+
     /// Replaces received bytes by the payload that they contain. Returns its length.
     ///
     /// # Errors
-    /// If a frame is invalid or contains text. Do not call it again afterwards.
+    /// If a frame is invalid, or has text where that is not accepted. Do not call it again afterwards.
     pub fn decode(&mut self, bytes: &mut [u8]) -> Result<usize, FrameError> {
         let (mut read, mut written) = (0, 0);
         while let Some(received) = bytes.get_mut(read..).filter(|rest| !rest.is_empty() && !self.is_closed) {
@@ -104,11 +109,11 @@ impl FrameDecoder {
 
     fn check_frame(&mut self, is_final: bool, reserved_bits: u8) -> Result<(), FrameError> {
         let is_valid = match self.opcode {
-            TEXT => {
-                return Err(FrameError { code: UNSUPPORTED_DATA, text: "AMQP needs binary messages" });
+            TEXT if !self.accepts_text => {
+                return Err(FrameError { code: UNSUPPORTED_DATA, text: "send binary messages" });
             }
             CONTINUATION => self.is_in_message,
-            BINARY => !self.is_in_message,
+            TEXT | BINARY => !self.is_in_message,
             CLOSE | PING | PONG => is_final && self.missing_bytes <= CONTROL_BYTES_MAX,
             _ => false,
         };
@@ -154,6 +159,20 @@ fn unmask(bytes: &mut [u8], mask: &mut [u8; 4]) {
 /// Encodes a binary message.
 pub(super) fn encode_binary(payload: &[u8], out: &mut Vec<u8>) {
     encode(BINARY, payload, out);
+}
+
+/// Encodes a text message if the payload is UTF-8, and otherwise a binary one.
+pub(super) fn encode_text_or_binary(payload: &[u8], out: &mut Vec<u8>) {
+    encode(if str::from_utf8(payload).is_ok() { TEXT } else { BINARY }, payload, out);
+}
+
+/// Encodes a part of a binary message.
+pub(super) fn encode_fragment(payload: &[u8], is_first: bool, is_last: bool, out: &mut Vec<u8>) {
+    let start = out.len();
+    encode(if is_first { BINARY } else { CONTINUATION }, payload, out);
+    if !is_last {
+        out[start] &= !FINAL_FRAME;
+    }
 }
 
 /// Encodes the answer to a ping.

@@ -1,0 +1,59 @@
+//! `ERROR` frames. As in RabbitMQ, a frame that is well-formed but makes no sense does not end the connection.
+
+use warren_core::protocol::translation::{Request, Wires};
+use warren_core::protocol::wire::truncate;
+
+use crate::frame::{self, VERSIONS};
+
+/// Texts may quote the client.
+const TEXT_BYTES_MAX: usize = 512;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Error {
+    /// The header `message`.
+    message: Box<str>,
+    text: Box<str>,
+    ends_connection: bool,
+}
+
+impl Error {
+    #[cold]
+    pub(crate) fn new(message: &str, text: impl AsRef<str>) -> Self {
+        Self {
+            message: message.into(),
+            text: truncate(text.as_ref(), TEXT_BYTES_MAX).into(),
+            ends_connection: false,
+        }
+    }
+
+    pub(crate) fn invalid_header(name: &str, expected: &str) -> Self {
+        Self::new("Invalid header", format!("'{name}' must be {expected}.\n"))
+    }
+
+    /// Converts a reply text of AMQP 0-9-1, such as `NOT_FOUND - no queue`.
+    pub(crate) fn of_broker(reply_text: &str) -> Self {
+        let name = reply_text.split(' ').next().unwrap_or_default();
+        Self::new(&name.to_lowercase(), reply_text).fatal()
+    }
+
+    pub(crate) fn fatal(self) -> Self {
+        Self { ends_connection: true, ..self }
+    }
+
+    pub(crate) fn ends_connection(&self) -> bool {
+        self.ends_connection
+    }
+
+    /// Lets operators know of an error that the translator has found.
+    pub(crate) fn report(&self, is_about_message: bool, wires: &mut Wires) {
+        let text = format!("{}: {}", self.message, self.text.trim_end().replace('\n', " "));
+        wires.broker.request(0, &Request::Report { text, is_about_message });
+    }
+
+    /// `cause` is a header that names the frame or the subscription that has failed.
+    pub(crate) fn encode(&self, cause: Option<(&str, &str)>) -> Vec<u8> {
+        let versions = VERSIONS.join(",");
+        let headers = [("message", &*self.message), ("content-type", "text/plain"), ("version", &versions)];
+        frame::encode("ERROR", headers.into_iter().chain(cause), self.text.as_bytes())
+    }
+}
