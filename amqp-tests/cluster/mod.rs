@@ -45,6 +45,7 @@ mod message_jobs;
 mod metrics;
 mod minority;
 mod mirroring;
+mod mqtt;
 mod network;
 mod nodes;
 mod panics;

@@ -152,5 +152,5 @@ fn heart_beats_work_both_ways() {
     let mut client = Stomp::dial(broker.port("STOMP"), "login:guest passcode:guest heart-beat:1000,1000");
     assert_eq!(client.expect("CONNECTED").headers["heart-beat"], "1000,1000");
     assert_eq!(client.line().as_deref(), Some(""));
-    assert!(client.last_error().contains("missed heartbeats"));
+    assert!(client.last_error().contains("missed heartbeats from client, timeout: 1s"));
 }

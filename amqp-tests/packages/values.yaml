@@ -6,7 +6,7 @@ resources:
   limits: {memory: 1Gi}
 storage: {size: 1Gi, className: fast}
 service: {type: NodePort, annotations: {example.com/internal: "true"}}
-protocols: {stomp: true}
+protocols: {mqtt: true, stomp: true}
 tls: {secretName: clients-tls, nodesSecretName: nodes-tls}
 users:
   shop:

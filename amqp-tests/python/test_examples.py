@@ -239,6 +239,21 @@ def test_the_tutorial_for_amqp_1_0_works_with_python():
     assert shell(command.replace("/tmp/amqp10/bin/python", sys.executable), ROOT) == expected.splitlines()
 
 
+def test_a_worker_gets_the_readings_of_a_sensor_as_in_the_guide_for_mqtt():
+    expected = blocks("guides/mqtt", "Example")[-1].splitlines()
+    with subprocess.Popen([PROGRAM, "server", "--temporary"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as broker:
+        urls = json.loads(broker.stdout.readline())
+        options = {"env": {**ENVIRONMENT, "AMQP_URL": urls["amqp_url"], "MQTT_URL": urls["mqtt_url"]}, "cwd": ROOT / "examples/mqtt"}
+        with subprocess.Popen([sys.executable, "worker.py"], stdout=subprocess.PIPE, text=True, **options) as worker:
+            try:
+                lines = [worker.stdout.readline()]
+                subprocess.run([sys.executable, "sensor.py"], check=True, timeout=TIMEOUT_S, **options)
+                lines += [worker.stdout.readline() for _ in expected[1:]]
+            finally:
+                worker.kill()
+    assert [line.strip() for line in lines] == expected
+
+
 def test_the_tutorial_for_amqp_1_0_works_with_spring_boot(tmp_path):
     require_toolchain("java")
     shutil.copytree(ROOT / "examples/amqp10", tmp_path / "examples/amqp10")

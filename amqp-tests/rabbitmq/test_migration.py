@@ -134,7 +134,7 @@ def migration(rabbitmq, warren):
 
 def test_a_broker_under_load_moves(migration, warren):
     report = migration.run(*migration.addresses, "--dry-run")
-    assert ["unsupported", "listener", "mqtt"] in [line.split()[:3] for line in report.splitlines()]
+    assert ["differs", "listener", "mqtt"] in [line.split()[:3] for line in report.splitlines()]
     migration.run(*migration.addresses, "--no-wait")
     migration.move_consumers(CLIENTS, warren)
     time.sleep(STATISTICS_AGE_S)

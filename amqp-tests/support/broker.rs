@@ -114,7 +114,11 @@ impl Broker {
             let addresses = Addresses {
                 amqp: address("amqp_url"),
                 management: address("http_url"),
-                others: [("STOMP".to_owned(), address("stomp_url"))].into(),
+                others: [
+                    ("STOMP".to_owned(), address("stomp_url")),
+                    ("MQTT".to_owned(), address("mqtt_url")),
+                ]
+                .into(),
                 ..Addresses::default()
             };
             Self { watchdog: watch(child.id(), &dir), child, addresses, dir, _ports: Vec::new() }

@@ -119,7 +119,7 @@ async fn forward_websocket(near: TcpStream, mut far: TcpStream, path: &str, head
     let request = format!(
         "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
          Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\
-         Sec-WebSocket-Protocol: amqp, v12.stomp\r\n{headers}\r\n"
+         Sec-WebSocket-Protocol: amqp, v12.stomp, mqtt\r\n{headers}\r\n"
     );
     far.write_all(request.as_bytes()).await?;
     let mut head = Vec::new();

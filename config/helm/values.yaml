@@ -28,6 +28,7 @@ service:
 
 # Further protocols for clients. The service offers each on its usual ports, plain and over WebSocket.
 protocols:
+  mqtt: false
   stomp: false
 
 tls:

@@ -7,6 +7,9 @@ export interface Broker {
     /** The URLs for STOMP, such as `stomp://127.0.0.1:4000` and `ws://127.0.0.1:4001/ws`. They have no login. */
     readonly stompUrl: string;
     readonly webStompUrl: string;
+    /** The same for MQTT. */
+    readonly mqttUrl: string;
+    readonly webMqttUrl: string;
     readonly pid: number;
     /** Skips time. Resolves when everything that became due has reached its queue. */
     advance(ms: number): Promise<void>;

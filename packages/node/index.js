@@ -33,6 +33,8 @@ async function start(options = []) {
         httpUrl,
         stompUrl: urls.stomp_url,
         webStompUrl: urls.web_stomp_url,
+        mqttUrl: urls.mqtt_url,
+        webMqttUrl: urls.web_mqtt_url,
         pid,
         advance: (ms) => send('POST', 'clock', JSON.stringify({ advance_ms: ms })),
         reset: () => send('POST', 'reset'),

@@ -12,6 +12,13 @@ ports:
   - {name: stomp, port: 61613, key: stomp.bind}
   - {name: web-stomp, port: 15674, key: stomp.websocket_bind}
   {{- end }}
+  {{- if and .Values.protocols.mqtt .Values.tls.secretName }}
+  - {name: mqtts, port: 8883, key: mqtt.tls_bind}
+  - {name: web-mqtts, port: 15676, key: mqtt.websocket_tls_bind}
+  {{- else if .Values.protocols.mqtt }}
+  - {name: mqtt, port: 1883, key: mqtt.bind}
+  - {name: web-mqtt, port: 15675, key: mqtt.websocket_bind}
+  {{- end }}
 {{- end }}
 
 {{/* The keys of warren.toml that the chart sets. */}}

@@ -162,6 +162,7 @@ impl Handshake {
         let silence_ms_max = u64::from(limits.heartbeat_s) * 1500;
         let settings = ClientSettings {
             properties,
+            heartbeat_s: limits.heartbeat_s,
             heartbeat_after_ms: idle_ms / 2,
             silence_ms_max,
             has_flow_control: true,

@@ -28,7 +28,7 @@ pub use effective::{ConfigChange, EffectiveConfig};
 pub use network::{CertificateFiles, HttpConfig, IpNetwork, NamedCertificate, TlsConfig, TlsVersion, Verify};
 pub use oauth2::{Oauth2, TokenKey, usable_key};
 pub use overlay::Overlay;
-pub use ports::{Port, PortProtocol, Protocols, Stomp};
+pub use ports::{Mqtt, Port, PortProtocol, Protocols, Stomp};
 pub use recovery::Recovery;
 pub use schema::json_schema;
 pub use units::Unit;

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::section::{BIND_ADDRESS, SHORT_STRING, Section};
+use super::section::{BIND_ADDRESS, SHORT_STRING, Section, TextForm};
 use super::{Config, ConfigError};
 
 /// The protocol that a port serves. Both versions of AMQP share their ports.
@@ -10,6 +10,7 @@ use super::{Config, ConfigError};
 pub enum PortProtocol {
     Amqp,
     Stomp,
+    Mqtt,
 }
 
 impl PortProtocol {
@@ -18,6 +19,7 @@ impl PortProtocol {
         match self {
             Self::Amqp => "AMQP 0-9-1",
             Self::Stomp => "STOMP",
+            Self::Mqtt => "MQTT",
         }
     }
 }
@@ -39,6 +41,10 @@ impl Port {
         Self { setting: "stomp.tls_bind", name: "stomp/ssl", protocol: PortProtocol::Stomp },
         Self { setting: "stomp.websocket_bind", name: "http/web-stomp", protocol: PortProtocol::Stomp },
         Self { setting: "stomp.websocket_tls_bind", name: "https/web-stomp", protocol: PortProtocol::Stomp },
+        Self { setting: "mqtt.bind", name: "mqtt", protocol: PortProtocol::Mqtt },
+        Self { setting: "mqtt.tls_bind", name: "mqtt/ssl", protocol: PortProtocol::Mqtt },
+        Self { setting: "mqtt.websocket_bind", name: "http/web-mqtt", protocol: PortProtocol::Mqtt },
+        Self { setting: "mqtt.websocket_tls_bind", name: "https/web-mqtt", protocol: PortProtocol::Mqtt },
     ];
     const MAIN: Self = Self { setting: "listener.bind", name: "amqp", protocol: PortProtocol::Amqp };
     const ADDITIONAL: Self = Self { setting: "listener.additional_binds", ..Self::MAIN };
@@ -83,11 +89,16 @@ pub struct Protocols {
     /// The open ports among [`Port::OPTIONAL`].
     ports: Vec<(&'static Port, SocketAddr)>,
     pub stomp: Stomp,
+    pub mqtt: Mqtt,
 }
 
 impl Protocols {
     pub(super) fn read(root: &Section<'_>) -> Result<Self, ConfigError> {
-        Ok(Self { ports: Port::read_optional(root)?, stomp: Stomp::read(&root.table("stomp"))? })
+        Ok(Self {
+            ports: Port::read_optional(root)?,
+            stomp: Stomp::read(&root.table("stomp"))?,
+            mqtt: Mqtt::read(&root.table("mqtt"))?,
+        })
     }
 }
 
@@ -104,6 +115,35 @@ impl Stomp {
         Ok(Self {
             default_vhost: section.parse("default_vhost", &SHORT_STRING)?,
             frame_bytes_max: section.number("frame_bytes_max", 8192..=512 << 20)?,
+        })
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mqtt {
+    /// The vhost of clients whose user name has none.
+    pub vhost: String,
+    pub exchange: String,
+    /// Maximum number of unacknowledged messages of a client.
+    pub prefetch: u16,
+    pub session_expiry_s_max: u32,
+    /// The `x-queue-type` of sessions that outlast their connections.
+    pub durable_queue_type: &'static str,
+}
+
+const QUEUE_TYPE: TextForm<&str> = TextForm {
+    allowed: "\"classic\" or \"quorum\"",
+    parse: |text| ["classic", "quorum"].into_iter().find(|name| *name == text),
+};
+
+impl Mqtt {
+    pub(super) fn read(section: &Section<'_>) -> Result<Self, ConfigError> {
+        Ok(Self {
+            vhost: section.parse("vhost", &SHORT_STRING)?,
+            exchange: section.parse("exchange", &SHORT_STRING)?,
+            prefetch: section.number("prefetch", 1..=65_535)?,
+            session_expiry_s_max: section.number("session_expiry_s_max", 0..=315_360_000)?,
+            durable_queue_type: section.parse("durable_queue_type", &QUEUE_TYPE)?,
         })
     }
 }

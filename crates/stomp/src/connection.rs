@@ -155,6 +155,7 @@ impl Handshake {
         }
         let settings = ClientSettings {
             properties,
+            heartbeat_s: heartbeats_ms.1.div_ceil(1000).try_into().unwrap_or(u16::MAX),
             heartbeat_after_ms: heartbeats_ms.0 / 2,
             // The announced interval is rounded down, and the client may use its own.
             silence_ms_max: heartbeats_ms.1 * MISSED_HEARTBEATS_MAX,

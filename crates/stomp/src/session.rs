@@ -82,8 +82,10 @@ impl Session {
     /// Returns false if the frame must be passed again.
     pub(crate) fn on_frame(&mut self, frame: &Frame<'_>, wires: &mut Wires) -> bool {
         if let Err(error) = self.execute(frame, wires) {
-            // Otherwise a `COMMIT` that the client has already sent would acknowledge a job without its result.
-            let error = if self.transactions.contains(frame) { error.fatal() } else { error };
+            // Otherwise an `ACK` or a `COMMIT` that the client has already sent would acknowledge a job without its result.
+            let may_have_job = || self.transactions.is_any_open() || self.subscriptions.has_unsettled();
+            let is_fatal = self.transactions.contains(frame) || frame.command == "SEND" && may_have_job();
+            let error = if is_fatal { error.fatal() } else { error };
             error.report(frame.command == "SEND", wires);
             let encoded = error.encode(frame.header("receipt").map(|id| ("receipt-id", id)));
             self.replies.push(
@@ -105,10 +107,7 @@ impl Session {
             "NACK" => self.settle(frame, Outcome::Requeue, wires)?,
             "BEGIN" => self.transactions.begin(frame)?,
             "COMMIT" => self.commit(frame, wires)?,
-            "ABORT" => {
-                let settlements = self.transactions.end(frame)?.settlements;
-                settlements.into_iter().for_each(|it| self.subscriptions.give_back(it, wires));
-            }
+            "ABORT" => drop(self.transactions.end(frame)?),
             "DISCONNECT" => match receipt {
                 Some(id) => {
                     // The empty range waits for all publishes, and the failure of none ends the connection early.
@@ -248,11 +247,10 @@ impl Session {
         let invalid =
             || Error::new("Invalid header", format!("{command:?} must include a valid {name:?} header\n"));
         let (id, transaction) = (frame.header(name).ok_or_else(missing)?, self.transactions.of(frame)?);
-        let settlement =
-            self.subscriptions.take(id, &self.settings.session, outcome).ok_or_else(invalid)??;
+        subscriptions::split_message_id(id).ok_or_else(invalid)?;
         match transaction {
-            Some(name) => self.transactions.add_settlement(name, settlement)?,
-            None => settlement.send(wires),
+            Some(name) => self.transactions.add_settlement(name, id, outcome)?,
+            None => self.subscriptions.take(id, &self.settings.session, outcome)?.send(wires),
         }
         Ok(())
     }
@@ -261,13 +259,17 @@ impl Session {
     /// job comes again; the other order could lose its result.
     fn commit(&mut self, frame: &Frame<'_>, wires: &mut Wires) -> Result<(), Error> {
         let mut transaction = self.transactions.end(frame)?;
+        let take =
+            |(id, outcome): &(Box<str>, _)| self.subscriptions.take(id, &self.settings.session, *outcome);
+        let settlements: Vec<_> =
+            transaction.settlements.iter().map(take).collect::<Result<_, _>>().map_err(Error::fatal)?;
         if transaction.publishes > 0 {
             wires.broker.buf.append(&mut transaction.frames);
             let first = self.publishes + 1;
             self.publishes += transaction.publishes;
             self.replies.push(Step::Confirms(first..=self.publishes), wires);
         }
-        let steps = transaction.settlements.into_iter().map(Step::Settle);
+        let steps = settlements.into_iter().map(Step::Settle);
         steps
             .chain(transaction.receipts.into_iter().map(Step::Receipt))
             .for_each(|step| self.replies.push(step, wires));

@@ -45,14 +45,13 @@ pub(crate) enum Outcome {
 /// Deliveries of one subscription that are about to be settled.
 #[derive(Debug)]
 pub(crate) struct Settlement {
-    consumer_tag: Box<str>,
     deliveries: BTreeSet<u64>,
     outcome: Outcome,
 }
 
 impl Settlement {
     pub(crate) fn bytes(&self) -> usize {
-        256 + self.consumer_tag.len() + 16 * self.deliveries.len()
+        256 + 16 * self.deliveries.len()
     }
 
     /// Each delivery is named, because the flag `multiple` of AMQP would also cover those of other subscriptions.
@@ -114,31 +113,27 @@ impl Subscriptions {
         Some(subscription)
     }
 
+    pub(crate) fn has_unsettled(&self) -> bool {
+        self.0.values().any(|it| !it.unsettled.is_empty())
+    }
+
     /// Returns whether the client must settle this delivery.
     pub(crate) fn on_delivery(&mut self, tag: &str, delivery: u64) -> bool {
         self.0.get_mut(tag).is_some_and(|it| it.ack_mode != AckMode::Auto && it.unsettled.insert(delivery))
     }
 
-    /// Takes the deliveries that a message ID stands for; `None` if it is not a message ID.
-    pub(crate) fn take(
-        &mut self,
-        id: &str,
-        session: &str,
-        outcome: Outcome,
-    ) -> Option<Result<Settlement, Error>> {
-        let (rest, delivery) = id.rsplit_once(SEPARATOR)?;
-        let ((tag, of_session), delivery) = (rest.rsplit_once(SEPARATOR)?, delivery.parse::<u64>().ok()?);
+    /// Takes the deliveries that a message ID stands for.
+    pub(crate) fn take(&mut self, id: &str, session: &str, outcome: Outcome) -> Result<Settlement, Error> {
+        let (tag, of_session, delivery) = split_message_id(id).unwrap_or_default();
         // After a reconnect, the same tag and number mean another message.
         let Some(subscription) = self.0.get_mut(tag).filter(|_| of_session == session) else {
-            return Some(Err(Error::new(
+            return Err(Error::new(
                 "Subscription not found",
                 format!("Message with id {id:?} has no subscription"),
-            )));
+            ));
         };
         if !subscription.unsettled.remove(&delivery) {
-            return Some(Err(Error::of_broker(&format!(
-                "PRECONDITION_FAILED - unknown delivery tag {delivery}"
-            ))));
+            return Err(Error::of_broker(&format!("PRECONDITION_FAILED - unknown delivery tag {delivery}")));
         }
         let mut deliveries = BTreeSet::new();
         if subscription.ack_mode == AckMode::Client {
@@ -146,16 +141,15 @@ impl Subscriptions {
             std::mem::swap(&mut deliveries, &mut subscription.unsettled);
         }
         deliveries.insert(delivery);
-        Some(Ok(Settlement { consumer_tag: tag.into(), deliveries, outcome }))
+        Ok(Settlement { deliveries, outcome })
     }
+}
 
-    /// Undoes [`Self::take`] for an aborted transaction.
-    pub(crate) fn give_back(&mut self, settlement: Settlement, wires: &mut Wires) {
-        match self.0.get_mut(&settlement.consumer_tag) {
-            Some(subscription) => subscription.unsettled.extend(settlement.deliveries),
-            None => Settlement { outcome: Outcome::Requeue, ..settlement }.send(wires),
-        }
-    }
+/// Returns the consumer tag, the session and the delivery tag in a message ID.
+pub(crate) fn split_message_id(id: &str) -> Option<(&str, &str, u64)> {
+    let (rest, delivery) = id.rsplit_once(SEPARATOR)?;
+    let (tag, session) = rest.rsplit_once(SEPARATOR)?;
+    Some((tag, session, delivery.parse().ok()?))
 }
 
 /// Returns the consumer tag for a `SUBSCRIBE` or `UNSUBSCRIBE`.

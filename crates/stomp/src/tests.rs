@@ -272,6 +272,25 @@ fn a_transaction_with_a_failed_frame_cannot_be_committed() {
 }
 
 #[test]
+fn a_transaction_has_no_effect_if_its_job_was_settled_meanwhile() {
+    let mut peers = Peers::open();
+    peers.deliver("T_a", 1, &Properties::default());
+    peers.write(&format!("{JOB}NACK\nid:T_a@@S@@1\n\n\0COMMIT\ntransaction:t\n\n\0"));
+    assert_eq!(peers.inputs(), ["nack 1 true", "close"]);
+}
+
+#[test]
+fn a_job_is_not_acknowledged_behind_a_failed_send() {
+    let mistyped = format!("{JOB}SEND\ntransaction:u\ndestination:/topic/t\n\n\0COMMIT\ntransaction:t\n\n\0");
+    for frames in [&mistyped, "SEND\ndestination:/topic/t\npriority:high\n\n\0ACK\nid:T_a@@S@@1\n\n\0"] {
+        let mut peers = Peers::open();
+        peers.deliver("T_a", 1, &Properties::default());
+        peers.write(frames);
+        assert_eq!(peers.inputs(), ["close"]);
+    }
+}
+
+#[test]
 fn nothing_is_written_inside_a_large_message() {
     let (mut peers, header) = (Peers::open(), &encode_header(4, &Properties::default()));
     peers.output(BrokerOutput::Deliver(Delivery {

@@ -6,9 +6,9 @@ use warren_core::protocol::outbound::Outbound;
 
 use crate::error::Error;
 use crate::frame::Frame;
-use crate::subscriptions::Settlement;
+use crate::subscriptions::Outcome;
 
-/// The memory for a transaction or a receipt, without its name.
+/// The memory for a transaction, a settlement or a receipt, without its name.
 const ENTRY_BYTES: usize = 256;
 
 #[derive(Debug, Default)]
@@ -18,7 +18,9 @@ pub(crate) struct Transaction {
     pub(crate) publishes: u64,
     /// The receipts that the publishes have asked for.
     pub(crate) receipts: Vec<Box<str>>,
-    pub(crate) settlements: Vec<Settlement>,
+    /// Message IDs. They are looked up only at the commit, because one may stand for many deliveries, and a client could take and
+    /// return those again and again with a few bytes.
+    pub(crate) settlements: Vec<(Box<str>, Outcome)>,
     bytes: usize,
 }
 
@@ -57,6 +59,10 @@ impl Transactions {
         Ok(transaction)
     }
 
+    pub(crate) fn is_any_open(&self) -> bool {
+        !self.open.is_empty()
+    }
+
     /// Whether a frame belongs to an open transaction.
     pub(crate) fn contains(&self, frame: &Frame<'_>) -> bool {
         frame.header("transaction").is_some_and(|name| self.open.contains_key(name))
@@ -84,8 +90,8 @@ impl Transactions {
         Ok(())
     }
 
-    pub(crate) fn add_settlement(&mut self, name: &str, settlement: Settlement) -> Result<(), Error> {
-        self.grow(name, settlement.bytes())?.settlements.push(settlement);
+    pub(crate) fn add_settlement(&mut self, name: &str, id: &str, outcome: Outcome) -> Result<(), Error> {
+        self.grow(name, ENTRY_BYTES + id.len())?.settlements.push((id.into(), outcome));
         Ok(())
     }
 

@@ -27,7 +27,7 @@ const FLOORS: [&str; 10] =
 const PURE_LAYERS: [&str; 3] = [LAYERS[0], LAYERS[1], LAYERS[3]];
 
 /// These have no side effects either, and use only the first layer.
-const TRANSLATORS: [&str; 2] = ["crates/amqp10", "crates/stomp"];
+const TRANSLATORS: [&str; 3] = ["crates/amqp10", "crates/mqtt", "crates/stomp"];
 
 /// Names that these layers must not use, because they stand for I/O, threads, clocks or random numbers.
 const SIDE_EFFECTS: [&str; 8] =
@@ -43,7 +43,7 @@ const FIELDS_MAX: usize = 20;
 const STORE: &str = "crates/core/src/broker/queue/store";
 
 /// Structs that the store takes or returns by value. Their fields give no access to its state.
-const STORE_VALUES: [&str; 12] = [
+const STORE_VALUES: [&str; 13] = [
     "ChunkData",
     "ChunkWrite",
     "CommitKey",
@@ -53,6 +53,7 @@ const STORE_VALUES: [&str; 12] = [
     "Layout",
     "LogRecord",
     "Promise",
+    "Retained",
     "SegmentPosition",
     "StoredOffset",
     "StoredReader",

@@ -32,6 +32,7 @@ class Broker:
         started = json.loads(line)
         self.amqp_url, self.http_url, self.pid = started["amqp_url"], started["http_url"], started["pid"]
         self.stomp_url, self.web_stomp_url = started["stomp_url"], started["web_stomp_url"]
+        self.mqtt_url, self.web_mqtt_url = started["mqtt_url"], started["web_mqtt_url"]
 
     def advance(self, delta=datetime.timedelta(), **parts):
         """Skips a `timedelta`, or its parts such as `minutes=30`. Returns when all that became due has arrived."""

@@ -18,7 +18,7 @@ pub(super) const DIFFERS: &str = "differs";
 const UNSUPPORTED: &str = "unsupported";
 
 /// Parts of the names of listeners for protocols that Warren lacks.
-const MISSING_PROTOCOLS: [&str; 2] = ["mqtt", "stream"];
+const MISSING_PROTOCOL: &str = "stream";
 
 /// Returns rows with [`COLUMNS`].
 pub(super) fn findings(migration: &Migration, definitions: &Value) -> Result<Vec<Value>, CliError> {
@@ -55,7 +55,7 @@ fn listeners(overview: &Value, own_overview: &Value) -> Vec<Value> {
     };
     let report = |name: &String| {
         let object = json!({"name": name});
-        if MISSING_PROTOCOLS.iter().any(|part| name.contains(part)) {
+        if name.contains(MISSING_PROTOCOL) {
             return Some(finding(UNSUPPORTED, "listener", &object, "clients must use another protocol"));
         }
         let port = Port::OPTIONAL.iter().find(|port| port.name == name)?;
@@ -171,7 +171,7 @@ fn queue(queue: &Value) -> Value {
 fn client(client: &Value) -> Value {
     let [count, user, protocol] = ["connections", "user", "protocol"].map(|name| cell_text(&client[name]));
     // RabbitMQ reports the protocol of a new connection only after some seconds.
-    let is_missing = MISSING_PROTOCOLS.iter().any(|part| protocol.to_lowercase().contains(part));
+    let is_missing = protocol.to_lowercase().contains(MISSING_PROTOCOL);
     let result = if is_missing { UNSUPPORTED } else { OK };
     let object = json!({"vhost": client["vhost"], "name": client["address"]});
     finding(result, "client", &object, &format!("{count} connections of {user}, {protocol}"))

@@ -8,17 +8,19 @@ use super::conf::Entries;
 use super::erlang::Term;
 
 /// Applications whose keys begin with another word in `rabbitmq.conf`.
-const APPLICATIONS: [(&str, &str); 6] = [
+const APPLICATIONS: [(&str, &str); 8] = [
     ("rabbit", ""),
     ("rabbitmq_auth_backend_oauth2", "auth_oauth2."),
     ("rabbitmq_management", "management."),
+    ("rabbitmq_mqtt", "mqtt."),
     ("rabbitmq_prometheus", "prometheus."),
     ("rabbitmq_stomp", "stomp."),
+    ("rabbitmq_web_mqtt", "web_mqtt."),
     ("rabbitmq_web_stomp", "web_stomp."),
 ];
 
 /// Keys that have another name in `rabbitmq.conf`.
-const RENAMED: [(&str, &str); 13] = [
+const RENAMED: [(&str, &str); 17] = [
     ("cluster_nodes", "cluster_formation.classic_config.nodes"),
     ("definitions.local_path", "definitions.local.path"),
     ("disk_free_limit.mem_relative", "disk_free_limit.relative"),
@@ -27,9 +29,13 @@ const RENAMED: [(&str, &str); 13] = [
     ("prometheus.ssl_config", "prometheus.ssl"),
     ("prometheus.tcp_config", "prometheus.tcp"),
     ("ssl_listeners", "listeners.ssl"),
+    ("mqtt.ssl_listeners", "mqtt.listeners.ssl"),
+    ("mqtt.tcp_listeners", "mqtt.listeners.tcp"),
     ("stomp.ssl_listeners", "stomp.listeners.ssl"),
     ("stomp.tcp_listeners", "stomp.listeners.tcp"),
     ("tcp_listeners", "listeners.tcp"),
+    ("web_mqtt.ssl_config", "web_mqtt.ssl"),
+    ("web_mqtt.tcp_config", "web_mqtt.tcp"),
     ("web_stomp.ssl_config", "web_stomp.ssl"),
     ("web_stomp.tcp_config", "web_stomp.tcp"),
 ];

@@ -24,7 +24,7 @@ use crate::cli::output::{print_line, print_warning};
 use crate::cli::terminal::Line;
 
 /// The plugins whose function Warren has built in, and those that they depend on.
-const BUILT_IN: [&str; 24] = [
+const BUILT_IN: [&str; 26] = [
     "amqp_client",
     "rabbitmq_amqp1_0",
     "rabbitmq_auth_backend_oauth2",
@@ -40,6 +40,7 @@ const BUILT_IN: [&str; 24] = [
     "rabbitmq_management",
     "rabbitmq_management_agent",
     "rabbitmq_message_deduplication",
+    "rabbitmq_mqtt",
     "rabbitmq_prometheus",
     "rabbitmq_queue_federation",
     "rabbitmq_random_exchange",
@@ -48,6 +49,7 @@ const BUILT_IN: [&str; 24] = [
     "rabbitmq_shovel_management",
     "rabbitmq_stomp",
     "rabbitmq_web_dispatch",
+    "rabbitmq_web_mqtt",
     "rabbitmq_web_stomp",
 ];
 
@@ -55,8 +57,12 @@ const BUILT_IN: [&str; 24] = [
 pub(super) const HTTP_PLUGINS: [&str; 2] = ["rabbitmq_management", "rabbitmq_prometheus"];
 
 /// The plugins of other protocols, with the ports that they open by default.
-pub(super) const PROTOCOL_PLUGINS: [(&str, u16); 2] =
-    [("rabbitmq_stomp", 61613), ("rabbitmq_web_stomp", 15674)];
+pub(super) const PROTOCOL_PLUGINS: [(&str, u16); 4] = [
+    ("rabbitmq_stomp", 61613),
+    ("rabbitmq_web_stomp", 15674),
+    ("rabbitmq_mqtt", 1883),
+    ("rabbitmq_web_mqtt", 15675),
+];
 
 /// The variables with the list, and with the name of its file.
 pub(super) const VARIABLES: [&str; 2] = ["RABBITMQ_ENABLED_PLUGINS", "RABBITMQ_ENABLED_PLUGINS_FILE"];
@@ -102,6 +108,8 @@ pub(super) fn active(listeners: &[Value]) -> Vec<&'static str> {
     let is_active = |plugin: &&str| match *plugin {
         "rabbitmq_management" => has(["http", "https"]),
         "rabbitmq_prometheus" => has(["http/prometheus", "https/prometheus"]),
+        "rabbitmq_mqtt" => has(["mqtt", "mqtt/ssl"]),
+        "rabbitmq_web_mqtt" => has(["http/web-mqtt", "https/web-mqtt"]),
         "rabbitmq_stomp" => has(["stomp", "stomp/ssl"]),
         "rabbitmq_web_stomp" => has(["http/web-stomp", "https/web-stomp"]),
         _ => true,

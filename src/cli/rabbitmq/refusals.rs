@@ -27,7 +27,7 @@ pub(super) fn check(entries: &Entries) -> Result<(), String> {
 fn reason(entry: &Entry, entries: &Entries) -> Option<(&'static str, &'static str)> {
     let is = |prefix| is_below(entry.key(), prefix);
     let is_password = |entry: &Entry| ["PLAIN", "AMQPLAIN"].contains(&entry.value());
-    let is_http = is("management") || is("prometheus") || is("web_stomp");
+    let is_http = is("management") || is("prometheus") || is("web_stomp") || is("web_mqtt");
     Some(match (entry.key(), entry.value()) {
         (_, "internal" | "rabbit_auth_backend_internal") if is("auth_backends") => return None,
         _ if is("auth_backends") => BACKENDS,
@@ -70,6 +70,9 @@ fn reason(entry: &Entry, entries: &Entries) -> Option<(&'static str, &'static st
         _ if is("ssl_options.verify_fun") => ("Warren cannot run this check of certificates", USERS),
         (key, "true") if is_http && key.ends_with(".fail_if_no_peer_cert") => {
             ("Warren does not ask HTTP clients for certificates", USERS)
+        }
+        ("mqtt.ssl_cert_client_id_from", _) => {
+            ("Warren does not compare the client ID with the certificate", "docs/reference/mqtt.md")
         }
         ("stomp.default_topic_exchange", name) if name != "amq.topic" => {
             ("Warren sends /topic/KEY to amq.topic; use /exchange/NAME/KEY", "docs/reference/stomp.md")

@@ -15,7 +15,7 @@ use super::refusals;
 pub(super) const ASSUMED_MEMORY: &str = "total_memory_available_override_value";
 
 /// Keys whose values need no change. Warren understands RabbitMQ's units of sizes.
-const SAME: [(&str, &str); 10] = [
+const SAME: [(&str, &str); 14] = [
     ("default_user", "security.default_user"),
     ("default_pass", "security.default_password"),
     ("default_vhost", "security.default_vhost"),
@@ -26,6 +26,10 @@ const SAME: [(&str, &str); 10] = [
     ("prometheus.enabled", "metrics.enabled"),
     ("prometheus.return_per_object_metrics", "metrics.per_object"),
     ("stomp.default_vhost", "stomp.default_vhost"),
+    ("mqtt.vhost", "mqtt.vhost"),
+    ("mqtt.exchange", "mqtt.exchange"),
+    ("mqtt.prefetch", "mqtt.prefetch"),
+    ("mqtt.durable_queue_type", "mqtt.durable_queue_type"),
 ];
 
 /// Warren's settings for those of RabbitMQ.
@@ -46,6 +50,7 @@ impl Translation {
         translator.http_listeners("management", "management", 15672)?;
         translator.http_listeners("prometheus", "metrics", 15692)?;
         translator.protocol_listeners("stomp")?;
+        translator.protocol_listeners("mqtt")?;
         translator.tls()?;
         translator.definitions()?;
         translator.log_level()?;
@@ -153,6 +158,11 @@ impl Translator {
         }
         if let Some(entry) = self.entries.take("stomp.max_frame_size")? {
             self.set("stomp.frame_bytes_max", size_bytes(&entry)?.clamp(8192, 512 << 20), &entry);
+        }
+        if let Some(entry) = self.entries.take("mqtt.max_session_expiry_interval_seconds")? {
+            // Ten years, the longest `x-expires`.
+            let seconds = if entry.value() == "infinity" { "315360000" } else { entry.value() };
+            self.set("mqtt.session_expiry_s_max", seconds, &entry);
         }
         if let Some(entry) = self.entries.take("consumer_timeout")? {
             let timeout_ms = match entry.value() {
@@ -303,6 +313,7 @@ impl Translator {
             "management.listener.ssl_opts",
             "prometheus.ssl",
             "web_stomp.ssl",
+            "web_mqtt.ssl",
         ];
         for (name, key) in
             [("certfile", "tls.certificate"), ("keyfile", "tls.key"), ("password", "tls.key_password")]

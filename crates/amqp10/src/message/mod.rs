@@ -47,7 +47,7 @@ struct Original<'a> {
 
 impl<'a> Original<'a> {
     /// Distinguishes the originals of this protocol from others.
-    const PROTOCOL: u8 = 1;
+    const PROTOCOL: u8 = warren_core::protocol::translation::OriginalKind::Amqp10 as u8;
 
     fn encode(self) -> Option<Vec<u8>> {
         (self != Self::default()).then(|| {

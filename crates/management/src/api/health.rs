@@ -184,6 +184,9 @@ fn protocol(name: &str) -> String {
         "stomps" | "stomp-ssl" | "stomp_ssl" | "stomp+tls" => "stomp/ssl".to_owned(),
         "web-stomp" | "web_stomp" | "webstomp" => "http/web-stomp".to_owned(),
         "web-stomp/ssl" | "web_stomp/ssl" => "https/web-stomp".to_owned(),
+        "mqtts" | "mqtt-ssl" | "mqtt_ssl" | "mqtt+tls" => "mqtt/ssl".to_owned(),
+        "web-mqtt" | "web_mqtt" | "webmqtt" => "http/web-mqtt".to_owned(),
+        "web-mqtt/ssl" | "web_mqtt/ssl" => "https/web-mqtt".to_owned(),
         other => other.to_owned(),
     }
 }

@@ -18,10 +18,10 @@ use warren_core::broker::ids::{GroupId, QueueId};
 use warren_core::broker::named::{self, Failure};
 use warren_core::broker::queue::{
     BrowsePage, BrowseRequest, BrowsedMessage, CommitKey, ConsumerId, ConsumerSpec, GetReply, Operation,
-    OperationResult, QueueCounts, SeqRange,
+    OperationResult, QueueCounts, RetainedPage, SeqRange,
 };
 use warren_core::broker::topology::ReplayTarget;
-use warren_core::protocol::translation::Credit;
+use warren_core::protocol::translation::{Credit, RetainedQuery};
 
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::inputs::{ClientInput, ClientLink, UnplacedBatch};
@@ -109,6 +109,7 @@ pub(crate) enum QueueRequest {
     /// Gets the counts when they have reached the goal, and otherwise after some seconds.
     AwaitCounts(Goal),
     SetCredit(ConsumerId, Credit),
+    ReadRetained(Box<RetainedQuery>),
     /// The prefetch that the consumers of a channel share has capacity again, or has changed.
     #[serde(skip)]
     Resume(ConsumerId),
@@ -193,6 +194,7 @@ impl QueueRequest {
                     | Self::Delete(_)
                     | Self::Counts
                     | Self::MessageBytes
+                    | Self::ReadRetained(_)
                     | Self::AwaitCounts(_)
                     | Self::ReplayHistory { .. }
                     | Self::Commit(_)
@@ -370,6 +372,7 @@ pub(crate) enum QueueResponse {
     MessageBytes(u64),
     /// The queue cannot abandon the transaction, and will send its outcome. Otherwise the response is [`Self::Done`].
     Decided,
+    Retained(Box<RetainedPage>),
     /// The node stops, or cannot reach the queue. The request may have been executed.
     #[serde(skip)]
     Unavailable,

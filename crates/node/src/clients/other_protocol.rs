@@ -15,7 +15,8 @@ pub(super) fn record_other_protocol(
     let hint = match spoken {
         "AMQP 0-9-1" | "AMQP 1.0" => "connect it to the port of listener.bind",
         "STOMP" => "connect it to the port of stomp.bind, which is closed by default",
-        "HTTP" => "connect it to the port of management.bind, or for STOMP to that of stomp.websocket_bind",
+        "MQTT" => "connect it to the port of mqtt.bind, which is closed by default",
+        "HTTP" => "connect it to the port of management.bind, stomp.websocket_bind or mqtt.websocket_bind",
         _ => reason.hint(),
     };
     let text = format!("the client speaks {spoken}, but this port expects {expected}");

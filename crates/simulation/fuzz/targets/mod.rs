@@ -14,10 +14,11 @@ use peak_alloc::PeakAlloc;
 
 pub(crate) type Target = fn(&[u8]);
 
-pub(crate) const ALL: [(&str, Target); 16] = [
+pub(crate) const ALL: [(&str, Target); 17] = [
     ("connection", network::connection),
     ("amqp10", translators::amqp10),
     ("stomp", translators::stomp),
+    ("mqtt", translators::mqtt),
     ("other-broker", network::other_broker),
     ("envelopes", network::envelopes),
     ("peer", network::peer),

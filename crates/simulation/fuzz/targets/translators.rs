@@ -81,6 +81,31 @@ pub(super) fn stomp(input: &[u8]) {
     }
 }
 
+/// The first byte chooses the version, whether the client has connected and subscribed, and whether the others are packets or
+/// one message.
+pub(super) fn mqtt(input: &[u8]) {
+    let [stage, _, rest @ ..] = input else { return };
+    let mut run = Run::new(warren_mqtt::Connection::new(warren_mqtt::Settings {
+        limits: Limits::default(),
+        spare_client_id: "S".to_owned(),
+        vhost: "/".to_owned(),
+        exchange: "x".to_owned(),
+        prefetch: 2,
+        session_expiry_s_max: 9,
+        durable_queue_type: "classic",
+    }));
+    match stage % 4 {
+        0 => {}
+        1 => run.receive(b"\x10\x0d\0\x04MQTT\x04\0\0\0\0\x01c\x82\x06\0\x01\0\x01#\x01"),
+        _ => run.receive(b"\x10\x0e\0\x04MQTT\x05\0\0\0\0\0\x01c\x82\x07\0\x01\0\0\x01#\x09"),
+    }
+    if stage % 4 < 3 {
+        reads(&input[1..]).for_each(|read| run.receive(read));
+    } else {
+        run.deliver_header(rest);
+    }
+}
+
 struct Run<T> {
     translator: T,
     wires: Wires,
@@ -198,6 +223,10 @@ impl Broker {
                     }))),
                     Request::ListBindings(_) => Response::Bindings(vec![Vec::new(), b"\x01aV".to_vec()]),
                     Request::ReplyName => Response::ReplyName("reply".to_owned()),
+                    Request::OpenSession(session) => {
+                        Response::Session([(!session.is_clean).then(Vec::new), None])
+                    }
+                    Request::ReadRetained { .. } => Response::Retained { next: None },
                     _ => return,
                 };
                 out.respond(channel, &response);
@@ -208,14 +237,19 @@ impl Broker {
                         let consumer_tag = cancel.consumer_tag.clone();
                         AMQPClass::Basic(basic::AMQPMethod::CancelOk(basic::CancelOk { consumer_tag }))
                     }
-                    AMQPClass::Queue(queue::AMQPMethod::Declare(queue::Declare { nowait: true, .. }))
-                    | AMQPClass::Queue(queue::AMQPMethod::Bind(queue::Bind { nowait: true, .. })) => return,
+                    AMQPClass::Queue(
+                        queue::AMQPMethod::Declare(queue::Declare { nowait: true, .. })
+                        | queue::AMQPMethod::Bind(queue::Bind { nowait: true, .. }),
+                    ) => return,
                     AMQPClass::Basic(basic::AMQPMethod::Consume(consume)) => {
                         self.consumer = (channel, consume.consumer_tag.to_string());
                         AMQPClass::Basic(basic::AMQPMethod::ConsumeOk(Default::default()))
                     }
                     AMQPClass::Queue(queue::AMQPMethod::Declare(_)) => {
                         AMQPClass::Queue(queue::AMQPMethod::DeclareOk(Default::default()))
+                    }
+                    AMQPClass::Queue(queue::AMQPMethod::Bind(_) | queue::AMQPMethod::Unbind(_)) => {
+                        AMQPClass::Queue(queue::AMQPMethod::BindOk(Default::default()))
                     }
                     AMQPClass::Queue(_) => AMQPClass::Queue(queue::AMQPMethod::DeleteOk(Default::default())),
                     AMQPClass::Exchange(_) => {

@@ -18,6 +18,7 @@ pub(super) const COMMANDS: &[Command] = &[
     command("list_bindings [COLUMNS...]", "Listing bindings for vhost {vhost}...",
         |call| BINDINGS.print(call, "bindings/{vhost}")).if_no_vhost(0),
     command("list_connections [COLUMNS...]", "Listing connections ...", |call| CONNECTIONS.print(call, "connections")),
+    command("list_mqtt_connections [COLUMNS...]", "Listing MQTT connections ...", |call| list_by_protocol(call, "MQTT")),
     command("list_stomp_connections [COLUMNS...]", "Listing STOMP connections ...", |call| list_by_protocol(call, "STOMP")),
     command("list_channels [COLUMNS...]", "Listing channels ...", |call| CHANNELS.print(call, "channels")),
     command("list_consumers [COLUMNS...]", "Listing consumers in vhost {vhost} ...",
@@ -237,10 +238,11 @@ fn list_queues(call: &Call<'_>) -> Outcome {
 /// Unlike the other lists of RabbitMQ, this one is a table only on request.
 fn list_by_protocol(call: &Call<'_>, protocol: &str) -> Outcome {
     let columns = Columns {
-        default: "conn_name",
-        further: "auth_login auth_mechanism host peer_host peer_port port protocol ssl ssl_cipher ssl_protocol state user vhost",
+        default: if protocol == "MQTT" { "client_id conn_name" } else { "conn_name" },
+        further: "client_id auth_login auth_mechanism host peer_host peer_port port protocol ssl ssl_cipher ssl_protocol state user vhost",
         special: &[
             plain("conn_name", "name"),
+            plain("client_id", "user_provided_name"),
             plain("auth_login", "user"),
             styled("host", Style::Address),
             styled("peer_host", Style::Address),

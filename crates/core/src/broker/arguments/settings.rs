@@ -77,6 +77,8 @@ pub struct Features {
     pub exchange: Option<Arc<str>>,
     /// The policy key `trace`.
     pub is_traced: bool,
+    /// The queue keeps the retained messages of MQTT. Only set in the options of the state machine.
+    pub keeps_retained: bool,
 }
 
 impl Features {
@@ -94,6 +96,7 @@ impl Features {
             transactions: None,
             exchange: None,
             is_traced: false,
+            keeps_retained: false,
         };
         features.unwrap_or(&NONE)
     }
@@ -109,6 +112,7 @@ impl Features {
             transactions: None,
             exchange: None,
             is_traced: flag(merged.policy, "trace"),
+            keeps_retained: false,
         };
         (features != Self::default()).then(|| Box::new(features))
     }

@@ -55,7 +55,8 @@ pub use incoming::charges::{Charges, Usage};
 pub use incoming::priorities::Priorities;
 pub use incoming::producers::{ProducerInfo, ProducerStats};
 pub use kinds::{
-    FeatureStats, GroupInfo, GroupStats, OffsetInfo, StreamStats, TenantInfo, TenantStats, WaitingStats,
+    FeatureStats, GroupInfo, GroupStats, OffsetInfo, RetainedMessage, RetainedPage, StreamStats, TenantInfo,
+    TenantStats, WaitingStats,
 };
 pub use migration::MigrationState;
 pub use operators::browse::{

@@ -63,10 +63,12 @@ impl VhostRights {
         self.permission.as_ref().is_some_and(|permission| permission.allows(right, name))
     }
 
-    /// Whether the user may use a routing key of a topic exchange.
+    /// Whether the user may use a routing key of a topic exchange. Only clients of MQTT have an ID.
     #[must_use]
-    pub fn allows_key(&self, right: Right, exchange: &str, key: &str) -> bool {
-        self.topics.get(exchange).is_none_or(|topic| topic.allows(right, key))
+    pub fn allows_key(&self, right: Right, exchange: &str, key: &str, client_id: Option<&str>) -> bool {
+        self.topics.get(exchange).is_none_or(|topic| {
+            client_id.map_or_else(|| topic.allows(right, key), |id| topic.allows_client(right, key, id))
+        })
     }
 
     #[must_use]

@@ -5,7 +5,11 @@ use serde::{Deserialize, Serialize};
 use super::Right;
 use super::permission::NamePattern;
 
-/// Patterns before validation. `{username}` and `{vhost}` are replaced by the user and vhost.
+/// Stands for itself unless the client speaks MQTT, as in RabbitMQ.
+const CLIENT_ID: &str = "{client_id}";
+
+/// Patterns before validation. `{username}` and `{vhost}` are replaced by the user and vhost, and for clients
+/// of MQTT `{client_id}` by their ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicPermissionSpec {
     /// Routing keys for publishing.
@@ -17,7 +21,7 @@ pub struct TopicPermissionSpec {
 impl TopicPermissionSpec {
     /// Returns the patterns for writing and reading that apply to a user in a vhost.
     fn patterns(&self, user: &str, vhost: &str) -> [String; 2] {
-        [&self.write, &self.read].map(|pattern| substitute(pattern, user, vhost))
+        [&self.write, &self.read].map(|pattern| substitute(pattern, user, vhost, CLIENT_ID))
     }
 }
 
@@ -25,6 +29,8 @@ impl TopicPermissionSpec {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicPermission {
     spec: TopicPermissionSpec,
+    /// The user and the vhost.
+    owner: (String, String),
     write: NamePattern,
     read: NamePattern,
 }
@@ -36,7 +42,22 @@ impl TopicPermission {
     /// The reason why a pattern is invalid.
     pub fn new(spec: TopicPermissionSpec, user: &str, vhost: &str) -> Result<Self, String> {
         let [write, read] = spec.patterns(user, vhost).map(NamePattern::new);
-        Ok(Self { write: write?, read: read?, spec })
+        Ok(Self { write: write?, read: read?, spec, owner: (user.to_owned(), vhost.to_owned()) })
+    }
+
+    /// A pattern with `{client_id}` is compiled for each check, because a copy for each device would need more memory than
+    /// its connection.
+    #[must_use]
+    pub fn allows_client(&self, right: Right, key: &str, client_id: &str) -> bool {
+        let text = if right == Right::Write { &self.spec.write } else { &self.spec.read };
+        if right == Right::Configure || !text.contains(CLIENT_ID) {
+            return self.allows(right, key);
+        }
+        let (user, vhost) = &self.owner;
+        // In a binding key, such an ID would be a wildcard for those of all other devices.
+        !client_id.contains(['*', '#'])
+            && NamePattern::new(substitute(text, user, vhost, client_id))
+                .is_ok_and(|pattern| pattern.matches(key))
     }
 
     #[must_use]
@@ -61,12 +82,11 @@ impl TopicPermission {
 }
 
 /// Replaces the placeholders. Names are escaped, so that a user called `.*` does not match everything.
-fn substitute(pattern: &str, user: &str, vhost: &str) -> String {
+fn substitute(pattern: &str, user: &str, vhost: &str, client_id: &str) -> String {
     if !pattern.contains('{') {
         return pattern.to_owned();
     }
-    // RabbitMQ replaces `{client_id}` only for MQTT clients. For others it stands for itself.
-    let names = [("{username}", user), ("{vhost}", vhost), ("{client_id}", "{client_id}")];
+    let names = [("{username}", user), ("{vhost}", vhost), (CLIENT_ID, client_id)];
     names
         .into_iter()
         .fold(pattern.to_owned(), |text, (placeholder, name)| text.replace(placeholder, &escape(name)))
@@ -97,6 +117,10 @@ mod tests {
         let topic = topic(r"^{username}\.", "^{vhost}{client_id}$");
         assert!(topic.allows(Right::Write, "u.1.key") && !topic.allows(Right::Write, "uX1.key"));
         assert!(topic.allows(Right::Read, "/{client_id}") && !topic.allows(Right::Read, "/c"));
+        assert!(
+            topic.allows_client(Right::Read, "/c.", "c.") && !topic.allows_client(Right::Read, "/cd", "c.")
+        );
+        assert!(!topic.allows_client(Right::Read, "/*", "*"));
         assert_eq!(topic.spec().write, r"^{username}\.");
     }
 

@@ -148,6 +148,10 @@ pub enum Command {
     CreateUndeliverableQueue { vhost: String, is_at_least_once: bool },
     /// Sets the name that the cluster has without the global parameter `cluster_name`. No effect if it has one.
     SetDefaultClusterName { name: String },
+    /// Creates a vhost's queue for the retained messages of MQTT. No effect if it exists.
+    CreateRetainedQueue { vhost: String },
+    /// Replaces the argument `x-expires`, because a client of MQTT chooses the expiry of its session with each connection.
+    SetQueueExpiry { vhost: String, name: String, expires_ms: i64 },
 }
 
 /// The destination of a binding.

@@ -12,6 +12,7 @@ use crate::broker::ids::{ConnectionId, GroupId, QueueId};
 use crate::broker::policy::{EffectivePolicy, ObjectKind, Policy, PolicyScope, RankedPolicies};
 use crate::broker::shovel::{Component, Shovel, VhostParameter};
 use crate::protocol::error::AmqpError;
+use crate::protocol::translation::SessionBinding;
 
 /// A binding as declared.
 #[derive(Clone, Debug, PartialEq)]
@@ -263,6 +264,26 @@ impl Topology {
             .range(super::bindings::Binding::first_to(hop)..)
             .next()
             .is_some_and(|binding| binding.destination == hop)
+    }
+
+    /// Returns the bindings of a queue from one exchange. `None` if the queue is missing.
+    #[must_use]
+    pub fn session_bindings(&self, vhost: &str, exchange: &str, queue: &str) -> Option<Vec<SessionBinding>> {
+        let vhost = self.vhosts.get(vhost)?;
+        let (source, hop) = (
+            vhost.exchanges.find(exchange),
+            vhost.destination(&Destination::Queue(queue.to_owned())).ok()?.0,
+        );
+        let all = vhost
+            .bindings
+            .range(super::bindings::Binding::first_to(hop)..)
+            .take_while(|it| it.destination == hop);
+        let found = all.filter(|it| Some(it.source) == source);
+        Some(
+            found
+                .map(|it| SessionBinding { key: it.key.to_string(), arguments: it.arguments.to_vec() })
+                .collect(),
+        )
     }
 
     /// Returns the arguments of the bindings between two objects with one key, as raw tables. `None` if an object is missing.

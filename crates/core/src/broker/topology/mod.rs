@@ -266,6 +266,12 @@ impl Topology {
                     Ok(vhost.own_queues.create(purpose, node, queues))
                 })
             }
+            Command::CreateRetainedQueue { vhost } => self.change_objects(&vhost, |vhost, queues| {
+                Ok(vhost.own_queues.create(VhostQueue::Retained, node, queues))
+            }),
+            Command::SetQueueExpiry { vhost, name, expires_ms } => {
+                self.change_objects(&vhost, |vhost, queues| vhost.set_queue_expiry(&name, expires_ms, queues))
+            }
             Command::DeleteExclusiveQueues { owner } => Ok(self.delete_exclusive_queues(owner)),
             Command::DeleteQueueById { id } => Ok(self.delete_queue_by_id(id)),
             Command::DeleteTransientQueues { node } => Ok(self.delete_transient_queues(node)),

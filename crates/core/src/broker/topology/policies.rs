@@ -197,7 +197,7 @@ impl Vhost {
 
 impl QueueEntry {
     /// Returns the same queue under other policies.
-    fn with_policy(&self, effective_policy: Option<Arc<EffectivePolicy>>) -> Self {
+    pub(super) fn with_policy(&self, effective_policy: Option<Arc<EffectivePolicy>>) -> Self {
         let empty = FieldTable::default();
         let policy = effective_policy.as_ref().map_or(&empty, |policy| &policy.definition);
         let settings = self.settings.with_policy(&self.arguments, policy);

@@ -291,6 +291,21 @@ impl Vhost {
         Ok(self.change_queue(QueueEntry { paused, ..QueueEntry::clone(entry) }, queues))
     }
 
+    pub(super) fn set_queue_expiry(
+        &mut self,
+        name: &str,
+        expires_ms: i64,
+        queues: &mut Queues,
+    ) -> Result<Outcome, AmqpError> {
+        let old = Arc::clone(self.queue(name)?);
+        let mut queue = QueueEntry::clone(&old);
+        queue.arguments.insert("x-expires".into(), AMQPValue::LongLongInt(expires_ms));
+        // A row with invalid arguments could not be restored.
+        QueueSettings::parse(&queue.arguments, name, &self.name)?;
+        self.object_bytes = self.object_bytes + queue_bytes(&queue) - queue_bytes(&old);
+        Ok(self.change_queue(queue.with_policy(old.effective_policy.clone()), queues))
+    }
+
     fn change_queue(&mut self, queue: QueueEntry, queues: &mut Queues) -> Outcome {
         let queue = Arc::new(queue);
         self.replace_queue(&queue);

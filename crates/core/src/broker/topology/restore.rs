@@ -276,6 +276,9 @@ fn describe(row: &Row) -> String {
         Row::Queue { name, .. } => format!("queue '{name}'"),
         Row::InternalQueue { exchange, .. } => format!("the internal queue of exchange '{exchange}'"),
         Row::HalfQueue { exchange, .. } => format!("the half messages of exchange '{exchange}'"),
+        Row::VhostQueue { vhost, purpose: super::VhostQueue::Retained, .. } => {
+            format!("the retained messages of vhost '{vhost}'")
+        }
         Row::VhostQueue { vhost, .. } => format!("the undeliverable messages of vhost '{vhost}'"),
         Row::VhostParameter { component, name, .. } => format!("{} '{name}'", component.name()),
         Row::Binding { source, destination, .. } => {

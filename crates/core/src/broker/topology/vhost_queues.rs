@@ -1,6 +1,6 @@
 //! Internal queues that belong to a vhost. Clients cannot address them, and no list shows them.
 //!
-//! The two queues for undeliverable messages are created when the first message needs them.
+//! The two queues for undeliverable messages, and that for retained messages, are created when the first message needs them.
 //!
 //! An auto-delete exchange must disappear with its last binding, but its delayed and half messages were confirmed. So
 //! its queue stays in the vhost as an *orphan*: all its messages become undeliverable at once, and it deletes itself
@@ -34,6 +34,8 @@ pub enum VhostQueue {
     AtLeastOnce,
     /// The delayed or half messages of an exchange that was deleted automatically, or has ended with a restart.
     Orphan,
+    /// The retained messages of MQTT.
+    Retained,
 }
 
 pub(super) fn keeps_undeliverable(policy: Option<&EffectivePolicy>) -> bool {
@@ -65,14 +67,18 @@ impl VhostQueues {
         self.iter().find(|queue| queue.vhost_queue == Some(purpose))
     }
 
-    /// Creates a queue for undeliverable messages unless it exists. In a cluster it is replicated.
+    /// Creates the queue for this purpose unless it exists. In a cluster it is replicated.
     pub(super) fn create(&mut self, purpose: VhostQueue, node: NodeId, queues: &mut Queues) -> Outcome {
         if self.find(purpose).is_some() {
             return Outcome::default();
         }
         let mut changes = Vec::new();
         let (id, home) = queues.place_next(true, node, &mut changes);
-        let name = if purpose == VhostQueue::AtLeastOnce { "amq.at-least-once" } else { "amq.undeliverable" };
+        let name = match purpose {
+            VhostQueue::AtLeastOnce => "amq.at-least-once",
+            VhostQueue::Retained => "amq.retained",
+            VhostQueue::Undeliverable | VhostQueue::Orphan => "amq.undeliverable",
+        };
         let queue = self.add(purpose, id, home, name, queues);
         changes.push(Change::Put(queue.vhost_queue_row(purpose, queues)));
         Outcome::of_new_queue(queue, changes)

@@ -171,6 +171,12 @@ impl Connection {
         }
     }
 
+    /// Returns the limits that the broker offers, whatever the client has chosen in `connection.tune-ok`.
+    #[must_use]
+    pub fn limits(&self) -> Limits {
+        self.limits
+    }
+
     /// Offers a SASL mechanism in addition to those with user name and password.
     pub fn offer_mechanism(&mut self, mechanism: &str) {
         self.mechanisms.push(' ');
@@ -180,6 +186,7 @@ impl Connection {
     /// Replaces the client properties and the heartbeats by those that a translator has negotiated.
     pub fn configure(&mut self, settings: &ClientSettings) {
         self.client_properties = table::to_field_table(&settings.properties).unwrap_or_default().into();
+        self.tuning.heartbeat_s = settings.heartbeat_s;
         self.heartbeat.set_times(settings.heartbeat_after_ms, settings.silence_ms_max);
         self.takes_refusals = settings.takes_refusals;
     }

@@ -13,6 +13,7 @@ use crate::protocol::table;
 #[derive(Debug)]
 pub struct Login {
     has_certificate: bool,
+    capabilities: FieldTable,
     /// The vhost and the settings, from the client's first frame until `connection.tune`.
     opening: Option<(String, ClientSettings)>,
 }
@@ -21,7 +22,14 @@ impl Login {
     #[must_use]
     pub fn new(start: &connection::Start) -> Self {
         let has_certificate = start.mechanisms.to_string().split(' ').any(|name| name == "EXTERNAL");
-        Self { has_certificate, opening: None }
+        let mut login = Self { has_certificate, capabilities: FieldTable::default(), opening: None };
+        login.add_capability("consumer_cancel_notify");
+        login
+    }
+
+    /// Adds a capability to the client properties of the next [`Self::begin`].
+    pub fn add_capability(&mut self, name: &str) {
+        self.capabilities.insert(name.into(), AMQPValue::Boolean(true));
     }
 
     /// Without a user name and its password, the client is the user of its certificate, or else the anonymous user. The
@@ -39,8 +47,7 @@ impl Login {
         };
         let (mechanism, response) = (short(mechanism), response.into());
         wires.send(0, connection::StartOk { mechanism, response, ..Default::default() });
-        let mut capabilities = FieldTable::default();
-        capabilities.insert("consumer_cancel_notify".into(), AMQPValue::Boolean(true));
+        let capabilities = std::mem::take(&mut self.capabilities);
         table::put_field(&mut settings.properties, b"capabilities", &AMQPValue::FieldTable(capabilities));
         self.opening = Some((vhost.to_owned(), settings));
     }

@@ -7,7 +7,7 @@
 //! To the connection task, a translator is a client of AMQP 0-9-1. So logins, permissions, limits, alarms and clusters have
 //! one implementation. Translators are crates of their own; the driver is in the node.
 //!
-//! - `requests`: typed requests for all that AMQP 0-9-1 cannot express
+//! - `requests`: typed requests for all that AMQP 0-9-1 cannot express; `mqtt`: the types in those for MQTT
 //! - `output`: parses the frames of the broker for a translator
 //! - `methods`, `login`, `text_headers`: parts that several translators need
 //!
@@ -17,30 +17,52 @@
 
 mod login;
 mod methods;
+mod mqtt;
 mod output;
 mod requests;
 mod text_headers;
 
 pub use login::Login;
 pub use methods::{Method, short};
+pub use mqtt::{MqttSession, RETAINED_TAG, RetainedQuery, SessionBinding, TAKEN_OVER, Will, matches_filter};
 pub use output::{BrokerOutput, Delivery, OutputParser};
 pub use requests::{BindingQuery, ClientSettings, Credit, Link, LinkRole, QueueInfo, Request, Response};
 pub use text_headers::{header_text, parse_flag, put_text_header};
 
 use super::outbound::Outbound;
 
+/// The first byte of the [original parts](super::properties::Properties::original) of a message. It names their format.
+#[derive(Clone, Copy, Debug)]
+pub enum OriginalKind {
+    Amqp10 = 1,
+    Mqtt = 2,
+    /// Like [`Self::Mqtt`]. If a client of MQTT publishes it, it also becomes the retained message of its routing key.
+    MqttRetained = 3,
+}
+
+impl OriginalKind {
+    /// Whether a message has the kind [`Self::MqttRetained`].
+    #[inline]
+    #[must_use]
+    pub fn is_retained(properties: &super::properties::Properties<'_>) -> bool {
+        properties.original.is_some_and(|original| original.first() == Some(&(Self::MqttRetained as u8)))
+    }
+}
+
 /// The buffers to which a translator appends. The driver empties them.
 #[derive(Debug)]
 pub struct Wires {
     pub client: Vec<u8>,
     pub broker: Outbound,
+    /// Unix milliseconds, which the driver sets before it calls the translator.
+    pub now_ms: u64,
 }
 
 impl Default for Wires {
     fn default() -> Self {
         let mut broker = Outbound::new(0);
         broker.keep_originals();
-        Self { client: Vec::new(), broker }
+        Self { client: Vec::new(), broker, now_ms: 0 }
     }
 }
 

@@ -6,18 +6,21 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::{MqttSession, RetainedQuery, SessionBinding};
 use crate::protocol::error::AmqpError;
 use crate::protocol::frame;
 use crate::protocol::outbound::Outbound;
 use crate::protocol::wire::{put_long_str, put_u16};
 
-/// The first two are sent on channel 0, the others on an open channel, which an error closes.
+/// The first three are sent on channel 0, the others on an open channel, which an error closes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Request {
     /// Sent between `connection.tune-ok` and `connection.open`.
     Configure(ClientSettings),
     /// Adds a mistake of the client to the log and to the record of failures. Text about a message is shown only to its readers.
     Report { text: String, is_about_message: bool },
+    /// The client of MQTT ends its connection in order, so its will must not be published.
+    DiscardWill,
     /// Tells operators what the channel is used for.
     NameLink(Link),
     /// Sets the credit of the channel's only consumer. A consumer has credit if this has preceded its `basic.consume`.
@@ -37,6 +40,15 @@ pub enum Request {
     ReplyName,
     /// Counts a direct reply that the translator could not pass on.
     CountDroppedReply,
+    /// Closes other connections with the same client ID, and discards or resumes their session. Answered by [`Response::Session`].
+    OpenSession(Box<MqttSession>),
+    /// Replaces [`MqttSession::expiry_s`].
+    SetSessionExpiry(u32),
+    /// Must precede the first retained message. Needs the permission to publish to the exchange.
+    PrepareRetained { exchange: String },
+    /// Needs the permissions for binding the queue with the filter. Answered by deliveries with the
+    /// [`RETAINED_TAG`](super::RETAINED_TAG), and then by [`Response::Retained`].
+    ReadRetained { exchange: String, queue: String, query: RetainedQuery },
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -51,6 +63,12 @@ pub enum Response {
     /// The arguments of each binding, as a raw table.
     Bindings(Vec<Vec<u8>>),
     ReplyName(String),
+    /// For each of [`MqttSession::queues`] that exists, its bindings from the exchange.
+    Session([Option<Vec<SessionBinding>>; 2]),
+    /// Follows the deliveries of one page. `next` is the key at which more may follow, even if this page was empty.
+    Retained {
+        next: Option<String>,
+    },
 }
 
 /// The deliveries that a consumer may get (AMQP 1.0, section 2.6.7). Unlike a prefetch count, settlements do not renew it.
@@ -67,6 +85,8 @@ pub struct Credit {
 pub struct ClientSettings {
     /// A raw table that replaces the client properties.
     pub properties: Vec<u8>,
+    /// The interval that the client has promised for its signs of life. Only lists and errors show it.
+    pub heartbeat_s: u16,
     /// A heartbeat is due when nothing was sent for this time; 0 means never.
     pub heartbeat_after_ms: u64,
     /// The client counts as dead when nothing was received for this time; 0 means never.

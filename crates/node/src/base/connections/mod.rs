@@ -1,10 +1,12 @@
 //! The open connections of clients, as far as other tasks must find them.
 //!
+//! - `client_ids`: the IDs of MQTT clients
 //! - `registry`: connections by vhost and user, with their limits
 //! - `replies`: direct reply-to
 //! - `service`: whether clients should use this node
 //! - `slots`: the maximum number of connections of a listener
 
+pub(crate) mod client_ids;
 pub(crate) mod registry;
 pub(crate) mod replies;
 pub(crate) mod service;
@@ -27,6 +29,7 @@ pub(crate) struct Connections {
     pub(crate) registry: ConnectionRegistry,
     /// Channels that wait for direct replies.
     pub(crate) replies: Replies,
+    pub(crate) client_ids: Arc<client_ids::ClientIds>,
     pub(crate) drain: service::Drain,
     removed: Signal,
 }
@@ -39,9 +42,10 @@ impl Connections {
         self.removed.raise();
     }
 
-    /// Waits until no connection is left.
+    /// Waits until no connection is left, and the wills of MQTT clients are published.
     pub(crate) async fn all_ended(&self) {
         self.removed.until(|| self.links.is_empty()).await;
+        self.client_ids.all_released().await;
     }
 
     pub(crate) fn notify_all(&self, input: impl Fn() -> ClientInput) {

@@ -7,10 +7,12 @@ pub enum ClientProtocol {
     Amqp091,
     Amqp10,
     Stomp,
+    Mqtt311,
+    Mqtt50,
 }
 
 impl ClientProtocol {
-    pub(crate) const ALL: [Self; 3] = [Self::Amqp091, Self::Amqp10, Self::Stomp];
+    pub(crate) const ALL: [Self; 5] = [Self::Amqp091, Self::Amqp10, Self::Stomp, Self::Mqtt311, Self::Mqtt50];
 
     /// Returns the name that RabbitMQ shows for a connection. A negotiated version may follow it.
     #[must_use]
@@ -29,6 +31,8 @@ impl ClientProtocol {
             Self::Amqp091 => ("AMQP 0-9-1", "amqp091"),
             Self::Amqp10 => ("AMQP 1-0", "amqp10"),
             Self::Stomp => ("STOMP", "stomp"),
+            Self::Mqtt311 => ("MQTT", "mqtt311"),
+            Self::Mqtt50 => ("MQTT", "mqtt50"),
         }
     }
 }

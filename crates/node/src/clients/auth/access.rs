@@ -13,7 +13,11 @@ use super::identity::{Identity, Token};
 
 /// Permissions of an identity in a vhost, as of one version of the topology.
 #[derive(Clone, Debug)]
-pub(crate) struct VhostAccess(AccessSource);
+pub(crate) struct VhostAccess {
+    source: AccessSource,
+    /// See [`Identity::client_id`].
+    client_id: Option<Arc<str>>,
+}
 
 #[derive(Clone, Debug)]
 enum AccessSource {
@@ -26,15 +30,17 @@ enum AccessSource {
 
 impl VhostAccess {
     pub(crate) fn of(identity: &Identity, vhost: &str, topology: &Topology) -> Self {
-        if let Some(token) = &identity.token {
-            return Self(AccessSource::Token(Arc::clone(token), vhost.into()));
-        }
-        let rights = topology.user(&identity.name).and_then(|user| user.permissions_in(vhost));
-        Self(rights.map_or(AccessSource::Nothing, |rights| AccessSource::Rights(Arc::clone(rights))))
+        let source = if let Some(token) = &identity.token {
+            AccessSource::Token(Arc::clone(token), vhost.into())
+        } else {
+            let rights = topology.user(&identity.name).and_then(|user| user.permissions_in(vhost));
+            rights.map_or(AccessSource::Nothing, |rights| AccessSource::Rights(Arc::clone(rights)))
+        };
+        Self { source, client_id: identity.client_id.clone() }
     }
 
     pub(crate) fn may_access_vhost(&self) -> bool {
-        match &self.0 {
+        match &self.source {
             AccessSource::Nothing => false,
             AccessSource::Rights(rights) => rights.permission.is_some(),
             AccessSource::Token(token, vhost) => token.scopes.may_access_vhost(vhost),
@@ -44,7 +50,7 @@ impl VhostAccess {
     /// Returns whether the identity has this right on the queue or exchange `name`.
     pub(crate) fn allows(&self, right: Right, name: &str) -> bool {
         let name = if name.is_empty() { DEFAULT_EXCHANGE } else { name };
-        match &self.0 {
+        match &self.source {
             AccessSource::Nothing => false,
             AccessSource::Rights(rights) => rights.allows(right, name),
             AccessSource::Token(token, vhost) => token.scopes.allows(vhost, right, name),
@@ -74,13 +80,13 @@ impl VhostAccess {
     /// permissions do not allow a definite answer.
     pub(crate) fn allows_every_key(&self, topology: &Topology, vhost: &str, exchange: &str) -> bool {
         !is_topic(topology, vhost, exchange)
-            || matches!(&self.0, AccessSource::Rights(rights) if !rights.topics.contains_key(exchange))
+            || matches!(&self.source, AccessSource::Rights(rights) if !rights.topics.contains_key(exchange))
     }
 
     /// Returns whether messages with any routing key may be published to every exchange. Returns false if the
     /// permissions do not allow a definite answer.
     pub(crate) fn allows_every_exchange(&self) -> bool {
-        let AccessSource::Rights(rights) = &self.0 else { return false };
+        let AccessSource::Rights(rights) = &self.source else { return false };
         let writes_all = |permission: &Permission| permission.allows_all(Right::Write);
         rights.topics.is_empty() && rights.permission.as_ref().is_some_and(writes_all)
     }
@@ -88,7 +94,7 @@ impl VhostAccess {
     /// Returns whether all queues, exchanges and routing keys may be read. Returns false if the permissions do not allow a
     /// definite answer.
     pub(super) fn reads_everything(&self) -> bool {
-        match &self.0 {
+        match &self.source {
             AccessSource::Nothing => false,
             AccessSource::Rights(rights) => {
                 rights.permission.as_ref().is_some_and(|permission| permission.allows_all(Right::Read))
@@ -100,7 +106,7 @@ impl VhostAccess {
 
     /// Returns whether topic permissions are known to allow reading all routing keys of the exchange.
     pub(super) fn reads_every_key(&self, exchange: &str) -> bool {
-        match &self.0 {
+        match &self.source {
             AccessSource::Nothing => false,
             AccessSource::Rights(rights) => {
                 rights.topics.get(exchange).is_none_or(TopicPermission::reads_every_key)
@@ -111,7 +117,7 @@ impl VhostAccess {
 
     /// Returns whether some routing keys of topic exchanges are forbidden.
     pub(crate) fn has_topic_restrictions(&self) -> bool {
-        match &self.0 {
+        match &self.source {
             AccessSource::Nothing => false,
             AccessSource::Rights(rights) => !rights.topics.is_empty(),
             AccessSource::Token(..) => true,
@@ -120,9 +126,11 @@ impl VhostAccess {
 
     /// Returns whether the identity has this right for a routing key of a topic exchange.
     fn allows_key(&self, right: Right, exchange: &str, key: &str) -> bool {
-        match &self.0 {
+        match &self.source {
             AccessSource::Nothing => true,
-            AccessSource::Rights(rights) => rights.allows_key(right, exchange, key),
+            AccessSource::Rights(rights) => {
+                rights.allows_key(right, exchange, key, self.client_id.as_deref())
+            }
             AccessSource::Token(token, vhost) => token.scopes.allows_key(vhost, right, exchange, key),
         }
     }
@@ -130,7 +138,7 @@ impl VhostAccess {
     /// Returns whether both are known to grant the same permissions. Compares pointers only, so `false` may
     /// be wrong.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
-        match (&self.0, &other.0) {
+        match (&self.source, &other.source) {
             (AccessSource::Rights(own), AccessSource::Rights(others)) => Arc::ptr_eq(own, others),
             (AccessSource::Token(own, vhost), AccessSource::Token(others, other)) => {
                 Arc::ptr_eq(own, others) && vhost == other

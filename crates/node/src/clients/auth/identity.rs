@@ -14,6 +14,8 @@ pub struct Identity {
     pub tags: Vec<String>,
     /// Present if the user logged in with a token. Its scopes then replace the user's permissions.
     pub(crate) token: Option<Arc<Token>>,
+    /// The ID of a client of MQTT, which topic permissions can name.
+    pub(crate) client_id: Option<Arc<str>>,
 }
 
 /// A validated access token.
@@ -29,11 +31,16 @@ pub(crate) struct Token {
 impl Identity {
     /// Creates an identity without tags.
     pub(crate) fn named(name: &str) -> Self {
-        Self { name: name.into(), tags: Vec::new(), token: None }
+        Self { name: name.into(), tags: Vec::new(), token: None, client_id: None }
     }
 
     pub(crate) fn of(user: &User) -> Self {
-        Self { name: Arc::clone(&user.name), tags: user.tag_list().map(str::to_owned).collect(), token: None }
+        Self {
+            name: Arc::clone(&user.name),
+            tags: user.tag_list().map(str::to_owned).collect(),
+            token: None,
+            client_id: None,
+        }
     }
 
     /// Creates an identity that has all permissions in all vhosts, and may publish with any `user_id`.
@@ -41,7 +48,12 @@ impl Identity {
         let all = ["configure:*/*", "write:*/*/*", "read:*/*/*", "tag:impersonator"];
         let scopes = Scopes::new(all.into_iter(), "");
         let token = Token { scopes, expires_ms: u64::MAX, is_unrestricted: true };
-        Self { name: name.into(), tags: token.scopes.tags.clone(), token: Some(Arc::new(token)) }
+        Self {
+            name: name.into(),
+            tags: token.scopes.tags.clone(),
+            token: Some(Arc::new(token)),
+            client_id: None,
+        }
     }
 
     /// Creates the identity of requests through the control socket: an administrator with all permissions. It is
@@ -113,6 +125,7 @@ impl Requester {
             name: self.name.as_str().into(),
             tags: self.tags.clone(),
             token: self.scopes.clone().map(token),
+            client_id: None,
         }
     }
 }

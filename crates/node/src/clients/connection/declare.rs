@@ -223,14 +223,14 @@ impl Context {
     }
 
     /// Changes the topology. Output written from now on is held until the change is durable.
-    async fn change_topology(&mut self, command: Command) -> Result<AppliedCommand, AmqpError> {
+    pub(super) async fn change_topology(&mut self, command: Command) -> Result<AppliedCommand, AmqpError> {
         let applied = self.shared.apply(self.access.user(), command).await?;
         self.hold_until_synced(applied.log_index);
         Ok(applied)
     }
 
     /// Holds output written from now on until the log of the topology is synced up to `index`.
-    fn hold_until_synced(&mut self, index: Option<u64>) {
+    pub(super) fn hold_until_synced(&mut self, index: Option<u64>) {
         if let Some(index) = index.filter(|index| *index > self.shared.metadata_sync.index()) {
             self.output.hold_until_synced(index);
             self.shared.metadata_sync.notify_at(index, Arc::clone(&self.link));

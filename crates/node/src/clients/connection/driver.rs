@@ -9,6 +9,7 @@
 
 use std::future::poll_fn;
 use std::io;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use warren_core::protocol::negotiation::PROTOCOL_HEADER;
@@ -16,6 +17,7 @@ use warren_core::protocol::translation::{BrokerOutput, OutputParser, Translator,
 
 use super::socket::Socket;
 use super::{READ_BYTES_MAX, spare_buffer};
+use crate::base::shared::Shared;
 
 /// The task cannot write while this much output waits for the socket.
 const UNWRITTEN_BYTES_MAX: usize = 64 * 1024;
@@ -29,6 +31,8 @@ pub(crate) struct Driver {
     socket: Socket,
     translator: Box<dyn Translator>,
     wires: Wires,
+    /// For the clock.
+    shared: Arc<Shared>,
     parser: OutputParser,
     /// Bytes of the client that the translator has not consumed.
     received: Vec<u8>,
@@ -44,13 +48,19 @@ pub(crate) struct Driver {
 
 impl Driver {
     /// `received` has all that was read from the socket so far.
-    pub(super) fn new(socket: Socket, translator: Box<dyn Translator>, received: Vec<u8>) -> Self {
+    pub(super) fn new(
+        socket: Socket,
+        translator: Box<dyn Translator>,
+        received: Vec<u8>,
+        shared: Arc<Shared>,
+    ) -> Self {
         let (mut wires, parser) = (Wires::default(), OutputParser::default());
         wires.broker.buf.extend(PROTOCOL_HEADER);
         Self {
             socket,
             translator,
             wires,
+            shared,
             parser,
             received,
             taken: 0,
@@ -125,6 +135,7 @@ impl Driver {
     }
 
     fn translate(&mut self) {
+        self.wires.now_ms = self.shared.clock.now_unix_ms();
         let consumed = self.translator.receive(&self.received, &mut self.wires);
         self.received.drain(..consumed);
         if self.is_broken {
@@ -137,6 +148,7 @@ impl Driver {
         if !self.has_room() {
             self.write_to_client()?;
         }
+        self.wires.now_ms = self.shared.clock.now_unix_ms();
         let (mut consumed, before, was_waiting) =
             (0, self.wires.client.len(), !self.translator.wants_input());
         while consumed < bytes.len() && self.has_room() {

@@ -1,4 +1,4 @@
-//! Publishes messages for operators like a connection without a socket, so that all checks and routing apply.
+//! Publishes messages for operators, and wills, like a connection without a socket, so that all checks and routing apply.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -53,7 +53,8 @@ pub(crate) async fn publish(
     identity: &Identity,
     message: &Publish<'_>,
 ) -> Result<PublishOutcome, AmqpError> {
-    let mut publish = PendingPublish::start(clients, peer, vhost, identity, message)?;
+    let mut publish =
+        PendingPublish::start(clients, ClientEndpoint::new(peer, None), vhost, identity, message)?;
     let outcome = async {
         loop {
             match publish.outcome()? {
@@ -119,12 +120,12 @@ impl PendingPublish {
     /// Publishes a message as this user of a vhost.
     pub(crate) fn start(
         clients: &Arc<Clients>,
-        peer: SocketAddr,
+        endpoint: ClientEndpoint,
         vhost: &str,
         identity: &Identity,
         message: &Publish<'_>,
     ) -> Result<Self, AmqpError> {
-        let context = Context::new(Arc::clone(clients), ClientEndpoint::new(peer, None));
+        let context = Context::new(Arc::clone(clients), endpoint);
         let mut pending = Self { context, publisher: Publisher::default() };
         let Self { context, publisher } = &mut pending;
         context.access.log_in(identity.clone(), "");
@@ -186,7 +187,7 @@ impl PendingPublish {
     }
 
     /// Waits until there may be a result.
-    async fn wait(&self) {
+    pub(super) async fn wait(&self) {
         let Context { link, shared, .. } = &self.context;
         let filled = link.mailbox.wait_until_filled();
         match self.publisher.check_at_ms() {

@@ -18,7 +18,7 @@ impl Session {
             }
             Input::Method { method, .. } => self.on_method(number, *method).await,
             Input::Request { request, .. } => self.repeat(number, Repeatable::Request(&request)).await,
-            Input::TooLarge { size, .. } => Err(message_too_large(size, self.limits().body_max)),
+            Input::TooLarge { size, .. } => Err(message_too_large(size, self.connection.limits().body_max)),
             input => self.handle_fast_path(input),
         };
         if let Err(error) = result {

@@ -9,6 +9,7 @@
 //! - `context`: the parts of it that all methods need
 //! - `socket`: a plain TCP socket or a buffered stream such as TLS; `output`: frames that wait for it
 //! - `driver`: a socket that translates another protocol; `translation`: the requests of translators
+//! - `mqtt`: client IDs, sessions, wills and retained messages
 //! - `spare_buffer`: the memory for a small read or write
 //! - `login`: authentication, opening a vhost, connection limits
 //! - `pending_commit`: a commit that waits for other nodes
@@ -44,6 +45,7 @@ mod failures;
 pub(crate) mod internal_publisher;
 mod login;
 mod methods;
+mod mqtt;
 mod output;
 mod pending_commit;
 mod permissions;
@@ -147,7 +149,7 @@ impl Client {
     fn new(clients: Arc<Clients>, socket: Socket, endpoint: ClientEndpoint) -> Self {
         let mut session = Session::new(clients, endpoint);
         session.offer_mechanisms();
-        let inbound = Inbound::new(&session.limits());
+        let inbound = Inbound::new(&session.connection.limits());
         let active_ms = session.context.now_ms;
         Self {
             socket,

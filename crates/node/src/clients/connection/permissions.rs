@@ -205,7 +205,7 @@ impl UserAccess {
         self.check_permission(Right::Write, kind, name)
     }
 
-    fn check_read(&mut self, kind: ObjectKind, name: &str) -> Result<(), AmqpError> {
+    pub(super) fn check_read(&mut self, kind: ObjectKind, name: &str) -> Result<(), AmqpError> {
         self.check_permission(Right::Read, kind, name)
     }
 

@@ -124,7 +124,10 @@ impl Session {
         shared.wait_for_dead_letters(&exclusive_queues).await;
         // Exclusive queues are deleted even if the reply cannot arrive any more.
         let _ = shared.apply(access.user(), Command::DeleteExclusiveQueues { owner: link.id }).await;
-        shared.connections.remove(link.id);
+        if self.mqtt.is_some() {
+            Box::pin(self.end_mqtt_session()).await;
+        }
+        self.context.shared.connections.remove(self.context.link.id);
     }
 
     /// Ends all channels without consumers at once. Ending them one by one would take quadratic time, because

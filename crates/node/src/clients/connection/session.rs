@@ -44,6 +44,7 @@ pub(super) struct Session {
     pub(super) slot: Option<Arc<ConnectionSlot>>,
     /// Migrated queues whose consumers must move to the successor.
     pub(super) migrated_queues: Vec<QueueId>,
+    pub(super) mqtt: Option<Box<super::mqtt::OpenSession>>,
     /// The connection has or had a direct-reply consumer.
     pub(super) has_reply_consumer: bool,
     /// The next turn includes the [upkeep](super::upkeep), whatever the time.
@@ -59,7 +60,6 @@ pub(super) struct Session {
     forced_close: Option<Box<AmqpError>>,
     /// Time in which the machine was suspended, as of the last timeout.
     suspended_ms: u64,
-    limits: Limits,
 }
 
 impl Session {
@@ -90,6 +90,7 @@ impl Session {
             block: BlockState::default(),
             slot: None,
             migrated_queues: Vec::new(),
+            mqtt: None,
             has_reply_consumer: false,
             needs_upkeep: true,
             was_open: false,
@@ -100,13 +101,8 @@ impl Session {
             close_reason: None,
             forced_close: None,
             suspended_ms: context.shared.clock.suspended_ms(),
-            limits,
             context,
         }
-    }
-
-    pub(super) fn limits(&self) -> Limits {
-        self.limits
     }
 
     /// Whether to read from the socket.

@@ -42,7 +42,7 @@ impl Client {
         if endpoint.is_translated() {
             return false;
         }
-        let (limits, spoken) = (self.session.limits(), negotiation::protocol_of(header));
+        let (limits, spoken) = (self.session.connection.limits(), negotiation::protocol_of(header));
         let (protocol, translator): (_, Box<dyn Translator>) = match endpoint.port {
             PortProtocol::Amqp if warren_amqp10::is_protocol_header(header) => {
                 let node = shared.config.node.name.clone();
@@ -74,6 +74,29 @@ impl Client {
                 };
                 (ClientProtocol::Stomp, Box::new(warren_stomp::Connection::new(settings)))
             }
+            PortProtocol::Mqtt => {
+                let Ok(spare_client_id) = generate_name("") else {
+                    self.session.close_reason = Some("the system returns no random numbers".to_owned());
+                    return true;
+                };
+                let warren_config::Mqtt {
+                    vhost,
+                    exchange,
+                    prefetch,
+                    session_expiry_s_max,
+                    durable_queue_type,
+                } = shared.config.protocols.mqtt.clone();
+                let settings = warren_mqtt::Settings {
+                    limits,
+                    spare_client_id,
+                    vhost,
+                    exchange,
+                    prefetch,
+                    session_expiry_s_max,
+                    durable_queue_type,
+                };
+                (ClientProtocol::Mqtt311, Box::new(warren_mqtt::Connection::new(settings)))
+            }
         };
         let received =
             [header, &std::mem::take(&mut self.read)[std::mem::take(&mut self.consumed)..]].concat();
@@ -94,9 +117,10 @@ impl Client {
         if context.shared.config.security.anonymous_user.is_none() {
             connection.offer_mechanism(auth::ANONYMOUS);
         }
-        self.inbound = Inbound::for_translator(&self.session.limits());
+        self.inbound = Inbound::for_translator(&self.session.connection.limits());
+        let shared = std::sync::Arc::clone(&self.session.context.shared);
         let socket = std::mem::replace(&mut self.socket, Socket::buffered(tokio::io::empty()));
-        self.socket = Socket::Translated(Box::new(Driver::new(socket, translator, received)));
+        self.socket = Socket::Translated(Box::new(Driver::new(socket, translator, received, shared)));
     }
 }
 
@@ -110,6 +134,9 @@ impl Session {
             Request::Configure(settings) => {
                 self.connection.configure(settings);
                 context.endpoint.version = settings.version.as_str().into();
+                if context.endpoint.port == PortProtocol::Mqtt && settings.version == "5-0" {
+                    context.endpoint.protocol = ClientProtocol::Mqtt50;
+                }
                 self.block.set_flow_control(settings.has_flow_control);
             }
             Request::Report { text, is_about_message } => self.report_mistake(text, *is_about_message),
@@ -128,6 +155,15 @@ impl Session {
             }
             Request::ListBindings(query) => response = Some(context.list_bindings(query)?),
             Request::CountDroppedReply => context.count_refused(RefusalReason::ReplyDropped, 1),
+            Request::OpenSession(session) => {
+                response = Some(Box::pin(self.open_mqtt_session(session)).await?);
+            }
+            Request::DiscardWill => self.discard_will(),
+            Request::SetSessionExpiry(expiry_s) => Box::pin(self.set_session_expiry(*expiry_s)).await?,
+            Request::PrepareRetained { exchange } => context.prepare_retained(exchange).await?,
+            Request::ReadRetained { exchange, queue, query } => {
+                response = Some(context.read_retained(number, exchange, queue, query).await?);
+            }
             Request::ReplyName => {
                 response = context
                     .channel(number)?

@@ -42,6 +42,7 @@ pub(super) async fn accept(
     let (subprotocols, message_length): (&[_], Option<MessageLength>) = match endpoint.port {
         PortProtocol::Amqp => (&["amqp"], None),
         PortProtocol::Stomp => (&["v12.stomp", "v11.stomp", "v10.stomp"], Some(warren_stomp::output_length)),
+        PortProtocol::Mqtt => (&["mqtt", "mqttv3.1"], None),
     };
     let mut request = Vec::with_capacity(1024);
     while !request.ends_with(b"\r\n\r\n") && request.len() < REQUEST_BYTES_MAX {

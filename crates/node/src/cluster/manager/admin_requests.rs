@@ -8,6 +8,7 @@ use warren_core::broker::versions::ClusterVersion;
 use warren_replication::MembersChange;
 
 use crate::base::cluster::placement::Placement;
+use crate::base::connections::client_ids::Claim;
 use crate::cluster::formation::membership::KnownMember;
 use crate::cluster::manager::cluster_status::{ClusterStatus, NodeReport};
 
@@ -53,6 +54,10 @@ pub(crate) enum AdminRequest {
     Operator { to: Option<NodeId>, request: Opaque },
     /// Asks whether one of the node's channels waits for direct replies under this name.
     HasReplyConsumer { vhost: String, name: String },
+    /// Asks the node to give up an MQTT client ID. The rejection is temporary until it has done so.
+    ClaimClientId(Claim),
+    /// Asks whether an MQTT client is connected to the node. Has the vhost and the client ID.
+    HasMqttClient((String, String)),
     /// Asks whether a node is a member, and whether this was its latest run and its complete log.
     CheckMembership {
         cluster: String,

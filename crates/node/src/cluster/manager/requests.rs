@@ -48,9 +48,10 @@ impl<E: Environment> Manager<E> {
                 AdminResponse::Membership(status)
             }
             // `service` answers these, because they do not concern the manager.
-            AdminRequest::Operator { .. } | AdminRequest::HasReplyConsumer { .. } => {
-                AdminResponse::reject("unexpected request")
-            }
+            AdminRequest::Operator { .. }
+            | AdminRequest::HasReplyConsumer { .. }
+            | AdminRequest::HasMqttClient(_)
+            | AdminRequest::ClaimClientId(_) => AdminResponse::reject("unexpected request"),
             AdminRequest::CheckMembership { .. } => {
                 AdminResponse::reject("this node belongs to another cluster")
             }

@@ -4,11 +4,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
+use warren_core::broker::ids::NodeId;
 use warren_machine::task;
 
+use super::environment::Environment;
 use super::node_environment::NodeEnvironment;
 use super::requests::RequestSource;
 use super::{Manager, ManagerOptions};
+use crate::base::connections::client_ids::Verdict;
 use crate::base::mailbox::Mailbox;
 use crate::cluster::formation::membership::Membership;
 use crate::cluster::inputs::ManagerInput;
@@ -68,7 +71,9 @@ fn handle(manager: &Arc<Manager<NodeEnvironment>>, permits: &Arc<Semaphore>, inp
             task::spawn(async move { reply.send(manager.ask_all_others(&request).await).ok() });
         }
         ManagerInput::Link(node, state) => {
-            if state != LinkState::Up {
+            if state == LinkState::Up {
+                repeat_claims(manager, node);
+            } else {
                 manager.local.environment.fail_requests_to(node);
             }
             manager.wake();
@@ -81,6 +86,26 @@ fn handle(manager: &Arc<Manager<NodeEnvironment>>, permits: &Arc<Semaphore>, inp
             task::spawn(async move { reply.send(manager.drain().await).ok() });
         }
     }
+}
+
+/// Sends a node the claims of MQTT client IDs that it has missed, so that it closes their old connections.
+#[expect(clippy::disallowed_methods, reason = "the task ends at the latest with the link")]
+fn repeat_claims(manager: &Arc<Manager<NodeEnvironment>>, node: NodeId) {
+    let keys = manager.local.environment.shared.connections.client_ids.missed_by(node);
+    if keys.is_empty() {
+        return;
+    }
+    let manager = Arc::clone(manager);
+    task::spawn(async move {
+        let environment = &manager.local.environment;
+        let ids = &environment.shared.connections.client_ids;
+        for claim in keys.iter().filter_map(|key| ids.missed_claim(key, node)) {
+            if environment.ask(node, &AdminRequest::ClaimClientId(claim.clone())).await.is_err() {
+                return;
+            }
+            ids.on_claim_answered(&claim, node);
+        }
+    });
 }
 
 #[expect(clippy::disallowed_methods, reason = "a short task for each request")]
@@ -131,6 +156,15 @@ async fn answer(
                 None => AdminResponse::reject("no channel on this node expects replies"),
             }
         }
+        AdminRequest::ClaimClientId(claim) => match shared.connections.client_ids.judge(&claim) {
+            Verdict::Free => AdminResponse::Done(String::new()),
+            Verdict::Busy => AdminResponse::retry_later("the client ID is still in use"),
+            Verdict::Refused => AdminResponse::reject("another user has the client ID"),
+        },
+        AdminRequest::HasMqttClient(key) if shared.connections.client_ids.is_connected(&key) => {
+            AdminResponse::Done(String::new())
+        }
+        AdminRequest::HasMqttClient(_) => AdminResponse::reject("the client is not connected to this node"),
         request => manager.answer(source, request).await,
     }
 }

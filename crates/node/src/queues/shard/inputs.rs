@@ -226,6 +226,10 @@ impl Shard {
             QueueRequest::MessageBytes => {
                 QueueResponse::MessageBytes(self.slots.get(&id).map_or(0, |slot| slot.queue.sizes().bytes))
             }
+            QueueRequest::ReadRetained(query) => {
+                let page = self.slots.get(&id).map(|slot| slot.queue.read_retained(&query, now_ms));
+                QueueResponse::Retained(Box::new(page.unwrap_or_default()))
+            }
             QueueRequest::Deduplicate { batch, check } => {
                 let Self { exchange_dedup, slots, shared, mailbox, log, transfers, .. } = self;
                 let has_seen = |message_id: &Id| {

@@ -5,12 +5,15 @@ use std::sync::Arc;
 use warren_core::broker::arguments::QueueType;
 use warren_core::broker::ids::Home;
 use warren_core::broker::queue::{Options, Priorities};
-use warren_core::broker::topology::QueueEntry;
+use warren_core::broker::topology::{QueueEntry, VhostQueue};
 
 pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
     let mut features = entry.settings.features.clone();
     if let Some(exchange) = &entry.delay_queue_of {
         features.get_or_insert_default().exchange = Some(Arc::clone(exchange));
+    }
+    if entry.vhost_queue == Some(VhostQueue::Retained) {
+        features.get_or_insert_default().keeps_retained = true;
     }
     if entry.drops_duplicates() {
         features.get_or_insert_default().queue_name = Some(Arc::clone(&entry.name));

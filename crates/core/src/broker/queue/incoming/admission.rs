@@ -144,7 +144,10 @@ impl Queue {
     /// Whether a gate could do anything but accept.
     #[inline]
     pub(in crate::broker::queue) fn has_checks(&self, way: Way) -> bool {
-        self.options.drops_duplicates() || self.may_refuse(way) || self.states.limits().charges().is_some()
+        self.options.drops_duplicates()
+            || self.options.settings().keeps_retained
+            || self.may_refuse(way)
+            || self.states.limits().charges().is_some()
     }
 
     /// Whether a length limit can refuse messages that come this way.

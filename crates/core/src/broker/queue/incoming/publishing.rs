@@ -37,6 +37,9 @@ impl Queue {
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) {
+        if self.options.settings().keeps_retained {
+            return self.store_retained(&rest, now_ms, effects);
+        }
         let producers_max = self.make_room_for_producers(way, &rest, now_ms);
         while rest.count > 0 {
             let (run, verdict) = self.gate(way, producers_max, &[], now_ms).split_run(&mut rest);

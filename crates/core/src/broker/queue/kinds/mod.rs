@@ -7,12 +7,14 @@
 //! | `keyed` | as groups and tenants allow | expires | `x-message-group-header`, `x-tenant-header` |
 //! | `stream` | each consumer reads all | has no due time | `x-queue-type: stream` |
 //! | `waiting` | none | is routed, or checked | the internal queue of an exchange |
+//! | `retained` | none; subscriptions of MQTT read a table | is skipped | the internal queue of a vhost |
 //!
 //! `holders` has the consumers and deliveries of all kinds.
 
 mod holders;
 mod in_order;
 mod keyed;
+mod retained;
 mod stream;
 mod waiting;
 
@@ -28,6 +30,7 @@ use crate::broker::trace::Event;
 pub(super) use keyed::TenantShares;
 pub use keyed::{GroupInfo, GroupStats, TenantInfo, TenantStats};
 use keyed::{Groups, KeyedDelivery, Tenants, is_stalled};
+pub use retained::{RetainedMessage, RetainedPage};
 use stream::Stream;
 pub use stream::{OffsetInfo, StreamStats};
 use waiting::FailedResolutions;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::names::NameHash;
-use super::{CommitKey, Forward, Layout, Promise, SeqRange, Store, StoredOffset, StoredReader};
+use super::{CommitKey, Forward, Layout, Promise, Retained, SeqRange, Store, StoredOffset, StoredReader};
 use crate::broker::arguments::Rate;
 use crate::broker::batch::Batch;
 use crate::broker::codec;
@@ -111,6 +111,10 @@ pub(crate) enum Change {
     Abandon(u64),
     /// Takes back the [`Self::Release`] of a delayed message that a job could not move.
     Retain(u64),
+    /// Sets or deletes the retained message of a routing key.
+    SetRetained(String, Option<Box<Retained>>),
+    /// Deletes the retained messages that have expired at this time.
+    ExpireRetained(u64),
 }
 
 /// The changes of one command, which become one log record.
@@ -307,6 +311,8 @@ impl Store {
             }
             Change::Abandon(token) => self.tables_mut().abandon(*token),
             Change::Retain(seq) => self.tables_mut().retain(*seq),
+            Change::SetRetained(key, message) => self.tables_mut().retained.set(key, message.as_deref()),
+            Change::ExpireRetained(at_ms) => self.tables_mut().retained.remove_expired(*at_ms),
         }
         !change.is_transient()
     }
@@ -335,6 +341,7 @@ pub(super) fn examples() -> Vec<Change> {
         is_named: false,
     }];
     let offset = StoredOffset { offset: 1, used_ms: 2 };
+    let retained = Retained { header: vec![47].into(), body: vec![48].into(), expires_at_ms: Some(49_000) };
     vec![
         Change::Settle((1, 2)),
         Change::Requeued((3, 4), 5),
@@ -379,6 +386,8 @@ pub(super) fn examples() -> Vec<Change> {
         Change::Promise(42, Some(Box::new(Promise { deciding: QueueId(43), settlements, since_ms: 44 }))),
         Change::Abandon(45),
         Change::Retain(46),
+        Change::SetRetained("a.b".to_owned(), Some(Box::new(retained))),
+        Change::ExpireRetained(50),
     ]
 }
 

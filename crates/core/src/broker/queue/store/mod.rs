@@ -23,7 +23,7 @@
 //! - `change`: the changes, and their application; `record`: their format in the log
 //! - `messages`, `lanes`, `segment`: the messages; `bits`, `requeues`, `body_lengths`, `due_index`: data about them
 //! - `names`: finds waiting messages by their IDs
-//! - `tables`: all other state; `ids`, `outcomes`, `producers`: its larger parts
+//! - `tables`: all other state; `ids`, `outcomes`, `producers`, `retained`: its larger parts
 //! - `cold`: moves bytes; `chunk`, `row`: the formats in the cold store
 //! - `digest`: compares replicas; `image`: the messages at one moment, for a backup
 
@@ -43,6 +43,7 @@ mod outcomes;
 mod producers;
 pub mod record;
 mod requeues;
+mod retained;
 mod row;
 mod segment;
 mod tables;
@@ -64,6 +65,7 @@ pub use image::SegmentImage;
 pub(super) use lanes::{Lane, Lanes, SegmentPosition, base_of, rank_of, start_of_lane};
 pub(super) use names::NameHash;
 pub(super) use producers::{Producer, Producers};
+pub(super) use retained::Retained;
 pub(super) use segment::{
     ADOPT_BYTES, LARGE_SEGMENT_BYTES, SEGMENT_BYTES_MAX, SEGMENT_MESSAGES_MAX, Segment, StoreState, to_u32,
     to_usize,

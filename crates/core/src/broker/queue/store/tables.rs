@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ids::Ids;
 use super::outcomes::Outcomes;
+use super::retained::RetainedTable;
 use super::{NameHash, Producers};
 use crate::broker::arguments::{KeySettings, Rate};
 use crate::broker::codec;
@@ -131,6 +132,7 @@ pub(crate) struct Tables {
     pub(super) promises: BTreeMap<u64, Promise>,
     /// The tokens of transactions that this queue must refuse to decide, the oldest first.
     abandoned: VecDeque<u64>,
+    pub(super) retained: RetainedTable,
 }
 
 impl Tables {
@@ -168,6 +170,10 @@ impl Tables {
 
     pub(crate) fn promises(&self) -> &BTreeMap<u64, Promise> {
         &self.promises
+    }
+
+    pub(crate) fn retained(&self) -> &RetainedTable {
+        &self.retained
     }
 
     pub(crate) fn is_abandoned(&self, token: u64) -> bool {

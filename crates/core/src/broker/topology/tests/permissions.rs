@@ -35,7 +35,7 @@ fn allows(topology: &Topology, right: Right, name: &str) -> bool {
 
 fn allows_key(topology: &Topology, key: &str) -> bool {
     let rights = topology.user("u").unwrap().permissions_in("/");
-    rights.is_none_or(|rights| rights.allows_key(Right::Write, "amq.topic", key))
+    rights.is_none_or(|rights| rights.allows_key(Right::Write, "amq.topic", key, None))
 }
 
 fn restored(topology: &Topology) -> Topology {

@@ -304,6 +304,8 @@ fn any_command() -> impl Strategy<Value = Command> {
         }),
         1 => (vhost(), any::<bool>())
             .prop_map(|(vhost, is_at_least_once)| Command::CreateUndeliverableQueue { vhost, is_at_least_once }),
+        1 => vhost().prop_map(|vhost| Command::CreateRetainedQueue { vhost }),
+        1 => (vhost(), any_name(), 0..3i64).prop_map(|(vhost, name, expires_ms)| Command::SetQueueExpiry { vhost, name, expires_ms }),
         1 => (0..3u64).prop_map(|owner| Command::DeleteExclusiveQueues { owner }),
         3 => (0..20u64).prop_map(|id| Command::DeleteQueueById { id: QueueId(id) }),
     ]

@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 
+use warren_config::PortProtocol;
 use warren_core::broker::channel::routes::{Route, RouteCache, RouteIndex};
 use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::named;
-use warren_core::broker::topology::{RouteError, RouteInfo, RouteQuery, remove_repeated_keys};
+use warren_core::broker::topology::{RouteError, RouteInfo, RouteQuery, VhostQueue, remove_repeated_keys};
 use warren_core::protocol::error::{AmqpError, not_found, precondition_failed};
 use warren_core::protocol::inbound::Publish;
 use warren_core::protocol::properties::Properties;
 use warren_core::protocol::reply_code::ReplyCode;
+use warren_core::protocol::translation::OriginalKind;
 
 use super::headers::RoutingHeaders;
 use super::named::{LastHalfQueue, Waiting};
@@ -102,7 +104,7 @@ impl PublishRoute {
         }
     }
 
-    /// Returns how many of the targets are histories of exchanges, which do not make a message routable.
+    /// Returns how many of the targets only keep a history or a retained message, which does not make a message routable.
     #[inline]
     pub(super) fn history_targets(&self) -> usize {
         if let Self::Uncached(route) = self { route.info.history_targets } else { 0 }
@@ -162,7 +164,7 @@ impl Router {
         properties: &Properties<'_>,
         headers: &RoutingHeaders<'_>,
     ) -> Result<PublishRoute, AmqpError> {
-        if !headers.keys.is_empty() {
+        if !headers.keys.is_empty() || OriginalKind::is_retained(properties) {
             return self.find_route(context, false, publish, properties, headers);
         }
         let version = context.shared.topology_version();
@@ -220,6 +222,15 @@ impl Router {
             return Ok(PublishRoute::instead_of(index, waiting, is_returned));
         }
         waiting.redirect(&mut routed, &mut self.targets, publish.mandatory, is_returned);
+        // A shovel may carry the mark too, but its message was retained where it was published.
+        if OriginalKind::is_retained(properties)
+            && context.endpoint.port == PortProtocol::Mqtt
+            && let Some(queue) =
+                context.shared.topology().vhost_queue(context.access.vhost(), VhostQueue::Retained)
+        {
+            self.targets.push(queue.target());
+            routed.history_targets += 1;
+        }
         let targets = Arc::from(self.targets.as_slice());
         let replies = if is_reply { context.reply_routes(&keys) } else { Vec::new() };
         Ok(PublishRoute::Uncached(Box::new(UncachedRoute { targets, replies, info: routed, waiting })))

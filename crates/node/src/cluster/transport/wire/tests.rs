@@ -19,7 +19,7 @@ use warren_core::broker::queue::{
 };
 use warren_core::broker::topology::ReplayTarget;
 use warren_core::broker::undeliverable::ObjectName;
-use warren_core::protocol::translation::Credit;
+use warren_core::protocol::translation::{Credit, RetainedQuery};
 
 use super::*;
 use crate::base::commit::{Commit, CommitRefusal};
@@ -221,6 +221,10 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
         Just(QueueRequest::AwaitCounts(Goal::CommitsArrived(7))),
         Just(QueueRequest::EndPromise { token: 9, is_committed: true }),
         Just(QueueRequest::Abandon(9)),
+        Just(QueueRequest::ReadRetained(Box::new(RetainedQuery {
+            filter: "a.#".to_owned(),
+            from: "a.b".to_owned()
+        }))),
         Just(QueueRequest::Noop),
     ]
 }

@@ -8,6 +8,7 @@ mod partitions;
 mod producers;
 mod promises;
 mod rates;
+mod retained;
 mod stored_queue;
 mod streams;
 mod tenants;

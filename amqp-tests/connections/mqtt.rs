@@ -1,0 +1,164 @@
+//! MQTT where it meets the rest of the broker. Packets, versions and options are tested in `crates/mqtt`.
+
+use serde_json::json;
+
+use crate::support::certificates::{Authority, Folder};
+use crate::support::mqtt::{Connect, DUP, QOS_1, RETAIN};
+use crate::support::program::warren;
+use crate::support::tunnel::Tunnel;
+use crate::support::wire::*;
+
+const PORTS: &str = "[mqtt]\nbind = \"127.0.0.1:0\"\nwebsocket_bind = \"127.0.0.1:0\"\n";
+const NOT_AUTHORIZED: u8 = 0x87;
+const TAKEN_OVER: u8 = 0x8e;
+
+#[test]
+fn messages_of_all_sizes_pass_between_the_protocols_over_each_transport() {
+    let (authority, folder) = (Authority::new("ours"), Folder::new());
+    let secure = "tls_bind = \"127.0.0.1:0\"\nwebsocket_tls_bind = \"127.0.0.1:0\"\n";
+    let Some(broker) =
+        Broker::own_with(&format!("{PORTS}{secure}{}", folder.config(&authority.sign("localhost"))))
+    else {
+        return;
+    };
+    let [direct, secure] = ["MQTT, TLS", "MQTT, WebSocket, TLS"]
+        .map(|port| Tunnel::tls(broker.port(port), authority.client(), "localhost"));
+    let sockets =
+        [broker.port("MQTT, WebSocket"), secure.address()].map(|address| Tunnel::websocket(address, "/ws"));
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    let queue = ch.temp_queue();
+    ch.queue_bind(&queue, "amq.topic", "up.*").ok();
+    for address in [broker.port("MQTT"), direct.address(), sockets[0].address(), sockets[1].address()] {
+        let mut client = Connect::clean("").open(address);
+        client.subscribe("down/+", 0);
+        for size in [0, 100, 200_000, 3_000_000] {
+            assert_eq!(client.publish(0, "up/a", &[], &vec![7; size]), Some(0));
+            ch.publish("amq.topic", "down.a", ch.pull_soon(&queue).body).send();
+            assert!(client.receive().body == vec![7; size]);
+        }
+        client.disconnect();
+    }
+}
+
+#[test]
+fn a_session_and_retained_messages_survive_a_kill() {
+    let Some(mut broker) = Broker::own_with(PORTS) else { return };
+    let [mut device, mut sender] =
+        ["device", "sender"].map(|id| Connect::lasting(id).open(broker.port("MQTT")));
+    assert_eq!((device.has_session, device.subscribe("a/#", 2)), (false, 1));
+    for (topic, body, code) in
+        [("a", "1", 0), ("b/1", "old", 0x10), ("b/1", "new", 0x10), ("b/2", "x", 0x10), ("b/2", "", 0x10)]
+    {
+        assert_eq!(sender.publish(RETAIN, topic, &[], body.as_bytes()), Some(code));
+    }
+    assert_eq!(device.peek().flags, QOS_1);
+    broker.kill();
+    broker.restart();
+    let mut device = Connect::lasting("device").open(broker.port("MQTT"));
+    assert_eq!((device.has_session, device.receive().flags), (true, QOS_1 | DUP));
+    device.subscribe("b/+", 0);
+    let retained = device.receive();
+    assert_eq!((retained.flags, &*retained.topic, &*retained.body), (RETAIN, "b/1", &b"new"[..]));
+    device.publish(0, "a/end", &[], b"");
+    assert_eq!(device.receive().topic, "a/end");
+    assert!(!Connect::clean("device").open(broker.port("MQTT")).has_session);
+    assert_eq!(HttpApi::of(&broker).get("/queues").1, json!([]));
+}
+
+#[test]
+fn a_session_has_the_expiry_of_its_last_connection() {
+    let Some(broker) = Broker::temporary() else { return };
+    let connect = |expiry_s| Connect { expiry_s, ..Connect::lasting("c") }.open(broker.port("MQTT"));
+    let mut first = connect(60);
+    first.subscribe("t", 1);
+    first.disconnect();
+    connect(600).disconnect();
+    broker.advance(300_000);
+    assert!(connect(0).has_session);
+    let mut last = connect(60);
+    assert!(!last.has_session);
+    last.subscribe("t", 1);
+    last.disconnect();
+    broker.advance(61_000);
+    broker.connect().channel(1).await_gone("mqtt-subscription-cqos1");
+}
+
+#[test]
+fn a_will_is_published_unless_the_client_says_goodbye_or_returns_in_time() {
+    let Some(broker) = Broker::temporary() else { return };
+    let port = broker.port("MQTT");
+    let with_will = |id, delay_s| Connect { will: Some((id, delay_s)), ..Connect::lasting(id) };
+    let mut watcher = Connect::clean("watcher").open(port);
+    watcher.subscribe("#", 1);
+    with_will("polite", 0).open(port).disconnect();
+    for (id, delay_s, next) in [
+        ("resumed", 600, Connect::lasting("resumed")),
+        ("replaced", 0, Connect::lasting("replaced")),
+        ("reset", 600, Connect::clean("reset")),
+    ] {
+        let old = with_will(id, delay_s).open(port);
+        next.open(port).publish(0, "back", &[], b"");
+        assert_eq!(old.last_error(), TAKEN_OVER);
+    }
+    assert_eq!([(); 5].map(|()| watcher.receive().topic), ["back", "replaced", "back", "reset", "back"]);
+    drop(with_will("late", 1).open(port));
+    assert_eq!(watcher.receive().topic, "late");
+    assert_eq!(Connect { keep_alive_s: 1, ..with_will("silent", 0) }.open(port).last_error(), 0x8d);
+    assert_eq!(watcher.receive().topic, "silent");
+}
+
+#[test]
+fn a_stop_publishes_the_wills_that_wait() {
+    let Some(mut broker) = Broker::own_with(PORTS) else { return };
+    drop(Connect { will: Some(("state", 600)), ..Connect::lasting("c") }.open(broker.port("MQTT")));
+    broker.terminate();
+    broker.await_end();
+    broker.restart();
+    let mut watcher = Connect::clean("").open(broker.port("MQTT"));
+    watcher.subscribe("state", 1);
+    assert_eq!(watcher.receive().body, b"gone");
+}
+
+#[test]
+fn a_device_reaches_only_its_own_topics_and_session_and_operators_see_why() {
+    let Some(broker) = Broker::temporary() else { return };
+    let (port, api, own) = (broker.port("MQTT"), HttpApi::of(&broker), "^mqtt-subscription-ann|^amq.topic$");
+    api.put("/users/ann", &json!({"password": "ann", "tags": ""}));
+    api.put("/permissions/%2F/ann", &json!({"configure": own, "write": own, "read": own}));
+    api.put(
+        "/topic-permissions/%2F/ann",
+        &json!({"exchange": "amq.topic", "write": "^{client_id}\\.", "read": "^{client_id}\\."}),
+    );
+    let (ann, mut other) =
+        (Connect { user: "ann", ..Connect::clean("ann1") }, Connect::clean("other").open(port));
+    assert_eq!(Connect { user: "unknown", ..ann }.dial(port).err(), Some(0x86));
+    assert_eq!(Connect { id: "other", ..ann }.dial(port).err(), Some(NOT_AUTHORIZED));
+    assert_eq!(Connect { will: Some(("ann2/state", 0)), ..ann }.dial(port).err(), Some(NOT_AUTHORIZED));
+    assert_eq!(ann.open(port).subscribe("#", 0), NOT_AUTHORIZED);
+    let mut client = ann.open(port);
+    assert_eq!((client.subscribe("ann1/#", 1), other.publish(0, "ann1/a", &[], b"")), (1, Some(0)));
+    assert_eq!(
+        [client.publish(0, "ann1/a", &[], b""), client.publish(RETAIN, "ann2/a", &[], b"")],
+        [Some(0), None]
+    );
+    eventually("one connection", || (api.get("/connections").1.as_array()?.len() == 1).then_some(()));
+    assert_eq!(api.get("/connections").1[0]["protocol"], "MQTT 5-0");
+    eventually("all failures in the record", || {
+        let record = warren(&broker, &["failures", "--output", "json"]).out;
+        ["choose another ID", "ann2.state", "ann2.a"].iter().all(|text| record.contains(text)).then_some(())
+    });
+}
+
+#[test]
+fn a_device_that_does_not_read_keeps_a_thousand_messages_and_delays_no_other() {
+    let Some(broker) = Broker::temporary() else { return };
+    let (conn, mut device) = (broker.connect(), Connect::clean("slow").open(broker.port("MQTT")));
+    device.subscribe("t", 0);
+    let ch = conn.channel(1);
+    (0..4000).for_each(|_| ch.publish("amq.topic", "t", vec![0; 10_000]).send());
+    ch.sync();
+    eventually("a full queue", || {
+        (HttpApi::of(&broker).get("/queues").1[0]["messages_ready"] == 1000).then_some(())
+    });
+}

@@ -1,0 +1,225 @@
+//! The packets `CONNECT` and `CONNACK` (sections 3.1 and 3.2).
+
+use amq_protocol::types::AMQPValue;
+use warren_core::protocol::table;
+use warren_core::protocol::translation::{ClientSettings, Login, MqttSession, Will, Wires};
+
+use crate::Settings;
+use crate::codec::{self, Fields, LENGTH_MAX, id, kind, put_property};
+use crate::error::{Error, Reason, malformed};
+use crate::message::{self, Original};
+
+pub(crate) const TOPIC_ALIASES_MAX: u16 = 16;
+/// The name of a session's queue must fit a short string.
+const CLIENT_ID_BYTES_MAX: usize = 255 - "mqtt-subscription-qos0".len();
+
+/// The room for the names in the request for the session.
+const REQUEST_NAMES_BYTES: usize = 2048;
+
+const RESERVED: u8 = 0x01;
+const CLEAN_START: u8 = 0x02;
+const HAS_WILL: u8 = 0x04;
+const WILL_QOS: u8 = 0x18;
+const WILL_RETAIN: u8 = 0x20;
+const HAS_PASSWORD: u8 = 0x40;
+const HAS_USER: u8 = 0x80;
+
+/// The settings that a client has asked for, within the limits of the broker.
+#[derive(Debug)]
+pub(crate) struct Client {
+    pub(crate) is_v5: bool,
+    pub(crate) id: String,
+    pub(crate) has_assigned_id: bool,
+    pub(crate) session_expiry_s: u32,
+    /// The limit of unacknowledged messages.
+    pub(crate) window: u16,
+    pub(crate) packet_bytes_max: usize,
+}
+
+impl Default for Client {
+    fn default() -> Self {
+        Self {
+            is_v5: false,
+            id: String::new(),
+            has_assigned_id: false,
+            session_expiry_s: 0,
+            window: 1,
+            packet_bytes_max: LENGTH_MAX,
+        }
+    }
+}
+
+impl Client {
+    /// Reads a `CONNECT` and begins the login. Returns the request that follows it. After an error, `self` has as much as is needed
+    /// to refuse the client.
+    pub(crate) fn connect(
+        &mut self,
+        mut fields: Fields<'_>,
+        login: &mut Login,
+        settings: &Settings,
+        wires: &mut Wires,
+    ) -> Result<MqttSession, Error> {
+        let version = match (fields.text()?, fields.u8()?) {
+            ("MQIsdp", 3) => "3-1",
+            ("MQTT", 4) => "3-1-1",
+            ("MQTT", 5) => "5-0",
+            (_, level) => {
+                return Err(
+                    Reason::Version.with(format!("MQTT has no protocol level {level}: use 3.1.1 or 5.0"))
+                );
+            }
+        };
+        self.is_v5 = version == "5-0";
+        let (flags, keep_alive_s) = (fields.u8()?, fields.u16()?);
+        let has = |flag| flags & flag != 0;
+        if has(RESERVED) || flags & WILL_QOS == WILL_QOS || !has(HAS_WILL) && has(WILL_QOS | WILL_RETAIN) {
+            return Err(malformed("the flags of CONNECT contradict each other"));
+        }
+        self.read_properties(&mut fields, has(CLEAN_START), settings)?;
+        self.read_id(fields.text()?, has(CLEAN_START), settings)?;
+        let will = has(HAS_WILL).then(|| self.read_will(&mut fields, flags, settings)).transpose()?;
+        let user = has(HAS_USER).then(|| fields.text()).transpose()?.unwrap_or_default();
+        let password = has(HAS_PASSWORD).then(|| fields.binary()).transpose()?.unwrap_or_default();
+        let (vhost, user) = user.rsplit_once(':').unwrap_or((&settings.vhost, user));
+        if !fields.rest().is_empty() || vhost.len() > 255 {
+            return Err(malformed("CONNECT is too long, or the vhost in its user name"));
+        }
+        let mut properties = Vec::new();
+        for (name, text) in
+            [("product", "MQTT client"), ("client_id", &self.id), ("connection_name", &self.id)]
+        {
+            table::put_field(&mut properties, name.as_bytes(), &AMQPValue::LongString(text.into()));
+        }
+        let client = ClientSettings {
+            properties,
+            heartbeat_s: keep_alive_s,
+            silence_ms_max: u64::from(keep_alive_s) * 1500,
+            version: version.to_owned(),
+            ..ClientSettings::default()
+        };
+        // Devices lose their connections all the time. If that counted as a failure, they would use up the delivery limit of
+        // a quorum queue, and acknowledged messages would be dropped.
+        login.add_capability("uncounted_requeues");
+        // A token needs no user name.
+        login.begin(
+            (!user.is_empty() || !password.is_empty()).then_some((user, password)),
+            vhost,
+            client,
+            wires,
+        );
+        Ok(MqttSession {
+            client_id: self.id.clone(),
+            exchange: settings.exchange.clone(),
+            queues: [0, 1].map(|qos| self.queue(qos)),
+            is_clean: has(CLEAN_START),
+            expiry_s: self.session_expiry_s,
+            will,
+        })
+    }
+
+    pub(crate) fn queue(&self, qos: u8) -> String {
+        format!("mqtt-subscription-{}qos{qos}", self.id)
+    }
+
+    fn read_properties(
+        &mut self,
+        fields: &mut Fields<'_>,
+        is_clean: bool,
+        settings: &Settings,
+    ) -> Result<(), Error> {
+        let properties = fields.properties(self.is_v5)?;
+        let (window, bytes_max) =
+            (properties.number(id::RECEIVE_MAX), properties.number(id::PACKET_BYTES_MAX));
+        if window == Some(0) || bytes_max == Some(0) {
+            return Err(Reason::Protocol.with("Receive Maximum and Maximum Packet Size must not be 0"));
+        }
+        self.packet_bytes_max = bytes_max.map_or(LENGTH_MAX, |bytes| LENGTH_MAX.min(bytes as usize));
+        self.window =
+            window.and_then(|count| count.try_into().ok()).unwrap_or(u16::MAX).min(settings.prefetch);
+        let expiry_s = if self.is_v5 || is_clean {
+            properties.number(id::SESSION_EXPIRY).unwrap_or(0)
+        } else {
+            u32::MAX
+        };
+        self.session_expiry_s = expiry_s.min(settings.session_expiry_s_max);
+        if properties.get(id::AUTHENTICATION_METHOD).is_some() {
+            return Err(Reason::AuthenticationMethod
+                .with("enhanced authentication is not supported: send a password or a token"));
+        }
+        Ok(())
+    }
+
+    /// The broker removes line breaks from the names of queues, so an ID with one would share the session of another.
+    fn read_id(&mut self, id: &str, is_clean: bool, settings: &Settings) -> Result<(), Error> {
+        if id.is_empty() && !is_clean && !self.is_v5 {
+            return Err(Reason::ClientId.with("an MQTT session that is not clean needs a client ID"));
+        }
+        if id.len() > CLIENT_ID_BYTES_MAX || id.contains(char::is_control) {
+            let text =
+                format!("an MQTT client ID may have {CLIENT_ID_BYTES_MAX} bytes, and no control characters");
+            return Err(Reason::ClientId.with(text));
+        }
+        self.has_assigned_id = id.is_empty();
+        self.id = if id.is_empty() { &settings.spare_client_id } else { id }.to_owned();
+        Ok(())
+    }
+
+    fn read_will(&self, fields: &mut Fields<'_>, flags: u8, settings: &Settings) -> Result<Will, Error> {
+        let (properties, topic, body) = (fields.properties(self.is_v5)?, fields.text()?, fields.binary()?);
+        let qos = self.check_qos((flags & WILL_QOS) >> 3)?;
+        let original = Original { is_retained: flags & WILL_RETAIN != 0, properties, ..Original::default() };
+        Ok(Will {
+            key: message::routing_key(topic)?,
+            // The request for the session must fit one frame too.
+            header: message::content_header(
+                &original,
+                qos,
+                body.len(),
+                (settings.limits.frame_max as usize).saturating_sub(body.len() + REQUEST_NAMES_BYTES),
+            )?,
+            body: body.to_vec(),
+            delay_s: properties.number(id::WILL_DELAY).unwrap_or(0),
+        })
+    }
+
+    /// A client of version 3 cannot learn that the highest QoS is 1, so it may use 2.
+    pub(crate) fn check_qos(&self, qos: u8) -> Result<u8, Error> {
+        match qos {
+            2 if self.is_v5 => Err(Reason::Qos.with("QoS 2 is not supported: use QoS 1")),
+            0..=2 => Ok(qos),
+            _ => Err(malformed("there is no QoS 3")),
+        }
+    }
+
+    pub(crate) fn connack(&self, has_session: bool, packet_bytes_max: usize) -> Vec<u8> {
+        let mut properties = vec![
+            id::QOS_MAX,
+            1,
+            id::HAS_SUBSCRIPTION_IDS,
+            0,
+            id::HAS_SHARED_SUBSCRIPTIONS,
+            0,
+            id::TOPIC_ALIAS_MAX,
+        ];
+        properties.extend(TOPIC_ALIASES_MAX.to_be_bytes());
+        let bytes_max = u32::try_from(packet_bytes_max).unwrap_or(u32::MAX);
+        for (id, number) in [(id::SESSION_EXPIRY, self.session_expiry_s), (id::PACKET_BYTES_MAX, bytes_max)] {
+            properties.push(id);
+            properties.extend(number.to_be_bytes());
+        }
+        if self.has_assigned_id {
+            put_property(&mut properties, id::ASSIGNED_CLIENT_ID, &[self.id.as_bytes()]);
+        }
+        codec::packet(kind::CONNACK, &[has_session.into(), 0], self.is_v5.then_some(&properties), &[])
+    }
+
+    pub(crate) fn refusal(&self, error: &Error) -> Vec<u8> {
+        let start = [0, error.connack_code(self.is_v5)];
+        match error.reason() {
+            _ if self.is_v5 => codec::error_packet(kind::CONNACK, &start, error, self.packet_bytes_max),
+            // Version 3 has no codes for these, and the client must not take them for a passing failure.
+            Reason::Malformed | Reason::Protocol | Reason::TooLarge | Reason::TopicName => Vec::new(),
+            _ => codec::packet(kind::CONNACK, &start, None, &[]),
+        }
+    }
+}

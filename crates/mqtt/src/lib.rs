@@ -1,0 +1,52 @@
+//! MQTT 3.1, 3.1.1 and 5.0 as a [translator](warren_core::protocol::translation) to AMQP 0-9-1. Names and conversions are those of
+//! RabbitMQ 4.2; `docs/reference/mqtt.md` has the details. Section numbers refer to the OASIS standard for 5.0.
+//!
+//! | MQTT | AMQP 0-9-1 |
+//! |---|---|
+//! | `CONNECT` | the handshake, one channel in confirm mode, and a typed request for the session |
+//! | session | a queue for each QoS |
+//! | subscription | a binding of one of these queues |
+//! | `PUBLISH` and `PUBACK` | a publish and its confirm, or a delivery and its acknowledgement |
+//! | retained message | a publish with a mark, and a typed request that reads it |
+//!
+//! Whatever concerns other connections or outlasts this one is left to the node: client IDs, wills and retained messages.
+//!
+//! - `connection`: packets of the client and outputs of the broker enter here; `connect`: the first packet
+//! - `session`: the packets after it; `subscriptions`: bindings, their options and their retained messages
+//! - `output`: writes to the client, within its limit of unacknowledged messages
+//! - `message`: conversion of messages and topics in both directions
+//! - `codec`, `error`: packets and properties, reason codes
+
+mod codec;
+mod connect;
+mod connection;
+mod error;
+mod message;
+mod output;
+mod session;
+mod subscriptions;
+#[cfg(test)]
+mod tests;
+
+pub use connection::Connection;
+use warren_core::protocol::connection::Limits;
+
+/// The only channel. Each error of the broker closes it, and with it the connection.
+const CHANNEL: u16 = 1;
+
+/// The settings of the broker that a connection needs.
+#[derive(Debug)]
+pub struct Settings {
+    /// The limits of the connection task.
+    pub limits: Limits,
+    /// The ID for a client that has none. It must be random.
+    pub spare_client_id: String,
+    /// The vhost of a client whose user name has none.
+    pub vhost: String,
+    pub exchange: String,
+    /// The limit of unacknowledged messages.
+    pub prefetch: u16,
+    pub session_expiry_s_max: u32,
+    /// The `x-queue-type` of sessions that outlast their connections.
+    pub durable_queue_type: &'static str,
+}
