@@ -17,7 +17,7 @@ pub(super) const OK: &str = "ok";
 pub(super) const DIFFERS: &str = "differs";
 const UNSUPPORTED: &str = "unsupported";
 
-/// Parts of the names of listeners for protocols that Warren lacks.
+/// The names of listeners and connections contain this word if they use the one protocol that Warren lacks.
 const MISSING_PROTOCOL: &str = "stream";
 
 /// Returns rows with [`COLUMNS`].

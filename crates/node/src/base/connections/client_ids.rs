@@ -20,13 +20,13 @@ use crate::base::concurrent_map::ConcurrentMap;
 use crate::base::inputs::{ClientInput, ClientLink};
 use crate::base::signal::Signal;
 
-/// The wish of a new connection to be the only one with a client ID.
+/// The request of a new connection to be the only one with a client ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Claim {
     /// The vhost and the client ID.
     pub(crate) key: (String, String),
     pub(crate) connection: ConnectionId,
-    /// The name, and whether it comes from a token, whose user is not the one with the same name and a password.
+    /// The user name, and whether it comes from a token. A token may name a user that has a password, but is not that user.
     pub(crate) user: (String, bool),
     /// The user may configure and read the queues of the session, and so may take the ID from other users too.
     pub(crate) may_use_queues: bool,
@@ -48,7 +48,7 @@ pub(crate) enum Usage {
     /// The connection is still asking the nodes, or is about to give up the ID.
     Passing,
     Connected(Arc<ClientLink>),
-    /// The connection has ended, and its will waits. A new one sends whether that must be published.
+    /// The connection has ended, and its will waits. A new connection sends true to publish it now, or false to cancel it.
     Will(oneshot::Sender<bool>),
 }
 

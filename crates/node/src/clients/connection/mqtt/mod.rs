@@ -86,7 +86,8 @@ impl Session {
         self.context.apply_session_expiry(&open.session).await
     }
 
-    /// Follows the end of the consumers and exclusive queues, because the next connection may begin as soon as the ID is free.
+    /// Handles the will and releases the client ID. The consumers and exclusive queues must have ended, because the next
+    /// connection may begin as soon as the ID is free.
     pub(super) async fn end_mqtt_session(&mut self) {
         let Some(open) = self.mqtt.take() else { return };
         let OpenSession { session, id } = *open;

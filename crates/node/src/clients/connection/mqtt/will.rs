@@ -51,7 +51,7 @@ pub(super) fn is_retained(will: &Will) -> bool {
     Properties::parse(&will.header).is_ok_and(|properties| OriginalKind::is_retained(&properties))
 }
 
-/// Returns when the will is published, or when a task waits for its delay or for the end of an alarm.
+/// Publishes or discards the will now, or starts a task that waits for its delay, for the end of an alarm, or for a majority.
 #[expect(clippy::disallowed_methods, reason = "a will outlasts the task of its connection")]
 pub(super) async fn publish_when_due(context: &Context, session: MqttSession, mut id: HeldId) {
     let (Some(will), shared) = (session.will, &context.shared) else { return };
