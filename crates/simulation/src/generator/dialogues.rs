@@ -6,7 +6,8 @@ use crate::scenario::{Federated, Op, QueueType, Subject};
 impl Generator {
     pub(super) fn backup(&mut self) -> Vec<Op> {
         use crate::scenario::Handover::{Confirm, DeadLetter, Transaction};
-        let subject = Subject::Backup(self.random.pick(&[Transaction, Transaction, Confirm, DeadLetter]));
+        let handover = self.random.pick(&[Transaction, Transaction, Confirm, Confirm, DeadLetter]);
+        let subject = Subject::Backup(handover);
         let ms = self.random.pick(&[100, 200, 400]);
         vec![Op::Dialogue { subject, nodes: [self.node(), self.node()] }, Op::Wait { ms }]
     }

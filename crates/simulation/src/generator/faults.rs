@@ -30,7 +30,7 @@ const DELETION_ASKED: &str = "a queue is asked before its deletion";
 const NEW_LEADER_NOTICED: &str = "a node has noticed a change of the leader";
 
 /// Each `sometimes!` in the code, with the switch that it needs and the request or fault that leads to it.
-const MARKS: [(&str, Option<&str>, &str); 20] = [
+const MARKS: [(&str, Option<&str>, &str); 21] = [
     (DELETION_ASKED, Some("delete"), "delete"),
     ("a deleted queue still has its messages", Some("delete"), "delete"),
     ("moved messages are in both queues", Some("jobs"), "jobs"),
@@ -42,6 +42,7 @@ const MARKS: [(&str, Option<&str>, &str); 20] = [
     ("dead letters or due messages leave their queue", Some("dead letters"), "reject"),
     ("dead letters or due messages leave their queue", Some("ttl"), "publish"),
     ("dead letters or due messages leave their queue", Some("delays"), "publish"),
+    ("a node is about to take the images for a backup", Some("backups"), "backups"),
     ("a node has taken the images for a backup", Some("backups"), "backups"),
     ("migrated messages are in both queues", Some("migration"), "migration"),
     (COLD_STORE_FLUSHED, Some("little memory"), "backlog"),

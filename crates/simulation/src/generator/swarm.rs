@@ -18,6 +18,7 @@ type FaultSubject = (Switches, &'static [usize]);
 
 const NONE: FaultSubject = (&[], &[1, 1, 1, 3]);
 const SLOW_TASKS: FaultSubject = (&["hold up"], &[1]);
+const LATE_NODES: FaultSubject = (&["hold up"], &[3]);
 const CRASHES: FaultSubject =
     (&["crash", "crash at a change", "trap", "crash after an answer"], &[1, 1, 1, 3]);
 const GAPS: FaultSubject = (&["trap"], &[1]);
@@ -150,7 +151,7 @@ const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 38] = [
         &["dialogues", "channels", "single active", "many consumers", "priorities"],
         &[NONE, NEW_LEADERS, FAILOVERS],
     ),
-    (&["backups"], &[NEW_LEADERS, FAILOVERS, SLOW_TASKS]),
+    (&["backups"], &[NEW_LEADERS, FAILOVERS, SLOW_TASKS, LATE_NODES]),
     (&["credit"], &[NEW_LEADERS, FAILOVERS]),
     (&["federation"], &[CRASHES, FAILOVERS, NETWORK, CHAOS]),
     (&["dialogues", "dialogues", "fanout", "late binding", "get"], &[NONE, LINKS]),

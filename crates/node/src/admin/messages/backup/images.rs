@@ -201,6 +201,9 @@ async fn watch(admin: Arc<Admin>, id: BackupId) {
 async fn take_images(admin: &Admin, id: BackupId, selection: &BackupSelection) -> BackupResult {
     let shared = &admin.shared;
     let excluded = Arc::new(excluded_queues(&shared.current_topology, selection)?);
+    // The simulation holds this task up here. Only a node that is later than the others shows whether they wait for it.
+    sometimes!("a node is about to take the images for a backup");
+    tokio::task::yield_now().await;
     lock(&admin.backups.0).hold(shared, id, Held::Requests)?;
     let mut pending = Vec::new();
     let mut request = |group: Option<GroupId>| {
