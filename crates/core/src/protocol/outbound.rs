@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use amq_protocol::protocol::AMQPClass;
 use bytes::Bytes;
 
+use super::content::LARGE_BODY_BYTES;
 use super::frame::{self, BODY, END, HEADER, METHOD, OVERHEAD};
 use super::method::put_method;
 use super::properties::{has_original, without_original};
@@ -93,6 +94,23 @@ impl Outbound {
     pub fn finish_part(&mut self) {
         if let Some(QueuedPart::Frames(frames)) = self.parts.pop_front() {
             self.parts_bytes -= frames.len();
+        }
+    }
+
+    /// Writes a stored message whose `body` is a part of `record`. `write` writes its method and content, with the body that it
+    /// is given. A large body is shared instead, because a copy for each of its receivers would multiply its memory.
+    #[inline(always)]
+    pub fn stored(
+        &mut self,
+        channel: u16,
+        record: &Bytes,
+        body: &[u8],
+        write: impl FnOnce(&mut Self, &[u8]),
+    ) {
+        let is_large = body.len() >= LARGE_BODY_BYTES;
+        write(self, if is_large { &[] } else { body });
+        if is_large {
+            self.queue_large_body(channel, record.slice_ref(body));
         }
     }
 

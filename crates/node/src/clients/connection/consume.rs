@@ -15,7 +15,6 @@ use warren_core::broker::queue::{ConsumerId, ConsumerSpec, GetReply};
 use warren_core::broker::topology::{QueueEntry, consumer_bytes};
 use warren_core::broker::{batch, delivery_count};
 use warren_core::protocol::error::{AmqpError, precondition_failed};
-use warren_core::protocol::inbound::LARGE_BODY_BYTES;
 use warren_core::protocol::reply_code::ReplyCode;
 
 use super::context::queue_not_found;
@@ -364,20 +363,20 @@ impl Session {
             }
         };
         let header = delivery_count::header_with_count(message.header, requeues);
-        let is_large = message.body.len() >= LARGE_BODY_BYTES;
-        self.context.output.frames.get_ok(
-            number,
-            tag,
-            redelivered,
-            message.exchange,
-            message.routing_key,
-            u32::try_from(ready).unwrap_or(u32::MAX),
-            header.as_deref().unwrap_or(message.header),
-            if is_large { &[] } else { message.body },
-        );
-        if is_large {
-            self.context.output.frames.queue_large_body(number, record.slice_ref(message.body));
-        }
+        let (header, ready) =
+            (header.as_deref().unwrap_or(message.header), u32::try_from(ready).unwrap_or(u32::MAX));
+        self.context.output.frames.stored(number, &record, message.body, |frames, body| {
+            frames.get_ok(
+                number,
+                tag,
+                redelivered,
+                message.exchange,
+                message.routing_key,
+                ready,
+                header,
+                body,
+            );
+        });
         self.context.count_messages(number, |counts| {
             *(if no_ack { &mut counts.get_no_ack } else { &mut counts.get }) += 1;
             counts.redeliver += u64::from(redelivered);

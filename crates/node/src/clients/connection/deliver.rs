@@ -7,7 +7,6 @@ use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::maps::Map;
 use warren_core::broker::queue::{ConsumerId, Delivery};
 use warren_core::broker::{batch, delivery_count};
-use warren_core::protocol::inbound::LARGE_BODY_BYTES;
 use warren_core::protocol::properties;
 
 use super::context::Context;
@@ -80,20 +79,12 @@ impl Consumers {
                 )
                 .is_some();
             let is_redelivered = entry.redelivered || message.may_be_duplicate;
-            let is_large = message.body.len() >= LARGE_BODY_BYTES;
-            context.output.frames.deliver(
-                number,
-                &consumer.tag,
-                tag,
-                is_redelivered,
-                message.exchange,
-                message.routing_key,
-                if has_offset { &stream_header } else { header.as_deref().unwrap_or(message.header) },
-                if is_large { &[] } else { message.body },
-            );
-            if is_large {
-                context.output.frames.queue_large_body(number, delivery.data.slice_ref(message.body));
-            }
+            let header =
+                if has_offset { &stream_header } else { header.as_deref().unwrap_or(message.header) };
+            let (exchange, key) = (message.exchange, message.routing_key);
+            context.output.frames.stored(number, &delivery.data, message.body, |frames, body| {
+                frames.deliver(number, &consumer.tag, tag, is_redelivered, exchange, key, header, body);
+            });
             bytes += length as u64;
             redelivered += u64::from(is_redelivered);
         }

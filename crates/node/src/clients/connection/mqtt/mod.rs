@@ -11,7 +11,6 @@ use warren_core::broker::arguments::describe_object;
 use warren_core::broker::queue::RetainedMessage;
 use warren_core::broker::topology::{Command, Destination, QueueEntry, VhostQueue};
 use warren_core::protocol::error::AmqpError;
-use warren_core::protocol::inbound::LARGE_BODY_BYTES;
 use warren_core::protocol::reply_code::ReplyCode;
 use warren_core::protocol::translation::{MqttSession, RETAINED_TAG, Response, RetainedQuery};
 
@@ -240,12 +239,9 @@ impl Context {
         };
         let queued_before = self.output.begin_deliveries();
         for RetainedMessage { key, header, body } in page.messages {
-            let (frames, is_large) = (&mut self.output.frames, body.len() >= LARGE_BODY_BYTES);
-            let copied = if is_large { &[] } else { &body[..] };
-            frames.deliver(number, RETAINED_TAG, 0, false, &[], key.as_bytes(), &header, copied);
-            if is_large {
-                frames.queue_large_body(number, body);
-            }
+            self.output.frames.stored(number, &body, &body, |frames, body| {
+                frames.deliver(number, RETAINED_TAG, 0, false, &[], key.as_bytes(), &header, body);
+            });
         }
         self.output.mark_deliveries(queued_before);
         Ok(Response::Retained { next: page.next })
