@@ -103,7 +103,7 @@ fn meaning(failure: &Failure) -> Option<(FindingKind, &'static str)> {
         PreconditionFailed | ProtocolError => (RefusedRequest, "repeats an invalid request"),
         Locked => (RefusedRequest, "tries to use a queue that another one has locked"),
         LimitReached => (RefusedRequest, "opens too many channels"),
-        InvalidMessage => (FindingKind::InvalidMessages, "publishes messages that close its channel"),
+        InvalidMessage => (FindingKind::InvalidMessages, "publishes invalid messages"),
         MissedHeartbeats => (DroppedClient, "misses its heartbeats, and loses its connection"),
         NotReading => (DroppedClient, "stops reading, and loses its connection"),
         ConnectionLost => (DroppedClient, "disappears without closing its connection"),

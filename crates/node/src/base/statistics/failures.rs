@@ -71,7 +71,7 @@ reasons! {
     Locked "locked" "another connection uses the queue exclusively: wait for its end, or use another queue",
     InvalidMessage "invalid_message" "correct the message in its publisher",
     LimitReached "limit_reached" "close the channels that are no longer needed, or raise the limit",
-    ProtocolError "protocol_error" "correct the client; a common cause is a channel that several threads share",
+    ProtocolError "protocol_error" "correct the client; in AMQP, a common cause is a channel that several threads share",
     Unavailable "unavailable" "the client has made no mistake, and should try again",
     ClosedByBroker "closed_by_broker" "the client should connect again",
     MissedHeartbeats "missed_heartbeats"
