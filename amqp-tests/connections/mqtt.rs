@@ -109,6 +109,17 @@ fn a_will_is_published_unless_the_client_says_goodbye_or_returns_in_time() {
 }
 
 #[test]
+fn a_will_that_a_queue_refuses_is_in_the_log() {
+    let Some(broker) = Broker::own_with(PORTS) else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.queue_declare("full").durable().arg("x-max-length", 0).arg("x-overflow", "reject-publish").ok();
+    ch.queue_bind("full", "amq.topic", "state").ok();
+    drop(Connect { will: Some(("state", 0)), ..Connect::clean("sensor-7") }.open(broker.port("MQTT")));
+    broker.log_with(&["the will of an MQTT client", "sensor-7", "a queue has refused it"]);
+}
+
+#[test]
 fn a_stop_publishes_the_wills_that_wait() {
     let Some(mut broker) = Broker::own_with(PORTS) else { return };
     drop(Connect { will: Some(("state", 600)), ..Connect::lasting("c") }.open(broker.port("MQTT")));

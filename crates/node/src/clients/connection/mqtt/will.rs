@@ -23,7 +23,7 @@ use crate::clients::Clients;
 use crate::clients::auth::Identity;
 use crate::clients::client_endpoint::ClientEndpoint;
 use crate::clients::connection::context::Context;
-use crate::clients::connection::internal_publisher::PendingPublish;
+use crate::clients::connection::internal_publisher::{PendingPublish, PublishOutcome};
 use crate::cluster::manager::admin_requests::AdminRequest;
 
 /// The next connection waits this long for the confirm of a will. The queues have it by then, and may store it later.
@@ -107,18 +107,26 @@ impl PendingWill {
         {
             return true;
         }
-        match timeout(CONFIRM_TIMEOUT, self.publish()).await {
+        let reason = match timeout(CONFIRM_TIMEOUT, self.publish()).await {
+            Ok(Ok(PublishOutcome::Routed | PublishOutcome::Unroutable)) => return true,
             Ok(Err(error)) if error.code == ReplyCode::ResourceError && !is_last => return false,
-            Ok(Err(error)) => {
-                let (vhost, client_id) = (&self.vhost, &self.client_id);
-                tracing::warn!(vhost, client_id, %error, "the will of an MQTT client was not published");
+            Ok(Err(error)) => error.to_string(),
+            Ok(Ok(PublishOutcome::Rejected)) => {
+                "a queue has refused it; check for full or unavailable queues".to_owned()
             }
-            Ok(Ok(())) | Err(_) => {}
-        }
+            Err(_) => "it was not confirmed in time; check for slow or unavailable queues".to_owned(),
+        };
+        let (vhost, client_id) = (&self.vhost, &self.client_id);
+        tracing::warn!(
+            vhost,
+            client_id,
+            reason,
+            "the will of an MQTT client may not have reached all subscribers"
+        );
         true
     }
 
-    async fn publish(&self) -> Result<(), AmqpError> {
+    async fn publish(&self) -> Result<PublishOutcome, AmqpError> {
         let Will { key, header, body, .. } = &self.will;
         let (exchange, routing_key) = (self.exchange.as_bytes(), key.as_bytes());
         let message =
@@ -130,9 +138,11 @@ impl PendingWill {
             &self.identity,
             &message,
         )?;
-        while publish.outcome()?.is_none() {
+        loop {
+            if let Some(outcome) = publish.outcome()? {
+                return Ok(outcome);
+            }
             publish.wait().await;
         }
-        Ok(())
     }
 }
