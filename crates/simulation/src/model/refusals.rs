@@ -4,6 +4,9 @@ use super::{ChannelId, CommitId, Excuse, Harm, MessageId, Model, Place, Rule, Se
 use crate::scenario::{Feature, NodeId, QueueId, QueueSpec};
 use crate::wire::queue_name;
 
+/// The default of `cluster.isolation_timeout_s`.
+const ISOLATION_TIMEOUT_MS: u64 = 20_000;
+
 impl Model {
     /// Whether a fault since a time is a reason for a node to refuse requests for these queues: it concerns the node itself,
     /// the home of a queue, or two nodes, which may be the majority of a group.
@@ -156,7 +159,7 @@ impl Model {
                 && (has_two_places || self.history.faults.any(Harm::Refusals, opened, now()))
     }
 
-    /// Whether a refusal may be in flight to a channel.
+    /// Whether a refusal, or the close of its connection, may be in flight to a channel.
     pub(super) fn may_be_closed(&self, channel: ChannelId) -> bool {
         let (state, mut queues) = (&self.channels[channel], 0..self.setup.queues.len());
         state
@@ -166,6 +169,22 @@ impl Model {
                 Some(_) => self.may_refuse_commits(channel),
                 None => queues.any(|queue| !self.has_existed_since(queue, request.sent)),
             })
+            || self.may_be_dismissed(state.spec.node)
+    }
+
+    /// Whether a node may have been without a majority for so long that it closes its connections, even idle ones.
+    /// A queue whose own group still has a majority then gives their messages to others.
+    ///
+    /// docs/reference/clusters.md: "are closed with 320 after `cluster.isolation_timeout_s` (20)"
+    fn may_be_dismissed(&self, node: NodeId) -> bool {
+        let faults = &self.history.faults;
+        let may_lack_majority = |at| {
+            let separated = faults.nodes(Harm::Separation, at, at) | faults.kept_outside(at);
+            separated.count_ones() > 1 || separated >> node & 1 == 1
+        };
+        self.setup.nodes > 1
+            && now().checked_sub(ISOLATION_TIMEOUT_MS).is_some_and(may_lack_majority)
+            && may_lack_majority(now())
     }
 
     pub(super) fn may_refuse(&self, queue: QueueId) -> bool {
