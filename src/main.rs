@@ -98,6 +98,7 @@ fn main() -> ExitCode {
     let arguments = match matches.and_then(|matches| Arguments::from_arg_matches(&matches)) {
         Ok(arguments) => arguments,
         Err(error) => {
+            let error = cli::help::with_tip(error, std::env::args_os().nth(1));
             terminal::print_usage(&error);
             // `--help` and `--version` are not errors.
             return ExitCode::from(if error.use_stderr() { CliError::USAGE } else { 0 });

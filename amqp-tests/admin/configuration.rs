@@ -107,8 +107,11 @@ fn sizes_and_durations_can_have_units_in_the_file_and_in_variables() {
         }
     }
     assert!(!is_in_schema("memory.limit_bytes", "30s") && !is_in_schema("limits.heartbeat_s", "4GiB"));
-    assert!(check_error("limits.frame_max_bytes = '2GiB'", &[]).contains("allowed is 8192 to 1073741824"));
-    assert!(check_error("limits.channel_max = '2k'", &[]).contains("allowed is a whole number"));
+    assert!(
+        check_error("limits.frame_max_bytes = '2GiB'", &[])
+            .contains("must be in the range 8192 to 1073741824")
+    );
+    assert!(check_error("limits.channel_max = '2k'", &[]).contains("must be a whole number"));
 }
 
 #[test]
@@ -142,7 +145,7 @@ fn the_schema_describes_every_key_with_the_limits_that_are_checked() {
             let variable = format!("WARREN_{table}__{key}").to_uppercase();
             let error = check_error(all_tables, &[(&variable, &(maximum + 1).to_string())]);
             assert!(
-                error.contains(&format!("allowed is {} to {maximum}\n", described["minimum"])),
+                error.contains(&format!("must be in the range {} to {maximum}\n", described["minimum"])),
                 "{error}"
             );
         }
@@ -200,13 +203,10 @@ fn errors_name_the_file_the_line_and_the_allowed_values() {
     let cases: [(&str, &[&str]); 4] = [
         (
             "[node]\n\n[limits]\nchannel_max = 0\n",
-            &["warren.toml, line 4: limits.channel_max is 0, allowed is 1 to 65535"],
+            &["warren.toml, line 4: limits.channel_max is 0, but must be in the range 1 to 65535"],
         ),
-        ("[node]\nnam = \"x\"\n", &["warren.toml", "line 2", "unknown key node.nam,", "data_dir"]),
-        (
-            "[node]\nname = 5\n",
-            &["warren.toml", "line 2", "node.name is a whole number", "allowed is a text"],
-        ),
+        ("[node]\nnam = \"x\"\n", &["warren.toml", "line 2", "unknown key node.nam;", "data_dir"]),
+        ("[node]\nname = 5\n", &["warren.toml", "line 2", "node.name is a whole number", "must be a text"]),
         ("[node\n", &["warren.toml", "line 1"]),
     ];
     for (text, expected) in cases {
@@ -218,9 +218,12 @@ fn errors_name_the_file_the_line_and_the_allowed_values() {
     let cases = [
         (
             ("WARREN_LIMITS__CHANNEL_MAX", "0"),
-            "by WARREN_LIMITS__CHANNEL_MAX: limits.channel_max is 0, allowed is 1 to",
+            "by WARREN_LIMITS__CHANNEL_MAX: limits.channel_max is 0, but must be in the range 1 to",
         ),
-        (("WARREN_LIMITS__CHANNEL_MAX", "many"), "limits.channel_max is \"many\", allowed is a whole number"),
+        (
+            ("WARREN_LIMITS__CHANNEL_MAX", "many"),
+            "limits.channel_max is \"many\", but must be a whole number",
+        ),
         (("WARREN_LIMITS__CHANEL_MAX", "1"), "by WARREN_LIMITS__CHANEL_MAX: unknown key limits.chanel_max"),
         (("WARREN_LIMIT__CHANNEL_MAX", "1"), "unknown key limit.channel_max"),
         (("WARREN_TLS__CERTIFICATE", "/nowhere/c.pem"), "tls.key"),

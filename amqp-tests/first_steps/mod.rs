@@ -2,6 +2,7 @@
 
 mod container;
 mod lapin_example;
+mod mistakes;
 mod rabbitmq_conf;
 mod rabbitmq_tools;
 mod temporary_broker;

@@ -97,7 +97,7 @@ fn ignored_keys_become_comments() {
 fn errors_name_the_key_of_rabbitmq_and_its_line() {
     for (conf, expected) in [
         ("\nheartbeat = soon", ["heartbeat (", "line 2): limits.heartbeat_s is \"soon\""]),
-        ("disk_free_limit.absolute = 2 parsecs", ["disk_free_limit.absolute (", "allowed is a size"]),
+        ("disk_free_limit.absolute = 2 parsecs", ["disk_free_limit.absolute (", "must be a size"]),
         ("loopback_users.guest = no", ["loopback_users.guest (", "true or false"]),
         ("default_pass = $(WARREN_TEST_NOT_SET)", ["default_pass (", "WARREN_TEST_NOT_SET is not set"]),
         ("heartbeat 5", ["line 1", "expected KEY = VALUE"]),

@@ -1,6 +1,9 @@
-//! The text of `warren --help`, with the commands in groups. clap can only list them as one.
+//! Help that clap cannot give by itself: the commands of `warren --help` in groups, and tips for a newcomer's guesses.
+
+use std::ffi::OsString;
 
 use clap::Command;
+use clap::error::{ContextKind, ContextValue};
 
 /// Width of the text, which fits every terminal.
 const WIDTH: usize = 80;
@@ -35,6 +38,34 @@ pub(crate) fn with_groups(program: Command) -> Command {
     program.help_template(format!(
         "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}Options:\n{{options}}\n\n{end}"
     ))
+}
+
+/// Adds a tip to the error for a command line whose `first` argument is a likely guess, such as `warren start`. clap
+/// suggests commands by their spelling, and would answer `start` with `transactions`, and `restart` with `restore`.
+pub(crate) fn with_tip(mut error: clap::Error, first: Option<OsString>) -> clap::Error {
+    let first = first.and_then(|first| first.into_string().ok()).unwrap_or_default();
+    let tip = match first.split('=').next().unwrap_or_default() {
+        "start" | "run" | "serve" | "up" => "to start a broker, run 'warren server'",
+        "stop" | "restart" | "shutdown" => {
+            "'warren server' runs in the foreground; stop it with Ctrl-C, SIGTERM or your service manager"
+        }
+        "--config" | "--data-dir" | "--bind" => {
+            "options follow their command, as in 'warren server --config warren.toml'"
+        }
+        "version" => "run 'warren --version'",
+        "create" | "add" => "to create a queue, an exchange or a user, run 'warren declare'",
+        "send" => "to send a message, run 'warren publish'",
+        "consume" | "receive" => "to receive a message, run 'warren get'",
+        "queues" | "exchanges" => "to see queues or exchanges, run 'warren list'",
+        other if other.contains('_') => {
+            "for the commands of rabbitmqctl, see 'warren --help' and docs/guides/from-rabbitmq.md"
+        }
+        _ => return error,
+    };
+    error.remove(ContextKind::SuggestedSubcommand);
+    error.remove(ContextKind::SuggestedArg);
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    error
 }
 
 /// Appends words to a line, and continues them on further lines in the column `indent`.

@@ -128,9 +128,10 @@ pub(crate) fn run_config_command(command: &ConfigCommand) -> Result<String, Stri
     match command {
         ConfigCommand::Check { file } => {
             load_certificates(&for_file(file.as_deref())?, file.as_deref())?;
-            let name =
-                file.as_ref().map_or_else(|| "the defaults".to_owned(), |file| file.display().to_string());
-            Ok(format!("configuration {name} is valid"))
+            Ok(match file {
+                Some(file) => format!("configuration {} is valid", file.display()),
+                None => "the default configuration is valid".to_owned(),
+            })
         }
         ConfigCommand::Show { file } => {
             Ok(read(file.as_deref(), Vec::new(), Vec::new())?.1.to_toml().trim_end().to_owned())
@@ -197,5 +198,18 @@ fn read(
     let texts = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let overlays = [translated, Overlay::from_environment(texts), options].concat();
-    Config::load_with_overlays(file, &overlays).map_err(|error| error.to_string())
+    Config::load_with_overlays(file, &overlays).map_err(|error| match file {
+        Some(file) if may_be_for_rabbitmq(file) => format!(
+            "{error}. If this file was written for RabbitMQ, convert it first: \
+             'warren config from-rabbitmq FILE' prints it in Warren's format"
+        ),
+        _ => error.to_string(),
+    })
+}
+
+/// Returns whether a file has RabbitMQ's syntax, and is neither named like a configuration of Warren nor valid as one.
+/// The syntax alone does not tell the formats apart: RabbitMQ's `listeners.tcp.default = 5672` is valid TOML too.
+fn may_be_for_rabbitmq(file: &Path) -> bool {
+    let is_toml = file.extension().is_some_and(|extension| extension == "toml");
+    !is_toml && rabbitmq::can_parse(file) && Config::load(Some(file)).is_err()
 }

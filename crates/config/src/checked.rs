@@ -317,7 +317,7 @@ fn read_password(section: &Section<'_>) -> Result<String, ConfigError> {
             (file_key, text.trim_end_matches(['\r', '\n']).to_owned())
         }
     };
-    let invalid = || section.invalid_as(key, &format!("{} bytes", password.len()), SHORT_STRING.allowed);
+    let invalid = || section.invalid_as(key, &format!("{} bytes long", password.len()), SHORT_STRING.allowed);
     (SHORT_STRING.parse)(&password).ok_or_else(invalid)
 }
 

@@ -199,7 +199,7 @@ fn read_secret(section: &Section<'_>) -> Result<Option<Secret>, ConfigError> {
     };
     if !SECRET_BYTES.contains(&secret.len()) {
         let found = format!("a secret of {} bytes", secret.len());
-        return Err(section.invalid_as(key, &found, "8 to 1024 bytes"));
+        return Err(section.invalid_as(key, &found, "8 to 1024 bytes long"));
     }
     Ok(Some(Secret(secret)))
 }

@@ -31,7 +31,7 @@ fn the_example_documents_the_ranges_of_a_cluster() {
         let comment = EXAMPLE.lines().nth(at - 1).unwrap();
         for out_of_range in [i64::MIN, i64::MAX] {
             let problem = parse(&format!("{key} = {out_of_range}")).unwrap_err();
-            let (_, allowed) = problem.rsplit_once("allowed is ").unwrap();
+            let (_, allowed) = problem.rsplit_once("must be in the range ").unwrap();
             let is_documented = comment.contains(allowed) || key == "election_timeout_ms";
             assert!(is_documented, "{key} allows {allowed}, its comment says: {comment}");
         }
@@ -99,7 +99,7 @@ fn certificates_need_a_secret_too() {
     let text = "tls_ca = \"ca.pem\"\ntls_certificate = \"node.pem\"\ntls_key = \"key.pem\"";
     for bind in ["127.0.0.1:25682", "10.0.0.1:25682"] {
         let error = parse(&format!("bind = \"{bind}\"\n{text}")).unwrap_err();
-        let expected = "cluster.secret_file is \"\", allowed is a file with a secret that all nodes share, because the CA";
+        let expected = "cluster.secret_file is \"\", but must be a file with a secret that all nodes share, because the CA";
         assert!(error.contains(expected), "{error}");
     }
     let tls = parse(&format!("secret = \"long enough\"\n{text}")).unwrap().security.tls.unwrap();
@@ -112,40 +112,40 @@ fn certificates_need_a_secret_too() {
 #[test]
 fn errors_explain_what_a_cluster_needs() {
     let cases = [
-        ("bind = \"localhost\"", "cluster.bind is \"localhost\", allowed is an IP address and a port"),
+        ("bind = \"localhost\"", "cluster.bind is \"localhost\", but must be an IP address and a port"),
         (
             "bind = \"0.0.0.0:1\"",
-            "cluster.advertise is \"\", allowed is the host and port where other nodes reach",
+            "cluster.advertise is \"\", but must be the host and port where other nodes reach",
         ),
         (
             "bind = \"10.0.0.1:1\"",
-            "cluster.secret_file is \"\", allowed is a file with a secret that all nodes",
+            "cluster.secret_file is \"\", but must be a file with a secret that all nodes",
         ),
-        ("advertise = \"node1\"", "cluster.advertise is \"node1\", allowed is a host and a port such as"),
-        ("seeds = [\"a:1\", \"b:\"]", "cluster.seeds is \"b:\", allowed is a host and a port such as"),
-        ("seeds = [\"::1:1\"]", "cluster.seeds is \"::1:1\", allowed is a host and a port such as"),
-        ("seeds = [\"a:70000\"]", "cluster.seeds is \"a:70000\", allowed is a host and a port such as"),
-        ("name = \"a b\"", "cluster.name is \"a b\", allowed is 1 to 64 letters, digits"),
-        ("secret = \"short\"", "cluster.secret is a secret of 5 bytes, allowed is 8 to 1024 bytes"),
-        ("secret = \"long enough\"\nsecret_file = \"f\"", "allowed is empty, because cluster.secret is set"),
+        ("advertise = \"node1\"", "cluster.advertise is \"node1\", but must be a host and a port such as"),
+        ("seeds = [\"a:1\", \"b:\"]", "cluster.seeds is \"b:\", but must be a host and a port such as"),
+        ("seeds = [\"::1:1\"]", "cluster.seeds is \"::1:1\", but must be a host and a port such as"),
+        ("seeds = [\"a:70000\"]", "cluster.seeds is \"a:70000\", but must be a host and a port such as"),
+        ("name = \"a b\"", "cluster.name is \"a b\", but must be 1 to 64 letters, digits"),
+        ("secret = \"short\"", "cluster.secret is a secret of 5 bytes, but must be 8 to 1024 bytes"),
+        ("secret = \"long enough\"\nsecret_file = \"f\"", "must be empty, because cluster.secret is set"),
         (
             "secret_file = \"/nowhere/s\"",
-            "\"/nowhere/s\" (No such file or directory (os error 2)), allowed is a",
+            "\"/nowhere/s\" (No such file or directory (os error 2)), but must be a",
         ),
         (
             "tls_ca = \"ca.pem\"",
-            "cluster.tls_certificate is \"\", allowed is a PEM file: tls_ca, tls_certificate",
+            "cluster.tls_certificate is \"\", but must be a PEM file: tls_ca, tls_certificate",
         ),
-        ("tick_ms = 200", "cluster.election_timeout_ms is 400, allowed is 800 to 60000"),
-        ("minority = \"lose\"", "cluster.minority is \"lose\", allowed is \"block\" or \"nack\""),
-        ("seed = []", "unknown key cluster.seed,"),
+        ("tick_ms = 200", "cluster.election_timeout_ms is 400, but must be in the range 800 to 60000"),
+        ("minority = \"lose\"", "cluster.minority is \"lose\", but must be \"block\" or \"nack\""),
+        ("seed = []", "unknown key cluster.seed;"),
         (
             "[storage]\nsync = \"interval\"",
-            "storage.sync is \"interval\", allowed is \"always\" with [cluster]: otherwise",
+            "storage.sync is \"interval\", but must be \"always\" with [cluster]: otherwise",
         ),
         (
             "[storage]\nsync = \"os\"",
-            "storage.sync is \"os\", allowed is \"always\" with [cluster]: otherwise",
+            "storage.sync is \"os\", but must be \"always\" with [cluster]: otherwise",
         ),
     ];
     for (text, expected) in cases {

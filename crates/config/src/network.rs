@@ -9,7 +9,7 @@ use super::ports::Port;
 use super::section::{BIND_ADDRESS, Section, TextForm};
 
 const HOST_NAME: TextForm<String> = TextForm {
-    allowed: "host names such as \"mq.example.com\" or \"*.example.com\"",
+    allowed: "a host name such as \"mq.example.com\" or \"*.example.com\"",
     parse: |name| {
         let rest = name.strip_prefix("*.").unwrap_or(name);
         let is_plain = rest.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
@@ -18,14 +18,14 @@ const HOST_NAME: TextForm<String> = TextForm {
 };
 
 pub(super) const IP_NETWORK: TextForm<IpNetwork> = TextForm {
-    allowed: "IP addresses and networks such as \"10.0.0.1\" or \"10.0.0.0/8\"",
+    allowed: "an IP address or a network such as \"10.0.0.1\" or \"10.0.0.0/8\"",
     parse: IpNetwork::parse,
 };
 
 /// The result has one slash before each segment, and none at its end. A prefix such as `/api` would hide the paths
 /// that have none.
 pub(super) const PATH_PREFIX: TextForm<String> = TextForm {
-    allowed: "a path such as \"/mq\" with letters, digits or . _ - ~, that does not begin with api, ui, healthz or readyz",
+    allowed: "a path such as \"/mq\" that has only letters, digits or . _ - ~, and does not begin with api, ui, healthz or readyz",
     parse: |path| {
         let segments: Vec<_> = path.split('/').filter(|segment| !segment.is_empty()).collect();
         let is_plain = |segment: &&str| {

@@ -10,10 +10,14 @@ use super::ConfigError;
 use super::section::{SHORT_STRING, Section, TextForm};
 
 /// Supported signature algorithms.
-const ALGORITHMS: &str = "RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA, HS256, HS384, HS512";
+const ALGORITHMS: &str =
+    "one of RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA, HS256, HS384, HS512";
 const ALGORITHM: TextForm<String> = TextForm {
     allowed: ALGORITHMS,
-    parse: |name| ALGORITHMS.split(", ").find(|known| *known == name).map(str::to_owned),
+    parse: |name| {
+        let mut known = ALGORITHMS.trim_start_matches("one of ").split(", ");
+        known.find(|known| *known == name).map(str::to_owned)
+    },
 };
 /// A URL whose response cannot be modified in transit.
 const SAFE_URL: TextForm<String> = TextForm {
@@ -136,7 +140,9 @@ impl Oauth2 {
         let jwks_url = section.parse_optional("jwks_url", &SAFE_URL)?;
         let files = section.parse_list("keys", &texts("names of files"))?;
         if files.is_empty() && jwks_url.is_none() {
-            return Err(section.invalid("keys", "key files, unless security.oauth2.jwks_url is set"));
+            return Err(
+                section.invalid("keys", "a list of key files, unless security.oauth2.jwks_url is set")
+            );
         }
         Ok(Self {
             verify_audience: section.flag("verify_audience"),

@@ -83,7 +83,9 @@ impl<'a> Section<'a> {
         self.note_allowed(key, Allowed::Range(allowed.clone()));
         let number = self.values[key].as_integer().filter(|number| allowed.contains(number));
         let number = number.and_then(|number| T::try_from(number).ok());
-        number.ok_or_else(|| self.invalid(key, &format!("{} to {}", allowed.start(), allowed.end())))
+        number.ok_or_else(|| {
+            self.invalid(key, &format!("in the range {} to {}", allowed.start(), allowed.end()))
+        })
     }
 
     pub(super) fn text(&self, key: &str) -> &str {
@@ -180,6 +182,6 @@ pub(super) const BIND_ADDRESS: TextForm<SocketAddr> = TextForm {
 
 /// A name that fits into an AMQP short string.
 pub(super) const SHORT_STRING: TextForm<String> = TextForm {
-    allowed: "1 to 255 bytes",
+    allowed: "a text of 1 to 255 bytes",
     parse: |text| (1..=255).contains(&text.len()).then(|| text.to_owned()),
 };

@@ -34,7 +34,7 @@ fn the_example_documents_the_checked_ranges() {
         let comment = comment_above(&key);
         for out_of_range in [i64::MIN, i64::MAX] {
             let problem = parse(&format!("[{table}]\n{key} = {out_of_range}")).unwrap_err();
-            let (_, allowed) = problem.rsplit_once("allowed is ").unwrap();
+            let (_, allowed) = problem.rsplit_once("must be in the range ").unwrap();
             let is_documented = comment.contains(allowed) || key == "log_bytes_max";
             assert!(is_documented, "{table}.{key} allows {allowed}, its comment says: {comment}");
         }
@@ -58,75 +58,87 @@ fn values_are_read_from_the_file() {
 #[test]
 fn an_error_contains_file_key_value_and_allowed_values() {
     let cases = [
-        ("[limits]\nframe_max_bytes = 100", "limits.frame_max_bytes is 100, allowed is 8192 to 1073741824"),
-        ("[limits]\nchannel_max = 70000", "limits.channel_max is 70000, allowed is 1 to 65535"),
-        ("[limits]\nheartbeat_s = -1", "limits.heartbeat_s is -1, allowed is 0 to 65535"),
-        ("[storage]\nsegment_bytes = 1", "storage.segment_bytes is 1, allowed is 1048576 to 4294967296"),
-        ("[storage]\nsegment_bytes = 9223372036854775807", "allowed is 1048576 to 4294967296"),
+        (
+            "[limits]\nframe_max_bytes = 100",
+            "limits.frame_max_bytes is 100, but must be in the range 8192 to 1073741824",
+        ),
+        ("[limits]\nchannel_max = 70000", "limits.channel_max is 70000, but must be in the range 1 to 65535"),
+        ("[limits]\nheartbeat_s = -1", "limits.heartbeat_s is -1, but must be in the range 0 to 65535"),
+        (
+            "[storage]\nsegment_bytes = 1",
+            "storage.segment_bytes is 1, but must be in the range 1048576 to 4294967296",
+        ),
+        ("[storage]\nsegment_bytes = 9223372036854775807", "must be in the range 1048576 to 4294967296"),
         (
             "[storage]\nlog_bytes_max = 67108864",
-            "storage.log_bytes_max is 67108864, allowed is 134217728 to 1099511627776",
+            "storage.log_bytes_max is 67108864, but must be in the range 134217728 to 1099511627776",
         ),
         (
             "[storage]\nsync = \"never\"",
-            "storage.sync is \"never\", allowed is \"always\", \"interval\" or \"os\"",
+            "storage.sync is \"never\", but must be \"always\", \"interval\" or \"os\"",
         ),
-        ("[logging]\nformat = \"xml\"", "logging.format is \"xml\", allowed is \"text\" or \"json\""),
-        ("[listener]\nbind = \"localhost\"", "listener.bind is \"localhost\", allowed is an IP address"),
+        ("[logging]\nformat = \"xml\"", "logging.format is \"xml\", but must be \"text\" or \"json\""),
+        ("[listener]\nbind = \"localhost\"", "listener.bind is \"localhost\", but must be an IP address"),
         (
             "[listener]\nadditional_binds = [\"::1\"]",
-            "listener.additional_binds is \"::1\", allowed is an IP address and a port such as \"0.0.0.0:5672\"",
+            "listener.additional_binds is \"::1\", but must be an IP address and a port such as \"0.0.0.0:5672\"",
         ),
         (
             "[management]\nbind = \"15672\"",
-            "management.bind is \"15672\", allowed is an IP address and a port",
+            "management.bind is \"15672\", but must be an IP address and a port",
         ),
         (
             "[management]\npath_prefix = \"/api/mq\"",
-            "management.path_prefix is \"/api/mq\", allowed is a path",
+            "management.path_prefix is \"/api/mq\", but must be a path",
         ),
-        ("[management]\npath_prefix = \"/a b\"", "management.path_prefix is \"/a b\", allowed is a path"),
-        ("[metrics]\nbind = \"15692\"", "metrics.bind is \"15692\", allowed is an IP address and a port"),
+        ("[management]\npath_prefix = \"/a b\"", "management.path_prefix is \"/a b\", but must be a path"),
+        ("[metrics]\nbind = \"15692\"", "metrics.bind is \"15692\", but must be an IP address and a port"),
         (
             "[tls]\nbind = \"[::]:5671\"",
-            "tls.certificate is \"\", allowed is a PEM file, because other settings need TLS",
+            "tls.certificate is \"\", but must be a PEM file, because other settings need TLS",
         ),
         (
             "[management]\ntls_bind = \"[::]:15671\"",
-            "tls.certificate is \"\", allowed is a PEM file, because other settings need TLS",
+            "tls.certificate is \"\", but must be a PEM file, because other settings need TLS",
         ),
         (
             "[tls]\nkey = \"k\"",
-            "tls.certificate is \"\", allowed is a PEM file: a certificate and its key are",
+            "tls.certificate is \"\", but must be a PEM file: a certificate and its key are",
         ),
-        ("[tls]\nmin_version = \"1.1\"", "tls.min_version is \"1.1\", allowed is \"1.2\" or \"1.3\""),
+        ("[tls]\nmin_version = \"1.1\"", "tls.min_version is \"1.1\", but must be \"1.2\" or \"1.3\""),
         (
             "[tls]\nverify = \"all\"",
-            "tls.verify is \"all\", allowed is \"none\", \"optional\" or \"required\"",
+            "tls.verify is \"all\", but must be \"none\", \"optional\" or \"required\"",
         ),
         (
             "[tls]\ncertificate = \"c\"\nkey = \"k\"\nverify = \"required\"",
-            "tls.ca is \"\", allowed is a PEM file, because tls.verify is \"required\"",
+            "tls.ca is \"\", but must be a PEM file, because tls.verify is \"required\"",
         ),
         (
             "[tls]\ncertificate = \"c\"\nkey = \"k\"\n[[tls.certificates]]\nnames = [\"a b\"]",
-            "tls.certificates.names is \"a b\", allowed is host names such as",
+            "tls.certificates.names is \"a b\", but must be a host name such as",
         ),
         (
             "[proxy_protocol]\ntrusted = [\"10.0.0.0/40\"]",
-            "proxy_protocol.trusted is \"10.0.0.0/40\", allowed is IP addresses and networks such as",
+            "proxy_protocol.trusted is \"10.0.0.0/40\", but must be an IP address or a network such as",
         ),
-        ("[node]\nname = \"a b\"", "node.name is \"a b\", allowed is 1 to 64 letters, digits"),
-        ("[node]\ndata_dir = \"\"", "node.data_dir is \"\", allowed is the path of a directory"),
-        ("[security]\ndefault_password = \"\"", "security.default_password is 0 bytes, allowed is 1 to 255"),
-        ("[security]\nloopback_users = [\"\"]", "security.loopback_users is \"\", allowed is 1 to 255 bytes"),
-        ("[node]\nshard = 1", "line 2: unknown key node.shard, allowed is one of data_dir, "),
+        ("[node]\nname = \"a b\"", "node.name is \"a b\", but must be 1 to 64 letters, digits"),
+        ("[node]\ndata_dir = \"\"", "node.data_dir is \"\", but must be the path of a directory"),
+        (
+            "[security]\ndefault_password = \"\"",
+            "security.default_password is 0 bytes long, but must be a text of 1 to 255",
+        ),
+        (
+            "[security]\nloopback_users = [\"\"]",
+            "security.loopback_users is \"\", but must be a text of 1 to 255 bytes",
+        ),
+        ("[node]\nshard = 1", "line 2: unknown key node.shard; the key must be one of: data_dir, "),
         ("[nodes]\nshards = 1", "line 1: unknown key nodes"),
-        ("[node]\nshards = \"two\"", "line 2: node.shards is a text in quotes, allowed is a whole number"),
-        ("node = 1", "node is a whole number, allowed is a table"),
-        ("[security]\nloopback_users = [1]", "security.loopback_users is 1, allowed is"),
-        ("[tls]\ncertificates = [1]", "tls.certificates is [1], allowed is a list of tables"),
-        ("[[tls.certificates]]\nname = []", "line 2: unknown key tls.certificates.name,"),
+        ("[node]\nshards = \"two\"", "line 2: node.shards is a text in quotes, but must be a whole number"),
+        ("node = 1", "node is a whole number, but must be a table"),
+        ("[security]\nloopback_users = [1]", "security.loopback_users is 1, but must be"),
+        ("[tls]\ncertificates = [1]", "tls.certificates is [1], but must be a list of tables"),
+        ("[[tls.certificates]]\nname = []", "line 2: unknown key tls.certificates.name;"),
         ("[node\nshards = 1", "line 1"),
     ];
     for (text, expected) in cases {

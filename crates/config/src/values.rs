@@ -73,7 +73,10 @@ impl Sources<'_> {
                     self.number_with_unit(&key, text, default)?
                 }
                 (Some(value), _) if !value.same_type(default) => {
-                    return Err(self.invalid(&key, type_name(value), allowed_type(&key, default)));
+                    // Not the value itself, which may be a password. A flag is none.
+                    let found =
+                        value.as_bool().map_or_else(|| type_name(value).to_owned(), |flag| flag.to_string());
+                    return Err(self.invalid(&key, &found, allowed_type(&key, default)));
                 }
                 (given, Value::Table(defaults)) => {
                     let given = given.and_then(Value::as_table).unwrap_or(&empty);
@@ -118,12 +121,12 @@ impl Sources<'_> {
     }
 
     pub(super) fn invalid(&self, key: &str, found: &str, allowed: &str) -> ConfigError {
-        ConfigError(format!("{}: {key} is {found}, allowed is {allowed}", self.origin(key)))
+        ConfigError(format!("{}: {key} is {found}, but must be {allowed}", self.origin(key)))
     }
 
     fn unknown(&self, key: &str, known: &Table) -> ConfigError {
         let known = known.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
-        ConfigError(format!("{}: unknown key {key}, allowed is one of {known}", self.origin(key)))
+        ConfigError(format!("{}: unknown key {key}; the key must be one of: {known}", self.origin(key)))
     }
 
     /// Names the place where the value of a key was set.

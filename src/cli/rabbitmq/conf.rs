@@ -48,7 +48,7 @@ impl Entry {
 
     /// Returns an error that shows the value. Not for secrets.
     pub(super) fn invalid(&self, allowed: &str) -> String {
-        format!("configuration by {}: the value is {:?}, allowed is {allowed}", self.describe(), self.value)
+        format!("configuration by {}: the value is {:?}, but must be {allowed}", self.describe(), self.value)
     }
 
     pub(super) fn flag(&self) -> Result<bool, String> {

@@ -150,6 +150,11 @@ pub(crate) fn translate_to_toml(files: &[PathBuf]) -> Result<String, String> {
     Translation::of(entries)?.to_toml()
 }
 
+/// Returns whether a file has the syntax of `rabbitmq.conf` or of `advanced.config`.
+pub(crate) fn can_parse(file: &Path) -> bool {
+    Entries::default().add_file(file).is_ok()
+}
+
 /// Logs which of RabbitMQ's settings have no effect. Only names are logged, because values may be secrets.
 pub(crate) fn warn_about_ignored_settings(acts_as_rabbitmq: bool) {
     if !acts_as_rabbitmq {

@@ -453,7 +453,9 @@ impl Topology {
 fn check_name_lengths(command: &Command) -> Result<(), AmqpError> {
     let check = |what: &str, name: &str| match name.len() {
         0..=255 => Ok(()),
-        length => Err(precondition_failed(format!("{what} has {length} bytes of UTF-8, allowed are 255"))),
+        length => {
+            Err(precondition_failed(format!("{what} has {length} bytes of UTF-8, but the limit is 255")))
+        }
     };
     match command {
         Command::CreateVhost { name }

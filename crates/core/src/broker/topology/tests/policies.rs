@@ -288,7 +288,7 @@ fn names_that_do_not_fit_into_a_message_are_refused() {
         exchange(&long, "fanout"),
     ] {
         let error = fixture.error_of(command);
-        assert!(error.contains("406") && error.contains("allowed are 255"), "{error}");
+        assert!(error.contains("406") && error.contains("the limit is 255"), "{error}");
     }
 }
 
