@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lapin::options::{BasicAckOptions, BasicGetOptions};
-use lapin::{Connection, ConnectionProperties};
 
 use super::http_api::{HttpApi, eventually};
 use super::message_jobs::leader_index;
 use super::nodes::Nodes;
 use crate::support::backup::BackupFile;
+use crate::support::lapin_client;
 use crate::support::program::warren;
 use crate::support::waiting::{acked, all_acked, confirming};
 use crate::support::wire::Broker;
@@ -29,8 +29,7 @@ fn account(index: usize) -> String {
 
 /// Passes coins to the next account, until its node fails.
 async fn pass_coins(address: &str, index: usize, moves: &AtomicUsize) -> lapin::Result<()> {
-    let connection =
-        Connection::connect(&format!("amqp://{address}"), ConnectionProperties::default()).await?;
+    let connection = lapin_client::connect(&format!("amqp://{address}")).await?;
     let channel = connection.create_channel().await?;
     channel.tx_select().await?;
     loop {

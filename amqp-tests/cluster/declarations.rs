@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions, QueueBindOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
-use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties};
+use lapin::{BasicProperties, Channel, Confirmation, Connection};
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
 use super::nodes::Nodes;
 use super::partitions::nodes_on_network;
+use crate::support::lapin_client;
 
 /// Time limit for each step.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
@@ -25,7 +26,7 @@ pub(super) async fn open(address: &str) -> (Connection, Channel) {
     timeout(TIMEOUT, listening).await.expect("the node listens");
     let opening = async {
         loop {
-            if let Ok(connection) = Connection::connect(&uri, ConnectionProperties::default()).await {
+            if let Ok(connection) = lapin_client::connect(&uri).await {
                 let channel = connection.create_channel().await.expect("a channel");
                 channel.confirm_select(ConfirmSelectOptions::default()).await.expect("confirms");
                 return (connection, channel);

@@ -12,12 +12,13 @@ use lapin::options::{
     QueueDeclareOptions,
 };
 use lapin::types::{AMQPValue, FieldTable};
-use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties};
+use lapin::{BasicProperties, Channel, Confirmation, Connection};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::nodes::Nodes;
+use crate::support::lapin_client;
 
 const PUBLISHERS: u64 = 3;
 const CONSUMERS: u64 = 2;
@@ -248,7 +249,7 @@ fn queue(number: usize) -> String {
 
 pub(super) async fn open(address: &str) -> lapin::Result<(Connection, Channel)> {
     let uri = format!("amqp://guest:guest@{address}/%2f");
-    let connection = Connection::connect(&uri, ConnectionProperties::default()).await?;
+    let connection = lapin_client::connect(&uri).await?;
     let channel = connection.create_channel().await?;
     Ok((connection, channel))
 }

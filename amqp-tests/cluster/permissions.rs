@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
+use lapin::Connection;
 use lapin::options::QueueDeclareOptions;
 use lapin::types::FieldTable;
-use lapin::{Connection, ConnectionProperties};
 use serde_json::json;
 use tokio::runtime::Runtime;
 
 use super::declarations::open;
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
+use crate::support::lapin_client;
 
 async fn connect(address: &str, password: &str) -> lapin::Result<Connection> {
     let uri = format!("amqp://ann:{password}@{address}/%2f");
-    Connection::connect(&uri, ConnectionProperties::default()).await
+    lapin_client::connect(&uri).await
 }
 
 /// Declares a queue on a new channel; returns the error text.

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use lapin::BasicProperties;
 use lapin::options::{BasicAckOptions, BasicGetOptions, BasicPublishOptions};
-use lapin::{BasicProperties, Connection, ConnectionProperties};
 
 use super::http_api::eventually;
 use super::nodes::Nodes;
 use super::{metrics, rounds, slow_disks};
+use crate::support::lapin_client;
 use crate::support::wire::{Channel, Conn, HttpApi};
 
 const COMMIT: (u16, u16) = (90, 20);
@@ -229,8 +230,7 @@ fn account(number: usize) -> String {
 
 /// Takes messages with coins from one account and divides the coins among two others, until the connection fails.
 async fn transfer(address: &str, turns: &AtomicUsize, commits: &AtomicUsize) -> lapin::Result<()> {
-    let connection =
-        Connection::connect(&format!("amqp://{address}"), ConnectionProperties::default()).await?;
+    let connection = lapin_client::connect(&format!("amqp://{address}")).await?;
     let channel = connection.create_channel().await?;
     channel.tx_select().await?;
     loop {

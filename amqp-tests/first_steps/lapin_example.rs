@@ -9,8 +9,9 @@ use lapin::options::{
     QueueBindOptions, QueueDeclareOptions, QueueDeleteOptions,
 };
 use lapin::types::{AMQPValue, FieldTable};
-use lapin::{BasicProperties, Channel, Connection, ConnectionProperties, ExchangeKind};
+use lapin::{BasicProperties, Channel, ExchangeKind};
 
+use crate::support::lapin_client;
 use crate::support::wire::{Broker, assert_punctual, unique};
 
 /// Tolerance for early deliveries, because both sides round their clocks to milliseconds.
@@ -43,7 +44,7 @@ fn run_on_time(delays_ms: &[u64]) {
 /// Publishes and consumes one message per delay. Returns the lateness of the latest delivery.
 async fn run(delays_ms: &[u64]) -> lapin::Result<Duration> {
     let uri = format!("amqp://{}/%2f", Broker::shared());
-    let connection = Connection::connect(&uri, ConnectionProperties::default()).await?;
+    let connection = lapin_client::connect(&uri).await?;
     let channel = connection.create_channel().await?;
     let names = declare(&channel).await?;
     let mut consumer = channel

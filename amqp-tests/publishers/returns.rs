@@ -1,10 +1,11 @@
 //! The order of returns and confirms that clients rely on.
 
 use futures_util::future::join_all;
+use lapin::BasicProperties;
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
-use lapin::{BasicProperties, Connection, ConnectionProperties};
 use tokio::runtime::Runtime;
 
+use crate::support::lapin_client;
 use crate::support::wait::QUIET;
 use crate::support::wire::*;
 
@@ -12,8 +13,7 @@ use crate::support::wire::*;
 pub(crate) fn expect_lapin_to_pair_returns(address: &str, queue: &str, delivery_mode: u8) {
     Runtime::new().expect("a runtime").block_on(async {
         let uri = format!("amqp://guest:guest@{address}/%2f");
-        let connection =
-            Connection::connect(&uri, ConnectionProperties::default()).await.expect("a connection");
+        let connection = lapin_client::connect(&uri).await.expect("a connection");
         let channel = connection.create_channel().await.expect("a channel");
         channel.confirm_select(ConfirmSelectOptions::default()).await.expect("confirm mode");
         let publish_all = async |task: usize| {

@@ -12,6 +12,7 @@ pub(crate) mod container;
 pub(crate) mod event;
 pub(crate) mod fixtures;
 pub(crate) mod http_api;
+pub(crate) mod lapin_client;
 pub(crate) mod mqtt;
 pub(crate) mod program;
 pub(crate) mod publish;
