@@ -5,7 +5,7 @@
 //! Most of a test is waiting, so `scripts/test` runs several for each core, and fewer of those in `cluster`. A test must
 //! therefore wait for a condition, not for a time. Two marks change when a test runs:
 //!
-//! - In a module `measurements`, it runs last and alone. That is for tests that check a rate, a response time or the
+//! - In a module `measurements`, only `scripts/check` runs it, last and alone. That is for tests that check a rate, a response time or the
 //!   free disk space, and for those that keep all cores busy.
 //! - If it is ignored with the reason "long", it runs only in `scripts/test --long`. So do the full sizes of
 //!   [`support::wait::scaled`].

@@ -1,6 +1,6 @@
 """A plugin for pytest-xdist that gives each worker a broker of its own, so that tests can use fixed names of queues.
 
-scripts/test loads it with `-p worker_broker`. Without it, the tests use the running broker in WARREN_TEST_ADDR.
+The scripts load it with `-p worker_broker`. Without it, the tests use the running broker in WARREN_TEST_ADDR.
 """
 
 import os

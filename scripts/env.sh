@@ -1,5 +1,8 @@
 # Functions for the scripts and .ci/run: they install missing tools and start a broker. Sets CARGO_TARGET_DIR, CXX.
 # Requires bash with `set -euo pipefail`, in the root of the repository.
+#
+# Users run scripts/run, install, cluster and package, also on macOS. Those scripts and this file must therefore work with
+# bash 3.2 and with the BSD versions of the standard commands. Bash 3.2 treats an empty array as an unset variable.
 
 WARREN_CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/warren
 # Outside the checkout, so that cleaning it does not discard the long build of RocksDB.
@@ -15,66 +18,118 @@ export PYTHONDONTWRITEBYTECODE=1
 WARREN_PROFILE=${WARREN_PROFILE:-release}
 
 say() { printf '== %s\n' "$*"; }
+
+# Ends the script with the error $1. Further arguments are indented lines below it, so that a command can be copied.
 fail() {
-    printf '!! %s\n' "$@" >&2
+    printf '!! %s\n' "$1" >&2
+    [ $# = 1 ] || printf '   %s\n' "${@:2}" >&2
     exit 1
+}
+
+# Prints the path $1 as an absolute one, with the symbolic links of its folders resolved. The path need not exist.
+absolute_path() {
+    if [ -d "$1" ]; then
+        (CDPATH='' cd -- "$1" && pwd -P)
+    else
+        local parent
+        parent=$(absolute_path "$(dirname -- "$1")")
+        echo "${parent%/}/$(basename -- "$1")"
+    fi
+}
+
+# Prints the comment at the top of the script $1, and ends as after a wrong argument.
+usage() {
+    sed -n '2,/^set /{/^set /!s/^# \{0,1\}//p;}' "$1" >&2
+    exit 2
 }
 
 # shellcheck source=scripts/rocksdb.sh
 source scripts/rocksdb.sh
 
+# Returns whether the user is root, or may use sudo. It may ask for a password.
+can_be_root() { [ "$(id -u)" = 0 ] || { command -v sudo >/dev/null && sudo true; }; }
+
 # Runs a command as root, or fails with the command to run.
 as_root() {
-    if [ "$(id -u)" = 0 ]; then
-        "$@"
-    elif command -v sudo >/dev/null; then
-        sudo "$@"
-    else
-        fail "sudo is not installed. Run as root: $*"
-    fi
+    can_be_root || fail "this needs root, and you cannot use sudo. Run as root:" "$*"
+    if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi
 }
 
-# Updates the package lists once.
-refresh_packages() {
-    [ -z "${WARREN_REFRESHED:-}" ] || return 0
-    WARREN_REFRESHED=1
-    as_root apt-get update -qq || say "apt-get update failed; using the existing package lists"
-}
-
-# Installs Debian packages, or fails with a list of what to install.
+# Installs Debian packages, or fails with a message that says what to install.
 install_packages() {
-    command -v apt-get >/dev/null || fail "missing: $*" \
-        "This system is not Debian or Ubuntu: install the equivalent packages" \
-        "(a C++20 compiler, libclang with headers, protoc, Python 3 with venv) and run this script again."
+    local all
+    command -v apt-get >/dev/null || fail "these Debian packages, or their equivalents, are missing: $*" \
+        "Install them with the package manager of your system, and run this script again. Rust comes from https://rustup.rs." \
+        "On macOS: xcode-select --install && brew install protobuf"
+    if ! can_be_root; then
+        # With the packages for the tests, so that the user has to ask only once.
+        all=$({ printf '%s\n' "$@" && missing_test_packages; } | sort -u | xargs)
+        fail "packages are missing, and you cannot use sudo. Ask an administrator to run this command, then try again:" \
+            "apt-get update && apt-get install -y --no-install-recommends $all"
+    fi
     say "installing $* with apt-get"
-    refresh_packages
+    [ -n "${WARREN_REFRESHED:-}" ] || as_root apt-get update -qq || say "apt-get update failed; using the existing package lists"
+    WARREN_REFRESHED=1
     as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@" >/dev/null ||
-        fail "apt-get could not install: $*"
+        fail "apt-get could not install: $*" "Install what is missing in another way, and run this script again." \
+            "Rust also comes from https://rustup.rs."
 }
+
+# Installs the packages that the function $1 prints, if there are any.
+install_missing() {
+    local missing
+    missing=$("$1")
+    # shellcheck disable=SC2086
+    [ -z "$missing" ] || install_packages $missing
+}
+
+# Sorts lines with versions such as 1.89 or 3.4.30.
+sort_versions() { sort -t . -k 1,1n -k 2,2n -k 3,3n; }
 
 # Returns whether version $1 is at least $2.
-at_least() { [ "$(printf '%s\n%s\n' "$2" "$1" | sort -V | head -n 1)" = "$2" ]; }
+at_least() { [ "$(printf '%s\n%s\n' "$2" "$1" | sort_versions | head -n 1)" = "$2" ]; }
 
-# Prints the version of a package that apt would install, or nothing.
-candidate_version() { apt-cache policy "$1" 2>/dev/null | sed -n 's/^ *Candidate: *\([0-9][0-9.]*\).*/\1/p'; }
-cargo_version() { cargo --version 2>/dev/null | cut -d ' ' -f 2; }
+cargo_version() { cargo --version 2>/dev/null | cut -d ' ' -f 2 || true; }
 
-# Installs a C++ compiler and libclang for RocksDB, protoc for the Raft messages, and a recent cargo.
-ensure_compilers() {
-    local missing=() wanted found
-    command -v c++ >/dev/null || missing+=(g++)
+# Prints the packages that the build lacks: a C++ compiler and libclang for RocksDB, protoc for the Raft messages, and Rust.
+missing_build_packages() {
+    command -v c++ >/dev/null || echo g++
     if [ "$(uname)" = Linux ] && [ -z "${LIBCLANG_PATH:-}" ] &&
         ! compgen -G '/usr/lib/llvm*/lib/libclang.so' >/dev/null && ! compgen -G '/usr/lib*/libclang.so' >/dev/null; then
-        missing+=(libclang-dev)
+        echo libclang-dev
     fi
-    [ -n "${PROTOC:-}" ] || command -v protoc >/dev/null || missing+=(protobuf-compiler)
-    [ -e /etc/ssl/certs/ca-certificates.crt ] || [ ! -e /etc/debian_version ] || missing+=(ca-certificates)
-    [ ${#missing[@]} = 0 ] || install_packages "${missing[@]}"
+    [ -n "${PROTOC:-}" ] || command -v protoc >/dev/null || echo protobuf-compiler
+    [ -e /etc/ssl/certs/ca-certificates.crt ] || [ ! -e /etc/debian_version ] || echo ca-certificates
+    command -v cargo >/dev/null || command -v rustup >/dev/null || rust_package
+}
 
-    wanted=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+# Prints the package that provides a recent Rust; the package `cargo` is too old. Debian 12 keeps a current compiler for
+# building browsers, and later releases of Debian and Ubuntu have rustup. The release decides, and not apt's package
+# lists, because a new system has no lists and only root can download them.
+rust_package() { if grep -qs '^VERSION_CODENAME=bookworm' /etc/os-release; then echo cargo-web; else echo rustup; fi; }
+
+# Prints the packages that scripts/test lacks after the build.
+missing_test_packages() {
+    # Debian ships the module `venv` with Python, but the part that installs pip separately.
+    python3 -c 'import ensurepip, venv' 2>/dev/null || echo python3-venv
+    command -v openssl >/dev/null || echo openssl
+    command -v ps >/dev/null || echo procps
+    [ "$(uname)" != Linux ] || command -v ip >/dev/null || echo iproute2
+}
+
+# Installs the compilers. Rust comes from the packages of the distribution, never from a script from the network.
+ensure_compilers() {
+    local wanted found
     command -v cargo >/dev/null || PATH=$HOME/.cargo/bin:$PATH
-    found=$(cargo_version) || true
-    [ -n "$found" ] && at_least "$found" "$wanted" || install_cargo "$wanted" "${found:-none}"
+    install_missing missing_build_packages
+    if [ -z "$(cargo_version)" ] && command -v rustup >/dev/null; then
+        rustup toolchain install stable --profile minimal --component clippy --component rustfmt
+        rustup default stable
+    fi
+    wanted=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml) found=$(cargo_version)
+    at_least "${found:-0}" "$wanted" || fail "Warren needs cargo $wanted or newer, but found ${found:-none}." \
+        "If Rust came from rustup, run: rustup update stable" \
+        "If it came from Debian or Ubuntu, replace it, as root: apt-get update && apt-get install $(rust_package)"
     mkdir -p "$CARGO_TARGET_DIR"
 }
 
@@ -107,55 +162,47 @@ broker_program() { echo "${WARREN_BENCH_BIN:-$CARGO_TARGET_DIR/$WARREN_PROFILE/w
 # Prints the number of cores that this process may use.
 count_cores() { nproc 2>/dev/null || getconf _NPROCESSORS_ONLN; }
 
-# Installs cargo from the packages of the distribution, never with a script from the network.
-install_cargo() {
-    local wanted=$1 found=$2 packaged
-    [ "$found" != none ] || ! command -v apt-get >/dev/null || refresh_packages
-    packaged=$(candidate_version cargo) || true
-    if [ "$found" = none ] && [ -n "$packaged" ] && at_least "$packaged" "$wanted"; then
-        install_packages cargo
-    elif [ "$found" = none ] && [ -n "$(candidate_version rustup || true)" ]; then
-        install_packages rustup
-        rustup toolchain install stable --profile minimal --component clippy --component rustfmt
-        rustup default stable
-    fi
-    found=$(cargo_version) || true
-    [ -n "$found" ] && at_least "$found" "$wanted" ||
-        fail "Warren needs cargo $wanted or newer; found: ${found:-none}." \
-            "Install it from https://rustup.rs (or run: rustup update stable) and run this script again."
-}
-
-# Finds or installs Chromium and chromedriver for the tests of the web UI. Fails with the reason if that is impossible.
+# Finds or installs Chromium and chromedriver for the tests of the web UI. Fails if that is impossible.
 find_browser() {
     local name
     for name in chromium chromium-browser google-chrome chrome; do
         command -v "$name" >/dev/null && command -v chromedriver >/dev/null && return
     done
-    if [ -z "$(candidate_version chromium-driver || true)" ]; then
-        say "Chromium not found, and there is no package chromium-driver: install Chromium and chromedriver manually"
-        return 1
-    fi
     # In a subshell, so that a failure skips only these tests.
     (install_packages chromium chromium-driver) || return 1
 }
 
-# Installs Python with its module for virtual environments.
-ensure_venv() { python3 -c 'import ensurepip, venv' 2>/dev/null || install_packages python3 python3-venv; }
-
-# Creates a virtual environment with the packages of the tests, and sets WARREN_PYTHON.
-ensure_python() {
-    local lists=(amqp-tests/python/requirements.txt amqp-tests/ui/requirements.txt) environment=$WARREN_CACHE/python
-    ensure_venv
+# Creates the virtual environment of the tests with pytest and pika, which need no compiler. Sets WARREN_PYTHON, and
+# WARREN_TEST_OLD_PIKA to a folder with the oldest pika that the examples support.
+ensure_pika() {
+    local environment=$WARREN_CACHE/python
+    install_missing missing_test_packages
     WARREN_PYTHON=$environment/bin/python
-    if ! cat "${lists[@]}" | cmp -s - "$environment/requirements.txt" || ! "$WARREN_PYTHON" -c '' 2>/dev/null; then
+    export WARREN_TEST_OLD_PIKA=$environment/old-pika
+    if ! "$WARREN_PYTHON" -c 'import pip' 2>/dev/null; then
         say "creating the Python environment $environment"
-        [ -e "$(python3 -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h" ] || install_packages python3-dev
-        mkdir -p "$WARREN_CACHE"
-        python3 -m venv --clear "$environment" &&
-            "$WARREN_PYTHON" -m pip install --quiet --disable-pip-version-check "${lists[@]/#/--requirement=}" ||
-            fail "pip could not install the packages of the tests"
-        cat "${lists[@]}" >"$environment/requirements.txt"
+        python3 -m venv --clear "$environment" || fail "could not create $environment"
     fi
+    pip_install pika --constraint amqp-tests/python/requirements.txt pika pytest pytest-timeout pytest-xdist
+    pip_install old-pika --upgrade --target "$WARREN_TEST_OLD_PIKA" pika==1.3.2
+}
+
+# Like ensure_pika, and adds the packages of all other tests.
+ensure_python() {
+    ensure_pika
+    # Qpid Proton is compiled.
+    [ -e "$(python3 -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h" ] || install_packages python3-dev
+    pip_install all --requirement amqp-tests/python/requirements.txt --requirement amqp-tests/ui/requirements.txt
+}
+
+# Runs `pip install` with the arguments after $1, unless the step named $1 has run with them and the same requirements.
+pip_install() {
+    local stamp=$WARREN_CACHE/python/$1.installed wanted
+    wanted=$(echo "$*" && cat amqp-tests/*/requirements.txt)
+    [ "$(cat "$stamp" 2>/dev/null)" != "$wanted" ] || return 0
+    "$WARREN_PYTHON" -m pip install --quiet --disable-pip-version-check "${@:2}" ||
+        fail "pip could not install the packages of the tests"
+    echo "$wanted" >"$stamp"
 }
 
 # Runs Biome, the formatter and linter of the web UI, with these arguments. Installs it with npm first.

@@ -1,8 +1,8 @@
 # The phases of scripts/test and scripts/check: announces and times them, and ends the script with a summary.
 # Requires scripts/env.sh.
 
-# Now, because it may ask for a password, and the tests in Python come late.
-ensure_venv
+# At the start, because it may ask for a password.
+install_missing missing_test_packages
 
 # pytest handles Ctrl-C itself, after which bash would continue with the next phase.
 trap 'exit 130' INT
@@ -12,11 +12,20 @@ trap 'exit 143' TERM
 export WARREN_TEST_LIMIT_S=${WARREN_TEST_LIMIT_S:-600}
 export PYTEST_TIMEOUT=$WARREN_TEST_LIMIT_S
 
+# Prints the summary, and below it the variable `epilogue` if the script has set it. $1 is the exit code so far.
+finish() {
+    local code=$1
+    scripts/test-report summary "$code" || code=1
+    [ -z "${epilogue:-}" ] || printf '\n%s\n' "$epilogue"
+    rm -rf "$WARREN_TEST_RESULTS"
+    exit "$code"
+}
+
 # scripts/check runs scripts/test, and prints one summary for both.
 if [ -z "${WARREN_TEST_RESULTS:-}" ]; then
     WARREN_TEST_RESULTS=$(mktemp -d)
     export WARREN_TEST_RESULTS
-    trap 'code=$?; scripts/test-report summary "$code" || code=1; rm -rf "$WARREN_TEST_RESULTS"; exit "$code"' EXIT
+    trap 'finish $?' EXIT
 fi
 
 # Runs a command as the phase $2, which takes about $1 minutes on two cores with empty caches, and returns its exit
@@ -33,9 +42,10 @@ phase() {
 skip() { echo "$1: $2" >>"$WARREN_TEST_RESULTS/skipped"; }
 
 # Runs `cargo test` without the lines of passed tests. The arguments must select the whole workspace, or at least
-# ALL_FEATURES; otherwise dependencies get other features, and are built again.
+# ALL_FEATURES; otherwise dependencies get other features, and are built again. The array `cargo_prefix` may hold
+# a command that runs cargo.
 cargo_test() {
-    cargo test --quiet --locked --no-fail-fast \
+    ${cargo_prefix[@]+"${cargo_prefix[@]}"} cargo test --quiet --locked --no-fail-fast \
         --config "target.'cfg(unix)'.runner = ['$PWD/scripts/test-report', 'run']" "$@"
 }
 

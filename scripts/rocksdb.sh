@@ -1,4 +1,4 @@
-# Chooses the RocksDB for a build; part of scripts/env.sh. Compiling the sources that the crate bundles takes about ten
+# Chooses the RocksDB for a build; part of scripts/env.sh. Compiling the sources that the crate bundles takes about five
 # minutes on two cores, so a prebuilt library is better if it has exactly their version: another version could differ
 # from the headers that the crate's bindings are made from, or write files that the packaged program cannot read.
 
@@ -43,9 +43,9 @@ download_rocksdb() {
 
 # Sets ROCKSDB_LIB_DIR to the first usable library: that of the variable, of pkg-config, or of conda-forge.
 find_rocksdb() {
-    local prefix given=${ROCKSDB_LIB_DIR:+$(realpath -m "$ROCKSDB_LIB_DIR")} system downloaded=
+    local prefix given=${ROCKSDB_LIB_DIR:+$(absolute_path "$ROCKSDB_LIB_DIR")} system downloaded=
     # Scripts that call each other must arrive at the same spelling of the path, or cargo builds again.
-    prefix=$(realpath -m "$WARREN_CACHE/rocksdb-$(rocksdb_version)")
+    prefix=$(absolute_path "$WARREN_CACHE/rocksdb-$(rocksdb_version)")
     system=$(pkg-config --exact-version="$(rocksdb_version)" rocksdb 2>/dev/null &&
         pkg-config --variable=libdir rocksdb | tr -d '"') || true
     [ ! -d "$prefix/lib" ] || downloaded=$prefix/lib

@@ -10,7 +10,7 @@ tools=$WARREN_CACHE/image-tests
 if [ ! -x "$tools/python/bin/pytest" ]; then
     [ -n "$(conda_client)" ] || fail "the client of Docker comes from conda-forge: install micromamba"
     "$(conda_client)" create --yes --quiet --prefix "$tools" --override-channels --channel conda-forge docker-cli docker-compose
-    ensure_venv
+    install_missing missing_test_packages
     python3 -m venv "$tools/python"
     "$tools/python/bin/pip" install --quiet --disable-pip-version-check --constraint amqp-tests/python/requirements.txt \
         pika pytest testcontainers==4.15.0

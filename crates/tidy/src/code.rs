@@ -354,7 +354,7 @@ fn packages() -> impl Iterator<Item = PathBuf> {
 /// The scripts run test programs by name, so they would only build a new one.
 #[test]
 fn the_scripts_run_every_test_program() {
-    let scripts = ["scripts/test", "scripts/check"].map(|script| read(&root().join(script))).concat();
+    let scripts = ["scripts/suites.sh", "scripts/check"].map(|script| read(&root().join(script))).concat();
     let mut programs = Vec::new();
     for package in packages() {
         let manifest = read(&package.join("Cargo.toml"));
@@ -365,6 +365,43 @@ fn the_scripts_run_every_test_program() {
     }
     programs.retain(|program| !has_word(&scripts, &format!("--test {program}")));
     assert_none(&programs);
+}
+
+/// macOS has bash 3.2 and the BSD versions of the standard commands, and no test runs there.
+#[test]
+fn the_scripts_for_users_need_neither_gnu_options_nor_bash_4() {
+    let scripts = ["run", "install", "cluster", "package", "env.sh", "rocksdb.sh"];
+    let refused = [
+        "mapfile",
+        "readarray",
+        "declare -A",
+        "local -n",
+        ",,}",
+        "^^}",
+        "|&",
+        "&>>",
+        ";;&",
+        "realpath",
+        "readlink -f",
+        "sort -V",
+        "sed -i",
+        "sed -r",
+        "grep -P",
+        "xargs -r",
+        "stat -c",
+        "date -d",
+        "install -D",
+        " --strip",
+        " --parents",
+        " --transform",
+    ];
+    let mut problems = Vec::new();
+    for script in scripts {
+        let text = read(&root().join("scripts").join(script));
+        let found = refused.iter().filter(|word| text.contains(**word));
+        problems.extend(found.map(|word| format!("scripts/{script} has {word:?}")));
+    }
+    assert_none(&problems);
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Checks the rules that no compiler knows, by reading the files of the repository as text. It has no dependencies, so
-//! `scripts/test` runs it first and a wrong word or link fails within seconds.
+//! it is built and finds a wrong word or link within seconds.
 //!
 //! - `code`: layers, side effects and sizes; `words`: plain English
 //! - `documents`: links, paths and examples; `behaviours`: each documented behaviour has a test
