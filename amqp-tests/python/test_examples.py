@@ -1,29 +1,23 @@
-"""The example programs of the documents do what the documents say."""
+"""The examples of the guides, and of the tutorials for other clients than pika and lapin, do what their pages say."""
 
 import base64
 import json
 import os
-import pathlib
 import re
 import shutil
 import signal
 import subprocess
 import sys
-import textwrap
 import time
 import urllib.request
 
 import pytest
-from brokers import PROGRAM
+from brokers import PROGRAM, ROOT
 from conftest import HOST, PORT
+from example_programs import ENVIRONMENT, TIMEOUT_S, URL, blocks, check_times, newest_pika, output, shown
+from example_programs import clean, connection, with_pika, with_pika_and_lapin  # noqa: F401 - fixtures and marks
 from test_http_api import ADDRESS, send
 
-ROOT = pathlib.Path(__file__).parents[2]
-RUST_EXAMPLES = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "debug/examples"
-URL = f"amqp://{HOST}:{PORT}"
-# Maven runs too briefly to gain from the optimising compiler of the JVM, which would double its CPU time.
-ENVIRONMENT = {"MAVEN_OPTS": "-XX:TieredStopAtLevel=1", **os.environ, "AMQP_URL": URL, "PYTHONUNBUFFERED": "1"}
-TIMEOUT_S = 60
 # The first run of an example in another language downloads and compiles its client library.
 FIRST_RUN_TIMEOUT_S = 500
 # For each language, the commands that print the versions of its tools, with the oldest versions that work.
@@ -34,179 +28,72 @@ TOOLCHAINS = {
 }
 
 
-@pytest.fixture
-def connection(dial):
-    """A connection without heartbeats, because it cannot answer them while an example runs or is built."""
-    return dial(heartbeat=0)
+@with_pika
+def test_messages_go_from_one_node_to_another(example):
+    assert output(example("cluster", URL, URL)) == ["1000 confirmed", "1000 received"]
 
 
-@pytest.fixture(autouse=True)
-def clean(channel):
-    """Deletes the queues and exchanges of the examples before and after each test."""
-
-    def delete():
-        for queue in ["hello", "greetings", "tea", "steeping", "ready", "payments", "payments.failed", "confirmed", "orders"]:
-            channel.queue_delete(queue)
-        for queue in ["events", "reminders", "shop.checks", "shipping", "steps", "work", "invoices", "traced", "warren.trace"]:
-            channel.queue_delete(queue)
-        for queue in ["paid", "tickets", "mail.welcome", "offers", "offers.expired", "outgoing", "orders.backlog", "sms"]:
-            channel.queue_delete(queue)
-        for queue in ["news.mail", "news.archive", "sales.billing", "sales.europe", "sales.audit", "square", "labels", "labels.failed"]:
-            channel.queue_delete(queue)
-        for index in range(6):
-            channel.queue_delete(f"parcels-{index}")
-        for exchange in ["kettle", "later", "shop", "expired", "parcels", "news", "sales"]:
-            channel.exchange_delete(exchange)
-
-    delete()
-    yield
-    delete()
+@with_pika_and_lapin
+def test_a_named_consumer_continues_in_the_next_run(example):
+    assert output(example("stream")) == shown("streams", "stream")
+    assert output(example("stream")) == ["offset 2: shipped", "offset 3: created"]
 
 
-def python(name, *arguments):
-    return [sys.executable, "-W", "error::DeprecationWarning", str(ROOT / f"examples/python/{name}.py"), *arguments]
+@with_pika_and_lapin
+def test_reminders_are_cancelled_and_replaced(example):
+    assert output(example("reminders")) == shown("delayed-messages", "reminders")
 
 
-def rust(name):
-    program = RUST_EXAMPLES / name
-    if not program.exists():
-        pytest.skip(f"{program} is not built")
-    return [str(program)]
-
-
-def output(command):
-    done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=TIMEOUT_S)
-    assert (done.returncode, done.stderr) == (0, ""), "the example succeeds without warnings"
-    return done.stdout.splitlines()
-
-
-def check_times(lines, expected):
-    """Each line is "TIME s: TEXT"; the texts come in this order and none is early."""
-    found = [re.fullmatch(r"([\d.]+) s: (.*)", line).groups() for line in lines]
-    assert [text for _, text in found] == [text for _, text in expected]
-    for (time_s, text), (due_s, _) in zip(found, expected):
-        assert float(time_s) >= due_s, f"{text} is early"
-
-
-def test_messages_are_sent_and_received():
-    assert output(python("send")) == [f"sent message {number}" for number in (1, 2, 3)]
-    # A shell that runs the tests in the background ignores Ctrl-C, and programs inherit that.
-    receiver = subprocess.Popen(
-        python("receive"),
-        env=ENVIRONMENT,
-        stdout=subprocess.PIPE,
-        text=True,
-        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
-    )
-    try:
-        lines = [receiver.stdout.readline().strip() for _ in range(3)]
-        assert lines == [f"received message {number}" for number in (1, 2, 3)]
-        receiver.send_signal(signal.SIGINT)
-        assert receiver.wait(TIMEOUT_S) == 0
-    finally:
-        receiver.kill()
-
-
-def test_messages_are_sent_and_received_in_rust():
-    sent, received = ([f"{word} message {number}" for number in (1, 2, 3)] for word in ("sent", "received"))
-    assert output(rust("first_queue")) == sent + received
-
-
-@pytest.mark.parametrize("command", [lambda: python("delay"), lambda: python("expiry"), lambda: rust("delay")])
-def test_delayed_messages_arrive_on_time(command):
-    check_times(output(command()), [(1, "green"), (2, "white"), (3, "black")])
-
-
-def test_failed_messages_are_retried_later_each_time():
-    check_times(output(python("retry")), [(0, "attempt 1"), (1, "attempt 2"), (3, "attempt 3")])
-
-
-def test_confirmed_messages_are_counted():
-    assert output(python("confirm", "publish")) == ["1000 confirmed"]
-    assert output(python("confirm", "count")) == ["1000 waiting"]
-
-
-def test_a_replicated_queue_is_used_through_two_connections():
-    url = ENVIRONMENT["AMQP_URL"]
-    assert output(python("cluster", url, url)) == ["1000 confirmed", "1000 received"]
-
-
-def test_messages_go_from_one_node_to_another():
-    assert output(python("cluster", URL, URL)) == ["1000 confirmed", "1000 received"]
-
-
-def shown(page, name):
-    """Returns the output that a page shows below the command of an example."""
-    text = (ROOT / "docs/guides" / f"{page}.md").read_text()
-    return [line.strip() for line in re.search(rf"python/{name}\.py\n\n((?:    .+\n)+)", text)[1].splitlines()]
-
-
-@pytest.mark.parametrize("language", [python, rust])
-def test_a_named_consumer_continues_in_the_next_run(language):
-    assert output(language("stream")) == shown("streams", "stream")
-    assert output(language("stream")) == ["offset 2: shipped", "offset 3: created"]
-
-
+@with_pika
 @pytest.mark.parametrize(
-    ("language", "name", "page"),
+    ("name", "page"),
     [
-        (python, "reminders", "delayed-messages"),
-        (rust, "reminders", "delayed-messages"),
-        (python, "groups", "message-groups"),
-        (python, "tenants", "fair-queues"),
-        (python, "sequences", "producer-sequences"),
-        (python, "outbox", "patterns"),
-        (python, "peak", "patterns"),
-        (python, "dead_letters", "dead-letters"),
-        (python, "subscribe", "../tutorials/routing"),
-        (python, "topics", "../tutorials/routing"),
-        (python, "rpc", "../tutorials/routing"),
+        ("groups", "message-groups"),
+        ("tenants", "fair-queues"),
+        ("sequences", "producer-sequences"),
+        ("outbox", "patterns"),
+        ("peak", "patterns"),
+        ("dead_letters", "dead-letters"),
     ],
 )
-def test_the_output_is_as_in_the_guide(language, name, page):
-    assert output(language(name)) == shown(page, name)
+def test_the_output_is_as_in_the_guide(example, name, page):
+    assert output(example(name)) == shown(page, name)
 
 
-@pytest.mark.parametrize("language", [python, rust])
-def test_checks_resolve_the_transactions_of_a_failed_producer(language):
+@with_pika_and_lapin
+def test_checks_resolve_the_transactions_of_a_failed_producer(example):
     # On a slow machine, the first order is checked before its commit.
-    lines = [line for line in output(language("transactional")) if line != "check of order 1: commit"]
+    lines = [line for line in output(example("transactional")) if line != "check of order 1: commit"]
     assert lines == shown("transactional-messages", "transactional")
 
 
-@pytest.mark.parametrize("language", [python, rust])
-def test_a_peak_leaves_at_the_rate_of_its_queue(language):
-    check_times(output(language("rate_limit")), [(number * 2 / 10, f"text {number}") for number in range(6)])
+@with_pika_and_lapin
+def test_a_peak_leaves_at_the_rate_of_its_queue(example):
+    check_times(output(example("rate_limit")), [(number * 2 / 10, f"text {number}") for number in range(6)])
 
 
-@pytest.mark.parametrize("language", [python, rust])
-def test_three_workers_share_six_partitions(language):
-    shell(blocks("guides/partitions", "Example")[0].splitlines()[0])
-    assert output(language("partitions")) == shown("partitions", "partitions")
+@with_pika_and_lapin
+def test_three_workers_share_six_partitions(example):
+    shell(blocks("docs/guides/partitions", "Example")[0].splitlines()[0])
+    assert output(example("partitions")) == shown("partitions", "partitions")
 
 
-def test_a_message_is_traced():
+@with_pika
+def test_a_message_is_traced(example):
     api, policy = f"http://{ADDRESS}/api", '{"pattern": "^traced$", "definition": {"trace": true}}'
     assert send(f"curl -X PUT $api/policies/%2F/trace -d '{policy}'", api)[0] in (201, 204)
     try:
-        assert sorted(output(python("tracing"))) == sorted(shown("tracing", "tracing"))
+        assert sorted(output(example("tracing"))) == sorted(shown("tracing", "tracing"))
     finally:
         send("curl -X DELETE $api/policies/%2F/trace", api)
 
 
 def test_the_demonstration_keeps_orders_in_sequence_and_serves_quiet_tenants():
-    text = "\n".join(output(python("order_and_fairness", "--orders", "300", "--backlog", "2000")))
+    text = "\n".join(output(newest_pika("order_and_fairness", "--orders", "300", "--backlog", "2000")))
     plain, grouped = map(int, re.findall(r"(\d+) orders out of sequence", text))
     assert plain > 0 and grouped == 0, text
     plain, fair = map(int, re.findall(r"(\d+) noisy jobs were still waiting", text))
     assert plain < 50 and fair > 500, text
-
-
-def blocks(page, heading):
-    """Returns the indented blocks of a section, which are commands and their output."""
-    section = (ROOT / f"docs/{page}.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    prose = "".join(section.split("```")[::2])
-    return [textwrap.dedent(block) for block in re.findall(r"(?<=\n\n)(?:    .+\n)+", prose)]
 
 
 def shell(commands, folder=None, timeout_s=TIMEOUT_S):
@@ -235,12 +122,12 @@ def require_toolchain(language):
 
 
 def test_the_tutorial_for_amqp_1_0_works_with_python():
-    _, command, expected = blocks("tutorials/amqp-1.0", "With Python")
+    _, command, expected = blocks("docs/tutorials/amqp-1.0", "With Python")
     assert shell(command.replace("/tmp/amqp10/bin/python", sys.executable), ROOT) == expected.splitlines()
 
 
 def test_a_worker_gets_the_readings_of_a_sensor_as_in_the_guide_for_mqtt():
-    expected = blocks("guides/mqtt", "Example")[-1].splitlines()
+    expected = blocks("docs/guides/mqtt", "Example")[-1].splitlines()
     with subprocess.Popen([PROGRAM, "server", "--temporary"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as broker:
         urls = json.loads(broker.stdout.readline())
         options = {"env": {**ENVIRONMENT, "AMQP_URL": urls["amqp_url"], "MQTT_URL": urls["mqtt_url"]}, "cwd": ROOT / "examples/mqtt"}
@@ -257,7 +144,7 @@ def test_a_worker_gets_the_readings_of_a_sensor_as_in_the_guide_for_mqtt():
 def test_the_tutorial_for_amqp_1_0_works_with_spring_boot(tmp_path):
     require_toolchain("java")
     shutil.copytree(ROOT / "examples/amqp10", tmp_path / "examples/amqp10")
-    commands, expected = blocks("tutorials/amqp-1.0", "With Spring Boot")
+    commands, expected = blocks("docs/tutorials/amqp-1.0", "With Spring Boot")
     lines = shell(f"export SPRING_AMQP_HOST={HOST} SPRING_AMQP_PORT={PORT}; {commands}", tmp_path, FIRST_RUN_TIMEOUT_S)
     assert [line for line in lines if line.startswith("received")] == expected.splitlines()
 
@@ -268,12 +155,12 @@ def test_the_tutorial_of_another_language_works(language, tmp_path, channel):
     # In a copy, so that the builds leave nothing in the repository.
     folder = shutil.copytree(ROOT / "examples" / language, tmp_path / "examples" / language)
 
-    commands, expected = blocks(f"tutorials/{language}", "A first queue")
+    commands, expected = blocks(f"docs/tutorials/{language}", "A first queue")
     lines = shell(commands, tmp_path, FIRST_RUN_TIMEOUT_S)
     for word in ("sent", "received"):
         assert [line for line in lines if line.startswith(word)] == re.findall(f"{word}.*", expected)
 
-    commands, _ = blocks(f"tutorials/{language}", "A delay")
+    commands, _ = blocks(f"docs/tutorials/{language}", "A delay")
     check_times(shell(commands, folder, FIRST_RUN_TIMEOUT_S), [(1, "green"), (2, "white"), (3, "black")])
     for queue in ("hello", "tea"):
         assert channel.queue_declare(queue, passive=True).method.message_count == 0, "all messages were acknowledged"
@@ -290,7 +177,7 @@ def test_the_tutorial_of_another_language_works(language, tmp_path, channel):
     ids=["policies", "shovels", "sites", "undeliverable"],
 )
 def test_the_commands_of_a_guide_print_what_it_shows(page, clean_up):
-    steps = blocks(f"guides/{page}", "Example")
+    steps = blocks(f"docs/guides/{page}", "Example")
     assert steps
     try:
         for commands, expected in zip(steps[::2], steps[1::2]):
@@ -303,7 +190,7 @@ def test_the_commands_of_a_guide_print_what_it_shows(page, clean_up):
 
 def test_celery_runs_a_task_as_in_its_guide(channel):
     # The environment of the tests has the packages of the guide.
-    steps = [block.replace("/tmp/celery/bin", os.path.dirname(sys.executable)) for block in blocks("guides/celery", "Example")]
+    steps = [block.replace("/tmp/celery/bin", os.path.dirname(sys.executable)) for block in blocks("docs/guides/celery", "Example")]
     _, worker, call, expected = steps
     worker = subprocess.Popen(worker.split(), cwd=ROOT, env=ENVIRONMENT, stdout=subprocess.DEVNULL, start_new_session=True)
     try:
@@ -317,7 +204,7 @@ def test_celery_runs_a_task_as_in_its_guide(channel):
 def test_the_policy_for_retries_delays_a_failed_message(channel, fetch):
     channel.queue_declare("payments", durable=True, arguments={"x-queue-type": "quorum"})
     try:
-        shell(blocks("guides/patterns", "Retries")[0])
+        shell(blocks("docs/guides/patterns", "Retries")[0])
         channel.basic_publish("", "payments", b"42 euros")
         method, _, _ = fetch("payments", auto_ack=False)
         start = time.monotonic()
@@ -335,7 +222,7 @@ def test_a_backlog_is_moved_aside_and_back(channel):
     channel.queue_declare("orders", durable=True)
     for _ in range(10):
         channel.basic_publish("", "orders", b"old")
-    printed = "\n".join(shell("".join(blocks("guides/patterns", "Working off a backlog"))))
+    printed = "\n".join(shell("".join(blocks("docs/guides/patterns", "Working off a backlog"))))
     assert printed.count("10 of 10") == 2, printed
     assert channel.queue_declare("orders", passive=True).method.message_count == 10
 
@@ -357,7 +244,7 @@ def test_the_user_for_keda_reads_the_length_of_a_queue(channel, fetch, until):
     channel.basic_nack(fetch("orders", auto_ack=False)[0].delivery_tag)
     fetch("orders", auto_ack=False)
     try:
-        shell(blocks("guides/patterns", "Autoscaling with KEDA")[0])
+        shell(blocks("docs/guides/patterns", "Autoscaling with KEDA")[0])
         # One message is ready, one is unacknowledged, and one waits for its retry.
         until(lambda: counts() == (3, 1, 1) or None)
     finally:

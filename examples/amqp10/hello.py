@@ -1,6 +1,7 @@
 """Declares a queue, and sends and receives three messages over AMQP 1.0."""
 
 import os
+import signal
 from urllib.parse import urlsplit
 
 from rabbitmq_amqp_python_client import AMQPMessagingHandler, Environment, Message, OutcomeState, QuorumQueueSpecification
@@ -27,9 +28,11 @@ connection.management().declare_queue(QuorumQueueSpecification(name="greetings")
 publisher = connection.publisher("/queues/greetings")
 for number in (1, 2, 3):
     delivery = publisher.publish(Message(body=f"message {number}".encode(), durable=True))
-    if delivery.remote_state == OutcomeState.ACCEPTED:  # the message is on disk
-        print("sent message", number)
+    if delivery.remote_state != OutcomeState.ACCEPTED:
+        raise RuntimeError(f"the broker has not stored message {number}: {delivery.remote_state}")
+    print("sent message", number)  # the message is on disk
 
+signal.alarm(30)  # `run` has no timeout, so this ends the program if a message is missing
 try:
     connection.consumer("/queues/greetings", message_handler=Printer()).run()
 except Finished:

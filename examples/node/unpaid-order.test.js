@@ -4,7 +4,7 @@ import { test } from 'node:test';
 import amqp from 'amqplib';
 import { start } from 'warren-broker';
 
-test('an unpaid order is cancelled', async (t) => {
+test('an unpaid order is cancelled', { timeout: 30_000 }, async (t) => {
     const broker = await start();
     const connection = await amqp.connect(broker.amqpUrl);
     t.after(() => connection.close().finally(broker.stop));

@@ -3,7 +3,8 @@
 1. 50 workers process the steps of 10,000 orders. They reject messages and crash at random.
 2. One noisy tenant fills a queue, then 200 quiet tenants send one job each.
 
-Needs pika. Each worker has a channel of its own, and so a thread of its own, on which it sleeps instead of working.
+Needs pika 1.5 or newer, where each channel has a thread of its own. A worker is one channel, and sleeps instead of
+working. This is a load generator with temporary queues, so it publishes without confirms: do not copy that.
 The exit code is 1 if the queue with groups has processed an order out of sequence.
 """
 
@@ -18,6 +19,9 @@ import time
 import uuid
 
 import pika
+
+if not hasattr(pika, "Connection"):
+    sys.exit(f"this program needs pika 1.5 or newer, not {pika.__version__}")
 
 WORKERS = 50
 STEPS = [b"created", b"paid", b"packed", b"shipped"]
@@ -58,7 +62,9 @@ class Workers:
 
     def run_until(self, is_done):
         with self.turn:
-            self.turn.wait_for(is_done)
+            while not is_done():
+                if not self.turn.wait(timeout=30):
+                    raise TimeoutError("no message has arrived for 30 seconds")
         self.connection.close()
 
 

@@ -2,15 +2,16 @@
 
 import os
 import sqlite3
-from queue import Queue
+import warnings
 
 import pika
 
-url = os.environ.get("AMQP_URL", "amqp://127.0.0.1:5672")
-connection = pika.Connection(pika.URLParameters(url))
+warnings.filterwarnings("ignore", "BlockingConnection")  # deprecated in pika 1.5, whose new API is missing in 1.3
+parameters = pika.URLParameters(os.environ.get("AMQP_URL", "amqp://127.0.0.1:5672"))
+parameters.blocked_connection_timeout = 30  # seconds that a publish may wait while the broker blocks publishers
+connection = pika.BlockingConnection(parameters)
 channel = connection.channel()
-confirms = Queue()
-channel.confirm_delivery(confirms.put)
+channel.confirm_delivery()  # basic_publish waits for the confirm, and raises an exception for a nack or a return
 channel.queue_declare("paid", durable=True, arguments={"x-producer-sequences": "increasing"})
 
 database = sqlite3.connect(":memory:")
@@ -27,9 +28,7 @@ def pay(order):
 def relay(fails_at=None):
     for row, body in database.execute("SELECT id, body FROM outbox ORDER BY id").fetchall():
         headers = {"x-producer-name": "shop-outbox", "x-sequence-number": row}
-        channel.basic_publish("", "paid", body.encode(), pika.BasicProperties(delivery_mode=2, headers=headers))
-        if not isinstance(confirms.get(timeout=30).method, pika.spec.Basic.Ack):
-            raise RuntimeError("the broker has refused the message")
+        channel.basic_publish("", "paid", body.encode(), pika.BasicProperties(delivery_mode=2, headers=headers), mandatory=True)
         print(f"published row {row}")
         if row == fails_at:
             return  # like a crash: the message is in the queue, and its row is still in the outbox

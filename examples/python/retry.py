@@ -2,13 +2,16 @@
 
 import os
 import time
-from queue import Queue
+import warnings
 
 import pika
 
-url = os.environ.get("AMQP_URL", "amqp://127.0.0.1:5672")
-connection = pika.Connection(pika.URLParameters(url))
+warnings.filterwarnings("ignore", "BlockingConnection")  # deprecated in pika 1.5, whose new API is missing in 1.3
+parameters = pika.URLParameters(os.environ.get("AMQP_URL", "amqp://127.0.0.1:5672"))
+parameters.blocked_connection_timeout = 30  # seconds that a publish may wait while the broker blocks publishers
+connection = pika.BlockingConnection(parameters)
 channel = connection.channel()
+channel.confirm_delivery()  # basic_publish waits for the confirm, and raises an exception for a nack or a return
 
 channel.queue_declare("payments.failed", durable=True)
 arguments = {
@@ -20,13 +23,12 @@ arguments = {
     "x-dead-letter-routing-key": "payments.failed",
 }
 channel.queue_declare("payments", durable=True, arguments=arguments)
-channel.basic_publish("", "payments", b"42 euros", pika.BasicProperties(delivery_mode=2))
+channel.basic_publish("", "payments", b"42 euros", pika.BasicProperties(delivery_mode=2), mandatory=True)
 
 start = time.monotonic()
-deliveries = Queue()
-channel.basic_consume("payments", lambda _, *delivery: deliveries.put(delivery))
-while True:
-    method, properties, body = deliveries.get()
+for method, properties, body in channel.consume("payments", inactivity_timeout=30):
+    if method is None:
+        raise TimeoutError("no message has arrived for 30 seconds")
     failures = (properties.headers or {}).get("x-delivery-count", 0)
     print(f"{time.monotonic() - start:.1f} s: attempt {failures + 1}")
     if failures == 2:

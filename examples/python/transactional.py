@@ -1,17 +1,18 @@
-"""Publishes a message exactly if its order is in the database, although the producer fails twice."""
+"""Publishes a message if, and only if, its order is in the database, although the producer fails twice."""
 
 import os
 import sqlite3
 import uuid
-from queue import Queue
+import warnings
 
 import pika
 
-url = os.environ.get("AMQP_URL", "amqp://127.0.0.1:5672")
-connection = pika.Connection(pika.URLParameters(url))
+warnings.filterwarnings("ignore", "BlockingConnection")  # deprecated in pika 1.5, whose new API is missing in 1.3
+parameters = pika.URLParameters(os.environ.get("AMQP_URL", "amqp://127.0.0.1:5672"))
+parameters.blocked_connection_timeout = 30  # seconds that a publish may wait while the broker blocks publishers
+connection = pika.BlockingConnection(parameters)
 channel = connection.channel()
-confirms = Queue()
-channel.confirm_delivery(confirms.put)
+channel.confirm_delivery()  # basic_publish waits for the confirm, and raises an exception for a nack or a return
 channel.queue_declare("shop.checks", durable=True)
 arguments = {"x-transaction-check-queue": "shop.checks", "x-transaction-timeout": 1000}
 channel.exchange_declare("shop", "fanout", durable=True, arguments=arguments)
@@ -24,9 +25,8 @@ database.executescript("CREATE TABLE paid (name); CREATE TABLE outcomes (id PRIM
 
 def send(action, transaction, text=""):
     headers = {"x-transaction-id": transaction, "x-transaction-action": action}
-    channel.basic_publish("shop", "", text.encode(), pika.BasicProperties(delivery_mode=2, headers=headers))
-    if not isinstance(confirms.get(timeout=30).method, pika.spec.Basic.Ack):
-        raise RuntimeError("the broker has refused the message")
+    properties = pika.BasicProperties(delivery_mode=2, headers=headers)
+    channel.basic_publish("shop", "", text.encode(), properties, mandatory=True)
 
 
 def pay(order, fails_after=None):
@@ -53,10 +53,11 @@ pay("order 2", fails_after="database")
 pay("order 3", fails_after="prepare")
 
 # In an application, every instance consumes checks all the time.
-deliveries = Queue()
-channel.basic_consume("shop.checks", lambda _, *delivery: deliveries.put(delivery))
+deliveries = channel.consume("shop.checks", inactivity_timeout=30)
 while True:
-    method, properties, body = deliveries.get()
+    method, properties, body = next(deliveries)
+    if method is None:
+        raise TimeoutError("no message has arrived for 30 seconds")
     transaction = properties.headers["x-transaction-id"]
     action = decide(transaction)
     send(action, transaction)

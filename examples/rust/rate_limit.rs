@@ -2,22 +2,29 @@
 
 #![expect(clippy::print_stdout, clippy::disallowed_methods, reason = "a program that is run by hand")]
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use lapin::options::{
-    BasicAckOptions, BasicConsumeOptions, BasicPublishOptions, BasicQosOptions, QueueDeclareOptions,
+    BasicAckOptions, BasicConsumeOptions, BasicPublishOptions, BasicQosOptions, ConfirmSelectOptions,
+    QueueDeclareOptions,
 };
 use lapin::types::{AMQPValue, FieldTable};
-use lapin::{BasicProperties, Connection, ConnectionProperties};
+use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties};
+use tokio::time::timeout;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+/// Limits the waits that heartbeats cannot end: for a confirm, for a delivery, and for `connect`, which in lapin 4.12
+/// never returns if the socket closes during the handshake.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let url = std::env::var("AMQP_URL").unwrap_or_else(|_| "amqp://127.0.0.1:5672".to_owned());
-    let connection = Connection::connect(&url, ConnectionProperties::default()).await?;
+    let connection = timeout(TIMEOUT, Connection::connect(&url, ConnectionProperties::default())).await??;
     let channel = connection.create_channel().await?;
+    channel.confirm_select(ConfirmSelectOptions::default()).await?;
     let mut arguments = FieldTable::default();
     arguments.insert("x-delivery-rate".into(), AMQPValue::LongInt(5));
     let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
@@ -26,19 +33,31 @@ async fn main() -> Result<()> {
     channel.basic_qos(1, BasicQosOptions::default()).await?;
     let options = BasicConsumeOptions::default();
     let mut deliveries =
-        channel.basic_consume("sms".into(), "".into(), options, FieldTable::default()).await?.take(6);
+        channel.basic_consume("sms".into(), "".into(), options, FieldTable::default()).await?;
 
     let start = Instant::now();
     for number in 0..6 {
-        let (options, properties) =
-            (BasicPublishOptions::default(), BasicProperties::default().with_delivery_mode(2));
-        channel
-            .basic_publish("".into(), "sms".into(), options, format!("text {number}").as_bytes(), properties)
-            .await?;
+        publish(&channel, &format!("text {number}")).await?;
     }
-    while let Some(delivery) = deliveries.next().await.transpose()? {
+    for _ in 0..6 {
+        let delivery =
+            timeout(TIMEOUT, deliveries.next()).await?.ok_or("the broker has cancelled the consumer")??;
         println!("{:.1} s: {}", start.elapsed().as_secs_f32(), String::from_utf8_lossy(&delivery.data));
         delivery.ack(BasicAckOptions::default()).await?;
     }
     Ok(connection.close(200, "done".into()).await?)
+}
+
+/// Returns when the broker has stored the message.
+async fn publish(channel: &Channel, body: &str) -> Result<()> {
+    let properties = BasicProperties::default().with_delivery_mode(2); // persistent
+    // Mandatory: if no queue takes the message, the broker returns it instead of dropping it.
+    let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
+    let confirm =
+        channel.basic_publish("".into(), "sms".into(), options, body.as_bytes(), properties).await?;
+    // A nack and a return are `Ok` too, so the confirmation must be checked.
+    match timeout(TIMEOUT, confirm).await?? {
+        Confirmation::Ack(None) => Ok(()),
+        refused => Err(format!("the broker has not stored {body}: {refused:?}").into()),
+    }
 }

@@ -2,6 +2,8 @@
 
 #![expect(clippy::print_stdout, clippy::disallowed_methods, reason = "a program that is run by hand")]
 
+use std::time::Duration;
+
 use futures_util::StreamExt;
 use lapin::options::{
     BasicAckOptions, BasicConsumeOptions, BasicPublishOptions, ConfirmSelectOptions, ExchangeDeclareOptions,
@@ -9,13 +11,18 @@ use lapin::options::{
 };
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties, ExchangeKind};
+use tokio::time::timeout;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+/// Limits the waits that heartbeats cannot end: for a confirm, for a delivery, and for `connect`, which in lapin 4.12
+/// never returns if the socket closes during the handshake.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let url = std::env::var("AMQP_URL").unwrap_or_else(|_| "amqp://127.0.0.1:5672".to_owned());
-    let connection = Connection::connect(&url, ConnectionProperties::default()).await?;
+    let connection = timeout(TIMEOUT, Connection::connect(&url, ConnectionProperties::default())).await??;
     let channel = connection.create_channel().await?;
     channel.confirm_select(ConfirmSelectOptions::default()).await?;
 
@@ -37,7 +44,8 @@ async fn main() -> Result<()> {
     let options = BasicConsumeOptions::default();
     let mut consumer =
         channel.basic_consume("reminders".into(), "".into(), options, FieldTable::default()).await?;
-    let delivery = consumer.next().await.ok_or("the consumer was cancelled")??;
+    let delivery =
+        timeout(TIMEOUT, consumer.next()).await?.ok_or("the broker has cancelled the consumer")??;
     println!("received: {}", String::from_utf8_lossy(&delivery.data));
     delivery.ack(BasicAckOptions::default()).await?;
     cancel(&channel, "order-8").await?;
@@ -67,7 +75,7 @@ async fn publish(channel: &Channel, id: &str, mut headers: FieldTable, text: &st
     let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
     let confirm =
         channel.basic_publish("later".into(), "".into(), options, text.as_bytes(), properties).await?;
-    match confirm.await? {
+    match timeout(TIMEOUT, confirm).await?? {
         Confirmation::Ack(returned) => Ok(returned.is_none()),
         _ => Err("the publish was not confirmed: repeat it".into()),
     }

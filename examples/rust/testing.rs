@@ -4,12 +4,18 @@ use std::time::Duration;
 
 use lapin::options::{BasicGetOptions, BasicPublishOptions, ConfirmSelectOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
-use lapin::{BasicProperties, Connection, ConnectionProperties};
+use lapin::{BasicProperties, Confirmation, Connection, ConnectionProperties};
+use tokio::time::timeout;
+
+/// Limits the waits that heartbeats cannot end: for a confirm, for a delivery, and for `connect`, which in lapin 4.12
+/// never returns if the socket closes during the handshake.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
 async fn an_unpaid_order_is_cancelled() -> Result<(), Box<dyn std::error::Error>> {
     let broker = warren_test::Broker::start()?;
-    let connection = Connection::connect(broker.amqp_url(), ConnectionProperties::default()).await?;
+    let connection =
+        timeout(TIMEOUT, Connection::connect(broker.amqp_url(), ConnectionProperties::default())).await??;
     let channel = connection.create_channel().await?;
     channel.confirm_select(ConfirmSelectOptions::default()).await?;
     let mut arguments = FieldTable::default();
@@ -20,9 +26,11 @@ async fn an_unpaid_order_is_cancelled() -> Result<(), Box<dyn std::error::Error>
     channel.queue_declare("unpaid".into(), durable, arguments).await?;
     channel.queue_declare("cancelled".into(), durable, FieldTable::default()).await?;
 
-    // The second `await` is for the confirm: lapin writes in the background.
-    let (options, properties) = (BasicPublishOptions::default(), BasicProperties::default());
-    channel.basic_publish("".into(), "unpaid".into(), options, b"7", properties).await?.await?;
+    let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
+    let confirm =
+        channel.basic_publish("".into(), "unpaid".into(), options, b"7", BasicProperties::default()).await?;
+    // The 30 minutes have begun when the broker has confirmed the message, and not returned it.
+    assert_eq!(timeout(TIMEOUT, confirm).await??, Confirmation::Ack(None));
     broker.advance(Duration::from_secs(30 * 60))?;
 
     let message = channel.basic_get("cancelled".into(), BasicGetOptions { no_ack: true }).await?;

@@ -1,9 +1,9 @@
-//! Publishes a message exactly if its order is in the database, although the producer fails twice.
+//! Publishes a message if, and only if, its order is in the database, although the producer fails twice.
 
 #![expect(clippy::print_stdout, clippy::disallowed_methods, reason = "a program that is run by hand")]
 
 use std::collections::HashMap;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::StreamExt;
 use lapin::options::{
@@ -11,14 +11,19 @@ use lapin::options::{
     ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions,
 };
 use lapin::types::{AMQPValue, FieldTable};
-use lapin::{BasicProperties, Channel, Connection, ConnectionProperties, ExchangeKind};
+use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties, ExchangeKind};
+use tokio::time::timeout;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+/// Limits the waits that heartbeats cannot end: for a confirm, for a delivery, and for `connect`, which in lapin 4.12
+/// never returns if the socket closes during the handshake.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let url = std::env::var("AMQP_URL").unwrap_or_else(|_| "amqp://127.0.0.1:5672".to_owned());
-    let connection = Connection::connect(&url, ConnectionProperties::default()).await?;
+    let connection = timeout(TIMEOUT, Connection::connect(&url, ConnectionProperties::default())).await??;
     let channel = connection.create_channel().await?;
     channel.confirm_select(ConfirmSelectOptions::default()).await?;
 
@@ -54,7 +59,9 @@ async fn main() -> Result<()> {
     let options = BasicConsumeOptions::default();
     let mut checks =
         channel.basic_consume("shop.checks".into(), "".into(), options, FieldTable::default()).await?;
-    while let Some(check) = checks.next().await.transpose()? {
+    loop {
+        let check =
+            timeout(TIMEOUT, checks.next()).await?.ok_or("the broker has cancelled the consumer")??;
         let headers = check.properties.headers().as_ref().ok_or("no headers")?.inner();
         let transaction = headers["x-transaction-id"].as_long_string().ok_or("no ID")?.to_string();
         let action = *outcomes.entry(transaction.clone()).or_insert("rollback");
@@ -78,8 +85,11 @@ async fn send(channel: &Channel, action: &str, transaction: &str, text: &str) ->
     headers.insert("x-transaction-id".into(), AMQPValue::LongString(transaction.into()));
     headers.insert("x-transaction-action".into(), AMQPValue::LongString(action.into()));
     let properties = BasicProperties::default().with_delivery_mode(2).with_headers(headers);
-    let options = BasicPublishOptions::default();
+    let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
     let confirm =
         channel.basic_publish("shop".into(), "".into(), options, text.as_bytes(), properties).await?;
-    if confirm.await?.is_ack() { Ok(()) } else { Err(format!("{action} of {transaction} failed").into()) }
+    match timeout(TIMEOUT, confirm).await?? {
+        Confirmation::Ack(None) => Ok(()),
+        refused => Err(format!("{action} of {transaction} has failed: {refused:?}").into()),
+    }
 }

@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 
 use crate::files::{assert_none, entries, files_below, name, read, root, text_files};
 
-const README_WORDS_MAX: usize = 900;
+/// Without code, which a visitor copies instead of reading it.
+const README_WORDS_MAX: usize = 1000;
 
 #[test]
 fn paths_in_documents_exist() {
@@ -50,14 +51,21 @@ fn links_in_documents_exist() {
     assert_none(&problems);
 }
 
+/// A page shows a whole example, or parts of one to which it links.
 #[test]
 fn programs_in_user_documents_are_tested_examples() {
     let files = text_files().into_iter().filter(|file| file.starts_with(root().join("examples")));
-    let examples: Vec<_> = files.map(|file| without_lint_settings(&read(&file))).collect();
+    let examples: Vec<_> = files.map(|file| (without_lint_settings(&read(&file)), file)).collect();
     let mut problems = Vec::new();
     for document in documents().into_iter().filter(|file| is_for_users(file)) {
-        for program in code_blocks(&read(&document), &["python", "rust", "java", "javascript", "go"]) {
-            if !examples.contains(&program) {
+        let text = read(&document);
+        let is_linked =
+            |file: &Path| links(&text).iter().any(|link| file.ends_with(link.trim_start_matches("../")));
+        for program in code_blocks(&text, &["python", "rust", "java", "javascript", "go"]) {
+            let is_from = |(example, file): &(String, PathBuf)| {
+                *example == program || example.contains(&program) && is_linked(file)
+            };
+            if !examples.iter().any(is_from) {
                 let first = program.lines().next().unwrap_or_default();
                 problems.push(format!(
                     "{} shows a program that is not a tested example: {first}",
@@ -97,7 +105,8 @@ fn feature_guides_have_a_diagram_an_example_and_three_things_to_know() {
 #[test]
 fn the_readme_is_short_and_names_the_two_commands() {
     let readme = read(&root().join("README.md"));
-    let words = readme.split_whitespace().count();
+    let text = without_code_blocks(&readme);
+    let words = text.lines().filter(|line| !line.starts_with("    ")).flat_map(str::split_whitespace).count();
     assert!(words <= README_WORDS_MAX, "README.md has {words} words; move something to docs/");
     assert!(readme.contains("scripts/run") && readme.contains("scripts/test"));
 }

@@ -1,6 +1,8 @@
 package hello;
 
 import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 import org.springframework.amqp.client.AmqpClient;
 import org.springframework.amqp.client.annotation.AmqpListener;
 import org.springframework.boot.ApplicationRunner;
@@ -27,10 +29,14 @@ public class Hello {
     ApplicationRunner send(AmqpClient client) {
         return arguments -> {
             for (int number = 1; number <= 3; number++) {
-                // The future is complete when the broker has accepted the message.
-                client.to("/queues/greetings").body("message " + number).send().get();
+                // The future is complete when the broker has accepted or refused the message.
+                if (!client.to("/queues/greetings").body("message " + number).send().get(30, TimeUnit.SECONDS)) {
+                    throw new IllegalStateException("the broker has not stored message " + number);
+                }
             }
-            missing.await();
+            if (!missing.await(30, TimeUnit.SECONDS)) {
+                throw new TimeoutException("not all messages have arrived in 30 seconds");
+            }
         };
     }
 }

@@ -2,10 +2,13 @@ package delay;
 
 import java.util.Locale;
 import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 import org.springframework.amqp.rabbit.annotation.Exchange;
 import org.springframework.amqp.rabbit.annotation.Queue;
 import org.springframework.amqp.rabbit.annotation.QueueBinding;
 import org.springframework.amqp.rabbit.annotation.RabbitListener;
+import org.springframework.amqp.rabbit.connection.CorrelationData;
 import org.springframework.amqp.rabbit.core.RabbitTemplate;
 import org.springframework.boot.ApplicationRunner;
 import org.springframework.boot.SpringApplication;
@@ -29,15 +32,22 @@ public class Delay {
             send(template, "black", 3000);
             send(template, "green", 1000);
             send(template, "white", 2000);
-            missing.await();
+            if (!missing.await(30, TimeUnit.SECONDS)) {
+                throw new TimeoutException("not all messages have arrived in 30 seconds");
+            }
         };
     }
 
-    private static void send(RabbitTemplate template, String tea, long delayMs) {
+    private static void send(RabbitTemplate template, String tea, long delayMs) throws Exception {
+        var sent = new CorrelationData();
         template.convertAndSend("kettle", "", tea, message -> {
             message.getMessageProperties().setHeader("x-delay", delayMs);
             return message;
-        });
+        }, sent);
+        // A message that no queue takes is returned, and then confirmed all the same.
+        if (!sent.getFuture().get(30, TimeUnit.SECONDS).ack() || sent.getReturned() != null) {
+            throw new IllegalStateException("the broker has not stored " + tea);
+        }
     }
 
     /** The exchange keeps each message for its delay, then routes it like a fanout exchange. */

@@ -1,9 +1,12 @@
 package firstqueue;
 
 import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 import org.springframework.amqp.core.Queue;
 import org.springframework.amqp.core.QueueBuilder;
 import org.springframework.amqp.rabbit.annotation.RabbitListener;
+import org.springframework.amqp.rabbit.connection.CorrelationData;
 import org.springframework.amqp.rabbit.core.RabbitTemplate;
 import org.springframework.boot.ApplicationRunner;
 import org.springframework.boot.SpringApplication;
@@ -26,18 +29,26 @@ public class FirstQueue {
     }
 
     @Bean
-    ApplicationRunner send(RabbitTemplate template) {
+    ApplicationRunner greet(RabbitTemplate template) {
         return arguments -> {
-            template.invoke(channel -> {
-                for (int number = 1; number <= 3; number++) {
-                    channel.convertAndSend("hello", "message " + number); // persistent by default
-                    channel.waitForConfirmsOrDie(10_000); // the broker has stored the message
-                    System.out.println("sent message " + number);
-                }
-                return null;
-            });
-            missing.await();
+            for (int number = 1; number <= 3; number++) {
+                send(template, "message " + number);
+                System.out.println("sent message " + number);
+            }
+            if (!missing.await(30, TimeUnit.SECONDS)) {
+                throw new TimeoutException("not all messages have arrived in 30 seconds");
+            }
         };
+    }
+
+    /** Returns when the broker has stored the message, which is persistent by default. */
+    private static void send(RabbitTemplate template, String body) throws Exception {
+        var sent = new CorrelationData();
+        template.convertAndSend("", "hello", body, sent);
+        // A message that no queue takes is returned, and then confirmed all the same.
+        if (!sent.getFuture().get(30, TimeUnit.SECONDS).ack() || sent.getReturned() != null) {
+            throw new IllegalStateException("the broker has not stored " + body);
+        }
     }
 
     /** Spring acknowledges the message when this method returns, and requeues it after an exception. */
