@@ -15,10 +15,13 @@ use super::program;
 use crate::support::broker::send_signal;
 use crate::support::wire::{Conn, Dial};
 
-pub(super) const CLIENT_PORT: u16 = 5672;
+// Each node has an address of its own, so all use the same ports. A broker with the default settings listens on all
+// addresses, and the README leaves one running during the tests. With its ports, the nodes could not start, and the
+// tests would declare their queues in that broker.
+pub(super) const CLIENT_PORT: u16 = 24672;
 pub(super) const PEER_PORT: u16 = 25682;
-const MANAGEMENT_PORT: u16 = 15672;
-const METRICS_PORT: u16 = 15692;
+const MANAGEMENT_PORT: u16 = 24673;
+const METRICS_PORT: u16 = 24674;
 
 /// Time limit for starting and stopping a node.
 const STARTUP: Duration = Duration::from_secs(60);
@@ -384,4 +387,13 @@ fn watch(pid: u32, dir: &Path) -> Child {
         .stdin(Stdio::piped())
         .spawn()
         .expect("sh runs")
+}
+
+#[test]
+fn the_nodes_use_no_port_of_a_broker_with_the_default_settings() {
+    let defaults = include_str!("../../config/warren.toml");
+    let settings: String = defaults.lines().filter(|line| !line.starts_with('#')).collect();
+    for port in [CLIENT_PORT, PEER_PORT, MANAGEMENT_PORT, METRICS_PORT] {
+        assert!(!settings.contains(&format!(":{port}\"")), "{port}");
+    }
 }
