@@ -16,7 +16,7 @@ cores=$(count_cores)
 # Builds the program under test unless one is given. Sets WARREN_TEST_BIN to its path, and also WARREN_BIN for the examples.
 ensure_program() {
     if [ -z "${WARREN_TEST_BIN:-}" ]; then
-        phase 9 "building the program, unless scripts/run has" build_warren --quiet || exit
+        phase 15 "building the program, unless scripts/run has" build_warren --quiet || exit
         WARREN_TEST_BIN=$(absolute_path "$CARGO_TARGET_DIR/$WARREN_PROFILE/warren")
     fi
     export WARREN_TEST_BIN WARREN_BIN=$WARREN_TEST_BIN
