@@ -1,14 +1,17 @@
 package delay;
 
+import com.rabbitmq.client.MessageProperties;
+import java.nio.charset.StandardCharsets;
 import java.util.Locale;
+import java.util.Map;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicBoolean;
 import org.springframework.amqp.rabbit.annotation.Exchange;
 import org.springframework.amqp.rabbit.annotation.Queue;
 import org.springframework.amqp.rabbit.annotation.QueueBinding;
 import org.springframework.amqp.rabbit.annotation.RabbitListener;
-import org.springframework.amqp.rabbit.connection.CorrelationData;
 import org.springframework.amqp.rabbit.core.RabbitTemplate;
 import org.springframework.boot.ApplicationRunner;
 import org.springframework.boot.SpringApplication;
@@ -38,16 +41,20 @@ public class Delay {
         };
     }
 
-    private static void send(RabbitTemplate template, String tea, long delayMs) throws Exception {
-        var sent = new CorrelationData();
-        template.convertAndSend("kettle", "", tea, message -> {
-            message.getMessageProperties().setHeader("x-delay", delayMs);
-            return message;
-        }, sent);
-        // A message that no queue takes is returned, and then confirmed all the same.
-        if (!sent.getFuture().get(30, TimeUnit.SECONDS).ack() || sent.getReturned() != null) {
-            throw new IllegalStateException("the broker has not stored " + tea);
-        }
+    private static void send(RabbitTemplate template, String tea, long delayMs) {
+        var properties = MessageProperties.PERSISTENT_TEXT_PLAIN.builder().headers(Map.of("x-delay", delayMs)).build();
+        template.execute(channel -> {
+            // A mandatory message that no queue takes is returned, and then confirmed all the same.
+            var isReturned = new AtomicBoolean();
+            var listener = channel.addReturnListener(returned -> isReturned.set(true));
+            channel.basicPublish("kettle", "", true, properties, tea.getBytes(StandardCharsets.UTF_8));
+            channel.waitForConfirmsOrDie(30_000); // throws after a nack or a timeout
+            channel.removeReturnListener(listener);
+            if (isReturned.get()) {
+                throw new IllegalStateException("no queue has taken " + tea);
+            }
+            return null;
+        });
     }
 
     /** The exchange keeps each message for its delay, then routes it like a fanout exchange. */

@@ -1,12 +1,14 @@
 package firstqueue;
 
+import com.rabbitmq.client.MessageProperties;
+import java.nio.charset.StandardCharsets;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicBoolean;
 import org.springframework.amqp.core.Queue;
 import org.springframework.amqp.core.QueueBuilder;
 import org.springframework.amqp.rabbit.annotation.RabbitListener;
-import org.springframework.amqp.rabbit.connection.CorrelationData;
 import org.springframework.amqp.rabbit.core.RabbitTemplate;
 import org.springframework.boot.ApplicationRunner;
 import org.springframework.boot.SpringApplication;
@@ -41,14 +43,21 @@ public class FirstQueue {
         };
     }
 
-    /** Returns when the broker has stored the message, which is persistent by default. */
-    private static void send(RabbitTemplate template, String body) throws Exception {
-        var sent = new CorrelationData();
-        template.convertAndSend("", "hello", body, sent);
-        // A message that no queue takes is returned, and then confirmed all the same.
-        if (!sent.getFuture().get(30, TimeUnit.SECONDS).ack() || sent.getReturned() != null) {
-            throw new IllegalStateException("the broker has not stored " + body);
-        }
+    /** Returns when the broker has stored the message. */
+    private static void send(RabbitTemplate template, String body) {
+        var properties = MessageProperties.PERSISTENT_TEXT_PLAIN;
+        template.execute(channel -> {
+            // A mandatory message that no queue takes is returned, and then confirmed all the same.
+            var isReturned = new AtomicBoolean();
+            var listener = channel.addReturnListener(returned -> isReturned.set(true));
+            channel.basicPublish("", "hello", true, properties, body.getBytes(StandardCharsets.UTF_8));
+            channel.waitForConfirmsOrDie(30_000); // throws after a nack or a timeout
+            channel.removeReturnListener(listener);
+            if (isReturned.get()) {
+                throw new IllegalStateException("no queue has taken " + body);
+            }
+            return null;
+        });
     }
 
     /** Spring acknowledges the message when this method returns, and requeues it after an exception. */
