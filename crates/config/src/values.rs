@@ -73,7 +73,7 @@ impl Sources<'_> {
                     self.number_with_unit(&key, text, default)?
                 }
                 (Some(value), _) if !value.same_type(default) => {
-                    // Not the value itself, which may be a password. A flag is none.
+                    // The error shows only the type of any value but a boolean, because it may be a password.
                     let found =
                         value.as_bool().map_or_else(|| type_name(value).to_owned(), |flag| flag.to_string());
                     return Err(self.invalid(&key, &found, allowed_type(&key, default)));
