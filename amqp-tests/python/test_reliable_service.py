@@ -89,7 +89,10 @@ class Reader:
 
 @pytest.fixture
 def reader(tmp_path):
-    reader = Reader(tmp_path)
+    # A reader may work in a folder whose path is too long for a Unix socket.
+    folder = tmp_path / ("deep" * 30)
+    folder.mkdir()
+    reader = Reader(folder)
     yield reader
     for program in reader.programs:
         program.kill()
