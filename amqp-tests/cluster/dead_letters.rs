@@ -18,6 +18,7 @@ use super::http_api::{HttpApi, eventually};
 use super::load::open;
 use super::metrics::sum;
 use super::nodes::Nodes;
+use crate::support::waiting::{acked, confirming};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -94,24 +95,32 @@ fn source() -> [(&'static str, AMQPValue); 3] {
 }
 
 #[test]
-#[ignore = "long"]
-fn dead_letters_for_a_stopped_node_arrive_after_its_restart() {
-    let mut nodes = Nodes::on_loopback(3);
-    let runtime = Runtime::new().expect("a runtime");
-    let addresses = nodes.addresses();
-    let (_connection, channel) = runtime.block_on(connect(&addresses[0]));
-    nodes.await_healthy();
-    runtime.block_on(async {
-        // Not replicated, so it only exists on this node.
-        let (_connection, remote) = connect(&addresses[2]).await;
-        declare(&remote, "target", &[]).await.expect("it is declared");
-        declare(&channel, "source", &source()).await.expect("it is declared");
-    });
+fn dead_letters_for_a_dead_node_hold_up_no_others_and_arrive_after_its_restart() {
+    // Together they exceed the buffer for another node.
+    const AWAY: u32 = 50;
+    let mut nodes = Nodes::healthy(3);
+    nodes.connect(2).channel(1).queue_declare("away").durable().ok();
+    let conn = nodes.connect(0);
+    let ch = confirming(&conn, 1);
+    ch.queue_declare("healthy").durable().ok();
+    ch.queue_declare("delay").durable().arg("x-message-ttl", 100).arg("x-dead-letter-exchange", "").ok();
+    ch.queue_bind("delay", "amq.fanout", "").ok();
     nodes.kill(2);
-    runtime.block_on(publish(&channel, 0..MESSAGES));
+    for _ in 0..AWAY {
+        acked(ch, ch.publish("amq.fanout", "away", vec![0; BODY_BYTES]));
+    }
+    acked(ch, ch.publish("amq.fanout", "healthy", "on time"));
+    assert_eq!(ch.pull_soon("healthy").text(), "on time");
+    let api = HttpApi::at(&nodes.management()[0]);
+    eventually("the finding", || {
+        let findings = api.request("GET", "/findings", &json!(null)).1.to_string();
+        findings.contains("Waiting for queue 'away': 50 messages").then_some(())
+    });
+    let away = api.request("GET", "/queues/%2F/away", &json!(null)).1;
+    assert_eq!((&away["state"], away.get("messages")), (&json!("down"), None));
     nodes.start_node(2);
     nodes.await_healthy();
-    runtime.block_on(async { take_all(&connect(&addresses[2]).await.1).await });
+    ch.await_ready("away", AWAY);
 }
 
 #[test]

@@ -1,9 +1,11 @@
-//! Queues that are not durable under a policy with `ha-mode`, as pika and oslo.messaging declare them.
+//! Queues under a policy with `ha-mode`, also those that are not durable, as pika and oslo.messaging declare them.
+
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 
 use super::nodes::Nodes;
-use crate::support::waiting::confirming;
+use crate::support::waiting::{acked, confirming};
 use crate::support::wire::HttpApi;
 
 fn set_policy(nodes: &Nodes) {
@@ -71,4 +73,40 @@ fn an_auto_delete_queue_waits_for_the_consumer_of_a_node_that_ends() {
     }
     consume_through(&nodes, 1).abort();
     ch.await_gone("replies");
+}
+
+#[test]
+fn delays_are_on_time_and_unmarked_when_a_node_is_lost() {
+    const TTL: Duration = Duration::from_secs(6);
+    let mut nodes = Nodes::healthy(3);
+    super::waiting_messages::await_balanced_leaders(&nodes);
+    set_policy(&nodes);
+    let conn = nodes.connect(0);
+    let ch = conn.channel(1);
+    for (queue, next) in [("first", "second"), ("second", "due")] {
+        let declare =
+            ch.queue_declare(queue).durable().arg("x-message-ttl", i32::try_from(TTL.as_millis()).unwrap());
+        declare.arg("x-dead-letter-exchange", "").arg("x-dead-letter-routing-key", next).ok();
+    }
+    ch.queue_declare("due").durable().ok();
+    let (_, first) = HttpApi::at(&nodes.management()[0]).get("/queues/%2F/first");
+    assert_eq!(
+        [&first["members"], &first["in_sync"]].map(|nodes| nodes.as_array().map(Vec::len)),
+        [Some(3); 2]
+    );
+    let leader = first["leader"].as_str().and_then(|name| name.strip_prefix("node")?.parse::<usize>().ok());
+    let leader = leader.expect("the name of a node") - 1;
+
+    let conn = nodes.connect((leader + 1) % 3);
+    let ch = confirming(&conn, 1);
+    let sent = Instant::now();
+    acked(ch, ch.publish("", "first", "order"));
+    let confirmed = Instant::now();
+    std::thread::sleep(TTL / 2);
+    nodes.kill(leader);
+    std::thread::sleep(TTL);
+    let order = ch.pull_soon("due");
+    assert!(sent.elapsed() >= 2 * TTL, "early, after {:?}", sent.elapsed());
+    assert!(confirmed.elapsed() < 2 * TTL + Duration::from_secs(2), "late, after {:?}", confirmed.elapsed());
+    assert!(!order.redelivered);
 }

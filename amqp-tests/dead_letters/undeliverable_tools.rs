@@ -270,31 +270,6 @@ fn an_at_least_once_dead_letter_outlives_an_auto_delete_exchange_that_keeps_noth
 }
 
 #[test]
-fn the_messages_in_a_transient_delayed_exchange_outlive_it_in_a_crash() {
-    let Some(mut broker) = Broker::own() else { return };
-    let declare_later = |ch: Channel<'_>| {
-        ch.exchange_declare("later", "x-delayed-message").arg("x-delayed-type", "fanout").ok();
-        bind_new(ch, "again", "classic", "later");
-    };
-    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
-    let ch = conn.channel(1);
-    declare_later(ch);
-    declare_at_least_once(ch, "payments", "later");
-    ch.publish("later", "", "published").header("x-delay", 3_600_000).send();
-    ch.publish("", "payments", "dead").header("x-delay", 2000).send();
-    ch.reject(ch.get_soon("payments").tag).send();
-    api.await_queue("payments", json!({"flow": {"left": {"dead_lettered": 1}}}));
-    broker.kill();
-    broker.restart();
-
-    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
-    let ch = conn.channel(1);
-    declare_later(ch);
-    assert_eq!(ch.pull_soon("again").text(), "dead");
-    assert_eq!(await_groups(&api, &[("later", "source_deleted", 1)])[0]["at_least_once"], false);
-}
-
-#[test]
 fn an_at_least_once_dead_letter_in_a_cycle_waits_for_a_queue_outside_it() {
     let Some(broker) = Broker::own() else { return };
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));

@@ -185,7 +185,6 @@ fn durable_objects_and_persistent_messages_survive_a_kill() {
     let ch = conn.channel(1);
     ch.exchange_declare("kept", "topic").durable().arg("alternate-exchange", "amq.fanout").ok();
     ch.exchange_declare("kept too", "headers").durable().ok();
-    ch.exchange_declare("transient", "fanout").ok();
     ch.exchange_declare("deleted", "fanout").durable().ok();
     ch.queue_declare("kept").durable().arg("x-message-ttl", 3_600_000).ok();
     ch.queue_declare("transient").ok();
@@ -218,13 +217,9 @@ fn durable_objects_and_persistent_messages_survive_a_kill() {
             other.queue_declare(name).passive().expect_close(404, (50, 10), "NOT_FOUND - ...");
         }
     };
-    for (exchange, name) in [
-        (true, "transient"),
-        (true, "deleted"),
-        (false, "transient"),
-        (false, "exclusive"),
-        (false, "deleted"),
-    ] {
+    for (exchange, name) in
+        [(true, "deleted"), (false, "transient"), (false, "exclusive"), (false, "deleted")]
+    {
         assert_missing(exchange, name);
     }
     let (_, ready, _) = ch.queue_declare("kept").durable().arg("x-message-ttl", 3_600_000).ok().declare_ok();
@@ -244,6 +239,37 @@ fn durable_objects_and_persistent_messages_survive_a_kill() {
         ch.method().is((60, 50));
     }
     assert_eq!(ch.pull_all("kept"), ["kept", "kept too"]);
+}
+
+#[test]
+fn transient_exchanges_survive_a_kill_with_their_bindings() {
+    let Some(mut broker) = Broker::own() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.exchange_declare("events", "fanout").ok();
+    for exchange in ["bound", "never bound", "unbound by the kill"] {
+        ch.exchange_declare(exchange, "fanout").auto_delete().ok();
+    }
+    ch.queue_declare("billing").durable().ok();
+    ch.queue_declare("own").exclusive().ok();
+    ch.exchange_bind("bound", "events", "").ok();
+    ch.queue_bind("billing", "bound", "").ok();
+    ch.queue_bind("own", "unbound by the kill", "").ok();
+    // The second start replays what the first one has deleted.
+    for _ in 0..2 {
+        broker.kill();
+        broker.restart();
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        ch.publish("events", "", "order").send();
+        assert_eq!(ch.pull_soon("billing").text(), "order");
+        ch.exchange_declare("never bound", "fanout").passive().ok();
+        ch.exchange_declare("unbound by the kill", "fanout").passive().expect_close(
+            404,
+            (40, 10),
+            "NOT_FOUND - ...",
+        );
+    }
 }
 
 // behaviour 33

@@ -43,3 +43,23 @@ fn transient_messages_in_quorum_queues_and_streams_survive_a_kill() {
     assert_eq!([ch.counts("quorum").0, ch.counts("stream").0], [7, 7]);
     assert_eq!(ch.pull_soon("quorum").props.delivery_mode, None, "the properties are unchanged");
 }
+
+#[test]
+fn a_kill_marks_only_what_a_quorum_queue_may_have_delivered() {
+    let Some(mut broker) = Broker::own() else { return };
+    let conn = broker.connect();
+    let ch = confirming(&conn, 1);
+    for queue in ["untouched", "begun"] {
+        bind_new(ch, queue, "quorum", "amq.fanout");
+    }
+    (0..200).for_each(|_| ch.publish("amq.fanout", "", "job").send());
+    ch.confirms(1, 200);
+    ch.get_soon("begun");
+    broker.kill();
+    broker.restart();
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    let marked = |queue| (0..200).filter(|_| ch.pull_soon(queue).redelivered).count();
+    assert_eq!(marked("untouched"), 0);
+    assert!((1..=64).contains(&marked("begun")));
+}

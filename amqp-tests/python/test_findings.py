@@ -94,7 +94,6 @@ def stage_incidents(stage):
 
     def serve_and_fail(channel):
         channel.basic_consume("orphans", lambda *_: None)
-        channel.connection.sleep(30)
         for _ in range(3):
             channel.basic_publish("", "orphans", b"x")
         stage.stopped.add("fails")
@@ -348,8 +347,7 @@ def play(folder, nodes):
             stage_ordinary_loads(stage)
             expected = stage_incidents(stage)
             stage.channel.confirm_delivery()
-            # The consumer of `orphans` fails only after 30 seconds.
-            found = await_findings(brokers, expected, expected, 30 + 60)
+            found = await_findings(brokers, expected, expected, 90)
             check_all_views(brokers, expected)
             for key, (_, remedy) in expected.items():
                 remedy(found[key])
@@ -360,13 +358,27 @@ def play(folder, nodes):
             stage.stop()
 
 
+def assert_folded(report):
+    assert report.count("NOTE") == 1 and "NOTE: 350 queues (no_consumers" in report, report
+
+
 def lose_a_node(folder):
     with Brokers(folder, 3) as brokers:
-        down = [("node_down", "node3")]
+        channel = brokers.channel(2)
+        for queue in ["served", *(f"unused {number}" for number in range(350))]:
+            channel.queue_declare(queue, durable=True, arguments=QUORUM)
+            channel.queue_bind(queue, "amq.fanout")
+        channel.basic_consume("served", lambda *_: None)
+        down, unserved = [("node_down", "node3")], [("no_consumers", "served")]
         brokers.kill(2)
-        await_findings(brokers, down, down, 60)
+        await_findings(brokers, down, down, 5)
+        brokers.channel().basic_publish("amq.fanout", "", b"x")
+        # The consumer has gone with its node. The other queues have never had one.
+        await_findings(brokers, down + unserved, down + unserved, 60)
+        eventually(lambda: assert_folded(brokers.run("warren doctor", code=5)))
+        brokers.run("warren delete queue served")
         brokers.start(2)
-        await_findings(brokers, [], down, 60)
+        await_findings(brokers, [], down + unserved, 60)
 
 
 @pytest.mark.measurement

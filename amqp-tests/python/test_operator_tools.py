@@ -204,3 +204,38 @@ def test_a_plain_move_leaves_the_deliveries_of_a_restarted_worker_alone(brokers,
         channel.basic_recover(requeue=True)
     brokers.run("warren move deployed elsewhere")
     assert channel.queue_declare("elsewhere", passive=True).method.message_count == 3
+
+
+def await_doctor(brokers, *texts):
+    def attempt():
+        report = brokers.shell("warren doctor").communicate(timeout=60)[0]
+        assert all(text in report for text in texts), report
+
+    eventually(attempt, 60)
+
+
+def test_a_delay_queue_is_no_backlog_until_it_has_had_a_consumer(brokers, channel):
+    def shown():
+        queue = brokers.api("queues/%2F/in-an-hour")
+        return queue.get("delay_queue"), queue["backlog"], queue["waiting_for"]["reason"]
+
+    fill(channel, "in-an-hour", {"x-message-ttl": 3_600_000, "x-dead-letter-exchange": ""})
+    assert shown() == (True, 0, "delay")
+    assert 3500 < brokers.api("queues/%2F/in-an-hour")["next_due_at_ms"] / 1000 - time.time() <= 3601
+    assert 'warren_queue_oldest_message_age_seconds{vhost="/",queue="in-an-hour"} 0\n' in brokers.metrics("/per-object")
+    await_doctor(brokers, "the messages will return to this queue", "Set x-dead-letter-routing-key")
+    channel.basic_cancel(channel.basic_consume("in-an-hour", lambda *_: None))
+    eventually(lambda: assert_in(shown(), [(None, 3, "no_consumers")]))
+    channel.queue_delete("in-an-hour")
+
+
+def test_a_policy_that_costs_queues_their_replicas_or_dead_letters_is_a_finding(brokers, channel):
+    brokers.run("""warren set policy safe '^safe' '{"ha-mode": "all", "dead-letter-exchange": "amq.fanout"}' --apply-to queues""")
+    brokers.run("""warren set policy capped '^safe.capped' '{"max-length": 9}' --priority 1""")
+    for queue in ["safe.plain", "safe.capped"]:
+        fill(channel, queue, count=0)
+    lost = ["a dead-letter exchange", "replicas"][: min(2, len(brokers.hosts))]
+    await_doctor(brokers, *(f"'capped' outranks 'safe'. Without {it}: 1 queue." for it in lost))
+    listed = brokers.run("warren list queues --filter safe.plain --columns leader,members,in_sync --output tsv")
+    assert [len(cell.split(",")) for cell in listed.split()[3:]] == [1, len(brokers.hosts), len(brokers.hosts)]
+    brokers.run("warren delete policy safe; warren delete policy capped")

@@ -195,6 +195,20 @@ def test_delayed_messages_are_rescheduled_released_and_deleted(channel, vhost, s
     wait_for_messages(screen, "a")
 
 
+def test_a_delay_queue_is_listed_as_delayed_and_is_no_backlog(channel, vhost, screen, bodies):
+    arguments = {"x-message-ttl": HOUR_MS, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "out"}
+    channel.queue_declare("wait", durable=True, arguments=arguments)
+    for name in "abc":
+        channel.basic_publish("", "wait", name)
+    screen.open("delayed")
+    wait_for_row(screen, vhost, "wait", "queue", "3")
+    follow(screen, vhost, "wait")
+    screen.wait_for("Next message due")
+    screen.wait_for("Delay queue")
+    screen.open("map", query=f"?vhost={vhost}")
+    screen.wait_for("3 delayed messages")
+
+
 def test_transactions_in_doubt_are_found_and_resolved(channel, vhost, screen, api, bodies):
     def set_policy(time_ms):
         keys = {"check-queue": "checks", "check-max": 1, "timeout": time_ms, "check-interval": time_ms}

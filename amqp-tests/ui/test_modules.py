@@ -45,6 +45,12 @@ def test_arguments_keep_their_types(fresh):
     assert call(fresh, "parts/form.js", f"m.toObject(m.fromObject(m.toObject({pairs})))") == {"n": 5, "b": False, "t": "5", "l": [1]}
 
 
+def test_replicas_are_listed_with_the_leader_first_and_their_state(fresh):
+    queue = "{leader: 'b', members: ['a', 'b', 'c', 'd'], online: ['a', 'b', 'c'], in_sync: ['a', 'b']}"
+    texts = f"import(new URL('../core/view.js', new URL(arguments[0], location))).then((view) => [...view.build(m.replicaTags({queue})).children].map((tag) => tag.textContent))"
+    assert call(fresh, "parts/queue_tags.js", texts) == ["b (leader)", "a", "c (behind)", "d (down)"]
+
+
 def test_the_view_touches_only_what_changed(fresh):
     script = """(() => {
         const root = document.createElement('div');

@@ -1,6 +1,8 @@
 //! `warren doctor`, `failures`, `why` and `route`: what is wrong, why clients were refused or closed,
 //! why a queue is waiting, and where a message would go.
 
+use std::collections::BTreeMap;
+
 use clap::Args;
 use serde_json::{Map, Value};
 use warren_core::broker::readable::count;
@@ -11,11 +13,14 @@ use super::declare::argument;
 use super::error::CliError;
 use super::http::encode_segment;
 use super::output::{
-    field, field_text, items, print_cells, print_json, print_line, print_rows, print_warning, shown_text,
+    field, field_text, is_unavailable, items, print_cells, print_json, print_line, print_rows, print_warning,
+    shown_text,
 };
 
 /// `warren why` names this number of consumers with unacknowledged messages.
 const HOLDERS_MAX: usize = 5;
+/// A line for several equal notes names this number of their objects.
+const NAMES_MAX: usize = 3;
 
 #[derive(Args, Debug)]
 pub(crate) struct Doctor {
@@ -71,7 +76,7 @@ pub(crate) fn doctor(Doctor { vhost, critical, access }: &Doctor) -> Result<(), 
     let urgent = findings.iter().filter(|finding| finding["severity"] != "note").count() as u64;
     match access.output {
         Output::Text => {
-            findings.iter().for_each(print_finding);
+            print_findings(&findings);
             if urgent == 0 {
                 print_line("Nothing needs attention.");
             }
@@ -163,6 +168,38 @@ fn print_failure(failure: &Value) {
     print_line("");
 }
 
+/// Prints all findings, but equal notes as one line.
+fn print_findings(findings: &[Value]) {
+    let (notes, urgent): (Vec<_>, Vec<_>) = findings.iter().partition(|it| it["severity"] == "note");
+    urgent.into_iter().for_each(print_finding);
+    let mut equal = BTreeMap::<_, Vec<_>>::new();
+    for note in notes {
+        equal
+            .entry(["kind", "object.type", "summary"].map(|name| field_text(note, name)))
+            .or_default()
+            .push(note);
+    }
+    for ([kind, object_type, summary], notes) in equal {
+        match notes.iter().map(|note| 1 + note["omitted"].as_u64().unwrap_or(0)).sum() {
+            1 => notes.into_iter().for_each(print_finding),
+            all => {
+                let names: Vec<_> = notes
+                    .iter()
+                    .take(NAMES_MAX)
+                    .map(|it| format!("'{}'", field_text(it, "object.name")))
+                    .collect();
+                let more = if all > names.len() as u64 { ", ..." } else { "" };
+                print_line(&format!(
+                    "NOTE: {} ({kind}; {}{more}): {summary}",
+                    count(all, &object_type),
+                    names.join(", ")
+                ));
+                print_line("");
+            }
+        }
+    }
+}
+
 fn print_finding(finding: &Value) {
     let text = |name| shown_text(finding, name);
     let vhost = finding["object"]["vhost"].as_str().filter(|vhost| *vhost != "/");
@@ -199,7 +236,7 @@ pub(crate) fn why(Why { queue: name, scope }: &Why) -> Result<(), CliError> {
     let [ready, unacked, delayed] =
         ["messages_ready", "messages_unacknowledged", "messages_delayed"].map(text);
     let consumers = count(queue["consumers"].as_u64().unwrap_or(0), "consumer");
-    if !matches!(queue["state"].as_str(), Some("down" | "minority")) {
+    if !is_unavailable(&queue) {
         print_line(&format!(
             "{name}: {ready} ready, {unacked} unacknowledged, {delayed} in a retry delay; {consumers}"
         ));
@@ -212,16 +249,15 @@ pub(crate) fn why(Why { queue: name, scope }: &Why) -> Result<(), CliError> {
         Value::Null => "The queue is not waiting: it is delivering.".to_owned(),
         _ => text("waiting_for.text"),
     });
-    if !queue["waiting_for"].is_null() {
+    let (mut findings, mention) =
+        (node.list(&path_in("findings", Some(&scope.vhost)))?, format!("queue '{name}'"));
+    let is_own = |it: &Value| it["object"]["type"] == "queue" && it["object"]["name"] == *name;
+    findings.retain(|it| is_own(it) || field_text(it, "evidence").contains(&mention));
+    // A finding knows more than the reason for the wait, so its remedy is the only one.
+    if !queue["waiting_for"].is_null() && !findings.iter().any(is_own) {
         print_line(&format!("Remedy: {}", text("waiting_for.remedy")));
     }
     print_holders(&queue);
-    let (mut findings, mention) =
-        (node.list(&path_in("findings", Some(&scope.vhost)))?, format!("queue '{name}'"));
-    findings.retain(|it| {
-        it["object"]["type"] == "queue" && it["object"]["name"] == *name
-            || field_text(it, "evidence").contains(&mention)
-    });
     if !findings.is_empty() {
         print_line("");
     }

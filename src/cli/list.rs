@@ -59,7 +59,8 @@ impl ObjectKind {
     fn default_columns(self) -> &'static str {
         match self {
             Self::Queues => {
-                "vhost,name,type,state,messages,consumers,messages_ready,messages_unacknowledged,policy,waiting_for"
+                "vhost,name,type,state,messages,consumers,messages_ready,messages_unacknowledged,policy,\
+                 leader,members,in_sync,waiting_for"
             }
             Self::Exchanges => {
                 "vhost,name,type,durable,auto_delete,internal,policy,message_stats.unroutable,unroutable_keys"

@@ -93,7 +93,7 @@ pub(crate) fn print_rows(rows: &[Value], columns: &[&str], is_selected: bool, ou
 fn table_for_people(rows: &[Value], columns: &[&str], is_selected: bool, width: Option<usize>) -> TextTable {
     let is_compact = width.is_some() && !is_selected;
     let is_used =
-        |column: &&str| rows.is_empty() || rows.iter().any(|row| !field_text(row, column).is_empty());
+        |column: &&str| rows.is_empty() || rows.iter().any(|row| !shown_text(row, column).is_empty());
     let columns: Vec<_> = columns.iter().copied().filter(|column| !is_compact || is_used(column)).collect();
     let cells = |row: &Value| columns.iter().map(|column| shown_text(row, column)).collect();
     let headings: Vec<_> =
@@ -162,11 +162,19 @@ pub(crate) fn shown_text(row: &Value, path: &str) -> String {
         Some(at_ms @ TIME_MS_MIN..) if is_ms => relative_time(at_ms),
         Some(ms) if is_ms => readable::duration(ms),
         Some(seconds) if name == "lag_seconds" => readable::duration(seconds.saturating_mul(1000)),
+        None if (name.starts_with("messages") || name == "consumers") && is_unavailable(row) => {
+            "unknown".to_owned()
+        }
         _ if name == "waiting_for" && value.is_object() => {
             format!("{} {}", field_text(value, "text"), field_text(value, "remedy"))
         }
         _ => cell_text(value),
     }
+}
+
+/// Whether this is a queue whose node or leader does not answer.
+pub(super) fn is_unavailable(row: &Value) -> bool {
+    matches!(row["state"].as_str(), Some("down" | "minority"))
 }
 
 fn relative_time(at_ms: u64) -> String {

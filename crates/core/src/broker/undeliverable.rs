@@ -35,11 +35,13 @@ pub enum Reason {
     InvalidHeaders,
     /// A federation link has fetched a message that this broker takes from no publisher.
     Refused,
+    /// The target's node is down, or its group has no majority.
+    TargetUnavailable,
 }
 
 impl Reason {
     /// In the order of the variants.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::NoExchange,
         Self::NoRoute,
         Self::Cycle,
@@ -51,6 +53,7 @@ impl Reason {
         Self::SourceDeleted,
         Self::InvalidHeaders,
         Self::Refused,
+        Self::TargetUnavailable,
     ];
 
     /// Returns the name in logs, metrics and the HTTP API.
@@ -68,6 +71,7 @@ impl Reason {
             Self::SourceDeleted => "source_deleted",
             Self::InvalidHeaders => "invalid_headers",
             Self::Refused => "refused",
+            Self::TargetUnavailable => "target_unavailable",
         }
     }
 
@@ -78,10 +82,13 @@ impl Reason {
             Self::NoExchange => {
                 "the exchange does not exist: declare it, or correct the dead-letter exchange"
             }
-            Self::NoRoute => "no queue matches the routing key: bind a queue to the exchange with that key",
+            Self::NoRoute => {
+                "no queue matches the routing key: bind a queue to the exchange with that key, or give dead letters \
+                 another one with x-dead-letter-routing-key"
+            }
             Self::Cycle => {
-                "the message would return to a queue that has dead-lettered it: give that queue room or \
-                 consumers, or bind a queue outside the cycle"
+                "the message would return to a queue that has dead-lettered it: set x-dead-letter-routing-key \
+                 to the key of another queue, or bind a queue outside the cycle"
             }
             Self::TooManyCopies => {
                 "queues that dead-letter to each other make too many copies: end their chain with one queue, or \
@@ -108,6 +115,9 @@ impl Reason {
             Self::Refused => {
                 "a federation link has fetched a message that is too large or invalid here: its header \
                  x-federation-refusal says why; retry, move or delete it"
+            }
+            Self::TargetUnavailable => {
+                "the target queue's node is down, or its replicas have no majority: start the missing nodes"
             }
         }
     }

@@ -46,5 +46,6 @@ fn row(finding: &Finding) -> Value {
     json!({
         "kind": kind, "severity": finding.severity, "object": object, "since": since_ms,
         "summary": summary, "evidence": evidence, "remedy": remedy, "command": command, "steps": finding.steps,
+        "omitted": finding.omitted,
     })
 }

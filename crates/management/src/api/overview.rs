@@ -191,7 +191,7 @@ fn queue_totals(queues: &QueueTotals, histories: &Histories) -> Map<String, Valu
         ("messages_ready", queues.ready),
         ("messages_unacknowledged", queues.unacked),
         ("messages_delayed", queues.delayed),
-        ("messages_in_streams", queues.in_streams),
+        ("messages_outside_backlog", queues.outside_backlog),
     ];
     let mut totals = with_rates(&counts, histories);
     totals.insert("commits_pending".to_owned(), queues.pending_commits.into());

@@ -120,8 +120,8 @@ impl Serialize for Row {
         object.field("messages_delayed", queues.delayed)?;
         object.field("messages_delayed_details", histories.rate("messages_delayed", 0.0))?;
         object.field("messages_details", histories.depth_rate())?;
-        object.field("messages_in_streams", queues.in_streams)?;
-        object.field("messages_in_streams_details", histories.rate("messages_in_streams", 0.0))?;
+        object.field("messages_outside_backlog", queues.outside_backlog)?;
+        object.field("messages_outside_backlog_details", histories.rate("messages_outside_backlog", 0.0))?;
         object.field("messages_ready", queues.ready)?;
         object.field("messages_ready_details", histories.rate("messages_ready", 0.0))?;
         object.field("messages_unacknowledged", queues.unacked)?;

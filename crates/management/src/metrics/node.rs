@@ -288,7 +288,7 @@ pub(super) fn write_warren_families(text: &mut Text, node: &NodeStats) {
     text.histogram(&[], &buckets, storage.log_syncs, to_f64(storage.log_sync_us) / 1e6);
     let oldest_ms = node.queues().oldest_ms;
     let age_s = oldest_ms.map_or(0.0, |oldest_ms| to_f64(node.now_ms.saturating_sub(oldest_ms)) / 1000.0);
-    let help = "Age of the oldest ready message in all queues of the node";
+    let help = "Age of the oldest ready message in all queues of the node; in delay queues, the time since it was due";
     text.one(WARREN_PREFIX, "oldest_message_age_seconds", Kind::Gauge, help, age_s);
     write_groups(text, node);
 }

@@ -133,9 +133,9 @@ pub(super) fn write(
 /// Writes metrics that RabbitMQ does not have: the age of the oldest message and the lag of consumers.
 pub(super) fn write_ages(text: &mut Text, queues: &[(Arc<QueueEntry>, QueueStats)], now_ms: u64) {
     let age_s = |stats: &QueueStats| {
-        stats.head.oldest_ms.map_or(0.0, |oldest_ms| to_f64(now_ms.saturating_sub(oldest_ms)) / 1000.0)
+        stats.waiting_since_ms().map_or(0.0, |oldest_ms| to_f64(now_ms.saturating_sub(oldest_ms)) / 1000.0)
     };
-    let help = "Age of the oldest ready message";
+    let help = "Age of the oldest ready message; in a delay queue, the time since it was due";
     text.family("warren_", "queue_oldest_message_age_seconds", Kind::Gauge, help);
     for (entry, stats) in queues {
         text.sample(&[("vhost", &entry.vhost), ("queue", &entry.name)], age_s(stats));

@@ -88,8 +88,8 @@ pub(crate) async fn respond(admin: &Admin, request: StatsRequest) -> StatsRespon
                 own_queue_stats(&shared.queues, &shared.statistics, &queues, with_consumers).await;
             for queue in &mut stats {
                 queue.active_ms = shared.clock.to_unix_ms(queue.active_ms);
-                queue.head.oldest_ms =
-                    queue.head.oldest_ms.map(|oldest_ms| shared.clock.to_unix_ms(oldest_ms));
+                let times = queue.head.oldest_ms.iter_mut().chain(&mut queue.head.next_due_ms);
+                times.for_each(|at_ms| *at_ms = shared.clock.to_unix_ms(*at_ms));
             }
             StatsResponse::Queues(stats)
         }

@@ -24,6 +24,7 @@ pub(crate) mod upgrade;
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::Mutex;
+use warren_core::broker::ids::NodeId;
 
 use super::base::shared::Shared;
 use super::clients::Clients;
@@ -68,6 +69,13 @@ impl Admin {
             storage_report: std::sync::Mutex::default(),
             test_request: Mutex::default(),
         }
+    }
+
+    /// Returns the other members of the cluster to which this node has no link.
+    fn unlinked_nodes(&self) -> Vec<NodeId> {
+        let Some(cluster) = &self.cluster else { return Vec::new() };
+        let is_unlinked = |node: &NodeId| *node != cluster.own_node() && !cluster.peers.is_up(*node);
+        cluster.state.members().nodes.keys().copied().filter(is_unlinked).collect()
     }
 
     #[cfg(test)]

@@ -60,7 +60,7 @@ async fn measure_files(config: &Config, statistics: &Statistics) {
     statistics.set_cold_bytes(cold_bytes);
 }
 
-/// Ready, unacknowledged and delayed messages, and those in streams, by vhost.
+/// Ready, unacknowledged and delayed messages, and those outside the backlog, by vhost.
 type LengthsByVhost = Map<Arc<str>, [u64; 4]>;
 
 async fn sample_queues(shared: &Shared) -> (TotalsByType, LengthsByVhost) {

@@ -72,6 +72,8 @@ pub(crate) struct Refusal {
     pub(crate) sender: Arc<QueueEntry>,
     pub(crate) ticket: Arc<Ticket>,
     pub(crate) target: QueueId,
+    /// The target could not be asked. Otherwise it is full or deleted.
+    pub(crate) is_unavailable: bool,
     pub(crate) record: Bytes,
 }
 
@@ -197,13 +199,28 @@ impl Ticket {
 
     /// One target has not stored a dead letter with this record, and will not pass it on.
     pub(crate) fn refuse(self: Arc<Self>, target: QueueId, record: Bytes) {
+        self.send_back(target, false, record);
+    }
+
+    /// Returns a dead letter to its sender, which keeps it until this unavailable target is back.
+    pub(crate) fn set_aside(self: Arc<Self>, target: QueueId, record: Bytes) {
+        self.send_back(target, true, record);
+    }
+
+    fn send_back(self: Arc<Self>, target: QueueId, is_unavailable: bool, record: Bytes) {
         // The queue for undeliverable messages refuses them only after its vhost was deleted.
         let is_last_target =
             batch::read(&record).is_some_and(|(message, _)| message.role == Role::Undeliverable);
         match self.sender.clone().filter(|_| !is_last_target) {
             Some(sender) => {
                 let source = Arc::clone(&self.source);
-                source.push(ShardInput::Refused(Box::new(Refusal { sender, ticket: self, target, record })));
+                source.push(ShardInput::Refused(Box::new(Refusal {
+                    sender,
+                    ticket: self,
+                    target,
+                    is_unavailable,
+                    record,
+                })));
             }
             None => {
                 self.mark_refused();

@@ -211,6 +211,10 @@ impl Node {
         if !is_initial {
             node.wait_for_metadata().await;
         }
+        if node.cluster_member.is_none() {
+            let command = Command::DeleteTransientQueues { node: layout.node };
+            node.control().apply(command).await.map_err(|error| StartError::System(error.to_string()))?;
+        }
         let is_up_to_date = node.shared.is_up_to_date(node.shared.clock.now_ms());
         if (is_initial || node.is_creator() && is_up_to_date) && node.is_unconfigured() {
             if is_initial {

@@ -42,8 +42,8 @@ pub enum QueueCommand {
     EnqueueForwarded(Batch, CommitKey),
     /// Enqueue messages of the predecessor that have this requeue count.
     EnqueueMigrated(Batch, u32),
-    /// See [`Queue::skip_offsets`]. Other queues ignore it.
-    SkipOffsets,
+    /// The group has given up entries. See [`Queue::skip_offsets`] and [`Queue::distrust_high_water_marks`].
+    EntriesLost,
     /// Add an ID to the cache: the ID, its expiry, and whether it survives a restart.
     RecordId(Id, u64, bool),
     /// Forget the oldest IDs until the others need at most this much memory in bytes.
@@ -221,6 +221,10 @@ impl Queue {
         if self.consumers.has_drains() {
             self.finish_drains(effects);
         }
+        if self.options.logs_high_water_marks && self.states.store.high_water_marks().is_none() {
+            self.log_known_marks(now_ms);
+        }
+        self.states.await_marks(now_ms, effects);
         if let Some(changes) = self.states.store.take_changes() {
             effects.insert(start, Effect::Log(changes));
         }
@@ -254,7 +258,12 @@ impl Queue {
     pub(super) fn execute(&mut self, command: QueueCommand, now_ms: u64, effects: &mut Vec<Effect>) {
         use QueueCommand as Command;
         match command {
-            Command::Tick | Command::SkipOffsets | Command::Synced => {}
+            Command::Tick => {}
+            Command::EntriesLost => {
+                self.distrust_high_water_marks(now_ms);
+                self.log_known_marks(now_ms);
+            }
+            Command::Synced => self.states.marks_synced(),
             Command::Enqueue(batch) if self.options.is_delay_queue => {
                 self.enqueue_waiting(batch, now_ms, effects);
             }

@@ -72,6 +72,7 @@ impl Queue {
         for (first, _) in changes.iter().filter_map(Change::appended) {
             self.states.mark_redelivered(self.states.lanes().lane_of(first));
         }
+        self.log_known_marks(now_ms);
         self.on_added(&changes, false, effects);
         self.expire(now_ms, effects);
     }

@@ -172,7 +172,7 @@ impl Queue {
         store.begin_leading(options.durable, now_ms);
         let states = MessageStates::new(store, &options, delivered, now_ms);
         let are_tokens_in_doubt = options.is_successor() && !states.store.has_tables();
-        let pending_start = Some(Start { are_tokens_in_doubt });
+        let pending_start = Some(Start { are_tokens_in_doubt, ..Start::default() });
         let mut queue = Self { states, last_used_ms: now_ms, pending_start, ..Self::default() };
         queue.consumers.set_single_active(options.single_active_consumer, options.is_quorum);
         queue.store_options(options);
@@ -253,6 +253,12 @@ impl Queue {
     #[must_use]
     pub fn has_pending_deletion(&self) -> bool {
         self.pending_deletion.is_some()
+    }
+
+    /// Whether the queue has ever had a consumer, also before a restart or a change of the leader.
+    #[must_use]
+    pub fn had_consumer(&self) -> bool {
+        self.states.store.had_consumer()
     }
 
     /// Returns the IDs of all consumers, the oldest first.

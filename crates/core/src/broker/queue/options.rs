@@ -15,6 +15,8 @@ pub struct Options {
     /// Other nodes replay the same log records and may become the leader. Message numbers therefore depend on
     /// the records only, and clients may settle messages that an earlier leader delivered.
     pub replicated: bool,
+    /// The queue logs how far it has delivered, so that a crash does not mark all its messages as redelivered.
+    pub logs_high_water_marks: bool,
     /// Delete the queue with its last consumer.
     pub auto_delete: bool,
     /// Time to live of messages in milliseconds.

@@ -18,10 +18,12 @@ use crate::broker::seq_set::SeqSet;
 pub(super) const CLOCK_DIFFERENCE_MS: u64 = 1000;
 
 /// The knowledge that a leader keeps for its first command.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Start {
     /// See [`Queue::take_tokens_in_doubt`].
     pub(super) are_tokens_in_doubt: bool,
+    /// See [`Queue::distrust_high_water_marks`].
+    pub(super) are_marks_in_doubt: bool,
 }
 
 impl Queue {
@@ -41,10 +43,11 @@ impl Queue {
     ///
     /// A chunk has messages, but not the changes of tables that were logged with them. If it reached the disk first, a
     /// crash could keep a message without its ID or sequence number, and the publisher's repetition would be stored
-    /// too. Its descriptor could also keep the removal of a delayed message without the replacement.
+    /// too. Its descriptor could also keep the removal of a delayed message without the replacement. And a message that
+    /// was delivered at once could survive without its high-water mark.
     #[must_use]
     pub fn chunks_wait_for_log(&self) -> bool {
-        self.has_features()
+        self.has_features() || self.states.has_unsynced_marks()
     }
 
     /// Whether a chunk in the cold store contains messages of this queue that are not in memory. They may have
@@ -120,18 +123,36 @@ impl Queue {
     }
 
     /// Ends the replay, and makes the queue a leader. After a crash `delivered` is `None`, and all messages count
-    /// as delivered before.
+    /// as delivered before, unless the queue has high-water marks.
     pub fn finish_recovery(&mut self, delivered: Option<&Delivered>, now_ms: u64) {
         let (mut store, options) =
             (std::mem::take(&mut self.states.store), std::mem::take(&mut self.options));
         store.seal_all();
         *self = Self::lead(store, options, delivered, now_ms);
-        self.dead_letters.set_recovered(now_ms, self.states.store.issue_stamp());
+        let logged_ms = self.states.store.high_water_marks().map_or(u64::MAX, |it| it.expired_until_ms);
+        let sent_until_ms = logged_ms.min(now_ms + CLOCK_DIFFERENCE_MS);
+        self.dead_letters.set_recovered(sent_until_ms, self.states.store.issue_stamp());
         if !self.options.replicated && !self.options.is_stream() {
             self.states.skip_used_seqs(now_ms);
-            self.pending_start = Some(Start { are_tokens_in_doubt: delivered.is_none() });
+            self.pending_start = Some(Start { are_tokens_in_doubt: delivered.is_none(), ..Start::default() });
         }
         self.drop_idle_lanes();
+    }
+
+    /// Treats a recovered queue as if it had no high-water marks, because records that counted as synced may be lost.
+    pub fn distrust_high_water_marks(&mut self, now_ms: u64) {
+        self.states.assume_delivered();
+        self.dead_letters.sent_until_ms = now_ms + CLOCK_DIFFERENCE_MS;
+        self.pending_start.iter_mut().for_each(|start| start.are_marks_in_doubt = true);
+    }
+
+    /// Lets the high-water marks cover all that may have left so far. An empty queue needs none yet.
+    #[cold]
+    pub(super) fn log_known_marks(&mut self, now_ms: u64) {
+        let has_marks = self.options.logs_high_water_marks || self.states.store.high_water_marks().is_some();
+        if has_marks && self.states.store.alive() > 0 {
+            self.states.log_known_marks(self.options.replicated, self.dead_letters.sent_until_ms.max(now_ms));
+        }
     }
 
     /// Does the part of a leader's start that changes the store or has effects.
@@ -141,6 +162,9 @@ impl Queue {
         let store = &mut self.states.store;
         let lost: Vec<_> = store.tables().messages().filter(|seq| !store.is_alive(*seq)).collect();
         lost.into_iter().for_each(|seq| store.record(&Change::Settle((seq, 1))));
+        if start.are_marks_in_doubt {
+            self.log_known_marks(now_ms);
+        }
         self.resume_commits(effects);
         if start.are_tokens_in_doubt {
             self.take_tokens_in_doubt(now_ms);

@@ -82,6 +82,10 @@ impl Vhost {
         }
         outcome.changes.extend(self.binding_row(&binding, queues).map(Change::Put));
         self.add_binding(binding, request.destination.name());
+        let exchange = self.exchanges.get_mut(source);
+        if exchange.auto_delete && !std::mem::replace(&mut exchange.ends_without_bindings, true) {
+            outcome.changes.push(Change::Put(exchange.row(&self.name, queues)));
+        }
         outcome.history_replay = self.history_replay(source, &request.destination, outcome.queue.as_deref());
         outcome.created = true;
         Ok(outcome)
@@ -115,13 +119,10 @@ impl Vhost {
         self.bindings.contains(&binding).then_some((binding, queue))
     }
 
-    /// Returns the row of a binding, if it has one. A binding is durable if both ends are.
+    /// Returns the row of a binding, if its destination has one.
     pub(super) fn binding_row(&self, binding: &Binding, queues: &Queues) -> Option<Row> {
-        let has_durable_destination = match binding.destination {
-            Hop::Queue(target) => target.durable,
-            Hop::Exchange(slot) => self.exchanges.get(slot).durable,
-        };
-        queues.persists(has_durable_destination && self.exchanges.get(binding.source).durable).then(|| {
+        let is_transient = matches!(binding.destination, Hop::Queue(target) if !target.durable);
+        queues.persists(!is_transient).then(|| {
             let BindingEntry { source, destination, routing_key, arguments } =
                 self.binding_entry(binding, queues);
             let (vhost, source) = (self.name.to_string(), source.to_string());

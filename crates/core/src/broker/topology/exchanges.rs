@@ -9,7 +9,7 @@ use super::internal_queues::{HISTORY_LENGTH, check_history_length, is_deduplicat
 use super::memory::exchange_bytes;
 use super::queues::Queues;
 use super::vhost::Vhost;
-use super::{Change, Outcome, QueueEntry, Row, VhostQueue, errors};
+use super::{Change, Outcome, QueueEntry, Row, errors};
 use crate::broker::arguments::{
     DEDUPLICATION_ARGUMENTS, TRANSACTION_ARGUMENTS, check_deduplication, compare_argument, compare_property,
     deduplication_cache, describe_object, string_argument, text,
@@ -44,10 +44,14 @@ pub struct ExchangeEntry {
     pub half_queue: Option<Arc<QueueEntry>>,
     /// Whether a policy has the key `trace`.
     pub(super) is_traced: bool,
-    /// Whether it survives a restart.
+    /// The flag as declared. Every exchange survives a restart, as in RabbitMQ 4: many clients declare transient ones by
+    /// default, and their durable queues would otherwise lose their bindings.
     pub durable: bool,
     /// Whether the exchange is deleted with the last binding from it.
     pub auto_delete: bool,
+    /// Whether the exchange is auto-delete and has had a binding. On a single node, bindings to transient queues have no
+    /// rows, so a restart could not otherwise tell an exchange that has lost them from one that waits for its first.
+    pub(super) ends_without_bindings: bool,
     /// Whether clients are not allowed to publish to it.
     pub internal: bool,
     /// The arguments as declared.
@@ -83,6 +87,7 @@ impl ExchangeEntry {
             is_traced: false,
             durable: true,
             auto_delete: false,
+            ends_without_bindings: false,
             internal: false,
             matcher: Matcher::new(kind, name, &arguments),
             deduplication: is_deduplicating(kind, &arguments)
@@ -122,35 +127,33 @@ impl ExchangeEntry {
         std::mem::replace(&mut self.matcher, Matcher::new(self.kind, &self.name, &self.arguments))
     }
 
+    /// Whether the last binding of this auto-delete exchange has ended with the previous run of a single node.
+    #[must_use]
+    pub(super) fn has_lost_its_bindings(&self) -> bool {
+        self.ends_without_bindings && self.bindings_from == 0
+    }
+
     /// Returns the internal queues of all kinds.
     pub(super) fn own_queues(&self) -> impl Iterator<Item = &Arc<QueueEntry>> {
         self.delay_queue.iter().chain(&self.internal_queue).chain(&self.half_queue)
     }
 
-    /// Returns whether the exchange has a row. Predeclared exchanges have none.
-    pub(super) fn is_persisted(&self, queues: &Queues) -> bool {
-        queues.persists(self.durable) && !self.predeclared
-    }
-
-    /// Returns the rows of the exchange and its internal queue; the exchange comes first.
+    /// Returns the rows of the exchange and its internal queues; the exchange comes first.
     pub(super) fn rows(&self, vhost: &str, queues: &Queues) -> impl DoubleEndedIterator<Item = Row> {
-        let row = if self.is_persisted(queues) {
-            Some(self.row(vhost, queues))
-        } else {
-            self.delay_queue.as_ref().map(|queue| queue.vhost_queue_row(VhostQueue::Orphan, queues))
-        };
+        let row = (!self.predeclared).then(|| self.row(vhost, queues));
         row.into_iter()
             .chain(self.internal_queue_row(vhost, queues))
             .chain(self.half_queue_row(vhost, queues))
     }
 
-    fn row(&self, vhost: &str, queues: &Queues) -> Row {
+    pub(super) fn row(&self, vhost: &str, queues: &Queues) -> Row {
         Row::Exchange {
             vhost: vhost.to_owned(),
             name: self.name.to_string(),
             kind: self.kind,
             durable: self.durable,
             auto_delete: self.auto_delete,
+            ends_without_bindings: self.ends_without_bindings,
             internal: self.internal,
             delay_queue: self.delay_queue.as_ref().map(|queue| (queue.id, queues.persisted_home(queue.home))),
             arguments: self.arguments.clone(),
@@ -210,7 +213,6 @@ impl Vhost {
         }
         exchange.set_effective_policy(self.policies.effective(ObjectKind::Exchange, name));
         if exchange.needs_internal_queue() {
-            // Replicated also for a transient exchange, which must not stop working with one node.
             let (id, home) = queues.place_next(true, requesting_node, &mut changes);
             queues.add_internal_queue(id, &self.name, &mut exchange, home);
         }

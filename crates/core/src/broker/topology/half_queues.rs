@@ -10,7 +10,7 @@ use amq_protocol::types::FieldTable;
 use super::exchanges::Exchanges;
 use super::policies::Policies;
 use super::queues::Queues;
-use super::{Change, ExchangeEntry, QueueEntry, Row, VhostQueue};
+use super::{Change, ExchangeEntry, QueueEntry, Row};
 use crate::broker::arguments::{CHECK_QUEUE, Features, QueueSettings, TransactionSettings};
 use crate::broker::ids::NodeId;
 use crate::broker::policy::{ObjectKind, Policy, PolicyScope};
@@ -77,9 +77,6 @@ impl ExchangeEntry {
 
     pub(super) fn half_queue_row(&self, vhost: &str, queues: &Queues) -> Option<Row> {
         let queue = self.half_queue.as_ref()?;
-        if !queues.persists(self.durable) {
-            return Some(queue.vhost_queue_row(VhostQueue::Orphan, queues));
-        }
         let home = queues.persisted_home(queue.home);
         Some(Row::HalfQueue { vhost: vhost.to_owned(), exchange: self.name.to_string(), id: queue.id, home })
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::broker::ids::{ConnectionId, Home, NodeId, QueueId, node_of};
 
-use super::{Outcome, QueueEntry, Topology};
+use super::{ExchangeEntry, Outcome, QueueEntry, Topology};
 
 impl Topology {
     /// The migration of a queue may begin after it has agreed to its deletion. It then has nothing left to pass on, but
@@ -23,7 +23,8 @@ impl Topology {
         self.remove_queues(ids, Outcome::default())
     }
 
-    /// Deletes the transient and exclusive queues of a stopped node. Replicated queues belong to no node, and stay.
+    /// Deletes the transient and exclusive queues of a stopped node, and the auto-delete exchanges that only they have
+    /// kept. Replicated queues belong to no node, and stay.
     ///
     /// A transient predecessor is deleted too. Its successor delivers nothing new until the migration is complete, so it
     /// would otherwise wait for a node that has lost the remaining messages anyway.
@@ -32,7 +33,18 @@ impl Topology {
             let is_exclusive = queue.exclusive.is_some_and(|owner| node_of(owner) == node);
             is_exclusive || (queue.home == Home::Node(node) && !queue.durable)
         };
-        let outcome = self.migrate(|queues| queues.forget_predecessors(is_lost));
+        let mut outcome = self.migrate(|queues| queues.forget_predecessors(is_lost));
+        for name in self.vhosts() {
+            let unbound = self
+                .vhosts
+                .get(&name)
+                .map(|it| it.exchanges.slots_where(ExchangeEntry::has_lost_its_bindings));
+            if let Some(unbound) = unbound.filter(|slots| !slots.is_empty())
+                && let Some(vhost) = self.vhosts.get_mut(&name)
+            {
+                vhost.remove_exchanges(None, unbound, &mut self.queues, &mut outcome);
+            }
+        }
         self.remove_queues(self.queue_ids_where(is_lost), outcome)
     }
 

@@ -7,6 +7,7 @@ use amq_protocol::types::FieldTable;
 
 use std::collections::BTreeSet;
 
+use super::queues::HA_MODE;
 use super::{ExchangeEntry, QueueEntry, Topology};
 use crate::broker::arguments::{
     DEDUPLICATION_ARGUMENTS, QUEUE_ARGUMENTS, QueueType, TRANSACTION_ARGUMENTS, has_deduplication, text,
@@ -15,6 +16,7 @@ use crate::broker::exchange::ExchangeKind;
 use crate::broker::exchange::Steps;
 use crate::broker::exchange::hop_limit::{HOP_LIMIT_ARGUMENTS, INTERNAL_PURPOSE};
 use crate::broker::policy::{ApplyTo, EffectivePolicy, ObjectKind, Policy, PolicyScope, concerns};
+use crate::broker::readable::count;
 use crate::broker::shovel::federation::{self, LinkKind};
 use crate::broker::spelling::nearest_setting;
 
@@ -270,6 +272,46 @@ impl Topology {
                 let excluded =
                     examined.find_map(|(queue, winner)| excluded(policy, queue, winner.map(|it| &**it)));
                 found.extend(excluded.map(|setting| (&**policy, setting)));
+            }
+        }
+        found
+    }
+
+    /// Returns the policies whose replicas or dead-letter exchange some queues lack, because another policy outranks them.
+    #[must_use]
+    pub fn outranked_policies(&self, vhost: &str, steps: &Steps) -> Vec<(&Policy, IneffectiveSetting)> {
+        let Some(vhost) = self.vhosts.get(vhost) else { return Vec::new() };
+        let is_lacking = |queue: &QueueEntry, key| match key {
+            HA_MODE => self.queues.is_clustered() && queue.exclusive.is_none() && !queue.is_replicated(),
+            _ => queue.settings.dead_letter_exchange.is_none(),
+        };
+        let mut found = Vec::new();
+        for (key, effect) in
+            [(HA_MODE, "Without replicas"), ("dead-letter-exchange", "Without a dead-letter exchange")]
+        {
+            for policy in
+                vhost.policies.in_scope(PolicyScope::User).iter().filter(|it| it.definition.contains_key(key))
+            {
+                let lacking = vhost.queues.values().filter(|queue| is_lacking(queue, key));
+                let with_winner = lacking
+                    .filter_map(|queue| Some((queue, queue.effective_policy.as_ref()?.policy.as_ref()?)));
+                let outranked: Vec<_> = with_winner
+                    .filter(|(_, winner)| winner.name != policy.name && winner.priority >= policy.priority)
+                    .take_while(|(queue, _)| steps.take(policy.pattern.steps(&queue.name)))
+                    .filter(|(queue, _)| {
+                        policy.applies_to(ObjectKind::Queue(queue.settings.queue_type), &queue.name)
+                    })
+                    .collect();
+                if let Some((queue, winner)) = outranked.iter().min_by_key(|(queue, _)| &queue.name) {
+                    let reason = format!(
+                        "Only one policy applies to queue '{}', and '{}' outranks '{}'. {effect}: {}.",
+                        queue.name,
+                        winner.name,
+                        policy.name,
+                        count(outranked.len() as u64, "queue")
+                    );
+                    found.push((&**policy, IneffectiveSetting::new(key, reason)));
+                }
             }
         }
         found

@@ -92,7 +92,7 @@ impl ExchangeEntry {
     }
 
     pub(super) fn internal_queue_row(&self, vhost: &str, queues: &Queues) -> Option<Row> {
-        let internal_queue = self.internal_queue.as_ref().filter(|_| self.is_persisted(queues))?;
+        let internal_queue = self.internal_queue.as_ref()?;
         let home = queues.persisted_home(internal_queue.home);
         Some(Row::InternalQueue {
             vhost: vhost.to_owned(),
@@ -152,7 +152,7 @@ impl Queues {
         // Clients cannot declare a name with this prefix, and this queue cannot be found by its name.
         let name = format!("{NAME_PREFIX}{}", exchange.name);
         let internal_queue = Arc::new(QueueEntry {
-            durable: exchange.durable,
+            durable: true,
             settings: exchange.internal_queue_settings(),
             ..self.plain_entry(id, home, vhost, &name)
         });

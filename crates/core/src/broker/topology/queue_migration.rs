@@ -11,7 +11,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::Topology;
-use super::queues::{Queues, is_replicated};
+use super::queues::Queues;
 use super::{Change, Outcome, QueueEntry};
 use crate::broker::arguments::QueueSettings;
 use crate::broker::ids::{Home, NodeId, QueueId};
@@ -55,7 +55,7 @@ impl QueueEntry {
         matches!(self.home, Home::Node(_))
             && self.delay_queue_of.is_none()
             && self.successor.is_none()
-            && is_replicated(&self.settings, self.exclusive, self.effective_policy.as_deref())
+            && self.is_replicated()
     }
 
     /// Returns why the queue keeps its single replica although a policy asks for more, as a sentence for operators.

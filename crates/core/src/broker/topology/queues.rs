@@ -27,7 +27,7 @@ const RESERVED_IDS: u64 = 1024;
 
 const QUEUE_TYPE: &str = "x-queue-type";
 /// Policy key that makes classic queues mirrored (RabbitMQ: Classic Queue Mirroring).
-const HA_MODE: &str = "ha-mode";
+pub(super) const HA_MODE: &str = "ha-mode";
 
 /// A declared queue. Its messages and consumers are kept by its shard.
 #[derive(Clone, Debug, PartialEq)]
@@ -78,6 +78,14 @@ impl QueueEntry {
     #[must_use]
     pub fn survives_restart(&self) -> bool {
         self.durable || matches!(self.home, Home::Group(_))
+    }
+
+    /// Whether this is a quorum queue, a stream or a mirrored queue. A queue stays mirrored when its policy is removed. On a
+    /// single node, and before its migration, such a queue has one replica.
+    #[must_use]
+    pub fn is_replicated(&self) -> bool {
+        matches!(self.home, Home::Group(_))
+            || is_replicated(&self.settings, self.exclusive, self.effective_policy.as_deref())
     }
 
     /// Returns where to send messages for this queue.
@@ -371,8 +379,8 @@ impl Queues {
         self.layout.node
     }
 
-    /// Returns whether a durable or transient object has a row. In a cluster both have, because the other
-    /// nodes keep transient objects while one node restarts, and it must come back with the same state.
+    /// Returns whether a durable or transient queue has a row. In a cluster both have, because the other
+    /// nodes keep transient queues while one node restarts, and it must come back with the same state.
     pub(super) fn persists(&self, durable: bool) -> bool {
         durable || self.is_clustered()
     }

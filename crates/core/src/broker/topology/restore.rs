@@ -91,9 +91,20 @@ impl Topology {
                 self.vhosts.insert_mut(Arc::clone(&vhost.name), vhost);
             }
             Row::VhostSettings { vhost, settings } => self.vhost_mut(&vhost)?.settings = settings,
-            Row::Exchange { vhost, name, kind, durable, auto_delete, internal, delay_queue, arguments } => {
+            Row::Exchange {
+                vhost,
+                name,
+                kind,
+                durable,
+                auto_delete,
+                ends_without_bindings,
+                internal,
+                delay_queue,
+                arguments,
+            } => {
                 let exchange = ExchangeEntry::new(&name, kind, arguments);
-                let exchange = ExchangeEntry { durable, auto_delete, internal, ..exchange };
+                let exchange =
+                    ExchangeEntry { durable, auto_delete, ends_without_bindings, internal, ..exchange };
                 self.restore_exchange(&vhost, exchange, delay_queue)?;
             }
             Row::Queue {

@@ -65,6 +65,7 @@ pub enum Row {
         kind: ExchangeKind,
         durable: bool,
         auto_delete: bool,
+        ends_without_bindings: bool,
         internal: bool,
         /// The internal queue for delayed messages and its home, if the exchange delays messages.
         delay_queue: Option<(QueueId, Option<Home>)>,

@@ -4,8 +4,7 @@
 //!
 //! An auto-delete exchange must disappear with its last binding, but its delayed and half messages were confirmed. So
 //! its queue stays in the vhost as an *orphan*: all its messages become undeliverable at once, and it deletes itself
-//! when it is empty. A transient exchange of a single node disappears with a restart, so the row of its queue is that
-//! of an orphan from the beginning.
+//! when it is empty.
 
 use std::sync::Arc;
 
@@ -32,7 +31,7 @@ pub enum VhostQueue {
     /// Undeliverable dead letters of queues with `dead-letter-strategy: at-least-once`. The queue drops and refuses
     /// nothing: its messages count against the limits of their sources. They are retried automatically.
     AtLeastOnce,
-    /// The delayed or half messages of an exchange that was deleted automatically, or has ended with a restart.
+    /// The delayed or half messages of an exchange that was deleted automatically.
     Orphan,
     /// The retained messages of MQTT.
     Retained,
@@ -80,7 +79,7 @@ impl VhostQueues {
             VhostQueue::Undeliverable | VhostQueue::Orphan => "amq.undeliverable",
         };
         let queue = self.add(purpose, id, home, name, queues);
-        changes.push(Change::Put(queue.vhost_queue_row(purpose, queues)));
+        changes.extend(row_of(&queue, queues).map(Change::Put));
         Outcome::of_new_queue(queue, changes)
     }
 
@@ -121,7 +120,7 @@ impl VhostQueues {
         for queue in exchange.own_queues() {
             if is_automatic && queue.delay_queue_of.is_some() {
                 let orphan = self.add(VhostQueue::Orphan, queue.id, queue.home, &exchange.name, queues);
-                outcome.changes.push(Change::Put(orphan.vhost_queue_row(VhostQueue::Orphan, queues)));
+                outcome.changes.extend(row_of(&orphan, queues).map(Change::Put));
                 outcome.changed_queues.push(orphan);
             } else {
                 queues.remove(queue);
@@ -140,18 +139,11 @@ impl VhostQueues {
 }
 
 fn row_of(queue: &QueueEntry, queues: &Queues) -> Option<Row> {
-    queue.vhost_queue.map(|purpose| queue.vhost_queue_row(purpose, queues))
-}
-
-impl QueueEntry {
-    /// Returns the row that restores this queue as an internal queue of its vhost.
-    pub(super) fn vhost_queue_row(&self, purpose: VhostQueue, queues: &Queues) -> Row {
-        Row::VhostQueue {
-            vhost: self.vhost.to_string(),
-            name: self.name.to_string(),
-            purpose,
-            id: self.id,
-            home: queues.persisted_home(self.home),
-        }
-    }
+    queue.vhost_queue.map(|purpose| Row::VhostQueue {
+        vhost: queue.vhost.to_string(),
+        name: queue.name.to_string(),
+        purpose,
+        id: queue.id,
+        home: queues.persisted_home(queue.home),
+    })
 }

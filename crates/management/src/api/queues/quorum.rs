@@ -5,7 +5,6 @@ use axum::response::Response;
 use hyper::StatusCode;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
-use warren_core::broker::arguments::QueueType;
 use warren_node::{GroupMember, GroupOverview};
 
 use crate::api::common::Object;
@@ -40,14 +39,14 @@ impl Serialize for Row<'_> {
     }
 }
 
-/// Returns the status of each replica of a quorum queue.
+/// Returns the status of each replica of a quorum or mirrored queue.
 pub(super) async fn status(
     State(api): State<Api>,
     caller: Caller,
     Path((vhost, name)): ObjectPath,
 ) -> ApiResult {
     let queue = super::require_queue(&caller, &vhost, &name)?;
-    if queue.settings.queue_type != QueueType::Quorum {
+    if !queue.is_replicated() || queue.settings.is_stream() {
         let failed = json!({"status": "failed", "reason": "classic_queue_not_supported"});
         return Ok(reply::with_status(StatusCode::SERVICE_UNAVAILABLE, &failed));
     }

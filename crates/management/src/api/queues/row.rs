@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use amq_protocol::types::FieldTable;
 use serde::{Serialize, Serializer};
-use warren_core::broker::arguments::QueueType;
 use warren_node::statistics::{HistoryOf, QueueStats};
 use warren_node::{QueueDetail, QueueInfo, Waiting};
 
@@ -89,6 +88,18 @@ impl Row {
         object.optional("readers", self.queue.entry.settings.is_stream().then(readers))
     }
 
+    /// Writes the replicas as RabbitMQ does for a quorum queue, also for a mirrored one.
+    fn write_replicas<S: Serializer>(&self, object: &mut Object<S>) -> Result<(), S::Error> {
+        let QueueInfo { entry, node, members, online, in_sync, .. } = &self.queue;
+        if !entry.is_replicated() {
+            return Ok(());
+        }
+        object.field("leader", node)?;
+        object.field("members", members)?;
+        object.field("online", online)?;
+        object.field("in_sync", in_sync)
+    }
+
     /// Writes the numbers, sizes and rates of messages.
     fn write_messages<S: Serializer>(
         &self,
@@ -148,7 +159,6 @@ impl Serialize for Row {
         let (policy, no_policy) = (entry.effective_policy.as_deref(), FieldTable::default());
         let definition = policy.map_or(&no_policy, |policy| &policy.definition);
         let operator_policy = policy.and_then(|policy| policy.operator_policy.as_ref());
-        let is_replicated = entry.settings.queue_type != QueueType::Classic;
         let rates = stats.rates.as_deref().copied().unwrap_or_default();
         let [publish, .., ack] = rates;
         let is_idle = self.now_ms.saturating_sub(stats.active_ms) >= IDLE_MS;
@@ -173,7 +183,9 @@ impl Serialize for Row {
         object.field("consumer_capacity", f64::from(stats.consumers.capacity))?;
         object.optional("consumer_details", consumers)?;
         object.field("consumer_utilisation", f64::from(stats.consumers.capacity))?;
-        object.field("consumers", stats.consumers.count)?;
+        object.optional("consumers", self.queue.stats.as_ref().map(|stats| stats.consumers.count))?;
+        object.optional("delay_queue", stats.head.is_delay_queue.then_some(true))?;
+        object.optional("next_due_at_ms", stats.head.next_due_ms)?;
         object.optional("deliveries", consumers.map(|_| EMPTY_LIST))?;
         object.optional("delivery_limit", entry.settings.delivery_limit.map(delivery_limit))?;
         object.field("durable", entry.durable)?;
@@ -184,15 +196,16 @@ impl Serialize for Row {
         object.field("head_message_timestamp", stats.head.timestamp_s)?;
         object.optional("idle_since", is_idle.then(|| time_text(stats.active_ms)))?;
         object.optional("incoming", consumers.map(|_| EMPTY_LIST))?;
-        object.optional("leader", is_replicated.then_some(&self.queue.node))?;
-        object.optional("members", is_replicated.then_some(&self.queue.members))?;
+        self.write_replicas(&mut object)?;
         object.field("memory", stats.memory_bytes)?;
         self.write_features(stats, &mut object)?;
-        self.write_messages(stats, &mut object)?;
+        // The numbers of a queue whose node is down are unknown. A script that read 0 might delete it as empty.
+        if self.queue.stats.is_some() {
+            self.write_messages(stats, &mut object)?;
+        }
         object.field("name", &*entry.name)?;
         object.field("node", &self.queue.node)?;
         object.optional("oldest_message_received_timestamp", stats.head.oldest_ms)?;
-        object.optional("online", is_replicated.then_some(&self.queue.online))?;
         object.field("operator_policy", operator_policy.map(|policy| &*policy.name))?;
         object.optional("owner_pid_details", self.owner.as_ref())?;
         object.field("policy", policy.and_then(|policy| Some(&*policy.policy.as_ref()?.name)))?;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::ids::{GroupId, NodeId};
+use warren_core::broker::ids::GroupId;
 
 use super::ControlError;
 use crate::admin::Admin;
@@ -57,9 +57,7 @@ impl ClusterAdmin {
     /// Returns the number of other nodes that this one has no connection with. It asks none of them.
     #[must_use]
     pub fn unreachable_nodes(&self) -> usize {
-        let (Some(state), Some(cluster)) = (&self.shared.cluster, &self.admin.cluster) else { return 0 };
-        let is_unreachable = |node: &&NodeId| **node != cluster.own_node() && !cluster.peers.is_up(**node);
-        state.members().nodes.keys().filter(is_unreachable).count()
+        self.admin.unlinked_nodes().len()
     }
 
     /// Returns the status of a single node in the form of a cluster with one member.

@@ -28,6 +28,7 @@ use crate::base::statistics::{
     QueueStats, Series, Spans, VhostStats,
 };
 use crate::clients::auth::Place;
+use crate::cluster::manager::cluster_status::GroupOverview;
 use crate::shovels::status::ShovelStatus;
 
 /// Combined answer of all nodes.
@@ -68,6 +69,8 @@ pub struct QueueInfo {
     pub members: Vec<String>,
     /// Members that responded.
     pub online: Vec<String>,
+    /// Online members that have all committed messages.
+    pub in_sync: Vec<String>,
     /// Whether the node belongs to a cluster.
     pub is_clustered: bool,
     /// The consumer that the queue is waiting for.
@@ -321,11 +324,11 @@ impl ClusterStatistics {
             let StatsResponse::Queues(queues) = response else { continue };
             stats.extend(queues.into_iter().map(|queue| (queue.id, (node, queue))));
         }
-        let members = self.group_members(&entries).await;
+        let groups = self.groups_of(&entries).await;
         let info = |entry: Arc<QueueEntry>| {
             let (leader, mut stats) = stats.remove(&entry.id.0).unzip();
             stats.iter_mut().for_each(|stats| self.control.redact_queue(Some(&entry), stats));
-            self.queue_info(entry, leader, stats, &answered, &members)
+            self.queue_info(entry, leader, stats, &answered, &groups)
         };
         let mut queues: Vec<_> = entries.into_iter().map(info).collect();
         let awaited =
@@ -348,11 +351,16 @@ impl ClusterStatistics {
         leader: Option<NodeId>,
         stats: Option<QueueStats>,
         answered: &BTreeSet<NodeId>,
-        members: &BTreeMap<u16, Vec<NodeId>>,
+        groups: &[GroupOverview],
     ) -> QueueInfo {
-        let nodes = match entry.home {
-            Home::Node(home) => vec![home],
-            Home::Group(group) => members.get(&group).cloned().unwrap_or_default(),
+        let (nodes, in_sync): (Vec<_>, Vec<_>) = match entry.home {
+            Home::Node(home) => (vec![home], vec![home]),
+            Home::Group(number) => {
+                let group = groups.iter().find(|group| group.group == number);
+                group
+                    .map(|it| (it.members.iter().map(|member| member.node).collect(), it.in_sync().collect()))
+                    .unwrap_or_default()
+            }
         };
         let state = match (stats.is_some(), entry.home) {
             (true, _) if stats.as_ref().is_some_and(|stats| stats.is_stopped) => QueueState::Stopped,
@@ -362,10 +370,13 @@ impl ClusterStatistics {
             (false, Home::Node(_)) => QueueState::Down,
         };
         let name = |node: &NodeId| self.shared.node_name(*node);
+        let those_online =
+            |nodes: &[NodeId]| nodes.iter().filter(|node| answered.contains(node)).map(name).collect();
         QueueInfo {
             node: leader.as_ref().map(name).unwrap_or_default(),
             members: nodes.iter().map(name).collect(),
-            online: nodes.iter().filter(|node| answered.contains(node)).map(name).collect(),
+            online: those_online(&nodes),
+            in_sync: those_online(&in_sync),
             is_clustered: self.shared.cluster.is_some(),
             awaited_consumer: None,
             stats,
@@ -374,17 +385,12 @@ impl ClusterStatistics {
         }
     }
 
-    /// Returns the members of each group, as reported by its leader. Sends no request if all queues are local
-    /// to a node.
-    async fn group_members(&self, entries: &[Arc<QueueEntry>]) -> BTreeMap<u16, Vec<NodeId>> {
+    /// Returns the groups, as reported by their leaders. Sends no request if all queues are local to a node.
+    async fn groups_of(&self, entries: &[Arc<QueueEntry>]) -> Vec<GroupOverview> {
         if entries.iter().all(|entry| matches!(entry.home, Home::Node(_))) {
-            return BTreeMap::new();
+            return Vec::new();
         }
-        let groups = ClusterAdmin::new(&self.admin).status(false).await.unwrap_or_default().groups;
-        groups
-            .iter()
-            .map(|group| (group.group, group.members.iter().map(|member| member.node).collect()))
-            .collect()
+        ClusterAdmin::new(&self.admin).status(false).await.unwrap_or_default().groups
     }
 
     /// Returns all connections, sorted by the client's address.

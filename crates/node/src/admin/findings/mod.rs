@@ -12,11 +12,9 @@
 //! - `monitor`: the task that collects surveys, and remembers since when each finding has lasted
 //! - `survey`: the input of the rules; `report`: their output, and the words that they share
 //! - `budget`: limits the searches of the rules in each vhost
-//! - `attendance`: remembers how the consumers of a queue come and go
 //! - `failures`, `queues`, `routing`, `features`, `settings`, `leaks`, `nodes`: the rules
 //! - `waiting`: why a queue is waiting, as sentences
 
-mod attendance;
 mod budget;
 mod failures;
 mod features;
@@ -60,6 +58,8 @@ pub struct Finding {
     pub command: Option<String>,
     /// The parts of `command`.
     pub steps: Vec<CommandStep>,
+    /// The number of further findings of this kind and severity in the vhost, beyond the limit of the list.
+    pub omitted: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -137,7 +137,7 @@ macro_rules! kinds {
 // In the order in which they are shown.
 kinds! {
     ResourceAlarm "resource_alarm" Critical 0,
-    NodeDown "node_down" Critical 15,
+    NodeDown "node_down" Critical 0,
     DamagedStorage "damaged_storage" Critical 0,
     StoppedPart "stopped_part" Critical 0,
     Undeliverable "undeliverable" Critical 5,

@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
-use warren_core::broker::ids::QueueId;
+use warren_core::broker::ids::{NodeId, QueueId};
 use warren_core::broker::maps::Map;
 use warren_core::broker::queue::ConsumerId;
 use warren_core::broker::shovel::ShovelId;
 use warren_core::broker::topology::{QueueEntry, VhostQueue};
 use warren_machine::task;
 
-use super::attendance::Attendance;
 use super::leaks::{self, Hoards};
 use super::queues::SAMPLES;
 use super::survey::{BacklogSample, Survey, SurveyedQueue, needs_samples};
@@ -38,6 +37,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const REST_FACTOR: u32 = 4;
 /// A request waits this long for a new examination, and otherwise gets the last one. Other nodes wait a second for it.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(600);
+/// Most groups have a new leader this long after the link to the old one has ended.
+const ELECTION_TIME: Duration = Duration::from_secs(1);
 /// Certificates are reported this number of days before they expire.
 const CERTIFICATE_DAYS: i64 = 14;
 
@@ -70,13 +71,24 @@ pub(crate) async fn run(admin: Arc<Admin>) {
     let work = async {
         let mut sample_at = Instant::now() + INTERVAL;
         loop {
-            let _ = tokio::time::timeout_at(sample_at, admin.findings.is_requested.notified()).await;
-            let is_sample_due = Instant::now() >= sample_at;
+            let is_needed = async {
+                tokio::select! {
+                    biased;
+                    () = admin.findings.is_requested.notified() => {}
+                    () = links_changed(&admin, &memory.unlinked) => {}
+                }
+            };
+            let _ = tokio::time::timeout_at(sample_at, is_needed).await;
+            let (is_sample_due, unlinked) = (Instant::now() >= sample_at, admin.unlinked_nodes());
             if is_sample_due {
                 sample_at = Instant::now() + INTERVAL;
-                // This waits for nodes that hang, so requests use the last answer.
-                let cluster = Control::new(Arc::clone(&admin)).cluster();
-                memory.cluster = cluster.status(false).await.ok().filter(|_| admin.cluster.is_some());
+            }
+            // The status waits for nodes that hang, so most requests use the last answer.
+            let is_electing =
+                memory.cluster.iter().flat_map(|it| &it.groups).any(|group| !group.has_leader());
+            if is_sample_due || unlinked != memory.unlinked || is_electing && !unlinked.is_empty() {
+                memory.cluster = cluster_status(&admin, &unlinked).await;
+                memory.unlinked = unlinked;
             }
             let started = Instant::now();
             if let Some(findings) = memory.examine(&admin, is_sample_due).await {
@@ -92,14 +104,32 @@ pub(crate) async fn run(admin: Arc<Admin>) {
     }
 }
 
+/// Waits until the [`Admin::unlinked_nodes`] differ from the known ones, and the elections after that have had their time.
+async fn links_changed(admin: &Admin, known: &[NodeId]) {
+    let Some(mut changes) = admin.cluster.as_ref().map(|cluster| cluster.state.changes()) else {
+        return std::future::pending().await;
+    };
+    while admin.unlinked_nodes() == known && changes.changed().await.is_ok() {}
+    sleep(ELECTION_TIME).await;
+}
+
+/// Returns `None` on a single node. A node that is merely too busy to report in time does not count as down.
+async fn cluster_status(admin: &Arc<Admin>, unlinked: &[NodeId]) -> Option<ClusterStatus> {
+    admin.cluster.as_ref()?;
+    let mut status = Control::new(Arc::clone(admin)).cluster().status(false).await.ok()?;
+    status.nodes.iter_mut().for_each(|node| node.is_up = !unlinked.contains(&node.node));
+    Some(status)
+}
+
 /// The state that lasts from one examination to the next.
 #[derive(Default)]
 struct Memory {
     /// The last findings, also those that have not lasted long enough to be shown. Sorted by their keys.
     findings: Vec<Finding>,
     cluster: Option<ClusterStatus>,
+    /// The [`Admin::unlinked_nodes`] at the time of that status.
+    unlinked: Vec<NodeId>,
     backlogs: Map<QueueId, Vec<BacklogSample>>,
-    attendances: Map<QueueId, Attendance>,
     hoards: Hoards,
     /// For each shovel: the forwarded messages at the last two samples.
     forwarded: BTreeMap<ShovelId, [Option<u64>; 2]>,
@@ -136,13 +166,7 @@ impl Memory {
         let shared = &admin.shared;
         let (half_queues, undeliverable_queues) = internal_queues(&shared.current_topology);
         let mut stats = own_queue_stats(&shared.queues, &shared.statistics, &half_queues, false).await;
-        let before = std::mem::take(&mut self.attendances);
         let visit = |used: &[QueueStats]| {
-            for queue in used {
-                let mut attendance = before.get(&QueueId(queue.id)).copied().unwrap_or_default();
-                attendance.observe(queue.consumers.count > 0, queue.ready > 0, shared.clock.now_ms());
-                self.attendances.insert(QueueId(queue.id), attendance);
-            }
             stats.extend(
                 used.iter().filter(|queue| needs_samples(queue) || queue.features.is_some()).cloned(),
             );
@@ -210,8 +234,7 @@ impl Memory {
                 samples.drain(..samples.len().saturating_sub(SAMPLES));
                 self.backlogs.insert(entry.id, samples.clone());
             }
-            let attendance = self.attendances.get(&entry.id).copied().unwrap_or_default();
-            Some(SurveyedQueue { entry, stats, samples, attendance })
+            Some(SurveyedQueue { entry, stats, samples })
         };
         all.into_iter().filter_map(survey).collect()
     }

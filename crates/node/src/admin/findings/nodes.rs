@@ -148,7 +148,7 @@ fn replica(cluster: &ClusterStatus, member: &NodeStatus, topology: &Topology, re
             let effect = match cluster.groups.iter().filter(|group| !group.has_leader()).count() as u64 {
                 0 => format!("Its replica is missing in {}.", count(replicas.count() as u64, "group")),
                 groups => format!(
-                    "Without a majority, so that their replicated queues are unavailable: {}.",
+                    "Without a leader, so that their replicated queues are unavailable: {}.",
                     count(groups, "group")
                 ),
             };

@@ -11,7 +11,7 @@ use warren_core::broker::topology::{QueueEntry, Topology};
 use super::FindingKind;
 use super::report::{Advice, Report, consumer_name, messages, queue};
 use super::survey::{BacklogSample, Survey, SurveyedQueue};
-use super::waiting::MIGRATION_REMEDY;
+use super::waiting::{MIGRATION_REMEDY, NO_CONSUMERS_REMEDY};
 use crate::base::statistics::{FailureEntry, FailureObject, FailureReason, ResourceStats};
 
 /// A consumer is stuck if it has held a message for this time, and pauses this many times longer than is usual.
@@ -39,8 +39,6 @@ const OVERHEAD_BYTES: u64 = 100;
 const LONG_JOB_MS_MAX: u64 = 15 * 60_000;
 /// After this time, it matters that further messages wait behind a long job while other consumers could take them.
 const BLOCKING_JOB_MS_MAX: u64 = 75_000;
-/// Even a daily job would have taken a message of this age.
-const DAILY_WAIT_MS_MAX: u64 = 25 * 3_600_000;
 /// Rejections are reported from this number within the samples. They are a note or a warning from these shares on.
 const REJECTIONS_MIN: u64 = 5;
 const REJECTED_PERCENT_FOR_NOTE: u64 = 20;
@@ -59,7 +57,7 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
         let SurveyedQueue { entry, stats, .. } = surveyed;
         // The backlog of a shovel's source is explained by the finding about the shovel.
         let is_shoveled = shovel_sources.contains(&(&*entry.vhost, &*entry.name));
-        if entry.settings.is_stream() || entry.delay_queue_of.is_some() {
+        if entry.settings.is_stream() || entry.delay_queue_of.is_some() || stats.head.is_delay_queue {
             continue;
         }
         let is_stalled =
@@ -73,15 +71,13 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
                     .or_else(|| growing_unacked(survey, surveyed, report))
                     .or_else(|| idle_consumers(survey, surveyed, report))
                     .is_some();
-        let was_consumed = stats.counts.deliver + stats.counts.deliver_no_ack > 0;
         let is_polled =
             surveyed.samples.first().is_some_and(|first| first.gets < BacklogSample::of(stats, 0).gets);
         match surveyed.obstacles().and_then(|it| it.waiting_for.as_ref()) {
             _ if has_cause => {}
-            Some(WaitReason::NoConsumers { .. }) if is_shoveled => {}
-            Some(WaitReason::NoConsumers { is_dead_lettering: true }) if !was_consumed => {}
-            Some(WaitReason::NoConsumers { .. }) if !is_polled => {
-                let needs_action = needs_consumer(survey, surveyed, was_consumed);
+            Some(WaitReason::NoConsumers) if is_shoveled => {}
+            Some(WaitReason::NoConsumers) if !is_polled => {
+                let needs_action = needs_consumer(survey, surveyed);
                 let advice = || no_consumers(survey, surveyed);
                 report.add_or_note(needs_action, FindingKind::NoConsumers, queue(entry), "", advice);
             }
@@ -92,19 +88,18 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
     }
 }
 
-/// Many queues have no consumer on purpose: they keep failed messages or the latest value, or wait for a scheduled job.
-fn needs_consumer(survey: &Survey, surveyed: &SurveyedQueue, was_consumed: bool) -> bool {
-    let SurveyedQueue { entry, stats, samples, attendance } = surveyed;
+/// A queue that has never had a consumer may have none on purpose: it keeps failed messages, or the latest value.
+fn needs_consumer(survey: &Survey, surveyed: &SurveyedQueue) -> bool {
+    let SurveyedQueue { entry, stats, samples } = surveyed;
     let times_left_ms =
         Growth::of(survey, surveyed).map(|it| it.times_left_ms(entry, &survey.node.resources));
     let grows = samples.len() == SAMPLES && samples.windows(2).all(|pair| pair[0].ready < pair[1].ready);
     // A queue that was deleted and declared again has no past, but the record knows that it had a consumer.
     let is_cancelled =
         |it: &FailureEntry| it.failure.reason == FailureReason::ConsumerCancelled && is_about(it, entry);
-    attendance.is_deserted(survey.now_ms)
-        || !was_consumed && survey.failures.iter().any(is_cancelled)
+    stats.consumers.had_consumer
+        || survey.failures.iter().any(is_cancelled)
         || grows && matches!(times_left_ms, Some([None, Some(..=PEAK_MS_MAX)]))
-        || was_consumed && stats.head.oldest_ms.is_some_and(|at_ms| at_ms + DAILY_WAIT_MS_MAX < survey.now_ms)
 }
 
 fn is_about(FailureEntry { client, failure, .. }: &FailureEntry, queue: &QueueEntry) -> bool {
@@ -195,7 +190,7 @@ growth.now.unacked, holder.map(|it| format!(" The slowest is {}.", consumer_name
 /// Reports messages that expire or are pushed out. In a queue that is empty between bursts, only their counts show that.
 /// Returns `None` unless the losses need action.
 fn unconsumed(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
-    let (SurveyedQueue { entry, stats, attendance, .. }, growth) = (surveyed, Growth::of(survey, surveyed)?);
+    let (SurveyedQueue { entry, stats, .. }, growth) = (surveyed, Growth::of(survey, surveyed)?);
     let since = |of: fn(&BacklogSample) -> u64| of(&growth.now).saturating_sub(of(&growth.first));
     let (lost, consumed) = (since(|it| it.expired + it.dropped), since(|it| it.consumed));
     let (has_consumers, has_target) =
@@ -204,7 +199,7 @@ fn unconsumed(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report) ->
         return None;
     }
     let keeps_latest = entry.settings.max_length.is_some_and(|limit| limit < OVERRUN_LENGTH_MIN);
-    let needs_action = !keeps_latest && (has_consumers || attendance.is_deserted(survey.now_ms));
+    let needs_action = !keeps_latest && stats.consumers.had_consumer;
     let (fate, setting) = match 2 * since(|it| it.dropped) > lost {
         true => ("are dropped by the length limit", "raise max-length, or set overflow to reject-publish"),
         false if has_target => {
@@ -383,9 +378,7 @@ fn no_consumers(survey: &Survey, surveyed: &SurveyedQueue) -> Advice {
             age.unwrap_or_default(),
             forecast.unwrap_or_default()
         ),
-        remedy:
-            "Start or restart the application that consumes this queue. If there is none any more, delete the queue."
-                .to_owned(),
+        remedy: NO_CONSUMERS_REMEDY.to_owned(),
         command: AdvisedCommand::Peek { vhost: &entry.vhost, queue: &entry.name }.line(),
         since_ms: None,
     }
@@ -431,7 +424,7 @@ fn growing_backlog(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
         let needed = (entered * u64::from(consumers)).div_ceil(left.max(1)).saturating_sub(consumers.into());
         let remedy = match reason {
             Some(WaitReason::Paused) => "The queue is paused. Resume it, or stop its publishers.".to_owned(),
-            Some(WaitReason::NoConsumers { .. }) => {
+            Some(WaitReason::NoConsumers) => {
                 "Find out why these messages arrive, or add a consumer.".to_owned()
             }
             _ if entry.settings.single_active_consumer => {

@@ -38,14 +38,15 @@ pub(super) struct Advice {
 pub(super) struct Report {
     now_ms: u64,
     ignored: BTreeMap<FindingKind, Pattern>,
-    counts: BTreeMap<(FindingKind, Severity, Option<String>), usize>,
+    /// The positions in `findings`.
+    listed: BTreeMap<(FindingKind, Severity, Option<String>), Vec<usize>>,
     findings: Vec<Finding>,
 }
 
 impl Report {
     pub(super) fn new(topology: &Topology, now_ms: u64) -> Self {
         let mut report =
-            Self { now_ms, ignored: BTreeMap::new(), counts: BTreeMap::new(), findings: Vec::new() };
+            Self { now_ms, ignored: BTreeMap::new(), listed: BTreeMap::new(), findings: Vec::new() };
         match topology.parameter(IGNORED).map(parse_ignored).transpose() {
             Ok(ignored) => report.ignored = ignored.unwrap_or_default(),
             Err(evidence) => {
@@ -88,12 +89,14 @@ impl Report {
     ) {
         let (object_type, vhost, name) = (object.0, object.1.map(str::to_owned), object.2);
         let severity = if needs_action { kind.severity() } else { Severity::Note };
-        let count = self.counts.entry((kind, severity, vhost.clone())).or_default();
-        if *count >= FINDINGS_PER_KIND_MAX || self.ignored.get(&kind).is_some_and(|names| names.matches(name))
-        {
+        if self.ignored.get(&kind).is_some_and(|names| names.matches(name)) {
             return;
         }
-        *count += 1;
+        let listed = self.listed.entry((kind, severity, vhost.clone())).or_default();
+        if listed.len() >= FINDINGS_PER_KIND_MAX {
+            return self.findings[listed[0]].omitted += 1;
+        }
+        listed.push(self.findings.len());
         let Advice { summary, evidence, remedy, command, since_ms } = advice();
         let (object, topic) = (FindingObject { object_type, vhost, name: name.to_owned() }, topic.to_owned());
         self.findings.push(Finding {
@@ -107,6 +110,7 @@ impl Report {
             remedy,
             command: command.as_ref().map(CommandLine::to_string),
             steps: command.unwrap_or_default().into_steps(),
+            omitted: 0,
         });
     }
 

@@ -1,13 +1,11 @@
 //! Findings about messages that reach no queue, and about settings that would let that happen.
 
-use std::sync::Arc;
-
 use warren_core::broker::advised_command::AdvisedCommand;
 use warren_core::broker::exchange::ExchangeKind;
 use warren_core::broker::maps::Map;
 use warren_core::broker::readable::duration;
 use warren_core::broker::topology::{BindingEntry, Destination, QueueEntry, RouteQuery, Topology};
-use warren_core::broker::undeliverable::SourceKind;
+use warren_core::broker::undeliverable::{Reason, SourceKind};
 
 use super::budget::{Budget, Budgets};
 use super::report::{Advice, Report, messages, queue};
@@ -25,6 +23,8 @@ const LATE_REPLIES_GAP_MS_MAX: u64 = 5000;
 const LATE_REPLIES_MS_MIN: u64 = 30_000;
 /// A name with this number of hexadecimal digits in a row, apart from hyphens, was generated.
 const GENERATED_DIGITS_MIN: usize = 16;
+const SET_KEY_OR_BIND: &str = "Set x-dead-letter-routing-key, or dead-letter-routing-key in a policy, to the key of the \
+                               target queue's binding. Or bind the target queue with the present key.";
 
 pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, report: &mut Report) {
     for ((vhost, exchange), keys, episode) in &survey.unroutable {
@@ -47,8 +47,9 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, r
             );
         }
     }
-    undeliverable(survey, report);
+    undeliverable(survey, topology, report);
     dead_ends(topology, budgets, report);
+    misrouted_delays(survey, topology, budgets, report);
     dropped_dead_letters(survey, topology, budgets, report);
 }
 
@@ -160,11 +161,23 @@ fn is_generated(name: &str) -> bool {
         || runs.any(|run| run.len() >= GENERATED_DIGITS_MIN)
 }
 
-fn undeliverable(survey: &Survey, report: &mut Report) {
+fn undeliverable(survey: &Survey, topology: &Topology, report: &mut Report) {
     for (entry, group) in &survey.undeliverable {
         let object_type =
             if group.source_kind == SourceKind::Exchange { ObjectType::Exchange } else { ObjectType::Queue };
         let (object, reason) = ((object_type, Some(&*entry.vhost), &*group.source), group.reason.name());
+        if group.reason == Reason::TargetUnavailable {
+            let target = group
+                .queue
+                .as_ref()
+                .map_or_else(|| format!("exchange '{}'", group.exchange), |it| format!("queue '{it}'"));
+            let is_deleted =
+                group.queue.as_ref().is_some_and(|it| topology.queue(&entry.vhost, it).is_none());
+            report.add(FindingKind::Undeliverable, object, &target, || {
+                unavailable_target(group, &target, is_deleted)
+            });
+            continue;
+        }
         report.add(FindingKind::Undeliverable, object, reason, || {
             let (cause, repair) = group.reason.remedy().split_once(": ").unwrap_or_default();
             let way = match &group.queue {
@@ -178,15 +191,38 @@ fn undeliverable(survey: &Survey, report: &mut Report) {
             Advice {
                 summary: "Messages that left here could not be placed, and are kept aside.".to_owned(),
                 evidence: format!(
-                    "Kept: {}{}, because {cause}. The last one was meant for {way}.",
-                    if group.is_complete { "" } else { "at least " },
-                    messages(group.count)
+                    "Kept: {}, because {cause}. The last one was meant for {way}.",
+                    size_of_group(group)
                 ),
                 remedy: format!("First {repair}. Then retry the messages, or move or delete them."),
                 command: AdvisedCommand::Retry { vhost: &entry.vhost, source: object.2, reason }.line(),
                 since_ms: Some(group.oldest_ms),
             }
         });
+    }
+}
+
+fn size_of_group(group: &UndeliverableGroup) -> String {
+    format!("{}{}", if group.is_complete { "" } else { "at least " }, messages(group.count))
+}
+
+fn unavailable_target(group: &UndeliverableGroup, target: &str, is_deleted: bool) -> Advice {
+    let (state, remedy) = match is_deleted {
+        true => (
+            "was deleted meanwhile",
+            "Declare the queue again, or move or delete the messages with `warren undeliverable`.",
+        ),
+        false => ("is unavailable", "Start the missing nodes. The messages then arrive by themselves."),
+    };
+    Advice {
+        summary: format!("Messages that left here wait for {target}, which {state}."),
+        evidence: format!(
+            "Waiting for {target}: {}. Those for other queues are not held up.",
+            size_of_group(group)
+        ),
+        remedy: remedy.to_owned(),
+        command: AdvisedCommand::ClusterStatus.line(),
+        since_ms: Some(group.oldest_ms),
     }
 }
 
@@ -232,6 +268,50 @@ fn dead_ends(topology: &Topology, budgets: &Budgets, report: &mut Report) {
     }
 }
 
+/// Reports delay queues whose messages will reach no other queue, before the first one is due.
+fn misrouted_delays(survey: &Survey, topology: &Topology, budgets: &Budgets, report: &mut Report) {
+    for surveyed in &survey.queues {
+        let (entry, own_key) =
+            (&surveyed.entry, surveyed.obstacles().and_then(|it| it.routing_key.as_deref()));
+        let (Some(exchange), Some(own_key)) = (entry.settings.dead_letter_exchange.as_deref(), own_key)
+        else {
+            continue;
+        };
+        let set_key = entry.settings.dead_letter_routing_key.as_deref();
+        let steps = &budgets.of(&entry.vhost).rules;
+        let Some(targets) =
+            topology.reachable_queues(&entry.vhost, exchange, set_key.or(Some(own_key)), steps)
+        else {
+            continue;
+        };
+        if targets.iter().any(|target| target.id != entry.id) || has_undeliverable(survey, entry) {
+            continue;
+        }
+        let fate = if targets.is_empty() { "reach no queue" } else { "return to this queue" };
+        report.add(FindingKind::DeadEnd, queue(entry), "", || Advice {
+            summary: format!("When their delay ends, the messages will {fate}."),
+            evidence: match set_key {
+                Some(key) => format!("The exchange '{exchange}' routes the key '{key}' to no other queue."),
+                None => format!(
+                    "Without x-dead-letter-routing-key they keep the key of their publisher, which the exchange \
+                     '{exchange}' routes to no other queue."
+                ),
+            },
+            remedy: SET_KEY_OR_BIND.to_owned(),
+            command: AdvisedCommand::ListQueueSettings { vhost: &entry.vhost, name: &entry.name }.line(),
+            since_ms: None,
+        });
+    }
+}
+
+fn has_undeliverable(survey: &Survey, source: &QueueEntry) -> bool {
+    let mut groups = survey
+        .undeliverable
+        .iter()
+        .filter(|(_, group)| matches!(group.reason, Reason::NoRoute | Reason::Cycle));
+    groups.any(|(of, group)| of.vhost == source.vhost && *group.source == *source.name)
+}
+
 /// Reports dead letters whose own routing keys match no binding. Persistent ones are kept as undeliverable, and reported so.
 fn dropped_dead_letters(survey: &Survey, topology: &Topology, budgets: &Budgets, report: &mut Report) {
     for SurveyedQueue { entry, stats, samples, .. } in &survey.queues {
@@ -239,25 +319,20 @@ fn dropped_dead_letters(survey: &Survey, topology: &Topology, budgets: &Budgets,
         let Some(exchange) = entry.settings.dead_letter_exchange.as_deref().filter(|_| dropped > 0) else {
             continue;
         };
-        let are_kept = |(of, group): &(Arc<QueueEntry>, UndeliverableGroup)| {
-            of.vhost == entry.vhost && *group.source == *entry.name
-        };
         let has_bindings = topology
             .reachable_queues(&entry.vhost, exchange, None, &budgets.of(&entry.vhost).rules)
-            .is_some_and(|queues| !queues.is_empty());
+            .is_none_or(|queues| !queues.is_empty());
         if entry.settings.dead_letter_routing_key.is_none()
             && has_bindings
-            && !survey.undeliverable.iter().any(are_kept)
+            && !has_undeliverable(survey, entry)
         {
             report.add(FindingKind::DeadEnd, queue(entry), "", || Advice {
-                summary: format!("Dead letters match no binding of the exchange '{exchange}'."),
+                summary: format!("Dead letters reach no other queue through the exchange '{exchange}'."),
                 evidence: format!(
                     "Dropped lately: {}. They keep the routing keys of their publishers.",
                     messages(dropped)
                 ),
-                remedy:
-                    "Bind a queue with these keys, or set dead-letter-routing-key to the key of a binding."
-                        .to_owned(),
+                remedy: SET_KEY_OR_BIND.to_owned(),
                 command: AdvisedCommand::Route { vhost: &entry.vhost, exchange, key: &entry.name }.line(),
                 since_ms: None,
             });

@@ -54,6 +54,11 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, r
                 ineffective(report, object, &setting, REDECLARE, EXCHANGES);
             }
         }
+        for (policy, setting) in topology.outranked_policies(&vhost, &budgets.of(&vhost).rules) {
+            let object = (ObjectType::Policy, Some(&*vhost), &*policy.name);
+            let remedy = "Add this key to the other policy, or change the patterns or priorities.";
+            ineffective(report, object, &setting, remedy, POLICIES);
+        }
         for (policy, setting) in topology.ineffective_policies(&vhost, &budgets.of(&vhost).rules) {
             let object = (ObjectType::Policy, Some(&*vhost), &*policy.name);
             ineffective(report, object, &setting, "Correct the policy, or delete it.", POLICIES);

@@ -8,7 +8,6 @@ use warren_core::broker::queue::{ConsumerId, FeatureStats, Obstacles};
 use warren_core::broker::topology::QueueEntry;
 use warren_core::broker::undeliverable::Reason;
 
-use super::attendance::Attendance;
 use super::leaks::Hoards;
 use crate::admin::messages::undeliverable::UndeliverableGroup;
 use crate::base::statistics::episodes::{Episode, Habits};
@@ -52,7 +51,6 @@ pub(super) struct SurveyedQueue {
     pub(super) stats: QueueStats,
     /// The last few samples, ten seconds apart, the oldest first. Most queues have none while they are empty.
     pub(super) samples: Vec<BacklogSample>,
-    pub(super) attendance: Attendance,
 }
 
 impl SurveyedQueue {
@@ -105,9 +103,9 @@ impl BacklogSample {
     }
 }
 
-/// Returns the number of dead letters that have matched no binding.
+/// Returns the number of dead letters that have matched no binding, or only those of queues that they had left.
 pub(super) fn unrouted(stats: &QueueStats) -> u64 {
-    stats.flow.count(Exit::Undeliverable(Reason::NoRoute))
+    [Reason::NoRoute, Reason::Cycle].map(|reason| stats.flow.count(Exit::Undeliverable(reason))).iter().sum()
 }
 
 /// Whether the rules need to know how the numbers of a queue develop.

@@ -68,6 +68,9 @@ impl Waiting {
 pub(super) const MIGRATION_REMEDY: &str = "Wait. If nothing moves, a client has not settled its messages of this queue, or \
     the node that had the queue is down. Close the connection of that client, or start that node.";
 
+pub(super) const NO_CONSUMERS_REMEDY: &str =
+    "Start or restart the application that consumes this queue. If there is none any more, delete the queue.";
+
 fn describe(reason: &WaitReason, queue: &QueueInfo) -> (String, &'static str) {
     let consumer = queue.awaited_consumer.as_deref();
     let client = || consumer.map_or_else(|| "a consumer".to_owned(), consumer_name);
@@ -89,12 +92,10 @@ fn describe(reason: &WaitReason, queue: &QueueInfo) -> (String, &'static str) {
             "If this lasts, start the node of the target queue, or give that queue room.",
         ),
         WaitReason::Paused => ("The queue is paused.".to_owned(), "Resume it with `warren resume`."),
-        WaitReason::NoConsumers { is_dead_lettering: false } => {
-            ("The queue has no consumer.".to_owned(), "Start the application that consumes it.")
-        }
-        WaitReason::NoConsumers { is_dead_lettering: true } => (
-            "The queue has no consumer. Its messages are dead-lettered when they expire.".to_owned(),
-            "Start a consumer, unless the queue only serves to delay messages.",
+        WaitReason::NoConsumers => ("The queue has no consumer.".to_owned(), NO_CONSUMERS_REMEDY),
+        WaitReason::Delay { next_in_ms } => (
+            format!("This is a delay queue. Its next message is due in {}.", duration(*next_in_ms)),
+            "It needs no consumer.",
         ),
         WaitReason::RetryDelay { count, next_in_ms } => (
             format!("In a retry delay: {}. The next is due in {}.", messages(*count), duration(*next_in_ms)),

@@ -34,7 +34,7 @@ pub(super) fn access_of(topology: &Topology, vhost: &str, filter: &MessageFilter
     Some(VhostAccess::of(&filter.requester.as_ref()?.identity(), vhost, topology))
 }
 
-/// The undeliverable messages with the same source and reason.
+/// The undeliverable messages with the same source and reason. Those that wait for their target also have the same one.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct UndeliverableGroup {
     pub source: String,
@@ -72,12 +72,13 @@ impl From<Undeliverable> for UndeliverableGroup {
 }
 
 #[derive(Default)]
-pub(super) struct Groups(BTreeMap<(String, SourceKind, Reason), UndeliverableGroup>);
+pub(super) struct Groups(BTreeMap<(String, SourceKind, Reason, Option<String>), UndeliverableGroup>);
 
 impl Groups {
     /// Adds messages that follow the previous ones in their queue.
     pub(super) fn add(&mut self, added: UndeliverableGroup) {
-        match self.0.entry((added.source.clone(), added.source_kind, added.reason)) {
+        let target = added.queue.clone().filter(|_| added.reason == Reason::TargetUnavailable);
+        match self.0.entry((added.source.clone(), added.source_kind, added.reason, target)) {
             Entry::Vacant(entry) => {
                 entry.insert(added);
             }

@@ -51,6 +51,10 @@ pub(crate) struct ClusterState {
     /// further ones stay in their source queues.
     dead_letter_backlogs: Vec<AtomicBool>,
     backlog_cleared: Signal,
+    /// For each remote mailbox, whether its home node is down or its group has no majority.
+    outages: Vec<AtomicBool>,
+    /// Raised at the start and the end of each of these outages.
+    pub(crate) outage_changed: Signal,
     /// See [`Self::changes`].
     changes: watch::Sender<()>,
     /// The highest known term of each group, by its number.
@@ -75,6 +79,8 @@ impl ClusterState {
             members: ArcSwap::default(),
             dead_letter_backlogs: (0..layout.mailbox_count()).map(|_| AtomicBool::new(false)).collect(),
             backlog_cleared: Signal::default(),
+            outages: (0..layout.mailbox_count()).map(|_| AtomicBool::new(false)).collect(),
+            outage_changed: Signal::default(),
             changes: watch::Sender::default(),
             terms: (0..=layout.groups).map(|_| AtomicU64::new(0)).collect(),
             damaged_replicas: AtomicU64::new(0),
@@ -162,6 +168,21 @@ impl ClusterState {
 
     pub(crate) async fn dead_letter_backlog_cleared(&self, mailbox: u16) {
         self.backlog_cleared.until(|| !self.has_dead_letter_backlog(mailbox)).await;
+    }
+
+    /// Returns whether the queues behind this mailbox are unavailable, for longer than an election takes.
+    pub(crate) fn has_outage(&self, mailbox: u16) -> bool {
+        self.outages.get(usize::from(mailbox)).is_some_and(|it| it.load(Ordering::Acquire))
+    }
+
+    /// Only the queue client of this mailbox may call this.
+    pub(crate) fn set_outage(&self, mailbox: u16, has_outage: bool) {
+        if self.has_outage(mailbox) != has_outage
+            && let Some(flag) = self.outages.get(usize::from(mailbox))
+        {
+            flag.store(has_outage, Ordering::Release);
+            self.outage_changed.raise();
+        }
     }
 
     /// Returns a receiver that is marked by each later change of the members, of a link, or of the groups that this node

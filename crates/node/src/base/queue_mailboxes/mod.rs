@@ -108,6 +108,11 @@ impl QueueMailboxes {
             && self.cluster.as_ref().is_some_and(|cluster| cluster.has_dead_letter_backlog(target.shard))
     }
 
+    /// Whether the node of a queue is down, or its group has no majority.
+    pub(crate) fn is_unavailable(&self, target: TargetQueue) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.has_outage(target.shard))
+    }
+
     /// Waits until the disks have room for this many bytes of messages.
     pub(crate) async fn disk_room_available(&self, copied_bytes: u64) {
         self.resources.checked.until(|| self.resources.disk_budget.has_room_for(copied_bytes)).await;

@@ -221,6 +221,9 @@ pub struct ConsumerDetails {
 pub struct QueueConsumers {
     #[serde(rename = "consumers", skip_serializing_if = "is_default")]
     pub count: u32,
+    /// Whether the queue has ever had a consumer.
+    #[serde(skip_serializing_if = "is_default")]
+    pub had_consumer: bool,
     /// Consumer IDs; only set if a single queue was requested.
     #[serde(rename = "consumer_ids", skip_serializing_if = "Vec::is_empty")]
     pub ids: Vec<ConsumerId>,
@@ -301,13 +304,26 @@ pub struct QueueHead {
     /// `timestamp` property of the next message in seconds.
     #[serde(rename = "head_timestamp_s", skip_serializing_if = "is_default")]
     pub timestamp_s: Option<u64>,
+    /// See [`Queue::delays_messages`](warren_core::broker::queue::Queue::delays_messages).
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_delay_queue: bool,
+    /// In a delay queue: when the next message is due, in Unix milliseconds.
+    #[serde(skip_serializing_if = "is_default")]
+    pub next_due_ms: Option<u64>,
 }
 
 impl QueueStats {
-    /// Returns the messages that wait for a consumer. Those of a stream count as ready, but stay after they were read.
+    /// Returns the messages that wait for a consumer. Those of a stream or a delay queue count as ready, but wait for none.
     #[must_use]
     pub fn backlog(&self) -> u64 {
-        if self.features.as_ref().is_some_and(|it| it.stream.is_some()) { 0 } else { self.ready }
+        let is_stream = self.features.as_ref().is_some_and(|it| it.stream.is_some());
+        if is_stream || self.head.is_delay_queue { 0 } else { self.ready }
+    }
+
+    /// Returns since when the oldest message could have left. In a delay queue that is its due time, usually in the future.
+    #[must_use]
+    pub fn waiting_since_ms(&self) -> Option<u64> {
+        if self.head.is_delay_queue { self.head.next_due_ms } else { self.head.oldest_ms }
     }
 
     /// Returns the number of all messages.

@@ -11,8 +11,8 @@ use super::QueueStats;
 pub struct QueueTotals {
     pub queues: u64,
     pub ready: u64,
-    /// The part of `ready` that streams keep.
-    pub in_streams: u64,
+    /// The part of `ready` that is in streams and delay queues.
+    pub outside_backlog: u64,
     /// Requeued messages in a retry delay.
     pub delayed: u64,
     pub unacked: u64,
@@ -29,7 +29,7 @@ pub struct QueueTotals {
     pub consumers: u64,
     /// Decided transactions whose messages have not reached all their queues.
     pub pending_commits: u64,
-    /// Arrival time of the oldest ready message in Unix milliseconds.
+    /// The earliest [`QueueStats::waiting_since_ms`].
     pub oldest_ms: Option<u64>,
     /// The oldest `timestamp` property of the queues' first messages, in Unix seconds. Not sent to other nodes.
     #[serde(skip)]
@@ -51,7 +51,7 @@ impl QueueTotals {
     pub fn add(&mut self, queue: &QueueStats) {
         self.queues += 1;
         self.ready += queue.ready;
-        self.in_streams += queue.ready - queue.backlog();
+        self.outside_backlog += queue.ready - queue.backlog();
         self.delayed += queue.delayed;
         self.unacked += queue.unacked;
         self.bytes += queue.bytes;
@@ -62,7 +62,7 @@ impl QueueTotals {
         self.ready_bytes += queue.ready_bytes;
         self.consumers += u64::from(queue.consumers.count);
         self.pending_commits += queue.features.as_ref().map_or(0, |features| features.pending_commits);
-        self.oldest_ms = self.oldest_ms.into_iter().chain(queue.head.oldest_ms).min();
+        self.oldest_ms = self.oldest_ms.into_iter().chain(queue.waiting_since_ms()).min();
         self.head_timestamp_s = self.head_timestamp_s.into_iter().chain(queue.head.timestamp_s).min();
         self.consumer_capacity += f64::from(queue.consumers.capacity);
         self.counts.add(&queue.counts);
@@ -72,7 +72,7 @@ impl QueueTotals {
     pub fn merge(&mut self, other: &Self) {
         self.queues += other.queues;
         self.ready += other.ready;
-        self.in_streams += other.in_streams;
+        self.outside_backlog += other.outside_backlog;
         self.delayed += other.delayed;
         self.unacked += other.unacked;
         self.bytes += other.bytes;

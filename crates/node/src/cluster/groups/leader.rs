@@ -131,21 +131,24 @@ impl Leader {
         }
     }
 
-    /// Makes the streams skip offsets, before they get any message.
+    /// Makes the streams skip offsets, before they get any message. Other queues mark their messages as redelivered.
     ///
     /// The group has given up entries, whose messages consumers may have received. If new messages got the same offsets,
     /// a consumer that resumes after the old ones would miss them without notice. A stopped stream takes no commands, so
     /// the skip does not count as done then, and the next leadership repeats it.
     pub(super) fn skip_offsets(&mut self, queues: &QueueEntries, stopped: &StoppedParts, now_ms: u64) {
         let mut is_complete = true;
-        for stream in queues.values().filter(|queue| queue.settings.is_stream()) {
-            self.shard.handle(ShardInput::Command(stream.id, QueueCommand::SkipOffsets), now_ms);
-            if stopped.queue(stream.id).is_some() {
+        for queue in queues.values() {
+            self.shard.handle(ShardInput::Command(queue.id, QueueCommand::EntriesLost), now_ms);
+            if !queue.settings.is_stream() {
+                continue;
+            }
+            if stopped.queue(queue.id).is_some() {
                 is_complete = false;
             } else {
                 tracing::warn!(
-                    vhost = &*stream.vhost,
-                    queue = &*stream.name,
+                    vhost = &*queue.vhost,
+                    queue = &*queue.name,
                     "the stream skips offsets, because its newest messages may be lost"
                 );
             }

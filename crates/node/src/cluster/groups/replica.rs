@@ -9,7 +9,7 @@ use warren_core::broker::queue::{MemoryPressure, Queue};
 use warren_core::broker::topology::QueueEntry;
 use warren_machine::IS_SIMULATED;
 use warren_replication::{CommittedEntry, shard_of};
-use warren_storage::StorageError;
+use warren_storage::{StorageError, SyncPolicy};
 
 use super::row::GroupRow;
 use super::{entry, invariants};
@@ -278,6 +278,9 @@ impl Replica {
 
             let finished = contain(|| {
                 queue.finish_recovery(clean_stop.delivered(*id), now_ms);
+                if clean_stop.delivered(*id).is_none() && shared.config.storage.sync != SyncPolicy::Always {
+                    queue.distrust_high_water_marks(now_ms);
+                }
                 queue.begin_consumer_recovery();
                 queue.begin_delivery_recovery();
                 queue.take_obsolete_chunks()

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use warren_core::broker::batch::mark_as_duplicates;
+use warren_core::broker::batch::{mark_as_duplicates, split_records};
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::named::Failure;
 
@@ -77,6 +77,17 @@ impl PendingRequest {
             request => request.clone(),
         };
         ForwardedRequest { queue: self.queue, operation }
+    }
+
+    /// Returns the dead letters of this request to their shards, because their target is unavailable.
+    pub(super) fn set_aside(self) {
+        let (QueueRequest::Publish { batch, .. }, ReplyTo::Tickets(tickets)) = (self.request, self.reply)
+        else {
+            return;
+        };
+        for (ticket, record) in tickets.into_iter().flatten().zip(split_records(batch.records)) {
+            ticket.set_aside(self.queue, record);
+        }
     }
 
     fn dead_letter_bytes(&self) -> usize {
@@ -170,9 +181,11 @@ impl InFlight {
 
     /// Removes and returns all requests that match, in order.
     pub(super) fn take_if(&mut self, fits: impl Fn(&PendingRequest) -> bool) -> Vec<PendingRequest> {
-        let fitting = self.requests.iter().filter(|(_, pending)| fits(pending));
-        let numbers: Vec<_> = fitting.map(|(number, _)| *number).collect();
-        numbers.into_iter().filter_map(|number| self.take(number)).collect()
+        self.numbers_where(fits).into_iter().filter_map(|number| self.take(number)).collect()
+    }
+
+    pub(super) fn numbers_where(&self, fits: impl Fn(&PendingRequest) -> bool) -> Vec<u64> {
+        self.requests.iter().filter(|(_, pending)| fits(pending)).map(|(number, _)| *number).collect()
     }
 
     /// Marks the dead letters of leaders that were replaced while the server could not be reached. The server does the same,

@@ -4,8 +4,12 @@
 //! blocked after a timeout, or their messages are rejected. Requests with a reply fail later, since most
 //! interruptions are short.
 //!
-//! The queues of a home node are available only there, so requests to an unreachable one fail at once. Only
-//! dead letters wait for the node, unless it was removed from the cluster.
+//! The queues of a home node are available only there, so requests to an unreachable one fail at once.
+//!
+//! Dead letters never fail. During an *outage* those for durable queues return to their shard, which stores them in the
+//! vhost's at-least-once queue until the target is back. If they waited here, their source would soon reach its limit of
+//! dead letters in flight, and send none to its other targets either. Those for transient queues do wait here, because
+//! their queue is deleted when its node is declared down.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,6 +17,7 @@ use std::sync::Arc;
 use warren_config::Config;
 use warren_config::Minority;
 use warren_core::broker::ids::Home;
+use warren_core::broker::topology::QueueEntry;
 
 use super::QueueClient;
 use super::consumers::{AttachedConsumer, ConsumerState};
@@ -20,7 +25,7 @@ use super::in_flight::{InFlight, PendingRequest};
 use crate::base::connections::Connections;
 use crate::base::inputs::ClientInput;
 use crate::base::refused_publishes::RefusalReason;
-use crate::base::requests::{QueueRequest, QueueResponse, ReplyTo};
+use crate::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
 use crate::base::resources::Resources;
 use crate::cluster::queue_requests::QueueHome;
 
@@ -28,6 +33,8 @@ use crate::cluster::queue_requests::QueueHome;
 const DEFAULT_LEADER_TIMEOUT_MS: u64 = 3000;
 /// Requests with a reply fail after the leader timeout multiplied by this.
 const REPLY_TIMEOUT_FACTOR: u64 = 4;
+/// A home node has an outage after this time without a link. A group has one after the leader timeout.
+const NODE_OUTAGE_MS: u64 = 500;
 /// Interval for checking whether the queues of waiting dead letters still exist.
 const DEAD_LETTER_CHECK_INTERVAL_MS: u64 = 1000;
 
@@ -133,20 +140,57 @@ impl QueueClient {
         self.renew_session();
     }
 
-    pub(super) fn dead_letter_check_at_ms(&self) -> Option<u64> {
-        let are_waiting =
-            !self.is_replicated() && !self.discovery.is_connected() && self.in_flight.dead_letter_bytes() > 0;
-        are_waiting.then_some(self.leader_loss.check_dead_letters_at_ms)
+    /// Returns when the loss of a home node becomes an outage.
+    fn node_outage_at_ms(&self) -> Option<u64> {
+        let is_lost = !self.is_replicated() && !self.discovery.is_connected();
+        self.leader_loss.since_ms.filter(|_| is_lost).map(|at_ms| at_ms + NODE_OUTAGE_MS)
     }
 
-    /// Returns dead letters to their source queues if their target queue no longer belongs to the node, for
+    pub(super) fn has_outage(&self) -> bool {
+        self.leader_loss.is_publish_timed_out
+            || self.node_outage_at_ms().is_some_and(|at_ms| at_ms <= self.now_ms)
+    }
+
+    pub(super) fn dead_letter_check_at_ms(&self) -> Option<u64> {
+        if !self.has_outage() {
+            return self.node_outage_at_ms();
+        }
+        (self.in_flight.dead_letter_bytes() > 0).then_some(self.leader_loss.check_dead_letters_at_ms)
+    }
+
+    /// Whether a request has dead letters that wait elsewhere during an outage. A node that has lost contact with the
+    /// others keeps them, because it could not store them elsewhere either.
+    pub(super) fn must_set_aside(&self, pending: &PendingRequest) -> bool {
+        let (QueueRequest::Publish { source, .. }, ReplyTo::Tickets(tickets)) =
+            (&pending.request, &pending.reply)
+        else {
+            return false;
+        };
+        let is_lasting = |queue: &Arc<QueueEntry>| queue.survives_restart() && queue.vhost_queue.is_none();
+        matches!(source, PublishSource::DeadLetters | PublishSource::AtLeastOnce)
+            && self.has_outage()
+            && self.shared.is_up_to_date(self.now_ms)
+            && tickets.iter().all(|ticket| ticket.as_ref().is_some_and(|ticket| ticket.sender().is_some()))
+            && self.shared.topology().queue_by_id(pending.queue).is_some_and(is_lasting)
+    }
+
+    /// Returns dead letters to their sources during an outage, also if their target queue no longer belongs to the node, for
     /// instance because the node was removed from the cluster.
     pub(super) fn check_dead_letters(&mut self) {
-        let QueueHome::Node(node) = self.home else { return };
-        if self.dead_letter_check_at_ms().is_none_or(|at_ms| at_ms > self.now_ms) {
+        if !self.has_outage() || self.dead_letter_check_at_ms().is_none_or(|at_ms| at_ms > self.now_ms) {
             return;
         }
         self.leader_loss.check_dead_letters_at_ms = self.now_ms + DEAD_LETTER_CHECK_INTERVAL_MS;
+        let numbers = self.in_flight.numbers_where(|pending| self.must_set_aside(pending));
+        if !numbers.is_empty() {
+            self.in_flight.mark_sent_transfers();
+            self.in_flight.mark_late_transfers(&self.cluster.state);
+        }
+        numbers
+            .into_iter()
+            .filter_map(|number| self.in_flight.take(number))
+            .for_each(PendingRequest::set_aside);
+        let QueueHome::Node(node) = self.home else { return };
         let topology = self.shared.topology();
         let is_lost = |pending: &PendingRequest| {
             let queue = topology.queue_by_id(pending.queue);

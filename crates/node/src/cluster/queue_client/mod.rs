@@ -162,6 +162,7 @@ impl QueueClient {
         self.requests.set_paused(self.must_pause_publishers());
         let is_full = self.in_flight.dead_letter_bytes() > self.bytes_max / 2;
         self.cluster.state.set_dead_letter_backlog(self.mailbox_index, is_full);
+        self.cluster.state.set_outage(self.mailbox_index, self.has_outage());
     }
 
     /// Returns whether publishers must wait. They need not if their messages are rejected anyway.

@@ -162,6 +162,8 @@ impl QueueClient {
         let pending = PendingRequest::new(queue, operation, reply_to);
         if self.rejects(&pending) {
             self.fail(pending);
+        } else if self.must_set_aside(&pending) {
+            pending.set_aside();
         } else {
             self.in_flight.push(pending);
         }

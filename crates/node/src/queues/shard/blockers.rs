@@ -37,6 +37,8 @@ pub(super) enum Blocker {
     FullMailbox(u16),
     /// Many dead letters are in flight to the group or node behind this mailbox.
     DeadLetterBacklog(u16),
+    /// The remote mailbox is full or has such a backlog. An outage ends this too, because the message is then set aside.
+    BusyTarget(u16),
 }
 
 impl Blocker {
@@ -62,7 +64,19 @@ impl Blocker {
             (Self::DeadLetterBacklog(number), Some(cluster)) => {
                 cluster.dead_letter_backlog_cleared(number).await;
             }
-            (Self::Handover, _) | (Self::Outdated | Self::DeadLetterBacklog(_), None) => {
+            (Self::BusyTarget(number), Some(cluster)) => {
+                let has_room = async {
+                    cluster.dead_letter_backlog_cleared(number).await;
+                    shared.queues.all()[usize::from(number)].capacity_available().await;
+                };
+                tokio::select! {
+                    biased;
+                    () = has_room => {}
+                    () = cluster.outage_changed.until(|| cluster.has_outage(number)) => {}
+                }
+            }
+            (Self::Handover, _)
+            | (Self::Outdated | Self::DeadLetterBacklog(_) | Self::BusyTarget(_), None) => {
                 std::future::pending::<()>().await;
             }
         }

@@ -547,8 +547,15 @@ fn blocker_of_node(shared: &Shared, is_handing_over: bool, disk_bytes: u64, now_
 /// the exchange is in the same place, the mailbox may be full of commits. Each of them stays there until its message has
 /// arrived, and that message would wait for them to leave.
 fn blocker_of_target(queues: &QueueMailboxes, source: &QueueEntry, target: TargetQueue) -> Option<Blocker> {
-    let needs_room = !queues.is_local(target) && source.settings.features().transactions.is_none();
-    Blocker::of_backlog(queues, target).or_else(|| Blocker::of_mailbox(queues, target).filter(|_| needs_room))
+    if queues.is_local(target) || source.settings.features().transactions.is_some() {
+        return Blocker::of_backlog(queues, target);
+    }
+    let blocker = Blocker::of_backlog(queues, target).or_else(|| Blocker::of_mailbox(queues, target));
+    // The queue client returns the dead letters for an unavailable durable queue at once, so they need no room.
+    match target.durable {
+        true => blocker.filter(|_| !queues.is_unavailable(target)).map(|_| Blocker::BusyTarget(target.shard)),
+        false => blocker,
+    }
 }
 
 /// Records a message that keeps returning from its dead-letter exchange, and failing again.

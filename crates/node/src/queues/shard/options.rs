@@ -24,6 +24,9 @@ pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
     Options {
         durable: entry.survives_restart(),
         replicated: matches!(entry.home, Home::Group(_)),
+        logs_high_water_marks: entry.is_replicated()
+            && entry.survives_restart()
+            && !entry.settings.is_stream(),
         auto_delete: entry.auto_delete,
         message_ttl_ms: entry.settings.message_ttl_ms,
         expires_ms: entry.settings.expires_ms,

@@ -48,7 +48,7 @@ impl Slot {
 
     fn read_stats(&self, clock: &Clock, now_ms: u64, with_consumers: bool) -> QueueStats {
         let queue = &self.queue;
-        let (counts, sizes) = (queue.counts(), queue.sizes());
+        let (counts, sizes, is_delay_queue) = (queue.counts(), queue.sizes(), queue.delays_messages());
         QueueStats {
             ready: counts.ready,
             ready_bytes: sizes.ready_bytes,
@@ -62,12 +62,18 @@ impl Slot {
             memory_bytes: (queue.hot_bytes() + size_of::<Self>()) as u64,
             consumers: QueueConsumers {
                 count: counts.consumers,
+                had_consumer: queue.had_consumer(),
                 ids: if with_consumers { queue.consumer_ids() } else { Vec::new() },
                 active: queue.active_consumer(),
                 standby: queue.standby_consumers(),
                 capacity: queue.consumer_capacity(now_ms),
             },
-            head: QueueHead { oldest_ms: sizes.oldest_ms, timestamp_s: sizes.head_timestamp_s },
+            head: QueueHead {
+                oldest_ms: sizes.oldest_ms,
+                timestamp_s: sizes.head_timestamp_s,
+                is_delay_queue,
+                next_due_ms: is_delay_queue.then(|| queue.next_expiry_ms()).flatten(),
+            },
             active_ms: queue.last_active_ms().max(queue.last_used_ms()),
             counts: queue.message_counts(),
             flow: queue.flow(),

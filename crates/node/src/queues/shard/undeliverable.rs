@@ -107,12 +107,15 @@ impl UndeliverableMessages {
         ticket: Arc<Ticket>,
         wrap: impl FnOnce() -> Vec<u8>,
     ) {
-        let key = (source.id, ticket.is_at_least_once());
+        // Nothing is wrong with a message whose target is unavailable, so it must arrive as if it had waited in its source.
+        let is_at_least_once = ticket.is_at_least_once() || reason == Reason::TargetUnavailable;
+        let key = (source.id, is_at_least_once);
         // No queue holds back refused publishes, and their publishers have got a nack.
         let is_excess = ticket.origin() == Origin::RefusedPublish
             && self.unsent.get(&key).is_some_and(|unsent| unsent.bytes > shared.config.limits.mailbox_bytes);
         if is_excess
-            || !is_kept(&shared.live_config, &shared.current_topology, source, &ticket, is_persistent)
+            || !is_at_least_once
+                && !is_kept(&shared.live_config, &shared.current_topology, source, &ticket, is_persistent)
         {
             return self.give_up(&shared.current_topology, &shared.statistics, source, reason, &ticket);
         }
@@ -147,15 +150,19 @@ impl UndeliverableMessages {
         unsent.messages.push((record, ticket));
     }
 
-    /// Adds a message that a full or deleted target has returned.
+    /// Adds a message that a full, deleted or unavailable target lacks.
     pub(super) fn add_refused(&mut self, shared: &Shared, refusal: Refusal, now_ms: u64) {
-        let Refusal { sender, ticket, target, record } = refusal;
+        let Refusal { sender, ticket, target, is_unavailable, record } = refusal;
         let (noted, queue) = (ticket.name_of(target), shared.topology().queue_by_id(target).cloned());
         // A shard deletes a queue a moment before the topology does.
         let may_be_full = queue.as_ref().is_some_and(|queue| {
             queue.settings.overflow != Overflow::DropHead || queue.settings.is_at_least_once
         });
-        let reason = if may_be_full { Reason::TargetFull } else { Reason::TargetDeleted };
+        let reason = match (is_unavailable && queue.is_some(), may_be_full) {
+            (true, _) => Reason::TargetUnavailable,
+            (false, true) => Reason::TargetFull,
+            (false, false) => Reason::TargetDeleted,
+        };
         // The queue that forwards the messages of a transaction is not their source. Otherwise its readers could see
         // them, and a retry would send them to its dead-letter exchange.
         if let (Origin::Forward { .. }, Some(name)) = (ticket.origin(), &noted) {

@@ -161,6 +161,8 @@ struct Replay<'a> {
     /// The first panic of each queue. Such a queue is not spilled, so the cold store keeps what it had.
     panics: BTreeMap<u64, String>,
     salvage: Option<Salvage>,
+    /// A power failure may have lost records that counted as synced.
+    is_sync_relaxed: bool,
     gaps: Gaps,
 }
 
@@ -191,6 +193,7 @@ impl<'a> Replay<'a> {
             groups: GroupRecords::default(),
             panics: BTreeMap::new(),
             salvage: None,
+            is_sync_relaxed: config.storage.sync != SyncPolicy::Always,
             gaps: Gaps::default(),
         })
     }
@@ -449,6 +452,11 @@ impl<'a> Replay<'a> {
             let finished = contain(|| {
                 queue_state.queue.set_options(crate::queues::shard::queue_options(&entry));
                 queue_state.queue.finish_recovery(delivered, self.now_ms);
+                if delivered.is_none()
+                    && (self.is_sync_relaxed || self.salvage.as_ref().is_some_and(Salvage::has_damage))
+                {
+                    queue_state.queue.distrust_high_water_marks(self.now_ms);
+                }
                 queue_state.queue.take_obsolete_chunks()
             });
             let obsolete = finished.map_err(|reason| _ = self.panics.entry(id).or_insert(reason));

@@ -22,17 +22,18 @@ impl Queue {
     /// Notes a new consumer, or with `false` that the queue counts as new again. Either ends a grace period.
     pub(in crate::broker::queue) fn set_had_consumer(&mut self, had_consumer: bool) {
         self.consumers.grace_ends_at_ms = None;
-        if self.options.auto_delete
-            && self.options.replicated
-            && self.states.store.tables().had_consumer() != had_consumer
-        {
+        if self.states.store.had_consumer() != had_consumer {
             self.states.store.record(&Change::HadConsumer(had_consumer));
         }
     }
 
+    fn has_grace_period(&self) -> bool {
+        self.options.auto_delete && self.options.replicated && self.states.store.had_consumer()
+    }
+
     /// Removes a consumer whose node has failed, has stopped or has lost its link.
     pub(in crate::broker::queue) fn lose_consumer(&mut self, id: ConsumerId, now_ms: u64) {
-        if !self.states.store.tables().had_consumer() {
+        if !self.has_grace_period() {
             self.cancel_consumer(id, now_ms);
         } else if self.consumers.remove(id) {
             self.begin_grace_period(now_ms);
@@ -41,7 +42,7 @@ impl Queue {
 
     /// Begins the grace period if the queue has had a consumer, and has none now.
     pub(in crate::broker::queue) fn begin_grace_period(&mut self, now_ms: u64) {
-        if self.states.store.tables().had_consumer() {
+        if self.has_grace_period() {
             self.await_consumer(now_ms);
         }
     }

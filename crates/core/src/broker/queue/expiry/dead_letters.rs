@@ -12,7 +12,6 @@ use bytes::BytesMut;
 use crate::broker::batch;
 use crate::broker::queue::Options;
 use crate::broker::queue::effect::{DeathReason, Effect};
-use crate::broker::queue::recovery::CLOCK_DIFFERENCE_MS;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Segment, SegmentPosition, to_usize};
 use crate::broker::seq_set::SeqSet;
@@ -34,9 +33,9 @@ const RELOAD_MIN_MESSAGES: usize = 4;
 pub(in crate::broker::queue) struct DeadLetters {
     /// Dead letters that must be loaded first, and those after them.
     pending: PendingDeadLetters,
-    /// Time of the restart or leader change; 0 for a new queue.
-    recovered_ms: u64,
-    /// Commits with lower numbers are from before that time.
+    /// Messages with a later due time were not sent before the restart or leader change; 0 for a new queue.
+    pub(in crate::broker::queue) sent_until_ms: u64,
+    /// Commits with lower numbers are from before that restart or change.
     first_commit: u64,
     /// Whether the queue has a dead-letter exchange.
     is_enabled: bool,
@@ -130,8 +129,8 @@ impl PendingDeadLetters {
 }
 
 impl DeadLetters {
-    pub(in crate::broker::queue) fn set_recovered(&mut self, now_ms: u64, first_commit: u64) {
-        (self.recovered_ms, self.first_commit) = (now_ms, first_commit);
+    pub(in crate::broker::queue) fn set_recovered(&mut self, sent_until_ms: u64, first_commit: u64) {
+        (self.sent_until_ms, self.first_commit) = (sent_until_ms, first_commit);
     }
 
     pub(in crate::broker::queue) fn set_checks_paused(&mut self, is_paused: bool) {
@@ -176,7 +175,6 @@ impl DeadLetters {
         &self,
         states: &MessageStates,
         options: &Options,
-
         seq: u64,
         reason: DeathReason,
         record: &[u8],
@@ -194,14 +192,20 @@ impl DeadLetters {
             let by_queue_ms = options.message_ttl_ms.map(|ttl_ms| message.enqueued_ms.saturating_add(ttl_ms));
             by_queue_ms.into_iter().chain(message.due_at_ms).any(|at_ms| self.was_due_before_recovery(at_ms))
         };
-        states.may_have_left(seq)
-            && (!matches!(reason, DeathReason::Expired | DeathReason::Due)
-                || batch::read(record).is_some_and(was_due))
+        match reason {
+            DeathReason::Expired | DeathReason::Due => {
+                states.may_have_left(seq) && batch::read(record).is_some_and(was_due)
+            }
+            DeathReason::Rejected | DeathReason::DeliveryLimit => states.may_have_been_delivered(seq),
+            DeathReason::MaxLength | DeathReason::QueueExpired | DeathReason::Committed => {
+                states.may_have_left(seq)
+            }
+        }
     }
 
     /// Whether the queue may have found a message with this due time due before the restart or leader change.
     pub(in crate::broker::queue) fn was_due_before_recovery(&self, due_at_ms: u64) -> bool {
-        due_at_ms <= self.recovered_ms + CLOCK_DIFFERENCE_MS
+        due_at_ms <= self.sent_until_ms
     }
 
     /// Whether the targets have capacity and the limit for delayed messages in flight is not reached.
@@ -221,9 +225,12 @@ impl DeadLetters {
         self.is_enabled && states.dead_letter_count() >= DEAD_LETTERS_IN_FLIGHT_MAX as u64
     }
 
-    /// Whether new dead letters must wait because too many are in flight.
+    /// Whether new dead letters must wait, mostly because too many are in flight.
     pub(in crate::broker::queue) fn must_wait(&self, states: &MessageStates) -> bool {
-        self.has_many(states) || !self.may_send(states) || self.are_checks_paused
+        self.has_many(states)
+            || !self.may_send(states)
+            || self.are_checks_paused
+            || states.does_expiry_await_mark()
     }
 
     /// Dead-letters or drops a ready message.

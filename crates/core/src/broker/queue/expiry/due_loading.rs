@@ -289,6 +289,11 @@ impl DueLoading {
         self.next.is_some() || self.response.is_some()
     }
 
+    /// Returns the earliest due time that is not in memory.
+    pub(in crate::broker::queue) fn next_in_cold_store(&self) -> Option<DueTime> {
+        self.next
+    }
+
     /// Whether a message that is due must still be loaded.
     pub(in crate::broker::queue) fn is_behind(&self, now_ms: u64) -> bool {
         self.next.is_some_and(|(due_at_ms, _)| due_at_ms <= now_ms)

@@ -56,7 +56,7 @@ impl Queue {
         let mut left = MESSAGES_PER_STEP;
         self.has_overdue_messages = false;
         while let Some(due) = self.states.due_times.first().filter(|(due_at_ms, _)| *due_at_ms <= now_ms) {
-            if self.is_step_over(&mut left) {
+            if self.is_step_over(&mut left, now_ms) {
                 break;
             }
             self.states.due_times.remove(due);
@@ -65,7 +65,7 @@ impl Queue {
         while let Some((_, seq)) =
             self.states.next_ttl_expiry(&self.options).filter(|(due_at_ms, _)| *due_at_ms <= now_ms)
         {
-            if self.is_step_over(&mut left) {
+            if self.is_step_over(&mut left, now_ms) {
                 break;
             }
             // The segment has only the arrival time of its first message. The chunk contains that of this
@@ -80,8 +80,11 @@ impl Queue {
         }
     }
 
-    /// Whether the step has reached its limit. In that case overdue messages remain.
-    fn is_step_over(&mut self, left: &mut u64) -> bool {
+    /// Whether the step ends before the next due message. In that case overdue messages remain.
+    fn is_step_over(&mut self, left: &mut u64, now_ms: u64) -> bool {
+        if self.options.dead_letters {
+            self.states.cover_expiry(now_ms);
+        }
         let is_record_full = self.options.is_delay_queue
             && left.is_multiple_of(8)
             && *left < MESSAGES_PER_STEP

@@ -48,6 +48,7 @@ impl Queue {
         let is_sealed = self.states.store.get(at).is_some_and(|segment| !segment.is_open());
         let Some((first, span)) = self.states.assign_to_consumers(&mut self.consumers, at, seq, &mut served)
         else {
+            self.scratch().served_slots = served;
             return false;
         };
         if span.count > 0 {
@@ -139,6 +140,7 @@ impl Queue {
             match next {
                 None => self.answer_empty(effects),
                 Some((at, _)) if !self.states.ensure_hot(at, effects) => return,
+                Some((_, seq)) if self.states.deliverable_below(seq).is_none() => return,
                 Some((at, seq)) => self.answer_get(at, seq, no_ack, effects),
             }
             self.consumers.pop_get();

@@ -317,7 +317,12 @@ impl Queue {
             && match &self.kind {
                 Kind::Stream(stream) => stream.is_behind(id, &self.states),
                 Kind::Keyed(keyed) if keyed.has_more() => true,
-                _ => self.states.ready() > 0 && (self.has_overdue_messages || is_loading()),
+                _ => {
+                    self.states.ready() > 0
+                        && (self.has_overdue_messages
+                            || self.states.do_deliveries_await_mark()
+                            || is_loading())
+                }
             }
     }
 

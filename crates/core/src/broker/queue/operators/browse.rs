@@ -119,8 +119,8 @@ impl BrowsedMessage {
             None => RecordLocation::InChunk(segment.first(), segment.position(seq)),
         };
         let is_requeued = states.was_returned(seq) || state == MessageState::Delayed || requeues > 0;
-        let may_have_left = states.may_have_left(seq);
-        Self { seq, state, redelivered: is_requeued || may_have_left, may_have_left, requeues, record }
+        let redelivered = is_requeued || states.may_have_been_delivered(seq);
+        Self { seq, state, redelivered, may_have_left: states.may_have_left(seq), requeues, record }
     }
 }
 

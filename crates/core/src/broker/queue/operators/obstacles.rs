@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::broker::queue::consumers::pace::Progress;
+use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::{ConsumerId, Queue};
 
 /// Shorter pauses of consumers are not reported.
@@ -20,6 +21,9 @@ pub struct Obstacles {
     #[serde(skip)]
     pub sole_holder: Option<ConsumerId>,
     pub most_requeued: Option<MostRequeued>,
+    /// In a delay queue: the routing key of a waiting message, which it keeps without a dead-letter routing key.
+    #[serde(skip)]
+    pub routing_key: Option<String>,
     /// In a stream: the consumer or stored offset that retention will overtake first.
     pub last_reader: Option<LastReader>,
 }
@@ -39,9 +43,10 @@ pub enum WaitReason {
         count: u64,
     },
     Paused,
-    /// `is_dead_lettering`: messages expire into a dead-letter exchange, as in a queue that only delays them.
-    NoConsumers {
-        is_dead_lettering: bool,
+    NoConsumers,
+    /// This is a [delay queue](Queue::delays_messages), so its messages are meant to wait.
+    Delay {
+        next_in_ms: u64,
     },
     /// No message is ready, but `count` are in a retry delay.
     RetryDelay {
@@ -148,9 +153,40 @@ impl Queue {
             sole_holder: self.sole_holder(),
             slowest_consumer: self.slowest_consumer(now_ms),
             most_requeued: self.counters.most_requeued.filter(|it| self.states.store.is_alive(it.seq)),
+            routing_key: self.delays_messages().then(|| self.any_routing_key()).flatten(),
             last_reader: self.kind.last_reader(&self.states, now_ms),
         };
         (obstacles != Obstacles::default()).then(|| Box::new(obstacles))
+    }
+
+    /// Whether this is a *delay queue*: its messages expire into a dead-letter exchange, and it has never had a consumer.
+    /// Such messages are no backlog. The internal queues of delayed exchanges do not count.
+    #[must_use]
+    pub fn delays_messages(&self) -> bool {
+        let Self { states: MessageStates { store, .. }, options, .. } = self;
+        let have_expirations =
+            || store.alive() > 0 && store.segments().all(|it| it.alive() == 0 || it.has_due_times());
+        options.dead_letters
+            && !options.is_delay_queue
+            && !store.had_consumer()
+            && (options.message_ttl_ms.is_some() || have_expirations())
+    }
+
+    /// Returns when the next ready message expires, Unix milliseconds.
+    #[must_use]
+    pub fn next_expiry_ms(&self) -> Option<u64> {
+        let heads = self.states.lanes().iter().filter_map(|lane| self.states.head_of(lane));
+        let by_ttl = heads.filter_map(|(segment, seq)| {
+            Some(segment.arrival_ms(seq).saturating_add(self.options.message_ttl_ms?))
+        });
+        let own = [self.states.due_times.first(), self.due_loading.next_in_cold_store()];
+        own.into_iter().flatten().map(|(at_ms, _)| at_ms).chain(by_ttl).min()
+    }
+
+    fn any_routing_key(&self) -> Option<String> {
+        let mut in_memory = self.states.store.segments().filter(|segment| segment.is_hot());
+        let message = in_memory.find_map(|segment| segment.message(segment.alive_seqs().next()?))?;
+        Some(String::from_utf8_lossy(message.routing_key).into_owned())
     }
 
     pub(in crate::broker::queue) fn note_requeue(&mut self, seq: u64, count: u32, now_ms: u64) {
@@ -181,11 +217,10 @@ impl Queue {
             _ if options.paused => WaitReason::Paused,
             // The messages of a stream stay after they have been read.
             _ if self.consumers.len() == 0 && options.is_stream() => return None,
-            _ if self.consumers.len() == 0 => {
-                let expires =
-                    options.message_ttl_ms.is_some() || states.store.segments().any(|it| it.has_due_times());
-                WaitReason::NoConsumers { is_dead_lettering: options.dead_letters && expires }
-            }
+            _ if self.delays_messages() => WaitReason::Delay {
+                next_in_ms: self.next_expiry_ms().map_or(0, |at_ms| at_ms.saturating_sub(now_ms)),
+            },
+            _ if self.consumers.len() == 0 => WaitReason::NoConsumers,
             Some((due_at_ms, _)) if ready == 0 => {
                 WaitReason::RetryDelay { count: retries.len(), next_in_ms: due_at_ms.saturating_sub(now_ms) }
             }

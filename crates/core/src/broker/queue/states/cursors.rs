@@ -11,6 +11,9 @@ pub(in crate::broker::queue) struct LaneMarks {
     pub(in crate::broker::queue) cursor: u64,
     /// Messages below this number may have been delivered before a restart or leader change.
     pub(in crate::broker::queue) redelivered_below: u64,
+    /// Messages below this number may have been delivered before that, or sent to another queue. A job or a length limit
+    /// sends them without raising a high-water mark.
+    pub(super) left_below: u64,
     /// Bodies below this number are not yet included in the byte count, because the limit for bytes is newer than the
     /// messages.
     pub(super) uncounted_below: u64,
@@ -18,7 +21,7 @@ pub(in crate::broker::queue) struct LaneMarks {
 
 impl LaneMarks {
     fn at_start(base: u64) -> Self {
-        Self { cursor: base, redelivered_below: base, uncounted_below: 0 }
+        Self { cursor: base, redelivered_below: base, left_below: base, uncounted_below: 0 }
     }
 }
 
@@ -100,6 +103,12 @@ impl MessageStates {
     /// Whether a consumer or another queue may have got a message before a restart or leader change.
     #[inline]
     pub(in crate::broker::queue) fn may_have_left(&self, seq: u64) -> bool {
+        seq < self.marks_at(seq).left_below && !self.cursors.is_undelivered(seq)
+    }
+
+    /// Whether a consumer may have got a message before a restart or leader change.
+    #[inline]
+    pub(in crate::broker::queue) fn may_have_been_delivered(&self, seq: u64) -> bool {
         seq < self.marks_at(seq).redelivered_below && !self.cursors.is_undelivered(seq)
     }
 
@@ -109,10 +118,13 @@ impl MessageStates {
         let lane = self.lanes().lane_of(seq);
         let marks = self.marks_mut(lane);
         marks.redelivered_below = marks.redelivered_below.max(seq + 1);
+        marks.left_below = marks.left_below.max(seq + 1);
     }
 
     /// Lets all present messages of a lane count as delivered before.
     pub(in crate::broker::queue) fn mark_redelivered(&mut self, lane: usize) {
-        self.marks_mut(lane).redelivered_below = self.lanes().get(lane).next_seq();
+        let end = self.lanes().get(lane).next_seq();
+        let marks = self.marks_mut(lane);
+        (marks.redelivered_below, marks.left_below) = (end, end);
     }
 }

@@ -13,6 +13,7 @@
 //! dead-lettered, are in a retry delay, or are claimed by an operator.
 //!
 //! - `cursors`: how far each lane was delivered
+//! - `high_water`: what the log knows about that
 //! - `order`: the next ready message, and its assignment to a consumer
 //! - `requeued`: the ready messages below the cursor
 //! - `withheld`: retry delays and claims
@@ -21,6 +22,7 @@
 //! - `watch`: changes of states for message groups and tenants
 
 mod cursors;
+mod high_water;
 mod limits;
 mod order;
 mod recovery;
@@ -60,6 +62,7 @@ pub(super) struct MessageStates {
     claims: BTreeMap<u64, Claim>,
     limits: Limits,
     cursors: Cursors,
+    gate: Option<Box<high_water::Gate>>,
     /// Messages that have entered since the recovery, and the exits that have occurred. Most queues know one or two.
     entered: u64,
     exits: Vec<(Exit, u64)>,

@@ -19,13 +19,16 @@ const HEADS_SEARCHED_MAX: usize = 256;
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::broker::queue) struct DeliveredSpan {
     pub(in crate::broker::queue) count: u64,
+    /// The number of the last message.
+    last: u64,
     /// Range of bytes in the segment that contains their records.
     pub(in crate::broker::queue) from: u32,
     pub(in crate::broker::queue) to: u32,
 }
 
 impl DeliveredSpan {
-    fn add(&mut self, records: Range<u32>, count: u64) {
+    fn add(&mut self, first: u64, count: u64, records: Range<u32>) {
+        self.last = first + count - 1;
         self.from = if self.count == 0 { records.start } else { self.from.min(records.start) };
         self.to = self.to.max(records.end);
         self.count += count;
@@ -36,7 +39,7 @@ impl DeliveredSpan {
 struct UndeliveredMessages<'q> {
     segment: &'q Segment,
     next: Option<u64>,
-    /// End of the segment, or the next withheld message.
+    /// End of the segment, the next withheld message, or the high-water mark.
     end: u64,
     marks: LaneMarks,
     cursors: &'q Cursors,
@@ -57,7 +60,7 @@ impl MessageSource for UndeliveredMessages<'_> {
         remove_due_time(self.segment, seq, self.due_times);
         self.marks.cursor = seq + 1;
         self.next = self.segment.next_alive(seq + 1);
-        self.delivered.add(offset..offset + length, 1);
+        self.delivered.add(seq, 1, offset..offset + length);
         let requeues = self.segment.entry_requeues(seq);
         let redelivered = seq < self.marks.redelivered_below && !self.cursors.is_undelivered(seq);
         Some((DeliveryEntry { seq, offset, redelivered, requeues }, length))
@@ -69,7 +72,7 @@ impl MessageSource for UndeliveredMessages<'_> {
         let Some((count, records)) = take_plain_run(self.segment, first..end, bytes, entries) else {
             return 0;
         };
-        self.delivered.add(records.clone(), count);
+        self.delivered.add(first, count, records.clone());
         self.marks.cursor = first + count;
         self.next = self.segment.next_alive(self.marks.cursor);
         u64::from(records.end - records.start)
@@ -81,6 +84,7 @@ struct RequeuedMessages<'q> {
     segment: &'q Segment,
     /// The first one may be preceded by requeued messages that cannot be delivered yet.
     next: Option<u64>,
+    end: u64,
     requeued: &'q mut Requeued,
     due_times: &'q mut DueTimes,
     delivered: DeliveredSpan,
@@ -88,7 +92,7 @@ struct RequeuedMessages<'q> {
 
 impl MessageSource for RequeuedMessages<'_> {
     fn is_empty(&self) -> bool {
-        self.next.is_none_or(|seq| seq >= self.segment.end())
+        self.next.is_none_or(|seq| seq >= self.end)
     }
 
     fn take(&mut self) -> Option<(DeliveryEntry, u32)> {
@@ -97,7 +101,7 @@ impl MessageSource for RequeuedMessages<'_> {
         remove_due_time(self.segment, seq, self.due_times);
         let redelivered = self.requeued.remove(seq);
         self.next = self.requeued.first_from(seq);
-        self.delivered.add(offset..offset + length, 1);
+        self.delivered.add(seq, 1, offset..offset + length);
         let requeues = self.segment.entry_requeues(seq);
         Some((DeliveryEntry { seq, offset, redelivered, requeues }, length))
     }
@@ -200,7 +204,8 @@ impl MessageStates {
         Some((ttl_expiry_ms(enqueued_ms, ttl_ms), seq))
     }
 
-    /// Assigns requeued or new messages to consumers. Also returns the first number of the segment.
+    /// Assigns requeued or new messages to consumers. Also returns the first number of the segment. Returns `None` while they wait
+    /// for a high-water mark.
     #[inline]
     pub(in crate::broker::queue) fn assign_to_consumers(
         &mut self,
@@ -209,14 +214,16 @@ impl MessageStates {
         seq: u64,
         served: &mut Vec<usize>,
     ) -> Option<(u64, DeliveredSpan)> {
+        let allowed_below = self.deliverable_below(seq)?;
         let (segment, lane) = (self.store.get(at)?, self.marks_of(at.lane));
+        let end = segment.end().min(allowed_below);
         let (first, hint) = (segment.first(), u64::from(segment.alive()));
         let span = if seq >= lane.cursor {
             let next_withheld = self.withheld.range(seq..).next().copied();
             let mut run = UndeliveredMessages {
                 segment,
                 next: Some(seq),
-                end: next_withheld.unwrap_or(u64::MAX).min(segment.end()),
+                end: next_withheld.unwrap_or(u64::MAX).min(end),
                 marks: lane,
                 cursors: &self.cursors,
                 due_times: &mut self.due_times,
@@ -230,6 +237,7 @@ impl MessageStates {
             let mut run = RequeuedMessages {
                 segment,
                 next: Some(seq),
+                end,
                 requeued: &mut self.requeued,
                 due_times: &mut self.due_times,
                 delivered: DeliveredSpan::default(),
@@ -239,6 +247,9 @@ impl MessageStates {
         };
         self.ready -= span.count;
         self.unacked += span.count;
+        if span.count > 0 {
+            self.cover_delivery(span.last);
+        }
         Some((first, span))
     }
 
@@ -250,7 +261,9 @@ impl MessageStates {
         }
         self.count_body(seq, false);
         let marks = self.marks_of(at.lane);
-        let redelivered = seq < marks.cursor && self.requeued.remove(seq) || self.may_have_left(seq);
+        let redelivered =
+            seq < marks.cursor && self.requeued.remove(seq) || self.may_have_been_delivered(seq);
+        self.cover_delivery(seq);
         self.marks_mut(at.lane).cursor = marks.cursor.max(seq + 1);
         self.ready -= 1;
         self.unacked += 1;
@@ -264,7 +277,7 @@ impl MessageStates {
     pub(in crate::broker::queue) fn pass(&mut self, lane: usize, seq: u64, is_ready: bool) {
         self.marks_mut(lane).cursor = seq + 1;
         if is_ready {
-            self.requeued.insert(seq, self.may_have_left(seq));
+            self.requeued.insert(seq, self.may_have_been_delivered(seq));
         }
     }
 

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::MessageStates;
+use super::high_water::Gate;
 use crate::broker::queue::store::{Change, Lane, Store, start_of_lane};
 use crate::broker::queue::{Options, SeqRange};
 use crate::broker::seq_set::SeqSet;
@@ -19,6 +20,8 @@ const MS_SINCE_EPOCH_MAX: u64 = (1 << 41) - 1;
 pub struct Delivered {
     /// For each lane, the number from which no message was delivered or sent.
     below: Vec<u64>,
+    /// The same, but including what an earlier leader may have sent before its crash.
+    left_below: Vec<u64>,
     /// Messages below these numbers that were never delivered, because they have waited for their group or tenant.
     except: Vec<SeqRange>,
 }
@@ -50,11 +53,13 @@ impl MessageStates {
         let mut except = except.ranges();
         except.truncate(*ranges_left);
         *ranges_left -= except.len();
-        Delivered { below: self.lanes().iter().map(below).collect(), except }
+        let below: Vec<_> = self.lanes().iter().map(below).collect();
+        let left_below = below.iter().map(|mark| self.marks_at(*mark).left_below.max(*mark)).collect();
+        Delivered { below, left_below, except }
     }
 
     /// All messages are ready, except those in a retry delay. `delivered` is known if the last leader has stopped cleanly.
-    /// Otherwise any message may have been delivered.
+    /// Otherwise any message below the high-water mark of its lane may have been delivered.
     pub(in crate::broker::queue) fn new(
         store: Store,
         options: &Options,
@@ -65,17 +70,30 @@ impl MessageStates {
         states.set_limits(options);
         for index in 0..states.lanes().count() {
             let lane = states.lanes().get(index);
-            let clean =
-                delivered.and_then(|it| it.below.iter().find(|mark| start_of_lane(**mark) == lane.base()));
-            let below = clean.map_or_else(|| lane.next_seq(), |mark| lane.next_seq().min(*mark));
+            let (base, end) = (lane.base(), lane.next_seq());
+            let of_lane = |marks: &[u64]| marks.iter().copied().find(|mark| start_of_lane(*mark) == base);
+            let logged = || states.store.high_water_marks().map(|marks| marks.delivered_below(base));
+            let redelivered_below = delivered.and_then(|it| of_lane(&it.below)).or_else(logged);
+            let left_below = delivered.and_then(|it| of_lane(&it.left_below));
             if lane.alive() > 0 {
-                states.marks_mut(index).redelivered_below = below;
+                let marks = states.marks_mut(index);
+                [marks.redelivered_below, marks.left_below] =
+                    [redelivered_below, left_below].map(|below| below.map_or(end, |below| below.min(end)));
             }
         }
+        states.gate = states.store.high_water_marks().filter(|_| !options.replicated).cloned().map(Gate::new);
         states.cursors.set_undelivered(delivered.map_or(&[], |it| &it.except));
         states.restore_retries(now_ms);
         states.store.positions().into_iter().for_each(|at| states.record_segment_due_times(at));
         states
+    }
+
+    /// Lets all messages that may have left count as delivered.
+    pub(in crate::broker::queue) fn assume_delivered(&mut self) {
+        for lane in 0..self.lanes().count() {
+            let marks = self.marks_mut(lane);
+            marks.redelivered_below = marks.left_below;
+        }
     }
 
     /// Makes sure that new messages get higher numbers than all before the restart.

@@ -97,7 +97,7 @@ pub(crate) enum Change {
     /// The queue has agreed to its deletion. Without this change, a new leader would accept messages again, which the
     /// deletion would then take with it.
     Closed,
-    /// Says whether a replicated auto-delete queue has had a consumer, so that a new leader deletes it if none returns.
+    /// Says whether the queue has had a consumer. A new leader then knows that one is missing.
     HadConsumer(bool),
     /// Sets the tokens of a rate limit, or forgets a bucket that is full or no longer needed.
     Tokens(BucketKey, Option<(Rate, Bucket)>),
@@ -115,6 +115,10 @@ pub(crate) enum Change {
     SetRetained(String, Option<Box<Retained>>),
     /// Deletes the retained messages that have expired at this time.
     ExpireRetained(u64),
+    /// Raises the high-water mark for deliveries in the lane of this number.
+    DeliveredBelow(u64),
+    /// Raises the high-water mark for due times.
+    ExpiredUntil(u64),
 }
 
 /// The changes of one command, which become one log record.
@@ -200,8 +204,18 @@ impl Change {
     /// Whether applying the change a second time could undo a later one.
     #[inline]
     pub(super) fn needs_stamp(&self) -> bool {
-        use Change::{Append, Nothing, Requeued, Retry, Settle, SkipTo};
-        !matches!(self, Append { .. } | Settle(_) | Requeued(..) | Retry(..) | SkipTo(_) | Nothing)
+        use Change::{Append, DeliveredBelow, ExpiredUntil, Nothing, Requeued, Retry, Settle, SkipTo};
+        !matches!(
+            self,
+            Append { .. }
+                | Settle(_)
+                | Requeued(..)
+                | Retry(..)
+                | SkipTo(_)
+                | Nothing
+                | DeliveredBelow(_)
+                | ExpiredUntil(_)
+        )
     }
 
     /// Whether a restart does without the change, whatever the store contains.
@@ -237,7 +251,7 @@ impl Store {
             Change::Settle(range) => {
                 let had_entries =
                     self.tables.as_mut().is_some_and(|it| it.remove_messages(range.0..end(range)));
-                self.are_tables_unsaved |= had_entries;
+                self.is_row_unsaved |= had_entries;
                 return self.remove(range.0, end(range)) || had_entries;
             }
             Change::Requeued(range, count) => {
@@ -293,7 +307,9 @@ impl Store {
             Change::Forwarded(number, target) => drop(self.tables_mut().forwards.remove(&(*number, *target))),
             Change::Arrived(key, at_ms) => self.tables_mut().add_arrival(*key, *at_ms),
             Change::Closed => self.tables_mut().is_closed = true,
-            Change::HadConsumer(had_consumer) => self.tables_mut().had_consumer = *had_consumer,
+            Change::HadConsumer(had_consumer) => {
+                (self.had_consumer, self.is_row_unsaved) = (*had_consumer, true);
+            }
             Change::Tokens(key, bucket) => set(&mut self.tables_mut().buckets, key, *bucket),
             &Change::Reader { ref name, consumer, delivered_below } => {
                 let reader = StoredReader { consumer, delivered_below, passed: SeqSet::default() };
@@ -313,6 +329,11 @@ impl Store {
             Change::Retain(seq) => self.tables_mut().retain(*seq),
             Change::SetRetained(key, message) => self.tables_mut().retained.set(key, message.as_deref()),
             Change::ExpireRetained(at_ms) => self.tables_mut().retained.remove_expired(*at_ms),
+            Change::DeliveredBelow(mark) => self.high_water_marks_mut().raise(*mark),
+            Change::ExpiredUntil(at_ms) => {
+                let marks = self.high_water_marks_mut();
+                marks.expired_until_ms = marks.expired_until_ms.max(*at_ms);
+            }
         }
         !change.is_transient()
     }
@@ -388,6 +409,8 @@ pub(super) fn examples() -> Vec<Change> {
         Change::Retain(46),
         Change::SetRetained("a.b".to_owned(), Some(Box::new(retained))),
         Change::ExpireRetained(50),
+        Change::DeliveredBelow(51),
+        Change::ExpiredUntil(52),
     ]
 }
 

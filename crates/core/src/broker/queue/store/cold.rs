@@ -29,8 +29,7 @@ impl ChunkWrite {
 impl Store {
     /// Whether a checkpoint would write a chunk, a descriptor or the tables.
     pub(crate) fn is_unsaved(&self) -> bool {
-        self.are_tables_unsaved
-            || self.segments().any(|it| it.needs_chunk_write() || it.needs_descriptor_write())
+        self.is_row_unsaved || self.segments().any(|it| it.needs_chunk_write() || it.needs_descriptor_write())
     }
 
     /// Returns the write for a segment that is not in the cold store. A queue that `counts_bytes` needs the length of

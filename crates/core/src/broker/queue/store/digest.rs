@@ -51,6 +51,6 @@ impl Store {
     }
 
     fn tables_checksum(&self) -> u32 {
-        crc32c_append(0, &codec::encode(0, self.tables()))
+        crc32c_append(0, &codec::encode(0, &(self.tables(), self.had_consumer, &self.high_water_marks)))
     }
 }

@@ -23,6 +23,7 @@
 //! - `change`: the changes, and their application; `record`: their format in the log
 //! - `messages`, `lanes`, `segment`: the messages; `bits`, `requeues`, `body_lengths`, `due_index`: data about them
 //! - `names`: finds waiting messages by their IDs
+//! - `high_water_marks`: bounds for the messages that have left
 //! - `tables`: all other state; `ids`, `outcomes`, `producers`, `retained`: its larger parts
 //! - `cold`: moves bytes; `chunk`, `row`: the formats in the cold store
 //! - `digest`: compares replicas; `image`: the messages at one moment, for a backup
@@ -34,6 +35,7 @@ mod chunk;
 mod cold;
 mod digest;
 mod due_index;
+mod high_water_marks;
 mod ids;
 mod image;
 mod lanes;
@@ -61,6 +63,7 @@ pub use chunk::{ChunkData, chunk_fits, join_parts, part_count, records_in_chunk}
 pub use cold::ChunkWrite;
 pub use digest::Digest;
 pub(super) use due_index::{DueIndex, DuePosition, DueTime};
+pub(super) use high_water_marks::HighWaterMarks;
 pub use image::SegmentImage;
 pub(super) use lanes::{Lane, Lanes, SegmentPosition, base_of, rank_of, start_of_lane};
 pub(super) use names::NameHash;
@@ -96,7 +99,12 @@ pub(super) struct Store {
     names: Option<Box<NameIndex>>,
     /// Created by the first change that needs them. Most queues have none.
     tables: Option<Box<Tables>>,
-    are_tables_unsaved: bool,
+    /// Like the next field, this is outside the tables, because those make each command of a queue slower.
+    had_consumer: bool,
+    /// Without them, any message may have left.
+    high_water_marks: Option<Box<HighWaterMarks>>,
+    /// The row in the cold store lacks a change of the tables or of these two fields.
+    is_row_unsaved: bool,
     /// The highest stamp among the applied records, see [`Changes`].
     stamp: u64,
     /// The stamp in the row from which the store was restored, and the commits that this row lacked.
@@ -166,6 +174,15 @@ impl Store {
     /// Returns the size of the messages in the log record of the current command.
     pub(super) fn unlogged_bytes(&self) -> usize {
         self.unlogged.iter().filter_map(Change::appended).map(|(_, batch)| batch.records.len()).sum()
+    }
+
+    /// Returns the end of the batch with this message, if it is in the log record of the current command.
+    pub(super) fn end_of_unlogged(&self, seq: u64) -> Option<u64> {
+        let batches = self.unlogged.iter().filter_map(Change::appended);
+        batches
+            .map(|(first, batch)| first..first + u64::from(batch.count))
+            .find(|it| it.contains(&seq))
+            .map(|it| it.end)
     }
 
     /// Applies those changes of a log record that the store lacks.
@@ -317,8 +334,22 @@ impl Store {
         self.tables.as_ref().map_or(&Layout::PLAIN, |tables| &tables.layout)
     }
 
+    pub(super) fn had_consumer(&self) -> bool {
+        self.had_consumer
+    }
+
+    #[inline]
+    pub(super) fn high_water_marks(&self) -> Option<&HighWaterMarks> {
+        self.high_water_marks.as_deref()
+    }
+
+    fn high_water_marks_mut(&mut self) -> &mut HighWaterMarks {
+        self.is_row_unsaved = true;
+        self.high_water_marks.get_or_insert_default()
+    }
+
     fn tables_mut(&mut self) -> &mut Tables {
-        self.are_tables_unsaved = true;
+        self.is_row_unsaved = true;
         self.tables.get_or_insert_default()
     }
 }

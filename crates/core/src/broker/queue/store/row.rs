@@ -1,8 +1,8 @@
-//! The row of a queue in the cold store: its lanes and stamps, followed by its tables if it has any.
+//! The row of a queue in the cold store: its lanes, stamps and marks, followed by its tables if it has any.
 
 use serde::{Deserialize, Serialize};
 
-use super::{Lane, Store};
+use super::{HighWaterMarks, Lane, Store};
 use crate::broker::codec;
 
 const VERSION: u8 = 1;
@@ -18,6 +18,8 @@ struct Row {
     /// The stamps of commits that were reserved but had not taken effect. Later messages and changes may have passed
     /// them, so a replay that only compared numbers would skip their records, and lose confirmed messages.
     open_commits: Vec<u64>,
+    had_consumer: bool,
+    high_water_marks: Option<Box<HighWaterMarks>>,
 }
 
 impl Store {
@@ -39,13 +41,15 @@ impl Store {
             lanes: self.lanes.iter().map(end).collect(),
             stamp: self.stamp,
             open_commits: reserved.chain(self.restored_commits.iter().copied()).collect(),
+            had_consumer: self.had_consumer,
+            high_water_marks: self.high_water_marks.clone(),
         };
         codec::encode(VERSION, &row)
     }
 
     /// Appends the tables to a row that is about to be saved.
     pub(crate) fn append_tables(&mut self, row: &mut Vec<u8>) {
-        self.are_tables_unsaved = false;
+        self.is_row_unsaved = false;
         if let Some(tables) = &self.tables {
             codec::append(row, VERSION, tables);
         }
@@ -68,6 +72,7 @@ impl Store {
             lane.next_seq = lane.next_seq.max(end);
         }
         (self.stamp, self.restored_stamp, self.restored_commits) = (row.stamp, row.stamp, row.open_commits);
+        (self.had_consumer, self.high_water_marks) = (row.had_consumer, row.high_water_marks);
         Some(())
     }
 }

@@ -124,8 +124,6 @@ pub(crate) struct Tables {
     pub(super) forwards: BTreeMap<(u64, QueueId), Forward>,
     arrivals: BTreeMap<QueueId, Arrivals>,
     pub(super) is_closed: bool,
-    /// Only set in replicated auto-delete queues.
-    pub(super) had_consumer: bool,
     pub(super) buckets: BTreeMap<BucketKey, (Rate, Bucket)>,
     pub(super) readers: BTreeMap<String, StoredReader>,
     /// By the token of the transaction.
@@ -142,10 +140,6 @@ impl Tables {
 
     pub(crate) fn ids(&self) -> &Ids {
         &self.ids
-    }
-
-    pub(crate) fn had_consumer(&self) -> bool {
-        self.had_consumer
     }
 
     pub(crate) fn producers(&self) -> &Producers {

@@ -42,9 +42,7 @@ fn describe_durable(topology: &Topology) -> Vec<String> {
     let mut lines: Vec<String> = topology.users().iter().map(|user| format!("{user:?}")).collect();
     for vhost in topology.vhosts() {
         lines.push(format!("vhost {vhost}"));
-        let is_durable =
-            |name: &str| topology.exchange(&vhost, name).is_some_and(|exchange| exchange.durable);
-        let exchanges = topology.exchanges(&vhost).into_iter().filter(|exchange| exchange.durable);
+        let exchanges = topology.exchanges(&vhost).into_iter();
         lines.extend(exchanges.map(|e| {
             format!(
                 "{} {:?} {} {} {:?} {:?} {:?}",
@@ -53,14 +51,9 @@ fn describe_durable(topology: &Topology) -> Vec<String> {
         }));
         let queues = topology.queues(&vhost).into_iter().filter(|queue| queue.durable);
         lines.extend(queues.map(|queue| format!("{queue:?}")));
-        let bindings = topology.bindings(&vhost).into_iter().filter(|binding| {
-            is_durable(&binding.source)
-                && match &binding.destination {
-                    Destination::Exchange(name) => is_durable(name),
-                    Destination::Queue(name) => {
-                        topology.queue(&vhost, name).is_some_and(|queue| queue.durable)
-                    }
-                }
+        let bindings = topology.bindings(&vhost).into_iter().filter(|binding| match &binding.destination {
+            Destination::Exchange(_) => true,
+            Destination::Queue(name) => topology.queue(&vhost, name).is_some_and(|queue| queue.durable),
         });
         lines.extend(bindings.map(|binding| format!("{binding:?}")));
     }
@@ -219,6 +212,7 @@ fn any_row() -> impl Strategy<Value = Row> {
                         kind,
                         durable,
                         auto_delete,
+                        ends_without_bindings: auto_delete && durable,
                         internal,
                         delay_queue,
                         arguments,
@@ -346,17 +340,8 @@ proptest! {
         let of_vhosts = |topology: &Topology| -> Vec<_> {
             topology.all_queues().into_iter().filter(|queue| queue.vhost_queue.is_some()).collect()
         };
-        let (kept, orphans): (Vec<_>, Vec<_>) =
-            of_vhosts(&restored).into_iter().partition(|queue| of_vhosts(&topology).contains(queue));
-        prop_assert_eq!(&kept, &of_vhosts(&topology));
-        prop_assert_eq!(restored.all_queues().len(), listed + kept.len() + orphans.len());
-        // The delay queues of transient exchanges return without them.
-        let exchanges = topology.vhosts().into_iter().flat_map(|vhost| topology.exchanges(&vhost));
-        let transient = exchanges.filter(|x| !x.durable).filter_map(|x| x.delay_queue.as_ref());
-        prop_assert_eq!(
-            orphans.iter().map(|queue| (queue.id, queue.vhost_queue)).collect::<BTreeMap<_, _>>(),
-            transient.map(|queue| (queue.id, Some(VhostQueue::Orphan))).collect::<BTreeMap<_, _>>()
-        );
+        prop_assert_eq!(of_vhosts(&restored), of_vhosts(&topology));
+        prop_assert_eq!(restored.all_queues().len(), listed + of_vhosts(&restored).len());
     }
 
     #[test]

@@ -7,6 +7,9 @@ export const isNumber = (value) => typeof value === 'number' && Number.isFinite(
 
 export const count = (value) => (isNumber(value) ? counts.format(value) : '–');
 
+/** Like `count`, for the numbers of a queue. They are missing while its node does not answer. */
+export const known = (value) => (isNumber(value) ? count(value) : 'unknown');
+
 /** Formats a number with at most five characters, for tiles and axes. */
 export function short(value) {
     if (!isNumber(value)) return '–';

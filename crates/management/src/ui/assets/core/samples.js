@@ -75,12 +75,12 @@ function averages(points, stepMs) {
 /** Returns the history of the API if it has one, otherwise the recorded points. */
 export const either = (fromApi, recorded) => (fromApi.length > 1 ? fromApi : recorded);
 
-/** Subtracts the messages of streams from totals and their histories. They count as ready, but wait for no consumer. */
-export function withoutStreams(totals = {}) {
-    const kept = totals.messages_in_streams_details?.samples ?? [];
+/** Subtracts the messages of streams and delay queues from totals and their histories. They count as ready, but wait for no consumer. */
+export function backlogOf(totals = {}) {
+    const kept = totals.messages_outside_backlog_details?.samples ?? [];
     const subtract = (one, at) => ({ ...one, sample: Math.max(0, one.sample - (kept[at]?.sample ?? 0)) });
     const fields = ['messages', 'messages_ready'].flatMap((field) => [
-        [field, (totals[field] ?? 0) - (totals.messages_in_streams ?? 0)],
+        [field, (totals[field] ?? 0) - (totals.messages_outside_backlog ?? 0)],
         [`${field}_details`, { samples: totals[`${field}_details`]?.samples?.map(subtract) }],
     ]);
     return { ...totals, ...Object.fromEntries(fields) };

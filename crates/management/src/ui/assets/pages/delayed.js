@@ -1,18 +1,30 @@
-// The exchanges that delay messages.
+// The queues and exchanges that delay messages.
 
+import { get, path } from '../core/api.js';
 import { date } from '../core/format.js';
+import { settings } from '../core/settings.js';
 import { countColumn } from '../parts/table.js';
 import { waitingExchanges } from '../parts/waiting_exchanges.js';
+
+async function loadQueues(signal) {
+    const columns = 'vhost,name,messages,delay_queue,next_due_at_ms';
+    const all = await get(settings.vhost ? path('queues', settings.vhost) : 'queues', { columns }, { signal });
+    return all
+        .filter((queue) => queue.delay_queue)
+        .map((queue) => ({ ...queue, messages_delayed: queue.messages, next_deliver_at_ms: queue.next_due_at_ms }));
+}
 
 export const open = (page) =>
     waitingExchanges(page, {
         title: 'Delayed',
-        help: 'Messages wait in exchanges of the type x-delayed-message. Open one to search, release, reschedule, move or delete them.',
+        help: 'Messages wait in delay queues, which have a time to live, a dead-letter exchange and no consumer, and in exchanges of the type x-delayed-message. Open one to search, move or delete them.',
         tab: 'delayed',
         accepts: (exchange) => exchange.type === 'x-delayed-message',
-        weight: (exchange) => exchange.messages_delayed,
+        loadQueues,
+        weight: (row) => row.messages_delayed,
         columns: [
+            { label: 'Kind', sort: 'isQueue', rank: 'less', cell: (row) => (row.isQueue ? 'queue' : 'exchange') },
             countColumn('Messages', 'messages_delayed'),
-            { label: 'Next delivery', sort: 'next_deliver_at_ms', cell: (exchange) => date(exchange.next_deliver_at_ms) },
+            { label: 'Next delivery', sort: 'next_deliver_at_ms', cell: (row) => date(row.next_deliver_at_ms) },
         ],
     });

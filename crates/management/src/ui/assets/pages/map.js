@@ -15,10 +15,21 @@ const RELOAD_MS_PER_OBJECT = 5;
 const rateOf = (field) => `message_stats.${field}_details.rate`;
 const COLUMNS = {
     exchanges: `name,type,arguments,policy,${rateOf('publish_in')},${rateOf('publish_out')}`,
-    queues: `name,messages,arguments,effective_policy_definition,${rateOf('publish')},${rateOf('deliver_get')}`,
+    queues: `name,messages,delay_queue,flow.left.dead_lettered,arguments,effective_policy_definition,${rateOf('publish')},${rateOf('deliver_get')}`,
     bindings: 'source,destination,destination_type,routing_key,arguments',
     policies: 'name,definition',
 };
+
+/** Messages leave a delay queue as dead letters, which the broker only counts. Returns the counts for the next call. */
+function addDelayRates(queues, before) {
+    const counts = new Map();
+    for (const queue of queues.filter((it) => it.delay_queue)) {
+        const [now, last] = [{ at: Date.now(), left: queue.flow?.left?.dead_lettered ?? 0 }, before.get(queue.name)];
+        if (last) queue.dueRate = Math.max(0, (1000 * (now.left - last.left)) / Math.max(1, now.at - last.at));
+        counts.set(queue.name, now);
+    }
+    return counts;
+}
 
 export function open(page) {
     let map = null;
@@ -29,8 +40,9 @@ export function open(page) {
         if (map && map.vhost === vhost && Date.now() < map.reloadAt) return;
         const list = ([kind, columns]) => (vhost ? get(path(kind, vhost), { columns }, { signal }) : []);
         const [exchanges, queues, bindings, policies] = await Promise.all(Object.entries(COLUMNS).map(list));
+        const deadLettered = addDelayRates(queues, map?.vhost === vhost ? map.deadLettered : new Map());
         const nodes = topology({ exchanges, queues, bindings, policies }, labelOf);
-        map = { vhost, nodes, reloadAt: Date.now() + (nodes.length + bindings.length) * RELOAD_MS_PER_OBJECT };
+        map = { vhost, nodes, deadLettered, reloadAt: Date.now() + (nodes.length + bindings.length) * RELOAD_MS_PER_OBJECT };
     }
 
     function content() {

@@ -5,7 +5,7 @@ import { get } from '../core/api.js';
 import { link } from '../core/router.js';
 import { shared } from '../core/shared.js';
 import { may } from '../core/session.js';
-import { historyOf, levelPoints, either, record, withoutStreams } from '../core/samples.js';
+import { historyOf, levelPoints, either, record, backlogOf } from '../core/samples.js';
 import { bytes, count, duration, rate, short } from '../core/format.js';
 import { card, heading, loading, meter, rangePicker, state, tag, tiles } from '../parts/elements.js';
 import { chart } from '../parts/chart.js';
@@ -69,7 +69,7 @@ function cards(overview, nodes, queues) {
 function figures({ queue_totals: totals = {}, message_stats: stats = {}, object_totals: objects = {} }) {
     const rateOf = (field) => rate(stats[`${field}_details`]?.rate ?? 0);
     return tiles([
-        { name: 'Ready', text: short(withoutStreams(totals).messages_ready), color: 2 },
+        { name: 'Ready', text: short(backlogOf(totals).messages_ready), color: 2 },
         { name: 'Unacked', text: short(totals.messages_unacknowledged ?? 0), color: 3 },
         { name: 'Publish', text: rateOf('publish') },
         { name: 'Deliver', text: rateOf('deliver_get') },

@@ -4,7 +4,7 @@ import { h } from '../core/view.js';
 import { get, path, put } from '../core/api.js';
 import { go, link } from '../core/router.js';
 import { historyOf } from '../core/samples.js';
-import { bytes, count, date, duration, rate, value } from '../core/format.js';
+import { bytes, count, date, duration, known, rate, value } from '../core/format.js';
 import { argumentTags, button, card, definitionList, heading, loading, rangePicker, tag, tiles } from '../parts/elements.js';
 import { pagedBindings } from '../parts/binding_pages.js';
 import { bindingTable } from '../parts/bindings.js';
@@ -16,7 +16,7 @@ import { flowCard } from '../parts/flow.js';
 import { messages } from '../parts/messages.js';
 import { featureTabs, featureWarnings } from '../parts/queue_features.js';
 import { deleteQueues, purgeQueues } from '../parts/queue_forms.js';
-import { hasRetries, queueState, queueTags } from '../parts/queue_tags.js';
+import { hasRetries, queueState, queueTags, replicaTags } from '../parts/queue_tags.js';
 import { isStream, retentionCard } from '../parts/stream.js';
 import { tabs } from '../parts/tabs.js';
 import { attempt } from '../parts/toast.js';
@@ -82,7 +82,7 @@ export function open(page) {
                 : tabs(
                       page,
                       [
-                          ['overview', 'Overview', () => overview(queue)],
+                          ['overview', 'Overview', () => overview(queue, Boolean(attention.mark(queue)))],
                           ['messages', 'Messages', messagesTab.view],
                           ...features.list(),
                           [
@@ -101,7 +101,7 @@ export function open(page) {
                           ],
                           [
                               'consumers',
-                              `Consumers (${count(queue.consumers ?? 0)})`,
+                              `Consumers (${known(queue.consumers)})`,
                               () => card('Consumers', {}, consumerTable(queue.consumer_details ?? [], { isOfQueue: true })),
                           ],
                       ],
@@ -113,23 +113,23 @@ export function open(page) {
     return { title: name, load, view };
 }
 
-function overview(queue) {
+function overview(queue, hasFinding) {
     const key = `queue.${queue.vhost}.${queue.name}`;
     const stats = queue.message_stats ?? {};
     const states = [
-        { name: 'Ready', text: count(queue.messages_ready ?? 0), color: 2 },
-        { name: 'Unacked', text: count(queue.messages_unacknowledged ?? 0), color: 3 },
-        ...(hasRetries(queue) ? [{ name: 'Retry delay', text: count(queue.messages_delayed ?? 0), color: 4 }] : []),
+        { name: 'Ready', text: known(queue.messages_ready), color: 2 },
+        { name: 'Unacked', text: known(queue.messages_unacknowledged), color: 3 },
+        ...(hasRetries(queue) ? [{ name: 'Retry delay', text: known(queue.messages_delayed), color: 4 }] : []),
     ];
     return [
         tiles([
             ...(isStream(queue) ? [{ name: 'Size', text: bytes(queue.stream_bytes) }] : states),
-            { name: 'Total', text: count(queue.messages ?? 0), color: 5 },
+            { name: 'Total', text: known(queue.messages), color: 5 },
             { name: 'Incoming', text: rate(stats.publish_details?.rate ?? 0) },
             { name: 'Deliver / get', text: rate(stats.deliver_get_details?.rate ?? 0) },
-            { name: 'Consumers', text: count(queue.consumers ?? 0) },
+            { name: 'Consumers', text: known(queue.consumers) },
         ]),
-        waitingNotice(queue),
+        waitingNotice(queue, hasFinding),
         isStream(queue) && retentionCard(queue),
         h(
             'div',
@@ -153,20 +153,8 @@ function details(queue) {
         ['State', queueState(queue)],
         ['Type', queue.type ?? queue.arguments?.['x-queue-type'] ?? 'classic'],
         queue.leader || queue.node ? ['Leader', queue.leader ?? queue.node] : null,
-        queue.members && [
-            'Members',
-            h(
-                'span',
-                { class: 'tags' },
-                queue.members.map((member) =>
-                    tag(
-                        member,
-                        queue.online?.includes(member) === false ? 'bad' : 'good',
-                        queue.online?.includes(member) === false ? 'offline' : 'online',
-                    ),
-                ),
-            ),
-        ],
+        queue.members && ['Replicas', replicaTags(queue)],
+        queue.next_due_at_ms && ['Next message due', date(queue.next_due_at_ms)],
         queue.idle_since && !String(queue.idle_since).startsWith('1970') && ['Idle since', String(queue.idle_since)],
         queue.head_message_timestamp && ['Oldest message', date(queue.head_message_timestamp * 1000)],
         queue.oldest_message_age_ms !== undefined && ['Age of oldest message', duration(queue.oldest_message_age_ms)],

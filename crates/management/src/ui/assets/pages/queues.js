@@ -10,7 +10,7 @@ import { pagedList } from '../parts/list.js';
 import { isStream } from '../parts/stream.js';
 import { READY_COLUMN, nameLine, number, perSecond } from '../parts/queue_lists.js';
 import { declareQueue, deleteQueues, purgeQueues } from '../parts/queue_forms.js';
-import { hasRetries, queueState, queueTags } from '../parts/queue_tags.js';
+import { hasRetries, queueState, queueTags, replicaTags } from '../parts/queue_tags.js';
 
 const columns = (attention) => [
     {
@@ -30,6 +30,7 @@ const columns = (attention) => [
         cell: (queue) => [nameLine(queue, attention), h('div', { class: 'less' }, queueTags(queue))],
     },
     { label: 'State', sort: 'state', rank: 'least', cell: queueState },
+    { label: 'Replicas', sort: 'leader', rank: 'least', when: (queue) => queue.members?.length > 1, cell: replicaTags },
     READY_COLUMN,
     number('Unacked', 'messages_unacknowledged'),
     { ...number('Retry delay', 'messages_delayed', 'least'), when: hasRetries },

@@ -104,7 +104,8 @@ export function open(page) {
             cell: (group) => [date(group.newest_ms), hint(`oldest ${date(group.oldest_ms)}`)],
         },
     ];
-    const keyOf = (group) => JSON.stringify([undeliverableEndpoint(group), filterOf(group)]);
+    const keyOf = (group) =>
+        JSON.stringify([undeliverableEndpoint(group), filterOf(group), group.reason === 'target_unavailable' && group.queue]);
     const list = wholeList({
         page,
         caption: 'Undeliverable messages',

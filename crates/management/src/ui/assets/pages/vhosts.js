@@ -4,7 +4,7 @@ import { h } from '../core/view.js';
 import { get, path, put, remove } from '../core/api.js';
 import { go, link } from '../core/router.js';
 import { may } from '../core/session.js';
-import { withoutStreams } from '../core/samples.js';
+import { backlogOf } from '../core/samples.js';
 import { count, plural, rate } from '../core/format.js';
 import { button, heading, state, tag } from '../parts/elements.js';
 import { openDialog } from '../parts/dialog.js';
@@ -60,7 +60,7 @@ export function open(page) {
                         vhost.tracing && tag('tracing', 'warn'),
                     ),
             },
-            { ...number('Ready', 'messages_ready'), cell: (vhost) => figure(withoutStreams(vhost).messages_ready, count) },
+            { ...number('Ready', 'messages_ready'), cell: (vhost) => figure(backlogOf(vhost).messages_ready, count) },
             number('Unacked', 'messages_unacknowledged'),
             number('Total', 'messages', 'least'),
             perSecond('Publish', 'publish'),

@@ -1,7 +1,7 @@
 // Charts that several pages share, built from fields of the API.
 
 import { chart } from './chart.js';
-import { either, levelPoints, ratePoints, record, withoutStreams } from '../core/samples.js';
+import { either, levelPoints, ratePoints, record, backlogOf } from '../core/samples.js';
 
 /** The rate of a counter of `message_stats`, such as `publish`; `key` identifies the object. */
 export function rateLine(stats, field, name, color, key) {
@@ -46,7 +46,7 @@ export const retainedMessages = (stream, key) =>
     chart({ title: 'Retained messages', unit: 'count', series: [levelLine(stream, 'messages', 'Total', 5, key)] });
 
 export function queuedMessages(all, key, title = 'Queued messages') {
-    const totals = withoutStreams(all);
+    const totals = backlogOf(all);
     const delayed = levelLine(totals, 'messages_delayed', 'Retry delay', 4, key);
     return chart({
         title,

@@ -56,7 +56,11 @@ export function findings(page, { type, name } = {}) {
                 h(
                     'span',
                     { class: 'hint' },
-                    name === undefined && [objectLink(finding), ' · '],
+                    name === undefined && [
+                        objectLink(finding),
+                        finding.omitted > 0 && ` and ${count(finding.omitted)} more`,
+                        ' · ',
+                    ],
                     h(
                         'span',
                         { class: 'nowrap', title: `Since ${date(since)}` },
@@ -76,7 +80,7 @@ export function findings(page, { type, name } = {}) {
     function view() {
         // Notes may be permanent, so only the page of their object shows them unasked.
         const first = (list ?? []).filter((finding) => name !== undefined || needsAction(finding)).slice(0, SHOWN_MAX);
-        const shown = showsAll ? list : first;
+        const shown = showsAll ? foldNotes(list) : first;
         if (shown.length === 0) return null;
         return h(
             'div',
@@ -127,6 +131,17 @@ function withKeys(list) {
         seen.set(id, (seen.get(id) ?? 0) + 1);
         return { ...finding, key: `${id} ${seen.get(id)}` };
     });
+}
+
+/** Keeps the first of equal notes, and counts the others in its field `omitted`. */
+function foldNotes(list) {
+    const folded = new Map();
+    for (const finding of list) {
+        const id = needsAction(finding) ? finding.key : JSON.stringify([finding.kind, finding.summary]);
+        const first = folded.get(id);
+        folded.set(id, first ? { ...first, omitted: first.omitted + 1 + finding.omitted } : finding);
+    }
+    return [...folded.values()];
 }
 
 function objectLink(finding) {

@@ -83,13 +83,18 @@ function place(cells) {
 
 function ratesOf({ kind, object }) {
     const fields = kind === 'queue' ? ['publish', 'deliver_get'] : ['publish_in', 'publish_out'];
-    const [incoming, outgoing] = fields.map((field) => object.message_stats?.[`${field}_details`]?.rate ?? 0);
+    const [incoming, delivered] = fields.map((field) => object.message_stats?.[`${field}_details`]?.rate ?? 0);
+    const outgoing = object.dueRate ?? delivered;
     return incoming + outgoing > 0 && `${rate(incoming)} in · ${rate(outgoing)} out`;
+}
+
+function lengthOf({ messages, delay_queue: isDelayQueue }) {
+    return messages === undefined ? 'length unknown' : plural(messages, isDelayQueue ? 'delayed message' : 'message');
 }
 
 function nodeView({ node, x, y, height }, vhost, isMarked) {
     const { id, kind, name, object } = node;
-    const detail = !object ? 'does not exist' : kind === 'queue' ? plural(object.messages, 'message') : object.type;
+    const detail = !object ? 'does not exist' : kind === 'queue' ? lengthOf(object) : object.type;
     const rates = object && ratesOf(node);
     const line = (offset, text, style) => h('text', { class: style, x: x + WIDTH / 2, y: y + offset - (rates ? 7 : 0) }, text);
     return h(

@@ -4,7 +4,7 @@ import { h } from '../core/view.js';
 import { get } from '../core/api.js';
 import { inBackground } from '../core/refresh.js';
 import { link } from '../core/router.js';
-import { count, rate } from '../core/format.js';
+import { known, rate } from '../core/format.js';
 import { card } from './elements.js';
 import { isStream } from './stream.js';
 import { figure, table } from './table.js';
@@ -20,7 +20,7 @@ export const number = (label, field, rank) => ({
     sort: field,
     number: true,
     rank,
-    cell: (queue) => figure(queue[field] ?? 0, count),
+    cell: (queue) => figure(queue[field], known),
 });
 
 export const perSecond = (label, field, rank) => ({
@@ -30,10 +30,12 @@ export const perSecond = (label, field, rank) => ({
 
 export const READY_COLUMN = {
     ...number('Ready', 'backlog'),
-    cell: (queue) =>
-        isStream(queue)
-            ? h('span', { class: 'zero', title: 'A stream keeps its messages after they were read' }, '–')
-            : figure(queue.backlog ?? 0, count),
+    cell(queue) {
+        const title = isStream(queue)
+            ? 'A stream keeps its messages after they were read'
+            : 'The messages wait for their due time';
+        return isStream(queue) || queue.delay_queue ? h('span', { class: 'zero', title }, '–') : figure(queue.backlog, known);
+    },
 };
 
 export const nameLine = (queue, attention, hint = waitingHint(queue)) =>

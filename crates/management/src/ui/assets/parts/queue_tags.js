@@ -33,6 +33,7 @@ export function queueTags(queue) {
         'span',
         { class: 'tags' },
         type !== 'classic' && tag(type, 'accent'),
+        type === 'classic' && queue.members && tag('mirrored', 'accent'),
         queue.durable === false && tag('transient', 'warn', 'Does not survive a restart'),
         queue.auto_delete && tag('auto-delete', '', 'Deleted with its last consumer'),
         queue.exclusive && tag('exclusive', '', 'Exclusive to one connection'),
@@ -43,6 +44,19 @@ export function queueTags(queue) {
         }),
         queue.policy && tag(`policy ${queue.policy}`, 'accent'),
         queue.operator_policy && tag(`operator policy ${queue.operator_policy}`, 'warn'),
+    );
+}
+
+/** The nodes with a replica, the leader first. A word marks the leader, and each replica that is not current. */
+export function replicaTags({ leader, members, online, in_sync: inSync }) {
+    const replicaTag = (node) => {
+        if (node === leader) return tag(`${node} (leader)`, 'good');
+        if (inSync.includes(node)) return tag(node, 'good', 'In sync');
+        return online.includes(node) ? tag(`${node} (behind)`, 'warn') : tag(`${node} (down)`, 'bad');
+    };
+    return (
+        members &&
+        h('span', { class: 'tags' }, [...members].sort((one, other) => (other === leader) - (one === leader)).map(replicaTag))
     );
 }
 

@@ -10,26 +10,30 @@ import { wholeList } from './whole_list.js';
 /** The numbers need one request per exchange. */
 const COUNTED_MAX = 200;
 
-/** `accepts(exchange)` selects exchanges, those with a higher `weight(exchange)` come first, and `tab` shows their messages. */
-export function waitingExchanges(page, { title, help, tab, accepts, weight, columns }) {
+/**
+ * `accepts(exchange)` selects exchanges, those with a higher `weight(exchange)` come first, and `tab` shows their messages.
+ * `loadQueues(signal)` may return queues with the same fields, which join the list.
+ */
+export function waitingExchanges(page, { title, help, tab, accepts, weight, columns, loadQueues }) {
     let rows = null;
     let isPartial = false;
     const names = [
         { label: 'Virtual host', sort: 'vhost', rank: 'least', cell: (exchange) => exchange.vhost },
         {
-            label: 'Exchange',
+            label: loadQueues ? 'Queue or exchange' : 'Exchange',
             sort: 'name',
             isHead: true,
             class: 'clip narrow',
-            cell: ({ vhost, name }) => h('a', { href: link(['exchanges', vhost, name], { tab }) }, name),
+            cell: ({ vhost, name, isQueue }) =>
+                h('a', { href: isQueue ? link(['queues', vhost, name]) : link(['exchanges', vhost, name], { tab }) }, name),
         },
     ];
     const list = wholeList({
         page,
         caption: title,
-        unit: ['exchange', 'exchanges'],
+        unit: loadQueues ? ['queue or exchange', 'queues and exchanges'] : ['exchange', 'exchanges'],
         columns: [...names, ...columns],
-        keyOf: ({ vhost, name }) => JSON.stringify([vhost, name]),
+        keyOf: ({ vhost, name, isQueue }) => JSON.stringify([vhost, name, isQueue]),
         sort: '',
     });
 
@@ -50,7 +54,8 @@ export function waitingExchanges(page, { title, help, tab, accepts, weight, colu
                 ),
         );
         isPartial = matching.length > COUNTED_MAX;
-        rows = accepted.sort((one, other) => (weight(other) ?? -1) - (weight(one) ?? -1));
+        const queues = ((await loadQueues?.(signal)) ?? []).map((queue) => ({ ...queue, isQueue: true }));
+        rows = [...queues, ...accepted].sort((one, other) => (weight(other) ?? -1) - (weight(one) ?? -1));
     }
 
     const view = () => [

@@ -6,6 +6,7 @@ import { withCode } from './elements.js';
 /** A few words for each reason. Those that an operator must end have a second element; the others are normal under load. */
 const REASONS = {
     no_consumers: ['No consumers'],
+    delay: ['Delay queue'],
     paused: ['Paused', 'warn'],
     prefetch: ['Waiting for acks'],
     credit: ['Waiting for credit'],
@@ -33,14 +34,14 @@ export function waitingHint({ waiting_for: waiting }) {
     return h('div', { class: ['hint', kind], title: waiting.text }, title);
 }
 
-/** The reason and its remedy, for the page of a queue. */
-export function waitingNotice({ waiting_for: waiting }) {
+/** The reason and its remedy, for the page of a queue. If the queue `hasFinding`, that has the only remedy. */
+export function waitingNotice({ waiting_for: waiting }, hasFinding) {
     if (!waiting) return null;
     const [title, kind] = describe(waiting);
     return h(
         'p',
         { class: 'card waiting-for', key: 'waiting' },
         h('strong', {}, h('span', { class: ['dot', kind], 'aria-hidden': 'true' }), title),
-        h('span', {}, waiting.text, ' ', h('span', { class: 'muted' }, withCode(waiting.remedy ?? ''))),
+        h('span', {}, waiting.text, ' ', !hasFinding && h('span', { class: 'muted' }, withCode(waiting.remedy ?? ''))),
     );
 }

@@ -70,10 +70,16 @@ async fn retry_and_pause(admin: Arc<Admin>, entry: Arc<QueueEntry>) {
         dry_run: false,
         user: String::new(),
     };
+    let cluster = shared.cluster.clone();
+    let mailboxes = 0..shared.queues.layout().mailbox_count();
+    let outages: Vec<_> =
+        mailboxes.filter(|it| cluster.as_ref().is_some_and(|cluster| cluster.has_outage(*it))).collect();
     let started = Instant::now();
     job::run_quietly(shared, queue, spec).await;
     let pause = (started.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
     // The task must not keep a stopped node alive.
     drop(admin);
-    sleep(pause).await;
+    let Some(cluster) = cluster else { return sleep(pause).await };
+    let has_target_returned = || outages.iter().any(|mailbox| !cluster.has_outage(*mailbox));
+    let _ = timeout(pause, cluster.outage_changed.until(has_target_returned)).await;
 }

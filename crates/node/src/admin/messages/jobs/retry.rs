@@ -105,7 +105,8 @@ impl<'a> Retries<'a> {
             let delayed = delay::delay_transferred(&message, own_queue == Some(VhostQueue::AtLeastOnce));
             // The copy that a `drop-head` queue has missed while its node was down would otherwise wait for room that
             // a ring buffer never has.
-            let is_late_copy = self.spec.action == JobAction::AutomaticRetry && retry.description.is_routed;
+            let is_late_copy = self.spec.action == JobAction::AutomaticRetry
+                && (retry.description.is_routed || retry.description.reason == Reason::TargetUnavailable);
             let way = if is_late_copy { PublishSource::FanOut } else { PublishSource::Transfer };
             let forms = [(&retry.targets[..], message), (&retry.delay_queues[..], delayed)];
             transfers.add(self.shared, way, Some(&source), &forms, retry.copies);
@@ -163,6 +164,10 @@ impl<'a> Retries<'a> {
                 retry.targets = targets?;
             }
             None => self.route(&mut retry)?,
+        }
+        // A transfer would wait for this target, and hold up the messages for all others.
+        if matches!(retry.targets[..], [target] if self.shared.queues.is_unavailable(target)) {
+            return Err(Reason::TargetUnavailable.remedy().to_owned());
         }
         check_name_lengths(&retry.exchange, &retry.routing_key)?;
         Ok(retry)

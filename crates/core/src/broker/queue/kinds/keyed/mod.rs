@@ -79,7 +79,7 @@ struct Choice {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NoChoice {
     Empty,
-    /// A chunk is being loaded, or the step is over.
+    /// A chunk is being loaded, a high-water mark is being synced, or the step is over.
     NotYet,
     /// The tenant of the next message is at a limit.
     Limited,
@@ -254,7 +254,7 @@ impl KeyedDelivery {
             let mut is_held = false;
             if let Some(at) = at.filter(|_| is_ready || self.groups.is_some() && !queue.states.has_left(seq))
             {
-                if !queue.states.ensure_hot(at, effects) {
+                if !queue.states.ensure_hot(at, effects) || queue.states.deliverable_below(seq).is_none() {
                     return Err(NoChoice::NotYet);
                 }
                 let tenant = self.tenants.as_ref().and_then(|tenants| tenants.tenant_of(&queue.states, seq));

@@ -27,7 +27,7 @@ impl Queue {
             // Clients get an error for these two.
             Command::Get { .. } => return effects.push(Effect::ReplyToGet(GetReply::Empty)),
             Command::Purge => return,
-            Command::SkipOffsets => drop(self.skip_offsets(now_ms)),
+            Command::EntriesLost => drop(self.skip_offsets(now_ms)),
             Command::Synced => stream.synced(),
             Command::RefillWindow(id, _)
             | Command::Resume(id)

@@ -3,6 +3,7 @@
 
 mod grace_period;
 mod groups;
+mod high_water;
 mod named;
 mod partitions;
 mod producers;

@@ -190,7 +190,7 @@ fn skipped_offsets_stay_unused_after_a_crash_and_in_the_row_of_a_follower() {
     let mut stored = stream(None, None);
     stored.publish((0..3).map(Numbered::new));
     let next = (stored.now_ms - 1_767_225_600_000) * 4000;
-    stored.apply(QueueCommand::SkipOffsets);
+    stored.apply(QueueCommand::EntriesLost);
     stored.undergo(Incident::Crash);
     let mut follower = crate::broker::queue::Queue::default();
     follower.restore_row(&stored.queue.follower_row()).unwrap();
