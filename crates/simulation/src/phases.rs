@@ -335,6 +335,7 @@ impl Run {
     }
 
     async fn starved_consumer(&mut self) -> Option<String> {
+        self.model.check_overdue_dead_letters();
         let queues = self.get("queues").await?;
         (0..self.setup.queues.len()).find_map(|queue| {
             let shown = queues.as_array()?.iter().find(|it| it["name"] == wire::queue_name(queue))?;

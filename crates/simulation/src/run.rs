@@ -17,7 +17,7 @@ use crate::faults::Faults;
 use crate::federation::Sites;
 use crate::http::Request;
 use crate::machines::Machines;
-use crate::model::{ChangeId, ChannelId, Fact, Harm, Model, Origin, Place, Sent};
+use crate::model::{ChangeId, ChannelId, Fact, Model, Origin, Place, Sent};
 use crate::scenario::{
     ClientId, ClientSpec, Exchange, Feature, JobAction, NodeId, Op, Publish, QueueId, Setup, Subject, Target,
     Violation,
@@ -48,6 +48,7 @@ pub(crate) struct Run {
 
 struct Dialogue {
     subject: Subject,
+    nodes: [NodeId; 2],
     began_ms: u64,
     outcome: Pin<Box<dyn Future<Output = Outcome>>>,
 }
@@ -89,7 +90,7 @@ impl Run {
         let result = poll_fn(|context| {
             self.notice_faults();
             let Self { connections, dialogues, calls, model, .. } = self;
-            dialogues.retain_mut(|Dialogue { subject, began_ms, outcome }| {
+            dialogues.retain_mut(|Dialogue { subject, nodes, began_ms, outcome }| {
                 match outcome.as_mut().poll(context) {
                     Poll::Pending => return true,
                     Poll::Ready(Ok(())) => {}
@@ -97,9 +98,7 @@ impl Run {
                         model.fail(format!("{subject:?}: {problem}"));
                     }
                     Poll::Ready(Err(Failure::Interrupted(problem))) => {
-                        model.expect_fault_since(Harm::Refusals, *began_ms, || {
-                            format!("{subject:?}: {problem}")
-                        });
+                        model.expect_outage(nodes, *began_ms, || format!("{subject:?}: {problem}"));
                     }
                 }
                 false
@@ -253,7 +252,7 @@ impl Run {
                     }
                     _ => Box::pin(dialogues::hold(subject, nodes, self.dialogue_count)),
                 };
-                self.dialogues.push(Dialogue { subject, began_ms: crate::model::now(), outcome });
+                self.dialogues.push(Dialogue { subject, nodes, began_ms: crate::model::now(), outcome });
             }
             _ => self.execute_request(op),
         }
@@ -532,12 +531,14 @@ impl Call {
             409 | 429 => is_job,
             _ => has_moved,
         };
-        if !has_reason {
-            // docs/reference/clusters.md: "The HTTP API does not wait, but answers 503 in all these cases"
-            let harm = if status == 503 || path == "cluster/transfer" { Harm::Delay } else { Harm::Refusals };
-            model.expect_fault_since(harm, self.sent_ms, || {
-                format!("a request has failed: {response:?} for {:?}", self.request)
-            });
+        let problem = || format!("a request has failed: {response:?} for {:?}", self.request);
+        // docs/reference/clusters.md: "The HTTP API does not wait, but answers 503 in all these cases"
+        match has_reason {
+            true => {}
+            false if status == 503 || path.starts_with("cluster") => {
+                model.expect_fault_since(self.sent_ms, problem);
+            }
+            false => model.expect_outage(&[self.request.node], self.sent_ms, problem),
         }
     }
 }

@@ -209,7 +209,7 @@ impl Channel {
             return self.call(&Encoder::method(90, 30));
         }
         let settled: Vec<_> = settlements.iter().map(|(_, held, how)| (held.id, held.place, *how)).collect();
-        let commit = model.commit_sent(&messages, &settled);
+        let commit = model.commit_sent(self.id, &messages, &settled);
         settlements.into_iter().for_each(|(_, held, how)| self.report_settlement(held, how, model));
         self.request(&Encoder::method(90, 20), Purpose::Commit(commit, messages));
     }
@@ -348,6 +348,16 @@ impl Channel {
         }
         let commit = if let Some(Purpose::Commit(commit, _)) = self.awaited { Some(commit) } else { None };
         model.awaits(self.id, self.awaited.as_ref().map(|_| Request { sent: self.sent_ms, commit }), is_busy);
+        let has_room = |place| {
+            let mut demand = Demand::default();
+            self.add_demand(place, &mut demand);
+            !demand.free.is_empty()
+        };
+        let waiting = self.consumers.iter().filter_map(|it| match it.place {
+            Place::Queue(queue) if model.gets_dead_letters(queue) && has_room(it.place) => Some(queue),
+            _ => None,
+        });
+        model.has_room_for(self.id, &waiting.collect::<Vec<_>>());
         let active = self.consumers.iter().filter(|it| it.is_active && !is_busy);
         active.filter_map(|it| it.deletion).for_each(|deletion| model.keeps_queue(deletion));
     }
@@ -426,8 +436,8 @@ impl Channel {
         }
         for channel in open {
             tracing::debug!(target: "client", channel = channel.id, "closed with {code} {text}");
-            if let (406, Some(Purpose::Commit(_, ids))) = (code, &channel.awaited) {
-                model.commit_refused(ids);
+            if let (406, Some(Purpose::Commit(commit, ids))) = (code, &channel.awaited) {
+                model.commit_refused(channel.id, *commit, ids);
             }
             channel.end(false, model);
         }

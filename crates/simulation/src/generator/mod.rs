@@ -160,6 +160,9 @@ impl Generator {
             .any(|name| self.swarm.is_on(name));
         let queues = self.random.pick(if needs_several { &[2, 2, 3, 3, 4] } else { &[1, 1, 2, 2, 4] });
         self.setup.queues = (0..queues).map(|queue| self.queue_spec(queue, queues)).collect();
+        if self.swarm.has_subject("delay queues") {
+            self.chain_delay_queues();
+        }
         let has_large_commits = self.swarm.is_on("large commits");
         for _ in 0..self.random.pick(&[1, 2, 3, 3, 4]).max(if has_large_commits { 3 } else { 1 }) {
             let shares_connection = self.swarm.sometimes("channels", 2);
@@ -179,6 +182,27 @@ impl Generator {
         self.setup.lasting_fault = self.lasting_fault();
     }
 
+    /// Replaces the queues by one or two that delay messages, and their target.
+    fn chain_delay_queues(&mut self) {
+        let last: QueueId = self.random.pick(&[1, 2]);
+        let spec = |queue: QueueId| {
+            let delay =
+                [Feature::TtlMs(self.random.pick(&[30_000, 45_000])), Feature::DeadLetterTo(queue + 1)];
+            let kind = if self.is_replicated || self.random.one_in(2) {
+                QueueType::Quorum
+            } else {
+                QueueType::Classic
+            };
+            QueueSpec {
+                kind,
+                node: self.node(),
+                features: if queue < last { delay.into() } else { Vec::new() },
+                bound_to: Vec::new(),
+            }
+        };
+        self.setup.queues = (0..=last).map(spec).collect();
+    }
+
     fn queue_spec(&mut self, queue: QueueId, queues: usize) -> QueueSpec {
         let needs_classic = ["migration", "auto-delete"].into_iter().any(|name| self.swarm.is_on(name));
         let quorum_of_4 =
@@ -196,7 +220,7 @@ impl Generator {
         }
         features.extend(self.swarm.sometimes("sequences", 2).then_some(Feature::Sequences));
         if kind != QueueType::Stream {
-            if !self.swarm.focus().contains(&"only policies") {
+            if !self.swarm.has_subject("only policies") {
                 features.extend(self.changeable_features());
             }
             // The last number is a queue that does not exist.
@@ -271,7 +295,7 @@ impl Generator {
     }
 
     fn all_ops(&mut self) -> Vec<Op> {
-        let mut ops = Vec::new();
+        let mut ops = if self.swarm.has_subject("delay queues") { self.delays() } else { Vec::new() };
         if self.swarm.is_on("full queues") {
             for queue in (0..self.setup.queues.len()).rev() {
                 self.last_queue = queue;

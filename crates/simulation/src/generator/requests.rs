@@ -337,6 +337,24 @@ impl Generator {
         ops
     }
 
+    /// Messages pass the delay queues while faults occur, and a consumer waits for them at the end of the chain.
+    pub(super) fn delays(&mut self) -> Vec<Op> {
+        let clients = &self.setup.clients;
+        let client = (0..clients.len()).max_by_key(|client| clients[*client].prefetch).unwrap();
+        let (queue, commit) = (self.setup.queues.len() - 1, Op::EndTransaction { client, commits: true });
+        let mut ops = Vec::new();
+        for _ in 0..self.random.pick(&[1, 2]) {
+            ops.extend([Op::Publish(Publish::plain(client, 0, 3)), commit.clone(), Op::AwaitAnswers]);
+            // The longest pause lets the fault meet the first expiry.
+            ops.push(Op::Wait { ms: self.random.pick(&[12_000, 20_000, 29_900]) });
+            ops.extend(self.fault_ops().into_iter().chain([Op::Heal, Op::Wait { ms: 3000 }]));
+        }
+        let all = self.setup.queues.iter().flat_map(|spec| &spec.features).filter_map(|it| it.ttl_ms());
+        ops.extend([Op::Consume { client, queue, no_ack: false }, Op::Wait { ms: all.sum::<u64>() + 5000 }]);
+        ops.push(Op::AwaitProgress);
+        ops
+    }
+
     /// A consumer fails at the same messages again and again.
     fn poison(&mut self) -> Vec<Op> {
         let (queue, client) = (self.queue(), self.index(self.setup.clients.len()));

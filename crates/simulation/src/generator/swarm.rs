@@ -163,7 +163,9 @@ const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 38] = [
 ];
 
 /// The subjects of strict seeds.
-const STRICT_SUBJECTS: [(Switches, &[FaultSubject]); 8] = [
+const STRICT_SUBJECTS: [(Switches, &[FaultSubject]); 10] = [
+    (&["no consumers", "delay queues"], &[CRASHES, POWER, LAST_WORDS]),
+    (&["no consumers", "delay queues", "classic queues"], &[FAILOVERS, NETWORK, CHAOS]),
     (&["no consumers", "bursts", "crowds", "backlog", "little memory"], &[CRASHES, FAILOVERS]),
     (&["no consumers", "tx", "commits", "fanout"], &[FAILOVERS, NEW_LEADERS, LINKS]),
     (&["no consumers", "fanout", "commits", "large commits"], &[CRASHES, GAPS, GAPS]),
@@ -245,6 +247,10 @@ impl Swarm {
     /// Returns the switches of the subjects, in their order.
     pub(super) fn focus(&self) -> &[&'static str] {
         &self.focus
+    }
+
+    pub(super) fn has_subject(&self, name: &str) -> bool {
+        self.focus.contains(&name)
     }
 
     pub(super) fn nodes(&self) -> usize {

@@ -4,11 +4,11 @@ use super::{ChannelId, Fact, Harm, MessageId, Model, Rule, Sent, Time, Withdrawa
 use crate::scenario::{DAY_MS, Exchange, Target};
 
 impl Model {
-    fn cancelled_too_late(&mut self, id: MessageId) {
+    fn cancelled_too_late(&mut self, channel: ChannelId, id: MessageId) {
         self.messages[id].withdrawal = Withdrawal::TooLate;
         let due = self.messages[id].sent + self.messages[id].delay_ms();
         if now() + self.history.clock_error_ms() < due {
-            self.expect_fault_since(Harm::Refusals, now(), || {
+            self.expect_outage(&[self.channels[channel].spec.node], now(), || {
                 format!("message {id} could not be cancelled long before the end of its delay")
             });
         }
@@ -52,14 +52,14 @@ impl Model {
     pub(crate) fn returned(&mut self, channel: ChannelId, id: MessageId, answered: &[Sent], is_ack: bool) {
         match *answered {
             [sent @ Sent::Withdrawal(cancelled)] if cancelled == id => {
-                self.cancelled_too_late(id);
+                self.cancelled_too_late(channel, id);
                 self.confirmed(channel, sent, is_ack);
             }
             [Sent::Message(published)] if published == id && self.messages[id].is_mandatory => {
                 let is_routed =
                     (0..self.setup.queues.len()).any(|queue| self.is_certainly_routed(id, queue, now()));
                 if is_routed || !is_ack {
-                    self.expect_fault_since(Harm::Refusals, now(), || {
+                    self.expect_outage(&[self.channels[channel].spec.node], now(), || {
                         format!("message {id} is returned although it has a queue, or with a nack")
                     });
                 }

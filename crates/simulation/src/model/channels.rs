@@ -1,5 +1,6 @@
 //! The state of each channel, and when the broker may have taken its deliveries back or missed its settlements.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::{ChangeId, CommitId, Copy, Excuse, Fact, Harm, MessageId, Model, Place, Time, now};
@@ -36,6 +37,8 @@ pub(super) struct Channel {
     pub(super) request: Option<Request>,
     /// When it has cancelled a consumer of which queue.
     pub(super) cancels: Vec<(Time, QueueId)>,
+    /// Since when it has had a consumer with free prefetch, for each queue that gets dead letters.
+    pub(super) waiting_since: BTreeMap<QueueId, Time>,
     /// Since when it is ending.
     leaving: Option<Time>,
     /// When it has ended, and whether in order, so that the broker has read all that it has sent.
@@ -64,8 +67,18 @@ impl Channel {
 
 impl Model {
     pub(crate) fn opens(&mut self, spec: ClientSpec, opened: Time) -> ChannelId {
-        let (busy, request, cancels, leaving, ended, is_blameless) = Default::default();
-        self.channels.push(Channel { spec, opened, busy, request, cancels, leaving, ended, is_blameless });
+        let (busy, request, cancels, waiting_since, leaving, ended, is_blameless) = Default::default();
+        self.channels.push(Channel {
+            spec,
+            opened,
+            busy,
+            request,
+            cancels,
+            waiting_since,
+            leaving,
+            ended,
+            is_blameless,
+        });
         self.channels.len() - 1
     }
 
@@ -191,6 +204,12 @@ impl Model {
         };
         Excuse::UnreadSettlement.covers(may_be_unread)
             || self.may_be_taken_back(copy, queue, settled.delivered, done)
+    }
+
+    /// Returns by when the broker has taken back the deliveries of a channel, or `None` if that is not ending.
+    pub(super) fn returned_by(&self, channel: ChannelId) -> Option<Time> {
+        let ended = self.channels[channel].ended.map_or(Time::MAX, |(at, _)| at);
+        self.may_be_leaving(channel).then(|| self.history.faults.done_by(ended))
     }
 
     /// Whether the broker had certainly forgotten a channel at a time.

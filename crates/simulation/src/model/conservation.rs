@@ -211,7 +211,8 @@ impl Model {
             return true;
         }
         if self.setup.is_strict {
-            return false;
+            let target = self.dead_letter_queue(id, queue);
+            return target.is_some_and(|to| self.follow(id, to, Way::DeadLetter(queue), search));
         }
         let moves = self
             .history
@@ -294,7 +295,7 @@ impl Model {
                 is_this_copy && copy.finished.is_some()
             }
             QueueType::Stream => is_this_copy && copy.last_delivered >= self.drain_began,
-            QueueType::Classic | QueueType::Quorum => is_this_copy && copy.first_acknowledged.is_some(),
+            QueueType::Classic | QueueType::Quorum => is_this_copy && copy.first_acknowledged().is_some(),
         }
     }
 
@@ -382,7 +383,7 @@ impl Model {
         let acknowledged = message
             .copies
             .get(&Place::Queue(queue))
-            .and_then(|copy| copy.first_acknowledged.and(copy.finished));
+            .and_then(|copy| copy.first_acknowledged().and(copy.finished));
         let has_left = acknowledged.is_some_and(|super::Settled { sent, channel, .. }| {
             sent + WORK_MS < at
                 && self.channels[channel].has_ended_in_order()

@@ -116,6 +116,7 @@ impl Model {
         let is_dead_letter = delivery.props.has_header("x-death");
         if is_dead_letter {
             self.check_death(delivery)?;
+            self.check_not_late(delivery.id, queue)?;
         }
         let is_single = self.has_one_copy(delivery.id, queue);
         if self.setup.queues[queue].kind == QueueType::Stream {
@@ -191,14 +192,7 @@ impl Model {
         Rule::DeathHasReason.require(self.reasons_to_leave(delivery.id, queue).contains(&reason), || {
             format!("{name} had no reason for {reason}")
         })?;
-        let message = &self.messages[delivery.id];
-        let limits = self.features(queue, message.sent).filter_map(Feature::ttl_ms);
-        let ttl_ms =
-            limits.chain(message.spec.expiration_ms).min().filter(|_| reason == "expired").unwrap_or(0);
-        let expired = message.sent + message.delay_ms() + ttl_ms;
-        Rule::DeathHasReason.require(now() + self.history.clock_error_ms() >= expired, || {
-            format!("it has expired early in {name}")
-        })?;
+        self.check_not_early(delivery)?;
         self.check_repeated_death(delivery, queue)
     }
 
@@ -327,7 +321,7 @@ impl Model {
     pub(super) fn may_follow_open_message(&self, delivery: &Delivery, queue: QueueId) -> bool {
         let copy_of = |id: &MessageId| self.messages[*id].copies.get(&delivery.place);
         let since = copy_of(&delivery.id)
-            .and_then(|copy| copy.first_acknowledged.or(Some(copy.finished?.sent)))
+            .and_then(|copy| copy.first_acknowledged().or(Some(copy.finished?.sent)))
             .unwrap_or(0);
         let all = self.deliveries.offsets.range((queue, 0)..=(queue, i64::MAX)).map(|(_, id)| id);
         let mut earlier = all.take_while(|id| **id != delivery.id).filter_map(copy_of);

@@ -9,7 +9,7 @@
 //!
 //! The rules say what must be true. `tally` has their names, and those of the excuses.
 //!
-//! - for each delivery: `deliveries` (content, place, time), `repetitions`, `order`, `limits`, and `sharing` (rates, active
+//! - for each delivery: `deliveries` (content, place, time), `delays`, `repetitions`, `order`, `limits`, and `sharing` (rates, active
 //!   consumers, turns of tenants)
 //! - for each answer: `refusals`, and `accounts` (each publish is stored, returned, or counted)
 //! - at the end: `progress`, `auto_delete`, `transactions`, and `conservation` (no confirmed message is lost)
@@ -20,6 +20,7 @@ mod accounts;
 mod auto_delete;
 mod channels;
 mod conservation;
+mod delays;
 mod deliveries;
 mod disturbances;
 mod history;
@@ -128,8 +129,8 @@ struct Copy {
     receivers: BTreeSet<usize>,
     /// The last acknowledgement or rejection.
     finished: Option<Settled>,
-    /// Even if the message is delivered again, the first acknowledgement may have removed it.
-    first_acknowledged: Option<Time>,
+    /// Even if the message is delivered again, any of them may have removed it.
+    acknowledgements: Vec<Settled>,
     rejection: Option<Rejection>,
     /// Its first offset in a stream.
     offset: Option<i64>,
@@ -162,6 +163,12 @@ impl Place {
             Self::Queue(queue) => wire::queue_name(queue),
             Self::Undeliverable => wire::FOUND.to_owned(),
         }
+    }
+}
+
+impl Copy {
+    fn first_acknowledged(&self) -> Option<Time> {
+        self.acknowledgements.first().map(|settled| settled.sent)
     }
 }
 
@@ -441,7 +448,7 @@ impl Model {
         match how {
             Settlement::Ack => {
                 copy.finished = Some(settled);
-                copy.first_acknowledged.get_or_insert_with(now);
+                copy.acknowledgements.push(settled);
             }
             Settlement::Return | Settlement::Fail => copy.returns.push(settled),
             Settlement::Reject => {

@@ -27,9 +27,16 @@ impl Model {
     }
 
     /// Fails unless a node has had a fault since a time. For requests that may need any of the nodes.
-    pub(crate) fn expect_fault_since(&mut self, harm: Harm, since: Time, problem: impl FnOnce() -> String) {
-        let has_fault = Excuse::FaultOfAnyNode.covers(self.history.faults.any(harm, since, now()));
+    pub(crate) fn expect_fault_since(&mut self, since: Time, problem: impl FnOnce() -> String) {
+        let has_fault = Excuse::FaultOfAnyNode.covers(self.history.is_disturbed(since, now()));
         self.check(has_fault, || problem() + ", without a fault");
+    }
+
+    /// Fails unless a request through one of these nodes may have found a queue, or a majority, unavailable.
+    pub(crate) fn expect_outage(&mut self, nodes: &[NodeId], since: Time, problem: impl FnOnce() -> String) {
+        let has_outage =
+            nodes.iter().any(|node| self.may_be_unavailable(*node, 0..self.setup.queues.len(), since));
+        self.check(Excuse::Unavailable.covers(has_outage), || problem() + ", without an outage");
     }
 
     /// A socket that was opened at this time has ended without `connection.close`.
@@ -100,11 +107,18 @@ impl Model {
             {
                 true
             }
+            // docs/reference/clusters.md: "or the channel's node reached a new leader too late"
+            (406, Some(_), Some(_)) if text.contains("too late") => {
+                Excuse::FaultOfAnyNode.covers(self.history.faults.any(Harm::Refusals, since, now()))
+            }
             (406, Some(_), None) if text.contains("cannot commit") => self.may_refuse_commits(channel),
-            // A full disk, or a commit that waits for another place, may be on any node.
-            (406, ..) => Excuse::FaultOfAnyNode.covers(self.history.faults.any(Harm::Refusals, since, now())),
+            // docs/reference/clusters.md: "`queue.delete` for that queue waits 5 s for them, and then fails with 406."
+            (406, ..) if !text.contains("free disk space") && !text.contains("keeps committed messages") => {
+                false
+            }
             _ => {
-                let queues = (0..self.setup.queues.len()).filter(|it| queue.is_none_or(|named| named == *it));
+                let queues = (0..self.setup.queues.len())
+                    .filter(|it| code == 406 || queue.is_none_or(|named| named == *it));
                 Excuse::Unavailable.covers(self.may_be_unavailable(state.spec.node, queues, since))
             }
         }
@@ -180,11 +194,10 @@ impl Model {
         let faults = &self.history.faults;
         let may_lack_majority = |at| {
             let separated = faults.nodes(Harm::Separation, at, at) | faults.kept_outside(at);
-            separated.count_ones() > 1 || separated >> node & 1 == 1
+            2 * separated.count_ones() as usize > self.setup.nodes || separated >> node & 1 == 1
         };
-        self.setup.nodes > 1
-            && now().checked_sub(ISOLATION_TIMEOUT_MS).is_some_and(may_lack_majority)
-            && may_lack_majority(now())
+        let throughout = |since| (since..=now()).step_by(1000).all(may_lack_majority);
+        self.setup.nodes > 1 && now().checked_sub(ISOLATION_TIMEOUT_MS).is_some_and(throughout)
     }
 
     pub(super) fn may_refuse(&self, queue: QueueId) -> bool {

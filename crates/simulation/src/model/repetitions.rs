@@ -129,7 +129,7 @@ impl Model {
             let is_remembered = |copy: &Copy| {
                 let was_queued = |at| {
                     other.confirmed.is_some_and(|first| first < this.sent)
-                        && copy.first_acknowledged.is_none_or(|left| left > at)
+                        && copy.first_acknowledged().is_none_or(|left| left > at)
                 };
                 spec.has(Feature::Deduplication)
                     || spec.has(Feature::Sequences)

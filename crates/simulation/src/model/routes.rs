@@ -146,7 +146,7 @@ impl Model {
         });
     }
 
-    pub(super) fn gets_dead_letters(&self, queue: QueueId) -> bool {
+    pub(crate) fn gets_dead_letters(&self, queue: QueueId) -> bool {
         self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(queue))
     }
 

@@ -27,7 +27,8 @@ macro_rules! names {
 
 names! { Rule:
     AlarmBudget, AutoDelete, BackupAddsUp, BlockedQueuesContinue, CommitIsAtomic, ConnectionsLast, Conservation,
-    ConsumerTimeout, ConsumersGetMessages, Content, CopyIsComplete, Credit, DeathHasReason, DeletedTargetKeepsResult,
+    ConsumerTimeout, ConsumersGetMessages, Content, CopyIsComplete, Credit, DeathHasReason, DelayIsKept, DelayIsOnTime,
+    DeletedTargetKeepsResult,
     DeliveryCount, DeliveryLimit, DrainFindsMessages, ExchangeDropsDuplicates, ExclusiveQueue, Expiry, FailoverIsQuick,
     ForgettingNeedsLeaders, GetFindsMessages, GlobalPrefetch, GroupHasOneConsumer, GroupOrder,
     HalfMessagesAreChecked, Heartbeats, JobAvoidsDeletedQueue, JobHasOneResult, LengthLimit, LinkCleansUp,

@@ -2,12 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use super::{ChangeId, Fact, Message, MessageId, Model, Origin, Place, Rule, Time, Withdrawal, now};
+use super::{
+    ChangeId, ChannelId, Fact, Message, MessageId, Model, Origin, Place, Rule, Time, Withdrawal, now,
+};
 use crate::scenario::{QueueId, QueueType, Settlement, Target};
 
 pub(crate) type CommitId = usize;
 
 pub(super) struct Commit {
+    channel: ChannelId,
     pub(super) sent: Time,
     /// The first message that it publishes.
     pub(super) first: Option<MessageId>,
@@ -19,6 +22,7 @@ impl Model {
     /// Takes the publishes and the settlements of a transaction.
     pub(crate) fn commit_sent(
         &mut self,
+        channel: ChannelId,
         ids: &[MessageId],
         settlements: &[(MessageId, Place, Settlement)],
     ) -> CommitId {
@@ -28,6 +32,7 @@ impl Model {
             message.released = (!message.is_half()).then(now);
         }
         self.commits.push(Commit {
+            channel,
             sent: now(),
             first: ids.first().copied(),
             settlements: settlements.to_vec(),
@@ -90,8 +95,16 @@ impl Model {
         self.check(lost.is_none(), || format!("a committed message for a deleted queue is lost: {lost:?}"));
     }
 
-    /// A refused commit stores nothing.
-    pub(crate) fn commit_refused(&mut self, ids: &[MessageId]) {
+    /// A refused commit stores and settles nothing. Neither do the later ones of its channel, which are never sent.
+    pub(crate) fn commit_refused(&mut self, channel: ChannelId, commit: CommitId, ids: &[MessageId]) {
+        let since = self.commits[commit].sent;
+        let undone =
+            self.commits[commit..].iter().filter(|it| it.channel == channel).flat_map(|it| &it.settlements);
+        for (id, place, _) in undone {
+            let Some(copy) = self.messages[*id].copies.get_mut(place) else { continue };
+            copy.acknowledgements.retain(|it| it.channel != channel || it.sent < since);
+            copy.finished.take_if(|it| it.channel == channel && it.sent >= since);
+        }
         for id in ids {
             self.messages[*id].withdrawal = Withdrawal::Confirmed;
             self.require(Rule::RefusedCommitStoresNothing, self.messages[*id].copies.is_empty(), || {
