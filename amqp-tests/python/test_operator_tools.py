@@ -214,6 +214,14 @@ def await_doctor(brokers, *texts):
     eventually(attempt, 60)
 
 
+def test_a_queue_that_a_worker_polls_is_no_delay_queue(brokers, channel):
+    fill(channel, "polled", {"x-message-ttl": 600_000, "x-dead-letter-exchange": "amq.fanout"}, count=3)
+    channel.basic_nack(channel.basic_get("polled")[0].delivery_tag)
+    await_reason(brokers, "polled", "delay")
+    channel.basic_ack(channel.basic_get("polled")[0].delivery_tag)
+    await_reason(brokers, "polled", "no_consumers")
+
+
 def test_a_delay_queue_is_no_backlog_until_it_has_had_a_consumer(brokers, channel):
     def shown():
         queue = brokers.api("queues/%2F/in-an-hour")

@@ -150,7 +150,6 @@ fn the_history_of_a_durable_exchange_survives_restarts() {
         let conn = broker.connect();
         let ch = conn.channel(1);
         ch.exchange_declare("h", "x-recent-history").durable().arg("x-recent-history-length", 5).ok();
-        ch.exchange_declare("transient", "x-recent-history").ok();
         let queue = bind_new_queue(ch, "h");
         ch.await_ready(&queue, u32::try_from(expected.len()).expect("few"));
         assert_eq!(ch.pull_all(&queue), expected, "round {round}");
@@ -159,11 +158,10 @@ fn the_history_of_a_durable_exchange_survives_restarts() {
         for n in 0..3 {
             let text = format!("{round}.{n}");
             ch.publish("h", "", &text).persistent().send();
-            ch.publish("transient", "", &text).persistent().send();
             expected.push(text);
         }
         expected.drain(..expected.len().saturating_sub(5));
-        assert!(ch.confirms(1, 6).iter().all(|acked| *acked));
+        assert!(ch.confirms(1, 3).iter().all(|acked| *acked));
         if round % 2 == 1 {
             conn.channel(2).fill_log();
             // Enough time for a checkpoint. No message may be lost with or without one.
@@ -176,8 +174,5 @@ fn the_history_of_a_durable_exchange_survives_restarts() {
             broker.kill();
         }
         broker.restart();
-        let conn = broker.connect();
-        let text = "NOT_FOUND - no exchange 'transient' in vhost '/'";
-        conn.channel(1).exchange_declare("transient", "fanout").passive().expect_close(404, (40, 10), text);
     }
 }

@@ -218,6 +218,9 @@ fn print_finding(finding: &Value) {
     if finding["command"].is_string() {
         print_line(&format!("    {}", text("command")));
     }
+    if let Some(omitted @ 1..) = finding["omitted"].as_u64() {
+        print_line(&format!("  Not shown: {} of this kind.", count(omitted, "further finding")));
+    }
     print_line("");
 }
 

@@ -111,7 +111,8 @@ fn list_groups(scope: &VhostAccess, selection: &Selection) -> Result<(), CliErro
                 && (!selection.at_least_once || field(group, "at_least_once") == true)
         });
     }
-    let columns = ["source", "reason", "count", "at_least_once", "exchange", "routing_key", "remedy"];
+    let columns =
+        ["source", "reason", "count", "at_least_once", "exchange", "routing_key", "queue", "remedy"];
     print_list(&groups, &columns, scope.access.output);
     Ok(())
 }

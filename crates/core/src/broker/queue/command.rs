@@ -264,7 +264,7 @@ impl Queue {
                 self.log_known_marks(now_ms);
             }
             Command::Synced => self.states.marks_synced(),
-            Command::Enqueue(batch) if self.options.is_delay_queue => {
+            Command::Enqueue(batch) if self.options.belongs_to_exchange() => {
                 self.enqueue_waiting(batch, now_ms, effects);
             }
             Command::Enqueue(batch) => self.admit(Way::Publish, batch, 0, now_ms, effects),

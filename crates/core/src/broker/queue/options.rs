@@ -25,8 +25,6 @@ pub struct Options {
     pub expires_ms: Option<u64>,
     /// Whether the queue has a dead-letter exchange. The caller knows which one.
     pub dead_letters: bool,
-    /// Messages are not delivered but leave like dead letters when their delay ends.
-    pub is_delay_queue: bool,
     /// Deliver to one consumer at a time.
     pub single_active_consumer: bool,
     /// A quorum queue stores every message, and replaces its single active consumer by one with a higher priority
@@ -64,6 +62,13 @@ impl Options {
     #[inline]
     pub(super) fn is_stream(&self) -> bool {
         self.settings().stream.is_some()
+    }
+
+    /// Whether the queue stores the delayed or half messages of an exchange. They are not delivered, but leave like dead
+    /// letters when their wait ends.
+    #[inline]
+    pub(super) fn belongs_to_exchange(&self) -> bool {
+        self.settings().exchange.is_some()
     }
 
     /// Whether messages are persistent whatever their delivery mode.

@@ -10,7 +10,7 @@
 
 use bytes::Bytes;
 
-use super::store::{Change, Segment};
+use super::store::{Change, HighWaterMarks, Segment};
 use super::{Changes, Delivered, Digest, Effect, Queue};
 use crate::broker::seq_set::SeqSet;
 
@@ -129,7 +129,8 @@ impl Queue {
             (std::mem::take(&mut self.states.store), std::mem::take(&mut self.options));
         store.seal_all();
         *self = Self::lead(store, options, delivered, now_ms);
-        let logged_ms = self.states.store.high_water_marks().map_or(u64::MAX, |it| it.expired_until_ms);
+        let logged_ms =
+            self.states.store.high_water_marks().map_or(u64::MAX, HighWaterMarks::expired_until_ms);
         let sent_until_ms = logged_ms.min(now_ms + CLOCK_DIFFERENCE_MS);
         self.dead_letters.set_recovered(sent_until_ms, self.states.store.issue_stamp());
         if !self.options.replicated && !self.options.is_stream() {

@@ -1,7 +1,11 @@
 //! Findings about messages that reach no queue, and about settings that would let that happen.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use warren_core::broker::advised_command::AdvisedCommand;
 use warren_core::broker::exchange::ExchangeKind;
+use warren_core::broker::ids::Home;
 use warren_core::broker::maps::Map;
 use warren_core::broker::readable::duration;
 use warren_core::broker::topology::{BindingEntry, Destination, QueueEntry, RouteQuery, Topology};
@@ -13,6 +17,7 @@ use super::survey::{Survey, SurveyedQueue, unrouted};
 use super::{FindingKind, ObjectType};
 use crate::admin::messages::undeliverable::UndeliverableGroup;
 use crate::base::statistics::episodes::Episode;
+use crate::cluster::manager::cluster_status::ClusterStatus;
 
 /// The way of a message that depends on its headers cannot be tried again, so only recent ones count.
 const HEADERS_MEMORY_MS: u64 = 30_000;
@@ -23,8 +28,6 @@ const LATE_REPLIES_GAP_MS_MAX: u64 = 5000;
 const LATE_REPLIES_MS_MIN: u64 = 30_000;
 /// A name with this number of hexadecimal digits in a row, apart from hyphens, was generated.
 const GENERATED_DIGITS_MIN: usize = 16;
-const SET_KEY_OR_BIND: &str = "Set x-dead-letter-routing-key, or dead-letter-routing-key in a policy, to the key of the \
-                               target queue's binding. Or bind the target queue with the present key.";
 
 pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, report: &mut Report) {
     for ((vhost, exchange), keys, episode) in &survey.unroutable {
@@ -162,22 +165,13 @@ fn is_generated(name: &str) -> bool {
 }
 
 fn undeliverable(survey: &Survey, topology: &Topology, report: &mut Report) {
-    for (entry, group) in &survey.undeliverable {
+    let (waiting, kept): (Vec<_>, Vec<_>) =
+        survey.undeliverable.iter().partition(|(_, group)| group.reason == Reason::TargetUnavailable);
+    unavailable_targets(survey, topology, &waiting, report);
+    for (entry, group) in kept {
         let object_type =
             if group.source_kind == SourceKind::Exchange { ObjectType::Exchange } else { ObjectType::Queue };
         let (object, reason) = ((object_type, Some(&*entry.vhost), &*group.source), group.reason.name());
-        if group.reason == Reason::TargetUnavailable {
-            let target = group
-                .queue
-                .as_ref()
-                .map_or_else(|| format!("exchange '{}'", group.exchange), |it| format!("queue '{it}'"));
-            let is_deleted =
-                group.queue.as_ref().is_some_and(|it| topology.queue(&entry.vhost, it).is_none());
-            report.add(FindingKind::Undeliverable, object, &target, || {
-                unavailable_target(group, &target, is_deleted)
-            });
-            continue;
-        }
         report.add(FindingKind::Undeliverable, object, reason, || {
             let (cause, repair) = group.reason.remedy().split_once(": ").unwrap_or_default();
             let way = match &group.queue {
@@ -206,23 +200,55 @@ fn size_of_group(group: &UndeliverableGroup) -> String {
     format!("{}{}", if group.is_complete { "" } else { "at least " }, messages(group.count))
 }
 
-fn unavailable_target(group: &UndeliverableGroup, target: &str, is_deleted: bool) -> Advice {
-    let (state, remedy) = match is_deleted {
-        true => (
-            "was deleted meanwhile",
-            "Declare the queue again, or move or delete the messages with `warren undeliverable`.",
-        ),
-        false => ("is unavailable", "Start the missing nodes. The messages then arrive by themselves."),
-    };
-    Advice {
-        summary: format!("Messages that left here wait for {target}, which {state}."),
-        evidence: format!(
-            "Waiting for {target}: {}. Those for other queues are not held up.",
-            size_of_group(group)
-        ),
-        remedy: remedy.to_owned(),
-        command: AdvisedCommand::ClusterStatus.line(),
-        since_ms: Some(group.oldest_ms),
+/// Reports each target once, however many sources its messages have.
+fn unavailable_targets(
+    survey: &Survey,
+    topology: &Topology,
+    waiting: &[&(Arc<QueueEntry>, UndeliverableGroup)],
+    report: &mut Report,
+) {
+    let mut targets = BTreeMap::<_, UndeliverableGroup>::new();
+    for (entry, group) in waiting {
+        let object = match &group.queue {
+            Some(queue) => (ObjectType::Queue, Some(&*entry.vhost), &**queue),
+            None => (ObjectType::Exchange, Some(&*entry.vhost), &*group.exchange),
+        };
+        let add = |sum: &mut UndeliverableGroup| {
+            (sum.count, sum.oldest_ms) = (sum.count + group.count, sum.oldest_ms.min(group.oldest_ms));
+        };
+        targets.entry(object).and_modify(add).or_insert_with(|| group.clone());
+    }
+    for (object @ (_, vhost, name), sum) in targets {
+        let queue = sum.queue.as_ref().map(|_| topology.queue(vhost.unwrap_or_default(), name));
+        let (state, remedy) = match queue {
+            Some(None) => (
+                "was deleted meanwhile",
+                "Declare the queue again, or move or delete the messages with `warren undeliverable`.",
+            ),
+            Some(Some(queue)) if survey.cluster.as_ref().is_none_or(|it| is_available(it, queue.home)) => (
+                "is available again, but has not accepted them yet",
+                "If this lasts, the queue is full: consume from it, or raise its limit.",
+            ),
+            _ => ("is unavailable", "Start the missing nodes. The messages then arrive by themselves."),
+        };
+        let target = format!("{} '{name}'", if queue.is_some() { "queue" } else { "exchange" });
+        report.add(FindingKind::Undeliverable, object, sum.reason.name(), || Advice {
+            summary: format!("Dead letters or delayed messages wait for {target}, which {state}."),
+            evidence: format!(
+                "Waiting for {target}: {}. Those for other queues are not held up.",
+                size_of_group(&sum)
+            ),
+            remedy: remedy.to_owned(),
+            command: AdvisedCommand::ClusterStatus.line(),
+            since_ms: Some(sum.oldest_ms),
+        });
+    }
+}
+
+fn is_available(cluster: &ClusterStatus, home: Home) -> bool {
+    match home {
+        Home::Node(home) => cluster.nodes.iter().any(|node| node.node == home && node.is_up),
+        Home::Group(home) => cluster.groups.iter().any(|group| group.group == home && group.has_leader()),
     }
 }
 
@@ -297,11 +323,19 @@ fn misrouted_delays(survey: &Survey, topology: &Topology, budgets: &Budgets, rep
                      '{exchange}' routes to no other queue."
                 ),
             },
-            remedy: SET_KEY_OR_BIND.to_owned(),
+            remedy: missing_key_remedy(exchange),
             command: AdvisedCommand::ListQueueSettings { vhost: &entry.vhost, name: &entry.name }.line(),
             since_ms: None,
         });
     }
+}
+
+fn missing_key_remedy(dead_letter_exchange: &str) -> String {
+    let key = match dead_letter_exchange {
+        "" => "the name of the target queue",
+        _ => "the key of the target queue's binding. Or bind the target queue with the present key",
+    };
+    format!("Set x-dead-letter-routing-key, or dead-letter-routing-key in a policy, to {key}.")
 }
 
 fn has_undeliverable(survey: &Survey, source: &QueueEntry) -> bool {
@@ -332,7 +366,7 @@ fn dropped_dead_letters(survey: &Survey, topology: &Topology, budgets: &Budgets,
                     "Dropped lately: {}. They keep the routing keys of their publishers.",
                     messages(dropped)
                 ),
-                remedy: SET_KEY_OR_BIND.to_owned(),
+                remedy: missing_key_remedy(exchange),
                 command: AdvisedCommand::Route { vhost: &entry.vhost, exchange, key: &entry.name }.line(),
                 since_ms: None,
             });

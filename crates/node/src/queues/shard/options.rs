@@ -31,7 +31,6 @@ pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
         message_ttl_ms: entry.settings.message_ttl_ms,
         expires_ms: entry.settings.expires_ms,
         dead_letters: entry.settings.dead_letter_exchange.is_some() || entry.delay_queue_of.is_some(),
-        is_delay_queue: entry.delay_queue_of.is_some(),
         single_active_consumer: entry.settings.single_active_consumer,
         is_quorum: entry.settings.queue_type == QueueType::Quorum,
         max_length: entry.settings.max_length,

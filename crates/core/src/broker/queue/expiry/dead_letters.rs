@@ -39,7 +39,7 @@ pub(in crate::broker::queue) struct DeadLetters {
     first_commit: u64,
     /// Whether the queue has a dead-letter exchange.
     is_enabled: bool,
-    is_delay_queue: bool,
+    belongs_to_exchange: bool,
     /// The targets are full.
     is_paused: bool,
     /// Dead letters were taken back because a mailbox on the way to the target was full.
@@ -168,7 +168,7 @@ impl DeadLetters {
     }
 
     pub(in crate::broker::queue) fn configure(&mut self, options: &Options) {
-        (self.is_enabled, self.is_delay_queue) = (options.dead_letters, options.is_delay_queue);
+        (self.is_enabled, self.belongs_to_exchange) = (options.dead_letters, options.belongs_to_exchange());
     }
 
     pub(in crate::broker::queue) fn may_have_sent(
@@ -211,7 +211,7 @@ impl DeadLetters {
     /// Whether the targets have capacity and the limit for delayed messages in flight is not reached.
     pub(in crate::broker::queue) fn may_send(&self, states: &MessageStates) -> bool {
         !self.is_paused
-            && (!self.is_delay_queue || self.in_flight(states) < DEAD_LETTERS_IN_FLIGHT_MAX as u64)
+            && (!self.belongs_to_exchange || self.in_flight(states) < DEAD_LETTERS_IN_FLIGHT_MAX as u64)
     }
 
     /// Returns the number of dead letters that were sent but not yet stored by their targets.

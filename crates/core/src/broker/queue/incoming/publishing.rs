@@ -95,7 +95,7 @@ impl Queue {
             self.drop_duplicates(batch.count.into(), effects);
         } else {
             self.states.store.record(&Change::Arrived(key, now_ms));
-            if way == Way::Commit && self.options.is_delay_queue {
+            if way == Way::Commit && self.options.belongs_to_exchange() {
                 batch = self.delay_committed(&batch);
             }
             self.admit(way, batch, 0, now_ms, effects);

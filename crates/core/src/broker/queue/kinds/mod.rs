@@ -137,7 +137,6 @@ impl Queue {
     pub fn has_features(&self) -> bool {
         self.options.features.is_some()
             || self.states.store.has_tables()
-            || self.options.is_delay_queue
             || self.consumers.grace_ends_at_ms.is_some()
     }
 
@@ -148,7 +147,7 @@ impl Queue {
         self.kind = match std::mem::take(&mut self.kind) {
             kind @ (Kind::Stream(_) | Kind::Waiting(_)) => kind,
             _ if layout.is_stream => Kind::Stream(Box::default()),
-            _ if self.options.is_delay_queue => Kind::Waiting(Box::default()),
+            _ if self.options.belongs_to_exchange() => Kind::Waiting(Box::default()),
             _ if groups.is_none() && layout.tenants.is_none() => {
                 self.states.watch.stop();
                 Kind::InOrder
@@ -351,7 +350,7 @@ impl Queue {
                 groups: kind.groups().map(|groups| groups.stats(states, is_stalled(states, options))),
                 tenants: kind.tenants().map(|tenants| tenants.stats(states, now_ms)),
                 producers: self.producer_stats(),
-                waiting: options.is_delay_queue.then(|| WaitingStats::new(states, failed, to_unix_ms)),
+                waiting: options.belongs_to_exchange().then(|| WaitingStats::new(states, failed, to_unix_ms)),
                 is_policy_waiting: self.is_layout_waiting,
                 pending_commits: self.pending_commits(),
             })

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::broker::queue::consumers::pace::Progress;
-use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::{ConsumerId, Queue};
+use crate::protocol::{properties, table};
 
 /// Shorter pauses of consumers are not reported.
 const PAUSE_MIN_MS: u64 = 5000;
@@ -21,7 +21,7 @@ pub struct Obstacles {
     #[serde(skip)]
     pub sole_holder: Option<ConsumerId>,
     pub most_requeued: Option<MostRequeued>,
-    /// In a delay queue: the routing key of a waiting message, which it keeps without a dead-letter routing key.
+    /// In a delay queue: the only routing key of a waiting message, which it keeps without a dead-letter routing key.
     #[serde(skip)]
     pub routing_key: Option<String>,
     /// In a stream: the consumer or stored offset that retention will overtake first.
@@ -161,14 +161,20 @@ impl Queue {
 
     /// Whether this is a *delay queue*: its messages expire into a dead-letter exchange, and it has never had a consumer.
     /// Such messages are no backlog. The internal queues of delayed exchanges do not count.
+    ///
+    /// A client that polls with `basic.get` and finishes messages is a consumer too. That is not stored, because an operator
+    /// who takes one message out would otherwise turn a delay queue into a backlog for good.
     #[must_use]
     pub fn delays_messages(&self) -> bool {
-        let Self { states: MessageStates { store, .. }, options, .. } = self;
-        let have_expirations =
-            || store.alive() > 0 && store.segments().all(|it| it.alive() == 0 || it.has_due_times());
+        let Self { states, options, due_loading, .. } = self;
+        let have_expirations = || {
+            (!states.due_times.is_empty() || due_loading.is_active())
+                && states.store.segments().all(|it| it.alive() == 0 || it.has_due_times())
+        };
         options.dead_letters
-            && !options.is_delay_queue
-            && !store.had_consumer()
+            && !options.belongs_to_exchange()
+            && !states.store.had_consumer()
+            && !states.has_finished_deliveries()
             && (options.message_ttl_ms.is_some() || have_expirations())
     }
 
@@ -186,7 +192,8 @@ impl Queue {
     fn any_routing_key(&self) -> Option<String> {
         let mut in_memory = self.states.store.segments().filter(|segment| segment.is_hot());
         let message = in_memory.find_map(|segment| segment.message(segment.alive_seqs().next()?))?;
-        Some(String::from_utf8_lossy(message.routing_key).into_owned())
+        let has_other_keys = table::find(properties::headers(message.header), b"CC").is_some();
+        (!has_other_keys).then(|| String::from_utf8_lossy(message.routing_key).into_owned())
     }
 
     pub(in crate::broker::queue) fn note_requeue(&mut self, seq: u64, count: u32, now_ms: u64) {

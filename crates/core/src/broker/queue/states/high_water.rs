@@ -29,7 +29,7 @@ pub(super) struct Gate {
     synced: HighWaterMarks,
     /// The marks at each [`Effect::AwaitSync`] that was not answered yet, the oldest first.
     unsynced: VecDeque<HighWaterMarks>,
-    /// Doubles whenever a delivery has to wait, so it grows to what consumers take during a sync.
+    /// Doubles whenever the deliveries overtake a sync, so it grows to what consumers take during a sync.
     window: u64,
     raised_at_ms: u64,
     /// The current command has raised a mark, or has begun to wait.
@@ -101,8 +101,9 @@ impl MessageStates {
         if let Some(end) = self.store.end_of_unlogged(seq) {
             return Some(end);
         }
+        let is_logged = self.store.high_water_marks().is_some_and(|marks| seq < marks.delivered_below(seq));
         if let Some(gate) = self.gate.as_mut().filter(|gate| !gate.are_deliveries_waiting) {
-            gate.window = (2 * gate.window).min(WINDOW_MAX);
+            gate.window = (gate.window << u8::from(is_logged)).min(WINDOW_MAX);
             (gate.are_deliveries_waiting, gate.is_urgent) = (true, true);
         }
         self.cover_delivery(seq);
@@ -112,10 +113,10 @@ impl MessageStates {
     /// Keeps the mark for due times ahead of `now_ms`, before a message that is due becomes a dead letter.
     pub(in crate::broker::queue) fn cover_expiry(&mut self, now_ms: u64) {
         let Some(marks) = self.store.high_water_marks() else { return };
-        if now_ms + EXPIRY_WINDOW_MS / 2 > marks.expired_until_ms {
+        if now_ms + EXPIRY_WINDOW_MS / 2 > marks.expired_until_ms() {
             self.record_mark(&Change::ExpiredUntil(now_ms + EXPIRY_WINDOW_MS));
         }
-        if let Some(gate) = self.gate.as_mut().filter(|gate| now_ms > gate.synced.expired_until_ms) {
+        if let Some(gate) = self.gate.as_mut().filter(|gate| now_ms > gate.synced.expired_until_ms()) {
             (gate.is_expiry_waiting, gate.is_urgent) = (true, true);
         }
     }

@@ -204,6 +204,11 @@ impl MessageStates {
         self.count_exit(exit, count);
     }
 
+    /// Whether a client has taken a message for good since the recovery.
+    pub(super) fn has_finished_deliveries(&self) -> bool {
+        self.exits.iter().any(|(exit, _)| matches!(exit, Exit::Acknowledged | Exit::NoAck))
+    }
+
     pub(super) fn flow(&self) -> MessageFlow {
         let mut flow = MessageFlow::default();
         flow.enter(self.entered);

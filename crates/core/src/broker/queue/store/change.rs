@@ -330,10 +330,7 @@ impl Store {
             Change::SetRetained(key, message) => self.tables_mut().retained.set(key, message.as_deref()),
             Change::ExpireRetained(at_ms) => self.tables_mut().retained.remove_expired(*at_ms),
             Change::DeliveredBelow(mark) => self.high_water_marks_mut().raise(*mark),
-            Change::ExpiredUntil(at_ms) => {
-                let marks = self.high_water_marks_mut();
-                marks.expired_until_ms = marks.expired_until_ms.max(*at_ms);
-            }
+            Change::ExpiredUntil(at_ms) => self.high_water_marks_mut().raise_expiry(*at_ms),
         }
         !change.is_transient()
     }

@@ -10,7 +10,7 @@ pub(crate) struct HighWaterMarks {
     /// For each lane that has delivered, a number from which none of its messages was delivered. Sorted.
     delivered_below: Vec<u64>,
     /// No message with a later due time has been sent to another queue, Unix milliseconds.
-    pub(crate) expired_until_ms: u64,
+    expired_until_ms: u64,
 }
 
 impl HighWaterMarks {
@@ -23,6 +23,15 @@ impl HighWaterMarks {
     #[inline]
     pub(crate) fn delivered_below(&self, seq: u64) -> u64 {
         self.position(seq).map_or_else(|_| start_of_lane(seq), |at| self.delivered_below[at])
+    }
+
+    #[inline]
+    pub(crate) fn expired_until_ms(&self) -> u64 {
+        self.expired_until_ms
+    }
+
+    pub(super) fn raise_expiry(&mut self, at_ms: u64) {
+        self.expired_until_ms = self.expired_until_ms.max(at_ms);
     }
 
     /// Raises the mark of the lane that contains `mark`.

@@ -2,14 +2,16 @@
 
 use super::test_queue::{ExpectedState, TestQueue, message};
 use super::{Options, test_queue};
+use crate::broker::arguments::Features;
 use crate::broker::batch::Message;
 use crate::broker::queue::DeathReason;
 use crate::broker::queue::expiry::dead_letters::DEAD_LETTERS_IN_FLIGHT_MAX;
 
 const ALL: usize = usize::MAX;
 
-fn delay_queue() -> TestQueue {
-    test_queue(Options { durable: true, is_delay_queue: true, dead_letters: true, ..Options::default() })
+pub(super) fn delay_queue() -> TestQueue {
+    let features = Some(Box::new(Features { exchange: Some("e".into()), ..Features::default() }));
+    test_queue(Options { durable: true, dead_letters: true, features, ..Options::default() })
 }
 
 fn numbers(queue: &TestQueue) -> Vec<u64> {

@@ -2,17 +2,14 @@
 
 use proptest::prelude::*;
 
+use super::delays::delay_queue;
 use super::test_queue::{ExpectedState, TestQueue, message};
-use super::{MemoryPressure, Options, default_queue, test_queue};
+use super::{MemoryPressure, default_queue};
 use crate::broker::batch::Message;
 use crate::broker::queue::{BASIC_GET_CONSUMER, Settlement};
 
 const ALL: usize = usize::MAX;
 const HOUR_MS: u64 = 60 * 60 * 1000;
-
-fn delay_queue() -> TestQueue {
-    test_queue(Options { durable: true, is_delay_queue: true, dead_letters: true, ..Options::default() })
-}
 
 /// Publishes one message per delay, in batches of 50. Their bodies have 20 bytes.
 fn publish_delayed(queue: &mut TestQueue, delays_ms: &[u64]) {

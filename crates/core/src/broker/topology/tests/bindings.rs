@@ -56,17 +56,15 @@ fn bindings_differ_by_key_and_arguments() {
 }
 
 #[test]
-fn a_binding_is_durable_if_both_ends_are() {
+fn a_binding_is_stored_unless_its_queue_is_transient() {
     let mut fixture = TestTopology::new();
     fixture.apply(with_flag(queue("durable"), "durable"));
     fixture.apply(queue("transient"));
     fixture.apply(exchange("e", "fanout"));
-    assert_eq!(fixture.apply(bind("amq.fanout", to_queue("durable"), "")).changes.len(), 1);
-    assert_eq!(fixture.apply(bind("amq.fanout", to_exchange("amq.direct"), "")).changes.len(), 1);
-    for (source, destination) in
-        [("amq.fanout", to_queue("transient")), ("e", to_queue("durable")), ("amq.fanout", to_exchange("e"))]
-    {
-        assert!(fixture.apply(bind(source, destination, "")).changes.is_empty());
+    for source in ["amq.fanout", "e"] {
+        assert_eq!(fixture.apply(bind(source, to_queue("durable"), "")).changes.len(), 1);
+        assert_eq!(fixture.apply(bind(source, to_exchange("amq.direct"), "")).changes.len(), 1);
+        assert!(fixture.apply(bind(source, to_queue("transient"), "")).changes.is_empty());
     }
 }
 
@@ -113,7 +111,7 @@ fn auto_delete_cascades_to_source_exchanges() {
     fixture.apply(bind("c", to_exchange("c"), ""));
     fixture.apply(unbind("c", to_exchange("c"), ""));
     let outcome = fixture.delete_queue("q");
-    assert_eq!(outcome.changes.len(), 5, "three exchanges, two bindings between them");
+    assert_eq!(outcome.changes.len(), 6, "three exchanges, and the three bindings that lead to them");
     assert_eq!(["a", "b", "c", "stays"].map(|name| fixture.has_exchange(name)), [false, false, false, true]);
     assert!(fixture.topology.bindings("/").is_empty());
 }

@@ -154,7 +154,7 @@ fn only_the_exchange_that_is_published_to_deduplicates() {
     assert_eq!(dedup_check("d"), (Some((internal_queue, 5)), false));
     assert_eq!(dedup_check("x"), (None, true));
     let always = fixture.apply(exchange("always", "x-message-deduplication"));
-    assert!(!always.new_queues[0].durable);
+    assert!(always.new_queues[0].durable);
 }
 
 #[test]

@@ -208,6 +208,10 @@ impl KeyedDelivery {
                 Turn::Levels => (self.choose_in_levels(queue, is_get, effects), true),
             };
             match result {
+                // If the other lanes had their turns meanwhile, each would raise its mark for a delivery that may never come.
+                Ok(choice) if queue.states.deliverable_below(choice.seq).is_none() => {
+                    return Err(NoChoice::NotYet);
+                }
                 Ok(choice) => {
                     if takes_turns && matches!(turn, Turn::Lane(_)) {
                         self.round.push_back(turn);
@@ -254,7 +258,7 @@ impl KeyedDelivery {
             let mut is_held = false;
             if let Some(at) = at.filter(|_| is_ready || self.groups.is_some() && !queue.states.has_left(seq))
             {
-                if !queue.states.ensure_hot(at, effects) || queue.states.deliverable_below(seq).is_none() {
+                if !queue.states.ensure_hot(at, effects) {
                     return Err(NoChoice::NotYet);
                 }
                 let tenant = self.tenants.as_ref().and_then(|tenants| tenants.tenant_of(&queue.states, seq));

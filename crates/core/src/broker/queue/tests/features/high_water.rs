@@ -40,6 +40,29 @@ fn a_crash_marks_only_a_window_beyond_the_deliveries() {
 }
 
 #[test]
+fn groups_and_tenants_that_wait_do_not_raise_the_marks() {
+    let one_group = (Features { groups: Some(by_header("key", 1)), ..Features::default() }, 1, 5);
+    let tenants = (Features { tenants: Some(by_header("key", 0)), ..Features::default() }, 8, 1);
+    for (features, keys, prefetch) in [one_group, tenants] {
+        let mut stored = queue(false, features);
+        stored.publish((0..200).map(|number| Numbered::new(number).with_text("key", number % keys)));
+        stored.consume(1, prefetch, None);
+        (0..5).for_each(|_| stored.wait(0));
+        assert_eq!(stored.received.len(), 1);
+        stored.undergo(Incident::Crash);
+        stored.consume(9, 0, None);
+        let mut marked = 0;
+        for _ in 0..200 {
+            stored.wait(0);
+            let received = stored.received.pop_front().expect("a message");
+            marked += u32::from(received.is_redelivered);
+            stored.ack(received);
+        }
+        assert!((1..10).contains(&marked), "{marked}");
+    }
+}
+
+#[test]
 fn a_single_node_waits_for_a_sync_only_at_the_start_of_a_backlog() {
     let mut stored = queue(false, Features::default());
     stored.consume(1, 1, None);

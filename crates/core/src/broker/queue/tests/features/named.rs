@@ -15,8 +15,8 @@ use crate::broker::queue::{
 };
 
 fn exchange(transactions: Option<TransactionSettings>) -> StoredQueue {
-    let options = options(Features { transactions, ..Features::default() });
-    StoredQueue::new(Options { is_delay_queue: true, dead_letters: true, ..options })
+    let options = options(Features { transactions, exchange: Some("e".into()), ..Features::default() });
+    StoredQueue::new(Options { dead_letters: true, ..options })
 }
 
 fn transactional_exchange() -> StoredQueue {
@@ -188,9 +188,8 @@ fn a_claimed_message_can_be_neither_rescheduled_nor_cancelled() {
 
 #[test]
 fn a_new_leader_answers_cancellations_without_reading_the_disk() {
-    let options = options(Features::default());
-    let mut stored =
-        StoredQueue::new(Options { is_delay_queue: true, dead_letters: true, replicated: true, ..options });
+    let options = options(Features { exchange: Some("e".into()), ..Features::default() });
+    let mut stored = StoredQueue::new(Options { dead_letters: true, replicated: true, ..options });
     stored.publish([100, 300, 60_000].map(|delay_ms| message(Role::Named, delay_ms, delay_ms, delay_ms)));
     [Incident::Checkpoint, Incident::Checkpoint].into_iter().for_each(|incident| stored.undergo(incident));
     stored.now_ms += 100;
