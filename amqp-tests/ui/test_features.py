@@ -201,7 +201,7 @@ def test_a_delay_queue_is_listed_as_delayed_and_is_no_backlog(channel, vhost, sc
     for name in "abc":
         channel.basic_publish("", "wait", name)
     screen.open("delayed")
-    wait_for_row(screen, vhost, "wait", "queue", "3")
+    wait_for_row(screen, vhost, "wait", "3")
     follow(screen, vhost, "wait")
     screen.wait_for("Next message due")
     screen.wait_for("Delay queue")

@@ -23,8 +23,8 @@ export const open = (page) =>
         loadQueues,
         weight: (row) => row.messages_delayed,
         columns: [
-            { label: 'Kind', sort: 'isQueue', rank: 'less', cell: (row) => (row.isQueue ? 'queue' : 'exchange') },
             countColumn('Messages', 'messages_delayed'),
             { label: 'Next delivery', sort: 'next_deliver_at_ms', cell: (row) => date(row.next_deliver_at_ms) },
+            { label: 'Kind', sort: 'isQueue', rank: 'less', cell: (row) => (row.isQueue ? 'queue' : 'exchange') },
         ],
     });
