@@ -48,7 +48,8 @@ pub(crate) struct Run {
 
 struct Dialogue {
     subject: Subject,
-    nodes: [NodeId; 2],
+    /// The nodes whose faults may interrupt it.
+    nodes: Vec<NodeId>,
     began_ms: u64,
     outcome: Pin<Box<dyn Future<Output = Outcome>>>,
 }
@@ -252,6 +253,10 @@ impl Run {
                     }
                     _ => Box::pin(dialogues::hold(subject, nodes, self.dialogue_count)),
                 };
+                // A link may run on any node, and repeats messages when it moves.
+                // docs/reference/federation.md: "Its `redelivered` marks a possible duplicate."
+                let has_link = matches!(subject, Subject::Federation(_));
+                let nodes = if has_link { (0..self.setup.nodes).collect() } else { nodes.to_vec() };
                 self.dialogues.push(Dialogue { subject, nodes, began_ms: crate::model::now(), outcome });
             }
             _ => self.execute_request(op),

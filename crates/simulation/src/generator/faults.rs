@@ -27,6 +27,7 @@ const CLUSTER_FAULTS: [&str; 8] =
 pub(super) const CHECKPOINT_FLUSHED: &str = "a checkpoint is flushed but the log is not released";
 const COLD_STORE_FLUSHED: &str = "the cold store has flushed by itself";
 const DELETION_ASKED: &str = "a queue is asked before its deletion";
+const JOBS_PROMISED: &str = "jobs are promised to a transaction that is not decided";
 const NEW_LEADER_NOTICED: &str = "a node has noticed a change of the leader";
 
 /// Each `sometimes!` in the code, with the switch that it needs and the request or fault that leads to it.
@@ -37,7 +38,7 @@ const MARKS: [(&str, Option<&str>, &str); 21] = [
     ("a commit is synced but not applied", Some("tx"), "tx"),
     ("a request waits for the outcome of a commit", Some("tx"), "tx"),
     ("a decided transaction sends messages to another place", Some("tx"), "tx"),
-    ("jobs are promised to a transaction that is not decided", Some("collect"), "collect"),
+    (JOBS_PROMISED, Some("collect"), "collect"),
     ("a decided transaction has an open promise", Some("collect"), "collect"),
     ("dead letters or due messages leave their queue", Some("dead letters"), "reject"),
     ("dead letters or due messages leave their queue", Some("ttl"), "publish"),
@@ -209,6 +210,31 @@ impl Generator {
         let pause = Op::Wait { ms: 200 };
         ops.extend([Op::AwaitTrap, pause.clone(), Op::Heal, pause, Op::RepeatUnconfirmed, Op::AwaitAnswers]);
         ops
+    }
+
+    /// The power fails when a consumer has just begun with a backlog. What it has got must be marked afterwards, so the
+    /// high-water mark must not have been waiting for the stalled disk.
+    pub(super) fn lose_mark(&mut self) -> Vec<Op> {
+        let (client, queue, node) = (0, 0, self.setup.queues[0].node);
+        vec![
+            Op::Publish(Publish::plain(client, queue, 20)),
+            Op::EndTransaction { client, commits: true },
+            Op::AwaitAnswers,
+            Op::Wait { ms: 200 },
+            Op::Fault(Fault::StallDisk { node, ms: 1000 }),
+            Op::Consume { client, queue, no_ack: false },
+            Op::Wait { ms: 300 },
+            Op::Fault(Fault::Crash { node, loses_power: true }),
+            Op::Heal,
+        ]
+    }
+
+    /// The node of a worker is cut off in the middle of a two-phase commit, until the queues give the transaction up. The
+    /// jobs that it has acknowledged must come again.
+    pub(super) fn abandon_commit(&mut self) -> Vec<Op> {
+        let trap = Op::Trap { mark: JOBS_PROMISED.to_owned(), passes: 0, effect: TrapEffect::Isolate };
+        let end = vec![Op::AwaitTrap, Op::Wait { ms: 12_000 }, Op::Heal, Op::AwaitAnswers];
+        [vec![trap], self.request("collect"), end].concat()
     }
 
     /// A job moves messages to a queue that is being deleted. The gap is so short that the deletion is best held up in it.

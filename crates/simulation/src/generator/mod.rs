@@ -207,7 +207,8 @@ impl Generator {
         let needs_classic = ["migration", "auto-delete"].into_iter().any(|name| self.swarm.is_on(name));
         let quorum_of_4 =
             if self.setup.nodes > 1 && !needs_classic && !self.swarm.is_on("classic queues") { 3 } else { 1 };
-        let is_quorum = self.is_replicated || self.random.below(4) < quorum_of_4;
+        let is_quorum =
+            self.is_replicated || self.random.below(4) < quorum_of_4 || self.swarm.has_subject("lost mark");
         let kind = match (self.swarm.sometimes("streams", 2), is_quorum) {
             (true, _) => QueueType::Stream,
             (false, true) => QueueType::Quorum,
@@ -295,7 +296,12 @@ impl Generator {
     }
 
     fn all_ops(&mut self) -> Vec<Op> {
-        let mut ops = if self.swarm.has_subject("delay queues") { self.delays() } else { Vec::new() };
+        let mut ops = match () {
+            () if self.swarm.has_subject("delay queues") => self.delays(),
+            () if self.swarm.has_subject("abandoned commit") => self.abandon_commit(),
+            () if self.swarm.has_subject("lost mark") => self.lose_mark(),
+            () => Vec::new(),
+        };
         if self.swarm.is_on("full queues") {
             for queue in (0..self.setup.queues.len()).rev() {
                 self.last_queue = queue;

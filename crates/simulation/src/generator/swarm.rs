@@ -163,7 +163,7 @@ const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 38] = [
 ];
 
 /// The subjects of strict seeds.
-const STRICT_SUBJECTS: [(Switches, &[FaultSubject]); 10] = [
+const STRICT_SUBJECTS: [(Switches, &[FaultSubject]); 12] = [
     (&["no consumers", "delay queues"], &[CRASHES, POWER, LAST_WORDS]),
     (&["no consumers", "delay queues", "classic queues"], &[FAILOVERS, NETWORK, CHAOS]),
     (&["no consumers", "bursts", "crowds", "backlog", "little memory"], &[CRASHES, FAILOVERS]),
@@ -174,6 +174,8 @@ const STRICT_SUBJECTS: [(Switches, &[FaultSubject]); 10] = [
     (&["many consumers", "slow consumers", "channels", "groups", "max unacked"], &[FAILOVERS, NETWORK]),
     (&["large bodies", "catch up", "many consumers", "priorities"], &[CRASHES, FAILOVERS]),
     (&["fanout", "late binding", "single active", "many consumers"], &[NETWORK, CHAOS]),
+    (&["collect", "abandoned commit"], &[CLUSTER_GAPS, LINKS]),
+    (&["no consumers", "lost mark"], &[GAPS, SLOW_TASKS]),
 ];
 
 /// The switches that may remove or repeat a message. A strict seed has none of them.
@@ -233,7 +235,8 @@ impl Swarm {
         let choice = if random.one_in(2) { fitting } else { &FAULT_SUBJECTS };
         let (faults, nodes) = random.pick(choice);
         let others_percent = if features.is_empty() { 35 } else { random.pick(&[0, 0, 3, 8, 20]) };
-        let nodes = random.pick(nodes).max(if features.contains(&"migration") { 3 } else { 1 });
+        let needs_cluster = features.contains(&"migration") || features.contains(&"abandoned commit");
+        let nodes = random.pick(nodes).max(if needs_cluster { 3 } else { 1 });
         Self {
             random,
             focus: features.iter().chain(faults).copied().filter(|name| !forbidden.contains(name)).collect(),
