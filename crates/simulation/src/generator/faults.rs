@@ -214,7 +214,7 @@ impl Generator {
 
     /// The power fails when a consumer has just begun with a backlog. What it has got must be marked afterwards, so the
     /// high-water mark must not have been waiting for the stalled disk.
-    pub(super) fn lose_mark(&mut self) -> Vec<Op> {
+    pub(super) fn lose_mark(&self) -> Vec<Op> {
         let (client, queue, node) = (0, 0, self.setup.queues[0].node);
         vec![
             Op::Publish(Publish::plain(client, queue, 20)),

@@ -64,8 +64,8 @@ impl Options {
         self.settings().stream.is_some()
     }
 
-    /// Whether the queue stores the delayed or half messages of an exchange. They are not delivered, but leave like dead
-    /// letters when their wait ends.
+    /// Whether the queue stores the delayed or half messages of an exchange. They are not delivered, but leave like
+    /// dead letters when their wait ends.
     #[inline]
     pub(super) fn belongs_to_exchange(&self) -> bool {
         self.settings().exchange.is_some()

@@ -162,8 +162,8 @@ impl Queue {
     /// Whether this is a *delay queue*: its messages expire into a dead-letter exchange, and it has never had a consumer.
     /// Such messages are no backlog. The internal queues of delayed exchanges do not count.
     ///
-    /// A client that polls with `basic.get` and finishes messages is a consumer too. That is not stored, because an operator
-    /// who takes one message out would otherwise turn a delay queue into a backlog for good.
+    /// A client that polls with `basic.get` and finishes messages is a consumer too. That is not stored, because an
+    /// operator who takes one message out would otherwise turn a delay queue into a backlog for good.
     #[must_use]
     pub fn delays_messages(&self) -> bool {
         let Self { states, options, due_loading, .. } = self;
