@@ -543,7 +543,14 @@ impl Call {
             false if status == 503 || path.starts_with("cluster") => {
                 model.expect_fault_since(self.sent_ms, problem);
             }
-            false => model.expect_outage(&[self.request.node], self.sent_ms, problem),
+            false => {
+                // The model does not know where the queues with odd names are, but the error names their node.
+                let reason = response.as_ref().and_then(|(_, body)| body["reason"].as_str());
+                let home =
+                    reason.and_then(|it| it.strip_prefix("home node 'n")?.split('\'').next()?.parse().ok());
+                let nodes: Vec<_> = home.into_iter().chain([self.request.node]).collect();
+                model.expect_outage(&nodes, self.sent_ms, problem);
+            }
         }
     }
 }
