@@ -14,6 +14,7 @@ pub(crate) fn declared_queue(cluster: Option<&ClusterState>, entry: &QueueEntry,
     let Some(mut queue) = recovered else { return Queue::new(options, now_ms) };
     queue.set_options(options);
     queue.finish_recovery(None, now_ms);
+    // The log may have been damaged or unsynced at that recovery, and an outdated mark would hide repetitions.
     queue.distrust_high_water_marks(now_ms);
     queue
 }

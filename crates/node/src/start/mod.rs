@@ -211,6 +211,7 @@ impl Node {
         if !is_initial {
             node.wait_for_metadata().await;
         }
+        // Deletes the auto-delete exchanges whose last bindings have ended with the transient queues of the previous run.
         if node.cluster_member.is_none() {
             let command = Command::DeleteTransientQueues { node: layout.node };
             node.control().apply(command).await.map_err(|error| StartError::System(error.to_string()))?;

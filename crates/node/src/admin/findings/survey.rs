@@ -103,7 +103,7 @@ impl BacklogSample {
     }
 }
 
-/// Returns the number of dead letters that have matched no binding, or only those of queues that they had left.
+/// Returns the number of dead letters that have reached no queue, for lack of a binding or because of a cycle.
 pub(super) fn unrouted(stats: &QueueStats) -> u64 {
     [Reason::NoRoute, Reason::Cycle].map(|reason| stats.flow.count(Exit::Undeliverable(reason))).iter().sum()
 }

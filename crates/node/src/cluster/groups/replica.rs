@@ -278,6 +278,7 @@ impl Replica {
 
             let finished = contain(|| {
                 queue.finish_recovery(clean_stop.delivered(*id), now_ms);
+                // With a relaxed sync, a power failure may have lost a mark whose messages were delivered.
                 if clean_stop.delivered(*id).is_none() && shared.config.storage.sync != SyncPolicy::Always {
                     queue.distrust_high_water_marks(now_ms);
                 }

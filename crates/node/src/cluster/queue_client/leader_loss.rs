@@ -174,7 +174,7 @@ impl QueueClient {
             && self.shared.topology().queue_by_id(pending.queue).is_some_and(is_lasting)
     }
 
-    /// Returns dead letters to their sources during an outage, also if their target queue no longer belongs to the node, for
+    /// Sets dead letters aside during an outage. Also returns those whose target queue no longer belongs to the node, for
     /// instance because the node was removed from the cluster.
     pub(super) fn check_dead_letters(&mut self) {
         if !self.has_outage() || self.dead_letter_check_at_ms().is_none_or(|at_ms| at_ms > self.now_ms) {

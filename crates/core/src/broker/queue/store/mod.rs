@@ -99,11 +99,11 @@ pub(super) struct Store {
     names: Option<Box<NameIndex>>,
     /// Created by the first change that needs them. Most queues have none.
     tables: Option<Box<Tables>>,
-    /// Like the next field, this is outside the tables, because those make each command of a queue slower.
+    /// This field and the marks are outside the tables, because a queue with tables needs more steps for each command.
     had_consumer: bool,
-    /// Without them, any message may have left.
+    /// If a queue has no marks, any of its messages may have been delivered before a crash.
     high_water_marks: Option<Box<HighWaterMarks>>,
-    /// The row in the cold store lacks a change of the tables or of these two fields.
+    /// The row in the cold store lacks a change of the tables, of `had_consumer` or of the marks.
     is_row_unsaved: bool,
     /// The highest stamp among the applied records, see [`Changes`].
     stamp: u64,
