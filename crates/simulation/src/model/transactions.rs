@@ -103,7 +103,10 @@ impl Model {
         for (id, place, _) in undone {
             let Some(copy) = self.messages[*id].copies.get_mut(place) else { continue };
             copy.acknowledgements.retain(|it| it.channel != channel || it.sent < since);
-            copy.finished.take_if(|it| it.channel == channel && it.sent >= since);
+            if copy.finished.is_some_and(|it| it.channel == channel && it.sent >= since) {
+                // Another consumer may have acknowledged a repetition of the message.
+                copy.finished = copy.acknowledgements.last().copied();
+            }
         }
         for id in ids {
             self.messages[*id].withdrawal = Withdrawal::Confirmed;
