@@ -17,7 +17,7 @@ pub(crate) const CONFIG: &str = "[memory]\nmessages_bytes = 8388608\n\
                       [storage]\nsegment_bytes = 8388608\nlog_bytes_max = 33554432\n";
 
 /// Returns 100 KiB of random data, which cannot be compressed.
-fn random_body(seed: u64) -> Vec<u8> {
+pub(super) fn random_body(seed: u64) -> Vec<u8> {
     let mut state = seed;
     let words = std::iter::repeat_with(|| {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -26,7 +26,7 @@ fn random_body(seed: u64) -> Vec<u8> {
     words.take(100 * 1024 / 8).flatten().collect()
 }
 
-fn size_of(folder: &Path) -> u64 {
+pub(super) fn size_of(folder: &Path) -> u64 {
     let files = std::fs::read_dir(folder).expect("a folder").filter_map(Result::ok);
     files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
 }
@@ -52,7 +52,7 @@ fn fill(ch: Channel<'_>, from: u64, to: u64) {
 }
 
 /// Waits for the next confirm and returns its number. With a single queue, confirms are in order.
-fn next_confirmed(ch: Channel<'_>, previous: u64) -> u64 {
+pub(super) fn next_confirmed(ch: Channel<'_>, previous: u64) -> u64 {
     let c = ch.confirm();
     assert!(
         c.acked && c.number > previous && (c.multiple || c.number == previous + 1),

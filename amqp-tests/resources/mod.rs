@@ -8,5 +8,6 @@ mod load;
 pub(crate) mod memory;
 mod overload;
 mod robustness;
+mod shapes;
 mod strangers;
 mod tenants;

@@ -178,7 +178,8 @@ impl Limits {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Memory {
-    /// Limit for message bodies in memory, over all queues. Further bodies are stored on disk only.
+    /// Limit for message bodies in memory, over all queues. Further bodies are stored on disk only. 0 means a share of
+    /// the memory limit.
     pub messages_bytes: u64,
     /// Limit for incomplete large messages.
     pub large_messages_bytes: usize,
@@ -193,8 +194,12 @@ pub struct Memory {
 
 impl Memory {
     fn read(section: &Section<'_>) -> Result<Self, ConfigError> {
+        let messages_bytes = section.number("messages_bytes", 0..=1 << 40)?;
+        if (1..1 << 20).contains(&messages_bytes) {
+            return Err(section.invalid("messages_bytes", "0, or at least 1048576"));
+        }
         Ok(Self {
-            messages_bytes: section.number("messages_bytes", 1 << 20..=1 << 40)?,
+            messages_bytes,
             large_messages_bytes: section.number("large_messages_bytes", 1 << 20..=1 << 40)?,
             message_ids_bytes: section.number("message_ids_bytes", 1 << 20..=1 << 40)?,
             vhost_bytes: section.number("vhost_bytes", 0..=1 << 40)?,

@@ -30,6 +30,11 @@ macro_rules! counts {
                 Self { $($field),+ }
             }
 
+            /// Returns the counters in the order of [`Self::NAMES`].
+            pub fn counters_mut(&mut self) -> [&mut u64; Self::COUNT] {
+                [$(&mut self.$field),+]
+            }
+
             pub fn add(&mut self, other: &Self) {
                 $(self.$field = self.$field.saturating_add(other.$field);)+
             }

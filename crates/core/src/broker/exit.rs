@@ -163,6 +163,11 @@ impl MessageFlow {
         Exit::all().zip(self.exits).filter(|(_, count)| *count > 0)
     }
 
+    /// Returns all counters in a fixed order.
+    pub fn counters_mut(&mut self) -> impl Iterator<Item = &mut u64> {
+        [&mut self.entered, &mut self.failed].into_iter().chain(&mut self.exits)
+    }
+
     pub fn add(&mut self, other: &Self) {
         self.entered += other.entered;
         self.failed += other.failed;

@@ -8,7 +8,7 @@ use warren_node::Control;
 use warren_node::statistics::{HistoryOf, MetricDetails, Sample, Span, Spans};
 
 use super::common::Object;
-use crate::http::{ApiResult, ListQuery, Parameters};
+use crate::http::{ApiResult, List, ListQuery, Parameters};
 
 const COUNT: usize = MessageCounts::COUNT;
 
@@ -110,14 +110,22 @@ pub(super) async fn reply_with_histories(
     query: &ListQuery,
     rows: Vec<impl HasHistories>,
 ) -> ApiResult {
-    let mut list = query.apply(rows)?;
+    Ok(reply_with_selected(control, query, query.apply(rows)?).await)
+}
+
+/// Like [`reply_with_histories`], for rows that are already filtered, sorted and cut.
+pub(super) async fn reply_with_selected(
+    control: &Control,
+    query: &ListQuery,
+    mut list: List<impl HasHistories>,
+) -> axum::response::Response {
     if let Some(spans) = spans(&query.parameters) {
         let all =
             Histories::fetch_all(control, list.items.iter().map(HasHistories::history_of).collect(), spans)
                 .await;
         list.items.iter_mut().zip(all).for_each(|(row, histories)| row.set_histories(histories));
     }
-    Ok(query.reply_with(list))
+    query.reply_with(list)
 }
 
 fn add(sum: &mut MetricDetails, other: &MetricDetails) {

@@ -129,7 +129,7 @@ fn all_totals(control: &Control, nodes: &[NodeStats], histories: &Histories) -> 
         connections: sum(|node| node.clients.connections),
         consumers: sum(|node| node.clients.consumers),
         exchanges: count_exchanges(control, &vhosts),
-        queues: control.topology().named_queues().count() as u64,
+        queues: vhosts.iter().map(|vhost| control.topology().queue_count(vhost) as u64).sum(),
     };
     let mut queues = QueueTotals::default();
     nodes.iter().for_each(|node| queues.merge(&node.queues()));

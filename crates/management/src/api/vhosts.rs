@@ -40,13 +40,13 @@ pub(super) struct VhostTotals {
 /// Returns the totals of all virtual hosts, or of one.
 async fn fetch_totals(control: &Control, vhost: Option<&str>) -> HashMap<String, VhostTotals> {
     let statistics = control.statistics();
-    let (queues, vhosts) = tokio::join!(statistics.queue_list(vhost), statistics.vhost_stats(vhost));
-    let totals = |(name, clients)| (name, VhostTotals { clients, ..VhostTotals::default() });
-    let mut totals: HashMap<_, _> = vhosts.into_iter().map(totals).collect();
-    for queue in queues {
-        let sum = totals.entry(queue.entry.vhost.to_string()).or_default();
-        sum.queues.add(&queue.stats.unwrap_or_default());
-    }
+    let totals = |(name, clients): (String, VhostStats)| {
+        let mut queues = clients.queues;
+        // A queue whose node is down has no statistics, but it exists.
+        queues.queues = control.topology().queue_count(&name) as u64;
+        (name, VhostTotals { queues, clients, stored_bytes: None })
+    };
+    let mut totals: HashMap<_, _> = statistics.vhost_stats(vhost).await.into_iter().map(totals).collect();
     for (name, bytes, _) in statistics.stored_bytes() {
         totals.entry(name.to_string()).and_modify(|sum| sum.stored_bytes = Some(bytes));
     }
@@ -55,11 +55,8 @@ async fn fetch_totals(control: &Control, vhost: Option<&str>) -> HashMap<String,
 
 /// Returns the sums over the virtual hosts that are visible to the user.
 pub(super) async fn fetch_visible_totals(caller: &Caller) -> VhostTotals {
-    let mut all = VhostTotals::default();
-    for vhost in caller.vhosts() {
-        let Some(totals) = fetch_totals(&caller.control, Some(&vhost)).await.remove(&*vhost) else {
-            continue;
-        };
+    let (mut all, mut by_vhost) = (VhostTotals::default(), fetch_totals(&caller.control, None).await);
+    for totals in caller.vhosts().iter().filter_map(|vhost| by_vhost.remove(&**vhost)) {
         all.queues.merge(&totals.queues);
         all.clients.add(&totals.clients);
     }

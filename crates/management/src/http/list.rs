@@ -83,6 +83,13 @@ pub struct List<T> {
     filtered: usize,
 }
 
+impl<T> List<T> {
+    /// Replaces the items, and keeps the counts.
+    pub fn with_items<U>(self, items: Vec<U>) -> List<U> {
+        List { items, total: self.total, filtered: self.filtered }
+    }
+}
+
 impl ListQuery {
     /// Parses the query parameters.
     ///
@@ -138,14 +145,33 @@ impl ListQuery {
     ///
     /// # Errors
     /// 400 if the page does not exist or filtering the names takes too long.
-    pub fn apply<T: Serialize>(&self, mut items: Vec<T>) -> Result<List<T>, ApiError> {
+    pub fn apply<T: Serialize>(&self, items: Vec<T>) -> Result<List<T>, ApiError> {
+        self.apply_with(
+            items,
+            |item, field| text_of(item, field).map(Cow::Owned),
+            |items| match self.sort_field() {
+                Some(field) => sorted(items, field),
+                None => items,
+            },
+        )
+    }
+
+    /// Like [`Self::apply`], for items that need not be turned into JSON first. `text_of` returns a field in which the
+    /// filter searches, and `sort` sorts the filtered items.
+    ///
+    /// # Errors
+    /// Like [`Self::apply`].
+    pub fn apply_with<T>(
+        &self,
+        mut items: Vec<T>,
+        text_of: impl for<'t> Fn(&'t T, &str) -> Option<Cow<'t, str>>,
+        sort: impl FnOnce(Vec<T>) -> Vec<T>,
+    ) -> Result<List<T>, ApiError> {
         let total = items.len();
         if let Some(page) = &self.page {
-            page.names.retain(&mut items, self.second_name)?;
+            page.names.retain(&mut items, self.second_name, text_of)?;
         }
-        if let Some(field) = self.parameters.get("sort").filter(|field| !field.is_empty()) {
-            items = sorted(items, field);
-        }
+        items = sort(items);
         if self.parameters.is_set("sort_reverse") {
             items.reverse();
         }
@@ -154,6 +180,11 @@ impl ListQuery {
             items = page.slice(items)?;
         }
         Ok(List { items, total, filtered })
+    }
+
+    #[must_use]
+    pub fn sort_field(&self) -> Option<&str> {
+        self.parameters.get("sort").filter(|field| !field.is_empty())
     }
 
     /// Responds with one object and its selected columns.
@@ -231,7 +262,12 @@ impl NameFilter {
         pattern.map_or(Self::None, |pattern| Self::Matches(Box::new(pattern)))
     }
 
-    fn retain<T: Serialize>(&self, items: &mut Vec<T>, second_name: Option<&str>) -> Result<(), ApiError> {
+    fn retain<T>(
+        &self,
+        items: &mut Vec<T>,
+        second_name: Option<&str>,
+        text_of: impl for<'t> Fn(&'t T, &str) -> Option<Cow<'t, str>>,
+    ) -> Result<(), ApiError> {
         match self {
             Self::All => {}
             Self::None => items.clear(),
@@ -243,7 +279,7 @@ impl NameFilter {
                     contains(item, "name") || second_name.is_some_and(|field| contains(item, field))
                 });
             }
-            Self::Matches(pattern) => pattern.retain(items, |item| text_of(item, "name").map(Cow::Owned))?,
+            Self::Matches(pattern) => pattern.retain(items, |item| text_of(item, "name"))?,
         }
         Ok(())
     }

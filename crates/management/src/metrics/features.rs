@@ -84,8 +84,7 @@ fn write_shovels(text: &mut Text, prefix: &str, control: &Control, query: &Objec
 
 /// Returns the queues with features that this node leads.
 async fn fetch(control: &Control, query: &ObjectQuery) -> Vec<(QueueName, Box<FeatureStats>)> {
-    let mut entries = control.statistics().declared_queues();
-    entries.retain(|entry| entry.settings.features.is_some());
+    let mut entries = control.statistics().declared_queues(|entry| entry.settings.features.is_some());
     entries.extend(exchange_queues(&control.topology()));
     let queues = fetch_queues(control, entries, query).await.into_iter();
     queues.filter_map(|(entry, stats)| Some((QueueName::of(&entry), stats.features?))).collect()

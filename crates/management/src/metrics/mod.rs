@@ -162,7 +162,7 @@ async fn write_objects(control: &Control, prefix: &str, query: &ObjectQuery, wri
     let mut connections = control.statistics().own_connections();
     connections.retain(|connection| query.has_vhost(&connection.details.vhost));
     if query.wants_queues() {
-        let queues = fetch_queues(control, control.statistics().declared_queues(), query).await;
+        let queues = fetch_queues(control, control.statistics().declared_queues(|_| true), query).await;
         // Each metric is sent separately, because it may be long.
         for family in queues::FAMILIES {
             if !query.wants(family.group) {

@@ -60,9 +60,9 @@ pub(super) const FAMILIES: &[Family] = &[
         |queue| u64::from(queue.consumers.count), |totals| totals.consumers),
     Family { group: FINE, name: "queue_consumer_capacity", kind: Kind::Gauge,
         help: "Fraction of time in which consumers could receive messages immediately",
-        each: |queue| f64::from(queue.consumers.capacity), total: |totals| totals.consumer_capacity },
+        each: |queue| f64::from(queue.consumers.capacity), total: QueueTotals::consumer_capacity },
     Family { group: FINE, name: "queue_consumer_utilisation", kind: Kind::Gauge, help: "Same as consumer capacity",
-        each: |queue| f64::from(queue.consumers.capacity), total: |totals| totals.consumer_capacity },
+        each: |queue| f64::from(queue.consumers.capacity), total: QueueTotals::consumer_capacity },
     family!(FINE, "queue_process_memory_bytes", Gauge, "Memory used by queues and their messages",
         |queue| queue.memory_bytes, |totals| totals.in_memory_bytes),
     family!(FINE, "queue_messages_ram", Gauge, "Messages in memory", |queue| queue.in_memory),
@@ -196,7 +196,7 @@ pub(super) fn write_unacked_ages(
     }
     let help = "Age of the oldest unacknowledged delivery to a client of this node";
     text.family("warren_", "queue_unacked_oldest_age_seconds", Kind::Gauge, help);
-    for entry in control.statistics().declared_queues() {
+    for entry in control.statistics().declared_queues(|_| true) {
         if let Some(age_ms) = ages_ms.get(&entry.id.0) {
             text.sample(&[("vhost", &entry.vhost), ("queue", &entry.name)], to_f64(*age_ms) / 1000.0);
         }

@@ -7,9 +7,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use warren_config::Config;
-use warren_core::broker::ids::METADATA_GROUP;
+use warren_core::broker::ids::{METADATA_GROUP, QueueId};
 use warren_core::broker::queue::ConsumerId;
-use warren_core::broker::topology::{QueueEntry, Topology};
 
 use super::findings::Finding;
 use crate::admin::Admin;
@@ -23,8 +22,8 @@ use crate::base::statistics::model::{
     ClientStats, ConnectionDetails, ConnectionStats, ConsumerDetails, ExchangeStats, GroupStats, MemberStats,
     NodeStats, QueueStats, ResourceStats, VhostStats,
 };
-use crate::base::statistics::queues::{ANSWER_TIMEOUT, own_queue_stats, own_queue_totals};
-use crate::base::statistics::registry::{ExchangeKey, TotalsByType};
+use crate::base::statistics::queues::{ANSWER_TIMEOUT, OwnTotals, own_queue_stats, own_queue_totals};
+use crate::base::statistics::registry::ExchangeKey;
 use crate::base::statistics::{ClientCounts, ClientProtocol};
 use crate::base::statistics::{ConnectionState, ConsumerRecord, FailureEntry, HistoryOf, Statistics};
 use crate::cluster::inputs::{GroupControl, GroupStatus};
@@ -33,10 +32,10 @@ use crate::shovels::status::ShovelStatus;
 /// Statistics request to another node.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) enum StatsRequest {
-    /// Queues led by the node, optionally only those of one vhost, or only one queue.
+    /// Those of these queues that the node leads.
     Queues {
-        vhost: Option<String>,
-        name: Option<String>,
+        ids: Vec<QueueId>,
+        with_consumers: bool,
     },
     /// Connections with their channels.
     Connections,
@@ -81,9 +80,9 @@ pub(crate) enum StatsResponse {
 pub(crate) async fn respond(admin: &Admin, request: StatsRequest) -> StatsResponse {
     let shared = &admin.shared;
     match request {
-        StatsRequest::Queues { vhost, name } => {
-            let with_consumers = name.is_some();
-            let queues = declared_queues(&shared.topology(), vhost.as_deref(), name.as_deref());
+        StatsRequest::Queues { ids, with_consumers } => {
+            let topology = shared.topology();
+            let queues: Vec<_> = ids.iter().filter_map(|id| topology.queue_by_id(*id).cloned()).collect();
             let mut stats =
                 own_queue_stats(&shared.queues, &shared.statistics, &queues, with_consumers).await;
             for queue in &mut stats {
@@ -121,7 +120,13 @@ pub(crate) async fn respond(admin: &Admin, request: StatsRequest) -> StatsRespon
         StatsRequest::Exchanges => StatsResponse::Exchanges(exchange_stats(&shared.statistics)),
         StatsRequest::Node => StatsResponse::Node(Box::new(node_stats(admin).await)),
         StatsRequest::Vhosts { name } => {
-            StatsResponse::Vhosts(vhost_stats(&shared.current_topology, &shared.statistics, name.as_deref()))
+            let totals = own_queue_totals(&shared.queues, &shared.statistics).await;
+            StatsResponse::Vhosts(vhost_stats(
+                &shared.current_topology,
+                &shared.statistics,
+                &totals,
+                name.as_deref(),
+            ))
         }
         StatsRequest::History { of, spans } => StatsResponse::History(
             of.into_iter().map(|of| history(&shared.clock, &shared.statistics, of, spans)).collect(),
@@ -149,19 +154,6 @@ fn history(clock: &Clock, statistics: &Statistics, of: HistoryOf, spans: Spans) 
         sample.timestamp = clock.to_unix_ms(sample.timestamp);
     }
     Some(series)
-}
-
-/// Returns declared queues that clients can name, which excludes internal ones.
-pub(crate) fn declared_queues(
-    topology: &Topology,
-    vhost: Option<&str>,
-    name: Option<&str>,
-) -> Vec<Arc<QueueEntry>> {
-    match (vhost, name) {
-        (Some(vhost), Some(name)) => topology.queue(vhost, name).cloned().into_iter().collect(),
-        (Some(vhost), None) => topology.queues(vhost),
-        (None, _) => topology.vhosts().iter().flat_map(|vhost| topology.queues(vhost)).collect(),
-    }
 }
 
 pub(crate) fn connection_stats(
@@ -205,6 +197,7 @@ pub(crate) fn exchange_stats(statistics: &Statistics) -> Vec<ExchangeStats> {
 fn vhost_stats(
     current_topology: &CurrentTopology,
     statistics: &Statistics,
+    totals: &OwnTotals,
     only: Option<&str>,
 ) -> Vec<VhostStats> {
     let all = current_topology.snapshot().vhosts().into_iter();
@@ -216,6 +209,7 @@ fn vhost_stats(
             recv_oct: counts.recv_oct,
             send_oct: counts.send_oct,
             counts: counts.messages,
+            queues: totals.by_vhost.get(&name).copied().unwrap_or_default(),
             traffic_rates,
             rates,
         }
@@ -224,17 +218,7 @@ fn vhost_stats(
 }
 
 pub(crate) async fn node_stats(admin: &Admin) -> NodeStats {
-    node_stats_with(
-        admin,
-        own_queue_totals(
-            &admin.shared.current_topology,
-            &admin.shared.queues,
-            &admin.shared.statistics,
-            |_| {},
-        )
-        .await,
-    )
-    .await
+    node_stats_with(admin, &own_queue_totals(&admin.shared.queues, &admin.shared.statistics).await).await
 }
 
 fn client_stats(admin: &Admin) -> ClientStats {
@@ -268,7 +252,8 @@ fn client_stats(admin: &Admin) -> ClientStats {
 }
 
 /// Returns the statistics of this node, with queue totals that the caller has just collected.
-pub(crate) async fn node_stats_with(admin: &Admin, [classic, quorum, stream]: TotalsByType) -> NodeStats {
+pub(crate) async fn node_stats_with(admin: &Admin, totals: &OwnTotals) -> NodeStats {
+    let [classic, quorum, stream] = totals.by_type;
     let shared = &admin.shared;
     let statistics = &shared.statistics;
     let client_failures = statistics.failures().totals();

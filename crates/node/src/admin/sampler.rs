@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use warren_config::Config;
 use warren_core::broker::ids::QueueId;
-use warren_core::broker::maps::{Map, Set};
 use warren_machine::task;
 
 use crate::admin::Admin;
@@ -15,8 +14,8 @@ use crate::base::current_topology::CurrentTopology;
 use crate::base::resources::machine;
 use crate::base::shared::Shared;
 use crate::base::statistics::Statistics;
-use crate::base::statistics::queues::own_queue_totals;
-use crate::base::statistics::{ClientSlots, QueueStats, TotalsByType};
+use crate::base::statistics::queues::{Observer, OwnTotals, observe_own_queues};
+use crate::base::statistics::{ClientSlots, QueueStats};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -37,16 +36,15 @@ pub(crate) async fn run(admin: Arc<Admin>) {
 async fn sample(admin: &Admin, client_slots: &mut ClientSlots) {
     let shared = &admin.shared;
     measure_files(&shared.config, &shared.statistics).await;
-    shared.statistics.histories().start_round();
-    let (totals, lengths) = sample_queues(shared).await;
+    let totals = sample_queues(shared).await;
     let now_ms = shared.clock.steady_ms();
     client_slots.start_round();
     for record in shared.statistics.connection_records() {
         record.sample(now_ms, client_slots);
     }
     sample_exchanges(&shared.current_topology, &shared.statistics, now_ms);
-    sample_vhosts(&shared.clock, &shared.current_topology, &shared.statistics, &lengths, now_ms);
-    let node = node_stats_with(admin, totals).await;
+    sample_vhosts(&shared.clock, &shared.current_topology, &shared.statistics, &totals, now_ms);
+    let node = node_stats_with(admin, &totals).await;
     shared.statistics.histories().record_node(&node, now_ms);
 }
 
@@ -60,28 +58,22 @@ async fn measure_files(config: &Config, statistics: &Statistics) {
     statistics.set_cold_bytes(cold_bytes);
 }
 
-/// Ready, unacknowledged and delayed messages, and those outside the backlog, by vhost.
-type LengthsByVhost = Map<Arc<str>, [u64; 4]>;
-
-async fn sample_queues(shared: &Shared) -> (TotalsByType, LengthsByVhost) {
-    let (mut lengths, mut active) = (LengthsByVhost::default(), Set::default());
-    let sample = |queues: &[QueueStats]| {
-        let topology = shared.topology();
-        let queues = queues.iter().filter(|queue| queue.has_had_messages());
-        for queue in queues.clone() {
-            let Some(entry) = topology.queue_by_id(QueueId(queue.id)) else { continue };
-            let own = [queue.ready, queue.unacked, queue.delayed, queue.ready - queue.backlog()];
-            let sums = lengths.entry(Arc::clone(&entry.vhost)).or_default();
-            sums.iter_mut().zip(own).for_each(|(sum, length)| *sum += length);
+/// Starts a round of samples with the queues.
+async fn sample_queues(shared: &Shared) -> OwnTotals {
+    let Shared { current_topology, queues, statistics, clock, .. } = shared;
+    let watched = statistics.histories().start_round();
+    let mut unanswered = watched.clone();
+    let sample = |batch: Vec<QueueStats>| {
+        let (now_ms, mut histories) = (clock.steady_ms(), statistics.histories());
+        for queue in &batch {
+            unanswered.remove(&QueueId(queue.id));
+            histories.record_queue(queue, now_ms);
         }
-        active.extend(queues.clone().map(|queue| queue.id));
-        let now_ms = shared.clock.steady_ms();
-        let mut histories = shared.statistics.histories();
-        queues.for_each(|queue| histories.record_queue(queue, now_ms));
     };
-    let totals = own_queue_totals(&shared.current_topology, &shared.queues, &shared.statistics, sample).await;
-    shared.statistics.histories().retain_queues(|id| active.contains(&id));
-    (totals, lengths)
+    let totals =
+        observe_own_queues(current_topology, queues, statistics, Observer::Sampler, watched, sample).await;
+    statistics.histories().end_queue_samples(&unanswered, &totals, clock.steady_ms());
+    totals
 }
 
 fn sample_exchanges(current_topology: &CurrentTopology, statistics: &Statistics, now_ms: u64) {
@@ -98,12 +90,12 @@ fn sample_vhosts(
     clock: &Clock,
     current_topology: &CurrentTopology,
     statistics: &Statistics,
-    lengths: &LengthsByVhost,
+    totals: &OwnTotals,
     now_ms: u64,
 ) {
     statistics.failures().retain(|name| current_topology.snapshot().has_vhost(name), clock.now_ms());
     statistics.retain_vhosts(|name| current_topology.snapshot().has_vhost(name));
     let vhosts = current_topology.snapshot().vhosts().into_iter();
     let all: Vec<_> = vhosts.map(|name| (Arc::clone(&name), statistics.vhost_counts(&name))).collect();
-    statistics.histories().record_vhosts(&all, lengths, now_ms);
+    statistics.histories().record_vhosts(&all, totals, now_ms);
 }

@@ -19,7 +19,8 @@ use super::hold::HoldInput;
 use super::mailbox::Mailbox;
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::requests::{DeleteCondition, QueueRequest, ReplyTo};
-use crate::base::statistics::{QueueStats, TotalsByType};
+use crate::base::statistics::QueueStats;
+use crate::base::statistics::queues::{Observer, QueueChanges};
 use crate::base::ticket::{MissingCopy, Origin, Refusal, Ticket, TransferOutcome};
 
 /// Used by other tasks to send to a client task.
@@ -90,22 +91,26 @@ pub(crate) struct UnplacedBatch {
     pub(crate) confirm: PendingConfirms,
 }
 
-/// Request for queue statistics.
+/// Requests for statistics of queues. Queues of other shards are omitted.
 #[derive(Debug)]
-pub(crate) struct QueueStatsRequest {
-    pub(crate) queues: Vec<QueueId>,
-    pub(crate) with_consumers: bool,
-    pub(crate) reply: QueueStatsReplyTo,
-}
-
-/// Reply channel for queue statistics.
-#[derive(Debug)]
-pub(crate) enum QueueStatsReplyTo {
-    PerQueue(oneshot::Sender<Vec<QueueStats>>),
-    /// With the statistics of the queues that have consumers or have had messages.
-    Totals(oneshot::Sender<(TotalsByType, Vec<QueueStats>)>),
+pub(crate) enum QueueStatsRequest {
+    PerQueue {
+        queues: Vec<QueueId>,
+        with_consumers: bool,
+        reply: oneshot::Sender<Vec<QueueStats>>,
+    },
     /// Measures the stored bytes of each queue, and brings the account of its vhost up to date.
-    StoredBytes(oneshot::Sender<Vec<(QueueId, u64)>>),
+    StoredBytes {
+        queues: Vec<QueueId>,
+        reply: oneshot::Sender<Vec<(QueueId, u64)>>,
+    },
+    /// Reads the next queues that have changed since the observer last saw them. If they are the last ones, or the request
+    /// `is_last`, the reply also has the totals.
+    Changes {
+        observer: Observer,
+        is_last: bool,
+        reply: oneshot::Sender<QueueChanges>,
+    },
 }
 
 /// Inputs of a shard.
@@ -133,6 +138,8 @@ pub(crate) enum ShardInput {
     Statistics(Box<QueueStatsRequest>),
     /// The log is synced up to this index of the shard.
     LogSynced(u64),
+    /// The node exceeds its memory for messages, and this shard may have to give some back.
+    MemoryShort,
     /// A chunk was written; `true` if its memory must be released.
     ChunkStored(QueueId, u64, bool),
     /// A chunk was read; `None` if it is missing.

@@ -85,7 +85,7 @@ impl Shared {
         let mailbox_bytes = config.limits.mailbox_bytes;
         // Consumer IDs are sent to other nodes, so they must be unique in the cluster.
         let id_base = if cluster.is_some() { connection_id_base(layout.node, 0) } else { 0 };
-        let resources = Arc::new(Resources::new(&config));
+        let resources = Arc::new(Resources::new(&config, layout));
         resources.storage.set_limits(&topology);
         let (config, current_topology) = (Arc::new(config), Arc::new(CurrentTopology::new(topology)));
         let (connections, statistics) = (Arc::default(), Arc::default());
@@ -167,11 +167,6 @@ impl Shared {
     /// Returns the name of the cluster. That of the node stands in until the first start has generated one.
     pub(crate) fn cluster_name(&self) -> String {
         self.topology().cluster_name().unwrap_or_else(|| self.config.node.name.clone())
-    }
-
-    /// Returns the memory for messages of each shard and each group, in bytes.
-    pub(crate) fn memory_per_shard_bytes(&self) -> usize {
-        self.share_of(usize::try_from(self.config.memory.messages_bytes).unwrap_or(usize::MAX))
     }
 
     /// Returns the current value of `memory.vhost_bytes`.

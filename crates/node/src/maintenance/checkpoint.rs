@@ -27,7 +27,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// the space, and while they wait the log does not grow enough to cause a checkpoint.
 const CHECKS_PER_FLUSH: u32 = 25;
 /// Deleted messages of at least this size cause a checkpoint. Smaller amounts wait for the next one.
-const DELETED_BYTES_MIN: u64 = 16 * 1024 * 1024;
+const DELETED_BYTES_MIN: u64 = 4 * 1024 * 1024;
 /// Minimum number of checks between a checkpoint and the next one for deleted messages.
 const CHECKS_PER_DELETION: u32 = 150;
 /// Minimum number of checks between a checkpoint and the next one for a damaged segment. A replicated group may keep the

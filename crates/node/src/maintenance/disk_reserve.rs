@@ -13,6 +13,7 @@ use warren_machine::fs::{self, Existing};
 use warren_storage::ColdOptions;
 
 use crate::base::resources::machine;
+use crate::base::resources::message_budget::MessageBudget;
 
 /// The reserve is created when the disk comes this close to its alarm. Roomy disks, such as those of tests, do without.
 const DISTANCE_BYTES_MAX: u64 = 2 << 30;
@@ -24,9 +25,9 @@ fn path(config: &Config) -> PathBuf {
 }
 
 /// Returns the most that a checkpoint writes for a log of this size: the messages in memory, and RocksDB's buffers.
-pub(super) fn checkpoint_bytes(config: &Config, log_bytes: u64) -> u64 {
+pub(super) fn checkpoint_bytes(budget: &MessageBudget, log_bytes: u64) -> u64 {
     let buffer_bytes = ColdOptions::default().write_buffer_bytes as u64;
-    log_bytes.min(config.memory.messages_bytes / 2 * 3 + buffer_bytes)
+    log_bytes.min(budget.bytes() as u64 / 2 * 3 + buffer_bytes)
 }
 
 /// Returns the free space that a start with a log of this size needs.

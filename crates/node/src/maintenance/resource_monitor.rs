@@ -153,7 +153,8 @@ impl ResourceMonitor {
             (usage.disk_free_bytes, usage.disk_free_limit_bytes) = (free_bytes, free_bytes_min);
         });
         let storage = shared.statistics.storage_stats();
-        let checkpoint_bytes = disk_reserve::checkpoint_bytes(&shared.config, storage.log_bytes);
+        let checkpoint_bytes =
+            disk_reserve::checkpoint_bytes(&shared.resources.message_budget, storage.log_bytes);
         let unclaimed_bytes = free_bytes.saturating_sub(checkpoint_bytes);
         let room_bytes = match free_bytes_min {
             0 => u64::MAX,

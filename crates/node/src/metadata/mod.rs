@@ -86,7 +86,7 @@ impl MetadataTask {
 
     /// Runs until the runtime shuts down.
     pub(crate) async fn run(mut self) {
-        let mut inputs = Vec::new();
+        let (mut inputs, topology) = (Vec::new(), Arc::clone(&self.shared.current_topology));
         loop {
             let input = self.shared.metadata.wait_until_filled();
             let mut is_idle = false;
@@ -98,13 +98,37 @@ impl MetadataTask {
 
             self.shared.metadata.take(&mut inputs);
             for input in inputs.drain(..) {
-                self.handle(input).await;
+                if self.is_quick(&input) {
+                    self.handle(input).await;
+                } else {
+                    topology.run_aside(Box::pin(self.handle(input))).await;
+                }
             }
             if is_idle || self.row_log.batch_bytes() >= ROW_BATCH_BYTES {
-                self.row_log.close_batch();
+                topology.run_aside(async { self.row_log.close_batch() }).await;
             }
             self.row_log.store_synced();
             tokio::task::consume_budget().await;
+        }
+    }
+
+    /// Whether an input takes little time even in a large topology. Handing the thread's other tasks away would cost
+    /// several times as much as declaring a temporary queue does.
+    fn is_quick(&self, input: &MetadataInput) -> bool {
+        if !self.shared.current_topology.has_been_large() {
+            return true;
+        }
+        let topology = self.shared.topology();
+        match input {
+            MetadataInput::Apply(command, _) => topology.is_quick(command),
+            MetadataInput::DeleteQueue(request, _) => topology
+                .queue(&request.vhost, &request.name)
+                .is_none_or(|it| topology.is_quickly_deleted(it.id)),
+            MetadataInput::DropQueue(id, _) | MetadataInput::QueueClosed(id) => {
+                topology.is_quickly_deleted(*id)
+            }
+            MetadataInput::LogSynced(_) => true,
+            MetadataInput::Checkpoint(_) => false,
         }
     }
 

@@ -21,34 +21,8 @@ use crate::base::requests::{QueueResponse, ReplyTo};
 use crate::queues::snapshots;
 use crate::queues::snapshots::{Piece, RestoreLink, SnapshotLink, SnapshotThreads};
 
-/// Assumed size of a stored part of a chunk until others were stored, in bytes.
-const PART_BYTES: u64 = 16 * 1024;
 /// Limit for the waiting writes that share one sync of the log.
 const WRITES_PER_SYNC_MAX: usize = 1024;
-
-/// Estimates the disk space that a checkpoint can free.
-#[derive(Debug, Default)]
-struct DeletedSpace {
-    /// Size of messages deleted since the last checkpoint.
-    bytes: AtomicU64,
-    /// Number and size of the parts of chunks that were stored since the start.
-    stored_parts: AtomicU64,
-    stored_bytes: AtomicU64,
-}
-
-impl DeletedSpace {
-    fn part_stored(&self, bytes: usize) {
-        self.stored_parts.fetch_add(1, Ordering::Relaxed);
-        self.stored_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-    }
-
-    /// Counts a part of average size, because its own size is unknown.
-    fn part_deleted(&self) {
-        let parts = self.stored_parts.load(Ordering::Relaxed);
-        let average_bytes = self.stored_bytes.load(Ordering::Relaxed).checked_div(parts);
-        self.bytes.fetch_add(average_bytes.unwrap_or(PART_BYTES), Ordering::Relaxed);
-    }
-}
 
 /// Requests to the writer thread, executed in order.
 pub(crate) enum WriteRequest {
@@ -96,7 +70,8 @@ struct Channels {
     read: Sender<ReadRequest>,
     /// Requests for due messages. They take longer than reading a chunk, for which consumers wait.
     read_due: Sender<ReadRequest>,
-    deleted_space: Arc<DeletedSpace>,
+    /// Estimates the disk space that the next checkpoint can free.
+    deleted_bytes: Arc<AtomicU64>,
 }
 
 impl Channels {
@@ -150,7 +125,7 @@ impl ColdThreads {
                 on_failure.clone(),
             )?);
         }
-        Ok(Self { channels: Channels { write, read, read_due, deleted_space: Arc::default() }, threads })
+        Ok(Self { channels: Channels { write, read, read_due, deleted_bytes: Arc::default() }, threads })
     }
 
     /// Returns a link for a shard or, with an unused mailbox, for the metadata task.
@@ -193,7 +168,7 @@ impl SteppedColdThreads {
         let (write, writes) = channel();
         let (read, reads) = channel();
         let (read_due, due_reads) = channel();
-        let channels = Channels { write, read, read_due, deleted_space: Arc::default() };
+        let channels = Channels { write, read, read_due, deleted_bytes: Arc::default() };
         (
             ColdThreads { channels, threads: Vec::new() },
             Self { store, writes, reads, due_reads, snapshots: std::cell::RefCell::default() },
@@ -223,7 +198,7 @@ impl SteppedColdThreads {
     }
 }
 
-/// Link for checkpoints.
+/// Link for checkpoints and compaction.
 pub(crate) struct CheckpointLink {
     channels: Channels,
 }
@@ -231,43 +206,59 @@ pub(crate) struct CheckpointLink {
 impl CheckpointLink {
     /// Returns the size of deleted messages that may still take space on disk, in log and cold store.
     pub(crate) fn deleted_bytes(&self) -> u64 {
-        self.channels.deleted_space.bytes.load(Ordering::Relaxed)
+        self.channels.deleted_bytes.load(Ordering::Relaxed)
     }
 
     /// Must be called before the checkpoint that frees their space.
     pub(crate) fn reset_deleted_bytes(&self) {
-        self.channels.deleted_space.bytes.store(0, Ordering::Relaxed);
+        self.channels.deleted_bytes.store(0, Ordering::Relaxed);
     }
 
     /// Returns the store when it has all earlier writes, or `None` if it has failed.
     pub(crate) async fn store_after_writes(&self) -> Option<Arc<ColdStore>> {
-        let (reply, store) = oneshot::channel();
-        let job: WriterJob = Box::new(move |store| {
-            // The requester may be gone.
-            let _ = reply.send(Arc::clone(store));
-            Ok(())
-        });
-        self.channels.write.send(WriteRequest::Run(job)).ok()?;
-        store.await.ok()
+        self.write(|store| Ok(Arc::clone(store))).await
     }
 
     /// Records the applied log indexes, waits until all writes are durable, and frees the space of deleted messages.
     /// Returns false if the store has failed.
     pub(crate) async fn flush(&self, applied: Vec<(u16, u64)>) -> bool {
-        self.run(move |store| make_durable(store, &applied).and_then(|()| store.compact_deleted())).await
+        self.write(move |store| make_durable(store, &applied).and_then(|()| store.compact_deleted()))
+            .await
+            .is_some()
     }
 
     /// Like [`Self::flush`], but frees no space. A compaction can hold up all spilling for a second, and with it the
     /// publishers of full shards, so nothing that any client can cause with one request may start one.
     pub(crate) async fn flush_without_compaction(&self, applied: Vec<(u16, u64)>) -> bool {
-        self.run(move |store| make_durable(store, &applied)).await
+        self.write(move |store| make_durable(store, &applied)).await.is_some()
     }
 
-    async fn run(&self, job: impl FnOnce(&ColdStore) -> Result<(), StorageError> + Send + 'static) -> bool {
-        let (reply, done) = oneshot::channel();
+    /// Runs a function on the writer thread, after all earlier and before all later writes. An error ends the node. Returns
+    /// `None` if the store has failed.
+    pub(crate) async fn write<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&Arc<ColdStore>) -> Result<T, StorageError> + Send + 'static,
+    ) -> Option<T> {
+        let (reply, result) = oneshot::channel();
         // The requester may be gone.
-        let job: WriterJob = Box::new(move |store| job(store).map(|()| _ = reply.send(())));
-        self.channels.write.send(WriteRequest::Run(job)).is_ok() && done.await.is_ok()
+        let job: WriterJob = Box::new(move |store| job(store).map(|value| _ = reply.send(value)));
+        self.channels.write.send(WriteRequest::Run(job)).ok()?;
+        result.await.ok()
+    }
+
+    /// Like [`ColdLink::read_in_background`], with a result. Returns `None` if the store has failed.
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&ColdStore) -> T + Send + 'static,
+    ) -> Option<T> {
+        let (reply, result) = oneshot::channel();
+        let job: ReaderJob = Box::new(move |store| {
+            // The requester may be gone.
+            let _ = reply.send(job(store));
+            Ok(())
+        });
+        self.channels.read_due.send(ReadRequest::Run(job)).ok()?;
+        result.await.ok()
     }
 }
 
@@ -290,7 +281,6 @@ impl ColdLink {
 
     fn store_chunk(&mut self, queue: QueueId, chunk: ChunkWrite, is_spilled: bool) {
         let first = chunk.first;
-        chunk.parts.iter().for_each(|part| self.channels.deleted_space.part_stored(part.length()));
         if put_chunk(&mut self.batch, queue, chunk) {
             self.stored.push(StoredChunk { shard: Arc::clone(&self.shard), queue, first, is_spilled });
         }
@@ -305,12 +295,14 @@ impl ColdLink {
     }
 
     /// Notes that messages of this size were deleted, so that their space is freed soon.
+    #[inline]
     pub(crate) fn count_deleted(&self, bytes: u64) {
-        self.channels.deleted_space.bytes.fetch_add(bytes, Ordering::Relaxed);
+        if bytes > 0 {
+            self.channels.deleted_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn delete_chunk(&mut self, queue: QueueId, first: u64) {
-        self.channels.deleted_space.part_deleted();
         self.batch.delete_chunk(queue.0, first);
     }
 

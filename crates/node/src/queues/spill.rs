@@ -4,7 +4,7 @@
 //! writes may reach the cold store, because this depends on their log.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Bound, Deref, DerefMut};
+use std::ops::{Bound, Deref, DerefMut, RangeInclusive};
 
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::maps::{Map, Set};
@@ -12,11 +12,16 @@ use warren_core::broker::queue::{ChunkWrite, MemoryPressure, Queue, SPILL_BYTES_
 
 use super::cold::ColdLink;
 use crate::base::containment::contain;
+use crate::base::resources::message_budget::{Account, Grant, SWEEP_INTERVAL_MS};
 
-/// Queues with less than this in memory are spilled last, and only under high pressure.
+/// Queues with less than this in memory are spilled only under high pressure, or when they are idle.
 const SMALL_QUEUE_BYTES: usize = 16 * 1024;
-/// Maximum number of queues per spilling round, and again as many small ones.
+/// Maximum number of the largest queues per spilling round, and of those that take turns.
 const SPILL_CANDIDATES_MAX: usize = 256;
+/// A queue that has had no command for this time gives back its memory when the node is short of it.
+const IDLE_MS: u64 = 5000;
+/// Delay after a spilling round in which most queues had nothing to give back.
+const SPILL_RETRY_DELAY_MS: u64 = 10;
 /// Maximum number of bytes being spilled at a time, because spilling keeps more than one copy in memory.
 const SPILLING_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Bytes written per checkpoint round, so that the task does not stall.
@@ -28,6 +33,8 @@ const CHECKPOINT_QUEUE_BYTES: usize = 64;
 pub(crate) struct TrackedQueue {
     queue: Queue,
     counted_bytes: usize,
+    /// Whether the queue has a share of memory for its next messages, see [`QueueMemory::add_reader`].
+    is_reader: bool,
     written_row: Vec<u8>,
     /// Whether the queue has panicked. It is then neither changed, nor spilled, nor written.
     is_broken: bool,
@@ -37,7 +44,14 @@ pub(crate) struct TrackedQueue {
 
 impl TrackedQueue {
     pub(crate) fn new(queue: Queue) -> Self {
-        Self { queue, counted_bytes: 0, written_row: Vec::new(), is_broken: false, panic: None }
+        Self {
+            queue,
+            counted_bytes: 0,
+            is_reader: false,
+            written_row: Vec::new(),
+            is_broken: false,
+            panic: None,
+        }
     }
 
     pub(crate) fn is_broken(&self) -> bool {
@@ -90,26 +104,72 @@ impl DerefMut for TrackedQueue {
     }
 }
 
-/// The memory that a set of queues uses for messages.
-#[derive(Default)]
+/// The memory that the queues of a shard or a replica use for messages. It is a part of the node's budget.
 pub(crate) struct QueueMemory {
-    limit_bytes: usize,
+    account: Account,
+    grant: Grant,
     hot_bytes: usize,
-    /// Queues worth spilling, grouped by the binary logarithm of their size.
+    /// While `hot_bytes` is in this range, there is nothing to report or to spill.
+    quiet_range: RangeInclusive<usize>,
+    /// Queues that are not small, grouped by the binary logarithm of their size.
     classes: BTreeMap<u32, Set<QueueId>>,
-    /// Small queues worth spilling, and the one checked last. They take turns, because many of them may have
-    /// nothing to spill.
-    small: BTreeSet<QueueId>,
-    last_small_checked: QueueId,
+    /// All queues that are worth spilling, and the one that has had the last turn.
+    spillable: BTreeSet<QueueId>,
+    last_turn: QueueId,
+    /// Number of queues that have a share for their next messages.
+    readers: usize,
     /// Number of chunks being spilled.
     spilling: usize,
+    next_spill_ms: u64,
+    next_sweep_ms: u64,
+    /// See [`Queue::take_garbage_bytes`].
+    garbage_bytes: u64,
     /// Queues that have panicked since the last [`Self::take_panics`].
     panics: Vec<(QueueId, Box<str>)>,
 }
 
 impl QueueMemory {
-    pub(crate) fn new(limit_bytes: usize, spilling: usize) -> Self {
-        Self { limit_bytes, spilling, ..Self::default() }
+    /// `spilling` is the number of chunks that the previous owner of the queues is still spilling.
+    pub(crate) fn new(account: Account, spilling: usize) -> Self {
+        Self {
+            grant: account.report(0, 0),
+            account,
+            hot_bytes: 0,
+            quiet_range: 0..=0,
+            classes: BTreeMap::new(),
+            spillable: BTreeSet::new(),
+            last_turn: QueueId::default(),
+            readers: 0,
+            spilling,
+            next_spill_ms: 0,
+            next_sweep_ms: 0,
+            garbage_bytes: 0,
+            panics: Vec::new(),
+        }
+    }
+
+    /// Reports the memory to the node's budget if it has changed enough. Returns whether the node exceeds the budget.
+    #[inline]
+    pub(crate) fn check(&mut self, now_ms: u64) -> bool {
+        let is_quiet =
+            *self.quiet_range.start() <= self.hot_bytes && self.hot_bytes <= *self.quiet_range.end();
+        if !is_quiet {
+            self.report(now_ms);
+        }
+        self.grant.is_exceeded
+    }
+
+    /// Reports the memory to the node's budget, and gets a new limit.
+    #[inline(never)]
+    pub(crate) fn report(&mut self, now_ms: u64) {
+        let (bytes, step) = (self.hot_bytes, self.account.step_bytes());
+        self.grant = self.account.report(bytes, now_ms);
+        self.quiet_range = bytes.saturating_sub(step)..=(bytes + step).min(self.grant.limit_bytes);
+    }
+
+    #[inline]
+    pub(crate) fn take_garbage_bytes(&mut self) -> u64 {
+        std::mem::take(&mut self.garbage_bytes)
     }
 
     pub(crate) fn hot_bytes(&self) -> usize {
@@ -117,11 +177,11 @@ impl QueueMemory {
     }
 
     pub(crate) fn limit_bytes(&self) -> usize {
-        self.limit_bytes
+        self.grant.limit_bytes
     }
 
     pub(crate) fn is_over_limit(&self) -> bool {
-        self.hot_bytes > self.limit_bytes
+        self.hot_bytes > self.grant.limit_bytes
     }
 
     pub(crate) fn spilling_chunks(&self) -> usize {
@@ -136,8 +196,14 @@ impl QueueMemory {
             self.panics.extend(queue.panic.take().map(|reason| (id, reason)));
             0
         } else {
+            self.garbage_bytes += queue.take_garbage_bytes();
             queue.hot_bytes()
         };
+        if queue.is_reader && queue.stored_count() == 0 {
+            queue.is_reader = false;
+            queue.set_memory_share(0);
+            self.readers -= 1;
+        }
         if hot_bytes != queue.counted_bytes {
             self.queue_changed(id, queue.counted_bytes, hot_bytes);
             queue.counted_bytes = hot_bytes;
@@ -148,8 +214,11 @@ impl QueueMemory {
         assert_eq!(self.hot_bytes, queues.clone().map(|queue| queue.counted_bytes).sum::<usize>());
         let is_counted = |queue: &TrackedQueue| queue.is_broken || queue.counted_bytes == queue.hot_bytes();
         assert!(queues.clone().all(is_counted), "the memory of each queue must be counted");
-        let candidates = self.classes.values().flatten().chain(&self.small).count();
-        assert_eq!(candidates, queues.filter(|queue| queue.counted_bytes >= SPILL_BYTES_MIN).count());
+        assert_eq!(self.readers, queues.clone().filter(|queue| queue.is_reader).count());
+        assert_eq!(
+            self.spillable.len(),
+            queues.filter(|queue| queue.counted_bytes >= SPILL_BYTES_MIN).count()
+        );
     }
 
     pub(crate) fn take_panics(&mut self) -> Vec<(QueueId, Box<str>)> {
@@ -161,15 +230,16 @@ impl QueueMemory {
     }
 
     pub(crate) fn remove(&mut self, id: QueueId, queue: &TrackedQueue) {
+        self.readers -= usize::from(queue.is_reader);
         self.queue_changed(id, queue.counted_bytes, 0);
     }
 
     fn queue_changed(&mut self, id: QueueId, before: usize, after: usize) {
         self.hot_bytes = self.hot_bytes + after - before;
-        if is_small(after) && !is_small(before) {
-            self.small.insert(id);
-        } else if is_small(before) && !is_small(after) {
-            self.small.remove(&id);
+        if before < SPILL_BYTES_MIN && after >= SPILL_BYTES_MIN {
+            self.spillable.insert(id);
+        } else if before >= SPILL_BYTES_MIN && after < SPILL_BYTES_MIN {
+            self.spillable.remove(&id);
         }
         let (before, after) = (class(before), class(after));
         if before == after {
@@ -183,56 +253,129 @@ impl QueueMemory {
         }
     }
 
-    /// Returns the largest queues, followed by small ones under high pressure.
-    fn spill_candidates(&self, pressure: MemoryPressure) -> Vec<QueueId> {
-        let mut candidates: Vec<_> =
-            self.classes.values().rev().flatten().take(SPILL_CANDIDATES_MAX).copied().collect();
-        if pressure == MemoryPressure::High {
-            let after_last = self.small.range((Bound::Excluded(self.last_small_checked), Bound::Unbounded));
-            let next = after_last.chain(self.small.range(..=self.last_small_checked));
-            candidates.extend(next.take(SPILL_CANDIDATES_MAX));
-        }
-        candidates
+    /// Gives a queue whose backlog is being read a share of memory for its next messages, until the queue is empty.
+    ///
+    /// The readers divide three quarters of the guaranteed memory equally. Spilling does not touch their shares, and can
+    /// still reach the limit. Queues that are not read need no share: their messages are written once and read once,
+    /// whenever they leave memory.
+    pub(crate) fn add_reader(&mut self, queue: &mut TrackedQueue) {
+        self.readers += usize::from(!std::mem::replace(&mut queue.is_reader, true));
+        queue.set_memory_share(self.reader_share());
+    }
+
+    fn reader_share(&self) -> usize {
+        self.grant.guaranteed_bytes / 4 * 3 / self.readers.max(1)
     }
 
     pub(crate) fn pressure(&self) -> MemoryPressure {
-        if self.hot_bytes > self.limit_bytes / 2 * 3 { MemoryPressure::High } else { MemoryPressure::Normal }
+        if self.hot_bytes > self.limit_bytes() / 2 * 3 {
+            MemoryPressure::High
+        } else {
+            MemoryPressure::Normal
+        }
     }
 
-    /// Frees memory, beginning with the queues that use most. Returns these queues with their chunks, if any. The
-    /// caller writes the chunks, and reports each to [`Self::chunk_stored`].
+    /// Returns when [`Self::spill`] should be called next, which may be in the past.
+    pub(crate) fn next_spill_ms(&self) -> Option<u64> {
+        self.is_over_limit().then_some(self.next_spill_ms)
+    }
+
+    /// Brings the memory below its limit, beginning with the queues that use most. Under high pressure, the smaller ones
+    /// follow in turns. Returns the queues that were asked, with their chunks. The caller writes the chunks, and reports
+    /// each to [`Self::chunk_stored`].
     pub(crate) fn spill(
         &mut self,
         slots: &mut Map<QueueId, impl AsMut<TrackedQueue>>,
         pressure: fn(&Self) -> MemoryPressure,
         now_ms: u64,
     ) -> Vec<(QueueId, Vec<ChunkWrite>)> {
-        let mut bytes_left = self.hot_bytes.saturating_sub(self.limit_bytes / 8 * 7).min(SPILLING_BYTES_MAX);
-        let (mut spilled, hot_bytes_before) = (Vec::new(), self.hot_bytes);
-        for id in self.spill_candidates(pressure(self)) {
+        if self.next_spill_ms().is_none_or(|spill_ms| now_ms < spill_ms) {
+            return Vec::new();
+        }
+        let mut bytes_left =
+            self.hot_bytes.saturating_sub(self.limit_bytes() / 8 * 7).min(SPILLING_BYTES_MAX);
+        let largest: Vec<_> =
+            self.classes.values().rev().flatten().take(SPILL_CANDIDATES_MAX).copied().collect();
+        let turns = if pressure(self) == MemoryPressure::High { self.next_turns() } else { Vec::new() };
+        let (mut spilled, mut useful) = (Vec::new(), 0);
+        for id in largest.iter().chain(&turns).copied() {
             if bytes_left == 0 {
-                debug_assert!(
-                    spilled.is_empty() || self.spilling > 0 || self.hot_bytes != hot_bytes_before,
-                    "a round that frees no memory must ask all candidates"
-                );
-                break;
+                return spilled;
+            }
+            if spilled.len() >= largest.len() {
+                self.last_turn = id;
             }
             let Some(queue) = slots.get_mut(&id).map(AsMut::as_mut) else { continue };
             let bytes_before = queue.counted_bytes;
-            if is_small(bytes_before) {
-                self.last_small_checked = id;
-            }
-            let chunks =
-                queue.change(|queue| queue.spill(bytes_left, pressure(self), now_ms)).unwrap_or_default();
-            self.spilling += chunks.len();
-            self.update(id, queue);
+            let chunks = self.spill_queue(id, queue, bytes_left, pressure(self), now_ms);
+            useful += usize::from(!chunks.is_empty() || queue.counted_bytes < bytes_before);
             // A large queue may have nothing left to spill. It must not keep all smaller ones in memory.
-            if self.spilling > 0 || queue.counted_bytes < bytes_before {
-                bytes_left = bytes_left.saturating_sub(bytes_before);
-            }
+            let share = if queue.is_reader { self.reader_share() } else { 0 };
+            let bytes_after =
+                if self.spilling > 0 { share.min(queue.counted_bytes) } else { queue.counted_bytes };
+            bytes_left = bytes_left.saturating_sub(bytes_before.saturating_sub(bytes_after));
             spilled.push((id, chunks));
         }
+        if bytes_left > 0 && useful * 8 <= spilled.len() {
+            self.next_spill_ms = now_ms + SPILL_RETRY_DELAY_MS;
+        }
         spilled
+    }
+
+    /// Spills idle queues while the node exceeds its budget, and returns them like [`Self::spill`].
+    ///
+    /// Spilling only the largest queues would be unfair to a busy one. A thousand forgotten backlogs of 40 KiB would keep
+    /// their memory for good, while its backlog of 5 MiB went through the disk all day.
+    pub(crate) fn sweep(
+        &mut self,
+        slots: &mut Map<QueueId, impl AsMut<TrackedQueue>>,
+        now_ms: u64,
+    ) -> Vec<(QueueId, Vec<ChunkWrite>)> {
+        let (mut spilled, mut bytes_left) = (Vec::new(), SPILLING_BYTES_MAX);
+        // Each report of a shortage causes one sweep at most.
+        if !std::mem::take(&mut self.grant.is_exceeded) || now_ms < self.next_sweep_ms {
+            return spilled;
+        }
+        self.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS;
+        for id in self.next_turns() {
+            if bytes_left == 0 {
+                break;
+            }
+            self.last_turn = id;
+            let queue = slots.get_mut(&id).map(AsMut::as_mut);
+            if let Some(queue) = queue.filter(|queue| queue.last_active_ms() + IDLE_MS <= now_ms) {
+                let bytes = queue.counted_bytes.min(bytes_left);
+                bytes_left -= bytes;
+                spilled.push((id, self.spill_queue(id, queue, bytes, MemoryPressure::Normal, now_ms)));
+            }
+        }
+        spilled
+    }
+
+    fn next_turns(&self) -> Vec<QueueId> {
+        let after_last = self.spillable.range((Bound::Excluded(self.last_turn), Bound::Unbounded));
+        after_last
+            .chain(self.spillable.range(..=self.last_turn))
+            .take(SPILL_CANDIDATES_MAX)
+            .copied()
+            .collect()
+    }
+
+    fn spill_queue(
+        &mut self,
+        id: QueueId,
+        queue: &mut TrackedQueue,
+        bytes: usize,
+        pressure: MemoryPressure,
+        now_ms: u64,
+    ) -> Vec<ChunkWrite> {
+        if queue.is_reader || queue.has_consumers() {
+            self.add_reader(queue);
+        }
+        let chunks = queue.change(|queue| queue.spill(bytes, pressure, now_ms)).unwrap_or_default();
+        self.spilling += chunks.len();
+        self.update(id, queue);
+        chunks
     }
 
     /// Notes that the cold store has a chunk. A spilled one leaves memory. The queue may have been deleted.
@@ -296,8 +439,4 @@ impl CheckpointWriter {
 /// Returns the size class of a queue, or `None` if it is small.
 fn class(bytes: usize) -> Option<u32> {
     (bytes >= SMALL_QUEUE_BYTES).then(|| bytes.ilog2())
-}
-
-fn is_small(bytes: usize) -> bool {
-    (SPILL_BYTES_MIN..SMALL_QUEUE_BYTES).contains(&bytes)
 }

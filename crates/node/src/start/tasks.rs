@@ -12,7 +12,7 @@ use super::Node;
 use crate::admin::{findings, sampler, storage};
 use crate::base::containment::describe_panic;
 use crate::base::shared::{METADATA_SHARD, TRANSACTIONS_SHARD};
-use crate::maintenance::{checkpoint, clock_monitor, resource_monitor};
+use crate::maintenance::{checkpoint, clock_monitor, compaction, resource_monitor};
 use crate::metadata::MetadataTask;
 use crate::queues::shard::{RecordSink, Shard, ShardStart};
 use crate::queues::transactions::Transactions;
@@ -52,7 +52,7 @@ impl Node {
             let index = index_of(METADATA_SHARD);
             let cold = self.cold.link(Arc::clone(&self.shared.queues.all()[0]));
             let (shared, log) = (Arc::clone(&self.shared), self.log.clone());
-            self.supervise("metadata", self.aside(MetadataTask::new(shared, log, cold, index).run()));
+            self.supervise("metadata", MetadataTask::new(shared, log, cold, index).run());
         }
         let last = u16::try_from(self.shared.queues.local().len()).unwrap_or(u16::MAX);
         let index = index_of(TRANSACTIONS_SHARD);
@@ -65,6 +65,10 @@ impl Node {
         self.supervise(
             "checkpoint",
             checkpoint::run(shared, self.cluster(), log, cold, former_shards, is_salvaged),
+        );
+        self.supervise_optional(
+            "compaction",
+            compaction::run(Arc::clone(&self.shared), self.cold.checkpoints()),
         );
         self.supervise("resources", resource_monitor::run(Arc::clone(&self.shared), self.cluster()));
         self.supervise_optional("sampler", self.aside(sampler::run(Arc::clone(&self.admin))));

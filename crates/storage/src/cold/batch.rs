@@ -45,6 +45,8 @@ pub struct ColdBatch {
     records_bytes: usize,
     changes: Vec<BatchChange>,
     deleted_chunks: Vec<(u64, Range<u64>)>,
+    /// Queue and number of the parts that are replaced by shorter ones.
+    replaced_parts: Vec<(u64, u64)>,
     large_chunks: Vec<LargeChunk>,
 }
 
@@ -154,6 +156,12 @@ impl ColdBatch {
         }
     }
 
+    /// Replaces a part of a chunk by one without its settled records. If the old part is a file, it is removed later.
+    pub fn replace_part(&mut self, queue: u64, number: u64, front: Vec<u8>, records: Bytes) {
+        self.put_part(queue, number, front, records);
+        self.replaced_parts.push((queue, number));
+    }
+
     /// Replaces the descriptor of a chunk and keeps its bytes.
     pub fn put_descriptor(&mut self, queue: u64, first_seq: u64, descriptor: &[u8]) {
         self.push(ChangeKind::Put, Family::Chunks, &keys::chunk(queue, first_seq), descriptor);
@@ -202,6 +210,7 @@ impl ColdBatch {
             ..change
         }));
         self.deleted_chunks.extend(later.deleted_chunks);
+        self.replaced_parts.extend(later.replaced_parts);
         let moved =
             |large: LargeChunk| LargeChunk { deletions_before: large.deletions_before + deletions, ..large };
         self.large_chunks.extend(later.large_chunks.into_iter().map(moved));
@@ -245,6 +254,10 @@ impl ColdBatch {
     /// Deleted chunks: queue and range of first sequence numbers.
     pub(super) fn deleted_chunks(&self) -> &[(u64, Range<u64>)] {
         &self.deleted_chunks
+    }
+
+    pub(super) fn replaced_parts(&self) -> &[(u64, u64)] {
+        &self.replaced_parts
     }
 
     fn push(&mut self, kind: ChangeKind, family: Family, first: &[u8], second: &[u8]) {

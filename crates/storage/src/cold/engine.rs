@@ -30,6 +30,13 @@ pub(super) trait Engine: View + Send + Sync {
     /// not use earlier content of a cache either.
     fn verify_rows(&self) -> Result<(), StorageError>;
 
-    /// Frees the space of deleted chunks.
-    fn compact(&self) -> Result<(), StorageError>;
+    /// Removes the files that contain only deleted chunks, if the engine keeps any.
+    fn compact(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    /// See [`ColdStore::shrink`](super::ColdStore::shrink).
+    fn shrink(&self, _bytes_max: u64, _room_bytes: u64) -> Result<bool, StorageError> {
+        Ok(false)
+    }
 }

@@ -101,10 +101,6 @@ impl Engine for Journal {
     fn verify_rows(&self) -> Result<(), StorageError> {
         Ok(())
     }
-
-    fn compact(&self) -> Result<(), StorageError> {
-        Ok(())
-    }
 }
 
 impl Drop for Journal {

@@ -328,6 +328,22 @@ impl LargeChunks {
         Ok(())
     }
 
+    /// Stops using the files of chunks that compaction has moved into RocksDB. They are kept until the next flush,
+    /// because until then a crash loses the new copies.
+    pub(super) fn retire(&self, replaced: &[(u64, u64)]) {
+        for key in replaced {
+            if lock(&self.keys).remove(key) {
+                lock(&self.kept_chunks).push(*key);
+            }
+        }
+    }
+
+    /// Returns the number of chunks and snapshots that share the file of a chunk, or 1 if it has no file.
+    pub(super) fn links(&self, queue: u64, first: u64) -> u64 {
+        let path = lock(&self.keys).contains(&(queue, first)).then(|| self.path(queue, first));
+        path.and_then(|path| fs::metadata(path).ok()).map_or(1, |file| fs::link_count(&file).max(1))
+    }
+
     /// Whether the files of settled chunks take too much space to wait for the next checkpoint.
     pub(super) fn needs_flush(&self) -> bool {
         self.kept_bytes.load(Ordering::Relaxed) >= KEPT_BYTES_MAX
@@ -557,6 +573,31 @@ mod tests {
         assert_eq!(found(&store, 1, 1), Some(6));
         delete(&store);
         assert_eq!(files(dir.path()), 1);
+        store.flush().unwrap();
+        assert_eq!(files(dir.path()), 0);
+    }
+
+    #[test]
+    fn the_file_of_a_compacted_chunk_is_kept_until_the_flush() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Arc::new(MemoryFiles::default());
+        let open = || ColdStore::in_memory(Arc::clone(&disk), dir.path()).unwrap();
+        let compact = |store: &ColdStore| {
+            let mut batch = ColdBatch::new();
+            batch.replace_part(1, 1, b"survivor".to_vec(), Bytes::new());
+            store.write(batch).unwrap();
+            assert_eq!(store.get_chunk(1, 1).unwrap().unwrap(), b"survivor".as_slice());
+        };
+        let (store, mut batch) = (open(), ColdBatch::new());
+        put(&mut batch, 1, 1, 5);
+        store.write(batch).unwrap();
+        store.flush().unwrap();
+        compact(&store);
+        drop(store);
+        disk.crash(0);
+        let store = open();
+        assert_eq!(found(&store, 1, 1), Some(5));
+        compact(&store);
         store.flush().unwrap();
         assert_eq!(files(dir.path()), 0);
     }

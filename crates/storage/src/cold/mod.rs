@@ -34,6 +34,7 @@ mod snapshot_tests;
 mod tests;
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 pub use batch::ColdBatch;
@@ -78,6 +79,8 @@ pub struct ColdStore {
     damaged_chunks: Mutex<DamagedChunks>,
     /// Locked while a batch is written, so that the numbers of the batches are in their order.
     followed_log: Mutex<Option<FollowedLog>>,
+    /// See [`Self::take_has_changed`].
+    has_changed: AtomicBool,
 }
 
 /// The log whose marks the store writes with each batch.
@@ -115,6 +118,7 @@ impl ColdStore {
             large_chunks,
             damaged_chunks: Mutex::default(),
             followed_log: Mutex::default(),
+            has_changed: AtomicBool::new(true),
         })
     }
 
@@ -160,6 +164,10 @@ impl ColdStore {
         drop(followed_log);
         lock(&self.damaged_chunks).remove_deleted(batch.deleted_chunks());
         self.large_chunks.remove(batch.deleted_chunks(), batch.large_chunks())?;
+        self.large_chunks.retire(batch.replaced_parts());
+        if batch.operations().any(|(family, _)| family == Family::Chunks) {
+            self.has_changed.store(true, Ordering::Relaxed);
+        }
         // A flush takes the lock exclusively.
         drop(write_lock);
         if self.large_chunks.needs_flush() { self.flush() } else { Ok(()) }
@@ -179,16 +187,32 @@ impl ColdStore {
         self.large_chunks.remove_kept_chunks(&deleted)
     }
 
-    /// Compacts the ranges deleted since the last call, so that their files are removed. The first call
+    /// Compacts the ranges deleted since the last call, so that files without any live chunk are removed. The first call
     /// compacts everything.
     ///
-    /// Call it at checkpoints, after [`Self::flush`]. It blocks while RocksDB works: usually for some
-    /// milliseconds, for seconds if live chunks must be moved.
+    /// Call it after [`Self::flush`]. It blocks while RocksDB works, usually for some milliseconds.
     ///
     /// # Errors
     /// When the store cannot be used.
     pub fn compact_deleted(&self) -> Result<(), StorageError> {
         self.engine.compact()
+    }
+
+    /// Performs one step towards files of at most `bytes_max` bytes: moves the live chunks out of the oldest files, so that
+    /// these can be removed. A step needs at most `room_bytes` of free disk space, and blocks for up to a second. Returns
+    /// whether it has moved anything, so that another step may help.
+    ///
+    /// # Errors
+    /// When the store cannot be used.
+    pub fn shrink(&self, bytes_max: u64, room_bytes: u64) -> Result<bool, StorageError> {
+        // RocksDB ends the node if it finds damage while it moves chunks.
+        if self.damage().present > 0 { Ok(false) } else { self.engine.shrink(bytes_max, room_bytes) }
+    }
+
+    /// Returns whether descriptors have changed or a snapshot has ended since the last call. Otherwise there is no new
+    /// space to be freed.
+    pub fn take_has_changed(&self) -> bool {
+        self.has_changed.swap(false, Ordering::Relaxed)
     }
 
     /// Opens the store in `dir`. If a part of it is unreadable, replaces it by a store with the rest. Also
@@ -220,9 +244,8 @@ impl ColdStore {
         is_dropped: &dyn Fn(u64) -> bool,
     ) -> Result<Vec<UnreadableChunk>, StorageError> {
         let (mut batch, mut chunks) = (ColdBatch::new(), Vec::new());
-        for row in self.rows(Family::Chunks, None) {
-            let (key, descriptor) = row?;
-            let (queue, first) = keys::split_chunk_key(&key).ok_or_else(|| malformed(Family::Chunks))?;
+        for chunk in self.all_chunks() {
+            let (queue, first, descriptor) = chunk?;
             let is_unreadable = match self.readable_parts(queue, first, part_count)? {
                 Some(parts) => !fits(&descriptor, &parts),
                 None => self.verify_chunk(queue, first, part_count)? == ChunkState::Damaged,

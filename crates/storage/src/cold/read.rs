@@ -109,6 +109,29 @@ impl ColdStore {
         })
     }
 
+    /// Returns the queue, the first sequence number and the descriptor of all chunks, in order.
+    pub fn all_chunks(&self) -> impl Iterator<Item = Result<(u64, u64, Box<[u8]>), StorageError>> + '_ {
+        self.rows(Family::Chunks, None).map(|row| {
+            let (key, descriptor) = row?;
+            let (queue, first) = keys::split_chunk_key(&key).ok_or_else(|| malformed(Family::Chunks))?;
+            Ok((queue, first, descriptor))
+        })
+    }
+
+    /// Returns the descriptor of a chunk.
+    ///
+    /// # Errors
+    /// When the store cannot be read.
+    pub fn descriptor(&self, queue: u64, first: u64) -> Result<Option<Box<[u8]>>, StorageError> {
+        self.row(Family::Chunks, &keys::chunk(queue, first))
+    }
+
+    /// Returns the number of chunks and snapshots that share the disk space of a chunk, including itself.
+    #[must_use]
+    pub fn sharers(&self, queue: u64, first: u64) -> u64 {
+        self.large_chunks.links(queue, first)
+    }
+
     /// Returns for each shard the log index up to which the store contains everything.
     ///
     /// # Errors
@@ -152,8 +175,7 @@ impl ColdStore {
         first: u64,
         part_count: PartCount,
     ) -> Result<ChunkState, StorageError> {
-        let exists =
-            || Ok::<_, StorageError>(self.row(Family::Chunks, &keys::chunk(queue, first))?.is_some());
+        let exists = || Ok::<_, StorageError>(self.descriptor(queue, first)?.is_some());
         // A snapshot can delete a chunk and write it again, so only a second failure proves damage.
         for _ in 0..2 {
             if let Some(parts) = self.readable_parts(queue, first, part_count)? {
@@ -188,7 +210,10 @@ impl ColdStore {
     }
 
     /// Returns the parts of a chunk, or `None` if one is missing or damaged.
-    pub(super) fn readable_parts(
+    ///
+    /// # Errors
+    /// When the store cannot be read for another reason than damage to this chunk.
+    pub fn readable_parts(
         &self,
         queue: u64,
         first: u64,

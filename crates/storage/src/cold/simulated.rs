@@ -82,10 +82,6 @@ impl Engine for Arc<MemoryFiles> {
     fn verify_rows(&self) -> Result<(), StorageError> {
         Ok(())
     }
-
-    fn compact(&self) -> Result<(), StorageError> {
-        Ok(())
-    }
 }
 
 impl View for Arc<MemoryFiles> {

@@ -14,6 +14,7 @@ use std::{
     collections::VecDeque,
     io::{self, Read},
     iter::Peekable,
+    sync::atomic::Ordering,
 };
 
 use bytes::Bytes;
@@ -132,6 +133,12 @@ impl ColdStore {
             rows_written: 0,
             has_ended: false,
         })
+    }
+}
+
+impl Drop for ColdSnapshot<'_> {
+    fn drop(&mut self) {
+        self.store.has_changed.store(true, Ordering::Relaxed);
     }
 }
 

@@ -360,11 +360,11 @@ fn scattered_garbage_is_removed() {
         store.write(batch).unwrap();
     }
     store.flush().unwrap();
-    let is_small = || blob_bytes(dir.path()) < 140 << 20;
-    for _ in 0..20 {
-        store.compact_deleted().unwrap();
-        (0..20).take_while(|_| !is_small()).for_each(|_| thread::sleep(Duration::from_millis(10)));
-    }
+    assert!(!store.shrink(0, 1 << 20).unwrap(), "the live chunks of no file are sure to fit");
+    assert!(store.shrink(0, 40 << 20).unwrap());
+    assert!(!store.shrink(0, 40 << 20).unwrap(), "one step must have moved all 11 MiB");
+    let is_small = || blob_bytes(dir.path()) < 16 << 20;
+    (0..500).take_while(|_| !is_small()).for_each(|_| thread::sleep(Duration::from_millis(10)));
     assert!(is_small(), "{} bytes", blob_bytes(dir.path()));
     for seq in (0..11 * 64).step_by(16) {
         assert_eq!(store.get_chunk(1, seq).unwrap().unwrap(), noise(seq, size));

@@ -440,6 +440,7 @@ impl Queue {
         let Some(at) = self.states.store.load_chunk(first, chunk) else {
             return self.states.store.chunk_lost(first);
         };
+        self.note_load(at, now_ms);
         let has_dead_letters = self.dead_letters.send_from_chunk(&self.states, at, effects);
         let Some(segment) = self.states.store.get(at) else { return };
         let has_requeued = self.states.requeued().has_any_in(first, segment.end());

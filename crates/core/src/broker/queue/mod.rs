@@ -13,7 +13,7 @@
 //! - `ranks`: the lane for each message; `migration`: a queue that replaces another one
 //! - `consumers`: their capacity and order, and their settlements
 //! - `expiry`: due times and dead letters; `deletion`: queues that delete themselves
-//! - `cold_storage`: which messages leave memory
+//! - `cold_storage`: which messages leave memory; `read_ahead`: which stay, or come back before they are needed
 //! - `history_replay`: copies of all messages for new bindings
 //! - `operators`: their requests and views
 //! - `invariants`: what must hold after each command
@@ -33,6 +33,7 @@ mod migration;
 mod operators;
 mod options;
 mod ranks;
+mod read_ahead;
 mod recovery;
 mod states;
 mod store;
@@ -71,8 +72,8 @@ pub use options::Options;
 pub use ranks::MIGRATED_PRIORITY_MAX;
 pub use states::Delivered;
 pub use store::{
-    Changes, ChunkData, ChunkWrite, CommitKey, Digest, SegmentImage, SeqRange, chunk_fits, join_parts,
-    part_count, record, records_in_chunk,
+    Changes, ChunkData, ChunkSize, ChunkWrite, CommitKey, Digest, SegmentImage, SeqRange, chunk_fits,
+    compact_chunk, join_parts, measure_chunk, part_count, record, records_in_chunk,
 };
 pub use transactions::commits::{CommitPart, ForwardedPart, Forwards, PartRefusal, Reserved};
 pub use transactions::promises::TransactionId;
@@ -255,6 +256,11 @@ impl Queue {
         self.pending_deletion.is_some()
     }
 
+    #[must_use]
+    pub fn has_consumers(&self) -> bool {
+        self.consumers.len() > 0
+    }
+
     /// Whether the queue has ever had a consumer, also before a restart or a change of the leader.
     #[must_use]
     pub fn had_consumer(&self) -> bool {
@@ -297,6 +303,12 @@ impl Queue {
     #[must_use]
     pub fn consumer_capacity(&self, now_ms: u64) -> f32 {
         if self.consumers.len() == 0 { 0.0 } else { self.counters.capacity_at(now_ms) }
+    }
+
+    /// Whether [`Self::consumer_capacity`] stays as it is until the next command.
+    #[must_use]
+    pub fn is_capacity_steady(&self, now_ms: u64) -> bool {
+        self.consumers.len() == 0 || self.counters.is_steady(now_ms)
     }
 
     /// Returns the time of the last activity, Unix milliseconds.

@@ -36,7 +36,19 @@ impl Queue {
     /// Whether a checkpoint would write anything for this queue.
     #[must_use]
     pub fn needs_checkpoint(&self) -> bool {
-        self.options.durable && self.states.store.is_unsaved()
+        let store = &self.states.store;
+        if self.options.durable {
+            store.is_unsaved()
+        } else {
+            store.segments().any(Segment::needs_descriptor_write)
+        }
+    }
+
+    /// Returns the size of the chunks that have become sparse or empty since the last call. Their space is freed after
+    /// the next checkpoint.
+    #[inline]
+    pub fn take_garbage_bytes(&mut self) -> u64 {
+        self.states.store.take_garbage_bytes()
     }
 
     /// Whether chunks may be written only after the log is synced.

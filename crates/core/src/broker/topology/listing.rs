@@ -104,6 +104,11 @@ impl Topology {
     }
 
     #[must_use]
+    pub fn exclusive_queue_count(&self, owner: ConnectionId) -> usize {
+        self.queues.exclusive_queues_of(owner).count()
+    }
+
+    #[must_use]
     pub fn exclusive_queues(&self, owner: ConnectionId) -> Vec<Arc<QueueEntry>> {
         self.queues.exclusive_queues_of(owner).filter_map(|id| self.queue_by_id(id).cloned()).collect()
     }
@@ -231,6 +236,12 @@ impl Topology {
     /// Returns the queues of all vhosts except internal ones, in any order.
     pub fn named_queues(&self) -> impl Iterator<Item = &Arc<QueueEntry>> {
         self.vhosts.values().flat_map(|vhost| vhost.queues.values())
+    }
+
+    /// Returns the number of queues in a vhost, without internal ones.
+    #[must_use]
+    pub fn queue_count(&self, vhost: &str) -> usize {
+        self.vhosts.get(vhost).map_or(0, |vhost| vhost.queues.size())
     }
 
     /// Returns the queues of a vhost, sorted by name. Empty if the vhost does not exist.

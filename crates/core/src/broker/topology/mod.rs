@@ -17,10 +17,12 @@
 //! - `ineffective`: arguments and policies that have no effect; `policy_problems`: the same for the policies of one queue
 //! - `row`, `restore`: persisted form, and restoring it after a restart
 //! - `listing`: finds objects, and lists them in order
+//! - `effort`: which commands are quick even in a large vhost
 //! - `errors`: errors shared by several commands
 
 mod bindings;
 mod command;
+mod effort;
 mod errors;
 mod exchanges;
 mod explain;

@@ -88,6 +88,12 @@ impl QueueEntry {
             || is_replicated(&self.settings, self.exclusive, self.effective_policy.as_deref())
     }
 
+    /// Whether clients can find the queue by its name. Internal queues and the predecessor of a migration have none.
+    #[must_use]
+    pub fn is_named(&self) -> bool {
+        self.delay_queue_of.is_none() && self.vhost_queue.is_none() && self.successor.is_none()
+    }
+
     /// Returns where to send messages for this queue.
     #[must_use]
     pub fn target(&self) -> TargetQueue {

@@ -8,15 +8,16 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::{delete, get, post, put};
+use serde::Serialize;
 use serde_json::{Value, json};
 use warren_core::broker::topology::QueueEntry;
 use warren_node::QueueSpec;
 use warren_node::statistics::HistoryOf;
 
-use super::numbers::{Histories, reply_with_histories};
+use super::numbers::{Histories, reply_with_selected};
 use super::rights::Rights;
 use crate::http::{
-    Api, ApiError, ApiResult, Body, Caller, ListQuery, ListScope, ObjectPath, Parameters, reply,
+    Api, ApiError, ApiResult, Body, Caller, List, ListQuery, ListScope, ObjectPath, Parameters, reply,
 };
 use crate::json::table_from_json;
 use row::{BasicRow, Row};
@@ -38,17 +39,64 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/queues/quorum/replicas/on/{node}/shrink", delete(quorum::reject_placement))
 }
 
+/// A queue as far as the topology knows it. The name is repeated, so that sorting need not read the entry.
+struct Declared<'t> {
+    name: &'t str,
+    entry: &'t Arc<QueueEntry>,
+}
+
+/// In the order of names, only the queues on the requested page are asked for their statistics. Any other order needs those
+/// of all queues.
 async fn list(scope: ListScope, query: ListQuery) -> ApiResult {
     let (control, vhosts) = (&scope.caller.control, scope.vhosts());
-    let mut all = control.statistics().queue_list(scope.vhost.as_deref()).await;
-    all.retain(|queue| vhosts.contains(&queue.entry.vhost));
-    let now_ms = control.now_ms();
-    if !query.parameters.is_set("disable_stats") {
-        let rows = all.into_iter().map(|queue| Row::new(queue, now_ms)).collect();
-        return reply_with_histories(control, &query, rows).await;
+    let is_visible = |entry: &QueueEntry| vhosts.binary_search(&entry.vhost).is_ok();
+    let (entries, page) = if matches!(query.sort_field(), None | Some("name" | "vhost")) {
+        let topology = control.topology();
+        let visible = topology.named_queues().filter(|entry| is_visible(entry));
+        let all = visible.map(|entry| Declared { name: &entry.name, entry }).collect();
+        let page = query.apply_with(
+            all,
+            |queue, _| Some(queue.name.into()),
+            |all| sorted_by_name(all, query.sort_field() != Some("name")),
+        )?;
+        (
+            page.items.iter().map(|queue| Arc::clone(queue.entry)).collect(),
+            Some(page.with_items(Vec::<()>::new())),
+        )
+    } else {
+        (control.statistics().declared_queues(is_visible), None)
+    };
+    let (queues, now_ms) = (control.statistics().queue_list(entries).await.into_iter(), control.now_ms());
+    if query.parameters.is_set("disable_stats") {
+        let with_totals = query.parameters.is_set("enable_queue_totals");
+        let rows = queues.map(|queue| BasicRow { queue, with_totals }).collect();
+        return Ok(query.reply_with(select(&query, page, rows)?));
     }
-    let with_totals = query.parameters.is_set("enable_queue_totals");
-    query.reply(all.into_iter().map(|queue| BasicRow { queue, with_totals }).collect())
+    let rows = queues.map(|queue| Row::new(queue, now_ms)).collect();
+    Ok(reply_with_selected(control, &query, select(&query, page, rows)?).await)
+}
+
+/// Sorts by name and then by vhost, or the other way round.
+fn sorted_by_name(mut queues: Vec<Declared<'_>>, is_vhost_first: bool) -> Vec<Declared<'_>> {
+    queues.sort_unstable_by(|one, other| {
+        one.name.cmp(other.name).then_with(|| one.entry.vhost.cmp(&other.entry.vhost))
+    });
+    if is_vhost_first {
+        queues.sort_by(|one, other| one.entry.vhost.cmp(&other.entry.vhost));
+    }
+    queues
+}
+
+/// Filters, sorts and cuts the rows, unless they are those of a `page` that was selected before.
+fn select<T: Serialize>(
+    query: &ListQuery,
+    page: Option<List<()>>,
+    rows: Vec<T>,
+) -> Result<List<T>, ApiError> {
+    match page {
+        Some(page) => Ok(page.with_items(rows)),
+        None => query.apply(rows),
+    }
 }
 
 /// Returns a queue if the caller may access its vhost.

@@ -169,10 +169,13 @@ impl ClusterStatistics {
         collector::node_stats(&self.admin).await
     }
 
-    /// Returns all declared queues of the cluster.
+    /// Returns the declared queues of the cluster that `is_wanted` selects, sorted by vhost and name.
     #[must_use]
-    pub fn declared_queues(&self) -> Vec<Arc<QueueEntry>> {
-        collector::declared_queues(&self.shared.topology(), None, None)
+    pub fn declared_queues(&self, is_wanted: impl Fn(&QueueEntry) -> bool) -> Vec<Arc<QueueEntry>> {
+        let mut queues: Vec<_> =
+            self.shared.topology().named_queues().filter(|it| is_wanted(it)).cloned().collect();
+        queues.sort_unstable_by(|one, other| (&one.vhost, &one.name).cmp(&(&other.vhost, &other.name)));
+        queues
     }
 
     /// Returns statistics of those `queues` that this node leads.
@@ -271,14 +274,15 @@ impl ClusterStatistics {
         Some(all)
     }
 
-    /// Returns all queues, or those of one vhost, sorted by vhost and name.
-    pub async fn queue_list(&self, vhost: Option<&str>) -> Vec<QueueInfo> {
-        self.find_queues(vhost, None).await
+    /// Returns these queues with their statistics, in the same order.
+    pub async fn queue_list(&self, entries: Vec<Arc<QueueEntry>>) -> Vec<QueueInfo> {
+        self.query_queues(entries, false).await
     }
 
     /// Returns a queue with its consumers, or `None` if it does not exist.
     pub async fn queue_detail(&self, vhost: &str, name: &str) -> Option<QueueDetail> {
-        let queue = self.find_queues(Some(vhost), Some(name)).await.pop()?;
+        let entry = self.shared.topology().queue(vhost, name).cloned()?;
+        let queue = self.query_queues(vec![entry], true).await.pop()?;
         let consumers = self.consumers_of(&queue).await;
         let owner = match queue.entry.exclusive {
             Some(owner) => self.connection_by_id(owner).await.map(|connection| connection.details),
@@ -314,9 +318,9 @@ impl ClusterStatistics {
         }
     }
 
-    async fn find_queues(&self, vhost: Option<&str>, name: Option<&str>) -> Vec<QueueInfo> {
-        let entries = collector::declared_queues(&self.shared.topology(), vhost, name);
-        let request = StatsRequest::Queues { vhost: vhost.map(str::to_owned), name: name.map(str::to_owned) };
+    async fn query_queues(&self, entries: Vec<Arc<QueueEntry>>, with_consumers: bool) -> Vec<QueueInfo> {
+        let request =
+            StatsRequest::Queues { ids: entries.iter().map(|entry| entry.id).collect(), with_consumers };
         let responses = self.query_nodes(request).await.value;
         let answered: BTreeSet<NodeId> = responses.iter().map(|(node, _)| *node).collect();
         let mut stats: Map<u64, (NodeId, QueueStats)> = Map::default();
@@ -435,7 +439,8 @@ impl ClusterStatistics {
 
     /// Returns all consumers, or those of one vhost.
     pub async fn consumer_list(&self, vhost: Option<&str>) -> Vec<ConsumerInfo> {
-        let (all, queues) = tokio::join!(self.consumer_details(None), self.queue_list(vhost));
+        let entries = self.declared_queues(|entry| vhost.is_none_or(|vhost| *entry.vhost == *vhost));
+        let (all, queues) = tokio::join!(self.consumer_details(None), self.queue_list(entries));
         let by_name: Map<_, _> =
             queues.iter().map(|queue| ((&*queue.entry.vhost, &*queue.entry.name), queue)).collect();
         let matching = all.into_iter().filter(|details| vhost.is_none_or(|vhost| details.vhost == vhost));

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use warren_core::broker::advised_command::AdvisedCommand;
-use warren_core::broker::maps::Map;
 use warren_core::broker::readable::count;
 
 use super::FindingKind::{self, LeakedChannels, LeakedConnections, LeakedQueues, OpenTransaction};
@@ -44,23 +43,16 @@ pub(super) fn survey(
     before: &Hoards,
     is_sample_due: bool,
 ) -> Hoards {
-    let (mut hoards, mut queues, now_ms) = (Hoards::new(), Map::<_, u64>::default(), clock.now_unix_ms());
-    current_topology
-        .snapshot()
-        .named_queues()
-        .filter_map(|it| it.exclusive)
-        .for_each(|owner| *queues.entry(owner).or_default() += 1);
+    let (mut hoards, topology, now_ms) = (Hoards::new(), current_topology.snapshot(), clock.now_unix_ms());
     for client in statistics.connection_records() {
+        let queues = topology.exclusive_queue_count(client.id) as u64;
         let counts = client.with_stats(|stats| {
             let sum = |of: &dyn Fn(&ChannelStats) -> u64| stats.channels.iter().map(of).sum::<u64>();
             let unused = sum(&|it| (it.consumer_count == 0 && it.active_ms + UNUSED_MS <= now_ms).into());
             [
                 (LeakedChannels, unused),
                 (LeakedConnections, (unused == stats.channels.len() as u64).into()),
-                (
-                    LeakedQueues,
-                    queues.get(&client.id).map_or(0, |all| all.saturating_sub(sum(&|it| it.consumer_count))),
-                ),
+                (LeakedQueues, queues.saturating_sub(sum(&|it| it.consumer_count))),
                 (OpenTransaction, sum(&|it| it.uncommitted)),
             ]
         });
@@ -144,11 +136,11 @@ mod tests {
             (OpenTransaction, [10, 20, 30, 40], Some("warning")),
             (OpenTransaction, [50, 90, 30, 70], None),
         ] {
-            let mut report = Report::new(&Topology::new(MailboxLayout::single_node(1)), 0);
+            let mut report = Report::new(&Topology::new(MailboxLayout::single_node(1)));
             let hoard = Hoard { count: samples[3], samples: samples.into(), client_name: None };
             examine(&[((kind, "/".into(), "ann".into(), [10, 0, 0, 7].into()), hoard)].into(), &mut report);
             assert_eq!(
-                report.into_findings().pop().map(|it| it.severity.name()),
+                report.into_findings(0).pop().map(|it| it.severity.name()),
                 expected,
                 "{kind:?} {samples:?}"
             );

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! statistics of this node --> Survey --+
-//!                                      +--> diagnose --> findings of now --> those that have lasted long enough
+//!                                      +--> rules --> findings of now --> those that have lasted long enough
 //!                           Topology --+
 //! ```
 //!
@@ -186,20 +186,31 @@ impl Finding {
     }
 }
 
-/// Returns what is wrong at the time of a survey. The result depends on nothing but the arguments.
-fn diagnose(survey: &Survey, topology: &Topology) -> Vec<Finding> {
-    diagnose_within(survey, topology, &Budgets::new(topology))
+/// Returns what is wrong with the declared objects. This visits all of them, so the result is kept until one changes.
+fn examine_declarations(topology: &Topology, is_clustered: bool, budgets: &Budgets) -> Report {
+    let mut report = Report::new(topology);
+    routing::dead_ends(topology, budgets, &mut report);
+    queues::slow_migrations(topology, &mut report);
+    settings::examine_declarations(topology, is_clustered, budgets, &mut report);
+    budgets.report_exceeded(&mut report);
+    report
 }
 
-fn diagnose_within(survey: &Survey, topology: &Topology, budgets: &Budgets) -> Vec<Finding> {
-    let mut report = Report::new(topology, survey.now_ms);
+/// Adds what is wrong at the time of a survey to the result of [`examine_declarations`]. Like that, it depends on nothing
+/// but its arguments.
+fn examine_survey(
+    mut report: Report,
+    survey: &Survey,
+    topology: &Topology,
+    budgets: &Budgets,
+) -> Vec<Finding> {
     nodes::examine(survey, topology, &mut report);
     routing::examine(survey, topology, budgets, &mut report);
     failures::examine(survey, topology, budgets, &mut report);
     queues::examine(survey, topology, &mut report);
     features::examine(survey, &mut report);
-    settings::examine(survey, topology, budgets, &mut report);
+    settings::examine_clients(survey, topology, budgets, &mut report);
     leaks::examine(&survey.hoards, &mut report);
     budgets.report_exceeded(&mut report);
-    report.into_findings()
+    report.into_findings(survey.now_ms)
 }

@@ -1,22 +1,23 @@
 //! The task that examines this node every few seconds, and whenever the findings are requested.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use warren_core::broker::ids::{NodeId, QueueId};
-use warren_core::broker::maps::Map;
+use warren_core::broker::maps::{Map, Set};
 use warren_core::broker::queue::ConsumerId;
 use warren_core::broker::shovel::ShovelId;
-use warren_core::broker::topology::{QueueEntry, VhostQueue};
+use warren_core::broker::topology::{QueueEntry, Topology, VhostQueue};
 use warren_machine::task;
 
+use super::budget::Budgets;
 use super::leaks::{self, Hoards};
 use super::queues::SAMPLES;
 use super::survey::{BacklogSample, Survey, SurveyedQueue, needs_samples};
-use super::{Finding, diagnose};
+use super::{Finding, Report, examine_declarations, examine_survey};
 use crate::admin::Admin;
 use crate::admin::collector::{consumer_details, node_stats_with};
 use crate::admin::control::Control;
@@ -27,12 +28,15 @@ use crate::base::current_topology::CurrentTopology;
 use crate::base::shared::Shared;
 use crate::base::statistics::QueueStats;
 use crate::base::statistics::failures::EPISODE_GAP_MS_MAX;
-use crate::base::statistics::queues::{own_queue_stats, own_queue_totals};
+use crate::base::statistics::queues::{Observer, observe_own_queues, own_queue_stats};
 use crate::base::tls::expiring_certificates;
 use crate::cluster::manager::cluster_status::ClusterStatus;
 use crate::shovels::status::ShovelStatus;
 
 const INTERVAL: Duration = Duration::from_secs(10);
+/// For each 10,000 queues that must be read even if they have not changed, the interval grows by another ten seconds.
+/// Otherwise 50,000 delay queues or unacknowledged messages would cost 3 % of a core while nothing happens.
+const WATCHED_PER_INTERVAL: usize = 10_000;
 /// After an examination the task rests this many times as long as it took, so that requests cannot keep it busy.
 const REST_FACTOR: u32 = 4;
 /// A request waits this long for a new examination, and otherwise gets the last one. Other nodes wait a second for it.
@@ -81,7 +85,8 @@ pub(crate) async fn run(admin: Arc<Admin>) {
             let _ = tokio::time::timeout_at(sample_at, is_needed).await;
             let (is_sample_due, unlinked) = (Instant::now() >= sample_at, admin.unlinked_nodes());
             if is_sample_due {
-                sample_at = Instant::now() + INTERVAL;
+                let intervals = 1 + memory.watched.len() / WATCHED_PER_INTERVAL;
+                sample_at = Instant::now() + INTERVAL * u32::try_from(intervals).unwrap_or(u32::MAX);
             }
             // The status waits for nodes that hang, so most requests use the last answer.
             let is_electing =
@@ -129,7 +134,13 @@ struct Memory {
     cluster: Option<ClusterStatus>,
     /// The [`Admin::unlinked_nodes`] at the time of that status.
     unlinked: Vec<NodeId>,
+    /// The findings that follow from the topology alone, and the topology that they were made for.
+    declarations: Option<(Weak<Topology>, Report)>,
+    /// The latest samples of each queue. A quiet queue gets no new ones, see [`Self::samples_of`].
     backlogs: Map<QueueId, Vec<BacklogSample>>,
+    /// The times of the last samples.
+    sampled_ms: Vec<u64>,
+    watched: Set<QueueId>,
     hoards: Hoards,
     /// For each shovel: the forwarded messages at the last two samples.
     forwarded: BTreeMap<ShovelId, [Option<u64>; 2]>,
@@ -142,12 +153,20 @@ impl Memory {
     async fn examine(&mut self, admin: &Arc<Admin>, is_sample_due: bool) -> Option<Vec<Finding>> {
         let mut survey = self.survey(admin, is_sample_due).await;
         let (shared, now_ms) = (Arc::clone(&admin.shared), survey.now_ms);
-        // Certificates are files, and the rules look at every declared queue.
+        let declarations = self.declarations.take();
+        // Certificates are files, and after a change of the topology the rules visit every declared queue.
         let found = task::spawn_blocking(move || {
             survey.certificates = expiring_certificates(&shared.config, CERTIFICATE_DAYS);
-            diagnose(&survey, &shared.topology())
+            let topology = shared.topology();
+            let (current, budgets) = (Arc::downgrade(&topology), Budgets::new(&topology));
+            let report = match declarations {
+                Some((examined, report)) if examined.ptr_eq(&current) => report,
+                _ => examine_declarations(&topology, shared.cluster.is_some(), &budgets),
+            };
+            (examine_survey(report.clone(), &survey, &topology, &budgets), (current, report))
         });
-        let mut found = found.await.ok()?;
+        let (mut found, declarations) = found.await.ok()?;
+        self.declarations = Some(declarations);
         for finding in &mut found {
             if let Ok(at) = self.findings.binary_search_by(|known| known.key().cmp(&finding.key())) {
                 finding.since_ms = finding.since_ms.min(self.findings[at].since_ms);
@@ -166,15 +185,31 @@ impl Memory {
         let shared = &admin.shared;
         let (half_queues, undeliverable_queues) = internal_queues(&shared.current_topology);
         let mut stats = own_queue_stats(&shared.queues, &shared.statistics, &half_queues, false).await;
-        let visit = |used: &[QueueStats]| {
-            stats.extend(
-                used.iter().filter(|queue| needs_samples(queue) || queue.features.is_some()).cloned(),
-            );
+        let visit = |batch: Vec<QueueStats>| {
+            stats.extend(batch.into_iter().filter(|queue| {
+                if !needs_samples(queue) {
+                    self.backlogs.remove(&QueueId(queue.id));
+                }
+                needs_samples(queue) || queue.features.is_some()
+            }));
         };
-        let totals =
-            own_queue_totals(&shared.current_topology, &shared.queues, &shared.statistics, visit).await;
+        let (topology, watched) = (&shared.current_topology, std::mem::take(&mut self.watched));
+        let mut totals = observe_own_queues(
+            topology,
+            &shared.queues,
+            &shared.statistics,
+            Observer::Findings,
+            watched,
+            visit,
+        )
+        .await;
+        totals.unconsumed.sort_unstable_by_key(|queue| queue.id);
         let now_ms = shared.clock.now_ms();
-        let queues = self.queues(&shared.current_topology, stats, is_sample_due.then_some(now_ms));
+        let queues = self.queues(topology, stats, is_sample_due.then_some(now_ms));
+        if totals.are_mostly_gone(self.backlogs.len()) {
+            self.backlogs.retain(|id, _| self.watched.contains(id));
+            self.backlogs.shrink_to_fit();
+        }
         let statistics = Control::new(Arc::clone(admin)).statistics();
         let mut own_consumers =
             consumer_details(&shared.config, &shared.clock, &shared.statistics, |record| {
@@ -201,7 +236,8 @@ impl Memory {
             failures,
             timeouts,
             hoards: self.hoards.clone(),
-            node: node_stats_with(admin, totals).await,
+            node: node_stats_with(admin, &totals).await,
+            unconsumed: totals.unconsumed,
             cluster: self.cluster.clone(),
             certificates: Vec::new(),
             consumers: statistics
@@ -224,19 +260,31 @@ impl Memory {
         sample_ms: Option<u64>,
     ) -> Vec<SurveyedQueue> {
         all.sort_unstable_by_key(|stats| stats.id);
-        let (topology, mut before) = (current_topology.snapshot(), std::mem::take(&mut self.backlogs));
-        let survey = |stats: QueueStats| {
-            let entry = Arc::clone(topology.queue_by_id(QueueId(stats.id))?);
-            let mut samples = Vec::new();
-            if needs_samples(&stats) {
-                samples = before.remove(&entry.id).unwrap_or_default();
-                samples.extend(sample_ms.map(|at_ms| BacklogSample::of(&stats, at_ms)));
-                samples.drain(..samples.len().saturating_sub(SAMPLES));
-                self.backlogs.insert(entry.id, samples.clone());
-            }
-            Some(SurveyedQueue { entry, stats, samples })
-        };
-        all.into_iter().filter_map(survey).collect()
+        let (topology, mut queues) = (current_topology.snapshot(), Vec::with_capacity(all.len()));
+        for stats in all {
+            let Some(entry) = topology.queue_by_id(QueueId(stats.id)).cloned() else { continue };
+            let samples = if needs_samples(&stats) { self.samples_of(&stats, sample_ms) } else { Vec::new() };
+            let queue = SurveyedQueue { entry, stats, samples };
+            self.watched.extend(queue.needs_watching().then_some(queue.entry.id));
+            queues.push(queue);
+        }
+        self.sampled_ms.extend(sample_ms);
+        self.sampled_ms.drain(..self.sampled_ms.len().saturating_sub(SAMPLES));
+        queues
+    }
+
+    /// Returns the samples of a queue, with a new one if `sample_ms` is present. While the queue was quiet it was not read,
+    /// so its last sample is repeated for those times.
+    fn samples_of(&mut self, stats: &QueueStats, sample_ms: Option<u64>) -> Vec<BacklogSample> {
+        let samples = self.backlogs.entry(QueueId(stats.id)).or_insert_with(|| Vec::with_capacity(1));
+        if let Some(last) = samples.last().copied() {
+            let missed = self.sampled_ms.iter().copied().filter(|at_ms| *at_ms > last.at_ms);
+            samples.extend(missed.map(|at_ms| BacklogSample { at_ms, ..last }));
+        }
+        samples.extend(sample_ms.map(|at_ms| BacklogSample::of(stats, at_ms)));
+        samples.drain(..samples.len().saturating_sub(SAMPLES));
+        samples.shrink_to(SAMPLES);
+        samples.clone()
     }
 
     fn shovels(&mut self, admin: &Admin, is_sample_due: bool) -> Vec<(ShovelStatus, Option<u64>)> {

@@ -12,6 +12,7 @@ use super::FindingKind;
 use super::report::{Advice, Report, consumer_name, messages, queue};
 use super::survey::{BacklogSample, Survey, SurveyedQueue};
 use super::waiting::{MIGRATION_REMEDY, NO_CONSUMERS_REMEDY};
+use crate::base::statistics::queues::UnconsumedQueue;
 use crate::base::statistics::{FailureEntry, FailureObject, FailureReason, ResourceStats};
 
 /// A consumer is stuck if it has held a message for this time, and pauses this many times longer than is usual.
@@ -48,15 +49,19 @@ const OVERRUN_LENGTH_MIN: u64 = 5;
 /// A forecast beyond this time says nothing.
 const FORECAST_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
-pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report) {
-    let shovel_sources = shovel_sources(topology);
+pub(super) fn slow_migrations(topology: &Topology, report: &mut Report) {
     for entry in topology.named_queues().filter(|entry| entry.awaits_older_messages()) {
         report.add(FindingKind::SlowMigration, queue(entry), "", || slow_migration(entry));
     }
+}
+
+pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report) {
+    let shovel_sources = shovel_sources(topology);
+    // The backlog of a shovel's source is explained by the finding about the shovel.
+    let is_shoveled = |entry: &QueueEntry| shovel_sources.contains(&(&*entry.vhost, &*entry.name));
+    let mut explained = BTreeSet::new();
     for surveyed in &survey.queues {
         let SurveyedQueue { entry, stats, .. } = surveyed;
-        // The backlog of a shovel's source is explained by the finding about the shovel.
-        let is_shoveled = shovel_sources.contains(&(&*entry.vhost, &*entry.name));
         if entry.settings.is_stream() || entry.delay_queue_of.is_some() || stats.head.is_delay_queue {
             continue;
         }
@@ -66,40 +71,47 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
             || has_slow_clients(survey, surveyed)
             || rejected_messages(survey, surveyed, report).is_some()
             || redelivery_loop(survey, surveyed, report).is_some()
-            || !is_shoveled
+            || !is_shoveled(entry)
                 && stuck_consumer(survey, surveyed, report)
                     .or_else(|| growing_unacked(survey, surveyed, report))
                     .or_else(|| idle_consumers(survey, surveyed, report))
                     .is_some();
         let is_polled =
             surveyed.samples.first().is_some_and(|first| first.gets < BacklogSample::of(stats, 0).gets);
-        match surveyed.obstacles().and_then(|it| it.waiting_for.as_ref()) {
-            _ if has_cause => {}
-            Some(WaitReason::NoConsumers) if is_shoveled => {}
-            Some(WaitReason::NoConsumers) if !is_polled => {
-                let needs_action = needs_consumer(survey, surveyed);
-                let advice = || no_consumers(survey, surveyed);
-                report.add_or_note(needs_action, FindingKind::NoConsumers, queue(entry), "", advice);
-            }
-            _ => drop(
-                unconsumed(survey, surveyed, report).or_else(|| growing_backlog(survey, surveyed, report)),
-            ),
+        let has_no_consumers =
+            surveyed.obstacles().is_some_and(|it| it.waiting_for == Some(WaitReason::NoConsumers));
+        if has_cause || is_polled {
+            explained.insert(entry.id);
         }
+        if !has_cause && (!has_no_consumers || is_polled && !is_shoveled(entry)) {
+            unconsumed(survey, surveyed, report).or_else(|| growing_backlog(survey, surveyed, report));
+        }
+    }
+    // A queue that was deleted and declared again has no past, but the record knows that it had a consumer.
+    let cancellations: Vec<_> =
+        survey.failures.iter().filter(|it| it.failure.reason == FailureReason::ConsumerCancelled).collect();
+    for backlog in survey.unconsumed.iter().filter(|backlog| !explained.contains(&backlog.id)) {
+        let Some(entry) = topology.queue_by_id(backlog.id).filter(|entry| !is_shoveled(entry)) else {
+            continue;
+        };
+        let at = survey.queues.binary_search_by_key(&backlog.id.0, |surveyed| surveyed.stats.id);
+        let surveyed = at.ok().map(|at| &survey.queues[at]);
+        // A queue that has never had a consumer may have none on purpose: it keeps failed messages, or the latest value.
+        let needs_action = backlog.had_consumer
+            || cancellations.iter().any(|it| is_about(it, entry))
+            || surveyed.is_some_and(|surveyed| fills_disk(survey, surveyed));
+        let advice = || no_consumers(survey, entry, backlog, surveyed);
+        report.add_or_note(needs_action, FindingKind::NoConsumers, queue(entry), "", advice);
     }
 }
 
-/// A queue that has never had a consumer may have none on purpose: it keeps failed messages, or the latest value.
-fn needs_consumer(survey: &Survey, surveyed: &SurveyedQueue) -> bool {
-    let SurveyedQueue { entry, stats, samples } = surveyed;
+/// Whether a backlog grows steadily, has no length limit, and will fill the disk soon.
+fn fills_disk(survey: &Survey, surveyed: &SurveyedQueue) -> bool {
+    let SurveyedQueue { entry, samples, .. } = surveyed;
     let times_left_ms =
         Growth::of(survey, surveyed).map(|it| it.times_left_ms(entry, &survey.node.resources));
     let grows = samples.len() == SAMPLES && samples.windows(2).all(|pair| pair[0].ready < pair[1].ready);
-    // A queue that was deleted and declared again has no past, but the record knows that it had a consumer.
-    let is_cancelled =
-        |it: &FailureEntry| it.failure.reason == FailureReason::ConsumerCancelled && is_about(it, entry);
-    stats.consumers.had_consumer
-        || survey.failures.iter().any(is_cancelled)
-        || grows && matches!(times_left_ms, Some([None, Some(..=PEAK_MS_MAX)]))
+    grows && matches!(times_left_ms, Some([None, Some(..=PEAK_MS_MAX)]))
 }
 
 fn is_about(FailureEntry { client, failure, .. }: &FailureEntry, queue: &QueueEntry) -> bool {
@@ -363,18 +375,26 @@ fn slow_migration(entry: &QueueEntry) -> Advice {
     }
 }
 
-fn no_consumers(survey: &Survey, surveyed: &SurveyedQueue) -> Advice {
-    let SurveyedQueue { entry, stats, .. } = surveyed;
-    let age = stats
-        .head
+/// `surveyed` is missing if the queue is quiet.
+fn no_consumers(
+    survey: &Survey,
+    entry: &QueueEntry,
+    backlog: &UnconsumedQueue,
+    surveyed: Option<&SurveyedQueue>,
+) -> Advice {
+    let age = backlog
         .oldest_ms
         .map(|at_ms| format!(", the oldest for {}", duration(survey.now_ms.saturating_sub(at_ms))));
-    let forecast = Growth::of(survey, surveyed).map(|growth| growth.forecast(entry, &survey.node.resources));
+    let quiet =
+        BacklogSample { ready: backlog.waiting, bytes: backlog.ready_bytes, ..BacklogSample::default() };
+    let growth =
+        surveyed.map_or(Some(Growth { first: quiet, now: quiet }), |surveyed| Growth::of(survey, surveyed));
+    let forecast = growth.map(|growth| growth.forecast(entry, &survey.node.resources));
     Advice {
         summary: "Messages wait, and the queue has no consumer.".to_owned(),
         evidence: format!(
             "Waiting: {}{}.{}",
-            messages(stats.ready + stats.delayed),
+            messages(backlog.waiting),
             age.unwrap_or_default(),
             forecast.unwrap_or_default()
         ),

@@ -15,6 +15,8 @@ use crate::base::statistics::ConsumerDetails;
 const IGNORED: &str = "ignored-findings";
 /// Maximum number of findings of one kind and severity in one vhost. One policy can affect 100,000 queues.
 const FINDINGS_PER_KIND_MAX: usize = 100;
+/// Stands for the beginning of a finding until the time of the examination is known.
+const UNKNOWN_MS: u64 = u64::MAX;
 
 /// The type, vhost and name of an object.
 pub(super) type Object<'a> = (ObjectType, Option<&'a str>, &'a str);
@@ -35,8 +37,8 @@ pub(super) struct Advice {
     pub(super) since_ms: Option<u64>,
 }
 
+#[derive(Clone)]
 pub(super) struct Report {
-    now_ms: u64,
     ignored: BTreeMap<FindingKind, Pattern>,
     /// The positions in `findings`.
     listed: BTreeMap<(FindingKind, Severity, Option<String>), Vec<usize>>,
@@ -44,9 +46,8 @@ pub(super) struct Report {
 }
 
 impl Report {
-    pub(super) fn new(topology: &Topology, now_ms: u64) -> Self {
-        let mut report =
-            Self { now_ms, ignored: BTreeMap::new(), listed: BTreeMap::new(), findings: Vec::new() };
+    pub(super) fn new(topology: &Topology) -> Self {
+        let mut report = Self { ignored: BTreeMap::new(), listed: BTreeMap::new(), findings: Vec::new() };
         match topology.parameter(IGNORED).map(parse_ignored).transpose() {
             Ok(ignored) => report.ignored = ignored.unwrap_or_default(),
             Err(evidence) => {
@@ -104,7 +105,7 @@ impl Report {
             severity,
             object,
             topic,
-            since_ms: since_ms.unwrap_or(self.now_ms),
+            since_ms: since_ms.unwrap_or(UNKNOWN_MS),
             summary,
             evidence,
             remedy,
@@ -114,7 +115,10 @@ impl Report {
         });
     }
 
-    pub(super) fn into_findings(mut self) -> Vec<Finding> {
+    pub(super) fn into_findings(mut self, now_ms: u64) -> Vec<Finding> {
+        for finding in self.findings.iter_mut().filter(|finding| finding.since_ms == UNKNOWN_MS) {
+            finding.since_ms = now_ms;
+        }
         self.findings.sort_by(|one, other| one.key().cmp(&other.key()));
         self.findings.dedup_by(|one, other| one.key() == other.key());
         self.findings

@@ -51,7 +51,6 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, r
         }
     }
     undeliverable(survey, topology, report);
-    dead_ends(topology, budgets, report);
     misrouted_delays(survey, topology, budgets, report);
     dropped_dead_letters(survey, topology, budgets, report);
 }
@@ -252,7 +251,7 @@ fn is_available(cluster: &ClusterStatus, home: Home) -> bool {
     }
 }
 
-fn dead_ends(topology: &Topology, budgets: &Budgets, report: &mut Report) {
+pub(super) fn dead_ends(topology: &Topology, budgets: &Budgets, report: &mut Report) {
     let (vhosts, mut known) = (topology.vhosts(), Map::default());
     let mut is_dead_end = |vhost, exchange, key| {
         let find = || {

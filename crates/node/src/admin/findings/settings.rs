@@ -22,21 +22,28 @@ const HABIT_INTERVAL_MS_MAX: u64 = 2000;
 const REDECLARE: &str = "Correct the application or the policy. The arguments of an existing object change only if it \
                          is deleted and declared again; a policy can set most of them at once.";
 
-pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, report: &mut Report) {
-    let has_steps = |vhost: &str, arguments: &FieldTable| {
-        let steps = &budgets.of(vhost).rules;
-        !steps.is_exceeded() && steps.take(steps_to_examine(arguments))
-    };
+/// Takes the steps to examine these arguments from the budget of a vhost. Returns false if it has too few.
+fn take_steps(budgets: &Budgets, vhost: &str, arguments: &FieldTable) -> bool {
+    let steps = &budgets.of(vhost).rules;
+    !steps.is_exceeded() && steps.take(steps_to_examine(arguments))
+}
+
+pub(super) fn examine_declarations(
+    topology: &Topology,
+    is_clustered: bool,
+    budgets: &Budgets,
+    report: &mut Report,
+) {
     let queues = topology
         .named_queues()
         .filter(|it| !it.arguments.inner().is_empty() || it.effective_policy.is_some());
     let mut queues: Vec<_> = queues.collect();
     queues.sort_unstable_by_key(|entry| entry.id);
-    for entry in queues.into_iter().filter(|entry| has_steps(&entry.vhost, &entry.arguments)) {
+    for entry in queues.into_iter().filter(|entry| take_steps(budgets, &entry.vhost, &entry.arguments)) {
         for setting in entry.ineffective_settings() {
             ineffective(report, queue(entry), &setting, REDECLARE, QUEUES);
         }
-        if let Some(reason) = survey.cluster.as_ref().and_then(|_| entry.migration_obstacle()) {
+        if let Some(reason) = entry.migration_obstacle().filter(|_| is_clustered) {
             let setting = IneffectiveSetting { key: "ha-mode".to_owned(), reason };
             ineffective(
                 report,
@@ -48,7 +55,9 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, r
         }
     }
     for vhost in topology.vhosts() {
-        for exchange in topology.exchanges(&vhost).into_iter().filter(|it| has_steps(&vhost, &it.arguments)) {
+        for exchange in
+            topology.exchanges(&vhost).into_iter().filter(|it| take_steps(budgets, &vhost, &it.arguments))
+        {
             for setting in exchange.ineffective_settings() {
                 let object = (ObjectType::Exchange, Some(&*vhost), &*exchange.name);
                 ineffective(report, object, &setting, REDECLARE, EXCHANGES);
@@ -64,7 +73,10 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, r
             ineffective(report, object, &setting, "Correct the policy, or delete it.", POLICIES);
         }
     }
-    for consumer in survey.own_consumers.iter().filter(|it| has_steps(&it.vhost, &it.arguments)) {
+}
+
+pub(super) fn examine_clients(survey: &Survey, topology: &Topology, budgets: &Budgets, report: &mut Report) {
+    for consumer in survey.own_consumers.iter().filter(|it| take_steps(budgets, &it.vhost, &it.arguments)) {
         let Some(entry) = topology.queue(&consumer.vhost, &consumer.queue) else { continue };
         for mut setting in ineffective_consumer_arguments(&consumer.arguments, entry) {
             setting.reason = format!("{} It is set by {}.", setting.reason, consumer_name(consumer));

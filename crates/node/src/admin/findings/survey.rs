@@ -11,6 +11,7 @@ use warren_core::broker::undeliverable::Reason;
 use super::leaks::Hoards;
 use crate::admin::messages::undeliverable::UndeliverableGroup;
 use crate::base::statistics::episodes::{Episode, Habits};
+use crate::base::statistics::queues::UnconsumedQueue;
 use crate::base::statistics::registry::ExchangeKey;
 use crate::base::statistics::{ConsumerDetails, FailureEntry, NodeStats, QueueStats, RecentKeys};
 use crate::base::tls::ExpiringCertificate;
@@ -24,9 +25,11 @@ pub(super) struct Survey {
     /// `None` on a single node.
     pub(super) cluster: Option<ClusterStatus>,
     pub(super) certificates: Vec<ExpiringCertificate>,
-    /// The queues that this node leads and that have messages or features, sorted by ID. Those with the half messages of
-    /// exchanges are included.
+    /// The queues that this node leads and that have changed lately or [need watching](SurveyedQueue::needs_watching),
+    /// sorted by ID. Those with the half messages of exchanges are included.
     pub(super) queues: Vec<SurveyedQueue>,
+    /// All queues that this node leads and whose messages have no consumer, sorted by ID.
+    pub(super) unconsumed: Vec<UnconsumedQueue>,
     /// The consumers of all nodes that the statistics of these queues mention.
     pub(super) consumers: Map<ConsumerId, ConsumerDetails>,
     /// The consumers on this node that have arguments.
@@ -61,9 +64,21 @@ impl SurveyedQueue {
     pub(super) fn features(&self) -> Option<&FeatureStats> {
         self.stats.features.as_deref()
     }
+
+    /// Whether a rule could find something at the next examination even if the queue does not change until then: because
+    /// its samples still show a change, because time passes for a consumer or a feature, or because routes may change.
+    pub(super) fn needs_watching(&self) -> bool {
+        let stats = &self.stats;
+        let is_flat = |sample: &BacklogSample| *sample == BacklogSample::of(stats, sample.at_ms);
+        needs_samples(stats) && (self.samples.is_empty() || !self.samples.iter().all(is_flat))
+            || stats.unacked > 0
+            || stats.head.is_delay_queue && stats.ready > 0
+            || self.obstacles().is_some_and(|it| it.most_requeued.is_some())
+            || self.features().is_some_and(|it| stats.messages() > 0 || it.producers.is_some())
+    }
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct BacklogSample {
     pub(super) at_ms: u64,
     pub(super) ready: u64,

@@ -10,6 +10,19 @@ use crate::base::statistics::StoppedPart;
 use crate::base::tls::ExpiringCertificate;
 use crate::cluster::manager::cluster_status::{ClusterStatus, GroupMember, GroupOverview, NodeStatus};
 
+fn diagnose_within(survey: &Survey, topology: &Topology, budgets: &Budgets) -> Vec<Finding> {
+    examine_survey(
+        examine_declarations(topology, survey.cluster.is_some(), budgets),
+        survey,
+        topology,
+        budgets,
+    )
+}
+
+fn diagnose(survey: &Survey, topology: &Topology) -> Vec<Finding> {
+    diagnose_within(survey, topology, &Budgets::new(topology))
+}
+
 fn found(survey: &Survey) -> Vec<(FindingKind, String)> {
     let findings = diagnose(survey, &Topology::new(MailboxLayout::single_node(1)));
     findings.into_iter().map(|finding| (finding.kind, finding.object.name)).collect()

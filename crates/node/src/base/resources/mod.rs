@@ -5,6 +5,7 @@
 //! - `disk_budget`: disk space for accepted messages that are not written yet
 //! - `full_queues`: queues whose publishers must wait
 //! - `missing_majorities`: groups whose publishers are blocked
+//! - `message_budget`: memory for the messages in queues
 //! - `large_message_budget`: memory for incomplete messages
 //! - `storage_accounts`: the storage that each vhost and queue is charged for
 //! - `machine`: the limits of the machine
@@ -14,6 +15,7 @@ pub(crate) mod disk_budget;
 pub(crate) mod full_queues;
 pub(crate) mod large_message_budget;
 pub(crate) mod machine;
+pub(crate) mod message_budget;
 pub(crate) mod missing_majorities;
 pub(crate) mod resource_alarm;
 pub(crate) mod storage_accounts;
@@ -22,12 +24,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use warren_config::Config;
+use warren_core::broker::ids::MailboxLayout;
 
 use crate::base::resources::full_queues::FullQueues;
 use crate::base::signal::Signal;
 use alarm_budget::AlarmBudget;
 use disk_budget::DiskBudget;
 use large_message_budget::LargeMessageBudget;
+use message_budget::MessageBudget;
 use missing_majorities::MissingMajorities;
 use resource_alarm::ResourceAlarms;
 use storage_accounts::StorageAccounts;
@@ -36,7 +40,11 @@ use storage_accounts::StorageAccounts;
 const MEMORY_LIMIT_PERCENT: u64 = 60;
 /// Lowest default for `memory.vhost_bytes`. An operator may set a low memory limit to block publishers.
 const VHOST_BYTES_MIN: usize = 64 << 20;
-
+/// The default for `memory.messages_bytes` is this fraction of the memory limit, but at least the second number, as long
+/// as that is at most an eighth of the limit. Messages are cheap on disk, and a saturated queue delays each message by as
+/// much as fits into its memory, so a large default would do more harm than good.
+const MESSAGES_FRACTION: u64 = 256;
+const USUAL_MESSAGES_BYTES: u64 = 48 << 20;
 /// Highest default for `undeliverable.bytes_max`.
 const UNDELIVERABLE_BYTES: u64 = 1 << 30;
 
@@ -46,6 +54,7 @@ pub(crate) struct Resources {
     pub(crate) alarms: ResourceAlarms,
     pub(crate) alarm_budget: AlarmBudget,
     pub(crate) disk_budget: DiskBudget,
+    pub(crate) message_budget: Arc<MessageBudget>,
     pub(crate) large_message_budget: LargeMessageBudget,
     /// Memory for message IDs in the queues of all shards and groups.
     pub(crate) message_id_bytes: Arc<AtomicUsize>,
@@ -61,11 +70,13 @@ pub(crate) struct Resources {
 }
 
 impl Resources {
-    pub(crate) fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config, layout: MailboxLayout) -> Self {
+        let owners = usize::from(layout.shards) + usize::from(layout.groups);
         Self {
             alarms: ResourceAlarms::default(),
             alarm_budget: AlarmBudget::new(config.limits.alarm_budget_bytes),
             disk_budget: DiskBudget::default(),
+            message_budget: Arc::new(MessageBudget::new(messages_bytes(config), owners)),
             large_message_budget: LargeMessageBudget::new(config.memory.large_messages_bytes),
             message_id_bytes: Arc::default(),
             full_queues: FullQueues::default(),
@@ -83,10 +94,7 @@ impl Resources {
 
     /// Returns the memory use at which the alarm begins.
     pub(crate) fn memory_limit_bytes(&self, config: &Config) -> u64 {
-        match config.memory.limit_bytes {
-            0 => self.machine_bytes.map_or(u64::MAX, |bytes| bytes / 100 * MEMORY_LIMIT_PERCENT),
-            bytes => bytes,
-        }
+        memory_limit_bytes(config, self.machine_bytes).unwrap_or(u64::MAX)
     }
 
     /// Returns the size of the undeliverable messages that each vhost keeps.
@@ -106,4 +114,34 @@ impl Resources {
             bytes => bytes,
         }
     }
+}
+
+/// Returns `None` if no limit is set, and the memory of the machine is unknown.
+fn memory_limit_bytes(config: &Config, machine_bytes: Option<u64>) -> Option<u64> {
+    match config.memory.limit_bytes {
+        0 => machine_bytes.map(|bytes| bytes / 100 * MEMORY_LIMIT_PERCENT),
+        bytes => Some(bytes),
+    }
+}
+
+/// Returns `memory.messages_bytes`, or its default for this machine.
+pub(crate) fn messages_bytes(config: &Config) -> usize {
+    let default = |limit: u64| (limit / MESSAGES_FRACTION).max(USUAL_MESSAGES_BYTES.min(limit / 8));
+    let bytes = match config.memory.messages_bytes {
+        0 => memory_limit_bytes(config, machine::memory_bytes())
+            .map_or(USUAL_MESSAGES_BYTES, default)
+            .max(1 << 20),
+        bytes => bytes,
+    };
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
+#[test]
+fn the_memory_for_messages_follows_the_memory_limit() {
+    let mut config = Config::load(None).unwrap();
+    let defaults_mib = [1, 128, 4096, 64 * 1024].map(|limit_mib: u64| {
+        config.memory.limit_bytes = limit_mib << 20;
+        messages_bytes(&config) >> 20
+    });
+    assert_eq!(defaults_mib, [1, 16, 48, 256]);
 }

@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use warren_core::broker::counts::{ExchangeCounts, MessageCounts};
 use warren_core::broker::exit::Exit;
-use warren_core::broker::maps::Map;
+use warren_core::broker::ids::QueueId;
+use warren_core::broker::maps::{Map, Set};
 
 use super::history::{History, HistorySlots, ObjectHistory, Series, Spans};
 use super::model::{NodeStats, QueueStats, TrafficRates};
+use super::queues::OwnTotals;
 use super::registry::{ExchangeKey, VhostCounts};
 
 /// Maximum number of queues with a history, and the same for exchanges, connections and channels. Others only have
@@ -60,6 +62,10 @@ pub(crate) struct Histories {
     node: History<NODE_METRIC_COUNT>,
     queues: Map<u64, ObjectHistory<QUEUE_METRIC_COUNT>>,
     queue_slots: HistorySlots,
+    /// The queues that need a sample in the next round even if they do not change, because they have a history or a rate.
+    watched_queues: Set<QueueId>,
+    /// The end of the last round. The other queues still had the values of their latest samples then.
+    sampled_ms: u64,
     exchanges: Map<ExchangeKey, ObjectHistory<{ ExchangeCounts::COUNT }>>,
     exchange_slots: HistorySlots,
     vhosts: Map<Arc<str>, ObjectHistory<VHOST_METRIC_COUNT>>,
@@ -111,11 +117,12 @@ impl Histories {
         self.node.series(NODE_METRIC_NAMES.iter().chain(&MessageCounts::NAMES), spans, now_ms)
     }
 
-    /// Starts a round of samples of all objects.
-    pub(crate) fn start_round(&mut self) {
+    /// Starts a round of samples. Returns the queues that need one even if they have not changed.
+    pub(crate) fn start_round(&mut self) -> Set<QueueId> {
         self.queue_slots.start_round(HISTORIES_MAX);
         self.exchange_slots.start_round(HISTORIES_MAX);
         self.vhost_slots.start_round(VHOST_HISTORIES_MAX);
+        std::mem::take(&mut self.watched_queues)
     }
 
     /// Records a sample of a queue, if the queue was recently active.
@@ -132,12 +139,25 @@ impl Histories {
             queue.flow.count(Exit::DeadLettered),
         ];
         let values = concatenate(own, queue.counts.to_array());
-        self.queues.entry(queue.id).or_default().record(now_ms, values, &mut self.queue_slots);
+        let history = self.queues.entry(queue.id).or_default();
+        history.extend_latest(self.sampled_ms);
+        history.record(now_ms, values, &mut self.queue_slots);
+        if history.samples().is_some() || history.rates().iter().any(|rate| *rate > 0.0) {
+            self.watched_queues.insert(QueueId(queue.id));
+        }
     }
 
-    /// Removes queues that this node no longer leads.
-    pub(crate) fn retain_queues(&mut self, exists: impl Fn(u64) -> bool) {
-        self.queues.retain(|id, _| exists(*id));
+    /// Ends the samples of the queues, and forgets those that this node no longer leads. `unanswered` are the watched queues
+    /// that have not had a sample.
+    pub(crate) fn end_queue_samples(&mut self, unanswered: &Set<QueueId>, totals: &OwnTotals, now_ms: u64) {
+        self.sampled_ms = now_ms;
+        for id in unanswered {
+            self.queues.remove(&id.0);
+        }
+        if totals.are_mostly_gone(self.queues.len()) {
+            self.queues.retain(|id, _| self.watched_queues.contains(&QueueId(*id)));
+            self.queues.shrink_to_fit();
+        }
     }
 
     /// Returns the current message rates of a queue.
@@ -172,18 +192,13 @@ impl Histories {
         Some(self.exchanges.get(key)?.samples()?.series(&ExchangeCounts::NAMES, spans, now_ms))
     }
 
-    /// Records samples of vhosts, and removes all others. `lengths` are the first metrics of each, for the
-    /// queues that this node leads.
-    pub(crate) fn record_vhosts(
-        &mut self,
-        all: &[(Arc<str>, VhostCounts)],
-        lengths: &Map<Arc<str>, [u64; 4]>,
-        now_ms: u64,
-    ) {
+    /// Records samples of vhosts, and removes all others.
+    pub(crate) fn record_vhosts(&mut self, all: &[(Arc<str>, VhostCounts)], totals: &OwnTotals, now_ms: u64) {
         let mut before = std::mem::take(&mut self.vhosts);
         for (name, counts) in all {
             let mut history = before.remove(name).unwrap_or_default();
-            let lengths = lengths.get(name).copied().unwrap_or_default();
+            let queues = totals.by_vhost.get(name).copied().unwrap_or_default();
+            let lengths = [queues.ready, queues.unacked, queues.delayed, queues.outside_backlog];
             let own = lengths.into_iter().chain([counts.recv_oct, counts.send_oct]);
             history.record(now_ms, concatenate(own, counts.messages.to_array()), &mut self.vhost_slots);
             self.vhosts.insert(Arc::clone(name), history);

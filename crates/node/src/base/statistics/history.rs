@@ -225,6 +225,16 @@ impl<const N: usize> ObjectHistory<N> {
         is_active
     }
 
+    /// Notes that an object without a history was unchanged until this time, although it was not sampled. Its next rate would
+    /// otherwise be an average over the whole quiet period.
+    pub(crate) fn extend_latest(&mut self, until_ms: u64) {
+        if let Self::Latest(latest) = self
+            && latest.at_ms.is_some()
+        {
+            latest.at_ms = latest.at_ms.max(NonZeroU64::new(until_ms));
+        }
+    }
+
     /// Records a sample. Only active objects get a history.
     pub(crate) fn record_if_active(
         &mut self,

@@ -1,7 +1,7 @@
 //! Statistics of a running node.
 //!
 //! Each task counts its own work with plain integers, once per batch. Clients add their counts to the
-//! registry at most twice a second; queues are queried. One task samples all counters for the histories. No
+//! registry at most twice a second; shards report the queues that have changed. One task samples all counters for the histories. No
 //! message waits for statistics.
 //!
 //! - `episodes`: repeated unroutable publishes, and expensive habits of clients

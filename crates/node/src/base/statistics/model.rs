@@ -331,11 +331,6 @@ impl QueueStats {
     pub fn messages(&self) -> u64 {
         self.ready + self.delayed + self.unacked
     }
-
-    /// The statistics of features count as well, because they may describe messages from before a restart.
-    pub(crate) fn has_had_messages(&self) -> bool {
-        self.messages() > 0 || self.features.is_some() || !self.counts.is_zero()
-    }
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -546,6 +541,8 @@ pub struct VhostStats {
     pub send_oct: u64,
     /// Message counts since the node started.
     pub counts: MessageCounts,
+    /// The queues that the node leads.
+    pub queues: QueueTotals,
     /// Current network traffic per second.
     pub traffic_rates: TrafficRates,
     /// Current message rates per second.
@@ -558,6 +555,7 @@ impl VhostStats {
         self.recv_oct += other.recv_oct;
         self.send_oct += other.send_oct;
         self.counts.add(&other.counts);
+        self.queues.merge(&other.queues);
         self.traffic_rates.recv_oct += other.traffic_rates.recv_oct;
         self.traffic_rates.send_oct += other.traffic_rates.send_oct;
         self.rates.iter_mut().zip(other.rates).for_each(|(sum, rate)| *sum += rate);

@@ -7,19 +7,80 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use warren_core::broker::ids::{Home, QueueId};
+use warren_core::broker::maps::{Map, Set};
 use warren_core::broker::topology::QueueEntry;
 
-use super::{QueueStats, TotalsByType};
+use super::{QueueStats, QueueTotals, TotalsByType};
 use crate::base::current_topology::CurrentTopology;
-use crate::base::inputs::{QueueStatsReplyTo, QueueStatsRequest, ShardInput};
+use crate::base::inputs::{QueueStatsRequest, ShardInput};
 use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::statistics::Statistics;
 
 /// Queues per request, so that a shard or group can do other work in between.
-const QUEUES_PER_REQUEST: usize = 512;
+pub(crate) const QUEUES_PER_REQUEST: usize = 512;
 
 /// Timeout for local shards and groups. They always answer, but may be slow on a busy machine.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A task that follows the changes of all queues. Shards keep a list of changed queues for each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Observer {
+    /// Any request that needs only the totals.
+    Totals,
+    Sampler,
+    Findings,
+}
+
+impl Observer {
+    pub(crate) const COUNT: usize = 3;
+}
+
+/// The reply to [`QueueStatsRequest::Changes`].
+#[derive(Debug)]
+pub(crate) struct QueueChanges {
+    /// Empty for [`Observer::Totals`].
+    pub(crate) changed: Vec<QueueStats>,
+    /// The number of changed queues that did not fit into this reply.
+    pub(crate) remaining: usize,
+    pub(crate) totals: Option<ShardTotals>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct ShardTotals {
+    /// By vhost and index of the queue type.
+    pub(crate) groups: Vec<(Arc<str>, usize, QueueTotals)>,
+    /// Only for [`Observer::Findings`].
+    pub(crate) unconsumed: Vec<UnconsumedQueue>,
+}
+
+/// A queue whose messages wait because it has no consumer. That deserves a finding although nothing changes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct UnconsumedQueue {
+    pub(crate) id: QueueId,
+    /// The number of ready and delayed messages.
+    pub(crate) waiting: u64,
+    pub(crate) ready_bytes: u64,
+    pub(crate) oldest_ms: Option<u64>,
+    pub(crate) had_consumer: bool,
+}
+
+/// The totals of all queues that this node leads.
+#[derive(Debug, Default)]
+pub(crate) struct OwnTotals {
+    /// Their counters include the queues that were deleted.
+    pub(crate) by_type: TotalsByType,
+    pub(crate) by_vhost: Map<Arc<str>, QueueTotals>,
+    /// Only for [`Observer::Findings`].
+    pub(crate) unconsumed: Vec<UnconsumedQueue>,
+}
+
+impl OwnTotals {
+    /// Whether an observer that remembers something about this number of queues should forget those that it does not
+    /// watch. It never learns that a quiet queue was deleted or has another leader now.
+    pub(crate) fn are_mostly_gone(&self, remembered: usize) -> bool {
+        remembered as u64 > 2 * self.by_type.iter().map(|totals| totals.queues).sum::<u64>() + 1000
+    }
+}
 
 /// Task of this node that holds queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,8 +127,7 @@ fn send(queues: &QueueMailboxes, owner: QueueOwner, request: QueueStatsRequest) 
 async fn query_owners<T>(
     mailboxes: &QueueMailboxes,
     owners: &QueuesByOwner,
-    with_consumers: bool,
-    reply_to: impl Fn(oneshot::Sender<T>) -> QueueStatsReplyTo,
+    request: impl Fn(Vec<QueueId>, oneshot::Sender<T>) -> QueueStatsRequest,
     mut visit: impl FnMut(T),
 ) {
     let mut remaining: Vec<_> =
@@ -77,9 +137,7 @@ async fn query_owners<T>(
         remaining.retain_mut(|(owner, chunks)| {
             let Some(chunk) = chunks.next() else { return false };
             let (reply, answer) = oneshot::channel();
-            let request =
-                QueueStatsRequest { queues: chunk.to_vec(), with_consumers, reply: reply_to(reply) };
-            send(mailboxes, *owner, request);
+            send(mailboxes, *owner, request(chunk.to_vec(), reply));
             pending.push((*owner, answer));
             true
         });
@@ -102,8 +160,8 @@ pub(crate) async fn own_queue_stats(
     with_consumers: bool,
 ) -> Vec<QueueStats> {
     let (owners, mut stats) = (by_owner(mailboxes, queues.iter()), Vec::new());
-    query_owners(mailboxes, &owners, with_consumers, QueueStatsReplyTo::PerQueue, |more| stats.extend(more))
-        .await;
+    let request = |queues, reply| QueueStatsRequest::PerQueue { queues, with_consumers, reply };
+    query_owners(mailboxes, &owners, request, |more| stats.extend(more)).await;
     let histories = statistics.histories();
     for queue in &mut stats {
         queue.rates = histories.queue_rates(queue.id);
@@ -117,26 +175,80 @@ pub(crate) async fn own_stored_bytes(
     queues: &[Arc<QueueEntry>],
 ) -> Vec<(QueueId, u64)> {
     let (owners, mut sizes) = (by_owner(mailboxes, queues.iter()), Vec::new());
-    query_owners(mailboxes, &owners, false, QueueStatsReplyTo::StoredBytes, |more| sizes.extend(more)).await;
+    let request = |queues, reply| QueueStatsRequest::StoredBytes { queues, reply };
+    query_owners(mailboxes, &owners, request, |more| sizes.extend(more)).await;
     sizes
 }
 
-/// Returns totals of all queues that this node leads. Passes the statistics of those that have consumers or have had
-/// messages to `visit`, in batches.
-pub(crate) async fn own_queue_totals(
+/// Returns the totals of all queues that this node leads.
+pub(crate) async fn own_queue_totals(mailboxes: &QueueMailboxes, statistics: &Statistics) -> OwnTotals {
+    query_changes(mailboxes, statistics, Observer::Totals, drop).await
+}
+
+/// Like [`own_queue_totals`], and passes statistics to `visit` in batches: those of the queues that have changed since the
+/// observer's last call, and those of the `watched` queues that this node still leads.
+pub(crate) async fn observe_own_queues(
     current_topology: &CurrentTopology,
-    queues: &QueueMailboxes,
+    mailboxes: &QueueMailboxes,
     statistics: &Statistics,
-    mut visit: impl FnMut(&[QueueStats]),
-) -> TotalsByType {
-    let owners = by_owner(queues, current_topology.snapshot().named_queues());
-    let mut totals = TotalsByType::default();
-    let add = |(sums, used): (TotalsByType, Vec<QueueStats>)| {
-        totals.iter_mut().zip(&sums).for_each(|(total, sum)| total.merge(sum));
-        visit(&used);
-    };
-    query_owners(queues, &owners, false, QueueStatsReplyTo::Totals, add).await;
-    for (total, (counts, flow)) in totals.iter_mut().zip(statistics.deleted_queue_counts()) {
+    observer: Observer,
+    mut watched: Set<QueueId>,
+    mut visit: impl FnMut(Vec<QueueStats>),
+) -> OwnTotals {
+    let mut seen = Set::default();
+    let totals = query_changes(mailboxes, statistics, observer, |mut changed| {
+        // A busy queue can change again while the others are read.
+        changed.retain(|queue| seen.insert(QueueId(queue.id)));
+        visit(changed);
+    });
+    let totals = totals.await;
+    watched.retain(|id| !seen.contains(id));
+    let topology = current_topology.snapshot();
+    let owners = by_owner(
+        mailboxes,
+        watched.iter().filter_map(|id| topology.queue_by_id(*id)).filter(|it| it.is_named()),
+    );
+    drop(topology);
+    let request = |queues, reply| QueueStatsRequest::PerQueue { queues, with_consumers: false, reply };
+    query_owners(mailboxes, &owners, request, visit).await;
+    totals
+}
+
+/// Asks all local shards and groups for their changes. Those that time out or are not led by this node are omitted.
+async fn query_changes(
+    mailboxes: &QueueMailboxes,
+    statistics: &Statistics,
+    observer: Observer,
+    mut visit: impl FnMut(Vec<QueueStats>),
+) -> OwnTotals {
+    let (layout, mut totals) = (mailboxes.layout(), OwnTotals::default());
+    let all = (0..layout.shards).map(QueueOwner::Shard).chain((1..=layout.groups).map(QueueOwner::Group));
+    // With the number of queues that are still to be read. It only falls, so that the loop ends although queues keep changing.
+    let mut owners: Vec<_> = all.map(|owner| (owner, usize::MAX)).collect();
+    while !owners.is_empty() {
+        let ask = |(owner, left)| {
+            let (reply, answer) = oneshot::channel();
+            let is_last = left <= QUEUES_PER_REQUEST;
+            send(mailboxes, owner, QueueStatsRequest::Changes { observer, is_last, reply });
+            (owner, left, answer)
+        };
+        let pending: Vec<_> = owners.drain(..).map(ask).collect();
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        for (owner, left, answer) in pending {
+            let Ok(Ok(changes)) = timeout_at(deadline, answer).await else { continue };
+            visit(changes.changed);
+            let Some(ShardTotals { groups, unconsumed }) = changes.totals else {
+                owners.push((owner, changes.remaining.min(left - QUEUES_PER_REQUEST)));
+                continue;
+            };
+            totals.unconsumed.extend(unconsumed);
+            for (vhost, type_index, sums) in groups {
+                totals.by_type[type_index].merge(&sums);
+                totals.by_vhost.entry(vhost).or_default().merge(&sums);
+            }
+        }
+    }
+    for (total, (counts, flow)) in totals.by_type.iter_mut().zip(statistics.deleted_queue_counts()) {
         total.counts.add(&counts);
         total.flow.add(&flow);
     }

@@ -6,6 +6,8 @@ use warren_core::broker::exit::MessageFlow;
 
 use super::QueueStats;
 
+const MILLION: f64 = 1e6;
+
 /// Sums over several queues.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct QueueTotals {
@@ -34,9 +36,9 @@ pub struct QueueTotals {
     /// The oldest `timestamp` property of the queues' first messages, in Unix seconds. Not sent to other nodes.
     #[serde(skip)]
     pub head_timestamp_s: Option<u64>,
-    /// Sum of the capacities of the queues' consumers, each from 0 to 1. Not sent to other nodes.
+    /// Sum of the capacities of the queues' consumers, each in millionths. Not sent to other nodes.
     #[serde(skip)]
-    pub consumer_capacity: f64,
+    consumer_capacity: u64,
     pub counts: MessageCounts,
     pub flow: MessageFlow,
 }
@@ -48,45 +50,72 @@ impl QueueTotals {
         self.ready + self.delayed + self.unacked
     }
 
-    pub fn add(&mut self, queue: &QueueStats) {
-        self.queues += 1;
-        self.ready += queue.ready;
-        self.outside_backlog += queue.ready - queue.backlog();
-        self.delayed += queue.delayed;
-        self.unacked += queue.unacked;
-        self.bytes += queue.bytes;
-        self.in_memory += queue.in_memory;
-        self.in_memory_bytes += queue.in_memory_bytes;
-        self.persistent += queue.persistent;
-        self.persistent_bytes += queue.persistent_bytes;
-        self.ready_bytes += queue.ready_bytes;
-        self.consumers += u64::from(queue.consumers.count);
-        self.pending_commits += queue.features.as_ref().map_or(0, |features| features.pending_commits);
-        self.oldest_ms = self.oldest_ms.into_iter().chain(queue.waiting_since_ms()).min();
-        self.head_timestamp_s = self.head_timestamp_s.into_iter().chain(queue.head.timestamp_s).min();
-        self.consumer_capacity += f64::from(queue.consumers.capacity);
-        self.counts.add(&queue.counts);
-        self.flow.add(&queue.flow);
+    /// Returns the sum of the capacities of the queues' consumers, each from 0 to 1.
+    #[must_use]
+    #[expect(clippy::cast_precision_loss, reason = "capacities are approximate")]
+    pub fn consumer_capacity(&self) -> f64 {
+        self.consumer_capacity as f64 / MILLION
+    }
+
+    #[must_use]
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "a capacity is between 0 and 1"
+    )]
+    pub fn of(queue: &QueueStats) -> Self {
+        Self {
+            queues: 1,
+            ready: queue.ready,
+            outside_backlog: queue.ready - queue.backlog(),
+            delayed: queue.delayed,
+            unacked: queue.unacked,
+            bytes: queue.bytes,
+            in_memory: queue.in_memory,
+            in_memory_bytes: queue.in_memory_bytes,
+            persistent: queue.persistent,
+            persistent_bytes: queue.persistent_bytes,
+            ready_bytes: queue.ready_bytes,
+            consumers: queue.consumers.count.into(),
+            pending_commits: queue.features.as_ref().map_or(0, |features| features.pending_commits),
+            oldest_ms: queue.waiting_since_ms(),
+            head_timestamp_s: queue.head.timestamp_s,
+            consumer_capacity: (f64::from(queue.consumers.capacity) * MILLION).round() as u64,
+            counts: queue.counts,
+            flow: queue.flow,
+        }
     }
 
     pub fn merge(&mut self, other: &Self) {
-        self.queues += other.queues;
-        self.ready += other.ready;
-        self.outside_backlog += other.outside_backlog;
-        self.delayed += other.delayed;
-        self.unacked += other.unacked;
-        self.bytes += other.bytes;
-        self.in_memory += other.in_memory;
-        self.in_memory_bytes += other.in_memory_bytes;
-        self.persistent += other.persistent;
-        self.persistent_bytes += other.persistent_bytes;
-        self.ready_bytes += other.ready_bytes;
-        self.consumers += other.consumers;
-        self.pending_commits += other.pending_commits;
-        self.oldest_ms = self.oldest_ms.into_iter().chain(other.oldest_ms).min();
-        self.head_timestamp_s = self.head_timestamp_s.into_iter().chain(other.head_timestamp_s).min();
-        self.consumer_capacity += other.consumer_capacity;
-        self.flow.add(&other.flow);
-        self.counts.add(&other.counts);
+        for (sum, number) in self.sums_mut().zip({ *other }.sums_mut()) {
+            *sum += *number;
+        }
+        self.merge_oldest(other.oldest_ms, other.head_timestamp_s);
+    }
+
+    pub(crate) fn merge_oldest(&mut self, oldest_ms: Option<u64>, head_timestamp_s: Option<u64>) {
+        self.oldest_ms = self.oldest_ms.into_iter().chain(oldest_ms).min();
+        self.head_timestamp_s = self.head_timestamp_s.into_iter().chain(head_timestamp_s).min();
+    }
+
+    /// Returns the fields that are sums, in a fixed order.
+    pub(crate) fn sums_mut(&mut self) -> impl Iterator<Item = &mut u64> {
+        let own = [
+            &mut self.queues,
+            &mut self.ready,
+            &mut self.outside_backlog,
+            &mut self.delayed,
+            &mut self.unacked,
+            &mut self.bytes,
+            &mut self.in_memory,
+            &mut self.in_memory_bytes,
+            &mut self.persistent,
+            &mut self.persistent_bytes,
+            &mut self.ready_bytes,
+            &mut self.consumers,
+            &mut self.pending_commits,
+            &mut self.consumer_capacity,
+        ];
+        own.into_iter().chain(self.counts.counters_mut()).chain(self.flow.counters_mut())
     }
 }

@@ -145,7 +145,7 @@ impl GroupTask {
         }
         self.raft.group.rewind(row.applied);
         let replica =
-            Replica::new(self.raft.number(), row, queues, &self.cold, self.shared.memory_per_shard_bytes());
+            Replica::new(self.raft.number(), row, queues, &self.cold, &self.shared.resources.message_budget);
         self.stage = Stage::Replica(Box::new(replica));
     }
 }

@@ -16,14 +16,12 @@ use super::{entry, invariants};
 use crate::base::containment::{QueueStop, StoppedParts, contain};
 use crate::base::inputs::ShardInput;
 use crate::base::mailbox::Mailbox;
+use crate::base::resources::message_budget::MessageBudget;
 use crate::base::shared::Shared;
 use crate::queues::cold::ColdLink;
 use crate::queues::replay::{CleanStop, ReplayQueues, batches_in, replay};
 use crate::queues::shard::{RecordSink, ShardStart, queue_options, record};
 use crate::queues::spill::{CheckpointWriter, QueueMemory, TrackedQueue};
-
-/// Delay before another attempt to free memory.
-const SPILL_RETRY_DELAY_MS: u64 = 10;
 
 /// Declared queues of a group.
 pub(super) type QueueEntries = BTreeMap<QueueId, Arc<QueueEntry>>;
@@ -39,7 +37,6 @@ pub(super) struct Replica {
     cold: ColdLink,
     queues: Map<QueueId, Box<TrackedQueue>>,
     memory: QueueMemory,
-    spill_paused_until_ms: u64,
     /// Committed entries that have not been replayed.
     pending_entries: VecDeque<CommittedEntry>,
     checkpoint: Option<CheckpointWriter>,
@@ -53,7 +50,7 @@ impl Replica {
         row: GroupRow,
         queues: Vec<(QueueId, Queue)>,
         cold: &ColdLink,
-        share_bytes: usize,
+        budget: &Arc<MessageBudget>,
     ) -> Self {
         let mailbox = Arc::new(Mailbox::new(usize::MAX));
         let cold = cold.for_mailbox(Arc::clone(&mailbox));
@@ -61,11 +58,10 @@ impl Replica {
             group,
             comparable_from: invariants::first_comparable_entry(group),
             row,
+            memory: QueueMemory::new(budget.open_account(&mailbox), 0),
             mailbox,
             cold,
             queues: Map::default(),
-            memory: QueueMemory::new(share_bytes, 0),
-            spill_paused_until_ms: 0,
             pending_entries: VecDeque::new(),
             checkpoint: None,
             clean_stop: CleanStop::default(),
@@ -101,8 +97,12 @@ impl Replica {
         let mut inputs = Vec::new();
         self.mailbox.take(&mut inputs);
         for input in inputs {
-            if let ShardInput::ChunkStored(id, first, is_spilled) = input {
-                self.memory.chunk_stored(&mut self.queues, id, first, is_spilled, now_ms);
+            match input {
+                ShardInput::ChunkStored(id, first, is_spilled) => {
+                    self.memory.chunk_stored(&mut self.queues, id, first, is_spilled, now_ms);
+                }
+                ShardInput::MemoryShort => self.memory.report(now_ms),
+                _ => {}
             }
         }
         // A panic ends the round, so that its report names the entry.
@@ -110,6 +110,7 @@ impl Replica {
             self.spill(now_ms);
         }
         self.spill(now_ms);
+        self.cold.count_deleted(self.memory.take_garbage_bytes());
         self.cold.send();
         Ok(())
     }
@@ -181,17 +182,17 @@ impl Replica {
     }
 
     fn next_spill_ms(&self) -> Option<u64> {
-        (self.memory.is_over_limit() && self.memory.spilling_chunks() == 0)
-            .then_some(self.spill_paused_until_ms)
+        self.memory.next_spill_ms().filter(|_| self.memory.spilling_chunks() == 0)
     }
 
     fn spill(&mut self, now_ms: u64) {
-        if self.next_spill_ms().is_none_or(|spill_ms| now_ms < spill_ms) {
+        if !self.memory.check(now_ms) || self.memory.spilling_chunks() > 0 {
             return;
         }
-        self.spill_paused_until_ms = now_ms + SPILL_RETRY_DELAY_MS;
+        let mut spilled = self.memory.sweep(&mut self.queues, now_ms);
         // No consumer needs the messages of a follower.
-        for (id, chunks) in self.memory.spill(&mut self.queues, |_| MemoryPressure::High, now_ms) {
+        spilled.extend(self.memory.spill(&mut self.queues, |_| MemoryPressure::High, now_ms));
+        for (id, chunks) in spilled {
             self.cold.store_spilled(id, chunks);
         }
     }

@@ -9,7 +9,6 @@ use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{Charges, Queue, QueueCommand, Usage};
 
 use super::{Shard, Slot};
-use crate::base::inputs::{QueueStatsReplyTo, QueueStatsRequest};
 use crate::base::refused_publishes::RefusalReason;
 use crate::base::requests::PublishSource;
 use crate::base::resources::storage_accounts::Account;
@@ -141,11 +140,8 @@ impl Shard {
 
     /// Prepares a measurement of stored bytes. A vhost that IDs have filled takes no new ones, so nothing else would remove
     /// the expired ones, and it would stay full.
-    pub(super) fn forget_expired_ids(&mut self, request: &QueueStatsRequest, now_ms: u64) {
-        if !matches!(request.reply, QueueStatsReplyTo::StoredBytes(_)) {
-            return;
-        }
-        for id in &request.queues {
+    pub(super) fn forget_expired_ids(&mut self, queues: &[QueueId], now_ms: u64) {
+        for id in queues {
             let slot = self.slots.get(id).filter(|slot| slot.takes_commands());
             if let Some(bytes_max) = slot.and_then(|slot| slot.queue.unexpired_id_bytes(now_ms)) {
                 self.for_queue(*id, |shard| {

@@ -169,6 +169,8 @@ impl Shard {
         self.shared.stopped_parts.remove_queue(id);
         let Some(mut slot) = self.slots.remove(&id) else { return };
         self.requesters.counts.note_change(id);
+        self.memory.queues.remove(id, &slot.queue);
+        self.totals.remove(&slot);
         if slot.queue.is_broken() {
             slot.queue = TrackedQueue::new(Queue::default());
         }
@@ -181,7 +183,6 @@ impl Shard {
         if let Some(tick_at_ms) = slot.tick_at_ms {
             self.timers.remove(&(tick_at_ms, id));
         }
-        self.memory.queues.remove(id, &slot.queue);
         if slot.is_full {
             self.shared.resources.full_queues.set_full(id, false);
         }

@@ -14,7 +14,7 @@ use warren_core::broker::queue::{
 use warren_core::broker::topology::QueueEntry;
 
 use super::deletion::answer_for_closed_queue;
-use super::{Applied, Shard, Slot, exchange_dedup, queue_options, statistics, undeliverable};
+use super::{Applied, Shard, Slot, exchange_dedup, queue_options, undeliverable};
 use crate::base::hold::HoldInput;
 use crate::base::inputs::{ClientLink, ShardInput};
 use crate::base::refused_publishes::RefusalReason;
@@ -105,10 +105,10 @@ impl Shard {
                 self.reconfigurations.push_back(Reconfiguration::Notify(reply));
             }
             ShardInput::Statistics(request) => {
-                self.forget_expired_ids(&request, now_ms);
-                statistics::reply(&mut self.slots, &self.shared.clock, *request);
+                self.answer_statistics(*request, now_ms);
             }
             ShardInput::LogSynced(index) => self.log.synced(index),
+            ShardInput::MemoryShort => self.memory.queues.report(now_ms),
             ShardInput::ChunkStored(id, first, is_spilled) => {
                 self.chunk_stored(id, first, is_spilled, now_ms);
             }

@@ -11,6 +11,7 @@ use warren_core::broker::topology::QueueEntry;
 use super::Shard;
 use super::inputs::send_reply;
 use super::log::take_up_to;
+use crate::base::resources::message_budget::Account;
 use crate::queues::spill::{CheckpointWriter, QueueMemory};
 
 /// Publishers are paused when memory exceeds the limit by this amount (or by the limit, if that is smaller).
@@ -93,9 +94,9 @@ struct Checkpoint {
 }
 
 impl MemoryAccount {
-    pub(super) fn new(limit_bytes: usize, spilling: usize) -> Self {
+    pub(super) fn new(account: Account, spilling: usize) -> Self {
         Self {
-            queues: QueueMemory::new(limit_bytes, spilling),
+            queues: QueueMemory::new(account, spilling),
             largest_batch_bytes: 0,
             chunks_to_delete: VecDeque::new(),
             features_index: 0,
@@ -142,6 +143,10 @@ impl Shard {
         if self.memory.checkpoint.is_some() {
             self.work_on_checkpoint();
         }
+        if self.memory.queues.check(now_ms) {
+            let idle = self.memory.queues.sweep(&mut self.slots, now_ms);
+            self.store_spilled(idle);
+        }
         let wait_for_memory = if self.memory.queues.is_over_limit() {
             self.spill(now_ms)
         } else {
@@ -154,6 +159,7 @@ impl Shard {
         if !self.memory.chunks_to_delete.is_empty() {
             self.delete_settled_chunks();
         }
+        self.cold.count_deleted(self.memory.queues.take_garbage_bytes());
         if self.cold.has_writes() {
             self.send_cold_writes();
         }
@@ -167,20 +173,24 @@ impl Shard {
         if memory.consumer_speed.is_worth_waiting(now_ms, memory.queues.hot_bytes()) {
             return true;
         }
-        for (id, chunks) in memory.queues.spill(&mut self.slots, QueueMemory::pressure, now_ms) {
-            self.store_spilled(id, chunks);
-            self.update_slot(id);
-        }
+        let spilled = memory.queues.spill(&mut self.slots, QueueMemory::pressure, now_ms);
+        self.store_spilled(spilled);
         let memory = &self.memory;
         // Memory that cannot be spilled must not pause publishers indefinitely.
         let expected_bytes = memory.queues.hot_bytes().saturating_add(memory.largest_batch_bytes);
         expected_bytes > memory.hard_limit_bytes() && memory.queues.spilling_chunks() > 0
     }
 
-    fn store_spilled(&mut self, id: QueueId, chunks: Vec<ChunkWrite>) {
-        if chunks.is_empty() {
-            return;
+    fn store_spilled(&mut self, spilled: Vec<(QueueId, Vec<ChunkWrite>)>) {
+        for (id, chunks) in spilled {
+            if !chunks.is_empty() {
+                self.store_chunks(id, chunks);
+            }
+            self.update_slot(id);
         }
+    }
+
+    fn store_chunks(&mut self, id: QueueId, chunks: Vec<ChunkWrite>) {
         if let Some(slot) = self.slots.get(&id).filter(|slot| !slot.entry.survives_restart()) {
             // The row lets a restart find and delete the chunks of a transient queue.
             self.cold.batch().put_queue(id.0, &slot.queue.row());
@@ -207,6 +217,9 @@ impl Shard {
     pub(super) fn chunk_loaded(&mut self, id: QueueId, first: u64, chunk: Option<Bytes>, now_ms: u64) {
         self.cold.end_load();
         let Some(chunk) = chunk else { return self.chunk_lost(id, first, now_ms) };
+        if let Some(slot) = self.slots.get_mut(&id) {
+            self.memory.queues.add_reader(&mut slot.queue);
+        }
         self.apply(id, QueueCommand::ChunkLoaded(first, chunk), now_ms);
         // A chunk with a correct checksum may still not fit its descriptor. Its queue must not stop in silence.
         if let Some(slot) = self.slots.get(&id).filter(|slot| slot.queue.is_chunk_lost(first)) {
@@ -287,7 +300,7 @@ impl Shard {
         if !checkpoint.writer.is_complete() {
             let written = checkpoint.writer.write_round(
                 &mut self.slots,
-                |slot| slot.entry.survives_restart(),
+                |slot| slot.entry.survives_restart() || slot.is_stored,
                 Queue::row,
                 &mut self.cold,
             );

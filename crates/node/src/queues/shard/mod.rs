@@ -21,11 +21,13 @@
 //! - `history_replay`: recent messages for new bindings
 //! - `half_messages`: checks and commits of transactional messages
 //! - `reports`: traces and notices for operators
-//! - `statistics`: queue statistics; `awaited_counts`: requests that wait for a state of their queue
+//! - `statistics`: queue statistics; `totals`: their running sums
+//! - `awaited_counts`: requests that wait for a state of their queue
 //! - `deletion`: queues that agree to their deletion
 //! - `stopped`: queues that have stopped after a panic
 //! - `memory`: spilling to the cold store, and checkpoints; `images`: backups
 //! - `record`: format of queue records in the log
+//! - `invariants`: what must hold after each round, for tests and the simulation
 //! - `log`: records, and what waits until they are durable
 
 mod awaited_counts;
@@ -40,6 +42,7 @@ mod half_messages;
 mod history_replay;
 mod images;
 mod inputs;
+mod invariants;
 mod log;
 mod memory;
 mod message_ids;
@@ -53,6 +56,7 @@ mod statistics;
 mod stopped;
 #[cfg(test)]
 mod tests;
+mod totals;
 mod transfer_routing;
 mod undeliverable;
 
@@ -104,6 +108,7 @@ struct Slot {
     tick_at_ms: Option<u64>,
     id_bytes: usize,
     meter: charges::Meter,
+    contribution: totals::Contribution,
     /// Publishers wait for the queue.
     is_full: bool,
     pending_gets: VecDeque<ReplyTo>,
@@ -147,6 +152,7 @@ pub(crate) struct Shard {
     history_replays: HistoryReplays,
     memory: MemoryAccount,
     message_ids: MessageIdAccount,
+    totals: totals::RunningTotals,
     effects: Vec<Effect>,
     /// Queues that still need new settings.
     reconfigurations: VecDeque<Reconfiguration>,
@@ -182,7 +188,7 @@ pub(crate) struct ShardStart {
 
 impl Shard {
     pub(crate) fn new(start: ShardStart) -> Self {
-        let limit_bytes = start.shared.memory_per_shard_bytes();
+        let account = start.shared.resources.message_budget.open_account(&start.mailbox);
         let message_ids = MessageIdAccount::new(Arc::clone(&start.shared.resources.message_id_bytes));
         let mut shard = Self {
             shared: start.shared,
@@ -197,8 +203,9 @@ impl Shard {
             transfers: Transfers::default(),
             exchange_dedup: ExchangeDedup::default(),
             history_replays: HistoryReplays::default(),
-            memory: MemoryAccount::new(limit_bytes, start.spilling),
+            memory: MemoryAccount::new(account, start.spilling),
             message_ids,
+            totals: totals::RunningTotals::default(),
             effects: Vec::new(),
             reconfigurations: VecDeque::new(),
             requesters: Requesters::default(),
@@ -224,6 +231,7 @@ impl Shard {
             queue: TrackedQueue::new(queue),
             tick_at_ms: None,
             id_bytes: 0,
+            contribution: totals::Contribution::default(),
             is_full: false,
             warnings: ReportTimer::default(),
             pending_gets: VecDeque::new(),
@@ -478,6 +486,7 @@ impl Shard {
             slot.tick_at_ms = tick_at_ms;
         }
         self.memory.queues.update(id, &mut slot.queue);
+        self.totals.note_change(id, &mut slot.contribution);
         if !slot.is_stopped {
             slot.meter.update(&slot.queue);
         }
@@ -535,18 +544,6 @@ impl Shard {
         self.send_undeliverable(now_ms);
         self.send_transfers(now_ms);
         self.commits.confirms.release(&self.slots, &mut self.log);
-    }
-
-    /// A queue that has changed without [`Self::update_slot`] would miss its timer, or never be spilled.
-    fn check_invariants(&mut self) {
-        self.memory.queues.check_invariants(self.slots.values().map(|slot| &slot.queue));
-        let timers = self.slots.iter().filter_map(|(id, slot)| Some((slot.tick_at_ms?, *id)));
-        assert!(timers.clone().all(|timer| self.timers.contains(&timer)), "each queue must have its timer");
-        assert_eq!(timers.count(), self.timers.len(), "a timer must belong to a queue");
-        for slot in self.slots.values_mut().filter(|slot| slot.takes_commands() && !slot.queue.is_broken()) {
-            let Some(due_ms) = slot.queue.next_due_at_ms() else { continue };
-            assert!(slot.tick_at_ms.is_some_and(|tick_ms| tick_ms <= due_ms), "a timer would fire late");
-        }
     }
 
     pub(crate) fn log(&mut self) -> &mut ShardLog {

@@ -2,46 +2,17 @@
 
 use warren_core::broker::exit::Exit;
 use warren_core::broker::ids::QueueId;
-use warren_core::broker::maps::Map;
 
 use super::inputs::send_reply;
 use super::{Shard, Slot};
 use crate::base::clock::Clock;
 use crate::base::containment::contain;
-use crate::base::inputs::{QueueStatsReplyTo, QueueStatsRequest};
-use crate::base::statistics::Statistics;
-use crate::base::statistics::{QueueConsumers, QueueHead, QueueStats, TotalsByType, type_index};
-
-/// Sends statistics of the requested queues. Queues of other shards are omitted.
-pub(super) fn reply(all: &mut Map<QueueId, Box<Slot>>, clock: &Clock, request: QueueStatsRequest) {
-    let now_ms = clock.now_ms();
-    let slots = request.queues.iter().filter_map(|id| all.get(id));
-    match request.reply {
-        QueueStatsReplyTo::PerQueue(reply) => {
-            send_reply(reply, slots.map(|slot| slot.stats(clock, now_ms, request.with_consumers)).collect());
-        }
-        QueueStatsReplyTo::Totals(reply) => {
-            let (mut totals, mut used) = (TotalsByType::default(), Vec::new());
-            for slot in slots {
-                let stats = slot.stats(clock, now_ms, false);
-                totals[type_index(slot.entry.settings.queue_type)].add(&stats);
-                if stats.has_had_messages() || stats.consumers.count > 0 {
-                    used.push(stats);
-                }
-            }
-            send_reply(reply, (totals, used));
-        }
-        QueueStatsReplyTo::StoredBytes(reply) => {
-            let measure =
-                |id: &QueueId| Some((*id, contain(|| all.get_mut(id).map(|slot| slot.measure())).ok()??));
-            send_reply(reply, request.queues.iter().filter_map(measure).collect());
-        }
-    }
-}
+use crate::base::inputs::QueueStatsRequest;
+use crate::base::statistics::{QueueConsumers, QueueHead, QueueStats, Statistics};
 
 impl Slot {
     /// Reading changes nothing, so a panic costs only the numbers.
-    fn stats(&self, clock: &Clock, now_ms: u64, with_consumers: bool) -> QueueStats {
+    pub(super) fn stats(&self, clock: &Clock, now_ms: u64, with_consumers: bool) -> QueueStats {
         let stats = contain(|| self.read_stats(clock, now_ms, with_consumers)).unwrap_or_default();
         QueueStats { id: self.entry.id.0, is_stopped: self.is_stopped, ..stats }
     }
@@ -94,6 +65,29 @@ impl Slot {
 }
 
 impl Shard {
+    pub(super) fn answer_statistics(&mut self, request: QueueStatsRequest, now_ms: u64) {
+        let clock = &self.shared.clock;
+        match request {
+            QueueStatsRequest::PerQueue { queues, with_consumers, reply } => {
+                let slots = queues.iter().filter_map(|id| self.slots.get(id));
+                send_reply(
+                    reply,
+                    slots.map(|slot| slot.stats(clock, clock.now_ms(), with_consumers)).collect(),
+                );
+            }
+            QueueStatsRequest::Changes { observer, is_last, reply } => {
+                send_reply(reply, self.totals.take_changes(observer, is_last, &mut self.slots, clock));
+            }
+            QueueStatsRequest::StoredBytes { queues, reply } => {
+                self.forget_expired_ids(&queues, now_ms);
+                let measure = |id: &QueueId| {
+                    Some((*id, contain(|| self.slots.get_mut(id).map(|slot| slot.measure())).ok()??))
+                };
+                send_reply(reply, queues.iter().filter_map(measure).collect());
+            }
+        }
+    }
+
     /// Adds the counters of all queues to the node's totals, before the shard is dropped.
     pub(crate) fn retain_all_counts(&self) {
         self.slots

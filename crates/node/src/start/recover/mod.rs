@@ -174,7 +174,7 @@ impl<'a> Replay<'a> {
             let (key, value) = row?;
             rows.insert(key.into(), value.into());
         }
-        let memory_bytes = usize::try_from(config.memory.messages_bytes).unwrap_or(usize::MAX);
+        let memory_bytes = crate::base::resources::messages_bytes(config);
         Ok(Self {
             cold,
             now_ms,

@@ -2,23 +2,27 @@
 //!
 //! RocksDB deletes a blob file when no key refers to it, and a deleted key stops referring to it only after a
 //! compaction. Keys are few and small, so compacting the deleted ranges is cheap. Queues delete their oldest
-//! chunks first, so most files become unused as a whole. Only when half of all blob data is garbage, the live
-//! chunks in the oldest files are moved, a limited amount at a time.
+//! chunks first, so most files become unused as a whole. Only when the files are much larger than their live chunks,
+//! those in the oldest files are moved, a limited amount at a time.
 
 use std::{collections::BTreeMap, ops::Range};
 
 use rocksdb::{BottommostLevelCompaction, ColumnFamily, CompactOptions};
+use warren_machine::fs;
 
-use super::{Rocks, rocksdb_error};
-use crate::cold::{batch::Family, keys};
+use super::{Rocks, locations, rocksdb_error};
+use crate::cold::engine::Engine;
+use crate::cold::{ColdBatch, batch::Family, keys};
 use crate::{error::StorageError, lock};
 
-/// Maximum number of compactions per call. The next call continues.
+/// With more ranges than this, one compaction covers them all.
 const COMPACTIONS_MAX: usize = 32;
-/// Do not move live chunks for less garbage than this, in bytes.
-const GARBAGE_BYTES_MIN: u64 = 128 << 20;
-/// Maximum size of the blob files that are emptied per call.
-const MOVED_BYTES_MAX: u64 = 512 << 20;
+/// Live chunks are not moved for less garbage than this, in bytes.
+const GARBAGE_BYTES_MIN: u64 = 4 << 20;
+/// From this amount on, garbage is removed as soon as it fills half of the files.
+const MUCH_GARBAGE_BYTES: u64 = 128 << 20;
+/// Maximum size of the live chunks that one step moves. Spilling waits for it.
+const MOVED_BYTES_MAX: u64 = 256 << 20;
 
 /// Chunks deleted since the last compaction.
 #[derive(Debug, Default)]
@@ -37,70 +41,122 @@ impl DeletedChunks {
         range.end = range.end.max(seqs.end);
     }
 
-    /// Takes the next range to compact: from (queue, first sequence number) to (queue, first sequence
-    /// number). Queues with consecutive IDs are merged. The first call returns the whole key space.
-    fn take(&mut self) -> Option<((u64, u64), (u64, u64))> {
-        if !self.has_covered_all {
-            *self = Self { has_covered_all: true, ..Self::default() };
-            return Some(((0, 0), (u64::MAX, u64::MAX)));
+    /// Takes the ranges to compact, each from one queue and first sequence number to another. Queues with consecutive IDs
+    /// are merged.
+    fn take(&mut self) -> Vec<((u64, u64), (u64, u64))> {
+        let Self { ranges, has_covered_all } =
+            std::mem::replace(self, Self { has_covered_all: true, ..Self::default() });
+        let mut merged: Vec<(_, (u64, u64))> = Vec::new();
+        for (queue, seqs) in ranges {
+            match merged.last_mut() {
+                Some((_, end)) if end.0 + 1 == queue => *end = (queue, seqs.end),
+                _ => merged.push(((queue, seqs.start), (queue, seqs.end))),
+            }
         }
-        let (first, range) = self.ranges.pop_first()?;
-        let mut end = (first, range.end);
-        while let Some(next) = end.0.checked_add(1).and_then(|next| self.ranges.remove(&next)) {
-            end = (end.0 + 1, next.end);
+        if has_covered_all && merged.len() <= COMPACTIONS_MAX {
+            merged
+        } else {
+            vec![((0, 0), (u64::MAX, u64::MAX))]
         }
-        Some(((first, range.start), end))
     }
 }
 
 impl Rocks {
     pub(super) fn compact_deleted(&self) -> Result<(), StorageError> {
+        let ranges = lock(&self.deleted_chunks).take();
         let data = self.family(Family::Data)?;
-        let mut options = CompactOptions::default();
-        options.set_exclusive_manual_compaction(false);
-        for _ in 0..COMPACTIONS_MAX {
-            let Some((from, to)) = lock(&self.deleted_chunks).take() else { break };
+        // RocksDB compacts small tables only when there are many. The descriptors of a backlog that is gone would remain.
+        let descriptor_bytes = self.property(self.family(Family::Chunks)?, "rocksdb.live-sst-files-size")?;
+        for (from, to) in &ranges {
             let (from, to) = (keys::chunk(from.0, from.1), keys::chunk(to.0, to.1));
-            self.db.compact_range_cf_opt(data, Some(from), Some(to), &options);
+            self.db.compact_range_cf_opt(data, Some(from), Some(to), &concurrent());
         }
-        self.relocate_live_blobs(data)
+        let blob_bytes = self.property(data, "rocksdb.live-blob-file-size")?;
+        if !ranges.is_empty() && descriptor_bytes > GARBAGE_BYTES_MIN / 4 + blob_bytes / 16 {
+            for (family, prefix) in locations(Family::Chunks) {
+                let to = [prefix, &keys::queue_end(u64::MAX)[..]].concat();
+                self.db.compact_range_cf_opt(self.family(*family)?, Some(prefix), Some(to), &concurrent());
+            }
+        }
+        Ok(())
     }
 
-    /// Moves live chunks out of the oldest blob files if half of all blob data is garbage.
-    fn relocate_live_blobs(&self, data: &ColumnFamily) -> Result<(), StorageError> {
-        let size = self.blob_bytes(data, "rocksdb.live-blob-file-size")?;
-        let garbage = self.blob_bytes(data, "rocksdb.live-blob-file-garbage-size")?;
-        if garbage < GARBAGE_BYTES_MIN || garbage < size / 2 {
-            return Ok(());
+    /// See [`ColdStore::shrink`](crate::ColdStore::shrink).
+    pub(super) fn relocate_live_blobs(&self, bytes_max: u64, room_bytes: u64) -> Result<bool, StorageError> {
+        let data = self.family(Family::Data)?;
+        // Deleted chunks count as garbage only after a flush and a compaction.
+        if self.property(data, "rocksdb.live-blob-file-size")? > bytes_max.max(GARBAGE_BYTES_MIN) {
+            self.flush()?;
+            self.compact_deleted()?;
         }
-        let percent = (MOVED_BYTES_MAX.saturating_mul(100) / size).clamp(1, 50);
-        let share = format!("0.{percent:02}");
+        let size = self.property(data, "rocksdb.live-blob-file-size")?;
+        let garbage = self.property(data, "rocksdb.live-blob-file-garbage-size")?;
+        let garbage_max =
+            if size > bytes_max { GARBAGE_BYTES_MIN.max(size / 8) } else { MUCH_GARBAGE_BYTES.max(size / 2) };
+        if garbage < garbage_max {
+            return Ok(false);
+        }
+        let room_bytes = room_bytes.min(MOVED_BYTES_MAX);
+        let Some(cutoff) = self.cutoff(size.saturating_sub(garbage), room_bytes) else { return Ok(false) };
         self.set_blob_options(
             data,
-            &[("enable_blob_garbage_collection", "true"), ("blob_garbage_collection_age_cutoff", &share)],
+            &[("enable_blob_garbage_collection", "true"), ("blob_garbage_collection_age_cutoff", &cutoff)],
         )?;
-        let mut options = CompactOptions::default();
-        options.set_exclusive_manual_compaction(false);
+        let mut options = concurrent();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         self.db.compact_range_cf_opt(data, None::<&[u8]>, None::<&[u8]>, &options);
-        self.set_blob_options(data, &[("enable_blob_garbage_collection", "false")])
+        self.set_blob_options(data, &[("enable_blob_garbage_collection", "false")])?;
+        Ok(true)
+    }
+
+    /// Returns the fraction of the blob files, oldest first, whose live chunks are sure to fit into `room_bytes`. Returns
+    /// `None` if not even those of the oldest file are.
+    fn cutoff(&self, live_bytes: u64, room_bytes: u64) -> Option<String> {
+        if live_bytes <= room_bytes {
+            return Some("1".to_owned());
+        }
+        let size_of_blob_file = |file: fs::DirEntry| {
+            let number: u64 = file.file_name().to_str()?.strip_suffix(".blob")?.parse().ok()?;
+            Some((number, file.metadata().ok()?.len()))
+        };
+        let files: BTreeMap<_, _> =
+            fs::read_dir(&self.dir).ok()?.flatten().filter_map(size_of_blob_file).collect();
+        let mut bytes = 0;
+        let fits = |length: &&u64| {
+            bytes += **length;
+            bytes <= room_bytes
+        };
+        let count = files.values().take_while(fits).count();
+        // RocksDB rounds the number of files down.
+        let millionths = ((2 * count + 1) * 500_000).checked_div(files.len())?.min(999_999);
+        (count > 0).then(|| format!("0.{millionths:06}"))
     }
 
     fn set_blob_options(&self, data: &ColumnFamily, options: &[(&str, &str)]) -> Result<(), StorageError> {
         self.db.set_options_cf(data, options).map_err(rocksdb_error("set options"))
     }
 
-    fn blob_bytes(&self, data: &ColumnFamily, name: &str) -> Result<u64, StorageError> {
-        Ok(self.db.property_int_value_cf(data, name).map_err(rocksdb_error("read properties"))?.unwrap_or(0))
+    fn property(&self, family: &ColumnFamily, name: &str) -> Result<u64, StorageError> {
+        Ok(self
+            .db
+            .property_int_value_cf(family, name)
+            .map_err(rocksdb_error("read properties"))?
+            .unwrap_or(0))
     }
 
-    pub(super) fn note_deleted(&self, deleted: &[(u64, Range<u64>)]) {
-        if deleted.is_empty() {
-            return;
+    pub(super) fn note_deleted(&self, batch: &ColdBatch) {
+        let replaced = batch.replaced_parts().iter().map(|(queue, number)| (*queue, *number..number + 1));
+        for (queue, seqs) in batch.deleted_chunks().iter().cloned().chain(replaced) {
+            lock(&self.deleted_chunks).note(queue, &seqs);
         }
-        let mut deleted_chunks = lock(&self.deleted_chunks);
-        deleted.iter().for_each(|(queue, seqs)| deleted_chunks.note(*queue, seqs));
     }
+}
+
+/// Returns the options for a compaction that does not stop those that RocksDB starts by itself.
+fn concurrent() -> CompactOptions {
+    let mut options = CompactOptions::default();
+    options.set_exclusive_manual_compaction(false);
+    options
 }
 
 #[cfg(test)]
@@ -111,18 +167,14 @@ mod tests {
     fn adjacent_queues_are_compacted_together() {
         let mut garbage = DeletedChunks::default();
         garbage.note(3, &(1..2));
-        assert_eq!(
-            garbage.take(),
-            Some(((0, 0), (u64::MAX, u64::MAX))),
-            "the first compaction covers everything"
-        );
-        assert_eq!(garbage.take(), None);
+        let everything = [((0, 0), (u64::MAX, u64::MAX))];
+        assert_eq!(garbage.take(), everything, "the first compaction covers everything");
+        assert_eq!(garbage.take(), []);
         for (queue, seqs) in [(5, 10..20), (6, 0..3), (5, 2..4), (9, 1..2), (u64::MAX, 7..8)] {
             garbage.note(queue, &seqs);
         }
-        assert_eq!(garbage.take(), Some(((5, 2), (6, 3))));
-        assert_eq!(garbage.take(), Some(((9, 1), (9, 2))));
-        assert_eq!(garbage.take(), Some(((u64::MAX, 7), (u64::MAX, 8))));
-        assert_eq!(garbage.take(), None);
+        assert_eq!(garbage.take(), [((5, 2), (6, 3)), ((9, 1), (9, 2)), ((u64::MAX, 7), (u64::MAX, 8))]);
+        (0..100).for_each(|queue| garbage.note(2 * queue, &(0..1)));
+        assert_eq!(garbage.take(), everything);
     }
 }

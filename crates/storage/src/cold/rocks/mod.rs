@@ -65,7 +65,7 @@ impl Rocks {
     fn open(dir: &Path, options: &ColdOptions) -> Result<Self, StorageError> {
         create_dir(dir)?;
         manifest::check(dir)?;
-        let cache = Cache::new_lru_cache(options.cache_bytes);
+        let cache = options.cache();
         let db = DB::open_cf_descriptors(&options.database(), dir, options.families(&cache))
             .map_err(rocksdb_error("open its files"))?;
         let rocks = Self { cache: Some((cache, options.cache_bytes)), ..Self::new(db, dir)? };
@@ -181,7 +181,7 @@ impl Engine for Rocks {
             }
         }
         self.db.write_without_wal(writes).map_err(rocksdb_error("write"))?;
-        self.note_deleted(batch.deleted_chunks());
+        self.note_deleted(batch);
         Ok(())
     }
 
@@ -226,6 +226,10 @@ impl Engine for Rocks {
 
     fn compact(&self) -> Result<(), StorageError> {
         self.compact_deleted()
+    }
+
+    fn shrink(&self, bytes_max: u64, room_bytes: u64) -> Result<bool, StorageError> {
+        self.relocate_live_blobs(bytes_max, room_bytes)
     }
 }
 

@@ -1,6 +1,8 @@
 //! RocksDB options.
 
-use rocksdb::{BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, Options};
+use rocksdb::{
+    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, LruCacheOptions, Options,
+};
 
 use crate::cold::{ColdOptions, batch::Family, compression::COMPRESSED_BYTES_MIN};
 
@@ -28,6 +30,15 @@ impl ColdOptions {
         options.set_stats_persist_period_sec(0);
         options.set_skip_stats_update_on_db_open(true);
         options
+    }
+
+    /// Only three threads use the cache, so it has one shard. The filter of a large table would not fit into one of
+    /// sixteen, and each read of a chunk would read some hundred kilobytes of it again.
+    pub(super) fn cache(&self) -> Cache {
+        let mut options = LruCacheOptions::default();
+        options.set_capacity(self.cache_bytes);
+        options.set_num_shard_bits(0);
+        Cache::new_lru_cache_opts(&options)
     }
 
     pub(super) fn families(&self, cache: &Cache) -> Vec<ColumnFamilyDescriptor> {

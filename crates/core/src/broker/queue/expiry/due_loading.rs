@@ -367,15 +367,18 @@ impl DueLoading {
         self.find_next_unloaded(states);
     }
 
-    /// Drops a segment that the cold store has from memory. Keeps the messages that are due soon.
+    /// Drops a segment that the cold store has from memory. Keeps the messages that are due soon, and those in `window`.
     pub(in crate::broker::queue) fn unload(
         &mut self,
         states: &mut MessageStates,
         memory_pressure: MemoryPressure,
         at: SegmentPosition,
+        window: &[u64],
         now_ms: u64,
     ) {
         let Some(segment) = states.store.get(at) else { return };
+        // If the segment is a window already, only its index knows the due times of the other messages.
+        let unloaded = segment.next_unloaded().unwrap_or(DuePosition::END);
         let keep_until = self.keep_until(memory_pressure, now_ms);
         let (mut kept, mut next) = (Vec::new(), None);
         // In order, so that consecutive removals use the same part of the tree.
@@ -391,8 +394,9 @@ impl DueLoading {
         }
         kept.sort_unstable();
         let kept = segment.copy_records(&kept);
-        states.drop_bytes(at);
+        states.drop_bytes(at, window);
         states.store.change_due_index(at, |index| {
+            index.set_next(unloaded);
             kept.into_iter().for_each(|(position, record)| index.insert_record(position, record));
             next.into_iter().for_each(|due| index.rewind(due));
         });

@@ -70,7 +70,12 @@ impl Queue {
             }
             // The segment has only the arrival time of its first message. The chunk contains that of this
             // message.
-            if self.states.store.position(seq).is_some_and(|at| self.states.ensure_hot(at, effects)) {
+            if self
+                .states
+                .store
+                .position(seq)
+                .is_some_and(|at| self.states.ensure_in_memory(at, seq, effects))
+            {
                 self.expire_ready(seq, now_ms, effects);
             }
         }

@@ -28,7 +28,7 @@ impl Queue {
     fn deliver_ready(&mut self, effects: &mut Vec<Effect>) {
         while self.states.ready() > 0 && self.consumers.next_ready().is_some() {
             let Some((at, seq)) = self.states.next_deliverable(&self.options) else { return };
-            if !self.states.ensure_hot(at, effects) {
+            if !self.states.ensure_in_memory(at, seq, effects) {
                 return;
             }
             if self.states.ready() > 1 {
@@ -139,7 +139,7 @@ impl Queue {
             let next = if is_allowed { self.states.next_deliverable(&self.options) } else { None };
             match next {
                 None => self.answer_empty(effects),
-                Some((at, _)) if !self.states.ensure_hot(at, effects) => return,
+                Some((at, seq)) if !self.states.ensure_in_memory(at, seq, effects) => return,
                 Some((_, seq)) if self.states.deliverable_below(seq).is_none() => return,
                 Some((at, seq)) => self.answer_get(at, seq, no_ack, effects),
             }

@@ -45,9 +45,17 @@ impl Counters {
         self.ready_ms + now_ms.saturating_sub(since_ms)
     }
 
+    /// Whether the capacity stays as it is until the next command.
+    pub(in crate::broker::queue) fn is_steady(&self, now_ms: u64) -> bool {
+        now_ms >= self.changed_ms + WINDOW_MS
+    }
+
     /// Returns the fraction of time in which a consumer could receive messages.
     #[expect(clippy::cast_precision_loss, reason = "a window has few milliseconds")]
     pub(in crate::broker::queue) fn capacity_at(&self, now_ms: u64) -> f32 {
+        if self.is_steady(now_ms) {
+            return f32::from(u8::from(self.is_ready));
+        }
         let window_ms = now_ms.saturating_sub(self.window_start_ms);
         if window_ms < WINDOW_MS / 5 && self.window_start_ms > 0 {
             return self.previous_capacity;

@@ -277,9 +277,9 @@ impl MessageStates {
         segment.is_some_and(|segment| !segment.is_loading())
     }
 
-    /// Drops the data of a segment that the cold store has.
-    pub(in crate::broker::queue) fn drop_bytes(&mut self, at: SegmentPosition) {
-        self.store.unload(at, self.limits.counts_bytes());
+    /// Drops the data of a segment that the cold store has, except for the messages in `window`.
+    pub(in crate::broker::queue) fn drop_bytes(&mut self, at: SegmentPosition, window: &[u64]) {
+        self.store.unload(at, window, self.limits.counts_bytes());
     }
 
     /// Restarts the byte count, so that the queue counts the existing bodies while it runs.

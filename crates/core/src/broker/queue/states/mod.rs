@@ -33,6 +33,7 @@ mod withheld;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::expiry::due_times::DueTimes;
+use super::read_ahead::Allowance;
 use super::store::{Lanes, Segment, SegmentPosition, Store};
 use super::{Effect, MessageState, Options, SeqRange};
 use crate::broker::batch::{self, Batch};
@@ -52,6 +53,7 @@ pub(super) struct MessageStates {
     /// Due times of ready messages in memory.
     pub(super) due_times: DueTimes,
     pub(super) watch: Watch,
+    pub(super) allowance: Allowance,
     ready: u64,
     unacked: u64,
     requeued: Requeued,

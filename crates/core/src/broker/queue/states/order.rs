@@ -199,8 +199,11 @@ impl MessageStates {
     fn next_ttl_expiry_of(&mut self, lane: usize, ttl_ms: u64) -> Option<(u64, u64)> {
         let (at, seq) = self.oldest_ready_of(lane)?;
         let segment = self.store.get(at).filter(|segment| !segment.is_loading())?;
-        let enqueued_ms =
-            if segment.is_hot() { segment.message(seq)?.enqueued_ms } else { segment.first_enqueued_ms() };
+        let enqueued_ms = if segment.has_in_memory(seq) {
+            segment.message(seq)?.enqueued_ms
+        } else {
+            segment.first_enqueued_ms()
+        };
         Some((ttl_expiry_ms(enqueued_ms, ttl_ms), seq))
     }
 
@@ -216,7 +219,7 @@ impl MessageStates {
     ) -> Option<(u64, DeliveredSpan)> {
         let allowed_below = self.deliverable_below(seq)?;
         let (segment, lane) = (self.store.get(at)?, self.marks_of(at.lane));
-        let end = segment.end().min(allowed_below);
+        let end = segment.end_in_memory().min(allowed_below);
         let (first, hint) = (segment.first(), u64::from(segment.alive()));
         let span = if seq >= lane.cursor {
             let next_withheld = self.withheld.range(seq..).next().copied();
@@ -292,13 +295,13 @@ impl MessageStates {
         let cursor = self.marks_of(at.lane).cursor;
         let can_unload = self.store.get(at).is_some_and(|segment| {
             segment.store_state() == StoreState::Stored
-                && segment.is_hot()
+                && (segment.is_hot() || segment.is_window())
                 && segment.end() <= cursor
                 && !self.requeued.has_any_in(segment.first(), segment.end())
         });
         // The trace entry for an acknowledgement needs the IDs of its message.
         if can_unload && !options.settings().is_traced {
-            self.drop_bytes(at);
+            self.drop_bytes(at, &[]);
         }
     }
 }

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::bits::BitSet;
 use super::body_lengths::BodyLengths;
+use super::compaction::ChunkSize;
 use super::due_index::DueIndex;
 use super::names::{NameEntry, SegmentNames};
 use super::requeues::Requeues;
@@ -34,6 +35,7 @@ const VERSION: u8 = 1;
 #[derive(Serialize, Deserialize)]
 struct Descriptor<'s> {
     span: u32,
+    written: ChunkSize,
     persistent: u32,
     first_enqueued_ms: u64,
     measured: (u32, u64),
@@ -120,13 +122,7 @@ impl Segment {
         }
         let (count, mut rest) = (to_u32(parts.len()), Bytes::from(bytes));
         let parts = parts.into_iter().enumerate().rev().map(|(number, (first_due_ms, positions, start))| {
-            let mut index = Vec::with_capacity(8 + positions.len() * 4);
-            let flag = if number == 0 && count > 1 { IN_PARTS } else { 0 };
-            index.extend_from_slice(&(to_u32(positions.len()) | flag).to_le_bytes());
-            if flag != 0 {
-                index.extend_from_slice(&count.to_le_bytes());
-            }
-            positions.iter().for_each(|position| index.extend_from_slice(&position.to_le_bytes()));
+            let index = encode_index(&positions, if number == 0 { count } else { 1 });
             (first_due_ms, ChunkData { index, records: rest.split_off(start) })
         });
         let mut parts: Vec<_> = parts.collect();
@@ -198,6 +194,7 @@ impl Segment {
         let due_index = self.due_index.as_ref().map(|index| index.saved());
         let descriptor = Descriptor {
             span: self.span,
+            written: self.measured.written,
             persistent: self.persistent,
             first_enqueued_ms: self.first_enqueued_ms,
             measured: self.measure(),
@@ -220,7 +217,8 @@ impl Segment {
         let (extent, names) = (descriptor.extent, descriptor.names.as_slice());
         let extras = (extent.is_some() || !names.is_empty())
             .then(|| Box::new(Extras { extent, names: SegmentNames::decode(names) }));
-        let Descriptor { span, persistent, first_enqueued_ms, measured, stored_bytes, .. } = descriptor;
+        let Descriptor { span, written, persistent, first_enqueued_ms, measured, stored_bytes, .. } =
+            descriptor;
         first.checked_add(u64::from(span))?;
         let (mut settled, transient) = (descriptor.settled.into_owned(), descriptor.transient.into_owned());
         let body_lengths = descriptor.body_lengths.into_owned();
@@ -232,16 +230,24 @@ impl Segment {
             Some((drained, parts)) => Some(DueIndex::restore(drained, parts.into_owned(), span)?),
             None => None,
         };
+        let stored_count = settled.count(span);
         settled.union_with(&transient);
         requeues.retain(|position| !settled.get(position));
         Some(Self {
             span,
             alive: span - settled.count(span),
             store_state: StoreState::Stored,
+            // Compaction frees the space of the transient messages only when the descriptor lists them as settled.
+            is_dirty: settled.count(span) > stored_count,
             has_due_times: due_index.is_some(),
             due_index: due_index.map(Box::new),
             first_enqueued_ms,
-            measured: Measured { bodies: measured, cold_bytes: stored_bytes },
+            measured: Measured {
+                bodies: measured,
+                cold_bytes: stored_bytes,
+                written,
+                is_garbage_counted: false,
+            },
             persistent,
             settled,
             transient,
@@ -266,6 +272,20 @@ struct TimedRecord {
     position: u32,
     from: u32,
     to: u32,
+}
+
+/// Encodes what precedes the records of a part. `parts` is the number of parts in the first one, and 1 in all others.
+pub(super) fn encode_index(positions: &[u32], parts: u32) -> Vec<u8> {
+    let count = to_u32(positions.len());
+    let head = if parts > 1 { &[count | IN_PARTS, parts][..] } else { &[count] };
+    head.iter().chain(positions).copied().flat_map(u32::to_le_bytes).collect()
+}
+
+/// Returns the span of a descriptor, its settled messages without the transient ones, and the size of its chunk when
+/// that was written. Returns `None` if the descriptor is invalid.
+pub(super) fn read_descriptor(bytes: &[u8]) -> Option<(u32, BitSet, ChunkSize)> {
+    let Descriptor { span, settled, written, .. } = codec::decode(VERSION, bytes).ok()?;
+    Some((span, settled.into_owned(), written))
 }
 
 /// Returns the number of parts of a chunk, given its first part.

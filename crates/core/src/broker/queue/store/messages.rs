@@ -106,8 +106,11 @@ impl Store {
         let is_last = segments.back().is_none_or(|last| last.end() <= first);
         let index = if is_last { segments.len() } else { self.lane(lane).position_from(first) };
         let open = index.checked_sub(1).filter(|at| segments[*at].is_open());
-        let continued = open
-            .filter(|at| !is_adopted && segments[*at].end() == first && segments[*at].has_room_for(length));
+        // A stream keeps its messages, so it is never a short queue.
+        let count = if is_stream { usize::MAX } else { segments.len() };
+        let continued = open.filter(|at| {
+            !is_adopted && segments[*at].end() == first && segments[*at].has_room_for(length, count)
+        });
         let at = SegmentPosition { lane, index: continued.unwrap_or(index) };
         if continued.is_none() {
             open.into_iter().for_each(|index| self.change(SegmentPosition { lane, index }, Segment::seal));
@@ -181,6 +184,9 @@ impl Store {
             let before = segment.hot_bytes();
             let newly_settled = segment.settle(from, to);
             had_persistent |= newly_settled > 0 && segment.has_persistent();
+            if newly_settled > 0 {
+                self.garbage_bytes = self.garbage_bytes.saturating_add(segment.count_garbage());
+            }
             if segment.is_sparse() {
                 segment.compact();
             }
@@ -228,6 +234,9 @@ impl Store {
         }
         let lane = self.lanes.lane_or_new(first);
         self.count_alive(lane, segment.alive);
+        if segment.is_dirty {
+            self.garbage_bytes = self.garbage_bytes.saturating_add(segment.count_garbage());
+        }
         if segment.has_names() {
             self.names.get_or_insert_default().restore(&mut segment);
         }

@@ -26,6 +26,7 @@
 //! - `high_water_marks`: bounds for the messages that have left
 //! - `tables`: all other state; `ids`, `outcomes`, `producers`, `retained`: its larger parts
 //! - `cold`: moves bytes; `chunk`, `row`: the formats in the cold store
+//! - `compaction`: removes settled messages from chunks
 //! - `digest`: compares replicas; `image`: the messages at one moment, for a backup
 
 mod bits;
@@ -33,6 +34,7 @@ mod body_lengths;
 mod change;
 mod chunk;
 mod cold;
+mod compaction;
 mod digest;
 mod due_index;
 mod high_water_marks;
@@ -61,6 +63,7 @@ pub(super) use chunk::records_in_part;
 pub(super) use chunk::without_body_lengths;
 pub use chunk::{ChunkData, chunk_fits, join_parts, part_count, records_in_chunk};
 pub use cold::ChunkWrite;
+pub use compaction::{ChunkSize, compact_chunk, measure_chunk};
 pub use digest::Digest;
 pub(super) use due_index::{DueIndex, DuePosition, DueTime};
 pub(super) use high_water_marks::HighWaterMarks;
@@ -95,6 +98,8 @@ pub(super) struct Store {
     appended_bytes: u64,
     /// Chunks and parts of chunks in the cold store whose messages are all settled.
     obsolete_chunks: Vec<u64>,
+    /// See [`Self::take_garbage_bytes`].
+    garbage_bytes: u32,
     /// Present if the queue has had messages that wait under an ID.
     names: Option<Box<NameIndex>>,
     /// Created by the first change that needs them. Most queues have none.

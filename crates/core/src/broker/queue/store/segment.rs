@@ -6,16 +6,22 @@ use bytes::Bytes;
 
 use super::bits::BitSet;
 use super::body_lengths::BodyLengths;
+use super::compaction::ChunkSize;
 use super::due_index::{DueIndex, DuePosition};
 use super::names::SegmentNames;
 use super::requeues::Requeues;
 use crate::broker::batch;
 
-/// An open segment is sealed at this size.
+/// An open segment is sealed at this size at the latest.
 pub(crate) const SEGMENT_BYTES_MAX: usize = 256 * 1024;
 /// Segments with due times are longer: the fewer there are, the fewer must be read for the messages that are
 /// due in the same second.
 const TIMED_SEGMENT_BYTES_MAX: usize = if crate::HAS_SMALL_LIMITS { SEGMENT_BYTES_MAX } else { 1024 * 1024 };
+/// The segments of a short queue are sealed at this size, and each further segment raises it by the second number. A
+/// chunk is read as a whole, so a thousand short backlogs need small chunks. A single deep backlog needs large ones,
+/// because each segment costs some memory.
+const SHORT_SEGMENT_BYTES_MAX: usize = 64 * 1024;
+const SEGMENT_GROWTH_BYTES: usize = 2 * 1024;
 /// Batches of at least this size become a segment without a copy.
 pub(crate) const ADOPT_BYTES: usize = 16 * 1024;
 /// Batches of messages with due times become a segment without a copy from this size on.
@@ -34,6 +40,8 @@ pub(super) enum SegmentData {
     /// Still growing.
     Open(Vec<u8>),
     Sealed(Bytes),
+    /// The cold store has the chunk, and memory has a copy of the messages that are delivered next.
+    Window(Bytes),
     /// Only in the cold store.
     #[default]
     Cold,
@@ -65,6 +73,10 @@ pub(super) struct Measured {
     pub(super) bodies: (u32, u64),
     /// [`Segment::stored_bytes`] when the data left memory.
     pub(super) cold_bytes: u32,
+    /// The size of the chunk when it was written, or the default.
+    pub(super) written: ChunkSize,
+    /// The chunk has counted as garbage since its descriptor was last written.
+    pub(super) is_garbage_counted: bool,
 }
 
 /// Messages `first..first + span`.
@@ -222,8 +234,19 @@ impl Segment {
         matches!(self.data, SegmentData::Open(_))
     }
 
+    /// Whether all unsettled messages are in memory.
     pub(crate) fn is_hot(&self) -> bool {
-        !matches!(self.data, SegmentData::Cold)
+        matches!(self.data, SegmentData::Open(_) | SegmentData::Sealed(_))
+    }
+
+    pub(crate) fn is_window(&self) -> bool {
+        matches!(self.data, SegmentData::Window(_))
+    }
+
+    /// Whether this unsettled message can be delivered without loading the chunk.
+    #[inline]
+    pub(crate) fn has_in_memory(&self, seq: u64) -> bool {
+        self.is_hot() || self.locate(seq).is_some()
     }
 
     /// Whether the chunk must be loaded and is not known to be damaged.
@@ -231,18 +254,26 @@ impl Segment {
         !self.is_hot() && !self.is_lost
     }
 
-    pub(crate) fn is_large(&self) -> bool {
-        self.bytes().len() >= LARGE_SEGMENT_BYTES
+    /// Returns the size of the records in memory. If there are none, returns the size that loading the chunk would add.
+    #[inline]
+    pub(crate) fn record_bytes(&self) -> usize {
+        match self.data {
+            SegmentData::Cold => to_usize(self.measured.written.bytes()),
+            _ => self.bytes().len(),
+        }
     }
 
-    pub(super) fn has_room_for(&self, length: usize) -> bool {
-        match &self.data {
-            SegmentData::Open(bytes) => {
-                let bytes_max = if self.has_due_times { TIMED_SEGMENT_BYTES_MAX } else { SEGMENT_BYTES_MAX };
-                bytes.is_empty() || bytes.len() + length <= bytes_max && self.span < SEGMENT_MESSAGES_MAX
-            }
-            SegmentData::Sealed(_) | SegmentData::Cold => false,
-        }
+    pub(crate) fn is_large(&self) -> bool {
+        self.record_bytes() >= LARGE_SEGMENT_BYTES
+    }
+
+    /// Whether a batch fits into this segment, in a lane with this number of segments.
+    #[inline]
+    pub(super) fn has_room_for(&self, length: usize, segments: usize) -> bool {
+        let SegmentData::Open(bytes) = &self.data else { return false };
+        let limit = if self.has_due_times { TIMED_SEGMENT_BYTES_MAX } else { SEGMENT_BYTES_MAX };
+        let bytes_max = segments.saturating_mul(SEGMENT_GROWTH_BYTES).clamp(SHORT_SEGMENT_BYTES_MAX, limit);
+        bytes.is_empty() || bytes.len() + length <= bytes_max && self.span < SEGMENT_MESSAGES_MAX
     }
 
     /// Copies a batch to the end of an open segment.
@@ -379,7 +410,7 @@ impl Segment {
     pub(crate) fn bytes(&self) -> &[u8] {
         match &self.data {
             SegmentData::Open(bytes) => bytes,
-            SegmentData::Sealed(bytes) => bytes,
+            SegmentData::Sealed(bytes) | SegmentData::Window(bytes) => bytes,
             SegmentData::Cold => &[],
         }
     }
@@ -389,7 +420,9 @@ impl Segment {
         let (from, to) = (to_usize(from), to_usize(to));
         match &self.data {
             SegmentData::Open(bytes) => bytes.get(from..to).map(Bytes::copy_from_slice).unwrap_or_default(),
-            SegmentData::Sealed(bytes) => bytes.slice(from.min(bytes.len())..to.min(bytes.len())),
+            SegmentData::Sealed(bytes) | SegmentData::Window(bytes) => {
+                bytes.slice(from.min(bytes.len())..to.min(bytes.len()))
+            }
             SegmentData::Cold => Bytes::new(),
         }
     }
@@ -463,7 +496,7 @@ impl Segment {
     pub(crate) fn hot_bytes(&self) -> usize {
         let data = match &self.data {
             SegmentData::Open(bytes) => bytes.capacity(),
-            SegmentData::Sealed(bytes) => bytes.len(),
+            SegmentData::Sealed(bytes) | SegmentData::Window(bytes) => bytes.len(),
             SegmentData::Cold => 0,
         };
         let index = (self.offsets.capacity() + self.positions.capacity()) * 4;
@@ -476,29 +509,6 @@ impl Segment {
         self.persistent > 0
     }
 
-    /// Copies records, so that the segment can be dropped from memory. Returns their positions too.
-    pub(crate) fn copy_records(&self, seqs: &[u64]) -> Vec<(u32, Bytes)> {
-        let records = || seqs.iter().filter_map(|seq| Some((self.position(*seq), self.record(*seq)?)));
-        let mut copy = Vec::with_capacity(records().map(|(_, record)| record.len()).sum());
-        records().for_each(|(_, record)| copy.extend_from_slice(record));
-        let mut copy = Bytes::from(copy);
-        records().map(|(position, record)| (position, copy.split_to(record.len()))).collect()
-    }
-
-    /// Drops the data, which the cold store has.
-    pub(super) fn unload(&mut self) {
-        self.measured = Measured { bodies: self.measure(), cold_bytes: self.stored_bytes() };
-        debug_assert_eq!(self.store_state, StoreState::Stored, "only stored data may be dropped");
-        let oldest = self.next_alive(self.first).and_then(|seq| self.message(seq));
-        self.first_enqueued_ms = oldest.map_or(self.first_enqueued_ms, |message| message.enqueued_ms);
-        self.data = SegmentData::Cold;
-        self.offsets = Vec::new();
-        self.positions = Vec::new();
-        if let Some(index) = &mut self.due_index {
-            index.clear();
-        }
-    }
-
     /// Whether settled messages use most of the memory, so that [`Self::compact`] is worth a copy.
     pub(super) fn is_sparse(&self) -> bool {
         self.alive > 0
@@ -509,19 +519,31 @@ impl Segment {
     /// Keeps only the records of unsettled messages. Otherwise one old message would keep a whole segment in
     /// memory.
     pub(super) fn compact(&mut self) {
-        let count = to_usize(self.alive);
-        let mut kept = Vec::new();
-        let mut offsets = Vec::with_capacity(count);
-        let mut positions = Vec::with_capacity(count);
-        for seq in self.alive_seqs() {
+        let seqs: Vec<_> = self.alive_seqs().collect();
+        self.data = SegmentData::Sealed(self.retain_records(&seqs));
+    }
+
+    /// Returns a copy of these records, and makes the offsets and positions describe that copy.
+    pub(super) fn retain_records(&mut self, seqs: &[u64]) -> Bytes {
+        let records = seqs.iter().map(|seq| self.record(*seq).unwrap_or_default());
+        let mut kept = Vec::with_capacity(records.clone().map(<[u8]>::len).sum());
+        let mut offsets = Vec::with_capacity(seqs.len());
+        for record in records {
             offsets.push(to_u32(kept.len()));
-            positions.push(self.position(seq));
-            kept.extend_from_slice(self.record(seq).unwrap_or_default());
+            kept.extend_from_slice(record);
         }
-        kept.shrink_to_fit();
-        self.data = SegmentData::Sealed(kept.into());
         self.offsets = offsets;
-        self.positions = positions;
+        self.positions = seqs.iter().map(|seq| self.position(*seq)).collect();
+        kept.into()
+    }
+
+    /// Returns the number after the last message in memory, provided that there is one.
+    #[inline]
+    pub(crate) fn end_in_memory(&self) -> u64 {
+        match self.positions.last() {
+            Some(last) if self.is_window() => self.first + u64::from(*last) + 1,
+            _ => self.end(),
+        }
     }
 
     /// Returns the due times and numbers of unsettled messages that have their own due time.

@@ -118,7 +118,7 @@ fn spilling_frees_the_wanted_bytes_and_starts_with_the_newest() {
 fn spilling_searches_only_as_far_as_necessary() {
     let mut queue = default_queue();
     queue.publish_segments(&(0..10).collect::<Vec<_>>());
-    let candidates = |bytes_to_free| -> Vec<_> {
+    let mut candidates = |bytes_to_free| -> Vec<_> {
         queue.queue.spill_candidates(bytes_to_free).into_iter().map(|at| at.index).collect()
     };
     assert_eq!(candidates(30 * 1024), [9, 8]);

@@ -67,6 +67,7 @@ fn many_small_delayed_messages_are_spilled_in_steps() {
     let mut queue = delay_queue();
     let delayed = Message { due_at_ms: Some(HOUR_MS), ..message(b"", queue.now_ms) };
     (0..8).for_each(|_| queue.publish(&vec![delayed; 5000]));
+    queue.queue.set_memory_share(0);
     assert_eq!(queue.queue.spill(ALL, MemoryPressure::Normal, queue.now_ms).len(), 1);
     assert!(queue.queue.spill(ALL, MemoryPressure::Normal, queue.now_ms).is_empty());
     assert_eq!(queue.queue.spill(ALL, MemoryPressure::High, queue.now_ms).len(), 7);

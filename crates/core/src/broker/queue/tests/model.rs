@@ -202,7 +202,9 @@ impl TestQueue {
             Step::Spill(bytes_to_free) => {
                 let pressure =
                     if bytes_to_free % 2 == 0 { MemoryPressure::Normal } else { MemoryPressure::High };
-                self.spill_under(pressure, bytes_to_free);
+                // Small shares leave windows of one or a few messages.
+                let share_bytes = [0, 1024, 20_000, 8 << 20][bytes_to_free / 2 % 4];
+                self.spill_within(share_bytes, pressure, bytes_to_free);
             }
             Step::FinishWrites(count) => self.finish_writes(count),
             Step::LoadChunk => drop(self.load_chunk() || self.load_due_messages()),

@@ -19,6 +19,9 @@ use crate::broker::queue::{
     join_parts, part_count,
 };
 
+/// Memory for the next messages, which is enough for all chunks that are read ahead.
+const SHARE_BYTES: usize = 8 << 20;
+
 /// Writes to the log and the cold store, in order.
 #[derive(Clone, Debug)]
 pub(super) enum StoreEvent {
@@ -96,7 +99,8 @@ impl TestQueue {
         Self::with(Queue::new(options.clone(), now_ms), options, now_ms)
     }
 
-    pub(super) fn with(queue: Queue, options: Options, now_ms: u64) -> Self {
+    pub(super) fn with(mut queue: Queue, options: Options, now_ms: u64) -> Self {
+        queue.set_memory_share(SHARE_BYTES);
         Self {
             queue,
             was_limited: is_limited(&options),
@@ -377,7 +381,22 @@ impl TestQueue {
         self.spill_under(MemoryPressure::Normal, bytes_to_free);
     }
 
+    /// Under high pressure, the queue has no share of memory.
     pub(super) fn spill_under(&mut self, pressure: MemoryPressure, bytes_to_free: usize) {
+        self.spill_within(
+            if pressure == MemoryPressure::High { 0 } else { SHARE_BYTES },
+            pressure,
+            bytes_to_free,
+        );
+    }
+
+    pub(super) fn spill_within(
+        &mut self,
+        share_bytes: usize,
+        pressure: MemoryPressure,
+        bytes_to_free: usize,
+    ) {
+        self.queue.set_memory_share(share_bytes);
         for write in self.queue.spill(bytes_to_free, pressure, self.now_ms) {
             self.writing.push_back((write.first, true));
             self.events.push(StoreEvent::Chunk(write.clone()));

@@ -1,6 +1,7 @@
 //! Tests of a shard with a cold store in memory.
 
 mod full_targets;
+mod totals;
 
 use amq_protocol::types::AMQPValue;
 use warren_config::Config;
@@ -156,8 +157,8 @@ fn many_small_queues_are_spilled_under_memory_pressure() {
 fn a_large_queue_with_nothing_to_spill_does_not_keep_smaller_ones_in_memory() {
     let (mut test, _) = TestShard::new();
     let (large, smaller) = (test.add_source("large"), test.add_source("smaller"));
-    // The next messages of a queue stay in memory.
-    (0..3).for_each(|_| test.enqueue(large, 900 * 1024, NOW_MS + 3_600_000));
+    // Messages that are due soon stay in memory.
+    (0..3).for_each(|_| test.enqueue(large, 900 * 1024, NOW_MS + 1000));
     (0..28).for_each(|_| test.enqueue(smaller, 64 * 1024, NOW_MS + 3_600_000));
     assert!(test.hot_bytes() > 4 * MIB);
     for _ in 0..10 {
@@ -165,6 +166,21 @@ fn a_large_queue_with_nothing_to_spill_does_not_keep_smaller_ones_in_memory() {
         test.write();
     }
     assert!(test.hot_bytes() <= 4 * MIB, "{} bytes are in memory", test.hot_bytes());
+}
+
+#[test]
+fn idle_queues_give_their_memory_to_a_busy_one() {
+    let (mut test, busy) = TestShard::new();
+    let idle: Vec<_> = (0..100).map(|number| test.add_source(&number.to_string())).collect();
+    idle.iter().for_each(|id| test.enqueue(*id, 30 * 1024, u64::MAX));
+    (0..40).for_each(|_| test.enqueue(busy, 30 * 1024, u64::MAX));
+    let later_ms = NOW_MS + 60_000;
+    test.shard.apply(busy, QueueCommand::Touch, later_ms);
+    for _ in 0..3 {
+        test.round(later_ms);
+        test.write();
+    }
+    assert!(idle.iter().all(|id| test.shard.slots[id].queue.hot_bytes() < 1024));
 }
 
 #[test]

@@ -112,7 +112,7 @@ impl KeyedDelivery {
             if let Some(groups) = self.groups.as_mut().filter(|_| queue.states.is_unacked(seq))
                 && let Some(at) = queue.states.store.position(seq)
             {
-                if !queue.states.ensure_hot(at, effects) {
+                if !queue.states.ensure_in_memory(at, seq, effects) {
                     return false;
                 }
                 groups.admit(queue, at, seq, false, false);
@@ -250,7 +250,7 @@ impl KeyedDelivery {
                     if is_stalled(&queue.states, &queue.options) {
                         self.check_stall(queue, lane)?;
                     }
-                    read_ahead(&mut queue.states, at, effects);
+                    queue.states.read_ahead_in_lane(at, effects);
                     (Some(at), seq, !queue.states.withheld().contains(&seq))
                 }
             };
@@ -258,7 +258,7 @@ impl KeyedDelivery {
             let mut is_held = false;
             if let Some(at) = at.filter(|_| is_ready || self.groups.is_some() && !queue.states.has_left(seq))
             {
-                if !queue.states.ensure_hot(at, effects) {
+                if !queue.states.ensure_in_memory(at, seq, effects) {
                     return Err(NoChoice::NotYet);
                 }
                 let tenant = self.tenants.as_ref().and_then(|tenants| tenants.tenant_of(&queue.states, seq));
@@ -373,16 +373,6 @@ impl KeyedDelivery {
 
     pub(in crate::broker::queue) fn has_more(&self) -> bool {
         self.has_more
-    }
-}
-
-/// Requests the next chunk of a lane, unless the messages are large.
-#[inline]
-fn read_ahead(states: &mut MessageStates, at: SegmentPosition, effects: &mut Vec<Effect>) {
-    let cursor = states.marks_of(at.lane).cursor;
-    let segment = states.store.get(at);
-    if segment.is_some_and(|segment| cursor <= segment.first() && segment.is_hot() && !segment.is_large()) {
-        states.ensure_hot(SegmentPosition { index: at.index + 1, ..at }, effects);
     }
 }
 

@@ -9,6 +9,8 @@ use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Segment, SegmentPosition, StoreState};
 
 const CHECK_INTERVAL_MS: u64 = 10_000;
+/// A stream in which no message grows old is checked at this interval.
+const STEADY_MS_MAX: u64 = 24 * 3_600_000;
 /// Maximum number of segments that one command deletes.
 const SEGMENTS_PER_STEP: usize = 256;
 /// Loaded chunks that stay in memory: the one that a consumer reads, and those that are read ahead.
@@ -21,8 +23,10 @@ const SHARED_CHUNKS: usize = 32;
 pub(super) struct Retention {
     /// Length of all records.
     bytes: u64,
-    /// When the length is counted again, and old messages are deleted even without a command.
+    /// When the length is counted again, and old messages are deleted.
     check_at_ms: u64,
+    /// Until then a check would find nothing, so a quiet stream needs no timer before.
+    steady_until_ms: u64,
     has_excess: bool,
     /// Segments below this offset are in memory only if they were loaded.
     hot_from: u64,
@@ -37,15 +41,17 @@ impl Retention {
 
     pub(super) fn check_now(&mut self) {
         self.check_at_ms = 0;
+        self.steady_until_ms = 0;
     }
 
     pub(super) fn due_at_ms(&self) -> u64 {
-        if self.has_excess { 0 } else { self.check_at_ms }
+        if self.has_excess { 0 } else { self.check_at_ms.max(self.steady_until_ms) }
     }
 
     pub(super) fn add(&mut self, first: u64, batch: &Batch) {
         self.bytes += batch.records.len() as u64;
         self.hot_from = self.hot_from.min(first);
+        self.steady_until_ms = 0;
     }
 
     /// Deletes segments that exceed a limit. The one with the last message before `end` stays. Returns whether it
@@ -80,6 +86,15 @@ impl Retention {
         let age_max_ms = settings.age_max_ms.filter(|_| is_check_due && !self.has_excess);
         let has_trimmed = age_max_ms
             .is_some_and(|max_ms| trim_oldest(&mut queue.states, end, now_ms.saturating_sub(max_ms)));
+        if is_check_due {
+            // The last message stays, however old it is.
+            let lane = queue.states.lanes().get(0);
+            let oldest = lane.next_alive(0).filter(|_| lane.alive() > 1);
+            let oldest_ms = oldest.and_then(|(_, seq)| queue.states.store.arrival_ms(seq));
+            let expiry_ms =
+                oldest_ms.zip(settings.age_max_ms).map(|(at_ms, age_ms)| at_ms.saturating_add(age_ms));
+            self.steady_until_ms = expiry_ms.unwrap_or(now_ms + STEADY_MS_MAX);
+        }
         deleted > 0 || has_trimmed
     }
 
@@ -92,7 +107,7 @@ impl Retention {
                 states.store.get(*at).is_some_and(|segment| segment.store_state() == StoreState::Stored)
             };
             if let Some(at) = states.store.position_of_first(first).filter(is_stored) {
-                states.drop_bytes(at);
+                states.drop_bytes(at, &[]);
             }
         }
         self.loaded.push_back(first);

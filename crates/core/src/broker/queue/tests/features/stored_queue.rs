@@ -259,6 +259,8 @@ impl StoredQueue {
                 self.crash();
             }
             Incident::Spill => {
+                // Every other time, the queue keeps a window of its next messages.
+                self.queue.set_memory_share(self.log.len() % 2 * 1024);
                 let writes = self.queue.spill(usize::MAX, MemoryPressure::High, self.now_ms);
                 self.store(writes, true);
             }

@@ -179,6 +179,7 @@ fn chunks_are_read_ahead_only_for_fast_consumers() {
         let mut stored = stream(None, None);
         publish_quarters(&mut stored, 40);
         stored.undergo(Incident::Spill);
+        stored.queue.set_memory_share(1 << 20);
         stored.consume(1, prefetch, Some(from(StreamStart::Offset(0))));
         stored.wait(0);
         assert_eq!((stored.received.len(), hot_segments(&stored)), (prefetch.into(), loaded));

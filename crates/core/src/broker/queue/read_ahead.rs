@@ -1,0 +1,265 @@
+//! Keeps the next messages of a backlog in memory, and loads them from the cold store before they are needed.
+//!
+//! One rule decides both what is loaded ahead and what survives spilling: the next messages, as far as they fit into the
+//! queue's *allowance*. If the two differed, a queue would load chunks that the next spill drops again, and read them
+//! once for every job. When not even the first chunk fits, the queue keeps a *window* of it, which is a copy of its next
+//! messages, and reads the chunk again when the window is used up.
+
+use std::ops::Range;
+
+use super::kinds::Kind;
+use super::states::MessageStates;
+use super::store::{LARGE_SEGMENT_BYTES, Layout, SegmentPosition};
+use super::{Effect, MemoryPressure, Queue};
+
+/// Number of chunks that are loaded before they are needed.
+const CHUNKS_READ_AHEAD: usize = 2;
+/// A queue is fast if its consumers have waited for two chunks within this time.
+const FAST_MISSES_MS: u32 = 100;
+/// A queue remains fast until it has loaded no chunk for this time.
+const FAST_LOADS_MS: u32 = 1000;
+
+/// The memory that a queue may use for its next messages.
+///
+/// An equal share is not enough for every queue. Beside ten thousand backlogs with stuck consumers, it would be a few
+/// kilobytes, and a fast consumer would wait for the disk every few messages. So a fast queue may exceed its share. Only
+/// few queues can be fast at the same time, because each of them takes a part of the node's throughput.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Allowance {
+    /// The fields are narrow because each queue has them, and there may be 100,000.
+    share_kib: u16,
+    is_fast: bool,
+    /// The last time at which consumers have waited for a chunk, or at which a fast queue has loaded any. It wraps around.
+    loaded_ms: u32,
+}
+
+impl Allowance {
+    #[inline]
+    fn bytes(self) -> usize {
+        let share_bytes = usize::from(self.share_kib) * 1024;
+        if self.is_fast { share_bytes.max(LARGE_SEGMENT_BYTES) } else { share_bytes }
+    }
+
+    /// Limits a queue to its share again if it has slowed down, or if memory is short.
+    pub(super) fn review(&mut self, pressure: MemoryPressure, now_ms: u64) {
+        self.is_fast &= pressure == MemoryPressure::Normal && self.ms_since_load(now_ms) < FAST_LOADS_MS;
+    }
+
+    #[expect(clippy::cast_possible_truncation, reason = "only short intervals matter")]
+    fn ms_since_load(self, now_ms: u64) -> u32 {
+        (now_ms as u32).wrapping_sub(self.loaded_ms)
+    }
+}
+
+impl Queue {
+    /// Sets the memory in bytes that the next messages may use. It is 0 at first, which suits a queue that is not read.
+    pub fn set_memory_share(&mut self, bytes: usize) {
+        self.states.allowance.share_kib = u16::try_from(bytes / 1024).unwrap_or(u16::MAX);
+    }
+
+    /// Notes that a chunk has been loaded, to find out whether the queue is fast.
+    pub(super) fn note_load(&mut self, at: SegmentPosition, now_ms: u64) {
+        let mut allowance = self.states.allowance;
+        allowance.review(MemoryPressure::Normal, now_ms);
+        let is_miss = match self.states.store.layout() {
+            // Each consumer has a position of its own, and may wait for any chunk.
+            Layout { is_stream: true, .. } => true,
+            // Even a slow consumer waits for one chunk after another, as it goes from tenant to tenant.
+            Layout { tenants: Some(_), .. } => false,
+            _ => self.next_segments().next() == Some(at),
+        };
+        if allowance.is_fast || is_miss {
+            let passed_ms = allowance.ms_since_load(now_ms);
+            allowance.is_fast |= passed_ms < FAST_MISSES_MS;
+            allowance.loaded_ms = allowance.loaded_ms.wrapping_add(passed_ms);
+        }
+        self.states.allowance = allowance;
+    }
+
+    /// Returns the segments with the next messages. Segments that wait for older messages are skipped. Otherwise the
+    /// segments after them would be loaded, dropped and loaded again without end.
+    pub(super) fn next_segments(&self) -> impl Iterator<Item = SegmentPosition> {
+        self.next_segments_in(0..self.states.lanes().count())
+    }
+
+    fn next_segments_in(&self, searched: Range<usize>) -> impl Iterator<Item = SegmentPosition> {
+        let lanes = self.states.lanes();
+        let (per_lane, count) = match self.states.store.layout() {
+            Layout { is_stream: true, .. } => (0, 0),
+            // Each tenant has its turn soon.
+            Layout { tenants: Some(_), .. } => (1, usize::MAX),
+            _ => (usize::MAX, CHUNKS_READ_AHEAD + 1),
+        };
+        let in_turn = searched.filter(|lane| !self.options.must_lane_wait(lanes.get(*lane).base()));
+        let of_lane = move |lane| {
+            let state = lanes.get(lane);
+            let start = state.position_from(self.next_in_turn(state.base()));
+            let all = (start..state.segments().len()).map(move |index| SegmentPosition { lane, index });
+            all.filter(|at| self.next_in_segment(*at).is_some()).take(per_lane)
+        };
+        in_turn.flat_map(of_lane).take(count)
+    }
+
+    /// Returns the number at which delivery continues in the lane of `from`, but not before `from`. With groups or
+    /// tenants, the ready messages behind the cursor are mostly parked, so they do not count.
+    fn next_in_turn(&self, from: u64) -> u64 {
+        let cursor = self.states.cursor(from).max(from);
+        let requeued = self.states.requeued().first_from(from).filter(|_| matches!(self.kind, Kind::InOrder));
+        requeued.map_or(cursor, |seq| seq.min(cursor))
+    }
+
+    /// Returns the message of a segment that is delivered first.
+    fn next_in_segment(&self, at: SegmentPosition) -> Option<u64> {
+        let segment = self.states.store.get(at)?;
+        segment.next_alive(self.next_in_turn(segment.first()))
+    }
+
+    /// Returns the part of the allowance that is left for a segment, and whether it is the first of those that share it.
+    /// Returns `None` unless it is one of the next segments.
+    fn allowance_of(&self, at: SegmentPosition) -> Option<(usize, bool)> {
+        let takes_turns = self.states.store.layout().tenants.is_some();
+        let searched = if takes_turns { at.lane..at.lane + 1 } else { 0..at.lane + 1 };
+        let mut bytes = self.states.allowance_per_lane();
+        for (index, next) in self.next_segments_in(searched).enumerate() {
+            let segment = self.states.store.get(next)?;
+            if next == at {
+                // A large message stays in memory only while a consumer can receive it.
+                return Some((if segment.is_large() { 0 } else { bytes }, index == 0));
+            }
+            bytes = bytes.saturating_sub(segment.record_bytes());
+        }
+        None
+    }
+
+    /// Whether a segment stays in memory as it is.
+    pub(super) fn is_kept(&self, at: SegmentPosition) -> bool {
+        self.states.store.get(at).zip(self.allowance_of(at)).is_some_and(|(segment, (bytes, is_first))| {
+            segment.record_bytes() <= bytes
+                || is_first && self.has_receiver() && self.next_segments().next() == Some(at)
+        })
+    }
+
+    /// Returns the messages that stay in memory when a segment leaves it.
+    pub(super) fn window_of(&mut self, at: SegmentPosition, now_ms: u64) -> Vec<u64> {
+        let window = match (self.states.store.get(at), self.allowance_of(at), self.next_in_segment(at)) {
+            (Some(segment), Some((bytes, true)), Some(next)) => segment.window_from(next, bytes),
+            _ => Vec::new(),
+        };
+        if !window.is_empty() {
+            return window;
+        }
+        // Out of memory, a ready message counts as having arrived with the oldest one of its segment. If that one is past
+        // its time to live but cannot expire, the segment would be loaded again at once.
+        let (Some(seq), Some(segment)) = (self.oldest_with_ttl(at), self.states.store.get(at)) else {
+            return window;
+        };
+        let arrival_ms = segment.arrival_ms(segment.next_alive(segment.first()).unwrap_or(seq));
+        let seems_expired =
+            self.options.message_ttl_ms.is_some_and(|ttl_ms| arrival_ms.saturating_add(ttl_ms) <= now_ms);
+        if seems_expired && segment.has_in_memory(seq) { vec![seq] } else { window }
+    }
+
+    /// Returns the oldest ready message of a lane, if it is in this segment and the queue has a time to live. Only the
+    /// record has the exact time at which that message expires.
+    pub(super) fn oldest_with_ttl(&mut self, at: SegmentPosition) -> Option<u64> {
+        self.options.message_ttl_ms?;
+        self.states.oldest_ready_of(at.lane).filter(|(oldest, _)| *oldest == at).map(|(_, seq)| seq)
+    }
+
+    /// Whether a consumer or a `basic.get` can receive a message now.
+    fn has_receiver(&self) -> bool {
+        self.consumers.any_ready(&self.options) || self.consumers.next_get().is_some()
+    }
+}
+
+impl MessageStates {
+    /// Returns whether a message is in memory. Requests the chunk of its segment if it is not.
+    #[inline]
+    pub(super) fn ensure_in_memory(
+        &mut self,
+        at: SegmentPosition,
+        seq: u64,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        self.store.get(at).is_some_and(|segment| segment.has_in_memory(seq)) || self.ensure_hot(at, effects)
+    }
+
+    /// Returns whether a whole segment is in memory. Requests its chunk if it is not.
+    #[inline]
+    pub(super) fn ensure_hot(&mut self, at: SegmentPosition, effects: &mut Vec<Effect>) -> bool {
+        let Some(segment) = self.store.get(at) else { return false };
+        let is_hot = segment.is_hot();
+        if !is_hot && !segment.is_loading() {
+            effects.push(Effect::LoadChunk(segment.first()));
+            self.store.mark_loading(at);
+        }
+        is_hot
+    }
+
+    /// Returns the segments with undelivered messages in the order of delivery.
+    pub(super) fn undelivered_segments(&self) -> impl DoubleEndedIterator<Item = SegmentPosition> {
+        let all = (0..self.lanes().count()).flat_map(|lane| {
+            let state = self.lanes().get(lane);
+            (state.position_from(self.marks(state).cursor)..state.segments().len())
+                .map(move |index| SegmentPosition { lane, index })
+        });
+        all.filter(|at| self.store.get(*at).is_some_and(|segment| segment.alive() > 0))
+    }
+
+    /// Returns the allowance. Tenants take turns, so their lanes divide it among themselves.
+    #[inline]
+    fn allowance_per_lane(&self) -> usize {
+        let lanes = if self.store.layout().tenants.is_some() { self.lanes().count() } else { 1 };
+        self.allowance.bytes() / lanes
+    }
+
+    /// Requests the chunks that follow this segment in the order of delivery.
+    pub(super) fn read_ahead(&mut self, at: SegmentPosition, effects: &mut Vec<Effect>) {
+        let in_lane = (self.lanes().get(at.lane).segments().len() - at.index - 1).min(CHUNKS_READ_AHEAD);
+        let mut in_lower_lanes = Vec::new();
+        if in_lane < CHUNKS_READ_AHEAD && at.lane + 1 < self.lanes().count() {
+            let lower = self.undelivered_segments().filter(|next| next.lane > at.lane);
+            in_lower_lanes.extend(lower.take(CHUNKS_READ_AHEAD - in_lane));
+        } else if in_lane == 0 {
+            return;
+        }
+        let following = (1..=in_lane).map(|step| SegmentPosition { index: at.index + step, ..at });
+        self.load_within_allowance(at, following.chain(in_lower_lanes), effects);
+    }
+
+    /// Requests the next chunk of a lane when the delivery of this segment begins.
+    #[inline]
+    pub(super) fn read_ahead_in_lane(&mut self, at: SegmentPosition, effects: &mut Vec<Effect>) {
+        if self.store.get(at).is_some_and(|segment| self.marks_of(at.lane).cursor <= segment.first()) {
+            self.load_within_allowance(
+                at,
+                [SegmentPosition { index: at.index + 1, ..at }].into_iter(),
+                effects,
+            );
+        }
+    }
+
+    /// Requests those of the `following` chunks that fit into the allowance together with the `current` segment.
+    fn load_within_allowance(
+        &mut self,
+        current: SegmentPosition,
+        following: impl Iterator<Item = SegmentPosition>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(current) = self.store.get(current).filter(|it| it.is_hot() && !it.is_large()) else {
+            return;
+        };
+        let (mut bytes, bytes_max) = (current.record_bytes(), self.allowance_per_lane());
+        for at in following {
+            let Some(segment) = self.store.get(at).filter(|segment| !segment.is_large()) else { return };
+            bytes += segment.record_bytes();
+            if bytes > bytes_max {
+                return;
+            }
+            // A window in a later segment remains when requeued messages or a higher priority come first.
+            if !segment.is_window() {
+                self.ensure_hot(at, effects);
+            }
+        }
+    }
+}
