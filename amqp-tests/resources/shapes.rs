@@ -170,8 +170,8 @@ fn quiet_queues_cost_little() {
     sleep(Duration::from_secs(11));
     let (_, us) = cost_of(&broker, 20, |_| sleep(Duration::from_secs(1)));
     eprintln!("{declared} quiet queues: {us} us of CPU time per second");
-    for path in ["/api/overview", "/api/queues?page=1&page_size=100&sort=name"] {
+    for path in ["/overview", "/queues?page=1&page_size=100&sort=name"] {
         let (_, us) = cost_of(&broker, 20, |_| assert_eq!(HttpApi::of(&broker).get(path).0, 200));
-        eprintln!("{declared} quiet queues: {us} us of CPU time for {path}");
+        eprintln!("{declared} quiet queues: {us} us of CPU time for /api{path}");
     }
 }

@@ -29,11 +29,13 @@ const INTERVAL: Duration = Duration::from_secs(if IS_SIMULATED { 1 } else { 10 }
 /// After reading the descriptors, the task rests at least this many times as long as that took.
 const REST_FACTOR: u32 = 50;
 /// Sparse chunks are left alone while all of them together are smaller than this.
-const SPARSE_BYTES_MIN: u64 = if IS_SIMULATED { 0 } else { 2 << 20 };
+const SPARSE_BYTES_MIN: u64 = if IS_SIMULATED { 1 } else { 2 << 20 };
 /// Size of the chunks that one step reads. Spilling waits for each step.
 const STEP_BYTES: u64 = if IS_SIMULATED { 1 } else { 2 << 20 };
 /// The files may be this many times larger than the live messages, unless the disk is short.
 const FILE_SIZE_FACTOR: u64 = 3;
+/// A pass moves at most this many groups of files, so that it ends even if RocksDB cannot free their space yet.
+const SHRINK_STEPS_MAX: usize = 100;
 
 /// The queue and the first message number of a chunk.
 type ChunkKey = (u64, u64);
@@ -154,12 +156,13 @@ fn room_bytes(shared: &Shared) -> u64 {
 }
 
 async fn shrink_files(shared: &Shared, cold: &CheckpointLink, bytes_max: u64) -> Option<()> {
-    loop {
+    for _ in 0..SHRINK_STEPS_MAX {
         let room_bytes = room_bytes(shared);
         if !cold.write(move |store| store.shrink(bytes_max, room_bytes)).await? {
-            return Some(());
+            break;
         }
     }
+    Some(())
 }
 
 /// Compacts chunks, and returns their sizes.

@@ -6,9 +6,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use warren_core::broker::arguments::QueueType;
 use warren_core::broker::codec;
 use warren_core::broker::ids::QueueId;
-use warren_core::broker::maps::Map;
+use warren_core::broker::maps::{Map, Set};
 use warren_core::broker::queue::WaitReason;
 
 use super::Slot;
@@ -46,6 +47,8 @@ pub(super) struct Contribution {
     is_changed: [bool; Observer::COUNT],
     /// The [sums](QueueTotals::sums_mut) that were added. Most are 0, so they are encoded to a tenth of their size.
     sums: Box<[u8]>,
+    /// The type under which they were added. A migration can change the type in the queue's entry.
+    queue_type: QueueType,
 }
 
 impl RunningTotals {
@@ -98,11 +101,25 @@ impl RunningTotals {
             slot.contribution.is_changed[Observer::Totals as usize] = is_drifting;
             self.changed[Observer::Totals as usize].extend(is_drifting.then_some(id));
         }
+        if observer == Observer::Sampler && remaining == 0 {
+            self.prune(slots);
+        }
         let totals = (is_last || remaining == 0).then(|| self.totals(observer));
         QueueChanges { changed, remaining, totals }
     }
 
+    /// Removes the entries that other observers have made obsolete from the list of [`Observer::Totals`]. If no request ever
+    /// asked for the totals, that list would otherwise grow with every sample of a busy queue.
+    fn prune(&mut self, slots: &Map<QueueId, Box<Slot>>) {
+        let is_changed = |id: &QueueId| {
+            slots.get(id).is_some_and(|it| it.contribution.is_changed[Observer::Totals as usize])
+        };
+        let (list, mut listed) = (&mut self.changed[Observer::Totals as usize], Set::default());
+        list.retain(|id| is_changed(id) && listed.insert(*id));
+    }
+
     fn add(&mut self, slot: &mut Slot, stats: &QueueStats) {
+        slot.contribution.queue_type = slot.entry.settings.queue_type;
         let (group, mut own) = (self.groups.entry(key_of(slot)).or_default(), QueueTotals::of(stats));
         let mut encoded = Vec::with_capacity(128);
         for (sum, number) in group.sums.sums_mut().zip(own.sums_mut()) {
@@ -152,7 +169,7 @@ impl RunningTotals {
 
     /// A queue that has changed without a mark would keep its old part in the totals until its next change.
     pub(super) fn check_invariants(slot: &Slot, clock: &Clock) {
-        let Contribution { is_changed, sums } = &slot.contribution;
+        let Contribution { is_changed, sums, .. } = &slot.contribution;
         if !is_changed[Observer::Totals as usize] && slot.entry.is_named() {
             let (mut encoded, mut now) =
                 (&sums[..], QueueTotals::of(&slot.stats(clock, clock.now_ms(), false)));
@@ -162,6 +179,13 @@ impl RunningTotals {
     }
 }
 
+#[cfg(test)]
+impl RunningTotals {
+    pub(super) fn listed(&self) -> usize {
+        self.changed.iter().map(VecDeque::len).sum()
+    }
+}
+
 fn key_of(slot: &Slot) -> (Arc<str>, usize) {
-    (Arc::clone(&slot.entry.vhost), type_index(slot.entry.settings.queue_type))
+    (Arc::clone(&slot.entry.vhost), type_index(slot.contribution.queue_type))
 }

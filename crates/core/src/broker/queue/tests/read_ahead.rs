@@ -64,3 +64,20 @@ fn a_fast_worker_exceeds_the_share_of_its_queue_and_reads_each_chunk_once() {
         "the second wait shows that the worker is fast"
     );
 }
+
+#[test]
+fn messages_outside_a_window_expire_after_the_window_has_shrunk() {
+    let mut queue = default_queue();
+    let (now_ms, body) = (queue.now_ms, [0; 1024]);
+    // The later messages are due first, and only those in the window are in memory.
+    let due_at_ms = |number| Some(now_ms + if number < 30 { 7_200_000 } else { 3_600_000 });
+    let messages = (0..60).map(|number| Message { due_at_ms: due_at_ms(number), ..message(&body, now_ms) });
+    queue.publish(&messages.collect::<Vec<_>>());
+    for share_bytes in [SHARE_BYTES, SHARE_BYTES / 2] {
+        queue.spill_within(share_bytes, MemoryPressure::Normal, usize::MAX);
+        queue.finish_writes(usize::MAX);
+    }
+    queue.advance(3_600_000);
+    queue.answer_loads();
+    assert_eq!(queue.queue.counts().ready, 30);
+}

@@ -31,3 +31,13 @@ fn each_observer_reads_only_the_queues_that_have_changed() {
     assert_eq!(observe(&mut test, Observer::Sampler), (1, 997));
     assert_eq!(observe(&mut test, Observer::Findings), (997, 997));
 }
+
+#[test]
+fn the_lists_do_not_grow_although_no_request_asks_for_the_totals() {
+    let (mut test, id) = TestShard::new();
+    for _ in 0..100 {
+        test.enqueue(id, 10, u64::MAX);
+        observe(&mut test, Observer::Sampler);
+    }
+    assert!(test.shard.totals.listed() <= Observer::COUNT);
+}
