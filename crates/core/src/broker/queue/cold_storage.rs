@@ -86,6 +86,9 @@ impl Queue {
         }
         if self.states.store.hot_bytes().saturating_sub(writing) > bytes_to_keep {
             self.due_loading.release_due_messages(&mut self.states, self.memory_pressure);
+            if let Some(stream) = self.kind.stream() {
+                stream.shrink_loaded(&mut self.states, bytes_to_keep + writing);
+            }
         }
         writes
     }

@@ -35,7 +35,7 @@ pub(super) struct Allowance {
 
 impl Allowance {
     #[inline]
-    fn bytes(self) -> usize {
+    pub(super) fn bytes(self) -> usize {
         let share_bytes = usize::from(self.share_kib) * 1024;
         if self.is_fast { share_bytes.max(LARGE_SEGMENT_BYTES) } else { share_bytes }
     }

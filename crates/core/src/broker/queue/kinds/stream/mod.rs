@@ -238,6 +238,15 @@ impl Stream {
         self.retention.spill_candidates(states, bytes)
     }
 
+    /// Drops loaded messages until the stream needs at most `bytes_max`, but keeps the next ones of each consumer.
+    pub(in crate::broker::queue) fn shrink_loaded(&self, states: &mut MessageStates, bytes_max: usize) {
+        let active = self.readers.values().filter(|reader| !reader.is_paused());
+        let next = active.filter_map(|reader| states.lanes().get(0).next_alive(reader.next_offset()));
+        let mut offsets: Vec<_> = next.map(|(_, offset)| offset).collect();
+        offsets.sort_unstable();
+        self.retention.shrink_loaded(states, &offsets, bytes_max);
+    }
+
     /// Returns `None` if all consumers and stored offsets are at the end.
     pub(in crate::broker::queue) fn last_reader(
         &self,

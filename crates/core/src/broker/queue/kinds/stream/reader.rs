@@ -171,8 +171,8 @@ impl Reader {
             self.requeued.remove(range.start, range.end, |unused| self.passed.insert_ranges(&[unused]));
             return Turn { examined: 1, missed, begins_waiting: false };
         }
-        let at = next.map(|(index, _)| SegmentPosition { lane: 0, index });
-        let Some(at) = at.filter(|at| queue.states.ensure_hot(*at, effects)) else {
+        let next = next.map(|(index, seq)| (SegmentPosition { lane: 0, index }, seq));
+        let Some((at, _)) = next.filter(|(at, seq)| queue.states.ensure_in_memory(*at, *seq, effects)) else {
             return Turn {
                 examined: 0,
                 missed,
@@ -261,9 +261,12 @@ impl Matches<'_> {
             let Some(seq) = self.segment.next_alive(from).filter(|seq| *seq < self.end) else {
                 break self.end;
             };
-            if let Some(message) =
-                self.segment.message(seq).filter(|message| message.enqueued_ms >= *self.start_ms)
-            {
+            // A window ends here. The message must not count as skipped, because the next turn loads it.
+            let Some(message) = self.segment.message(seq) else {
+                self.end = seq;
+                break seq;
+            };
+            if message.enqueued_ms >= *self.start_ms {
                 *self.start_ms = 0;
                 if self.arguments.accepts(message.header) {
                     break seq;

@@ -100,31 +100,58 @@ impl Retention {
 
     /// Notes a chunk that is about to be loaded, and drops earlier ones.
     pub(super) fn add_loaded(&mut self, states: &mut MessageStates, first: u64, consumers: usize) {
+        self.loaded.retain(|other| *other != first);
         let shared = if consumers > 1 { SHARED_CHUNKS } else { 0 };
         let excess = self.loaded.len().saturating_sub(shared + LOADED_CHUNKS_PER_CONSUMER * consumers);
         for first in self.loaded.drain(..excess) {
-            let is_stored = |at: &SegmentPosition| {
-                states.store.get(*at).is_some_and(|segment| segment.store_state() == StoreState::Stored)
-            };
-            if let Some(at) = states.store.position_of_first(first).filter(is_stored) {
+            if let Some((at, _)) = stored_segment(states, first) {
                 states.drop_bytes(at, &[]);
             }
         }
         self.loaded.push_back(first);
     }
 
-    /// Returns segments of about this size: the oldest published ones, because most consumers read the newest, then
-    /// the loaded ones.
+    /// Returns segments of about this size that have been in memory since they were published. The oldest come first,
+    /// because most consumers read the newest.
     pub(super) fn spill_candidates(&mut self, states: &MessageStates, bytes: usize) -> Vec<SegmentPosition> {
         let lane = states.lanes().get(0);
-        let first_hot =
-            lane.segments().range(lane.position_from(self.hot_from)..).find(|segment| segment.is_hot());
-        self.hot_from = first_hot.map_or_else(|| lane.next_seq(), Segment::first);
-        let published = (lane.position_from(self.hot_from)..lane.segments().len())
-            .map(|index| SegmentPosition { lane: 0, index });
-        let loaded = self.loaded.iter().filter_map(|first| states.store.position_of_first(*first));
-        states.store.take_spillable(published.chain(loaded), bytes)
+        let is_published = |segment: &Segment| segment.is_hot() && !self.loaded.contains(&segment.first());
+        let mut published = (lane.position_from(self.hot_from)..lane.segments().len())
+            .filter(|index| is_published(&lane.segments()[*index]))
+            .peekable();
+        self.hot_from = published.peek().map_or(lane.next_seq(), |index| lane.segments()[*index].first());
+        states.store.take_spillable(published.map(|index| SegmentPosition { lane: 0, index }), bytes)
     }
+
+    /// Reduces loaded chunks to windows until the stream needs at most `bytes_max`. The consumers continue at `offsets`,
+    /// which ascend, and divide the stream's allowance among themselves.
+    pub(super) fn shrink_loaded(&self, states: &mut MessageStates, offsets: &[u64], bytes_max: usize) {
+        let window_bytes = states.allowance.bytes() / offsets.len().max(1);
+        for first in &self.loaded {
+            if states.store.hot_bytes() <= bytes_max {
+                return;
+            }
+            let Some((at, segment)) = stored_segment(states, *first) else { continue };
+            let [from, to] =
+                [*first, segment.end()].map(|seq| offsets.partition_point(|offset| *offset < seq));
+            if segment.records_in_memory() == 0 || segment.record_bytes() <= window_bytes * (to - from) {
+                continue;
+            }
+            let mut window: Vec<_> = offsets[from..to]
+                .iter()
+                .flat_map(|offset| segment.window_from(*offset, window_bytes))
+                .collect();
+            window.sort_unstable();
+            window.dedup();
+            states.drop_bytes(at, &window);
+        }
+    }
+}
+
+/// Returns the segment that begins at this offset, if the cold store has it.
+fn stored_segment(states: &MessageStates, first: u64) -> Option<(SegmentPosition, &Segment)> {
+    let at = states.store.position_of_first(first)?;
+    Some((at, states.store.get(at).filter(|segment| segment.store_state() == StoreState::Stored)?))
 }
 
 /// Deletes the messages of the oldest segment that arrived before `kept_from_ms`, except the last one before `end`.

@@ -56,6 +56,8 @@ pub(super) struct StoredQueue {
     /// Numbers of the messages that were dead-lettered or have left their exchange.
     pub(super) sent: Vec<u64>,
     pub(super) other_effects: Vec<Effect>,
+    /// Number of chunks that the queue has requested.
+    pub(super) loads: usize,
     pub(super) log: Vec<Changes>,
     /// The state after each of these records, unless it was too large to compare.
     outlines: Vec<Option<String>>,
@@ -132,6 +134,7 @@ impl StoredQueue {
                 self.requests.push_back(effect);
             }
             Effect::LoadChunk(_) | Effect::LoadDueMessages(_) | Effect::AwaitSync => {
+                self.loads += usize::from(matches!(effect, Effect::LoadChunk(_)));
                 self.requests.push_back(effect);
             }
             Effect::DeleteChunk(first) => {
@@ -258,12 +261,8 @@ impl StoredQueue {
                 self.outlines.truncate(kept);
                 self.crash();
             }
-            Incident::Spill => {
-                // Every other time, the queue keeps a window of its next messages.
-                self.queue.set_memory_share(self.log.len() % 2 * 1024);
-                let writes = self.queue.spill(usize::MAX, MemoryPressure::High, self.now_ms);
-                self.store(writes, true);
-            }
+            // Every other time, the queue keeps a window of its next messages.
+            Incident::Spill => self.spill_within(self.log.len() % 2 * 1024),
             Incident::Checkpoint => {
                 self.row = Some(disk::with_tables(self.queue.row(), &mut self.queue));
                 let writes = self.queue.checkpoint();
@@ -274,6 +273,13 @@ impl StoredQueue {
                 (self.checkpointed, self.synced) = (self.log.len(), self.log.len());
             }
         }
+    }
+
+    /// Spills all messages that do not fit into this share of memory.
+    pub(super) fn spill_within(&mut self, share_bytes: usize) {
+        self.queue.set_memory_share(share_bytes);
+        let writes = self.queue.spill(usize::MAX, MemoryPressure::High, self.now_ms);
+        self.store(writes, true);
     }
 
     fn store(&mut self, writes: Vec<ChunkWrite>, is_spilling: bool) {

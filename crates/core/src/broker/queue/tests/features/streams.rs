@@ -103,6 +103,30 @@ fn a_message_is_delivered_only_when_its_offset_is_safe() {
 }
 
 #[test]
+fn slow_consumers_read_a_chunk_once_for_each_window_and_skip_nothing() {
+    const SHARE_BYTES: usize = 22 * 1024;
+    let mut stored = stream(None, None);
+    for first in [0, 60, 120] {
+        stored.publish((first..first + 60).map(|number| Numbered { padding: 1000, ..Numbered::new(number) }));
+    }
+    // Half of the time, the windows of both consumers are in one chunk, with a gap between them.
+    stored.consume(1, 2, Some(from(StreamStart::Offset(0))));
+    stored.consume(2, 2, Some(from(StreamStart::Offset(30))));
+    let mut numbers = [Vec::new(), Vec::new()];
+    stored.wait(0);
+    while let Some(received) = stored.received.pop_front() {
+        stored.spill_within(SHARE_BYTES);
+        let bytes: usize = stored.queue.states.store.segments().map(|segment| segment.bytes().len()).sum();
+        assert!(bytes <= SHARE_BYTES, "{bytes} bytes are in memory");
+        numbers[usize::from(received.consumer == 2)].push(received.number);
+        stored.ack(received);
+        stored.wait(0);
+    }
+    assert_eq!(numbers, [(0..180).collect::<Vec<_>>(), (30..180).collect()]);
+    assert!(stored.loads <= 330 / 10, "a window has 10 messages, but {} chunks were read", stored.loads);
+}
+
+#[test]
 fn messages_on_disk_are_deleted_by_age_and_a_slow_consumer_is_reported() {
     let mut stored = stream(Some(60_000), None);
     stored.consume(1, 1, Some(named()));
