@@ -31,6 +31,8 @@ const FIRST_PASS_DELAY: Duration = Duration::from_secs(60);
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Each read counts as at least this number of bytes, because a disk is limited by their number too.
 const READ_BYTES_MIN: u64 = 32 * 1024;
+/// Shorter pauses are added up, because waking the thread costs more than reading a small chunk.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
 
 /// The running thread. It also ends when this value is dropped.
 pub(crate) struct Scrubber {
@@ -45,7 +47,8 @@ impl Scrubber {
     /// When the system cannot start a thread.
     pub(crate) fn start(shared: Arc<Shared>, log: LogHandle, store: Arc<ColdStore>) -> std::io::Result<Self> {
         let (stop, stopped) = channel();
-        let mut passes = Passes { shared, log, store, stopped, rows: DamageCount::default() };
+        let mut passes =
+            Passes { shared, log, store, stopped, rows: DamageCount::default(), pause: Duration::ZERO };
         let thread = thread::Builder::new().name("scrub".to_owned()).spawn(move || _ = passes.run())?;
         Ok(Self { stop, thread })
     }
@@ -67,6 +70,8 @@ struct Passes {
     stopped: Receiver<()>,
     /// Damage to the rows of the cold store, which counts as one place.
     rows: DamageCount,
+    /// The time that the reads since the last pause should have taken.
+    pause: Duration,
 }
 
 impl Passes {
@@ -84,7 +89,7 @@ impl Passes {
         }
     }
 
-    fn scrub_log(&self) -> Option<()> {
+    fn scrub_log(&mut self) -> Option<()> {
         let mut pass = LogScrub::default();
         loop {
             match self.log.scrub(&mut pass) {
@@ -116,7 +121,7 @@ impl Passes {
         }
     }
 
-    fn scrub_chunks(&self) -> Option<()> {
+    fn scrub_chunks(&mut self) -> Option<()> {
         let mut previous = None;
         while let Ok(Some((queue, first))) = self.store.chunk_after(previous).inspect_err(warn_of_failure) {
             previous = Some((queue, first));
@@ -146,9 +151,15 @@ impl Passes {
         }
     }
 
-    fn pause_after(&self, bytes: u64) -> Option<()> {
+    fn pause_after(&mut self, bytes: u64) -> Option<()> {
         let bytes_per_s = self.shared.config.storage.scrub_bytes_per_s.max(1);
-        self.wait(Duration::from_micros(bytes.max(READ_BYTES_MIN).saturating_mul(1_000_000) / bytes_per_s))
+        self.pause +=
+            Duration::from_micros(bytes.max(READ_BYTES_MIN).saturating_mul(1_000_000) / bytes_per_s);
+        if self.pause < PAUSE_MIN {
+            return Some(());
+        }
+        let pause = std::mem::take(&mut self.pause);
+        self.wait(pause)
     }
 
     fn wait(&self, mut left: Duration) -> Option<()> {
