@@ -1,10 +1,11 @@
 //! Samples counters for rates and histories.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use warren_config::Config;
 use warren_core::broker::ids::QueueId;
+use warren_core::broker::topology::Topology;
 use warren_machine::task;
 
 use crate::admin::Admin;
@@ -24,16 +25,17 @@ pub(crate) async fn run(admin: Arc<Admin>) {
     let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut client_slots = ClientSlots::default();
+    let mut exchanges = ExchangeSampler::default();
     loop {
         tokio::select! {
             biased;
             () = admin.shared.shutdown.begun() => return,
-            _ = ticks.tick() => sample(&admin, &mut client_slots).await,
+            _ = ticks.tick() => sample(&admin, &mut client_slots, &mut exchanges).await,
         }
     }
 }
 
-async fn sample(admin: &Admin, client_slots: &mut ClientSlots) {
+async fn sample(admin: &Admin, client_slots: &mut ClientSlots, exchanges: &mut ExchangeSampler) {
     let shared = &admin.shared;
     measure_files(&shared.config, &shared.statistics).await;
     let totals = sample_queues(shared).await;
@@ -42,7 +44,7 @@ async fn sample(admin: &Admin, client_slots: &mut ClientSlots) {
     for record in shared.statistics.connection_records() {
         record.sample(now_ms, client_slots);
     }
-    sample_exchanges(&shared.current_topology, &shared.statistics, now_ms);
+    exchanges.sample(&shared.current_topology, &shared.statistics, now_ms);
     sample_vhosts(&shared.clock, &shared.current_topology, &shared.statistics, &totals, now_ms);
     let node = node_stats_with(admin, &totals).await;
     shared.statistics.histories().record_node(&node, now_ms);
@@ -76,14 +78,32 @@ async fn sample_queues(shared: &Shared) -> OwnTotals {
     totals
 }
 
-fn sample_exchanges(current_topology: &CurrentTopology, statistics: &Statistics, now_ms: u64) {
-    let exists = |vhost: &str, name: &str| {
-        let topology = current_topology.snapshot();
-        if name.is_empty() { topology.has_vhost(vhost) } else { topology.exchange(vhost, name).is_some() }
-    };
-    statistics.retain_exchanges(exists);
-    let all = statistics.exchanges();
-    statistics.histories().record_exchanges(all, now_ms);
+/// Remembers the last search for deleted exchanges. That search is most of the cost of quiet exchanges, so it is repeated only
+/// if the topology has changed, or if clients have reported counts for further exchanges.
+#[derive(Default)]
+struct ExchangeSampler {
+    searched_topology: Weak<Topology>,
+    searched_count: usize,
+}
+
+impl ExchangeSampler {
+    fn sample(&mut self, current_topology: &CurrentTopology, statistics: &Statistics, now_ms: u64) {
+        let topology = Arc::downgrade(&current_topology.snapshot());
+        let mut all = statistics.exchanges();
+        if !topology.ptr_eq(&self.searched_topology) || all.len() != self.searched_count {
+            *self = Self { searched_topology: topology, searched_count: all.len() };
+            statistics.retain_exchanges(|vhost, name| {
+                let topology = current_topology.snapshot();
+                if name.is_empty() {
+                    topology.has_vhost(vhost)
+                } else {
+                    topology.exchange(vhost, name).is_some()
+                }
+            });
+            all = statistics.exchanges();
+        }
+        statistics.histories().record_exchanges(&all, now_ms);
+    }
 }
 
 fn sample_vhosts(

@@ -173,12 +173,15 @@ impl Histories {
     }
 
     /// Records samples of exchanges, and removes all others.
-    pub(crate) fn record_exchanges(&mut self, all: Vec<(ExchangeKey, ExchangeCounts)>, now_ms: u64) {
-        let mut before = std::mem::take(&mut self.exchanges);
+    pub(crate) fn record_exchanges(&mut self, all: &[(ExchangeKey, ExchangeCounts)], now_ms: u64) {
         for (key, counts) in all {
-            let mut history = before.remove(&key).unwrap_or_default();
+            let history = self.exchanges.entry(key.clone()).or_default();
             history.record(now_ms, counts.to_array(), &mut self.exchange_slots);
-            self.exchanges.insert(key, history);
+        }
+        if self.exchanges.len() > all.len() {
+            let kept: Set<_> = all.iter().map(|(key, _)| key).collect();
+            self.exchanges.retain(|key, _| kept.contains(key));
+            self.exchanges.shrink_to_fit();
         }
     }
 
