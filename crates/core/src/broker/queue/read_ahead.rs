@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use super::kinds::Kind;
 use super::states::MessageStates;
-use super::store::{LARGE_SEGMENT_BYTES, Layout, SegmentPosition};
+use super::store::{LARGE_SEGMENT_BYTES, Layout, SegmentPosition, to_usize};
 use super::{Effect, MemoryPressure, Queue};
 
 /// Number of chunks that are loaded before they are needed.
@@ -136,6 +136,14 @@ impl Queue {
         self.states.store.get(at).zip(self.allowance_of(at)).is_some_and(|(segment, (bytes, is_first))| {
             segment.record_bytes() <= bytes
                 || is_first && self.has_receiver() && self.next_segments().next() == Some(at)
+        })
+    }
+
+    /// Whether a lane waits for a chunk whose average message does not fit into the lane's allowance.
+    pub(super) fn is_loading_beyond_allowance(&self, lane: usize) -> bool {
+        let next = self.next_segments_in(lane..lane + 1).next().and_then(|at| self.states.store.get(at));
+        next.filter(|segment| segment.is_loading() && !segment.is_lost()).is_some_and(|segment| {
+            segment.record_bytes() / to_usize(segment.alive()) > self.states.allowance_per_lane()
         })
     }
 

@@ -67,6 +67,17 @@ enum Turn {
     Levels,
 }
 
+impl Turn {
+    /// Whether the other tenants continue while this one waits, usually for the disk.
+    ///
+    /// They do, unless memory is too short to keep the loaded message until the tenant's next turn. Otherwise one job would
+    /// load the chunks of all tenants, and the next spill would drop them again. A tenant whose messages are in memory
+    /// would also take every turn.
+    fn can_be_skipped(self, queue: &Queue) -> bool {
+        !matches!(self, Self::Lane(lane) if queue.is_loading_beyond_allowance(lane))
+    }
+}
+
 /// A message that may be delivered now.
 struct Choice {
     at: SegmentPosition,
@@ -220,8 +231,9 @@ impl KeyedDelivery {
                     }
                     return Ok(choice);
                 }
-                // Other tenants need not wait for the disk.
-                Err(NoChoice::NotYet) if takes_turns => reason = NoChoice::NotYet,
+                Err(NoChoice::NotYet) if takes_turns && turn.can_be_skipped(queue) => {
+                    reason = NoChoice::NotYet
+                }
                 Err(NoChoice::NotYet) => return Err(NoChoice::NotYet),
                 Err(NoChoice::TurnIsOver) => self.round.push_back(turn),
                 Err(NoChoice::Empty | NoChoice::Limited) => {}

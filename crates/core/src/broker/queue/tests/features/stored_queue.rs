@@ -275,6 +275,14 @@ impl StoredQueue {
         }
     }
 
+    /// Answers the oldest request for a chunk as the cold store does if the chunk is damaged.
+    pub(super) fn lose_requested_chunk(&mut self) {
+        let Some(Effect::LoadChunk(first)) = self.requests.pop_front() else {
+            panic!("no chunk was requested")
+        };
+        self.apply(QueueCommand::ChunkLost(first));
+    }
+
     /// Spills all messages that do not fit into this share of memory.
     pub(super) fn spill_within(&mut self, share_bytes: usize) {
         self.queue.set_memory_share(share_bytes);

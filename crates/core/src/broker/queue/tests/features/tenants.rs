@@ -151,6 +151,39 @@ fn a_quiet_tenant_in_its_own_lane_does_not_wait_for_the_turn_of_the_levels() {
     assert_eq!(stored.drain()[1], 1000);
 }
 
+/// Returns a queue in which each of 40 tenants has five messages on disk.
+fn backlogs_on_disk() -> StoredQueue {
+    let mut stored = fair_queue();
+    let of = |tenant| Numbered { padding: 1000, ..Numbered::new(tenant) }.with_text("tenant", tenant);
+    stored.publish((0..200).map(|number| of(number % 40)));
+    stored.spill_within(0);
+    stored
+}
+
+#[test]
+fn a_job_reads_one_chunk_if_memory_cannot_keep_a_message_of_each_tenant() {
+    let mut stored = backlogs_on_disk();
+    stored.consume(1, 1, None);
+    let mut tenants = Vec::new();
+    stored.wait(0);
+    while let Some(received) = stored.received.pop_front() {
+        stored.spill_within(20 * 1024);
+        tenants.push(received.number);
+        stored.ack(received);
+        stored.wait(0);
+    }
+    assert_eq!(stored.loads, 200);
+    assert_eq!(tenants, tenants[..40].repeat(5));
+}
+
+#[test]
+fn a_damaged_chunk_does_not_stop_the_other_tenants() {
+    let mut stored = backlogs_on_disk();
+    stored.consume(1, 1, None);
+    stored.lose_requested_chunk();
+    assert_eq!(stored.drain().len(), 195);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
