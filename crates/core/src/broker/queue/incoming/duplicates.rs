@@ -59,6 +59,9 @@ impl Queue {
     }
 
     /// Returns the changes that remember the IDs of new messages, whose numbers start with `first`.
+    ///
+    /// A dead letter or a delayed message is accepted even if its ID is known. If it is transient, it must not replace the
+    /// ID of a durable message: the next persistent copy would then be accepted too, as no duplicate of a transient one.
     pub(in crate::broker::queue) fn id_changes(
         &self,
         first: u64,
@@ -70,6 +73,9 @@ impl Queue {
                 let (headers, is_durable) =
                     (headers_of(&message), self.options.durable && message.persistent);
                 let id = settings.message_id(headers)?;
+                if !is_durable && self.find_id(&id, &[], now_ms) == Some(true) {
+                    return None;
+                }
                 Some(Change::Id { id, lifetime: settings.lifetime(seq, headers, now_ms), is_durable })
             })
         })
