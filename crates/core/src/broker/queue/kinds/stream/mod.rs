@@ -118,8 +118,10 @@ impl Stream {
             effects.push(Effect::StreamPosition(id, offset));
         }
         if let Some((reader, name)) = self.readers.get_mut(&id).zip(name.as_deref()) {
-            // The node of a consumer that has got messages asks for the offset after them.
-            let received_below = if spec.was_active { offset } else { 0 };
+            // The node of a consumer that has got messages asks for the offset after them. That also counts if the consumer
+            // has lost its active role with a link: the leader that took its deliveries back may not have committed that, and
+            // these messages would then be repeated without the flag.
+            let received_below = if spec.delivered > 0 { offset } else { 0 };
             reader.resume(*arguments, received_below.max(names::delivered_below(&queue.states, name)));
         } else {
             self.readers.insert(id, Reader::new(id, *arguments, offset));

@@ -82,7 +82,9 @@ fn a_new_leader_waits_for_the_deliveries_of_a_worker_that_has_lost_its_partition
         stored.change_leader();
         stored.queue.begin_consumer_recovery();
         for id in order {
-            let mut spec = ConsumerSpec { is_recovered: true, was_active: true, ..worker(&stored, id, 1) };
+            let delivered = held.iter().filter(|held| held.consumer == id).count() as u64;
+            let mut spec =
+                ConsumerSpec { is_recovered: true, was_active: true, delivered, ..worker(&stored, id, 1) };
             spec.stream.iter_mut().for_each(|it| it.start = StreamStart::Offset(2));
             stored.apply(QueueCommand::Consume(spec));
             let ranges = held.iter().filter(|held| held.consumer == id).map(|held| (held.seq, 1));

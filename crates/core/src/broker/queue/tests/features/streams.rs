@@ -263,7 +263,12 @@ fn a_new_leader_repeats_only_what_a_named_consumer_has_returned() {
     let reserved = stored.reserve(part, Forwards::default()).unwrap();
     stored.finish_commit(reserved);
     let stream = Some(Box::new(StreamConsumer { start: StreamStart::Offset(8), ..odd }));
-    stored.apply(QueueCommand::Consume(ConsumerSpec { stream, was_active: true, ..consumer(1, 3) }));
+    stored.apply(QueueCommand::Consume(ConsumerSpec {
+        stream,
+        was_active: true,
+        delivered: 4,
+        ..consumer(1, 3)
+    }));
     stored.apply(QueueCommand::RecoverDeliveries(1, vec![(3, 1)]));
     stored.apply(QueueCommand::DeliveriesRecovered);
     assert_eq!(flags(&mut stored), [(7, true), (9, false)]);
