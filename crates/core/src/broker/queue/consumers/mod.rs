@@ -273,6 +273,10 @@ impl QueueConsumers {
         Some(&self.slots.get(*self.by_id.get(&id)?)?.as_ref()?.spec)
     }
 
+    pub(super) fn specs(&self) -> impl Iterator<Item = &ConsumerSpec> {
+        self.slots.iter().flatten().map(|consumer| &consumer.spec)
+    }
+
     pub(super) fn has_exclusive(&self) -> bool {
         self.exclusive > 0
     }
@@ -423,12 +427,11 @@ impl QueueConsumers {
     /// Such a queue has lost its settings, so that the migration can take all messages. Until the consumers have moved to
     /// the successor, they would otherwise get them too, regardless of a rate, a pause or their groups.
     pub(super) fn suspend_clients(&mut self) {
-        let clients = self.slots.iter().flatten().filter(|consumer| consumer.spec.channel.is_some());
-        clients
-            .map(|consumer| consumer.spec.id)
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|id| self.suspend(id));
+        let clients: Vec<_> =
+            self.specs().filter(|spec| spec.channel.is_some()).map(|spec| spec.id).collect();
+        for id in clients {
+            self.suspend(id);
+        }
     }
 
     /// Refills the window after bytes were written to the consumer's socket.

@@ -13,10 +13,19 @@ impl Queue {
     /// Whether a new consumer is allowed (AMQP 0-9-1, basic.consume, exclusive).
     #[must_use]
     pub fn may_consume(&self, exclusive: bool) -> bool {
-        let others = self.consumers.len() > 0;
         self.options.is_stream()
             || !(self.consumers.has_exclusive()
-                || exclusive && (others || self.options.single_active_consumer))
+                || exclusive && (self.first_rival().is_some() || self.options.single_active_consumer))
+    }
+
+    /// Returns one of the consumers that a new consumer must be compatible with.
+    ///
+    /// The consumer of a migration, which has no channel, does not count. A node that has not learned of the migration yet
+    /// still subscribes its clients to the replaced queue, and moves them to the successor a moment later. An exclusive
+    /// consumer or the worker of a partition would otherwise be refused because of a consumer that no client can see.
+    fn first_rival(&self) -> Option<ConsumerId> {
+        let is_rival = |spec: &&ConsumerSpec| !self.options.is_replaced() || spec.channel.is_some();
+        self.consumers.specs().find(is_rival).map(|spec| spec.id)
     }
 
     /// Whether a new consumer has the same partition index as those that it takes turns with, or like them none.
@@ -26,7 +35,7 @@ impl Queue {
         {
             (Some(stream), Some(name)) => stream.first_member(name),
             _ if self.options.is_stream() => None,
-            _ => self.consumers.paces().next().map(|(id, ..)| id),
+            _ => self.first_rival(),
         };
         let index = |spec: &ConsumerSpec| spec.partition.as_ref().map(|partition| partition.index);
         spec.is_recovered

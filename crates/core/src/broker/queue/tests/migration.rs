@@ -1,7 +1,7 @@
 //! Migration: messages of the predecessor are delivered first, whenever they arrive.
 
 use super::*;
-use crate::broker::arguments::Overflow;
+use crate::broker::arguments::{Overflow, Partition};
 use crate::broker::batch::{Message, read};
 use crate::broker::queue::Priorities;
 
@@ -215,4 +215,16 @@ fn a_new_leader_keeps_the_order() {
     assert_eq!(apply_and_show(&mut follower, consumer()), "AB");
     assert_eq!(apply_and_show(&mut follower, migrated(batch(b"c"))), "C");
     assert_eq!(apply_and_show(&mut follower, complete(Options::default())), "XY");
+}
+
+#[test]
+fn a_late_consumer_of_the_predecessor_is_not_refused_because_of_the_migration() {
+    let mut queue = Queue::new(Options { migration: MigrationState::Replaced, ..Options::default() }, NOW_MS);
+    queue.apply(consumer(), NOW_MS, &mut Vec::new());
+    let client = ConsumerSpec { channel: Some((1, 1)), ..test_queue::consumer(8, 0) };
+    let partition = Partition { index: 3, first_worker: 0, connection: 1, tag: String::new() };
+    let worker = ConsumerSpec { partition: Some(Box::new(partition)), ..client.clone() };
+    assert!(queue.may_consume(true) && queue.fits_partition(&worker));
+    queue.apply(QueueCommand::Consume(client), NOW_MS, &mut Vec::new());
+    assert!(!queue.may_consume(true) && !queue.fits_partition(&worker));
 }
