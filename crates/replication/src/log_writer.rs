@@ -24,8 +24,8 @@ pub(super) struct LogWriter {
     resets_log: bool,
     /// Whether all entries must be written again before the next state record.
     rewrites_entries: bool,
-    /// Term and vote in the last state record.
-    written_vote: (u64, u64),
+    /// Term and vote in the last state record, and the index of the first record that has them.
+    written_vote: ((u64, u64), u64),
     /// Raft index of the last membership change that was written, and the index of its first state record.
     written_members: (u64, u64),
     /// The state records that are still needed: index, and index of the first entry needed with the record.
@@ -49,7 +49,7 @@ impl LogWriter {
             is_state_due: is_new && persisted.entries.last_index() > 0,
             resets_log: false,
             rewrites_entries: false,
-            written_vote: (persisted.state.term, persisted.state.vote),
+            written_vote: ((persisted.state.term, persisted.state.vote), 0),
             written_members: (persisted.state.members.index, 0),
             state_records: (!is_new)
                 .then_some((persisted.state_log_index, first_entry))
@@ -111,7 +111,12 @@ impl LogWriter {
     }
 
     pub(super) fn has_written_vote(&self, term: u64, vote: u64) -> bool {
-        self.written_vote == (term, vote)
+        self.written_vote.0 == (term, vote)
+    }
+
+    /// Returns the index of the first record with the current term and vote.
+    pub(super) fn vote_index(&self) -> u64 {
+        self.written_vote.1
     }
 
     pub(super) fn request_state(&mut self) {
@@ -141,7 +146,9 @@ impl LogWriter {
         let index = self.next_index;
         self.next_index += 1;
         out.appends.push(state.append(self.shard, index));
-        self.written_vote = (state.term, state.vote);
+        if !self.has_written_vote(state.term, state.vote) {
+            self.written_vote = ((state.term, state.vote), index);
+        }
         if self.written_members.0 != state.members.index {
             self.written_members = (state.members.index, index);
         }

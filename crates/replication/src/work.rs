@@ -186,8 +186,13 @@ impl Group {
         self.raw.advance_append_async(ready);
         self.log_writer.add_ready(number);
         for message in self.merge(immediate) {
-            // Messages of a new term must wait until the term is persisted.
-            self.send(message, self.log_writer.last_state_index(), out);
+            // Messages of a new term must wait until the term is persisted. Heartbeats wait for nothing else: a
+            // checkpoint's record may be behind megabytes of entries, and the followers would begin an election.
+            let due = match message.get_msg_type() {
+                MessageType::MsgHeartbeat => self.log_writer.vote_index(),
+                _ => self.log_writer.last_state_index(),
+            };
+            self.send(message, due, out);
         }
         for message in after_sync {
             let due = if needs_no_sync(&message) { 0 } else { last_log_index };

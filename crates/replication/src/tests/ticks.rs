@@ -4,7 +4,7 @@ use raft::StateRole;
 
 use super::cluster::{Cluster, Faults};
 use super::member::Bug;
-use crate::{Group, LinkState};
+use crate::{Group, LinkState, Work};
 
 /// Returns the members of a group that has had nothing to do for a while.
 fn quiet_members(seed: u64) -> impl Iterator<Item = Group> {
@@ -25,6 +25,16 @@ fn leaders_send_their_heartbeats_at_the_same_times_and_sleep_in_between() {
         assert_eq!((at_ms % 100, leader.raw.raft.msgs.len()), (0, 2), "seed {seed}");
         assert_eq!(leader.next_tick_ms(), Some(at_ms + 100));
     }
+}
+
+#[test]
+fn heartbeats_do_not_wait_for_the_sync_of_a_checkpoint() {
+    let mut leader = quiet_members(1).find(Group::is_leader).unwrap();
+    let (at_ms, mut work) = (leader.next_tick_ms().unwrap(), Work::default());
+    leader.log_writer.request_checkpoint(false);
+    leader.tick(at_ms);
+    leader.collect_work(at_ms, &mut work);
+    assert_eq!((work.appends.len(), work.messages.len()), (1, 2));
 }
 
 #[test]
