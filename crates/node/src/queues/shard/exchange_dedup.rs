@@ -27,8 +27,23 @@ use crate::queues::transfer::TransferBatches;
 pub(super) struct ExchangeDedup {
     last_number: u64,
     messages: Map<u64, PassedMessage>,
-    /// For each of their IDs in an internal queue: the publishers of duplicates.
-    duplicates: Map<(QueueId, Id), Vec<ReplyTo>>,
+    /// For each of their IDs in an internal queue: the duplicates that share the outcome.
+    duplicates: Map<(QueueId, Id), Duplicates>,
+}
+
+#[derive(Default)]
+struct Duplicates {
+    publishers: Vec<ReplyTo>,
+    /// The number of copies that their target queues would have stored.
+    copies: u64,
+}
+
+pub(super) enum Verdict {
+    Passed(PassedMessage),
+    /// An earlier message with this ID has been stored.
+    Duplicate,
+    /// The message was rejected, or waits for the outcome of an earlier message with this ID.
+    Handled,
 }
 
 pub(super) struct PassedMessage {
@@ -48,6 +63,11 @@ pub(super) fn forms<'a>(topology: &Topology, batch: &'a Batch, request: &DedupRe
     batch::messages(&batch.records).zip(targets).collect()
 }
 
+/// Returns the number of copies that the targets of a message would store.
+pub(super) fn count_copies(forms: &[Form<'_>]) -> u64 {
+    forms.iter().map(|(_, targets)| targets.len() as u64).sum()
+}
+
 /// Whether all queues of a message were deleted since it was routed.
 fn is_orphaned(request: &DedupRequest, forms: &[Form<'_>]) -> bool {
     request.cancellation.is_none()
@@ -56,7 +76,7 @@ fn is_orphaned(request: &DedupRequest, forms: &[Form<'_>]) -> bool {
 }
 
 impl ExchangeDedup {
-    /// Returns the message unless it is a duplicate. `has_seen` asks the internal queue.
+    /// Decides whether a message may pass. `has_seen` asks the internal queue.
     pub(super) fn check(
         &mut self,
         queue: QueueId,
@@ -65,7 +85,7 @@ impl ExchangeDedup {
         has_seen: impl Fn(&Id) -> bool,
         publisher: ReplyTo,
         log: &mut ShardLog,
-    ) -> Option<PassedMessage> {
+    ) -> Verdict {
         // Delayed messages are always persistent, and so is their cancellation.
         let is_durable = request.cancellation.is_some()
             || forms
@@ -76,24 +96,30 @@ impl ExchangeDedup {
         for key in durable_key.iter().chain(&transient_key) {
             if has_seen(&key.1) {
                 log.confirm_at(Some(log.last_index()), publisher);
-                return None;
+                return Verdict::Duplicate;
             }
-            if let Some(publishers) = self.duplicates.get_mut(key) {
-                publishers.push(publisher);
-                return None;
+            if let Some(duplicates) = self.duplicates.get_mut(key) {
+                duplicates.publishers.push(publisher);
+                duplicates.copies += count_copies(forms);
+                return Verdict::Handled;
             }
         }
         if !request.is_returned && is_orphaned(request, forms) {
             // The message was routable, so its publisher does not expect it to be dropped, and it cannot be returned.
             log.reject(publisher);
-            return None;
+            return Verdict::Handled;
         }
         if request.is_returned {
             publisher.report_failure(Failure::Unroutable);
         }
         // A single node forgets an ID together with its message. The next leader of a group must know all of them.
         let (key, is_id_durable) = (transient_key.or(durable_key), is_durable || log.is_group());
-        Some(PassedMessage { key, id_expires_at_ms: request.id_expires_at_ms, is_id_durable, publisher })
+        Verdict::Passed(PassedMessage {
+            key,
+            id_expires_at_ms: request.id_expires_at_ms,
+            is_id_durable,
+            publisher,
+        })
     }
 
     /// Transfers a message to its targets. They report to `shard`.
@@ -106,8 +132,7 @@ impl ExchangeDedup {
         log: &mut ShardLog,
         batches: &mut TransferBatches,
     ) {
-        let target_count = forms.iter().map(|(_, targets)| targets.len()).sum::<usize>()
-            + usize::from(cancellation.is_some());
+        let target_count = count_copies(forms) as usize + usize::from(cancellation.is_some());
         if target_count == 0 {
             // The ID is not recorded, so that the message can be sent again when a queue is bound.
             return log.confirm_at(None, passed.publisher);
@@ -121,20 +146,21 @@ impl ExchangeDedup {
         for (message, targets) in forms {
             batches.add(PublishSource::Publisher, targets, message, 0, Some(&ticket));
         }
-        self.duplicates.extend(passed.key.clone().map(|key| (key, Vec::new())));
+        self.duplicates.extend(passed.key.clone().map(|key| (key, Duplicates::default())));
         self.messages.insert(self.last_number, passed);
     }
 
-    /// Ends a transfer. Returns the command that records the ID, and the publishers that wait for the outcome.
+    /// Ends a transfer. Returns the command that records the ID, the publishers that wait for the outcome, and the number
+    /// of copies that were dropped as duplicates.
     pub(super) fn finish(
         &mut self,
         number: u64,
-    ) -> Option<(Option<(QueueId, QueueCommand)>, impl Iterator<Item = ReplyTo> + use<>)> {
+    ) -> Option<(Option<(QueueId, QueueCommand)>, impl Iterator<Item = ReplyTo> + use<>, u64)> {
         let PassedMessage { key, id_expires_at_ms, is_id_durable, publisher } =
             self.messages.remove(&number)?;
         let duplicates = key.as_ref().and_then(|key| self.duplicates.remove(key)).unwrap_or_default();
         let record_id =
             key.map(|(queue, id)| (queue, QueueCommand::RecordId(id, id_expires_at_ms, is_id_durable)));
-        Some((record_id, std::iter::once(publisher).chain(duplicates)))
+        Some((record_id, std::iter::once(publisher).chain(duplicates.publishers), duplicates.copies))
     }
 }

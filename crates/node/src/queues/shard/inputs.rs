@@ -14,6 +14,7 @@ use warren_core::broker::queue::{
 use warren_core::broker::topology::QueueEntry;
 
 use super::deletion::answer_for_closed_queue;
+use super::exchange_dedup::Verdict;
 use super::{Applied, Shard, Slot, exchange_dedup, queue_options, undeliverable};
 use crate::base::hold::HoldInput;
 use crate::base::inputs::{ClientLink, ShardInput};
@@ -237,23 +238,17 @@ impl Shard {
                 };
                 let forms = exchange_dedup::forms(&shared.topology(), &batch, &check);
                 let routed = check.targets.iter().flatten().count() as u64;
-                let existing = forms.iter().flat_map(|(_, targets)| targets).count() as u64;
+                let existing = exchange_dedup::count_copies(&forms);
                 shared.failures.count_refused(RefusalReason::QueueDeleted, "", None, routed - existing);
-                if let Some(message) = exchange_dedup.check(id, &check, &forms, has_seen, reply_to, log) {
-                    let cancellation = check.cancellation.and_then(|(id, request)| {
-                        Some((shared.topology().queue_by_id(id)?.target(), request))
-                    });
-                    exchange_dedup.transfer(
-                        message,
-                        &forms,
-                        cancellation,
-                        mailbox,
-                        log,
-                        &mut transfers.batches,
-                    );
-                } else {
-                    shared.failures.count_refused(RefusalReason::Duplicate, "", None, existing);
-                }
+                let message = match exchange_dedup.check(id, &check, &forms, has_seen, reply_to, log) {
+                    Verdict::Passed(message) => message,
+                    Verdict::Duplicate => return self.count_duplicates(existing),
+                    Verdict::Handled => return,
+                };
+                let cancellation = check
+                    .cancellation
+                    .and_then(|(id, request)| Some((shared.topology().queue_by_id(id)?.target(), request)));
+                exchange_dedup.transfer(message, &forms, cancellation, mailbox, log, &mut transfers.batches);
                 return;
             }
             QueueRequest::ReplayHistory { target, is_repeated } => {
@@ -405,8 +400,11 @@ impl Shard {
                 self.apply(source, QueueCommand::Forwarded(number, target), now_ms);
             }
             Origin::Deduplication(number) => {
-                let Some((record_id, publishers)) = self.exchange_dedup.finish(number) else { return };
+                let Some((record_id, publishers, duplicates)) = self.exchange_dedup.finish(number) else {
+                    return;
+                };
                 if outcome != TransferOutcome::Stored {
+                    self.shared.failures.count_refused(RefusalReason::Duplicate, "", None, duplicates);
                     return publishers.for_each(|publisher| self.log.reject(publisher));
                 }
                 let mut recorded = Applied::default();
@@ -415,9 +413,21 @@ impl Shard {
                 }
                 let index = recorded.log_index;
                 publishers.for_each(|publisher| self.log.confirm_at(index, publisher));
+                self.count_duplicates(duplicates);
             }
             Origin::HistoryReplay(number) => self.history_replays.respond(number),
             Origin::Task(_) | Origin::RefusedPublish => {}
+        }
+    }
+
+    /// Counts duplicates when their publishers get their confirms. If a group changes its leader before that, the
+    /// publishes are repeated, and the next leader counts them.
+    fn count_duplicates(&mut self, copies: u64) {
+        if copies > 0 {
+            let shared = Arc::clone(&self.shared);
+            self.log.when_synced(move || {
+                shared.failures.count_refused(RefusalReason::Duplicate, "", None, copies)
+            });
         }
     }
 
