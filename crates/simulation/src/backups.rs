@@ -119,7 +119,9 @@ async fn saved_coins(name: &str, node: NodeId) -> Outcome<Vec<u8>> {
     .await
     {
         Some((200..300, bytes)) => Ok(bytes),
-        response => Err(Failure::Interrupted(response.unwrap_or_default().1.escape_ascii().to_string())),
+        response => {
+            Err(Failure::Interrupted(String::from_utf8_lossy(&response.unwrap_or_default().1).into_owned()))
+        }
     };
     let plan = call("POST", "backup", json!({"queues": format!("^{name}-")})).await?;
     let (plan, mut coins): (Value, _) = (serde_json::from_slice(&plan).unwrap(), Vec::new());

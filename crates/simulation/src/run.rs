@@ -99,6 +99,10 @@ impl Run {
                         model.fail(format!("{subject:?}: {problem}"));
                     }
                     Poll::Ready(Err(Failure::Interrupted(problem))) => {
+                        // A backup needs the leaders of all its queues, and names the node that has not responded.
+                        if matches!(subject, Subject::Backup(_)) {
+                            nodes.extend(named_node(&problem, "node 'n"));
+                        }
                         model.expect_outage(nodes, *began_ms, || format!("{subject:?}: {problem}"));
                     }
                 }
@@ -546,11 +550,15 @@ impl Call {
             false => {
                 // The model does not know where the queues with odd names are, but the error names their node.
                 let reason = response.as_ref().and_then(|(_, body)| body["reason"].as_str());
-                let home =
-                    reason.and_then(|it| it.strip_prefix("home node 'n")?.split('\'').next()?.parse().ok());
+                let home = reason.and_then(|it| named_node(it, "home node 'n"));
                 let nodes: Vec<_> = home.into_iter().chain([self.request.node]).collect();
                 model.expect_outage(&nodes, self.sent_ms, problem);
             }
         }
     }
+}
+
+/// Returns the node whose number follows `prefix` in the text of an error.
+fn named_node(text: &str, prefix: &str) -> Option<NodeId> {
+    text.split_once(prefix)?.1.split('\'').next()?.parse().ok()
 }
