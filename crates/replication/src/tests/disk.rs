@@ -22,6 +22,8 @@ pub(super) struct Records {
     released: u64,
     /// Indexes of damaged records.
     unreadable: BTreeSet<u64>,
+    /// The last record after the last start, if that start has removed unreadable records behind it.
+    salvaged_end: Option<u64>,
 }
 
 impl Disk {
@@ -97,6 +99,13 @@ impl Disk {
                 shared_body: None,
             })?;
         }
+        // A node remembers that a salvage has begun until its groups have recorded their damage.
+        let last = records.records.last_key_value().map_or(0, |(index, _)| *index);
+        let was_interrupted = records.salvaged_end.is_some_and(|end| last <= end);
+        if was_interrupted {
+            builder.skip_damage();
+        }
+        let is_salvage = was_interrupted || records.unreadable.contains(&last);
         // The next run continues after the last readable record.
         while let Some(last) = records.records.last_key_value().map(|(index, _)| *index)
             && records.unreadable.remove(&last)
@@ -107,7 +116,9 @@ impl Disk {
         if records.records.is_empty() {
             *records = Records::default();
         }
-        records.synced = records.records.last_key_value().map_or(records.synced, |(index, _)| *index);
+        let end = records.records.last_key_value().map(|(index, _)| *index);
+        records.synced = end.unwrap_or(records.synced);
+        records.salvaged_end = is_salvage.then_some(records.synced);
         builder.finish(applied, restoring)
     }
 }
