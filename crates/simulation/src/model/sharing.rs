@@ -212,7 +212,7 @@ impl Model {
 
     /// docs/reference/fair-queues.md: "waits for at most one message of each other tenant"
     ///
-    /// docs/reference/fair-queues.md: "If it has to be read from disk, the others continue meanwhile."
+    /// docs/reference/fair-queues.md: "If it has to be read from disk, the others continue meanwhile"
     fn check_turns(&self, delivery: &Delivery, queue: QueueId) -> Verdict {
         let (this, consumer) = (&self.messages[delivery.id], (delivery.channel, delivery.consumer));
         let asked = self.asked(delivery);

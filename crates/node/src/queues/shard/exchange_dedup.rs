@@ -32,10 +32,10 @@ pub(super) struct ExchangeDedup {
 }
 
 #[derive(Default)]
-struct Duplicates {
-    publishers: Vec<ReplyTo>,
+pub(super) struct Duplicates {
+    pub(super) publishers: Vec<ReplyTo>,
     /// The number of copies that their target queues would have stored.
-    copies: u64,
+    pub(super) copies: u64,
 }
 
 pub(super) enum Verdict {
@@ -53,6 +53,14 @@ pub(super) struct PassedMessage {
     publisher: ReplyTo,
 }
 
+/// A message whose targets have responded.
+pub(super) struct FinishedMessage {
+    /// The command that records the message's ID in the internal queue.
+    pub(super) record_id: Option<(QueueId, QueueCommand)>,
+    pub(super) publisher: ReplyTo,
+    pub(super) duplicates: Duplicates,
+}
+
 /// One form of a message, as published or as it waits in delay queues, and its targets.
 type Form<'a> = (Message<'a>, Vec<TargetQueue>);
 
@@ -64,8 +72,8 @@ pub(super) fn forms<'a>(topology: &Topology, batch: &'a Batch, request: &DedupRe
 }
 
 /// Returns the number of copies that the targets of a message would store.
-pub(super) fn count_copies(forms: &[Form<'_>]) -> u64 {
-    forms.iter().map(|(_, targets)| targets.len() as u64).sum()
+pub(super) fn count_copies(forms: &[Form<'_>]) -> usize {
+    forms.iter().map(|(_, targets)| targets.len()).sum()
 }
 
 /// Whether all queues of a message were deleted since it was routed.
@@ -100,7 +108,7 @@ impl ExchangeDedup {
             }
             if let Some(duplicates) = self.duplicates.get_mut(key) {
                 duplicates.publishers.push(publisher);
-                duplicates.copies += count_copies(forms);
+                duplicates.copies += count_copies(forms) as u64;
                 return Verdict::Handled;
             }
         }
@@ -132,7 +140,7 @@ impl ExchangeDedup {
         log: &mut ShardLog,
         batches: &mut TransferBatches,
     ) {
-        let target_count = count_copies(forms) as usize + usize::from(cancellation.is_some());
+        let target_count = count_copies(forms) + usize::from(cancellation.is_some());
         if target_count == 0 {
             // The ID is not recorded, so that the message can be sent again when a queue is bound.
             return log.confirm_at(None, passed.publisher);
@@ -150,17 +158,13 @@ impl ExchangeDedup {
         self.messages.insert(self.last_number, passed);
     }
 
-    /// Ends a transfer. Returns the command that records the ID, the publishers that wait for the outcome, and the number
-    /// of copies that were dropped as duplicates.
-    pub(super) fn finish(
-        &mut self,
-        number: u64,
-    ) -> Option<(Option<(QueueId, QueueCommand)>, impl Iterator<Item = ReplyTo> + use<>, u64)> {
+    /// Ends a transfer.
+    pub(super) fn finish(&mut self, number: u64) -> Option<FinishedMessage> {
         let PassedMessage { key, id_expires_at_ms, is_id_durable, publisher } =
             self.messages.remove(&number)?;
         let duplicates = key.as_ref().and_then(|key| self.duplicates.remove(key)).unwrap_or_default();
         let record_id =
             key.map(|(queue, id)| (queue, QueueCommand::RecordId(id, id_expires_at_ms, is_id_durable)));
-        Some((record_id, std::iter::once(publisher).chain(duplicates.publishers), duplicates.copies))
+        Some(FinishedMessage { record_id, publisher, duplicates })
     }
 }

@@ -14,7 +14,7 @@ use warren_core::broker::queue::{
 use warren_core::broker::topology::QueueEntry;
 
 use super::deletion::answer_for_closed_queue;
-use super::exchange_dedup::Verdict;
+use super::exchange_dedup::{FinishedMessage, Verdict};
 use super::{Applied, Shard, Slot, exchange_dedup, queue_options, undeliverable};
 use crate::base::hold::HoldInput;
 use crate::base::inputs::{ClientLink, ShardInput};
@@ -238,7 +238,7 @@ impl Shard {
                 };
                 let forms = exchange_dedup::forms(&shared.topology(), &batch, &check);
                 let routed = check.targets.iter().flatten().count() as u64;
-                let existing = exchange_dedup::count_copies(&forms);
+                let existing = exchange_dedup::count_copies(&forms) as u64;
                 shared.failures.count_refused(RefusalReason::QueueDeleted, "", None, routed - existing);
                 let message = match exchange_dedup.check(id, &check, &forms, has_seen, reply_to, log) {
                     Verdict::Passed(message) => message,
@@ -400,11 +400,11 @@ impl Shard {
                 self.apply(source, QueueCommand::Forwarded(number, target), now_ms);
             }
             Origin::Deduplication(number) => {
-                let Some((record_id, publishers, duplicates)) = self.exchange_dedup.finish(number) else {
-                    return;
-                };
+                let Some(finished) = self.exchange_dedup.finish(number) else { return };
+                let FinishedMessage { record_id, publisher, duplicates } = finished;
+                let publishers = std::iter::once(publisher).chain(duplicates.publishers);
                 if outcome != TransferOutcome::Stored {
-                    self.shared.failures.count_refused(RefusalReason::Duplicate, "", None, duplicates);
+                    self.shared.failures.count_refused(RefusalReason::Duplicate, "", None, duplicates.copies);
                     return publishers.for_each(|publisher| self.log.reject(publisher));
                 }
                 let mut recorded = Applied::default();
@@ -413,7 +413,7 @@ impl Shard {
                 }
                 let index = recorded.log_index;
                 publishers.for_each(|publisher| self.log.confirm_at(index, publisher));
-                self.count_duplicates(duplicates);
+                self.count_duplicates(duplicates.copies);
             }
             Origin::HistoryReplay(number) => self.history_replays.respond(number),
             Origin::Task(_) | Origin::RefusedPublish => {}
@@ -426,7 +426,7 @@ impl Shard {
         if copies > 0 {
             let shared = Arc::clone(&self.shared);
             self.log.when_synced(move || {
-                shared.failures.count_refused(RefusalReason::Duplicate, "", None, copies)
+                shared.failures.count_refused(RefusalReason::Duplicate, "", None, copies);
             });
         }
     }

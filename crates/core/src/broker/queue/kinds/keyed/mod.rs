@@ -232,7 +232,7 @@ impl KeyedDelivery {
                     return Ok(choice);
                 }
                 Err(NoChoice::NotYet) if takes_turns && turn.can_be_skipped(queue) => {
-                    reason = NoChoice::NotYet
+                    reason = NoChoice::NotYet;
                 }
                 Err(NoChoice::NotYet) => return Err(NoChoice::NotYet),
                 Err(NoChoice::TurnIsOver) => self.round.push_back(turn),

@@ -119,7 +119,8 @@ impl Retention {
         let mut published = (lane.position_from(self.hot_from)..lane.segments().len())
             .filter(|index| is_published(&lane.segments()[*index]))
             .peekable();
-        self.hot_from = published.peek().map_or(lane.next_seq(), |index| lane.segments()[*index].first());
+        self.hot_from =
+            published.peek().map_or_else(|| lane.next_seq(), |index| lane.segments()[*index].first());
         states.store.take_spillable(published.map(|index| SegmentPosition { lane: 0, index }), bytes)
     }
 
