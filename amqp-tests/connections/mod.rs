@@ -5,6 +5,7 @@ mod closing;
 mod frames;
 mod handshake;
 mod logins;
+mod lost_sockets;
 mod mqtt;
 mod permissions;
 mod protocols;

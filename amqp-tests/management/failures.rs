@@ -2,7 +2,9 @@
 
 use serde_json::json;
 
+use crate::support::mqtt::Connect;
 use crate::support::program::warren;
+use crate::support::stomp::Stomp;
 use crate::support::waiting::confirming;
 use crate::support::wire::*;
 
@@ -61,4 +63,24 @@ fn failures_are_grouped_and_shown_to_those_that_may_see_their_clients() {
     assert_eq!(of_strangers, ["login_refused null 1", "other_protocol null 1"]);
     let shown = warren(&broker, &["failures", "--reason=not_found"]).expect_success().out;
     assert!(shown.contains("no exchange 'ordrs'") && !shown.contains("foreign"), "{shown}");
+}
+
+#[test]
+fn only_readers_see_the_parts_of_messages_in_failures() {
+    let Some(broker) = Broker::temporary() else { return };
+    let api = HttpApi::of(&broker);
+    api.put("/users/watcher", &json!({"password": "guest", "tags": "monitoring"}));
+    api.put("/topic-permissions/%2F/guest", &json!({"exchange": "amq.topic", "write": "^$", "read": ".*"}));
+    for topic in ["secret-refused-will", "secret-invalid-will/#"] {
+        assert!(Connect { will: Some((topic, 0)), ..Connect::clean("") }.dial(broker.port("MQTT")).is_err());
+    }
+    // A client that leaves out the length of a binary body sends the rest of it as a frame.
+    let mut stomp = Stomp::open(broker.port("STOMP"));
+    stomp.send("secret-body", b"");
+    stomp.expect("ERROR");
+    let secrets = |api: &HttpApi| api.get("/failures").1.to_string().matches("secret-").count();
+    api.put("/topic-permissions/%2F/guest", &json!({"exchange": "amq.topic", "write": ".*", "read": ".*"}));
+    eventually("all entries", || (secrets(&api) >= 3).then_some(()));
+    let watcher = HttpApi::of(&broker).with_login("watcher", "guest");
+    assert_eq!((entries(&watcher), secrets(&watcher)), (entries(&api), 0));
 }

@@ -10,7 +10,10 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use crate::resources::alarms::{begin_body, send_body};
+use crate::support::mqtt::Connect;
+use crate::support::stomp::Stomp;
 use crate::support::wire::*;
+use crate::support::{amqp10, mqtt};
 
 /// How long a workload runs.
 const DURATION: Duration = Duration::from_millis(2000);
@@ -35,12 +38,13 @@ struct Tenant<'a> {
     ch: Channel<'a>,
     dial: &'a Dial,
     api: &'a HttpApi,
+    broker: &'a Broker,
 }
 
 /// A workload prepares its vhost, and then repeats a step until its time is over.
 type Workload = fn(Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)>;
 
-const WORKLOADS: [(&str, Workload); 17] = [
+const WORKLOADS: [(&str, Workload); 20] = [
     ("large messages that are never completed", incomplete_messages),
     ("large transactions that are never committed", open_transactions),
     ("queues that dead-letter expired messages to each other", expired_messages),
@@ -54,6 +58,9 @@ const WORKLOADS: [(&str, Workload); 17] = [
     ("policies with a backtracking pattern", policies),
     ("changes of a policy beside slow ones that are older than the queues", policy_changes),
     ("many connections with messages that are expensive to route", expensive_routing),
+    ("MQTT clients with many subscriptions that nearly match", mqtt_subscriptions),
+    ("STOMP clients with many subscriptions that send invalid frames", stomp_subscriptions),
+    ("AMQP 1.0 clients with many unsettled messages that attach and detach", amqp10_links),
     ("many queues", many_queues),
     ("many exchanges with arguments", many_exchanges),
     ("many bindings with long keys", many_bindings),
@@ -243,10 +250,13 @@ fn patterns(count: u64) -> impl Iterator<Item = String> {
     (0..count).map(move |_| (0..126).map(|_| word()).collect::<Vec<_>>().join("."))
 }
 
+/// Binds as many of the patterns as the broker accepts.
 fn bind_patterns(ch: Channel<'_>, count: u64) {
     ch.queue_declare("q").arg("x-max-length", 1).ok();
-    patterns(count).for_each(|pattern| ch.queue_bind("q", "amq.topic", &pattern).nowait().send());
-    ch.sync();
+    for pattern in patterns(count) {
+        ch.queue_bind("q", "amq.topic", &pattern).nowait().send();
+        reopen_if_closed(ch);
+    }
 }
 
 fn topic_patterns(tenant: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
@@ -254,7 +264,7 @@ fn topic_patterns(tenant: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
     let next = std::cell::Cell::new(0);
     Box::new(move |tenant| {
         next.set(next.get() + 1);
-        let key = format!("{}.{}", ["a"; 126].join("."), next.get());
+        let key = format!("{}.{}", ["a"; 124].join("."), next.get());
         publish_and_reopen(tenant.ch, "amq.topic", &key, Props::default());
     })
 }
@@ -274,7 +284,8 @@ fn headers(tenant: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
     for index in 0..20 {
         // The last expected header is missing in the message.
         let last = (format!("z{index}"), Value::Void);
-        tenant.ch.queue_bind("q", "amq.headers", "").args([all(), vec![last]].concat()).ok();
+        tenant.ch.queue_bind("q", "amq.headers", "").args([all(), vec![last]].concat()).nowait().send();
+        reopen_if_closed(tenant.ch);
     }
     let props = Props { headers: Some(all()), ..Props::default() };
     Box::new(move |tenant| publish_and_reopen(tenant.ch, "amq.headers", "", props.clone()))
@@ -334,6 +345,71 @@ fn expensive_routing(tenant: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
             conn.unopened(1).publish("amq.topic", &key, "").props(props.clone()).send();
         }
         conns.iter().for_each(|conn| conn.unopened(1).sync());
+    })
+}
+
+/// Keeps both cores of a small machine busy: each of four clients repeats its step on a thread of its own.
+fn on_four_clients<C: Send + 'static>(
+    open: impl Fn(usize) -> C,
+    step: fn(&mut C),
+) -> Box<dyn Fn(Tenant<'_>)> {
+    let clients = std::cell::RefCell::new((0..4).map(open).collect::<Vec<_>>());
+    Box::new(move |_| {
+        let mut clients = clients.borrow_mut();
+        std::thread::scope(|scope| clients.iter_mut().for_each(|client| _ = scope.spawn(|| step(client))));
+    })
+}
+
+/// A topic that begins with `$` is compared with the subscriptions again for each delivery.
+fn mqtt_subscriptions(tenant: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
+    let open = |number: usize| {
+        let mut client = Connect { user: "busy:busy", ..Connect::clean("") }.open(tenant.broker.port("MQTT"));
+        // Each of these filters matches a beginning of the topic.
+        let levels = |index: usize| (0..8).map(|bit| ["a/", "+/"][index >> bit & 1]).collect::<String>();
+        (0..256).for_each(|index| {
+            _ = client.subscribe(&format!("${number}/{}{}b", levels(index), "+/".repeat(100)), 0);
+        });
+        let topic = format!("${number}/{}a", "a/".repeat(108));
+        client.subscribe(&topic, 0);
+        (client, topic)
+    };
+    on_four_clients(open, |(client, topic)| {
+        (0..100).for_each(|_| client.send(0x30, &[&mqtt::text(topic), &[0]]));
+        (0..100).for_each(|_| drop(client.receive()));
+    })
+}
+
+/// Whether an invalid `SEND` ends the connection depends on the deliveries of all subscriptions.
+fn stomp_subscriptions(tenant: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
+    let open = |_| {
+        let mut client = Stomp::dial(tenant.broker.port("STOMP"), "login:busy passcode:busy host:busy");
+        (0..2000).for_each(|id| client.send(&format!("SUBSCRIBE id:{id} destination:/queue/q"), b""));
+        client.expect("CONNECTED");
+        client
+    };
+    on_four_clients(open, |client| {
+        (0..5000).for_each(|_| client.send("SEND", b""));
+        (0..5000).for_each(|_| drop(client.expect("ERROR")));
+    })
+}
+
+/// The end of a link must find its unsettled deliveries among those of its session.
+fn amqp10_links(tenant: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
+    use amqp10::{DETACH, Peer, TRANSFER, detach, flow, receiver, text};
+    tenant.ch.queue_declare("q").ok();
+    tenant.ch.queue_declare("empty").ok();
+    (0..4 * 20_000).for_each(|_| tenant.ch.put("q", ""));
+    let open = |_| {
+        let mut peer =
+            Peer::dial(&tenant.dial.address, "busy", "busy", &amqp10::open().with(1, text("vhost:busy")));
+        peer.send(&receiver(0, "q"));
+        peer.send(&flow(0, 0, 20_000, false));
+        (0..20_000).for_each(|_| drop(peer.skip_to(TRANSFER)));
+        peer
+    };
+    on_four_clients(open, |peer| {
+        (1..200).flat_map(|handle| [receiver(handle, "empty"), detach(handle)]).for_each(|it| peer.send(&it));
+        (1..200).for_each(|_| drop(peer.skip_to(DETACH)));
     })
 }
 
@@ -427,7 +503,7 @@ mod measurements {
             let idle = measure(&broker, || std::thread::sleep(IDLE_DURATION), || {});
             let conn = dial.open();
             let run = || {
-                let tenant = Tenant { ch: conn.channel(1), dial: &dial, api: &api };
+                let tenant = Tenant { ch: conn.channel(1), dial: &dial, api: &api, broker: &broker };
                 let step = workload(tenant);
                 let end = Instant::now() + DURATION;
                 while Instant::now() < end {
@@ -459,7 +535,12 @@ mod measurements {
         let api = HttpApi::of(&broker);
         let dial = create_tenant(&broker, &api);
         let tenant_conn = dial.open();
-        drop(incomplete_messages(Tenant { ch: tenant_conn.channel(1), dial: &dial, api: &api }));
+        drop(incomplete_messages(Tenant {
+            ch: tenant_conn.channel(1),
+            dial: &dial,
+            api: &api,
+            broker: &broker,
+        }));
         let conn = broker.connect();
         let ch = conn.channel(1);
         let queue = ch.temp_queue();

@@ -12,7 +12,7 @@ pub(crate) const DUP: u8 = 0x08;
 #[derive(Clone, Copy)]
 pub(crate) struct Connect<'a> {
     pub(crate) id: &'a str,
-    /// Also the password.
+    /// Also the password, without a vhost and a colon before it.
     pub(crate) user: &'a str,
     pub(crate) is_clean: bool,
     pub(crate) expiry_s: u32,
@@ -47,7 +47,15 @@ impl<'a> Connect<'a> {
         );
         client.send(
             0x10,
-            &[&start, &[5, 0x11], &expiry, &text(self.id), &will.unwrap_or_default(), &user, &user],
+            &[
+                &start,
+                &[5, 0x11],
+                &expiry,
+                &text(self.id),
+                &will.unwrap_or_default(),
+                &user,
+                &text(self.user.rsplit(':').next().unwrap_or_default()),
+            ],
         );
         let answer = client.answer(0x20).expect("a CONNACK");
         client.has_session = answer[0] == 1;
@@ -79,6 +87,11 @@ pub(crate) fn text(text: &str) -> Vec<u8> {
     [&u16::try_from(text.len()).expect("a short text").to_be_bytes(), text.as_bytes()].concat()
 }
 
+pub(crate) fn packet(first: u8, parts: &[&[u8]]) -> Vec<u8> {
+    let content = parts.concat();
+    [&[first], &length(content.len())[..], &content].concat()
+}
+
 fn length(mut value: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
     while value > 127 {
@@ -104,8 +117,7 @@ fn read_sized(input: &mut impl Read) -> Vec<u8> {
 impl Mqtt {
     /// A failure is noticed by the next read.
     pub(crate) fn send(&mut self, first: u8, parts: &[&[u8]]) {
-        let content = parts.concat();
-        let _ = self.socket.get_mut().write_all(&[&[first], &length(content.len())[..], &content].concat());
+        let _ = self.socket.get_mut().write_all(&packet(first, parts));
     }
 
     fn next(&mut self) -> Option<(u8, Vec<u8>)> {

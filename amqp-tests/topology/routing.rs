@@ -1,5 +1,6 @@
 //! Matching of bindings by exchange type (behaviours 214-221).
 
+use crate::support::waiting::confirming;
 use crate::support::wire::*;
 
 /// Publishes each (name, headers) to `exchange` and returns the names that arrive in `queue`.
@@ -192,7 +193,7 @@ fn an_invalid_x_match_is_refused() {
 }
 
 const TOO_MANY_STEPS: &str = "PRECONDITION_FAILED - routing a message of exchange '*' in vhost '/' takes more than 1000 steps \
-     (limits.routing_steps_max): use fewer keys, or bindings with fewer wildcards and headers";
+     (limits.routing_steps_max): use fewer keys in CC and BCC, or fewer headers";
 
 // behaviour 296
 #[test]
@@ -201,11 +202,10 @@ fn messages_that_are_too_expensive_to_route_are_refused() {
     let conn = broker.connect();
     let ch = conn.channel(1);
     ch.queue_declare("q").ok();
-    ch.queue_bind("q", "amq.topic", "#.a.#").ok();
-    ch.queue_bind("q", "amq.topic", &["*.#"; 60].join(".")).ok();
+    ch.queue_bind("q", "amq.topic", "a.*.c").ok();
     let headers =
         |count: usize| -> Table { (0..count).map(|index| (format!("h{index}"), 1.into())).collect() };
-    ch.queue_bind("q", "amq.headers", "").args(headers(600)).ok();
+    ch.queue_bind("q", "amq.headers", "").args(headers(450)).ok();
 
     let refused = |exchange: &str, key: &str, headers: Table| {
         let props = Props { headers: Some(headers), ..Props::default() };
@@ -213,10 +213,10 @@ fn messages_that_are_too_expensive_to_route_are_refused() {
         ch.publish(exchange, key, "m").props(props).expect_close(406, &text);
         ch.open().ok();
     };
-    refused("amq.topic", &["a"; 100].join("."), Table::new());
     refused("amq.headers", "", headers(600));
-    let keys: Vec<Value> = (0..1000).map(|index| Value::from(&format!("k{index}"))).collect();
-    refused("amq.direct", "", table([("CC", keys.into())]));
+    let keys: Vec<Value> = (0..1100).map(|index| Value::from(&format!("k{index}"))).collect();
+    refused("amq.direct", "", table([("CC", keys.clone().into())]));
+    refused("amq.topic", "", table([("CC", keys.into())]));
 
     ch.publish("amq.topic", "a.b.c", "m").send();
     ch.publish("amq.headers", "", "m")
@@ -226,6 +226,35 @@ fn messages_that_are_too_expensive_to_route_are_refused() {
     ch.publish("", "q", "m").header("CC", repeated).send();
     ch.sync();
     assert_eq!(ch.counts("q").0, 2, "the keys of the last message are all equal");
+}
+
+// behaviour 296
+#[test]
+fn a_subscriber_cannot_make_the_messages_of_others_too_expensive() {
+    let Some(broker) = Broker::own() else { return };
+    let conns: Vec<_> = (0..40).map(|_| broker.connect()).collect();
+    let (ch, publisher) = (conns[0].channel(2), confirming(&conns[0], 3));
+    ch.queue_declare("q").ok();
+    let expensive = |number: usize| format!("{}{number}", "#.*.".repeat(20));
+    let is_accepted = |ch: Channel<'_>| ch.method().ids != (20, 40);
+    // The requests arrive at the same time, and each would fit alone.
+    let channels: Vec<_> = conns.iter().map(|conn| conn.channel(1)).collect();
+    (0..).zip(&channels).for_each(|(number, ch)| ch.queue_bind("q", "amq.topic", &expensive(number)).send());
+    assert_eq!(channels.iter().filter(|ch| is_accepted(**ch)).count(), 4);
+
+    // Nor can the subscriber go through an exchange of its own, or through the alternate of one.
+    ch.exchange_declare("own", "topic").ok();
+    ch.queue_bind("q", "own", &expensive(0)).ok();
+    ch.exchange_declare("front", "direct").arg("alternate-exchange", "own").ok();
+    let text = "PRECONDITION_FAILED - routing a message through exchange 'amq.topic' in vhost '/' could then take more than \
+                50000 steps: use fewer wildcards or headers in bindings, or raise limits.routing_steps_max";
+    for (number, exchange) in [(4, "own"), (5, "front")] {
+        conns[0].channel(number).exchange_bind(exchange, "amq.topic", "#").expect_close(406, (40, 30), text);
+    }
+
+    ch.queue_bind("q", "amq.topic", "sensors.*.temperature.#").ok();
+    publisher.publish("amq.topic", &".".repeat(255), "m").send();
+    assert!(publisher.confirm().acked);
 }
 
 #[test]

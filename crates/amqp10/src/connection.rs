@@ -154,16 +154,11 @@ impl Connection {
 }
 
 impl Translator for Connection {
-    fn receive(&mut self, bytes: &[u8], wires: &mut Wires) -> usize {
-        let mut consumed = 0;
-        while consumed < bytes.len() && self.wants_input() {
-            match self.receive_one(&bytes[consumed..], wires) {
-                Ok(0) => break,
-                Ok(length) => consumed += length,
-                Err(error) => self.fail(&error, wires),
-            }
-        }
-        consumed
+    fn receive_frame(&mut self, bytes: &[u8], wires: &mut Wires) -> usize {
+        self.receive_one(bytes, wires).unwrap_or_else(|error| {
+            self.fail(&error, wires);
+            bytes.len()
+        })
     }
 
     fn wants_input(&self) -> bool {

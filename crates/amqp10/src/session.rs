@@ -143,6 +143,7 @@ impl Session {
             if former.is_attached() {
                 return Err(Condition::HandleInUse.with(format!("link handle {handle} is in use")));
             }
+            former.end(EndedBy::Session, &mut self.transport, context);
             former.answer_detach(&self.transport, context);
         }
         self.links.insert(handle, Box::new(Link::attach(handle, fields, &mut self.transport, context)?));

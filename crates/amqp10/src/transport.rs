@@ -3,7 +3,7 @@
 //! The client's window counts transfer frames. While it is closed, messages wait in one backlog, and so do the flows that
 //! must follow them. Consumers take no more from their queues than the window allows, so the backlog is usually empty.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::codec::{Fields, Item, Kind, Value, frame};
 use crate::context::Context;
@@ -70,6 +70,8 @@ pub(crate) struct Transport {
     backlog: VecDeque<Waiting>,
     /// By delivery ID.
     unsettled: BTreeMap<u32, BrokerTag>,
+    /// The channel and the ID of each, so that the end of a link does not visit the deliveries of all others.
+    unsettled_by_channel: BTreeSet<(u16, u32)>,
 }
 
 impl Transport {
@@ -254,6 +256,7 @@ impl Transport {
         let id = self.next_delivery_id;
         self.next_delivery_id = id.wrapping_add(1);
         self.unsettled.extend(unsettled.map(|tag| (id, tag)));
+        self.unsettled_by_channel.extend(unsettled.map(|(channel, _)| (channel, id)));
         id
     }
 
@@ -264,12 +267,22 @@ impl Transport {
         } else {
             self.unsettled.range(first..).chain(self.unsettled.range(..=last)).next()
         }?;
-        self.unsettled.remove(&id)
+        self.unsettled
+            .remove(&id)
+            .inspect(|(channel, _)| _ = self.unsettled_by_channel.remove(&(*channel, id)))
     }
 
     /// Forgets the deliveries of a link. A late settlement must not reach the next link on the same channel.
-    pub(crate) fn forget_link(&mut self, handle: u32, channel: u16, context: &mut Context<'_>) {
-        self.unsettled.retain(|_, tag| tag.0 != channel);
+    pub(crate) fn forget_unsettled(&mut self, channel: u16) {
+        while let Some(&(_, id)) = self.unsettled_by_channel.range((channel, 0)..=(channel, u32::MAX)).next()
+        {
+            self.unsettled_by_channel.remove(&(channel, id));
+            self.unsettled.remove(&id);
+        }
+    }
+
+    /// Drops the frames of a link that wait for the client's window.
+    pub(crate) fn drop_backlog(&mut self, handle: u32, context: &mut Context<'_>) {
         self.backlog.retain(|waiting| {
             let (Waiting::Message(Outgoing { handle: own, .. })
             | Waiting::Flow(LinkFlow { handle: own, .. })) = waiting;
@@ -281,6 +294,7 @@ impl Transport {
 
     pub(crate) fn forget_all(&mut self, context: &mut Context<'_>) {
         self.unsettled.clear();
+        self.unsettled_by_channel.clear();
         context.common.withheld_bytes -=
             std::mem::take(&mut self.backlog).iter().map(Waiting::memory_bytes).sum::<usize>();
     }

@@ -108,29 +108,20 @@ impl Handshake {
 }
 
 impl Translator for Connection {
-    fn receive(&mut self, bytes: &[u8], wires: &mut Wires) -> usize {
-        let mut consumed = 0;
-        while consumed < bytes.len() && self.wants_input() {
-            let rest = &bytes[consumed..];
-            let length = match &mut self.0 {
-                Phase::Open(session) => session.receive(rest, wires),
-                Phase::Handshake(handshake) => match handshake.receive(rest, wires) {
-                    Ok(length) => length,
-                    Err(error) => {
-                        error.report(wires);
-                        wires.client.extend(handshake.client.refusal(&error));
-                        self.0 = Phase::Refused;
-                        rest.len()
-                    }
-                },
-                Phase::Closed | Phase::Refused => rest.len(),
-            };
-            if length == 0 {
-                break;
-            }
-            consumed += length;
+    fn receive_frame(&mut self, bytes: &[u8], wires: &mut Wires) -> usize {
+        match &mut self.0 {
+            Phase::Open(session) => session.receive(bytes, wires),
+            Phase::Handshake(handshake) => match handshake.receive(bytes, wires) {
+                Ok(length) => length,
+                Err(error) => {
+                    error.report(wires);
+                    wires.client.extend(handshake.client.refusal(&error));
+                    self.0 = Phase::Refused;
+                    bytes.len()
+                }
+            },
+            Phase::Closed | Phase::Refused => bytes.len(),
         }
-        consumed
     }
 
     fn wants_input(&self) -> bool {

@@ -4,13 +4,12 @@
 //! The table here is changed at once, which is safe because each failure ends the connection.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
 
 use amq_protocol::protocol::{basic, queue};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use warren_core::protocol::table;
-use warren_core::protocol::translation::{
-    Request, RetainedQuery, SessionBinding, Wires, matches_filter, short,
-};
+use warren_core::protocol::translation::{Request, RetainedQuery, SessionBinding, Wires, short};
 
 use crate::codec::{self, Fields, kind};
 use crate::connect::Client;
@@ -296,12 +295,43 @@ impl Subscriptions {
             return Some(false);
         }
         let key = String::from_utf8_lossy(key);
-        let matching =
-            || self.table.iter().filter(|(filter, it)| it.qos == qos && matches_filter(filter, &key));
+        let mut found = Vec::new();
+        self.find_matching(&mut String::new(), &key.split('.').collect::<Vec<_>>(), &mut found);
+        let matching = || found.iter().filter(|(_, it)| it.qos == qos);
         let wanting =
             || matching().filter(|(filter, it)| !(hides(filter, &key) || is_own && it.has(NO_LOCAL)));
         let is_wanted = wanting().next().is_some() || matching().next().is_none();
         is_wanted.then(|| is_retained && wanting().any(|(_, it)| it.has(RETAIN_AS_PUBLISHED)))
+    }
+
+    /// Finds the subscriptions that begin with `prefix`, and whose other words match `words`.
+    ///
+    /// The sorted table serves as a trie: only the prefixes that some filter has are followed. The exchange takes the same way
+    /// to route the message, so `limits.routing_steps_max` limits this work too.
+    fn find_matching<'a>(
+        &'a self,
+        prefix: &mut String,
+        words: &[&str],
+        found: &mut Vec<(&'a String, &'a Subscription)>,
+    ) {
+        let length = prefix.len();
+        let next = self.table.range::<str, _>((Bound::Included(&**prefix), Bound::Unbounded)).next();
+        if !next.is_some_and(|(filter, _)| filter.starts_with(&**prefix)) {
+            return;
+        }
+        prefix.push('#');
+        found.extend(self.table.get_key_value(prefix));
+        if let Some((word, rest)) = words.split_first() {
+            for part in ["*"].into_iter().chain(Some(*word).filter(|word| *word != "*")) {
+                prefix.truncate(length);
+                prefix.push_str(part);
+                if rest.is_empty() {
+                    found.extend(self.table.get_key_value(prefix));
+                }
+                prefix.push('.');
+                self.find_matching(prefix, rest, found);
+            }
+        }
     }
 }
 

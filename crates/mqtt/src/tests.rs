@@ -66,7 +66,7 @@ impl Peers {
     fn write(&mut self, first: u8, content: &[u8]) {
         for byte in crate::codec::packet(first, content, None, &[]) {
             self.received.push(byte);
-            let consumed = self.translator.receive(&self.received, &mut self.wires);
+            let consumed = self.translator.receive(&self.received, &mut self.wires, &mut || true);
             self.received.drain(..consumed);
         }
     }

@@ -199,24 +199,17 @@ fn heartbeats_ms(frame: &Frame<'_>) -> Result<(u64, u64), Error> {
 }
 
 impl Translator for Connection {
-    fn receive(&mut self, bytes: &[u8], wires: &mut Wires) -> usize {
-        let mut consumed = 0;
-        while consumed < bytes.len() && self.wants_input() {
-            match self.receive_one(&bytes[consumed..], wires) {
-                Ok(0) => break,
-                Ok(length) => consumed += length,
-                Err(error) => {
-                    error.report(false, wires);
-                    if let Phase::Open(session) = &mut self.phase {
-                        session.replies().push(Step::Close(error.encode(None)), wires);
-                    } else {
-                        wires.client.extend(error.encode(None));
-                        self.phase = Phase::Refused;
-                    }
-                }
+    fn receive_frame(&mut self, bytes: &[u8], wires: &mut Wires) -> usize {
+        self.receive_one(bytes, wires).unwrap_or_else(|error| {
+            error.report(false, wires);
+            if let Phase::Open(session) = &mut self.phase {
+                session.replies().push(Step::Close(error.encode(None)), wires);
+            } else {
+                wires.client.extend(error.encode(None));
+                self.phase = Phase::Refused;
             }
-        }
-        consumed
+            bytes.len()
+        })
     }
 
     fn wants_input(&self) -> bool {

@@ -94,39 +94,49 @@ impl Subscription {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Subscriptions(BTreeMap<Box<str>, Subscription>);
+pub(crate) struct Subscriptions {
+    by_tag: BTreeMap<Box<str>, Subscription>,
+    /// The number of unsettled deliveries in all of them.
+    unsettled: usize,
+}
 
 impl Subscriptions {
     pub(crate) fn get(&self, tag: &str) -> Option<&Subscription> {
-        self.0.get(tag)
+        self.by_tag.get(tag)
     }
 
     pub(crate) fn insert(&mut self, tag: &str, subscription: Subscription) {
-        self.0.insert(tag.into(), subscription);
+        self.by_tag.insert(tag.into(), subscription);
     }
 
     /// Requeues the unsettled messages, because the client can no longer name them. Its consumer must have ended, or it would get
     /// them again.
     pub(crate) fn remove(&mut self, tag: &str, wires: &mut Wires) -> Option<Subscription> {
-        let subscription = self.0.remove(tag)?;
+        let subscription = self.by_tag.remove(tag)?;
+        self.unsettled -= subscription.unsettled.len();
         subscription.unsettled.iter().for_each(|tag| wires.broker.nack_delivery(CHANNEL, *tag, true));
         Some(subscription)
     }
 
     pub(crate) fn has_unsettled(&self) -> bool {
-        self.0.values().any(|it| !it.unsettled.is_empty())
+        self.unsettled > 0
     }
 
     /// Returns whether the client must settle this delivery.
     pub(crate) fn on_delivery(&mut self, tag: &str, delivery: u64) -> bool {
-        self.0.get_mut(tag).is_some_and(|it| it.ack_mode != AckMode::Auto && it.unsettled.insert(delivery))
+        let is_unsettled = self
+            .by_tag
+            .get_mut(tag)
+            .is_some_and(|it| it.ack_mode != AckMode::Auto && it.unsettled.insert(delivery));
+        self.unsettled += usize::from(is_unsettled);
+        is_unsettled
     }
 
     /// Takes the deliveries that a message ID stands for.
     pub(crate) fn take(&mut self, id: &str, session: &str, outcome: Outcome) -> Result<Settlement, Error> {
         let (tag, of_session, delivery) = split_message_id(id).unwrap_or_default();
         // After a reconnect, the same tag and number mean another message.
-        let Some(subscription) = self.0.get_mut(tag).filter(|_| of_session == session) else {
+        let Some(subscription) = self.by_tag.get_mut(tag).filter(|_| of_session == session) else {
             return Err(Error::new(
                 "Subscription not found",
                 format!("Message with id {id:?} has no subscription"),
@@ -141,6 +151,7 @@ impl Subscriptions {
             std::mem::swap(&mut deliveries, &mut subscription.unsettled);
         }
         deliveries.insert(delivery);
+        self.unsettled -= deliveries.len();
         Ok(Settlement { deliveries, outcome })
     }
 }

@@ -55,7 +55,7 @@ impl Peers {
 
     fn write(&mut self, text: &str) {
         self.received.extend(text.as_bytes());
-        let consumed = self.translator.receive(&self.received, &mut self.wires);
+        let consumed = self.translator.receive(&self.received, &mut self.wires, &mut || true);
         self.received.drain(..consumed);
     }
 

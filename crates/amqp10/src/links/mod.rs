@@ -13,7 +13,7 @@ pub(crate) mod incoming;
 mod publisher;
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, confirm, queue};
-use warren_core::protocol::translation::{BrokerOutput, Request, Response};
+use warren_core::protocol::translation::{BrokerOutput, Credit, Request, Response};
 
 use self::attach::{Attach, Node};
 use self::consumer::{Consumer, Supply};
@@ -46,6 +46,9 @@ enum State {
     Managing(Box<Management>),
     /// The client has got an error, and its frames are ignored up to its `detach`.
     Failed,
+    /// Like `Failed`, for a receiver that keeps its channel until then. The client may be settling earlier messages while the
+    /// error is on its way, and they would come again if they were requeued at once.
+    Stopping,
     /// Waits for the end of the channel.
     Detaching(EndedBy),
     Gone,
@@ -303,11 +306,18 @@ impl Link {
                 context.send(channel, channel::Open {});
                 let error = Error::of_broker(close.reply_code, close.reply_text.as_str());
                 match state {
+                    State::Stopping => return self.close(State::Failed, transport, context),
+                    // The broker has requeued its messages already.
+                    State::Consuming(_) => {
+                        self.close(State::Failed, transport, context);
+                        Err(error)
+                    }
                     State::Managing(management) => return management.on_error(error, transport, context),
                     State::Publishing(publisher) if self.request.is_none() => Err(publisher.explain(error)),
                     _ => Err(error),
                 }
             }
+            (_, State::Stopping) => return,
             (BrokerOutput::Method(AMQPClass::Basic(basic::AMQPMethod::Cancel(_))), _) => {
                 Err(Condition::ResourceDeleted
                     .with("the queue was deleted, or its node cannot be reached")
@@ -324,6 +334,8 @@ impl Link {
     pub(crate) fn end(&mut self, cause: EndedBy, transport: &mut Transport, context: &mut Context<'_>) {
         if self.is_attached() {
             self.close(State::Detaching(cause), transport, context);
+        } else if matches!(self.state, State::Stopping) {
+            self.close(State::Gone, transport, context);
         } else if matches!(self.state, State::Failed) {
             self.state = State::Gone;
         }
@@ -342,7 +354,15 @@ impl Link {
     fn check(&mut self, result: Result<(), Error>, transport: &mut Transport, context: &mut Context<'_>) {
         if let Err(error) = result {
             context.report(&error);
-            self.close(State::Failed, transport, context);
+            match (&self.state, self.channel) {
+                (State::Consuming(_), Some(channel)) if self.request.is_none() => {
+                    self.state = State::Stopping;
+                    context.request(channel, &Request::SetCredit(Credit::default()));
+                    transport.drop_backlog(self.handle, context);
+                }
+                (State::Failed, _) if self.request.is_none() => {}
+                _ => self.close(State::Failed, transport, context),
+            }
             transport.put(
                 Kind::Detach,
                 &[Item::Uint(self.handle), Item::Bool(true), Item::Error(&error)],
@@ -365,10 +385,12 @@ impl Link {
         if let State::Managing(management) = &mut self.state {
             management.discard(context);
         }
-        let was_consumer = matches!(std::mem::replace(&mut self.state, next), State::Consuming(_));
+        let was_consumer =
+            matches!(std::mem::replace(&mut self.state, next), State::Consuming(_) | State::Stopping);
         let Some(channel) = self.channel else { return };
         if was_consumer {
-            transport.forget_link(self.handle, channel, context);
+            transport.forget_unsettled(channel);
+            transport.drop_backlog(self.handle, context);
         }
         if let Some(name) = self.temporary_queue.take() {
             context.send(channel, basic::Cancel { consumer_tag: short(attach::TEMPORARY_TAG), nowait: true });

@@ -134,9 +134,14 @@ fn the_end_of_a_session_waits_for_all_its_channels() {
 }
 
 #[test]
-fn an_error_of_a_link_counts_against_no_message() {
+fn an_error_of_a_link_repeats_no_settled_message_and_counts_against_no_other() {
     let mut peers = Peers::attached();
     peers.deliver(1, b"m");
+    peers.deliver(2, b"m");
     peers.send(&transfer(RECEIVER, 0));
-    assert_eq!(peers.requests().last(), Some(&Request::Withdraw));
+    assert_eq!(peers.requests().last(), credit(0, false).last());
+    peers.send(&settle(0, composite(ACCEPTED, [])));
+    assert_eq!(peers.inputs(), [Input::Ack { channel: 2, tag: 1, multiple: false }]);
+    peers.send(&detach(RECEIVER));
+    assert_eq!(peers.requests(), [Request::Withdraw]);
 }

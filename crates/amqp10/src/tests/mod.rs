@@ -54,7 +54,7 @@ impl Peers {
 
     fn write(&mut self, bytes: &[u8]) {
         self.received.extend(bytes);
-        let consumed = self.translator.receive(&self.received, &mut self.wires);
+        let consumed = self.translator.receive(&self.received, &mut self.wires, &mut || true);
         self.received.drain(..consumed);
     }
 

@@ -1,8 +1,47 @@
 //! Routing within the node's limit for steps.
 
+use std::sync::{Arc, Weak};
+
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use warren_config::Config;
 use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::topology::{RouteQuery, Topology};
+use warren_core::broker::topology::{Command, RouteQuery, Topology};
+use warren_core::protocol::error::AmqpError;
+
+use super::concurrent_map::ConcurrentMap;
+use super::shared::Shared;
+
+/// For each vhost, the lock of the commands that make its routing more expensive.
+pub(super) type GrowthLocks = ConcurrentMap<String, Weak<Mutex<()>>>;
+
+impl Shared {
+    /// Checks that a command leaves room for the messages of all publishers within `limits.routing_steps_max`.
+    ///
+    /// The caller keeps the result until the command is applied. Otherwise a thousand connections could each pass the check
+    /// with an expensive binding before the first of these is in the topology.
+    ///
+    /// # Errors
+    /// 406 if it does not.
+    pub(super) async fn admit_to_routing(
+        &self,
+        command: &Command,
+    ) -> Result<Option<OwnedMutexGuard<()>>, AmqpError> {
+        let Some(vhost) = self.topology().routing_growth(command).map(|it| it.vhost().to_owned()) else {
+            return Ok(None);
+        };
+        self.growth_locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = {
+            let mut entry = self.growth_locks.entry(vhost).or_default();
+            let lock = entry.upgrade().unwrap_or_default();
+            *entry = Arc::downgrade(&lock);
+            lock
+        };
+        let guard = lock.lock_owned().await;
+        let topology = self.topology();
+        let Some(growth) = topology.routing_growth(command) else { return Ok(None) };
+        growth.check(self.config.limits.routing_steps_max).map(|()| Some(guard))
+    }
+}
 
 /// Returns a query with the node's limit for steps. It accepts internal exchanges, which clients must not use.
 #[inline]
@@ -34,6 +73,6 @@ pub(crate) fn too_many_steps(config: &Config, vhost: &str, exchange: &str) -> St
     let max = config.limits.routing_steps_max;
     format!(
         "routing a message of exchange '{exchange}' in vhost '{vhost}' takes more than {max} steps \
-         (limits.routing_steps_max): use fewer keys, or bindings with fewer wildcards and headers"
+         (limits.routing_steps_max): use fewer keys in CC and BCC, or fewer headers"
     )
 }

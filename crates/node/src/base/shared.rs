@@ -28,6 +28,7 @@ use super::mailbox::Mailbox;
 use super::metadata_sync::MetadataSync;
 use super::queue_mailboxes::QueueMailboxes;
 use super::resources::Resources;
+use super::routing::GrowthLocks;
 use super::shutdown::{Shutdown, shutdown_error};
 use super::statistics::{FailureRecorder, Statistics};
 
@@ -62,6 +63,7 @@ pub(crate) struct Shared {
     pub(crate) statistics: Arc<Statistics>,
     pub(crate) failures: FailureRecorder,
     pub(crate) shutdown: Shutdown,
+    pub(super) growth_locks: GrowthLocks,
     next_id: AtomicU64,
 }
 
@@ -108,6 +110,7 @@ impl Shared {
             metadata_sync: MetadataSync::default(),
             hold: Hold::default(),
             stopped_parts: StoppedParts::default(),
+            growth_locks: GrowthLocks::default(),
             next_id: AtomicU64::new(id_base + 1),
             config,
             clock,
@@ -206,6 +209,7 @@ impl Shared {
         self.topology().check_request(&command, self.vhost_bytes_max())?;
         self.check_no_half_messages(&command).await?;
         self.admit_declaration(&command).await?;
+        let _growth = self.admit_to_routing(&command).await?;
         let events = PendingEvents::prepare(&self.events, user, &command);
         let (reply, answer) = oneshot::channel();
         self.metadata.push(MetadataInput::Apply(Box::new(command), reply));

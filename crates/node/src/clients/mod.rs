@@ -41,8 +41,8 @@ pub(crate) struct Clients {
     pub(crate) logins: Logins,
     /// Every connection holds a slot. The configuration and the limit of open files determine their number.
     pub(crate) slots: Arc<ConnectionSlots>,
-    /// Connections with expensive routing wait here, so that only about one of them for each thread is ready to run.
-    routing_turns: Semaphore,
+    /// Connections with expensive routing or translating wait here, so that only about one of them for each thread is ready to run.
+    busy_turns: Semaphore,
 }
 
 impl Clients {
@@ -52,7 +52,7 @@ impl Clients {
             cluster,
             logins: Logins::new(&shared.config),
             slots: ConnectionSlots::new(shared.config.listener.connections_max),
-            routing_turns: Semaphore::new(usize::from(shared.queues.layout().shards.max(1))),
+            busy_turns: Semaphore::new(usize::from(shared.queues.layout().shards.max(1))),
             shared,
         }
     }

@@ -46,7 +46,7 @@ pub(super) fn amqp10(input: &[u8]) {
     for session in 0..64 {
         let mut end = amqp10::composite(amqp10::END, []).frame(&[]);
         end[7] = session;
-        run.translator.receive(&end, &mut run.wires);
+        run.translator.receive(&end, &mut run.wires, &mut || true);
     }
     assert_eq!((run.translator.incomplete_bytes(), run.translator.withheld_bytes()), (0, 0));
 }
@@ -144,7 +144,7 @@ impl<T: Translator> Run<T> {
         let Self { translator, wires, received, inbound, broker } = self;
         received.extend(bytes);
         loop {
-            received.drain(..translator.receive(received, wires));
+            received.drain(..translator.receive(received, wires, &mut || true));
             let requests = take_all(&mut wires.broker);
             let mut rest = &requests[..];
             while !rest.is_empty() {

@@ -75,7 +75,7 @@ impl ConsistentHash {
         properties: Option<&Properties<'_>>,
         steps: &Steps,
     ) -> Option<&HopSet> {
-        if !steps.take(self.destinations.len()) {
+        if !steps.take(self.steps()) {
             return None;
         }
         let none = Properties::default();
@@ -84,6 +84,11 @@ impl ConsistentHash {
         let scores = self.destinations.iter().map(|destination| (score(hash, destination), destination));
         let lowest = scores.reduce(|lowest, next| if next.0 < lowest.0 { next } else { lowest });
         lowest.map(|(_, destination)| &destination.hops)
+    }
+
+    /// Each message is scored for all destinations.
+    pub(crate) fn steps(&self) -> usize {
+        self.destinations.len()
     }
 
     /// Whether routing depends on more than the routing key.

@@ -17,6 +17,8 @@ const SCANNED_HEADERS_MAX: usize = 16;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Headers {
     groups: PersistentSortedMap<Box<[u8]>, ConditionGroup>,
+    /// The sum of [`condition_steps`] over all groups.
+    steps_max: usize,
 }
 
 /// All bindings with the same arguments.
@@ -55,6 +57,7 @@ pub(crate) fn validate(arguments: &FieldTable) -> Result<(), AmqpError> {
 
 impl Headers {
     pub(crate) fn add(&mut self, binding: BindingRef<'_>) {
+        self.steps_max += self.steps_of_new(binding.arguments);
         let mut hops = self.groups.get(binding.arguments).map(|group| group.hops.clone()).unwrap_or_default();
         hops.add(binding.hop);
         let group = ConditionGroup { mode: MatchMode::of(binding.arguments), hops };
@@ -66,7 +69,16 @@ impl Headers {
         group.hops.remove(binding.hop);
         if group.hops.is_empty() {
             self.groups.remove_mut(binding.arguments);
+            self.steps_max -= condition_steps(binding.arguments);
         }
+    }
+
+    pub(crate) fn steps_max(&self) -> usize {
+        self.steps_max
+    }
+
+    pub(crate) fn steps_of_new(&self, arguments: &[u8]) -> usize {
+        if self.groups.contains_key(arguments) { 0 } else { condition_steps(arguments) }
     }
 
     /// Calls `visitor` for the hops of every condition that the headers match. `headers` is empty if the
@@ -131,6 +143,12 @@ impl<'a> MessageHeaders<'a> {
         };
         if mode.matches_any { expected.any(is_match) } else { expected.all(is_match) }
     }
+}
+
+/// Returns the most steps that comparing a message with the arguments of a binding can take.
+fn condition_steps(arguments: &[u8]) -> usize {
+    let fields = table::fields(arguments).map_while(Result::ok).filter(|field| field.name != b"x-match");
+    1 + fields.map(|field| 1 + comparison_steps(&field, &field)).sum::<usize>()
 }
 
 /// Returns the additional steps for comparing large values. Nested values must be decoded first.

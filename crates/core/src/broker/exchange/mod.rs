@@ -249,6 +249,26 @@ impl Matcher {
         }
     }
 
+    /// Returns an upper bound for the steps of [`Self::visit`] with one key, apart from reading the message's headers.
+    pub(crate) fn steps_max(&self, bindings: usize) -> usize {
+        match self {
+            Self::Topic(topic) => topic.steps_max(bindings),
+            Self::Headers(headers) => headers.steps_max(),
+            Self::ConsistentHash(hash) => hash.steps(),
+            Self::Direct(_) => 1,
+            Self::Fanout(_) | Self::FederationUpstream(..) | Self::ModulusHash(_) | Self::Random(..) => 0,
+        }
+    }
+
+    /// Returns the steps that a binding with this key and these arguments would add to [`Self::steps_max`].
+    pub(crate) fn steps_of_new(&self, key: &str, arguments: &[u8]) -> usize {
+        match self {
+            Self::Topic(topic) => topic.steps_of_new(key),
+            Self::Headers(headers) => headers.steps_of_new(arguments),
+            _ => matches!(self, Self::ConsistentHash(_)).into(),
+        }
+    }
+
     /// Whether routing depends on more than the routing key.
     pub(crate) fn uses_more_than_key(&self) -> bool {
         match self {

@@ -5,39 +5,42 @@ use std::cell::Cell;
 /// A budget of work. A step compares one word, header, key or destination.
 #[derive(Debug)]
 pub struct Steps {
-    max: usize,
-    left: Cell<usize>,
-    is_exceeded: Cell<bool>,
+    max: Cell<usize>,
+    taken: Cell<usize>,
 }
 
 impl Steps {
     /// Allows `max` steps; 0 means no limit.
     #[must_use]
     pub fn new(max: usize) -> Self {
-        let max = if max == 0 { usize::MAX } else { max };
-        Self { max, left: Cell::new(max), is_exceeded: Cell::new(false) }
+        Self { max: Cell::new(if max == 0 { usize::MAX } else { max }), taken: Cell::new(0) }
+    }
+
+    /// Allows further steps, unless the limit is exceeded already.
+    #[inline]
+    pub(crate) fn raise_limit(&self, count: usize) {
+        if !self.is_exceeded() {
+            self.max.set(self.max.get().saturating_add(count));
+        }
     }
 
     /// Takes steps. Returns false if the limit does not allow them. The caller must stop then, and the result
     /// of its work is void.
     #[inline]
     pub fn take(&self, count: usize) -> bool {
-        let left = self.left.get().checked_sub(count);
-        self.left.set(left.unwrap_or(0));
-        if left.is_none() {
-            self.is_exceeded.set(true);
-        }
-        left.is_some()
+        self.taken.set(self.taken.get().saturating_add(count));
+        !self.is_exceeded()
     }
 
     #[must_use]
     pub fn taken(&self) -> usize {
-        self.max - self.left.get()
+        self.taken.get().min(self.max.get())
     }
 
+    #[inline]
     #[must_use]
     pub fn is_exceeded(&self) -> bool {
-        self.is_exceeded.get()
+        self.taken > self.max
     }
 }
 

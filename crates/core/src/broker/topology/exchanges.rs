@@ -23,7 +23,7 @@ use crate::broker::policy::{EffectivePolicy, ObjectKind};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 
-const ALTERNATE: &str = "alternate-exchange";
+pub(super) const ALTERNATE: &str = "alternate-exchange";
 /// The type of exchanges that delay messages with an `x-delay` header (RabbitMQ: Delayed Message Plugin).
 const DELAYED: &str = "x-delayed-message";
 const DELAYED_TYPE: &str = "x-delayed-type";

@@ -14,6 +14,7 @@
 //!   successors of queues
 //! - `group_load`: the group of a new replicated queue, and the replicas that queues ask for
 //! - `route`: from exchange, routing keys and headers to queues; `explain`: the same way, for operators
+//! - `routing_cost`: refuses bindings that would make routing too expensive for all publishers
 //! - `ineffective`: arguments and policies that have no effect; `policy_problems`: the same for the policies of one queue
 //! - `row`, `restore`: persisted form, and restoring it after a restart
 //! - `listing`: finds objects, and lists them in order
@@ -41,6 +42,7 @@ mod queue_migration;
 mod queues;
 mod restore;
 mod route;
+mod routing_cost;
 mod row;
 mod users;
 mod vhost;
@@ -72,6 +74,7 @@ pub use queue_migration::MigrationState;
 pub use queues::{QueueEntry, RequestingNode};
 pub use restore::RestoreError;
 pub use route::{RouteError, RouteInfo, RouteQuery, remove_repeated_keys};
+pub use routing_cost::RoutingGrowth;
 pub use row::{Change, Row, RowKey};
 pub use users::{User, UserLimits};
 pub use vhost::{EVENT_EXCHANGE, EVENT_VHOST, LOG_EXCHANGE, VhostLimits, VhostSettings};

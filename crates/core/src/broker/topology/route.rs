@@ -18,6 +18,10 @@ use super::vhost::Vhost;
 pub(super) const HEADER_BYTES_PER_STEP: usize = 64;
 pub(super) const HOPS_PER_STEP: usize = 4;
 
+/// Each exchange on the route raises the limit by this much, and destinations do not count against it. The memory of a vhost
+/// limits both, and a subscriber must not be able to fail a message by adding many of them.
+pub(super) const FREE_STEPS_PER_EXCHANGE: usize = 32;
+
 /// A message to be routed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RouteQuery<'a> {
@@ -33,7 +37,7 @@ pub struct RouteQuery<'a> {
     pub allow_internal: bool,
     /// Whether the delay of the message is over, so that delayed exchanges route it immediately.
     pub is_delay_over: bool,
-    /// Maximum number of steps; 0 means no limit. A step compares one word, header, key or destination.
+    /// Maximum number of steps; 0 means no limit. A step compares one word, header or key.
     pub steps_max: usize,
 }
 
@@ -66,7 +70,7 @@ pub enum RouteError {
     /// The exchange or the vhost does not exist.
     NoExchange,
     InternalExchange,
-    /// Routing needs more steps than allowed, because bindings are too complex or keys too many.
+    /// Routing needs more steps than allowed, because the message has too many keys or headers.
     TooManySteps,
 }
 
@@ -149,7 +153,11 @@ impl<'a, 'out> Walk<'a, 'out> {
     fn visit(&mut self, slot: ExchangeSlot) {
         let exchange = self.vhost.exchanges.get(slot);
         let headers = self.query.properties.and_then(|properties| properties.headers).unwrap_or_default();
-        if !self.steps.take(1 + headers.len() / HEADER_BYTES_PER_STEP) {
+        let reads_headers = exchange.matcher.uses_more_than_key()
+            || exchange.delay_queue.is_some()
+            || exchange.keeps_history();
+        self.steps.raise_limit(FREE_STEPS_PER_EXCHANGE);
+        if !self.steps.take(1 + if reads_headers { headers.len() / HEADER_BYTES_PER_STEP } else { 0 }) {
             return;
         }
         self.info.is_traced |= exchange.is_traced;
@@ -166,6 +174,7 @@ impl<'a, 'out> Walk<'a, 'out> {
         exchange.matcher.visit(query.keys, query.properties, steps, |hops| {
             matched |= !hops.is_empty();
             *matched_hop_sets += 1;
+            steps.raise_limit(hops.len() / HOPS_PER_STEP);
             if !steps.take(hops.len() / HOPS_PER_STEP) {
                 return;
             }

@@ -70,10 +70,26 @@ impl Default for Wires {
 ///
 /// The driver has sent the protocol header of AMQP 0-9-1, so the first output of the broker is `connection.start`.
 pub trait Translator: Send {
-    /// Handles the complete frames at the start of the client's `bytes`, and returns their length. The others are passed again.
-    fn receive(&mut self, bytes: &[u8], wires: &mut Wires) -> usize;
+    /// Handles the frame at the start of the client's `bytes`, and returns its length. If the result is 0, it is passed again.
+    ///
+    /// The driver lets other connections run between two frames, but not within one. So the work for a frame, and for an output
+    /// in [`Self::handle`], must not grow with the state that the client has built up.
+    fn receive_frame(&mut self, bytes: &[u8], wires: &mut Wires) -> usize;
 
-    /// Returns false while [`Self::receive`] must wait for the broker, so that the client's socket is not read.
+    /// Handles frames until one is incomplete, the translator must wait, or `may_continue` says no. Returns their length.
+    fn receive(&mut self, bytes: &[u8], wires: &mut Wires, may_continue: &mut dyn FnMut() -> bool) -> usize {
+        let mut consumed = 0;
+        while consumed < bytes.len()
+            && self.wants_input()
+            && may_continue()
+            && let length @ 1.. = self.receive_frame(&bytes[consumed..], wires)
+        {
+            consumed += length;
+        }
+        consumed
+    }
+
+    /// Returns false while the next frame must wait for the broker, so that the client's socket is not read.
     fn wants_input(&self) -> bool;
 
     /// Handles an output of the broker on one of its channels.

@@ -10,9 +10,12 @@ use warren_core::broker::undeliverable::SourceKind;
 
 use super::Control;
 use crate::admin::findings::{Finding, FindingKind, ObjectType};
-use crate::base::statistics::{ExchangeStats, FailureEntry, FailureReason, QueueStats};
+use crate::base::statistics::{ExchangeStats, FailureEntry, QueueStats};
 use crate::clients::auth::Place;
 use crate::shovels::status::ShovelStatus;
+
+/// Neither a reply text nor an entry in the record of failures is cut below this length.
+const UNCUT_BYTES_MAX: usize = 500;
 
 impl Control {
     /// Without `queue`, nothing may be read.
@@ -51,8 +54,11 @@ impl Control {
     }
 
     pub(super) fn redact_failure(&self, FailureEntry { client, failure, .. }: &mut FailureEntry) {
-        let vhost = client.vhost.as_deref().unwrap_or_default();
-        if failure.reason == FailureReason::InvalidMessage && !self.may_read(vhost, Place::Anywhere) {
+        let may_read = || match &client.vhost {
+            Some(vhost) => self.may_read(vhost, Place::Anywhere),
+            None => self.identity.is_administrator(&self.shared.topology()),
+        };
+        if failure.reason.may_quote_messages() && !may_read() {
             mask_quotes(&mut failure.text);
             mask_quotes(&mut failure.hint);
         }
@@ -136,9 +142,11 @@ impl Control {
 /// Removes everything between the first and the last quotation mark. A routing key may contain these marks itself, so the
 /// text between two quotations cannot be kept.
 pub(in crate::admin) fn mask_quotes(text: &mut String) {
-    if let (Some(first), Some(last)) = (text.find('\''), text.rfind('\'')) {
-        // Brokers cut long errors, possibly within a quotation.
-        let end = if first == last || text.contains("...") { text.len() } else { last + 1 };
+    const MARKS: [char; 2] = ['\'', '"'];
+    if let (Some(first), Some(last)) = (text.find(MARKS), text.rfind(MARKS)) {
+        // Long errors are cut, possibly within a quotation that has marks of its own.
+        let is_cut = first == last || text.contains("...") || text.len() >= UNCUT_BYTES_MAX;
+        let end = if is_cut { text.len() } else { last + 1 };
         text.replace_range(first..end, "(hidden without read permission)");
     }
 }
@@ -153,6 +161,7 @@ mod tests {
             ("no quotation", "no quotation"),
             ("the key 'a' b 'c' is lost", "the key # is lost"),
             ("the key 'was cut", "the key #"),
+            ("the command \"a' b\" is unknown", "the command # is unknown"),
             ("'x' has the key 'was c...", "#"),
         ] {
             let mut text = text.to_owned();

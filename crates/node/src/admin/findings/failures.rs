@@ -50,13 +50,23 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, r
                 count(episode.count, "time"),
                 duration(episode.last_ms - episode.since_ms),
                 duration(survey.now_ms.saturating_sub(episode.last_ms)),
-                failure.text,
+                text_of(failure),
                 addition(entry, topology, budgets).unwrap_or_default()
             ),
             remedy: sentence(failure.reason.hint()),
             command: AdvisedCommand::ListFailures { failure: reason }.line(),
             since_ms: Some(episode.since_ms),
         });
+    }
+}
+
+/// Returns the text of a failure for a finding. Only [`FindingKind::InvalidMessages`] is redacted for each reader, so other
+/// texts end before their first quotation. The finding's command shows them whole to those who may read them.
+fn text_of(Failure { reason, text, .. }: &Failure) -> String {
+    let is_hidden = reason.may_quote_messages() && *reason != FailureReason::InvalidMessage;
+    match text.split_once(['\'', '"']) {
+        Some((start, _)) if is_hidden => format!("{start}[…]"),
+        _ => text.clone(),
     }
 }
 

@@ -88,6 +88,12 @@ reasons! {
 }
 
 impl FailureReason {
+    /// Whether the text may quote a part of a message. That includes all input that the broker could not understand: a STOMP body
+    /// with a NUL in it is taken for the next frame, and a will is parsed before the login.
+    pub(crate) fn may_quote_messages(self) -> bool {
+        matches!(self, Self::InvalidMessage | Self::ProtocolError | Self::HandshakeFailed)
+    }
+
     /// Whether the broker has given up on a client that was too slow.
     pub(crate) fn is_timeout(self) -> bool {
         matches!(self, Self::MissedHeartbeats | Self::NotReading | Self::AckTimeout)

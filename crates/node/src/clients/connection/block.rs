@@ -352,6 +352,7 @@ impl Client {
             self.read.drain(..self.consumed);
             self.consumed = 0;
             self.read.reserve(READ_BYTES_MAX);
+            self.renew_translator_turn().await;
             let read = poll_fn(|cx| self.socket.poll_read(&mut self.read, cx)).await;
             if !matches!(read, Ok(1..)) {
                 return;

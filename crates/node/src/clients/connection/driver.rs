@@ -6,6 +6,9 @@
 //!
 //! Timeouts stay with the task, which takes any bytes for a sign of life. So bytes of one side that give the other nothing,
 //! such as the first frames of a large message, become a heartbeat.
+//!
+//! The driver measures the time that it spends in the translator. When that reaches its budget, it stops between two frames in
+//! both directions, until the task has let the other connections run.
 
 use std::future::poll_fn;
 use std::io;
@@ -15,8 +18,10 @@ use std::task::{Context, Poll, ready};
 use warren_core::protocol::negotiation::PROTOCOL_HEADER;
 use warren_core::protocol::translation::{BrokerOutput, OutputParser, Translator, Wires};
 
+use super::block::CHECK_INTERVAL_MS;
 use super::socket::Socket;
-use super::{READ_BYTES_MAX, spare_buffer};
+use super::{BUSY_MS, READ_BYTES_MAX, spare_buffer};
+use crate::base::clock::Clock;
 use crate::base::shared::Shared;
 
 /// The task cannot write while this much output waits for the socket.
@@ -26,6 +31,38 @@ const WITHHELD_BYTES_MAX: usize = 1024 * 1024;
 /// The client is not read while this much output waits. Only replies of the translator itself can reach it. Deliveries must
 /// not stop the reading, because many clients read them only after all their publishes are written.
 const REPLY_BYTES_MAX: usize = 4 * WITHHELD_BYTES_MAX;
+/// The time that a translator may work before other connections have their turn.
+const WORK_US_MAX: u64 = 1000;
+
+/// The time that a translator has worked since its connection last gave way.
+#[derive(Default)]
+struct Work {
+    used_us: u64,
+    /// The budget is also renewed at this time, so that a quiet connection never waits behind the busy ones.
+    renew_at_us: u64,
+    /// The time up to which `used_us` is counted.
+    counted_us: u64,
+}
+
+impl Work {
+    fn begin(&mut self, clock: &Clock) {
+        self.counted_us = clock.now_us();
+        if self.counted_us >= self.renew_at_us && !self.is_used_up() {
+            (self.used_us, self.renew_at_us) = (0, self.counted_us + 1000 * BUSY_MS);
+        }
+    }
+
+    /// Counts the time since the last call, and returns whether another frame may follow.
+    fn count(&mut self, clock: &Clock) -> bool {
+        let before_us = std::mem::replace(&mut self.counted_us, clock.now_us());
+        self.used_us += self.counted_us.saturating_sub(before_us);
+        !self.is_used_up()
+    }
+
+    fn is_used_up(&self) -> bool {
+        self.used_us >= WORK_US_MAX
+    }
+}
 
 pub(crate) struct Driver {
     socket: Socket,
@@ -36,6 +73,11 @@ pub(crate) struct Driver {
     parser: OutputParser,
     /// Bytes of the client that the translator has not consumed.
     received: Vec<u8>,
+    /// `received` may have complete frames, because the budget was used up.
+    is_interrupted: bool,
+    work: Work,
+    /// While the translator waits for the broker: the steady time at which to look whether the client has gone.
+    check_at_ms: Option<u64>,
     /// Bytes of the next part for the broker that the task has read.
     taken: usize,
     /// Bytes for the client that the socket has taken.
@@ -63,6 +105,9 @@ impl Driver {
             shared,
             parser,
             received,
+            is_interrupted: false,
+            work: Work::default(),
+            check_at_ms: None,
             taken: 0,
             written: 0,
             is_ended: false,
@@ -75,7 +120,33 @@ impl Driver {
     }
 
     pub(super) fn has_unread_bytes(&self) -> bool {
-        self.wires.broker.length() > 0 || self.socket.has_unread_bytes()
+        self.wires.broker.length() > 0 || self.is_interrupted || self.socket.has_unread_bytes()
+    }
+
+    /// Whether the task must let other connections run, and then call [`Self::begin_turn`].
+    pub(super) fn is_turn_over(&self) -> bool {
+        self.work.is_used_up()
+    }
+
+    pub(super) fn begin_turn(&mut self) {
+        self.work.used_us = 0;
+    }
+
+    /// Returns the steady time for [`Self::check_client`], while the translator waits for the broker.
+    pub(super) fn check_at_ms(&self) -> Option<u64> {
+        self.check_at_ms
+    }
+
+    /// Ends the input if the translator has waited for the broker for a second, and its client has closed the socket.
+    ///
+    /// The socket is not read during such a wait, which lasts for minutes if a confirm depends on a node that is down. Its end
+    /// would go unnoticed, and its consumers would keep their messages. The second lets the frames take effect that a client
+    /// has sent just before it left: it may commit, disconnect and exit at once.
+    pub(super) async fn check_client(&mut self, steady_ms: u64) {
+        if self.check_at_ms.is_some_and(|at_ms| at_ms <= steady_ms) {
+            self.is_ended |= self.socket.is_half_closed().await;
+            self.check_at_ms = Some(steady_ms + CHECK_INTERVAL_MS);
+        }
     }
 
     /// Returns the memory for messages that the task has not read yet.
@@ -111,33 +182,54 @@ impl Driver {
         &self.wires.broker.next_part()[self.taken..]
     }
 
-    /// Reads and translates once. Both reasons for a pause end with a write, after which the task polls again.
+    /// Reads and translates once. A pause ends with a write or with the next turn, after which the task polls again.
     fn poll_client(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.translator.wants_input() || self.unwritten_bytes() > REPLY_BYTES_MAX {
+        if self.is_broken && !self.translator.wants_input() {
+            // The task writes nothing after a failure, so the answer for which the translator waits will never come.
+            self.is_ended = true;
+            return Poll::Ready(());
+        }
+        if !self.translator.wants_input() || self.unwritten_bytes() > REPLY_BYTES_MAX || self.is_turn_over() {
             return Poll::Pending;
         }
+        let before = self.wires.broker.length();
+        if !self.is_interrupted {
+            ready!(self.poll_socket(cx));
+        }
+        if !self.is_ended {
+            self.translate();
+            if self.wires.broker.length() == before {
+                self.wires.broker.heartbeat();
+            }
+        }
+        Poll::Ready(())
+    }
+
+    fn poll_socket(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let _ = ready!(self.socket.poll_read_ready(cx));
         self.received.reserve(spare_buffer::SPARE_BYTES);
         let room = self.received.capacity() - self.received.len();
-        let Ok(count @ 1..) = ready!(self.socket.poll_read(&mut self.received, cx)) else {
-            self.is_ended = true;
-            return Poll::Ready(());
-        };
-        let before = self.wires.broker.length();
-        self.translate();
-        if self.wires.broker.length() == before {
-            self.wires.broker.heartbeat();
-        }
-        if count == room {
-            self.received.reserve(READ_BYTES_MAX.min(2 * room));
+        match ready!(self.socket.poll_read(&mut self.received, cx)) {
+            Ok(count) if count == room => self.received.reserve(READ_BYTES_MAX.min(2 * room)),
+            Ok(1..) => {}
+            Ok(0) | Err(_) => self.is_ended = true,
         }
         Poll::Ready(())
     }
 
     fn translate(&mut self) {
-        self.wires.now_ms = self.shared.clock.now_unix_ms();
-        let consumed = self.translator.receive(&self.received, &mut self.wires);
+        let clock = &self.shared.clock;
+        self.wires.now_ms = clock.now_unix_ms();
+        self.work.begin(clock);
+        let consumed =
+            self.translator.receive(&self.received, &mut self.wires, &mut || self.work.count(clock));
         self.received.drain(..consumed);
+        self.is_interrupted = !self.work.count(clock) && !self.received.is_empty();
+        if self.translator.wants_input() {
+            self.check_at_ms = None;
+        } else if consumed > 0 || self.check_at_ms.is_none() {
+            self.check_at_ms = Some(clock.steady_ms() + CHECK_INTERVAL_MS);
+        }
         if self.is_broken {
             self.wires.client.truncate(self.written);
         }
@@ -151,15 +243,17 @@ impl Driver {
         self.wires.now_ms = self.shared.clock.now_unix_ms();
         let (mut consumed, before, was_waiting) =
             (0, self.wires.client.len(), !self.translator.wants_input());
+        self.work.begin(&self.shared.clock);
         while consumed < bytes.len() && self.has_room() {
             let handle =
                 |channel, output: BrokerOutput<'_>| self.translator.handle(channel, output, &mut self.wires);
             consumed += self.parser.next(&bytes[consumed..], handle).ok_or(io::ErrorKind::InvalidData)?;
+            self.work.count(&self.shared.clock);
         }
         if consumed == 0 {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        if was_waiting {
+        if was_waiting || !self.translator.wants_input() {
             self.translate();
         } else if self.wires.client.len() == before {
             self.translator.handle(0, BrokerOutput::Heartbeat, &mut self.wires);
@@ -172,7 +266,9 @@ impl Driver {
     }
 
     fn has_room(&self) -> bool {
-        self.unwritten_bytes() < UNWRITTEN_BYTES_MAX && self.translator.withheld_bytes() < WITHHELD_BYTES_MAX
+        self.unwritten_bytes() < UNWRITTEN_BYTES_MAX
+            && self.translator.withheld_bytes() < WITHHELD_BYTES_MAX
+            && !self.is_turn_over()
     }
 
     /// Withheld output needs no wake-up here, because only input of the client lets it continue.

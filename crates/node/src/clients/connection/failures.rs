@@ -93,6 +93,12 @@ fn failure_of(error: &AmqpError, cause: MethodId) -> Failure {
         }
         // These texts may quote the routing key or a property, so only readers of messages see them whole.
         _ if cause == BASIC_PUBLISH => FailureReason::InvalidMessage,
+        // A will, or the target of a link, is checked before it is published.
+        ReplyCode::AccessRefused
+            if text.starts_with("write access to topic") && method_name(cause).is_empty() =>
+        {
+            FailureReason::InvalidMessage
+        }
         ReplyCode::AccessRefused if !text.ends_with("in exclusive use") => FailureReason::AccessRefused,
         ReplyCode::AccessRefused | ReplyCode::ResourceLocked => FailureReason::Locked,
         ReplyCode::PreconditionFailed => FailureReason::PreconditionFailed,

@@ -86,8 +86,8 @@ use upkeep::Deferred;
 const READ_BYTES_MIN: usize = spare_buffer::SPARE_BYTES;
 const READ_BYTES_MAX: usize = 64 * 1024;
 
-/// After a turn with expensive routing, a connection waits for each of its turns during this time.
-const EXPENSIVE_ROUTING_MS: u64 = 1000;
+/// A connection counts as busy for this time after expensive routing or translating, and then waits behind the other busy ones.
+const BUSY_MS: u64 = 1000;
 
 /// An idle connection frees its buffers after this time.
 const IDLE_AFTER_MS: u64 = 1000;
@@ -243,7 +243,8 @@ impl Client {
         if reads && self.socket.poll_read_ready(cx).is_ready() {
             return Poll::Ready(true);
         }
-        if link.mailbox.poll_filled(cx).is_ready() {
+        // The poll of the socket may have run a translator.
+        if link.mailbox.poll_filled(cx).is_ready() || self.is_translator_turn_over() {
             return Poll::Ready(false);
         }
         let upkeep_at_ms = self.upkeep_at_ms.map(|at_ms| at_ms.saturating_add(shared.clock.advanced_ms()));
@@ -388,7 +389,7 @@ impl Client {
         let Session { publisher, context, .. } = &mut self.session;
         self.inbound.recycle_content();
         if publisher.is_turn_over() {
-            self.takes_turns_until_ms = context.now_ms + EXPENSIVE_ROUTING_MS;
+            self.takes_turns_until_ms = context.now_ms + BUSY_MS;
         }
         self.has_unhandled_inputs = context.output.is_full() || publisher.is_turn_over();
         publisher.send_pending(context);

@@ -119,10 +119,15 @@ impl Socket {
         if let Poll::Ready(result) = drained { result } else { Ok(()) }
     }
 
+    #[inline]
+    pub(super) fn driver(&self) -> Option<&Driver> {
+        if let Self::Translated(driver) = self { Some(driver) } else { None }
+    }
+
     /// Returns the memory in which a translator collects messages.
     #[inline]
     pub(super) fn incomplete_bytes(&self) -> usize {
-        if let Self::Translated(driver) = self { driver.incomplete_bytes() } else { 0 }
+        self.driver().map_or(0, Driver::incomplete_bytes)
     }
 
     pub(super) fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -186,7 +191,7 @@ impl Socket {
                     pin!(socket.read_buf(&mut discarded)).poll(cx)
                 }
                 Self::Buffered(stream) => stream.poll_read(&mut discarded, cx),
-                Self::Translated(driver) => driver.poll_read(&mut discarded, cx),
+                Self::Translated(driver) => driver.socket().poll_read(&mut discarded, cx),
             });
             if !matches!(read.await, Ok(1..)) {
                 return;

@@ -19,8 +19,9 @@ use std::time::Duration;
 use warren_core::protocol::error::{AmqpError, MethodId};
 use warren_core::protocol::inbound::{InboundError, Input};
 
+use super::driver::Driver;
 use super::session::Session;
-use super::{Client, IDLE_AFTER_MS, READ_BYTES_MIN, block};
+use super::{Client, IDLE_AFTER_MS, READ_BYTES_MIN, Socket, block};
 use crate::base::shutdown::shutdown_error;
 
 /// After this time, output is written before further requests are handled.
@@ -52,7 +53,8 @@ impl Client {
             || at_ms <= context.steady_ms
             || context.output.has_bytes()
             || context.output.is_full_of_held_returns()
-            || context.counters.is_report_due(context.now_ms);
+            || context.counters.is_report_due(context.now_ms)
+            || self.socket.driver().is_some_and(|it| it.is_turn_over() || it.check_at_ms().is_some());
         debug_assert!(is_due || !self.has_unfinished_work(), "work has begun without an upkeep");
         is_due
     }
@@ -87,6 +89,7 @@ impl Client {
             // The next method may take seconds, and a socket with TLS has only buffered the replies so far.
             Next::Wait | Next::Turn => _ = poll_fn(|cx| Poll::Ready(self.drain_socket(cx))).await,
         }
+        self.renew_translator_turn().await;
         tokio::task::consume_budget().await;
         if self.session.needs_upkeep {
             self.resume().await;
@@ -152,7 +155,7 @@ impl Client {
             return;
         }
         if has_bytes && self.session.context.now_ms < self.takes_turns_until_ms {
-            self.wait_for_routing_turn().await;
+            self.give_way().await;
         }
         self.session.publisher.begin_turn(&self.session.context);
         if self.session.handle_held().await {
@@ -161,13 +164,28 @@ impl Client {
         }
     }
 
-    /// Waits behind the other connections with expensive routing, and then until all other tasks have run. If all
-    /// these connections were ready to run, other users would wait for each of them.
-    async fn wait_for_routing_turn(&mut self) {
-        let permit = self.session.context.clients.routing_turns.acquire().await;
+    #[inline]
+    pub(super) fn is_translator_turn_over(&self) -> bool {
+        self.socket.driver().is_some_and(Driver::is_turn_over)
+    }
+
+    /// Gives a translator that has used up its budget a new one, after the others have had their turn.
+    pub(super) async fn renew_translator_turn(&mut self) {
+        if self.is_translator_turn_over() {
+            self.give_way().await;
+        }
+    }
+
+    /// Waits behind the other busy connections, and then until all other tasks have run. If all busy connections were
+    /// ready to run, other users would wait for each of them.
+    async fn give_way(&mut self) {
+        let permit = self.session.context.clients.busy_turns.acquire().await;
         tokio::task::yield_now().await;
         // The permit is not kept during the turn, which may wait for other things.
         drop(permit);
+        if let Socket::Translated(driver) = &mut self.socket {
+            driver.begin_turn();
+        }
         self.session.refresh_time();
     }
 
@@ -177,6 +195,9 @@ impl Client {
         self.session.close_if_forced().await;
         self.session.close_if_token_expired().await;
         self.continue_commit().await;
+        if let Socket::Translated(driver) = &mut self.socket {
+            driver.check_client(self.session.context.steady_ms).await;
+        }
         self.drop_incomplete_if_closed();
         let Session { context, connection, publisher, block, .. } = &mut self.session;
         if publisher.verify(context) {
@@ -221,7 +242,8 @@ impl Client {
         }
         self.release_buffers();
         let idle_at_ms = (!self.has_released_buffers).then_some(self.active_ms + IDLE_AFTER_MS);
-        self.upkeep_at_ms = self.session.next_timeout_ms(idle_at_ms);
+        let check_at_ms = self.socket.driver().and_then(Driver::check_at_ms);
+        self.upkeep_at_ms = self.session.next_timeout_ms(idle_at_ms).into_iter().chain(check_at_ms).min();
         self.session.needs_upkeep = self.has_unfinished_work();
         Next::Wait
     }

@@ -2,20 +2,24 @@
 //! words.
 //!
 //! - `node_set`: the trie nodes that match the first words of a key
+//! - `shapes`: the most steps that a key can take
 
 mod node_set;
+mod shapes;
 
 use std::sync::Arc;
 
 use super::{BindingRef, Hop, HopSet, Steps};
 use crate::broker::maps::PersistentMap;
 use node_set::NodeSet;
+use shapes::Shapes;
 
 /// The bindings of a topic exchange: a trie of the words in their patterns. Clones share their nodes. A pattern has at
 /// most 255 bytes, which limits the recursion through the trie.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Topic {
     root: Arc<TrieNode>,
+    shapes: Shapes,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -34,10 +38,20 @@ struct TrieNode {
 impl Topic {
     pub(crate) fn add(&mut self, binding: BindingRef<'_>) {
         split(binding.key).fold(Arc::make_mut(&mut self.root), TrieNode::child_or_new).hops.add(binding.hop);
+        self.shapes.add(binding.key);
     }
 
     pub(crate) fn remove(&mut self, binding: BindingRef<'_>) {
         Arc::make_mut(&mut self.root).remove(&mut split(binding.key), binding.hop);
+        self.shapes.remove(binding.key);
+    }
+
+    pub(crate) fn steps_max(&self, bindings: usize) -> usize {
+        self.shapes.steps_max(bindings)
+    }
+
+    pub(crate) fn steps_of_new(&self, pattern: &str) -> usize {
+        self.shapes.steps_of_new(pattern)
     }
 
     /// Calls `visitor` for the hops of every pattern that matches any of the keys, once for each pattern.
@@ -63,20 +77,23 @@ impl Topic {
     fn matching(&self, key: &str, steps: &Steps) -> NodeSet<'_> {
         let mut sets = (NodeSet::new(&self.root), NodeSet::new(&self.root));
         let (mut current, mut next) = (&mut sets.0, &mut sets.1);
-        self.root.add_with_hash_children(current);
+        let mut finished = NodeSet::new(&self.root);
+        self.root.add_with_hash_children(current, &mut finished);
         for word in split(key) {
             if !steps.take(current.as_slice().len()) {
                 return NodeSet::new(&self.root);
             }
             next.clear();
-            current.as_slice().iter().for_each(|node| node.step(word, next));
+            current.as_slice().iter().for_each(|node| node.step(word, next, &mut finished));
             next.deduplicate();
             (current, next) = (next, current);
             if current.as_slice().is_empty() {
                 break;
             }
         }
-        steps.take(current.as_slice().len());
+        steps.take(current.as_slice().len() + finished.as_slice().len());
+        finished.deduplicate();
+        finished.as_slice().iter().for_each(|node| current.push(node));
         std::mem::replace(current, NodeSet::new(&self.root))
     }
 
@@ -94,22 +111,25 @@ impl Topic {
 
 impl TrieNode {
     /// Adds the nodes that the next word leads to.
-    fn step<'t>(&'t self, word: &str, next: &mut NodeSet<'t>) {
+    fn step<'t>(&'t self, word: &str, next: &mut NodeSet<'t>, finished: &mut NodeSet<'t>) {
         if self.is_hash {
             // The node's `#` child is already in the set.
             next.push(self);
         }
         if let Some(child) = &self.star_child {
-            child.add_with_hash_children(next);
+            child.add_with_hash_children(next, finished);
         }
         if let Some(child) = self.word_children.as_ref().and_then(|children| children.get(word)) {
-            child.add_with_hash_children(next);
+            child.add_with_hash_children(next, finished);
         }
     }
 
-    /// Adds a node and its `#` children, because `#` also matches no word.
-    fn add_with_hash_children<'t>(&'t self, set: &mut NodeSet<'t>) {
-        std::iter::successors(Some(self), |node| node.hash_child.as_deref()).for_each(|node| set.push(node));
+    /// Adds a node and its `#` children, because `#` also matches no word. A `#` without children matches whatever
+    /// follows, so it is `finished`, and takes no step for the remaining words.
+    fn add_with_hash_children<'t>(&'t self, set: &mut NodeSet<'t>, finished: &mut NodeSet<'t>) {
+        for node in std::iter::successors(Some(self), |node| node.hash_child.as_deref()) {
+            if node.is_hash && node.is_leaf() { finished.push(node) } else { set.push(node) }
+        }
     }
 
     fn child_or_new(&mut self, word: &str) -> &mut Self {
@@ -148,10 +168,11 @@ impl TrieNode {
     }
 
     fn is_unused(&self) -> bool {
-        self.hops.is_empty()
-            && self.word_children.is_none()
-            && self.star_child.is_none()
-            && self.hash_child.is_none()
+        self.hops.is_empty() && self.is_leaf()
+    }
+
+    fn is_leaf(&self) -> bool {
+        self.word_children.is_none() && self.star_child.is_none() && self.hash_child.is_none()
     }
 }
 

@@ -64,11 +64,11 @@ fn patterns_match_as_in_rabbitmq() {
 
 #[test]
 fn removed_patterns_leave_nothing_behind() {
-    let patterns = ["a.b.c", "a.*.c", "a.#", "#", "*.*", "", "a.b"];
+    let patterns = ["a.b.c", "a.*.c", "a.#", "#", "*.*", "", "a.b", "#.a", "#.b", "#.a.#.b"];
     let mut topic = Topic::default();
     patterns.iter().for_each(|pattern| topic.add(binding(pattern, 1)));
     patterns.iter().for_each(|pattern| topic.remove(binding(pattern, 1)));
-    assert!(topic.root.is_unused());
+    assert!(topic.root.is_unused() && topic.steps_max(0) == 0);
 }
 
 #[test]
@@ -128,6 +128,15 @@ fn work_is_limited_by_the_number_of_nodes() {
     assert!(steps.is_exceeded());
 }
 
+#[test]
+fn common_patterns_count_once_however_many_plain_words_they_have() {
+    for pattern in ["device.N.*.set", "N.#", "#.N", "#.N.#", "N.#.error.#.eu", "a.b.c.d.e.f.g.h.*.N"] {
+        let mut topic = Topic::default();
+        (0..1000).for_each(|index| topic.add(binding(&pattern.replace('N', &index.to_string()), index)));
+        assert!(topic.steps_max(1000) < 2500, "{pattern}: {}", topic.steps_max(1000));
+    }
+}
+
 /// Matches by backtracking.
 fn is_match(pattern: &[&str], key: &[&str]) -> bool {
     match (pattern, key) {
@@ -146,6 +155,18 @@ fn any_words(words: &'static [&'static str]) -> impl Strategy<Value = String> {
 }
 
 proptest! {
+    #[test]
+    fn no_key_takes_more_steps_than_the_bound(
+        patterns in prop::collection::vec(prop::collection::vec(prop::sample::select(&["", "", "a", "*", "*", "#"][..]), 0..12), 1..200),
+        key in prop::collection::vec(prop::sample::select(&["", "", "", "a"][..]), 0..256),
+    ) {
+        let (mut topic, steps, mut key) = (Topic::default(), Steps::new(0), key.join("."));
+        (0..).zip(&patterns).for_each(|(id, words)| topic.add(binding(&words.join("."), id)));
+        key.truncate(255);
+        topic.visit(&[&key], &steps, |_| {});
+        prop_assert!(steps.taken() <= topic.steps_max(patterns.len()));
+    }
+
     #[test]
     fn the_trie_matches_like_backtracking(
         patterns in prop::collection::vec(any_words(&["a", "b", "", "*", "#"]), 1..20),
