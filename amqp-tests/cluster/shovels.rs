@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
+use crate::support::waiting::{acked, confirming};
 
 /// Repeats a request until it succeeds, because leaders change in this test.
 fn send(api: &HttpApi, method: &str, path: &str, body: &Value) -> Value {
@@ -62,4 +63,34 @@ fn a_shovel_follows_its_queue_and_survives_the_loss_of_its_node() {
             page["messages"].as_array()?.iter().map(|got| got["payload"].as_str()).collect();
         (bodies.len() == 20).then_some(())
     });
+}
+
+#[test]
+fn a_shovel_that_was_deleted_while_its_node_was_paused_moves_nothing() {
+    let nodes = Nodes::healthy(3);
+    let apis: Vec<_> = nodes.management().iter().map(|address| HttpApi::at(address)).collect();
+    for name in ["from", "to"] {
+        let queue = json!({"durable": true, "arguments": {"x-queue-type": "quorum"}});
+        send(&apis[0], "PUT", &format!("/queues/%2F/{name}"), &queue);
+    }
+    let (value, path) = (
+        json!({"src-uri": "amqp://", "src-queue": "from", "dest-uri": "amqp://", "dest-queue": "to"}),
+        "/parameters/shovel/%2F/from",
+    );
+    send(&apis[0], "PUT", path, &json!({"value": value}));
+    let paused = await_placement(&apis[0], "from");
+    let other = (paused + 1) % 3;
+    nodes.signal(paused, "STOP");
+    eventually("the deletion", || {
+        matches!(apis[other].request("DELETE", path, &json!({})).0, 204 | 404).then_some(())
+    });
+    let conn = nodes.connect(other);
+    let ch = confirming(&conn, 1);
+    (0..20).for_each(|_| acked(ch, ch.publish("", "from", "late")));
+    nodes.signal(paused, "CONT");
+    eventually("the end of the shovel", || {
+        (ch.counts("from").1 == 0 && apis[paused].get("/shovels").1 == json!([])).then_some(())
+    });
+    ch.await_ready("from", 20);
+    assert_eq!(ch.counts("to").0, 0);
 }

@@ -168,6 +168,16 @@ fn a_migration_does_not_finish_while_messages_are_missing() {
 }
 
 #[test]
+fn messages_that_vanish_at_the_source_are_missing_while_it_still_has_clients() {
+    let Some(brokers) = Brokers::start() else { return };
+    fill(&brokers.old, "orders", 0..20);
+    let client = brokers.old.connect();
+    brokers.migrate_with_addresses(&["--no-wait"]);
+    client.channel(1).queue_purge("orders").ok();
+    assert_eq!(brokers.await_first_queue("missing")["queues"][0]["missing"], 20);
+}
+
+#[test]
 fn a_repeated_command_does_not_restart_a_stuck_link() {
     let Some(brokers) = Brokers::start() else { return };
     fill(&brokers.old, "orders", 0..5);

@@ -1,5 +1,6 @@
 //! Messages that move between queues or brokers.
 
+mod failing_sources;
 mod federation;
 mod message_jobs;
 mod migration;

@@ -5,7 +5,8 @@ use std::ops::Range;
 use serde_json::{Value as Json, json};
 
 use crate::resources::alarms::NO_DISK;
-use crate::support::certificates::{Authority, Folder};
+use crate::support::certificates::{Authority, Folder, Signed};
+use crate::support::program::output_of;
 use crate::support::wire::*;
 
 const STATUS: &str = "/shovels/vhost/%2F/s";
@@ -30,7 +31,7 @@ pub(crate) fn fill(broker: &Broker, queue: &str, range: Range<u32>) {
 }
 
 /// Sets the shovel `s` from the queue `from` to the queue `to`, with these changes.
-fn shovel(broker: &Broker, changes: &Json) {
+pub(super) fn shovel(broker: &Broker, changes: &Json) {
     let mut value = json!({
         "src-uri": "amqp://", "src-queue": "from", "dest-uri": "amqp://", "dest-queue": "to", "reconnect-delay": 0.1,
     });
@@ -39,11 +40,21 @@ fn shovel(broker: &Broker, changes: &Json) {
     assert!(matches!(status, 201 | 204), "{body}");
 }
 
-fn await_status(broker: &Broker, field: &str, value: impl Into<Json>) -> Json {
+pub(super) fn await_status(broker: &Broker, field: &str, value: impl Into<Json>) -> Json {
     let (api, value) = (HttpApi::of(broker), value.into());
     eventually(&format!("{field} to be {value}"), || {
         Some(api.get(STATUS).1).filter(|status| status[field] == value)
     })
+}
+
+/// Deletes the shovel, and waits until its source has this many messages and no others. The destination alone would not show an
+/// acknowledgement that has also covered a message which was set aside.
+pub(super) fn count_source(runner: &Broker, source: &Broker, queue: &str, count: u32) {
+    HttpApi::of(runner).delete(STATUS);
+    eventually(&format!("{count} messages in the source"), || {
+        let found = HttpApi::of(source).get(&format!("/queues/%2F/{queue}")).1;
+        (found["messages_ready"] == count && found["messages"] == count).then_some(())
+    });
 }
 
 #[test]
@@ -71,6 +82,7 @@ fn messages_of_all_sizes_arrive_unchanged_and_in_order() {
             assert_eq!(Props { headers: None, ..got.props }, props);
         }
         await_status(&here, "forwarded", bodies.len());
+        count_source(&here, &there, mode, 0);
     }
 }
 
@@ -124,6 +136,7 @@ fn a_shovel_without_a_prefetch_limit_does_not_fetch_the_whole_queue_for_one_mess
     ch.await_ready("from", 9);
     let redelivered = (0..9).filter(|_| ch.pull("from").expect("a message").redelivered).count();
     assert!(redelivered <= 1, "{redelivered} messages were fetched without being forwarded");
+    assert_eq!(ch.pull_all("to"), ["0"]);
 }
 
 #[test]
@@ -153,6 +166,7 @@ fn a_blocked_destination_gets_only_the_prefetch_count_and_its_crash_loses_nothin
     here.restart();
     fill(&here, "from", 30..31);
     assert_eq!(ch.delivery().text(), "30", "the shovel survives a restart, without duplicates");
+    count_source(&here, &here, "from", 0);
 }
 
 #[test]
@@ -168,6 +182,7 @@ fn restarts_of_a_busy_shovel_cause_no_duplicates() {
         assert_eq!(ch.texts(200), numbers(first..first + 200));
         assert_eq!(HttpApi::of(&broker).delete(&format!("{STATUS}/restart")).0, 204);
     }
+    count_source(&broker, &broker, "from", 0);
 }
 
 #[test]
@@ -203,6 +218,7 @@ fn a_full_or_deleted_destination_queue_loses_nothing() {
     eventually("the message in a new queue", || {
         (HttpApi::of(&broker).get("/queues/%2F/to").1["messages"] == 1).then_some(())
     });
+    count_source(&broker, &broker, "from", 0);
 }
 
 #[test]
@@ -212,13 +228,18 @@ fn a_full_queue_behind_an_exchange_gets_its_messages_later_and_the_others_get_th
     let conn = broker.connect();
     let ch = conn.channel(1);
     ch.queue_declare("work").durable().ok();
-    ch.queue_declare("full").durable().arg("x-max-length", 20).arg("x-overflow", "reject-publish").ok();
+    ch.queue_declare("dead").ok();
+    let full =
+        ch.queue_declare("full").durable().arg("x-max-length", 20).arg("x-overflow", "reject-publish-dlx");
+    full.arg("x-dead-letter-exchange", "").arg("x-dead-letter-routing-key", "dead").ok();
     ["work", "full"].iter().for_each(|queue| drop(ch.queue_bind(queue, "amq.fanout", "").ok()));
     shovel(&broker, &json!({"dest-queue": null, "dest-exchange": "amq.fanout"}));
     await_status(&broker, "forwarded", 40);
     let mut late: Vec<_> = (0..40).map(|_| ch.pull_soon("full").text()).collect();
     late.sort_by_key(|body| body.parse::<u32>().expect("a number"));
     assert_eq!([late, ch.pull_all("work")], [numbers(0..40), numbers(0..40)]);
+    assert_eq!(ch.counts("dead").0, 0, "a message that is delivered later is no dead letter");
+    count_source(&broker, &broker, "from", 0);
 }
 
 /// Fills a quorum queue that gives a message up when it is returned for the second time.
@@ -249,6 +270,7 @@ fn a_destination_that_keeps_failing_does_not_use_up_the_delivery_limit() {
     api.put("/permissions/%2F/ann", &json!({"configure": ".*", "write": ".*", "read": ".*"}));
     eventually("the deletion", || (api.get(STATUS).0 == 404).then_some(()));
     assert_eq!(broker.connect().channel(1).pull_all("to"), numbers(0..40));
+    count_source(&broker, &broker, "from", 0);
 }
 
 #[test]
@@ -265,6 +287,7 @@ fn a_stalled_shovel_stops_consuming_and_its_restarts_are_not_counted() {
         assert_eq!(HttpApi::of(&broker).delete(STATUS).0, 204);
         ch.await_ready("from", 9);
     }
+    assert_eq!(ch.pull_all("to"), ["0"]);
 }
 
 #[test]
@@ -279,6 +302,7 @@ fn a_message_that_is_too_large_costs_no_other_and_causes_no_copies() {
     let status = await_status(&here, "forwarded", 100);
     assert_eq!([&status["refused"], &status["remaining"]], [1, 1]);
     assert_eq!(there.connect().channel(1).pull_all("to"), numbers(0..100));
+    count_source(&here, &here, "from", 1);
 }
 
 #[test]
@@ -311,6 +335,7 @@ fn a_message_that_is_unroutable_or_comes_back_stays_in_the_source() {
     let has_looped = |status: &Json| status["reason"].to_string().contains("back to the source");
     let status = eventually("the loop", || Some(HttpApi::of(&broker).get(STATUS).1).filter(has_looped));
     assert_eq!([&status["forwarded"], &status["pending"]], [1, 1]);
+    count_source(&broker, &broker, "from", 1);
 }
 
 #[test]
@@ -355,6 +380,8 @@ fn without_reconnects_a_failed_shovel_waits_for_a_restart() {
     await_status(&broker, "state", "terminated");
     HttpApi::of(&broker).delete(&format!("{STATUS}/restart"));
     await_status(&broker, "forwarded", 1);
+    assert_eq!(broker.connect().channel(1).pull_all("to"), ["0"]);
+    count_source(&broker, &broker, "from", 0);
 }
 
 #[test]
@@ -390,6 +417,7 @@ fn on_demand_messages_move_only_for_consumers_with_free_prefetch() {
         last = ch.delivery();
         assert_eq!(last.text(), body);
     }
+    count_source(&broker, &broker, "from", 0);
 }
 
 #[test]
@@ -415,13 +443,33 @@ fn tls_verifies_the_server_and_logs_in_with_a_certificate() {
     shovel(&broker, &json!({"dest-uri": address}));
     let reason = await_status(&broker, "state", "terminated")["reason"].to_string();
     assert!(reason.contains("UnknownIssuer"), "{reason}");
-    let (certificate, key) = folder.put_signed("client", &authority.sign("guest"));
+    let unnamed = format!("amqps://{}?server_name_indication=disable", broker.tls());
+    shovel(&broker, &json!({"dest-uri": unnamed}));
+    await_status(&broker, "dest_uri", unnamed.as_str());
+    assert!(await_status(&broker, "state", "terminated")["reason"].to_string().contains("UnknownIssuer"));
+
+    let (client, mut openssl) = (authority.sign("guest"), std::process::Command::new("openssl"));
+    let key = output_of(openssl.args(["pkey", "-aes256", "-passout", "pass:secret"]), &client.key)
+        .expect_success()
+        .out;
+    let (certificate, key) = folder.put_signed("client", &Signed { key, ..client });
     let [ca, certificate, key] =
         [folder.path("ca.pem"), certificate, key].map(|path| path.display().to_string());
-    let verified =
-        format!("{address}&cacertfile={ca}&certfile={certificate}&keyfile={key}&auth_mechanism=external");
+    let verified = format!(
+        "{unnamed}&cacertfile={ca}&certfile={certificate}&keyfile={key}&password=secret&auth_mechanism=external"
+    );
     shovel(&broker, &json!({"src-uri": format!("{address}&verify=verify_none"), "dest-uri": verified}));
     await_status(&broker, "forwarded", 3);
+    // Tools send a definition back as they have got it.
+    let (api, path) = (HttpApi::of(&broker), "/parameters/shovel/%2F/s");
+    let mut shown = api.get(path).1;
+    assert!(!format!("{shown} {}", api.get(STATUS).1).contains("secret"));
+    shown["value"]["dest-queue"] = json!("other");
+    api.put(path, &shown);
+    await_status(&broker, "dest_queue", "other");
+    fill(&broker, "from", 3..4);
+    await_status(&broker, "forwarded", 1);
+    count_source(&broker, &broker, "from", 0);
 }
 
 // behaviour 113
@@ -439,4 +487,24 @@ fn an_auto_delete_source_keeps_its_messages_while_its_shovel_restarts() {
     shovel(&broker, &json!({"src-prefetch-count": 1, "dest-queue": "roomy"}));
     await_status(&broker, "dest_queue", "roomy");
     await_status(&broker, "forwarded", 4);
+    assert_eq!([ch.pull_all("to"), ch.pull_all("roomy")].concat(), numbers(0..5));
+}
+
+#[test]
+fn a_message_that_is_published_after_the_deletion_of_a_shovel_stays_in_the_source() {
+    let Some(broker) = Broker::own() else { return };
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+    let ch = conn.channel(1);
+    fill(&broker, "from", 0..0);
+    for round in 0..5 {
+        shovel(&broker, &json!({}));
+        await_status(&broker, "forwarded", round.min(1));
+        eventually("the consumer", || (ch.counts("from") == (0, 1)).then_some(()));
+        // After a change, the supervisor pauses before it looks at the next one.
+        ch.temp_queue();
+        api.delete(STATUS);
+        ch.put("from", "late");
+        ch.await_ready("from", 1);
+        assert_eq!(ch.counts("to").0, round);
+    }
 }

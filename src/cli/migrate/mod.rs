@@ -87,7 +87,7 @@ pub(crate) fn run(args: &Migrate) -> Result<(), CliError> {
     let old = OldBroker::new(args.amqp.clone().zip(args.http.clone()), &target)?;
     let migration = Migration { node: ApiClient::new(target), old, output: args.access.output };
     if args.status {
-        return Progress::fetch(&migration, Direction::ToWarren, &migration.old.tally())
+        return Progress::fetch(&migration, Direction::ToWarren, &mut migration.old.tally())
             .map(|progress| progress.print(migration.output));
     }
     if args.dry_run {
@@ -98,8 +98,11 @@ pub(crate) fn run(args: &Migrate) -> Result<(), CliError> {
         migration.import_definitions(migration.check()?, must_wait)?;
     }
     migration.old.save();
-    if links::list(&migration.node)?.values().next().map(Direction::of) != Some(direction) {
-        migration.old.save_tally(&Tally::default());
+    match links::list(&migration.node)?.values().next().map(Direction::of) {
+        // Counts the messages before a link can touch them.
+        None => drop(Progress::fetch(&migration, direction, &mut Tally::default())?),
+        Some(before) if before != direction => migration.old.save_tally(&Tally::default()),
+        Some(_) => {}
     }
     let count = links::create(&migration, direction, Pace::OnDemand)?;
     let (from, to) = direction.order("the old broker", "Warren");
@@ -161,7 +164,7 @@ impl Migration {
         loop {
             std::thread::sleep(Duration::from_secs(quiet_time_s.clamp(1, POLL_INTERVAL_S)));
             let Ok(progress) =
-                Progress::fetch(self, direction, &tally).inspect_err(|error| print_warning(&error.text))
+                Progress::fetch(self, direction, &mut tally).inspect_err(|error| print_warning(&error.text))
             else {
                 (without_clients_since, empty_since, stuck_since) = (None, None, None);
                 continue;
@@ -193,15 +196,15 @@ impl Migration {
                 break;
             } else if is_last_step && pace == Pace::OnDemand {
                 self.say("no clients are left: moving the messages of queues without consumers too");
-                (pace, tally) = (Pace::Unlimited, progress.tally().clone());
+                (pace, tally) = (Pace::Unlimited, progress.last_tally().clone());
                 self.old.save_tally(&tally);
                 if direction == Direction::ToWarren {
                     self.import_definitions(self.old_definitions()?, |_| false)?;
                 }
                 links::create(self, direction, pace)?;
-            } else if !is_unused && (pace == Pace::Unlimited || tally != Tally::default()) {
-                // Clients take messages that the tally would report as missing.
-                (pace, tally) = (Pace::OnDemand, Tally::default());
+            } else if !is_unused && (pace == Pace::Unlimited || tally.is_in_last_step()) {
+                pace = Pace::OnDemand;
+                tally.leave_last_step();
                 self.old.save_tally(&tally);
                 links::create(self, direction, pace)?;
             }

@@ -22,7 +22,7 @@ const CLIENT_COLUMNS: [&str; 5] = ["address", "user", "vhost", "protocol", "conn
 const PROBLEMS: [(&str, &str); 5] = [
     (
         "missing",
-        "messages have left one broker and are not on the other: look for limits, expirations and deduplication",
+        "messages have left one broker and are not on the other: look for length and delivery limits, expirations and deduplication",
     ),
     ("stuck", "the link is absent or cannot move messages: `warren migrate --status` shows why"),
     ("stranded", "publishers have moved before the consumers: move these consumers now"),
@@ -35,29 +35,42 @@ const PROBLEMS: [(&str, &str); 5] = [
 
 pub(super) struct Progress {
     /// The counts from which the last step would start.
-    tally: Tally,
+    last_tally: Tally,
     direction: Direction,
     queues: Vec<Value>,
     clients: Vec<Value>,
 }
 
 impl Progress {
-    /// Asks both brokers. The links determine the direction; `default` applies if there are none.
-    pub(super) fn fetch(migration: &Migration, default: Direction, tally: &Tally) -> Result<Self, CliError> {
-        let links = links::list(&migration.node)?;
-        let direction = links.values().next().map_or(default, Direction::of);
+    /// Asks both brokers. The links determine the direction; `default` applies if there are none. Updates and saves the tally.
+    pub(super) fn fetch(
+        migration: &Migration,
+        default: Direction,
+        tally: &mut Tally,
+    ) -> Result<Self, CliError> {
+        let direction = links::list(&migration.node)?.values().next().map_or(default, Direction::of);
         let (source, destination) = direction.order(migration.old.api(), &migration.node);
         let targets = destination.list_pages("queues")?.into_iter();
         let targets: BTreeMap<_, _> = targets.map(|queue| (key_of(&queue), queue)).collect();
-        let (mut queues, mut next_tally) = (Vec::new(), tally.clone());
         // The source empties the queues of its own federation links by itself.
         let own_links = OwnLinks::of(source)?;
         let is_shown = |queue: &Value| !own_links.has(&queue["name"]) || is_positive(&queue["messages"]);
-        for queue in source.list_pages("queues")?.into_iter().filter(is_shown) {
-            let [link, target] =
-                [&links, &targets].map(|all| all.get(&key_of(&queue)).unwrap_or(&Value::Null));
-            queues.push(queue_row(&queue, link, target, tally.missing(&queue, target)));
-            next_tally.add(&queue, target, link);
+        let sources: Vec<_> = source.list_pages("queues")?.into_iter().filter(is_shown).collect();
+        // Last, so that the links have counted all messages that have left the source.
+        let links = links::list(&migration.node)?;
+        let ends = |queue| [&links, &targets].map(|all| all.get(&key_of(queue)).unwrap_or(&Value::Null));
+        for queue in &sources {
+            let [link, target] = ends(queue);
+            let may_link_consume =
+                link["dest_on_demand"] == false || !link.is_null() && is_positive(&target["consumers"]);
+            tally.follow_source(queue, link, is_consumed(queue, may_link_consume.into()));
+        }
+        migration.old.save_tally(tally);
+        let (mut queues, mut last_tally) = (Vec::new(), tally.clone());
+        for queue in &sources {
+            let [link, target] = ends(queue);
+            queues.push(queue_row(queue, link, target, tally.missing(queue, target, link)));
+            last_tally.add(queue, target, link);
         }
         for exchange in
             source.list_pages("exchanges")?.iter().filter(|it| is_positive(&it["messages_delayed"]))
@@ -71,11 +84,11 @@ impl Progress {
             let (vhost, name, messages) = (&group["vhost"], &group["source"], &group["count"]);
             queues.push(json!({"vhost": vhost, "queue": name, "state": "stays", "messages": messages}));
         }
-        Ok(Self { tally: next_tally, direction, queues, clients: clients(source)? })
+        Ok(Self { last_tally, direction, queues, clients: clients(source)? })
     }
 
-    pub(super) fn tally(&self) -> &Tally {
-        &self.tally
+    pub(super) fn last_tally(&self) -> &Tally {
+        &self.last_tally
     }
 
     /// Returns whether all queues are in one of these states.
@@ -171,11 +184,17 @@ fn queue_row(queue: &Value, link: &Value, target: &Value, missing: u64) -> Value
 fn is_stranded(queue: &Value, link: &Value, target: &Value) -> bool {
     // A link that is not on demand is always one of the consumers.
     let own_consumers = u64::from(link["state"] == "running" && link["dest_on_demand"] == false);
+    is_consumed(queue, own_consumers)
+        && is_positive(&target["messages"])
+        && !is_positive(&target["consumers"])
+}
+
+/// Returns whether a queue has a consumer besides those of its link.
+fn is_consumed(queue: &Value, own_consumers: u64) -> bool {
     let is_polled = ["get", "get_no_ack", "get_empty"]
         .iter()
         .any(|name| field(queue, &format!("message_stats.{name}_details.rate")).as_f64() > Some(0.0));
-    let has_consumers = is_polled || queue["consumers"].as_u64().is_some_and(|count| count > own_consumers);
-    has_consumers && is_positive(&target["messages"]) && !is_positive(&target["consumers"])
+    is_polled || queue["consumers"].as_u64().is_some_and(|count| count > own_consumers)
 }
 
 fn is_positive(count: &Value) -> bool {

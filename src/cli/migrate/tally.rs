@@ -1,7 +1,8 @@
-//! Counts the messages on both brokers during the last step, to find those that leave one and never reach the other.
+//! Counts messages, to find those that leave one broker and never reach the other. Two sums cannot fall, unless a limit or an
+//! expiry removes messages:
 //!
-//! While the source has no clients, the sum of a queue's messages on both brokers and of its deliveries at the
-//! destination cannot fall, unless a limit or an expiry removes messages.
+//! - While only the link consumes a queue: its messages at the source, and those that were acknowledged there.
+//! - While the source has no clients at all: its messages on both brokers, and its deliveries at the destination.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -9,9 +10,35 @@ use serde_json::Value;
 use super::{QueueKey, key_of};
 use crate::cli::output::field;
 
-/// The counts of each queue when the last step began.
+/// The counts from which each queue started, sorted by queue.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Tally(Vec<(QueueKey, Counts)>);
+pub(super) struct Tally {
+    /// When its clients last had no consumer at the source.
+    at_source: Vec<(QueueKey, SourceCounts)>,
+    /// When the last step began.
+    on_both: Vec<(QueueKey, Counts)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct SourceCounts {
+    messages: u64,
+    /// Acknowledged, or delivered without acknowledgements, since the source was started.
+    taken: u64,
+    /// Since the link was started. RabbitMQ reports `taken` up to five seconds later.
+    forwarded: u64,
+}
+
+impl SourceCounts {
+    fn of(source: &Value, link: &Value) -> Self {
+        let taken =
+            ["ack", "deliver_no_ack", "get_no_ack"].map(|name| source["message_stats"][name].as_u64());
+        Self {
+            messages: source["messages"].as_u64().unwrap_or(0),
+            taken: taken.into_iter().flatten().sum(),
+            forwarded: link["forwarded"].as_u64().unwrap_or(0),
+        }
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Counts {
@@ -31,33 +58,77 @@ impl Counts {
 }
 
 impl Tally {
-    /// Adds a queue, unless its counts are not exact or its messages are meant to expire.
+    /// Begins to count a queue at the source when it is at rest, and ends when a client consumes it, which may reject messages.
+    pub(super) fn follow_source(&mut self, source: &Value, link: &Value, has_consumers: bool) {
+        let (key, now) = (key_of(source), SourceCounts::of(source, link));
+        let rates = [field(source, "message_stats.ack_details.rate"), field(link, "forwarded_details.rate")];
+        let is_at_rest = source["messages"].is_u64() && rates.iter().all(|rate| rate.as_f64() <= Some(0.0));
+        match self.at_source.binary_search_by(|(known, _)| known.cmp(&key)) {
+            Ok(_) if self.missing_at_source(source, link) > 0 => {}
+            Ok(position) if has_consumers => drop(self.at_source.remove(position)),
+            Err(position) if !has_consumers && is_at_rest && !expires(source) => {
+                self.at_source.insert(position, (key, now));
+            }
+            // Messages that have been published since then must not hide a loss.
+            Ok(position) if is_at_rest => self.at_source[position].1 = now,
+            _ => {}
+        }
+    }
+
+    /// Adds a queue for the last step, unless its counts are not exact or its messages are meant to expire.
     pub(super) fn add(&mut self, source: &Value, destination: &Value, link: &Value) {
         // A message in transfer is counted on both brokers.
         let is_moving = [&source["consumers"], &destination["consumers"], &link["pending"]]
             .iter()
             .any(|count| count.as_u64().is_some_and(|count| count > 0));
-        let ttls = ["arguments.x-message-ttl", "effective_policy_definition.message-ttl"];
         if !is_moving
-            && ttls.iter().all(|path| field(source, path).is_null())
-            && self.expected(source).is_none()
+            && !expires(source)
+            && let Err(position) = self.on_both.binary_search_by(|(known, _)| known.cmp(&key_of(source)))
         {
-            self.0.push((key_of(source), Counts::of(source, destination)));
-            self.0.sort();
+            self.on_both.insert(position, (key_of(source), Counts::of(source, destination)));
         }
     }
 
-    pub(super) fn missing(&self, source: &Value, destination: &Value) -> u64 {
-        let Some(before) = self.expected(source) else { return 0 };
-        let now = Counts::of(source, destination);
-        // The deliveries begin again at 0 when the destination restarts.
-        let delivered = now.deliveries.checked_sub(before.deliveries).unwrap_or(now.deliveries);
-        before.messages.saturating_sub(now.messages + delivered)
+    pub(super) fn is_in_last_step(&self) -> bool {
+        !self.on_both.is_empty()
     }
 
-    fn expected(&self, source: &Value) -> Option<Counts> {
-        let key = key_of(source);
-        let position = self.0.binary_search_by(|(known, _)| known.cmp(&key)).ok()?;
-        self.0.get(position).map(|(_, counts)| *counts)
+    /// Clients are back at the source. They take messages that would be reported as missing.
+    pub(super) fn leave_last_step(&mut self) {
+        self.on_both.clear();
     }
+
+    pub(super) fn missing(&self, source: &Value, destination: &Value, link: &Value) -> u64 {
+        let on_both = find(&self.on_both, source).map_or(0, |before| {
+            let now = Counts::of(source, destination);
+            before.messages.saturating_sub(now.messages + growth(before.deliveries, now.deliveries))
+        });
+        on_both.max(self.missing_at_source(source, link))
+    }
+
+    fn missing_at_source(&self, source: &Value, link: &Value) -> u64 {
+        // RabbitMQ has no such statistics if its metrics are turned off.
+        let before = find(&self.at_source, source).filter(|_| source["message_stats"].is_object());
+        before.map_or(0, |before| {
+            let now = SourceCounts::of(source, link);
+            let taken = growth(before.taken, now.taken).max(growth(before.forwarded, now.forwarded));
+            before.messages.saturating_sub(now.messages + taken)
+        })
+    }
+}
+
+/// Counters begin again at 0 after a restart.
+fn growth(before: u64, now: u64) -> u64 {
+    now.checked_sub(before).unwrap_or(now)
+}
+
+fn expires(queue: &Value) -> bool {
+    ["arguments.x-message-ttl", "effective_policy_definition.message-ttl"]
+        .iter()
+        .any(|path| !field(queue, path).is_null())
+}
+
+fn find<T: Copy>(counts: &[(QueueKey, T)], queue: &Value) -> Option<T> {
+    let key = key_of(queue);
+    counts.get(counts.binary_search_by(|(known, _)| known.cmp(&key)).ok()?).map(|(_, counts)| *counts)
 }

@@ -70,6 +70,11 @@ pub fn connection_id_base(node: NodeId, run: RunNumber) -> ConnectionId {
     (u64::from(node) << (COUNTER_BITS + RUN_BITS)) | (run << COUNTER_BITS)
 }
 
+/// Returns a number that is the same for all IDs of one run of a node. Within a run, later IDs are higher.
+pub(crate) fn run_of(id: u64) -> u64 {
+    id >> COUNTER_BITS
+}
+
 /// Returns the node of a connection or consumer.
 #[must_use]
 pub fn node_of(connection: ConnectionId) -> NodeId {

@@ -3,14 +3,14 @@
 use amq_protocol::protocol::{AMQPClass, channel, connection};
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::content::BODY_MAX;
 use super::frame::{self, Head};
 use super::method::{self, BASIC_DELIVER};
 use super::outbound::Outbound;
 use super::properties::body_size;
 use super::wire::Reader;
 
-/// Largest accepted frame in bytes. The client must not negotiate more.
+/// The largest method in bytes. Content may have larger frames, even above the negotiated size: a header is never split, and
+/// brokers add `x-death` to one that has just fitted.
 pub const FRAME_MAX: u32 = 131_072;
 
 const CONNECTION_CLOSE: (u16, u16) = (10, 50);
@@ -21,12 +21,16 @@ const PUBLISH: (u16, u16) = (60, 40);
 const RETURN: (u16, u16) = (60, 50);
 
 const MALFORMED: &str = "the peer sent an invalid frame; check the port, and whether it needs TLS";
+const TOO_LARGE: &str =
+    "the header of a message is too large: raise limits.message_bytes_max, or remove that message";
 
 /// A complete method or message.
 #[derive(Debug)]
 pub enum ServerInput {
     Method(AMQPClass),
     Delivery(ReceivedMessage),
+    /// The delivery with this tag has a body above the limit, which is skipped.
+    TooLarge(u64),
     /// `basic.return`, of which only the content is set.
     Returned(ReceivedMessage),
 }
@@ -46,21 +50,35 @@ pub struct ReceivedMessage {
 /// Assembles frames to inputs.
 #[derive(Debug, Default)]
 pub struct ServerFrames {
+    /// The largest body or header that is kept in memory. A client that expects no messages leaves it at 0.
+    pub content_bytes_max: usize,
     incomplete: Option<ReceivedMessage>,
     is_return: bool,
     /// Collects a body that has several frames.
     body: BytesMut,
+    /// The rest of a body that is too large.
+    skipped_bytes: u64,
 }
 
 impl ServerFrames {
+    /// Returns the memory for a message that is not complete.
+    #[must_use]
+    pub fn incomplete_bytes(&self) -> usize {
+        self.body.len() + self.incomplete.as_ref().map_or(0, |message| message.header.len())
+    }
+
     /// Removes frames from `received` until an input is complete. Returns `None` if more bytes are needed.
     ///
     /// # Errors
     /// If a frame is malformed or out of place.
     pub fn next(&mut self, received: &mut BytesMut) -> Result<Option<ServerInput>, &'static str> {
-        while let Some((kind, payload)) = take_frame(received)? {
+        while let Some((kind, payload)) = take_frame(received, self.content_bytes_max)? {
             match (kind, &mut self.incomplete) {
                 (frame::HEARTBEAT, _) => {}
+                (frame::BODY, None) => {
+                    self.skipped_bytes =
+                        self.skipped_bytes.checked_sub(payload.len() as u64).ok_or(MALFORMED)?;
+                }
                 (frame::METHOD, _) if matches!(method::split(&payload), Some((RETURN, _))) => {
                     (self.incomplete, self.is_return) = (Some(ReceivedMessage::default()), true);
                 }
@@ -71,12 +89,21 @@ impl ServerFrames {
                     self.incomplete = Some(parse_deliver(&payload, fields).ok_or(MALFORMED)?);
                 }
                 (frame::HEADER, Some(message)) if message.header.is_empty() => {
+                    let size = body_size(&payload).ok_or(MALFORMED)?;
+                    if size > self.content_bytes_max as u64 {
+                        let tag = message.tag;
+                        (self.incomplete, self.skipped_bytes) = (None, size);
+                        return if self.is_return {
+                            Err(MALFORMED)
+                        } else {
+                            Ok(Some(ServerInput::TooLarge(tag)))
+                        };
+                    }
                     message.header = payload;
                     self.body.clear();
                 }
                 (frame::BODY, Some(message)) => {
-                    let size =
-                        body_size(&message.header).filter(|size| *size <= BODY_MAX).ok_or(MALFORMED)?;
+                    let size = body_size(&message.header).ok_or(MALFORMED)?;
                     let missing =
                         size.checked_sub((self.body.len() + payload.len()) as u64).ok_or(MALFORMED)?;
                     if payload.len() as u64 == size {
@@ -105,15 +132,31 @@ impl ServerFrames {
 }
 
 /// Removes the first frame if it is complete. Returns its type and payload.
-fn take_frame(received: &mut BytesMut) -> Result<Option<(u8, Bytes)>, &'static str> {
-    Ok(RawFrame::take(received)?.map(|RawFrame { head, mut bytes }| {
-        bytes.advance(frame::HEAD_LENGTH);
-        bytes.truncate(head.length());
-        (head.kind, bytes.freeze())
-    }))
+///
+/// The payload is a copy. As a slice, a message of a few bytes could keep a whole read buffer in memory, and no budget would know.
+fn take_frame(
+    received: &mut BytesMut,
+    content_bytes_max: usize,
+) -> Result<Option<(u8, Bytes)>, &'static str> {
+    let Some(head) = Head::parse(received) else { return Ok(None) };
+    let is_large = head.size > FRAME_MAX;
+    match frame::payload(received, &head) {
+        _ if is_large && !matches!(head.kind, frame::HEADER | frame::BODY) => Err(MALFORMED),
+        _ if is_large && head.length() > content_bytes_max => Err(TOO_LARGE),
+        None => Ok(None),
+        Some((payload, frame::END)) => {
+            let payload = Bytes::copy_from_slice(payload);
+            received.advance(frame::OVERHEAD + head.length());
+            if is_large {
+                *received = BytesMut::from(&received[..]);
+            }
+            Ok(Some((head.kind, payload)))
+        }
+        Some(_) => Err(MALFORMED),
+    }
 }
 
-/// A complete frame that is passed on without decoding it.
+/// A frame, or the beginning of a large one, that is passed on without decoding it.
 #[derive(Debug)]
 pub struct RawFrame {
     head: Head,
@@ -121,19 +164,18 @@ pub struct RawFrame {
 }
 
 impl RawFrame {
-    /// Removes the first frame if it is complete.
-    ///
-    /// # Errors
-    /// If it is malformed or too large.
-    pub fn take(received: &mut BytesMut) -> Result<Option<Self>, &'static str> {
-        let Some(head) = Head::parse(received) else { return Ok(None) };
-        match frame::payload(received, &head) {
-            None if head.size <= FRAME_MAX => Ok(None),
-            Some((_, frame::END)) => {
-                Ok(Some(Self { bytes: received.split_to(frame::HEAD_LENGTH + head.length() + 1), head }))
-            }
-            _ => Err(MALFORMED),
-        }
+    /// Removes the first frame if it is complete, or else its beginning if that has at least `piece_bytes`.
+    pub fn take(received: &mut BytesMut, piece_bytes: usize) -> Option<Self> {
+        let head = Head::parse(received)?;
+        let length = frame::OVERHEAD + head.length();
+        (received.len() >= length.min(piece_bytes))
+            .then(|| Self { bytes: received.split_to(length.min(received.len())), head })
+    }
+
+    /// Returns the length of the rest of the frame.
+    #[must_use]
+    pub fn missing_bytes(&self) -> usize {
+        frame::OVERHEAD + self.head.length() - self.bytes.len()
     }
 
     /// Returns the bytes of a heartbeat.
@@ -246,11 +288,16 @@ mod tests {
     }
 
     fn decode(bytes: &[u8], read_size: usize) -> Result<Vec<Bytes>, &'static str> {
-        let (mut frames, mut received, mut bodies) = (ServerFrames::default(), BytesMut::new(), Vec::new());
+        let mut frames = ServerFrames { content_bytes_max: 9000, ..ServerFrames::default() };
+        let (mut received, mut bodies) = (BytesMut::new(), Vec::new());
         for read in bytes.chunks(read_size) {
             received.extend_from_slice(read);
-            while let Some(ServerInput::Delivery(message)) = frames.next(&mut received)? {
-                bodies.push(message.body);
+            while let Some(input) = frames.next(&mut received)? {
+                bodies.push(if let ServerInput::Delivery(message) = input {
+                    message.body
+                } else {
+                    "skipped".into()
+                });
             }
         }
         Ok(bodies)
@@ -260,7 +307,7 @@ mod tests {
         #[test]
         fn deliveries_are_assembled_from_reads_of_any_size(size in 0..10_000_usize, read_size in 1..5000_usize) {
             let body = Bytes::from(vec![7; size]);
-            prop_assert_eq!(decode(&encode(&body), read_size), Ok(vec![body; 2]));
+            prop_assert_eq!(decode(&encode(&body), read_size), Ok(vec![if size > 9000 { "skipped".into() } else { body }; 2]));
         }
 
         #[test]

@@ -9,6 +9,9 @@ use percent_encoding::percent_decode_str;
 /// Shown instead of a password.
 pub const HIDDEN_PASSWORD: &str = "****";
 
+/// Begins the option with the password of `keyfile`.
+const KEY_PASSWORD: &str = "password=";
+
 /// User name and password of URIs that contain none.
 const GUEST: &str = "guest";
 
@@ -53,7 +56,7 @@ impl AmqpUri {
         let options = query.split('&').filter_map(|option| option.split_once('='));
         let options = options.map(|(name, value)| Ok((name.to_owned(), decode(value)?)));
         let uri = Self {
-            without_login: format!("{scheme}://{location}"),
+            without_login: replace_key_password(&format!("{scheme}://{location}"), HIDDEN_PASSWORD),
             is_tls,
             user: Some(plain_user).filter(|user| !user.is_empty()),
             password: password.map(decode).transpose()?,
@@ -67,11 +70,12 @@ impl AmqpUri {
         if uri.address().is_some_and(|(host, _)| host.contains('@')) {
             return Err("the @ before the host must not be percent-encoded");
         }
-        if query
-            .split('&')
-            .any(|option| option.split('=').next().is_some_and(|name| name.to_lowercase().contains("pass")))
-        {
-            return Err("encrypted key files are not supported");
+        let is_misspelt = |option: &str| {
+            !option.starts_with(KEY_PASSWORD)
+                && option.split('=').next().is_some_and(|it| it.to_lowercase().contains("pass"))
+        };
+        if query.split('&').any(is_misspelt) {
+            return Err("the password of a key file must be in the option password");
         }
         Ok(uri)
     }
@@ -151,14 +155,31 @@ impl fmt::Debug for AmqpUri {
     }
 }
 
-/// Returns a URI with [`HIDDEN_PASSWORD`] instead of its password.
+/// Returns a URI with [`HIDDEN_PASSWORD`] instead of its password, and of that of its key file.
 #[must_use]
 pub fn hide_password(uri: &str) -> String {
+    let uri = &replace_key_password(uri, HIDDEN_PASSWORD);
     let (scheme, login, location) = split(uri);
     match login.split_once(':') {
         Some((user, _)) => format!("{scheme}://{user}:{HIDDEN_PASSWORD}@{location}"),
         None => uri.to_owned(),
     }
+}
+
+/// Returns the password of a URI's key file, still percent-encoded.
+#[must_use]
+pub fn key_password(uri: &str) -> Option<&str> {
+    uri.split_once('?')?.1.rsplit('&').find_map(|option| option.strip_prefix(KEY_PASSWORD))
+}
+
+/// Replaces the password of the key file, if the URI has one.
+#[must_use]
+pub fn replace_key_password(uri: &str, password: &str) -> String {
+    let Some((front, query)) = uri.split_once('?') else { return uri.to_owned() };
+    let new = format!("{KEY_PASSWORD}{password}");
+    let options: Vec<_> =
+        query.split('&').map(|it| if it.starts_with(KEY_PASSWORD) { &new } else { it }).collect();
+    format!("{front}?{}", options.join("&"))
 }
 
 /// Returns a URI with another vhost, which must be percent-encoded.
@@ -229,6 +250,8 @@ mod tests {
     fn password_and_vhost_are_replaced() {
         assert_eq!(hide_password("amqp://a:b@c@host:1/v?x=@"), "amqp://a:****@host:1/v?x=@");
         assert_eq!(hide_password("amqp://host:1"), "amqp://host:1");
+        let (uri, hidden) = ("amqps://host?password=secret&x=1", "amqps://host?password=****&x=1");
+        assert_eq!([hide_password(uri), uri.parse::<AmqpUri>().unwrap().to_string()], [hidden; 2]);
         assert_eq!(with_vhost("amqp://a:b@host", "w"), "amqp://a:b@host/w");
         assert_eq!(with_vhost("amqps://host/v?cacertfile=/ca", "w"), "amqps://host/w?cacertfile=/ca");
     }

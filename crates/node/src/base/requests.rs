@@ -147,7 +147,9 @@ impl QueueRequest {
     /// Returns the number of messages that come directly from a publisher, outside a transaction.
     pub(crate) fn publish_count(&self) -> u64 {
         match self {
-            Self::Publish { batch, source: PublishSource::Publisher, .. } => batch.count.into(),
+            Self::Publish { batch, source: PublishSource::Publisher | PublishSource::Shovel, .. } => {
+                batch.count.into()
+            }
             Self::Deduplicate { .. } | Self::ChangeWaiting { .. } => 1,
             _ => 0,
         }
@@ -316,11 +318,17 @@ pub(crate) enum PublishSource {
     /// Like [`Self::DeadLetters`], with the guarantee of `dead-letter-strategy: at-least-once`. A full queue of another
     /// node must know that if it passes them on to a delayed exchange, because their source then forgets them.
     AtLeastOnce,
+    /// Like [`Self::Publisher`], but a refused message will come again, so `reject-publish-dlx` makes no dead letter of it.
+    Shovel,
 }
 
 impl PublishSource {
     pub(crate) fn of_dead_letters(is_at_least_once: bool) -> Self {
         if is_at_least_once { Self::AtLeastOnce } else { Self::DeadLetters }
+    }
+
+    pub(crate) fn is_client(self) -> bool {
+        matches!(self, Self::Publisher | Self::Shovel)
     }
 
     /// Whether an operator sends the messages, and still has them if the queue is full or deleted.

@@ -1,6 +1,6 @@
 //! Origin of client connections.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use warren_config::PortProtocol;
@@ -51,7 +51,9 @@ impl ClientEndpoint {
 
     /// Returns the origin of a login over this connection.
     pub(crate) fn login_source(&self) -> LoginSource {
-        LoginSource { address: self.peer.ip(), may_be_foreign_page: self.may_be_foreign_page }
+        // Each pipe has an address of its own, with which it would escape the delay for wrong passwords.
+        let address = if self.is_shovel { Ipv4Addr::LOCALHOST.into() } else { self.peer.ip() };
+        LoginSource { address, may_be_foreign_page: self.may_be_foreign_page }
     }
 
     /// Returns the connection name as RabbitMQ's tools show it.

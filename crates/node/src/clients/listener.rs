@@ -131,7 +131,7 @@ async fn serve(
     )
     .await
     {
-        Ok(Some((socket, endpoint))) => connection::run(clients, socket, endpoint, slot).await,
+        Ok(Some((socket, endpoint))) => connection::run(clients, socket, endpoint, Some(slot)).await,
         Ok(None) => {}
         Err(_) => {
             let text = "the PROXY, TLS or WebSocket handshake timed out";

@@ -20,7 +20,7 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout_at};
 use warren_core::protocol::properties::{self, Properties};
-use warren_core::protocol::server_frames::{ReceivedMessage, ServerInput};
+use warren_core::protocol::server_frames::{FRAME_MAX, ReceivedMessage, ServerInput};
 use warren_core::protocol::table::from_field_table;
 use warren_core::protocol::uri::AmqpUri;
 use warren_machine::net::TcpStream;
@@ -120,6 +120,7 @@ impl Service {
         let socket = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
         socket.set_nodelay(true).map_err(|error| error.to_string())?;
         let mut client = AmqpClient::open(Box::pin(socket), uri, self.name()).await?;
+        client.accept_messages(FRAME_MAX as usize);
         client.open_channel().await?;
         let queue = match self {
             Self::Checkout => return take_orders(&mut client).await,
@@ -258,7 +259,7 @@ async fn next_delivery(client: &mut AmqpClient) -> Result<ReceivedMessage, Strin
         match client.next_input()? {
             Some(ServerInput::Delivery(message)) => return Ok(message),
             Some(ServerInput::Method(method)) => return Err(describe_unexpected(&method)),
-            Some(ServerInput::Returned(_)) => {}
+            Some(ServerInput::Returned(_) | ServerInput::TooLarge(_)) => {}
             None => poll_fn(|cx| client.poll_io(cx, true)).await.map_err(|error| error.to_string())?,
         }
     }

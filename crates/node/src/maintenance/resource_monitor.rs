@@ -111,12 +111,11 @@ impl ResourceMonitor {
         let bytes_max = (free_bytes / 2).max(self.memory_limit_bytes / 8);
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let now_ms = self.shared.clock.steady_ms();
-        for ExcessUsage { connection, user, bytes } in
+        for ExcessUsage { link, user, bytes } in
             self.shared.resources.large_message_budget.enforce_limit(bytes_max, now_ms)
         {
-            let Some(client) = self.shared.connections.links.get(&connection) else { continue };
             tracing::warn!(
-                connection,
+                connection = link.id,
                 %user,
                 bytes,
                 bytes_max,
@@ -127,7 +126,7 @@ impl ResourceMonitor {
                 "low on memory, and this connection uses {bytes} bytes for incomplete messages and open transactions"
             );
             let error = AmqpError::connection(ReplyCode::ResourceError, text);
-            client.mailbox.push(ClientInput::Close(Box::new(error)));
+            link.mailbox.push(ClientInput::Close(Box::new(error)));
         }
     }
 

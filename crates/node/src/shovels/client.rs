@@ -33,6 +33,8 @@ const READ_BYTES_MIN: usize = 4 * 1024;
 const READ_BYTES_MAX: usize = 128 * 1024;
 /// Capacity that the output buffer keeps after a burst.
 const SPARE_OUTPUT_BYTES: usize = 512 * 1024;
+/// The frame size with a broker that allows even more.
+const NEGOTIATED_FRAME_MAX: u32 = 1024 * 1024;
 const FRAME_OVERHEAD_BYTES: u64 = 8;
 const REPLY_SUCCESS: u16 = 200;
 
@@ -126,7 +128,8 @@ impl AmqpClient {
         };
         let heartbeat =
             uri.option("heartbeat").and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_HEARTBEAT_S);
-        let frame_max = if tune.frame_max == 0 { FRAME_MAX } else { tune.frame_max.min(FRAME_MAX) };
+        let frame_max =
+            if tune.frame_max == 0 { NEGOTIATED_FRAME_MAX } else { tune.frame_max.min(NEGOTIATED_FRAME_MAX) };
         let channel_max = if tune.channel_max == 0 { u16::MAX } else { tune.channel_max };
         client.handshake = Handshake { cluster_name, channel_max, heartbeat_s: heartbeat, frame_max };
         client.output.set_frame_max(frame_max);
@@ -223,6 +226,16 @@ impl AmqpClient {
         &mut self.output
     }
 
+    /// Lets messages up to this size be received. Until then, the broker cannot make this client keep any.
+    pub(crate) fn accept_messages(&mut self, bytes_max: usize) {
+        self.frames.content_bytes_max = bytes_max;
+    }
+
+    /// Returns the memory for input that is not taken yet.
+    pub(super) fn incomplete_bytes(&self) -> usize {
+        self.received.len() + self.frames.incomplete_bytes()
+    }
+
     /// Returns whether the broker has stopped reading because of a resource alarm.
     pub(crate) fn is_blocked(&self) -> bool {
         self.is_blocked
@@ -245,7 +258,7 @@ impl AmqpClient {
         loop {
             match self.next_input()? {
                 Some(ServerInput::Method(method)) => return Ok(method),
-                Some(ServerInput::Delivery(_) | ServerInput::Returned(_)) => {}
+                Some(_) => {}
                 None => poll_fn(|cx| self.poll_io(cx, true)).await.map_err(|error| error.to_string())?,
             }
         }

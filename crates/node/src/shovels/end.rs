@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use amq_protocol::types::ShortString;
+use amq_protocol::protocol::queue;
 use warren_core::broker::shovel::Shovel;
 
 use super::client::AmqpClient;
@@ -45,7 +45,7 @@ impl ReconnectDelays {
     }
 }
 
-type Opening<'a> = Pin<Box<dyn Future<Output = Result<(AmqpClient, ShortString), String>> + Send + 'a>>;
+type Opening<'a> = Pin<Box<dyn Future<Output = Result<(AmqpClient, queue::DeclareOk), String>> + Send + 'a>>;
 
 pub(super) struct End<'a> {
     worker: &'a Worker,
@@ -53,8 +53,8 @@ pub(super) struct End<'a> {
     side: Side,
     opening: Option<Opening<'a>>,
     client: Option<AmqpClient>,
-    /// The queue to consume from; empty at the destination.
-    queue: ShortString,
+    /// The queue to consume from, as it was when the connection was opened; empty at the destination.
+    queue: queue::DeclareOk,
     /// An error of the socket, or of opening it. Input that was received before it is still available.
     error: Option<String>,
     is_new: bool,
@@ -63,19 +63,32 @@ pub(super) struct End<'a> {
 }
 
 impl<'a> End<'a> {
+    /// Connects only after [`Self::begin`].
     pub(super) fn new(worker: &'a Worker, clock: &'a Clock, side: Side) -> Self {
         Self {
             worker,
             clock,
             side,
-            opening: Some(Box::pin(worker.connect(side, Duration::ZERO))),
+            opening: None,
             client: None,
-            queue: ShortString::default(),
+            queue: queue::DeclareOk::default(),
             error: None,
             is_new: false,
             opened_ms: 0,
             delays: ReconnectDelays::new(worker.shovel()),
         }
+    }
+
+    /// Does nothing if it was called before.
+    pub(super) fn begin(&mut self) {
+        if self.client.is_none() && self.opening.is_none() && self.error.is_none() {
+            self.reopen();
+        }
+    }
+
+    /// Returns the memory for input that is not taken yet.
+    pub(super) fn incomplete_bytes(&self) -> usize {
+        self.client.as_ref().map_or(0, AmqpClient::incomplete_bytes)
     }
 
     pub(super) fn client(&mut self) -> Option<&mut AmqpClient> {
@@ -86,7 +99,7 @@ impl<'a> End<'a> {
         self.client.is_some()
     }
 
-    pub(super) fn queue(&self) -> &ShortString {
+    pub(super) fn queue(&self) -> &queue::DeclareOk {
         &self.queue
     }
 

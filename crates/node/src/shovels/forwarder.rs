@@ -4,21 +4,24 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 
 use amq_protocol::protocol::basic::AMQPMethod as Basic;
-use amq_protocol::protocol::{AMQPClass, basic, channel, queue};
-use amq_protocol::types::{AMQPValue, ShortString};
+use amq_protocol::protocol::{AMQPClass, channel, queue};
 use tokio::sync::watch;
 use warren_core::broker::arguments::QueueType;
 use warren_core::broker::shovel::{Demand, HeaderEditor, ShovelSettings, Window};
+use warren_core::broker::topology::Topology;
+use warren_core::protocol::inbound::LARGE_BODY_BYTES;
 use warren_core::protocol::reply_code::ReplyCode;
 use warren_core::protocol::server_frames::{ReceivedMessage, ServerInput};
 
+use super::budget::MemoryShare;
 use super::client::{AmqpClient, CHANNEL, describe_unexpected};
 use super::end::{End, Side};
 use super::federation::InvalidMessage;
+use super::subscription::{Subscription, Wish};
 use super::worker::{LinkState, Worker};
 use crate::base::resources::disk_budget::LACK_OF_SPACE;
 use crate::base::shared::Shared;
@@ -30,8 +33,8 @@ const SOURCE_OUTPUT_BYTES_MAX: usize = 64 * 1024;
 const LENGTH_INTERVAL_MS: u64 = 250;
 /// Interval in which a stalled shovel without a consumer declares its source, so that `x-expires` does not delete it.
 const KEEP_ALIVE_INTERVAL_MS: u64 = 500;
-/// The acknowledgement timeout that the shovel asks for, 24 days. RabbitMQ before 4.3 ignores it.
-const CONSUMER_TIMEOUT_MS: i32 = i32::MAX;
+/// Interval in which a shovel that is short of memory looks whether that has passed.
+const MEMORY_INTERVAL_MS: u64 = 1000;
 
 const REJECTED: &str = "the destination rejects messages: make room in its queues, or start their node";
 const BLOCKED: &str =
@@ -39,16 +42,8 @@ const BLOCKED: &str =
 const UNROUTABLE: &str = "no queue is bound for them: add a binding, or set dest-drop-unroutable";
 const DELAYED: &str =
     "they have x-delay, so another broker does not tell if they were routed: set dest-drop-unroutable";
+const TOO_LARGE: &str = ": raise limits.message_bytes_max or memory.limit_bytes, and restart the shovel";
 const LOOP: &str = "the destination routes them back to the source: remove that binding";
-
-/// The state of the consumer at the source.
-#[derive(PartialEq)]
-enum Subscription {
-    None,
-    Starting,
-    Active(ShortString),
-    Cancelling,
-}
 
 pub(super) struct Forwarder<'a> {
     worker: &'a Worker,
@@ -57,7 +52,7 @@ pub(super) struct Forwarder<'a> {
     source: End<'a>,
     destination: End<'a>,
     editor: HeaderEditor<'a>,
-    subscription: Subscription,
+    subscription: Subscription<'a>,
     window: Window,
     demand: Option<Demand>,
     /// Delivery tags that are accepted but not acknowledged, in the order of their confirms.
@@ -74,8 +69,13 @@ pub(super) struct Forwarder<'a> {
     length_due_ms: Option<u64>,
     /// Time for the next declaration of the source, while one is needed.
     keep_alive_ms: Option<u64>,
-    /// The source is not read, because the shovel is stalled and the budget of a memory alarm is used up.
-    is_out_of_memory: bool,
+    memory: MemoryShare<'a>,
+    /// Larger messages are not received, and stay in the source.
+    message_bytes_max: usize,
+    /// The last topology, if it has this shovel.
+    defined_in: Weak<Topology>,
+    /// See [`Self::check_authority`].
+    has_authority: bool,
     link_state: watch::Receiver<LinkState>,
     invalid: Option<InvalidMessage<'a>>,
     is_stopping: bool,
@@ -83,7 +83,7 @@ pub(super) struct Forwarder<'a> {
 
 impl<'a> Forwarder<'a> {
     pub(super) fn new(worker: &'a Worker, shared: &'a Arc<Shared>) -> Self {
-        let settings = worker.shovel().settings();
+        let (settings, config) = (worker.shovel().settings(), shared.live_config.load());
         Self {
             worker,
             settings,
@@ -91,7 +91,7 @@ impl<'a> Forwarder<'a> {
             source: End::new(worker, &shared.clock, Side::Source),
             destination: End::new(worker, &shared.clock, Side::Destination),
             editor: HeaderEditor::new(worker.shovel(), &shared.cluster_name(), worker.uris_in_use(), ""),
-            subscription: Subscription::None,
+            subscription: Subscription::new(settings),
             window: Window::default(),
             demand: settings.is_on_demand.then(Demand::default),
             accepted_tags: VecDeque::new(),
@@ -101,7 +101,12 @@ impl<'a> Forwarder<'a> {
             full_length: None,
             length_due_ms: Some(0),
             keep_alive_ms: None,
-            is_out_of_memory: false,
+            memory: MemoryShare::new(shared, worker.shovel().vhost()),
+            message_bytes_max: usize::try_from(config.limits.message_bytes_max)
+                .unwrap_or(usize::MAX)
+                .max(config.memory.large_messages_bytes),
+            defined_in: Weak::new(),
+            has_authority: false,
             link_state: worker.link_state(),
             invalid: None,
             is_stopping: false,
@@ -113,20 +118,35 @@ impl<'a> Forwarder<'a> {
     pub(super) async fn run(mut self) -> Result<(), String> {
         let (mut timer, mut stop) = (Timer::default(), pin!(self.worker.stop_requested()));
         loop {
-            self.advance(self.shared.clock.now_ms())?;
-            let is_quiet = self.window.is_quiet() || !self.destination.is_open();
-            let is_idle = self.subscription == Subscription::None && is_quiet && self.invalid.is_none();
+            let now_ms = self.shared.clock.now_ms();
+            self.advance(now_ms)?;
+            let is_quiet = self.window.is_quiet()
+                || !self.destination.is_open()
+                || !self.has_authority && !self.window.has_unconfirmed();
+            let is_idle = self.subscription.is_off() && is_quiet && self.invalid.is_none();
             if is_idle && (self.is_stopping || self.worker.status().remaining == Some(0)) {
                 let (source, destination) = tokio::join!(self.source.close(), self.destination.close());
                 return source.and(destination);
             }
-            let wake_at_ms = self.wake_at_ms();
-            let may_read = self.has_capacity()
+            let has_capacity = self.has_capacity();
+            let is_large = self.destination.incomplete_bytes() >= LARGE_BODY_BYTES;
+            let budget_at_ms = (has_capacity || is_large).then(|| self.memory.wait_until_ms()).flatten();
+            let may_read = has_capacity
+                && budget_at_ms.is_none()
                 && self.source.client().is_some_and(|it| it.output().length() < SOURCE_OUTPUT_BYTES_MAX);
+            // Confirms free memory, so only a large return must wait for the budget.
+            let reads_confirms = !is_large || budget_at_ms.is_none();
+            let wake_at_ms = self.wake_at_ms(now_ms).into_iter().chain(budget_at_ms).min();
             let mut link_changed = pin!(self.link_state.changed());
+            let mut authority = (!self.has_authority).then(|| Box::pin(self.worker.await_authority()));
             poll_fn(|cx| {
-                let invalid = self.invalid.as_mut().map_or(Poll::Pending, |invalid| invalid.poll(cx));
-                let parts = [self.destination.poll(cx, true), self.source.poll(cx, may_read), invalid];
+                let parts = [
+                    self.destination.poll(cx, reads_confirms),
+                    self.source.poll(cx, may_read),
+                    self.invalid.as_mut().map_or(Poll::Pending, |invalid| invalid.poll(cx)),
+                    authority.as_mut().map_or(Poll::Pending, |authority| authority.as_mut().poll(cx)),
+                    self.memory.poll(cx),
+                ];
                 let must_stop = !self.is_stopping && stop.as_mut().poll(cx).is_ready();
                 self.is_stopping |= must_stop;
                 let has_work = must_stop
@@ -141,11 +161,10 @@ impl<'a> Forwarder<'a> {
 
     fn advance(&mut self, now_ms: u64) -> Result<(), String> {
         let link = self.link_state.borrow_and_update().clone();
-        if let (true, Some(source)) =
-            (self.source.take_is_new() | self.destination.take_is_new(), self.source.client())
-        {
-            let (own_name, uris) = (self.shared.cluster_name(), self.worker.uris_in_use());
-            self.editor = HeaderEditor::new(self.worker.shovel(), &own_name, uris, source.cluster_name());
+        self.check_authority(now_ms);
+        self.prepare_connections();
+        if let Some(reason) = self.memory.take_eviction() {
+            self.evict(&reason, now_ms)?;
         }
         if let Err(error) = self.read_confirms(now_ms).and_then(|()| self.destination.check()) {
             self.lose_destination(None, now_ms);
@@ -153,23 +172,25 @@ impl<'a> Forwarder<'a> {
         }
         self.collect_accepted();
         if let Err(error) = self.read_deliveries().and_then(|()| self.source.check()) {
-            self.lose_source();
-            self.source.fail(&error)?;
+            self.fail_source(&error, now_ms)?;
         }
-        self.publish(now_ms);
+        if self.has_authority {
+            self.publish(now_ms);
+        }
         self.keep_invalid();
         self.probe_destination(now_ms);
         if !link.wants_messages {
             // The cancel comes first, because the upstream would answer each acknowledgement with another message.
-            self.update_subscription(false);
+            self.update_subscription(false, now_ms);
         }
         self.acknowledge();
-        self.update_subscription(link.wants_messages);
-        let problem = self.problem();
+        self.update_subscription(link.wants_messages, now_ms);
+        let problem = self.problem().or_else(|| self.subscription.problem(now_ms));
         if problem.is_some() {
             self.leave_shared_source();
         }
         self.keep_source_alive(problem.is_some() || !self.destination.is_open(), now_ms);
+        self.memory.report(self.held_bytes());
         let pending =
             self.window.count() + self.accepted_tags.len() as u64 + u64::from(self.invalid.is_some());
         let is_connected = self.source.is_open() && self.destination.is_open() && link.is_bound;
@@ -182,11 +203,68 @@ impl<'a> Forwarder<'a> {
         Ok(())
     }
 
+    /// Decides whether the messages that were read before `now_ms` may be published.
+    ///
+    /// Suppose that a node is paused, an operator deletes its shovel through another node, and a client then publishes to the
+    /// source. When the node continues, that message is in its socket before the deletion is in its topology. But a deletion is
+    /// confirmed only when every node that is up to date knows it. So a node that is up to date after the read, and still has the
+    /// shovel, has read nothing that was published after a deletion.
+    fn check_authority(&mut self, now_ms: u64) {
+        let (is_up_to_date, topology) = (self.shared.is_up_to_date(now_ms), self.shared.topology());
+        if !std::ptr::eq(self.defined_in.as_ptr(), &raw const *topology) {
+            let is_defined = topology.has_shovel(self.worker.shovel());
+            self.defined_in = if is_defined { Arc::downgrade(&topology) } else { Weak::new() };
+        }
+        self.has_authority = is_up_to_date && self.defined_in.strong_count() > 0;
+    }
+
+    fn prepare_connections(&mut self) {
+        self.destination.begin();
+        // If a limit refuses the connections of some links, the sockets must go to those that have got their destination.
+        if self.destination.is_open() || self.worker.shovel().link().is_none() {
+            self.source.begin();
+        }
+        if self.source.take_is_new() | self.destination.take_is_new() {
+            self.destination.client().into_iter().for_each(|it| it.accept_messages(self.message_bytes_max));
+            let Some(source) = self.source.client() else { return };
+            source.accept_messages(self.message_bytes_max);
+            let (own_name, uris) = (self.shared.cluster_name(), self.worker.uris_in_use());
+            self.editor = HeaderEditor::new(self.worker.shovel(), &own_name, uris, source.cluster_name());
+        }
+    }
+
+    fn held_bytes(&self) -> usize {
+        let invalid = self.invalid.as_ref().map_or(0, InvalidMessage::bytes);
+        self.window.bytes() + invalid + self.source.incomplete_bytes() + self.destination.incomplete_bytes()
+    }
+
+    /// Drops all messages, because the node is low on memory. If a single one was too much, such messages stay in the source
+    /// from now on, instead of using up their delivery limit.
+    fn evict(&mut self, reason: &str, now_ms: u64) -> Result<(), String> {
+        if self.subscription.takes_single_messages() {
+            self.message_bytes_max =
+                (self.held_bytes() / 2).clamp(2 * LARGE_BODY_BYTES, self.message_bytes_max);
+        }
+        self.fail_source(reason, now_ms)?;
+        self.lose_destination(None, now_ms);
+        self.window = Window::default();
+        self.destination.reopen();
+        Ok(())
+    }
+
+    fn fail_source(&mut self, error: &str, now_ms: u64) -> Result<(), String> {
+        let has_deliveries =
+            self.window.count() > 0 || !self.accepted_tags.is_empty() || self.source.incomplete_bytes() > 0;
+        self.subscription.fail(has_deliveries, now_ms);
+        self.lose_source();
+        self.source.fail(error).map(drop)
+    }
+
     fn lose_source(&mut self) {
         self.window.lose_source(self.failure.is_some() || self.window.is_paused());
         self.accepted_tags.clear();
         self.invalid.iter_mut().for_each(InvalidMessage::lose_source);
-        self.subscription = Subscription::None;
+        self.subscription.end();
     }
 
     /// A stalled link with a full window stops reading, and so would all others on its connection. No user has asked it to
@@ -194,7 +272,7 @@ impl<'a> Forwarder<'a> {
     fn leave_shared_source(&mut self) {
         let is_shared_link =
             self.worker.shovel().link().is_some() && self.source.client().is_some_and(|it| it.is_shared());
-        if is_shared_link && !self.window.has_capacity() {
+        if is_shared_link && !self.has_capacity() {
             self.worker.stop_sharing_source();
             self.lose_source();
             self.source.reopen();
@@ -209,23 +287,25 @@ impl<'a> Forwarder<'a> {
             self.accepted_count += 1;
         }
         if self.invalid.is_none()
+            && self.has_authority
             && let Some((message, tag, error)) = self.window.take_invalid()
         {
             self.invalid = Some(InvalidMessage::keep(self.shared, link, &self.editor, message, tag, &error));
         }
     }
 
-    fn wake_at_ms(&self) -> Option<u64> {
+    fn wake_at_ms(&self, now_ms: u64) -> Option<u64> {
         let demand = self.demand.as_ref().and_then(|demand| demand.probe_at_ms(self.accepted_count));
         let length = self.length_due_ms.filter(|_| self.wants_length());
-        let times = [demand, length, self.window.retry_at_ms()];
+        let times = [demand, length, self.window.retry_at_ms().filter(|_| self.has_authority)];
         let times = times.into_iter().filter(|_| self.destination.is_open());
-        times.chain([self.keep_alive_ms]).flatten().min()
+        let memory = (self.memory.is_short() && !self.has_capacity()).then_some(now_ms + MEMORY_INTERVAL_MS);
+        times.chain([self.keep_alive_ms, memory, self.subscription.pause_until_ms(now_ms)]).flatten().min()
     }
 
     fn keep_source_alive(&mut self, is_stalled: bool, now_ms: u64) {
-        let queue = self.source.queue().clone();
-        let is_needed = is_stalled && self.subscription == Subscription::None;
+        let queue = self.source.queue().queue.clone();
+        let is_needed = is_stalled && self.subscription.is_off();
         let Some(client) = self.source.client().filter(|_| is_needed) else {
             self.keep_alive_ms = None;
             return;
@@ -287,7 +367,9 @@ impl<'a> Forwarder<'a> {
                     self.refusal = Some(UNROUTABLE.to_owned());
                     self.window.mark_returned(&message.body);
                 }
-                ServerInput::Delivery(_) => return Err("unexpected delivery".to_owned()),
+                ServerInput::Delivery(_) | ServerInput::TooLarge(_) => {
+                    return Err("unexpected delivery".to_owned());
+                }
             }
         }
         Ok(())
@@ -329,34 +411,28 @@ impl<'a> Forwarder<'a> {
     }
 
     fn has_capacity(&self) -> bool {
-        self.window.has_capacity() && !self.is_out_of_memory
+        self.window.has_capacity(self.memory.is_short())
     }
 
-    /// A shovel that makes progress may be what ends a memory alarm. A stalled one only fills its window, and there may be
-    /// hundreds of them, so its deliveries are taken from the budget of the alarm.
     fn read_deliveries(&mut self) -> Result<(), String> {
-        let needs_budget = self.shared.resources.alarms.has_memory_alarm()
-            && (self.window.is_paused()
-                || self.destination.client().is_none_or(|client| client.is_blocked()));
-        // Without a message, the shovel could not find out that its destination has room again.
-        self.is_out_of_memory &= needs_budget && self.window.count() > 0;
         while self.has_capacity()
             && let Some(input) = self.source.client().map_or(Ok(None), AmqpClient::next_input)?
         {
+            self.subscription.note_input(&input)?;
             match input {
-                ServerInput::Delivery(_) if self.has_enough() => {}
+                ServerInput::Method(_) => {}
+                ServerInput::Returned(_) => return Err("unexpected return".to_owned()),
+                _ if self.has_enough() => {}
                 ServerInput::Delivery(message) if self.editor.is_unwanted_copy(&message) => {
                     self.accepted_tags.push_back(message.tag);
                     self.accepted_count += 1;
                 }
-                ServerInput::Delivery(message) => {
-                    let bytes = message.header.len() + message.body.len();
-                    self.is_out_of_memory = needs_budget && !self.shared.resources.pass_alarm_for_node(bytes);
-                    self.window.push(message);
+                ServerInput::Delivery(message) => self.window.push(message),
+                ServerInput::TooLarge(tag) => {
+                    self.refusal =
+                        Some(format!("they have more than {} bytes{TOO_LARGE}", self.message_bytes_max));
+                    self.window.push_skipped(tag);
                 }
-                ServerInput::Method(AMQPClass::Queue(queue::AMQPMethod::DeclareOk(_))) => {}
-                ServerInput::Method(method) => self.subscription = subscription_after(method)?,
-                ServerInput::Returned(_) => return Err("unexpected return".to_owned()),
             }
         }
         Ok(())
@@ -417,7 +493,7 @@ impl<'a> Forwarder<'a> {
         is_stalled && self.settings.source.local_queue().is_some_and(is_plain)
     }
 
-    fn update_subscription(&mut self, is_wanted_by_link: bool) {
+    fn update_subscription(&mut self, is_wanted_by_link: bool, now_ms: u64) {
         let wants_messages = is_wanted_by_link
             && !self.is_stopping
             && !self.should_yield()
@@ -425,33 +501,21 @@ impl<'a> Forwarder<'a> {
             && self.demand.as_ref().is_none_or(Demand::wants_messages);
         // Each consumer has its own prefetch count, so the messages of the previous one must be settled.
         let may_start = self.destination.is_open()
+            && self.has_authority
             && self.window.count() == self.window.set_aside_count()
             && !self.window.has_copies();
-        let (method, next) = match &self.subscription {
-            Subscription::None if wants_messages && may_start => {
-                let mut arguments = self.settings.consumer_arguments.clone();
-                if !arguments.contains_key("x-consumer-timeout") {
-                    arguments.insert("x-consumer-timeout".into(), AMQPValue::LongInt(CONSUMER_TIMEOUT_MS));
-                }
-                let (queue, consumer_tag) = (self.source.queue().clone(), self.settings.consumer_tag.clone());
-                let consume = basic::Consume { queue, consumer_tag, arguments, ..basic::Consume::default() };
-                (Basic::Consume(consume), Subscription::Starting)
-            }
-            Subscription::Active(tag) if !wants_messages => (
-                Basic::Cancel(basic::Cancel { consumer_tag: tag.clone(), nowait: false }),
-                Subscription::Cancelling,
-            ),
-            _ => return,
+        let wish = Wish {
+            wants_messages,
+            may_start,
+            remaining: self.worker.status().remaining,
+            set_aside: self.window.set_aside_count(),
         };
-        if let Some(client) = self.source.client() {
-            client.send(&AMQPClass::Basic(method));
-            self.subscription = next;
-        }
+        self.subscription.update(&mut self.source, &wish, now_ms);
     }
 
     /// Acknowledges accepted messages at the source, and counts them.
     fn acknowledge(&mut self) {
-        let demand = self.demand.as_ref().filter(|_| self.subscription != Subscription::None);
+        let demand = self.demand.as_ref().filter(|_| !self.subscription.is_off());
         let withheld = demand.map_or(0, |demand| self.accepted_count - demand.consumed_count());
         let count = self.accepted_tags.len().saturating_sub(usize::try_from(withheld).unwrap_or(usize::MAX));
         let Some(client) = self.source.client().filter(|_| count > 0) else { return };
@@ -476,6 +540,7 @@ impl<'a> Forwarder<'a> {
             client.output().ack(CHANNEL, tag, true);
         }
         self.source.note_progress();
+        self.subscription.note_forwarded(count as u64);
         let mut status = self.worker.status();
         status.forwarded += count as u64;
         status.remaining = status.remaining.map(|remaining| remaining.saturating_sub(count as u64));
@@ -507,13 +572,4 @@ fn publish(
     let mandatory = editor.is_mandatory();
     client.output().publish(CHANNEL, exchange, routing_key, mandatory, &header, &message.body);
     Ok(())
-}
-
-fn subscription_after(method: AMQPClass) -> Result<Subscription, String> {
-    match method {
-        AMQPClass::Basic(Basic::ConsumeOk(started)) => Ok(Subscription::Active(started.consumer_tag)),
-        AMQPClass::Basic(Basic::CancelOk(_)) => Ok(Subscription::None),
-        AMQPClass::Basic(Basic::Cancel(_)) => Err("the broker cancelled the consumer".to_owned()),
-        other => Err(describe_unexpected(&other)),
-    }
 }

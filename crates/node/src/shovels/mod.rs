@@ -3,10 +3,13 @@
 //!
 //! - `supervisor`: starts and stops the tasks; `placement`: selects the shovels of this node
 //! - `worker`: the task of one shovel; `end`: reconnects one of its connections; `forwarder`: moves the messages
+//! - `subscription`: its consumer at the source
 //! - `client`: an AMQP client; `transport`, `tls`: its socket, TLS stream or pipe; `sharing`: one connection for many
+//! - `budget`: counts sockets and memory against the limits for clients
 //! - `federation`: what a federation link does besides moving messages
 //! - `status`: state and counters for operators
 
+mod budget;
 pub(super) mod client;
 mod end;
 mod federation;
@@ -14,6 +17,7 @@ mod forwarder;
 mod placement;
 mod sharing;
 pub(crate) mod status;
+mod subscription;
 pub(crate) mod supervisor;
 mod tls;
 mod transport;

@@ -26,7 +26,7 @@ use crate::lock;
 
 const PIPE_BYTES: usize = 64 * 1024;
 const READ_BYTES: usize = 16 * 1024;
-/// Frames, or complete publishes, that wait between a pipe and the connection.
+/// Frames, or complete publishes, that wait on their way from the pipes to the connection.
 const BACKLOG_MAX: usize = 8;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const FAILURE_LIFETIME: Duration = Duration::from_millis(250);
@@ -121,7 +121,7 @@ impl Connection {
             *last = last.checked_add(1).filter(|number| *number <= self.handshake.channel_max)?;
             *last
         };
-        let ((sender, frames), (near, far)) = (mpsc::channel(BACKLOG_MAX), tokio::io::duplex(PIPE_BYTES));
+        let ((sender, frames), (near, far)) = (mpsc::channel(1), tokio::io::duplex(PIPE_BYTES));
         lock(&self.members).as_mut()?.insert(number, sender);
         let client = AmqpClient::on_shared_connection(Box::pin(near), self.handshake.clone());
         task::spawn(self.run_member(number, far, frames));
@@ -147,7 +147,7 @@ impl Connection {
             let (mut received, mut complete) = (BytesMut::new(), BytesMut::new());
             let (mut missing_bytes, mut is_open) = (0, false);
             // Only complete publishes pass. If a shovel ended within one, the broker would close the connection.
-            while let Some(frame) = read_frame(&mut reader, &mut received).await {
+            while let Some(frame) = read_frame(&mut reader, &mut received, usize::MAX).await {
                 is_open = frame.leaves_channel_open();
                 missing_bytes = frame.content_bytes_after(missing_bytes);
                 complete.extend_from_slice(&frame.on_channel(number));
@@ -196,8 +196,11 @@ async fn run_connection(
     };
     let read = async {
         let mut received = BytesMut::new();
-        while let Ok(Some(frame)) = timeout(heartbeat * 2, read_frame(&mut reader, &mut received)).await {
-            if frame.is_heartbeat() {
+        // Large frames pass in pieces, so that they only pile up in a shovel, which counts their memory.
+        while let Ok(Some(frame)) =
+            timeout(heartbeat * 2, read_frame(&mut reader, &mut received, READ_BYTES)).await
+        {
+            if frame.is_heartbeat() && frame.missing_bytes() == 0 {
                 continue;
             }
             // Methods of the connection, such as `connection.blocked`, concern all members.
@@ -208,10 +211,21 @@ async fn run_connection(
                 .flat_map(|all| all.range(numbers.clone()))
                 .map(|it| it.1.clone())
                 .collect();
-            let bytes = frame.on_channel(channel.min(CHANNEL));
-            for receiver in receivers {
-                // Fails if the member has left.
-                let _ = receiver.send(bytes.clone()).await;
+            let (mut missing_bytes, mut piece) =
+                (frame.missing_bytes(), frame.on_channel(channel.min(CHANNEL)));
+            loop {
+                for receiver in &receivers {
+                    // Fails if the member has left.
+                    let _ = receiver.send(piece.clone()).await;
+                }
+                if missing_bytes == 0 {
+                    break;
+                }
+                let Ok(Some(())) = timeout(heartbeat * 2, read_more(&mut reader, &mut received)).await else {
+                    return;
+                };
+                piece = received.split_to(missing_bytes.min(received.len()));
+                missing_bytes -= piece.len();
             }
             if is_last {
                 break;
@@ -226,13 +240,22 @@ async fn run_connection(
     *lock(&members) = None;
 }
 
-/// Returns `None` at the end of the stream, and after any error.
-async fn read_frame(reader: &mut (impl AsyncRead + Unpin), received: &mut BytesMut) -> Option<RawFrame> {
+/// Returns the next frame, or its first `piece_bytes` or more.
+async fn read_frame(
+    reader: &mut (impl AsyncRead + Unpin),
+    received: &mut BytesMut,
+    piece_bytes: usize,
+) -> Option<RawFrame> {
     loop {
-        if let Some(frame) = RawFrame::take(received).ok()? {
+        if let Some(frame) = RawFrame::take(received, piece_bytes) {
             return Some(frame);
         }
-        received.reserve(READ_BYTES);
-        reader.read_buf(received).await.ok().filter(|count| *count > 0)?;
+        read_more(reader, received).await?;
     }
+}
+
+/// Returns `None` at the end of the stream, and after any error.
+async fn read_more(reader: &mut (impl AsyncRead + Unpin), received: &mut BytesMut) -> Option<()> {
+    received.reserve(READ_BYTES);
+    reader.read_buf(received).await.ok().filter(|count| *count > 0).map(drop)
 }

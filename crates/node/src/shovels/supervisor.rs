@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use warren_core::broker::shovel::{Shovel, ShovelId};
 use warren_machine::task;
 
+use super::budget::Sockets;
 use super::federation::{LinkShovels, clean_up};
 use super::placement::own_shovels;
 use super::sharing::SharedConnections;
@@ -29,8 +30,8 @@ const PAUSE_PER_SEARCH: u32 = 10;
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Number of removed links that may keep trying to delete their queues upstream.
 const CLEANUPS_MAX: usize = 1024;
-/// A node without a majority stops its shovels this long after it was last up to date, before the others declare it down and start them.
-const ISOLATION_MS_MAX: u64 = 4500;
+/// The lease of a sole voter has no end, but gets one when the next node has caught up. That is noticed after this time.
+const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 type Workers = BTreeMap<ShovelId, (Arc<Worker>, JoinHandle<()>)>;
 
@@ -41,6 +42,7 @@ pub(crate) struct Shovels {
     pub(crate) clients: Arc<Clients>,
     workers: Mutex<Workers>,
     connections: Arc<SharedConnections>,
+    sockets: Arc<Sockets>,
     worker_ended: Notify,
     cleanups: Semaphore,
     /// The vhosts that have more federation links than they may run.
@@ -50,9 +52,9 @@ pub(crate) struct Shovels {
 
 impl Shovels {
     pub(crate) fn new(clients: Arc<Clients>) -> Self {
-        let (workers, connections, worker_ended, crowded_vhosts, must_stop) = Default::default();
+        let (workers, connections, sockets, worker_ended, crowded_vhosts, must_stop) = Default::default();
         let cleanups = Semaphore::new(CLEANUPS_MAX);
-        Self { clients, workers, connections, worker_ended, cleanups, crowded_vhosts, must_stop }
+        Self { clients, workers, connections, sockets, worker_ended, cleanups, crowded_vhosts, must_stop }
     }
 
     pub(crate) fn crowded_vhosts(&self) -> Vec<String> {
@@ -110,12 +112,15 @@ impl Shovels {
     #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
     fn start(self: &Arc<Self>, shovel: Arc<Shovel>, only_cleans_up: bool) {
         let (shared, key) = (&self.clients.shared, shovel.id().clone());
-        let is_current = key.is_link
-            || shared.topology().shovel(&key.vhost, &key.name).is_some_and(|now| Arc::ptr_eq(now, &shovel));
+        let is_current = key.is_link || shared.topology().has_shovel(&shovel);
         let mut workers = lock(&self.workers);
         if is_current && !self.must_stop.initialized() {
-            let worker =
-                Arc::new(Worker::new(Arc::clone(&self.clients), Arc::clone(&self.connections), shovel));
+            let worker = Arc::new(Worker::new(
+                Arc::clone(&self.clients),
+                Arc::clone(&self.connections),
+                Arc::clone(&self.sockets),
+                shovel,
+            ));
             worker.set_has_link(key.is_link && !only_cleans_up);
             let (shared, running) = (Arc::clone(shared), Arc::clone(&worker));
             let work = task::spawn(async move {
@@ -186,18 +191,17 @@ pub(crate) async fn run<F: Future<Output = BTreeMap<ShovelId, ShovelStatus>>>(
     }
 }
 
-/// Returns how long this node may still run shovels unless it is brought up to date again; `None` if it may not.
+/// Returns the time until this node counts as isolated; `None` if it does. Its shovels have paused before, and then give their
+/// messages back to their sources, for the nodes that take over.
 fn time_to_run(shared: &Shared) -> Option<Duration> {
-    let until_ms = shared.cluster.as_ref().map_or(u64::MAX, |cluster| cluster.up_to_date_until_ms());
-    let left_ms = until_ms.saturating_add(ISOLATION_MS_MAX).saturating_sub(shared.clock.now_ms());
+    let left_ms = shared.isolated_from_ms().saturating_sub(shared.clock.now_ms());
     (left_ms > 0).then(|| Duration::from_millis(left_ms))
 }
 
 /// Waits for one of the `changes`, or until it may have changed whether this node `may_run` shovels.
 async fn cluster_changed(shared: &Shared, changes: Option<watch::Receiver<()>>, may_run: bool) {
     let Some((cluster, mut changes)) = shared.cluster.as_ref().zip(changes) else { return pending().await };
-    // The time of a sole voter has no end, but gets one when the next node has caught up.
-    let time_left = time_to_run(shared).unwrap_or_default().min(Duration::from_millis(ISOLATION_MS_MAX));
+    let time_left = time_to_run(shared).unwrap_or_default().min(LEASE_CHECK_INTERVAL);
     tokio::select! {
         biased;
         _ = changes.changed() => {}

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use tokio::io::DuplexStream;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::ServerName;
 use warren_config::Config;
 use warren_core::broker::topology::{Topology, User};
 use warren_core::protocol::uri::AmqpUri;
 use warren_machine::net::TcpStream;
 use warren_machine::task;
 
+use super::budget::{CountedSocket, SocketPermit};
 use super::tls;
 use crate::base::current_topology::CurrentTopology;
 use crate::base::events::topology::INTERNAL_USER;
@@ -32,6 +32,7 @@ pub(super) async fn open(
     clients: &Arc<Clients>,
     uri: &AmqpUri,
     owner: Option<&str>,
+    take_permit: impl FnOnce() -> Result<SocketPermit, String>,
 ) -> Result<Pin<Box<dyn ByteStream>>, OpenError> {
     let shared = &clients.shared;
     let check_login =
@@ -42,18 +43,20 @@ pub(super) async fn open(
             true => check_login().map(|()| None)?,
             false => Some(identity_of(&shared.topology(), owner)?),
         };
-        return Ok(Box::pin(open_pipe(clients, identity)?));
+        return Ok(Box::pin(open_pipe(clients, identity)));
     };
+    let permit = take_permit()?;
     let socket = TcpStream::connect((host, port)).await?;
     socket.set_nodelay(true)?;
     // The address decides and not the URI, because any name can lead to this machine.
     if socket.peer_addr()?.ip().to_canonical().is_loopback() {
         check_login()?;
     }
+    let socket = CountedSocket(socket, permit);
     if !uri.is_tls() {
         return Ok(Box::pin(socket));
     }
-    let name = ServerName::try_from(uri.option("server_name_indication").unwrap_or(host).to_owned())?;
+    let name = tls::server_name(uri, host)?;
     let uri = uri.clone();
     let config = task::spawn_blocking(move || tls::client_config(&uri)).await??;
     Ok(Box::pin(TlsConnector::from(Arc::new(config)).connect(name, socket).await?))
@@ -92,9 +95,7 @@ fn identity_of(topology: &Topology, owner: Option<&str>) -> Result<Identity, Str
 }
 
 #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
-fn open_pipe(clients: &Arc<Clients>, identity: Option<Identity>) -> Result<DuplexStream, OpenError> {
-    let slot = clients.slots.take().ok_or("the node has reached listener.connections_max")?;
-    slot.protect();
+fn open_pipe(clients: &Arc<Clients>, identity: Option<Identity>) -> DuplexStream {
     // Connections are named by their addresses, so each pipe gets different ones. No socket has port 0.
     let [node, .., high, middle, low] = clients.shared.next_id().to_be_bytes();
     let address = |ip: Ipv4Addr| SocketAddr::from((ip, 0));
@@ -105,6 +106,6 @@ fn open_pipe(clients: &Arc<Clients>, identity: Option<Identity>) -> Result<Duple
         ..ClientEndpoint::new(peer, Some(local))
     };
     let (client, server) = tokio::io::duplex(PIPE_BYTES);
-    task::spawn(connection::run(Arc::clone(clients), Socket::buffered(server), endpoint, Arc::new(slot)));
-    Ok(client)
+    task::spawn(connection::run(Arc::clone(clients), Socket::buffered(server), endpoint, None));
+    client
 }

@@ -4,8 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use amq_protocol::protocol::{AMQPClass, basic, confirm, exchange, queue};
-use amq_protocol::types::ShortString;
+use amq_protocol::protocol::{AMQPClass, confirm, exchange, queue};
 use tokio::sync::{Notify, SetOnce, watch};
 use tokio::time::{sleep, timeout};
 use warren_core::broker::shovel::federation::{Link, LinkKind};
@@ -13,6 +12,7 @@ use warren_core::broker::shovel::{Component, DeleteAfter, Shovel, ShovelEnd};
 use warren_core::broker::topology::Command;
 use warren_core::protocol::uri::AmqpUri;
 
+use super::budget::Sockets;
 use super::client::AmqpClient;
 use super::end::Side;
 use super::forwarder::Forwarder;
@@ -47,6 +47,7 @@ pub(super) struct LinkState {
 pub(super) struct Worker {
     clients: Arc<Clients>,
     connections: Arc<SharedConnections>,
+    sockets: Arc<Sockets>,
     shovel: Arc<Shovel>,
     status: Mutex<ShovelStatus>,
     /// Never changes for a shovel that is no link.
@@ -63,6 +64,7 @@ impl Worker {
     pub(super) fn new(
         clients: Arc<Clients>,
         connections: Arc<SharedConnections>,
+        sockets: Arc<Sockets>,
         shovel: Arc<Shovel>,
     ) -> Self {
         let shared = &clients.shared;
@@ -88,6 +90,7 @@ impl Worker {
         Self {
             clients,
             connections,
+            sockets,
             shovel,
             status,
             link_state,
@@ -100,7 +103,12 @@ impl Worker {
 
     /// Returns a worker that is not run, and only connects to the brokers of another shovel.
     pub(super) fn for_shovel(&self, shovel: Shovel) -> Self {
-        Self::new(Arc::clone(&self.clients), Arc::clone(&self.connections), Arc::new(shovel))
+        Self::new(
+            Arc::clone(&self.clients),
+            Arc::clone(&self.connections),
+            Arc::clone(&self.sockets),
+            Arc::new(shovel),
+        )
     }
 
     pub(super) fn link_state(&self) -> watch::Receiver<LinkState> {
@@ -267,13 +275,24 @@ impl Worker {
         Ok(())
     }
 
+    /// Waits until this node is up to date, and then forever if the shovel was deleted or changed.
+    pub(super) async fn await_authority(&self) {
+        let shared = &self.clients.shared;
+        if let Some(cluster) = &shared.cluster {
+            cluster.up_to_date(&shared.clock).await;
+        }
+        shared.current_topology.until(|topology| topology.has_shovel(&self.shovel)).await;
+    }
+
     /// Opens one end after a delay. For the source, also returns the queue to consume from.
     pub(super) async fn connect(
         &self,
         side: Side,
         delay: Duration,
-    ) -> Result<(AmqpClient, ShortString), String> {
+    ) -> Result<(AmqpClient, queue::DeclareOk), String> {
         sleep(delay).await;
+        // Otherwise a deleted shovel could declare its queues again.
+        self.await_authority().await;
         let is_shared = self.shovel.shares_connections();
         if side == Side::Source {
             let mut client =
@@ -288,7 +307,7 @@ impl Worker {
         }
         let mut client = self.dial(side, is_shared).await?;
         in_time(self.prepare_destination(&mut client)).await?;
-        Ok((client, ShortString::default()))
+        Ok((client, queue::DeclareOk::default()))
     }
 
     /// Tries the URIs of an end in turn, beginning with the one that worked last.
@@ -318,7 +337,8 @@ impl Worker {
     ) -> Result<AmqpClient, String> {
         let (name, owner) = (self.shovel.connection_name(is_shared), &end.owner);
         let open = async {
-            let stream = transport::open(&self.clients, uri, owner.as_deref())
+            let take_permit = || self.sockets.take(&self.clients, self.shovel.vhost());
+            let stream = transport::open(&self.clients, uri, owner.as_deref(), take_permit)
                 .await
                 .map_err(|error| error.to_string())?;
             AmqpClient::open(stream, uri, &name).await
@@ -350,7 +370,7 @@ impl Worker {
     }
 
     /// Returns the queue to consume from.
-    async fn prepare_source(&self, client: &mut AmqpClient) -> Result<ShortString, String> {
+    async fn prepare_source(&self, client: &mut AmqpClient) -> Result<queue::DeclareOk, String> {
         let settings = self.shovel.settings();
         let end = &settings.source;
         let declared = match &end.queue {
@@ -367,17 +387,7 @@ impl Worker {
             let mut status = self.status();
             status.remaining = status.remaining.max(Some(declared.message_count.into()));
         }
-        // Messages that the shovel receives but does not forward would be marked as redelivered.
-        let remaining = self.status().remaining.and_then(|count| u16::try_from(count).ok());
-        let qos = basic::Qos {
-            prefetch_count: match settings.prefetch {
-                0 => remaining.unwrap_or(0),
-                prefetch => prefetch.min(remaining.unwrap_or(u16::MAX)),
-            },
-            global: false,
-        };
-        client.call(AMQPClass::Basic(basic::AMQPMethod::Qos(qos))).await?;
-        Ok(declared.queue)
+        Ok(declared)
     }
 }
 

@@ -82,14 +82,20 @@ pub(super) fn answer(event: Event<'_>, connection: &mut Connection, out: &mut Ou
 /// The broker at the other end of a shovel.
 pub(super) fn other_broker(input: &[u8]) {
     let (mut frames, mut received) = (ServerFrames::default(), BytesMut::new());
+    frames.content_bytes_max = 1000;
     let _ = reads(input).try_for_each(|read| {
         received.extend_from_slice(read);
         while frames.next(&mut received)?.is_some() {}
         Ok::<(), &str>(())
     });
     let mut received = BytesMut::from(input.get(1..).unwrap_or_default());
-    while let Ok(Some(frame)) = RawFrame::take(&mut received) {
-        let _ = (frame.ends_connection(), frame.leaves_channel_open(), frame.content_bytes_after(100));
+    while let Some(frame) = RawFrame::take(&mut received, 100) {
+        let _ = (
+            frame.ends_connection(),
+            frame.leaves_channel_open(),
+            frame.content_bytes_after(100),
+            frame.missing_bytes(),
+        );
         let _ = frame.on_channel(1);
     }
 }

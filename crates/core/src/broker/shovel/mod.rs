@@ -6,8 +6,10 @@
 //! - `federation`: upstreams, and what is special about links
 //! - `header`: changes to the properties of forwarded messages
 //! - `window`: messages between their delivery and their acknowledgement
+//! - `caution`: takes one message at a time from a source whose connection keeps failing
 //! - `demand`: decides when the consumers of the destination need messages
 
+mod caution;
 mod demand;
 pub mod federation;
 mod header;
@@ -19,6 +21,7 @@ mod window;
 
 use serde::{Deserialize, Serialize};
 
+pub use caution::Caution;
 pub use demand::Demand;
 use federation::{Link, LinkKind};
 pub use header::HeaderEditor;

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::protocol::uri::{HIDDEN_PASSWORD, hide_password};
+use crate::protocol::uri::{HIDDEN_PASSWORD, hide_password, key_password, replace_key_password};
 
 const URI_KEYS: [&str; 3] = ["src-uri", "dest-uri", "uri"];
 
@@ -22,15 +22,22 @@ pub(super) fn restore(definition: &str, previous: &str) -> Result<Value, String>
     let (mut definition, mut previous) = (parse(definition), parse(previous));
     let mark = format!(":{HIDDEN_PASSWORD}@");
     for key in URI_KEYS {
-        for uri in uris(&mut definition, key).filter(|uri| without_options(uri).contains(&mark)) {
-            let hidden = without_options(uri);
-            let mut known = uris(&mut previous, key).map(|known| without_options(known));
-            let Some(known) = known.find(|known| hide_password(known) == hidden) else {
-                return Err(format!(
-                    "{key} contains a hidden password: replace {HIDDEN_PASSWORD} by the password"
-                ));
-            };
-            *uri = uri.replacen(hidden, known, 1);
+        for uri in uris(&mut definition, key) {
+            let (hidden, lacks_key_password) =
+                (without_options(uri).to_owned(), key_password(uri) == Some(HIDDEN_PASSWORD));
+            let missing =
+                || format!("{key} contains a hidden password: replace {HIDDEN_PASSWORD} by the password");
+            let known = uris(&mut previous, key)
+                .find(|it| hide_password(without_options(it)) == hide_password(&hidden));
+            if lacks_key_password {
+                *uri = replace_key_password(
+                    uri,
+                    known.as_deref().and_then(|it| key_password(it)).ok_or_else(missing)?,
+                );
+            }
+            if hidden.contains(&mark) {
+                *uri = uri.replacen(&hidden, without_options(known.ok_or_else(missing)?), 1);
+            }
         }
     }
     Ok(definition)

@@ -18,14 +18,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use crate::protocol::inbound::LARGE_BODY_BYTES;
 use crate::protocol::properties::Properties;
 use crate::protocol::server_frames::ReceivedMessage;
 use crate::protocol::{properties, table};
 
-/// Above this size a shovel takes no further messages, even if its prefetch count allows them.
+/// Above this size a shovel takes no further messages, even if its prefetch count allows them. Those that are set aside are
+/// often very large, and only the node's memory limits them.
 const BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Limit for the size of the messages that are set aside. They have their own limit, because they are often very large.
-const SET_ASIDE_BYTES_MAX: usize = 256 * 1024 * 1024;
 const FIRST_DELAY_MS: u64 = 250;
 /// Longest delay after refusals that cannot make copies.
 const HARMLESS_DELAY_MS_MAX: u64 = 30_000;
@@ -118,6 +118,8 @@ pub struct Window {
     set_aside: BTreeMap<u64, usize>,
     /// Those of them that are invalid at the destination, so that no wait can help, each with its error.
     invalid: BTreeMap<u64, String>,
+    /// The tags of deliveries that were too large to be received. They are set aside until the source takes them back.
+    skipped: BTreeSet<u64>,
     last_retried: u64,
     retry: Backoff,
     /// Delays all publishes after a rejection.
@@ -140,14 +142,27 @@ impl Window {
         self.waiting.insert(self.arrivals);
     }
 
-    /// Returns whether another delivery fits.
+    /// Adds a delivery whose body was skipped.
+    pub fn push_skipped(&mut self, tag: u64) {
+        self.skipped.insert(tag);
+    }
+
+    /// Returns whether another delivery fits. If memory is short, the shovel only takes enough to make progress.
     #[must_use]
-    pub fn has_capacity(&self) -> bool {
-        if self.bytes < BYTES_MAX {
+    pub fn has_capacity(&self, is_memory_short: bool) -> bool {
+        let bytes_max = if is_memory_short { LARGE_BODY_BYTES } else { BYTES_MAX };
+        if self.bytes() < bytes_max {
             return true;
         }
         let set_aside: usize = self.set_aside.values().sum();
-        self.bytes - set_aside < BYTES_MAX && set_aside < SET_ASIDE_BYTES_MAX
+        self.bytes() - set_aside < bytes_max
+            && (!is_memory_short || set_aside < bytes_max || self.set_aside.len() == 1)
+    }
+
+    /// Returns the memory for all messages.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes + self.skipped.len() * 2 * size_of::<u64>()
     }
 
     /// Passes the messages that are due to `publish`. If it fails, it has sent nothing and the message is set aside.
@@ -318,6 +333,7 @@ impl Window {
         }
         self.entries.values_mut().for_each(|entry| entry.is_held = false);
         self.accepted_tags.clear();
+        self.skipped.clear();
         self.suspect = None;
     }
 
@@ -340,7 +356,8 @@ impl Window {
     /// Returns the lowest delivery tag that must not be acknowledged.
     #[must_use]
     pub fn oldest_tag(&self) -> Option<u64> {
-        self.entries.values().find(|entry| entry.is_held).map(|entry| entry.message.tag)
+        let held = self.entries.values().find(|entry| entry.is_held).map(|entry| entry.message.tag);
+        held.into_iter().chain(self.skipped.first().copied()).min()
     }
 
     /// Returns whether copies of messages are left that the source has taken back.
@@ -351,12 +368,12 @@ impl Window {
 
     #[must_use]
     pub fn count(&self) -> u64 {
-        self.entries.len() as u64
+        (self.entries.len() + self.skipped.len()) as u64
     }
 
     #[must_use]
     pub fn set_aside_count(&self) -> u64 {
-        self.set_aside.len() as u64
+        (self.set_aside.len() + self.skipped.len()) as u64
     }
 
     /// Returns whether the destination has rejected the last publish.
@@ -369,6 +386,11 @@ impl Window {
     #[must_use]
     pub fn is_quiet(&self) -> bool {
         self.unconfirmed.is_empty() && (self.waiting.is_empty() || self.is_paused())
+    }
+
+    #[must_use]
+    pub fn has_unconfirmed(&self) -> bool {
+        !self.unconfirmed.is_empty()
     }
 }
 

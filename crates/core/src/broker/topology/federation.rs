@@ -10,7 +10,7 @@ use crate::broker::exchange::Steps;
 use crate::broker::exchange::hop_limit::INTERNAL_PURPOSE;
 use crate::broker::policy::{EffectivePolicy, Pattern, Policy};
 use crate::broker::shovel::federation::{ALL_UPSTREAMS, Link, LinkKind, POLICY_KEYS, Upstream};
-use crate::broker::shovel::{Component, Definition, VhostParameter};
+use crate::broker::shovel::{Component, Definition, Shovel, VhostParameter};
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 /// The global parameter with the name that an operator has given the cluster.
@@ -124,6 +124,23 @@ impl Topology {
         };
         let upstreams = self.upstreams_of(vhost, object.policy, object.kind, &Steps::new(0));
         upstreams.iter().map(|upstream| object.link(&vhost.into(), upstream)).collect()
+    }
+
+    /// Returns whether a shovel or link is defined as it was when it started.
+    #[must_use]
+    pub fn has_shovel(&self, shovel: &Arc<Shovel>) -> bool {
+        let (vhost, Some(link)) = (shovel.vhost(), shovel.link()) else {
+            return self.shovel(shovel.vhost(), shovel.name()).is_some_and(|now| Arc::ptr_eq(now, shovel));
+        };
+        let object = match link.kind() {
+            LinkKind::Exchange => self.exchange(vhost, link.object()).and_then(ExchangeEntry::as_federated),
+            LinkKind::Queue => self.queue(vhost, link.object()).and_then(|queue| queue.as_federated()),
+        };
+        object.is_some_and(|object| {
+            let upstreams = self.upstreams_of(vhost, object.policy, object.kind, &Steps::new(0));
+            let mut named = upstreams.iter().filter(|upstream| upstream.name() == link.upstream().name());
+            named.any(|upstream| object.link(&vhost.into(), upstream) == *link)
+        })
     }
 
     /// Returns the upstreams that a policy names, without those that do not exist.

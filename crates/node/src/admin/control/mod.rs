@@ -325,7 +325,7 @@ impl Control {
         let clients = Arc::clone(&self.admin.clients);
         Box::pin(async move {
             let Some(slot) = clients.slots.take().map(Arc::new) else { return false };
-            let serving = connection::run(clients, socket, client, Arc::clone(&slot));
+            let serving = connection::run(clients, socket, client, Some(Arc::clone(&slot)));
             slot.run(pin!(serving)).await.is_some()
         })
     }

@@ -29,7 +29,9 @@ fn stuck_shovel(status: &ShovelStatus, forwarded_before: Option<u64>, report: &m
     let is_still = forwarded_before == Some(status.forwarded);
     let evidence = match (status.state, &status.problem, &status.last_error) {
         // Bindings that the upstream refuses hold no message, and others may flow meanwhile.
-        (ShovelState::Running, Some(problem), _) if status.id.is_link && status.pending == 0 => {
+        (ShovelState::Running, Some(problem), _)
+            if status.pending == 0 && (status.id.is_link || is_still) =>
+        {
             format!("It is connected, but {problem}.")
         }
         (ShovelState::Running, Some(problem), _) if is_still || status.refused > 0 => {

@@ -71,11 +71,18 @@ impl Shared {
         if self.connections.drain.is_on() || !self.connections.drain.closed_ports.is_closed() {
             return Some(OutOfService::Drained);
         }
-        let (cluster, config) = self.cluster.as_ref().zip(self.config.cluster.as_ref())?;
+        let cluster = self.cluster.as_ref()?;
         if cluster.members().nodes.get(&self.queues.own_node()).is_some_and(|own| own.is_leaving) {
             return Some(OutOfService::Leaving);
         }
-        let election_began_ms = self.clock.now_ms().saturating_sub(config.leader_timeout_ms);
-        (!cluster.is_up_to_date(election_began_ms)).then_some(OutOfService::Isolated)
+        (self.clock.now_ms() >= self.isolated_from_ms()).then_some(OutOfService::Isolated)
+    }
+
+    /// Returns the time from which this node counts as isolated, unless it is brought up to date again.
+    pub(crate) fn isolated_from_ms(&self) -> u64 {
+        let Some((cluster, config)) = self.cluster.as_ref().zip(self.config.cluster.as_ref()) else {
+            return u64::MAX;
+        };
+        cluster.up_to_date_until_ms().saturating_add(config.leader_timeout_ms)
     }
 }

@@ -1,4 +1,4 @@
-//! Limits the memory for incomplete messages and open transactions over all connections.
+//! Limits the memory for incomplete messages and open transactions over all connections, and for the messages of shovels.
 //!
 //! - Up to `memory.large_messages_bytes` in total, all connections are read from.
 //! - Above that, a connection is read from without a delay if its user has no more than an equal share. The others
@@ -85,6 +85,7 @@ struct BudgetState {
 
 #[derive(Debug)]
 struct ConnectionUsage {
+    link: Arc<ClientLink>,
     user: Arc<str>,
     usage: Usage,
 }
@@ -106,9 +107,9 @@ struct Turn {
 }
 
 /// A connection that must be closed to release memory.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) struct ExcessUsage {
-    pub(crate) connection: ConnectionId,
+    pub(crate) link: Arc<ClientLink>,
     pub(crate) user: Arc<str>,
     /// Size of its incomplete messages and open transactions.
     pub(crate) bytes: usize,
@@ -130,7 +131,7 @@ impl LargeMessageBudget {
     }
 
     /// Sets the memory used by a connection.
-    pub(crate) fn set_usage(&self, link: &ClientLink, user: &Arc<str>, usage: Usage) {
+    pub(crate) fn set_usage(&self, link: &Arc<ClientLink>, user: &Arc<str>, usage: Usage) {
         let mut state = lock(&self.state);
         state.remove(link.id);
         let after = usage.total();
@@ -139,7 +140,9 @@ impl LargeMessageBudget {
         } else {
             state.bytes += after;
             *state.users.entry(Arc::clone(user)).or_default() += after;
-            state.connections.insert(link.id, ConnectionUsage { user: Arc::clone(user), usage });
+            state
+                .connections
+                .insert(link.id, ConnectionUsage { link: Arc::clone(link), user: Arc::clone(user), usage });
         }
         if state.bytes <= state.bytes_max {
             state.excess_since_ms = None;
@@ -165,7 +168,9 @@ impl LargeMessageBudget {
     pub(crate) fn try_continue(&self, link: &Arc<ClientLink>, now_ms: u64) -> Result<(), u64> {
         let mut state = lock(&self.state);
         let state = &mut *state;
-        let Some(ConnectionUsage { user, usage }) = state.connections.get(&link.id) else { return Ok(()) };
+        let Some(ConnectionUsage { user, usage, .. }) = state.connections.get(&link.id) else {
+            return Ok(());
+        };
         let (bytes, shared_bytes) = (usage.total(), self.shared_bytes.min(state.bytes_max));
         if state.bytes <= shared_bytes || state.bytes_of(user) <= shared_bytes / state.users.len().max(1) {
             return Ok(());
@@ -233,7 +238,7 @@ impl LargeMessageBudget {
         // Closed connections need some time to release their memory.
         state.excess_since_ms = Some(now_ms);
         let mut users: Map<&Arc<str>, UserUsage> = Map::default();
-        for (id, ConnectionUsage { user, usage }) in &state.connections {
+        for (id, ConnectionUsage { user, usage, .. }) in &state.connections {
             let of_user = users.entry(user).or_default();
             of_user.incomplete += usage.incomplete;
             of_user.connections.push((usage.incomplete, *id));
@@ -248,7 +253,11 @@ impl LargeMessageBudget {
         {
             of_user.incomplete -= bytes;
             excess = excess.saturating_sub(bytes);
-            closed.push(ExcessUsage { connection, user: Arc::clone(user), bytes });
+            closed.push(ExcessUsage {
+                link: Arc::clone(&state.connections[&connection].link),
+                user: Arc::clone(user),
+                bytes,
+            });
         }
         closed
     }
@@ -257,7 +266,7 @@ impl LargeMessageBudget {
 impl BudgetState {
     /// Removes the memory of a connection from all sums.
     fn remove(&mut self, id: ConnectionId) {
-        let Some(ConnectionUsage { user, usage }) = self.connections.remove(&id) else { return };
+        let Some(ConnectionUsage { user, usage, .. }) = self.connections.remove(&id) else { return };
         let bytes = usage.total();
         self.bytes -= bytes;
         if let Some(of_user) = self.users.get_mut(&user) {
@@ -424,7 +433,7 @@ mod tests {
         let continues = |peer: &Peer| peer.try_continue(&budget, 0).is_ok();
         assert_eq!([&heavy[0], &heavy[1], &light].map(continues), [true, false, true]);
         // Even if there is no memory for turns.
-        assert_eq!(budget.enforce_limit(20 * MIB, 0), []);
+        assert!(budget.enforce_limit(20 * MIB, 0).is_empty());
         assert_eq!([&heavy[0], &heavy[1], &light].map(continues), [false, false, true]);
         // More than half of the 10 MiB.
         light.set(&budget, 6 * MIB);
@@ -450,7 +459,7 @@ mod tests {
         let mut many = [2, 3, 4].map(|id| Peer::of_user("many", id, 3 * MIB, &budget));
         let closed = |bytes_max: usize, now_ms: u64| -> Vec<_> {
             let closed = budget.enforce_limit(bytes_max, now_ms);
-            closed.iter().map(|excess| (excess.connection, &*excess.user == "many", excess.bytes)).collect()
+            closed.iter().map(|excess| (excess.link.id, &*excess.user == "many", excess.bytes)).collect()
         };
         assert_eq!(closed(17 * MIB, 0), []);
         assert_eq!(closed(16 * MIB, 100), []);

@@ -57,7 +57,7 @@ pub(crate) fn key(file: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
 }
 
 /// Reads the private key of a file, and decrypts it if necessary (RFC 5958, section 3).
-pub(super) fn key_with_password(
+pub(crate) fn key_with_password(
     file: &Path,
     password: Option<&Secret>,
 ) -> Result<PrivateKeyDer<'static>, FileError> {

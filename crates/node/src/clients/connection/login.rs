@@ -62,7 +62,13 @@ impl Session {
 
     fn should_log_refusal(&self, user: &str, reason: &str) -> bool {
         let Context { clients, endpoint, steady_ms, .. } = &self.context;
-        clients.logins.attempts.should_log(LoginProtocol::Amqp, endpoint.peer.ip(), user, reason, *steady_ms)
+        clients.logins.attempts.should_log(
+            LoginProtocol::Amqp,
+            endpoint.login_source().address,
+            user,
+            reason,
+            *steady_ms,
+        )
     }
 
     pub(super) fn offer_mechanisms(&mut self) {

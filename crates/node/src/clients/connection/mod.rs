@@ -95,16 +95,16 @@ const IDLE_AFTER_MS: u64 = 1000;
 /// Time that a client has to close its socket after `connection.close-ok`.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves a connection until it ends.
+/// Serves a connection until it ends. The pipe of a shovel is no socket, so it has no `slot`.
 pub(crate) async fn run(
     clients: Arc<Clients>,
     socket: Socket,
     endpoint: ClientEndpoint,
-    slot: Arc<ConnectionSlot>,
+    slot: Option<Arc<ConnectionSlot>>,
 ) {
     let peer = endpoint.peer;
     let mut client = Client::new(clients, socket, endpoint);
-    client.session.slot = Some(slot);
+    client.session.slot = slot;
     let reason = client.serve().await;
     client.session.budget.leave(&client.session.context);
     let settlement = client.session.block.last_settlement();

@@ -66,7 +66,8 @@ impl Session {
     pub(super) fn new(clients: Arc<Clients>, endpoint: ClientEndpoint) -> Self {
         let config = clients.shared.live_config.load_full();
         let limits = Limits {
-            frame_max: config.limits.frame_max_bytes,
+            // A shovel may bring a header that has outgrown the limit at its source, as those of our own dead letters do.
+            frame_max: config.limits.frame_max_bytes.saturating_mul(if endpoint.is_shovel { 2 } else { 1 }),
             channel_max: config.limits.channel_max,
             heartbeat_s: config.limits.heartbeat_s,
             handshake_timeout_ms: config.listener.handshake_timeout_ms,

@@ -154,7 +154,7 @@ async fn incomplete_frame_causes_no_busy_loop() {
     let (mut peer, socket, origin) = connected().await;
     let polls = AtomicU64::new(0);
     let slot = slot(&shared);
-    let mut client = std::pin::pin!(run(clients(&shared), socket, origin, slot));
+    let mut client = std::pin::pin!(run(clients(&shared), socket, origin, Some(slot)));
     let counted = poll_fn(|cx| {
         polls.fetch_add(1, Ordering::Relaxed);
         client.as_mut().poll(cx)
@@ -185,7 +185,7 @@ async fn assert_output_between_requests(wrap: fn(TcpStream) -> Socket) {
     let mut out = opening(1);
     out.method(1, &purge());
     out.method(2, &purge());
-    play(run(clients(&shared), socket, origin, slot(&shared)), async {
+    play(run(clients(&shared), socket, origin, Some(slot(&shared))), async {
         peer.write_all(&out.buf).await.unwrap();
         for number in [1, 2] {
             let ShardInput::Request(_, QueueRequest::Purge, reply) = next_shard_input(&shared).await else {
@@ -203,7 +203,7 @@ async fn assert_output_between_requests(wrap: fn(TcpStream) -> Socket) {
 async fn unread_heartbeats_count_when_the_mailbox_wakes_a_late_task() {
     let (shared, now_ms) = node();
     let (mut peer, socket, origin) = connected().await;
-    let mut client = std::pin::pin!(run(clients(&shared), socket, origin, slot(&shared)));
+    let mut client = std::pin::pin!(run(clients(&shared), socket, origin, Some(slot(&shared))));
     let mut out = opening(1);
     out.method(1, &tx_select());
     peer.write_all(&out.buf).await.unwrap();
@@ -296,7 +296,7 @@ async fn publish_time_is_taken_after_the_previous_request() {
     out.buf.extend_from_slice(&[frame::HEADER, 0, 2, 0, 0, 0, 18, 0, 60, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, 0]);
     out.buf.extend_from_slice(b"\x03200\xCE");
     out.buf.extend_from_slice(&[frame::BODY, 0, 2, 0, 0, 0, 1, b'x', frame::END]);
-    play(run(clients(&shared), socket, origin, slot(&shared)), async {
+    play(run(clients(&shared), socket, origin, Some(slot(&shared))), async {
         peer.write_all(&out.buf).await.unwrap();
         let ShardInput::Request(_, QueueRequest::Purge, reply) = next_shard_input(&shared).await else {
             panic!("no purge")
@@ -368,7 +368,7 @@ async fn with_consumer(shared: &Arc<Shared>, no_ack: bool, script: impl AsyncFnO
     let consume =
         basic::Consume { queue: "q".into(), consumer_tag: "t".into(), no_ack, ..Default::default() };
     out.method(1, &AMQPClass::Basic(basic::AMQPMethod::Consume(consume)));
-    let client = Box::pin(run(clients(shared), socket, origin, slot(shared)));
+    let client = Box::pin(run(clients(shared), socket, origin, Some(slot(shared))));
     let script = async {
         peer.write_all(&out.buf).await.unwrap();
         while next_method(&mut peer).await != BASIC_DELIVER {}

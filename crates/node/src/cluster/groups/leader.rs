@@ -487,7 +487,7 @@ impl Leader {
     /// meanwhile, so they end with this leadership. See the scenario `moved-leader-has-deliveries-without-ack`.
     ///
     /// For the same reason, a new leader first waits for the commit of [`Self::delivers_from`]. It may send nothing before
-    /// that, but its queues already spend tokens and settle messages.
+    /// that, but its queues already spend tokens and settle messages. Only the end of the lease limits that wait.
     fn finish_draining(&mut self, group: &mut Group, metadata_index: u64, now_ms: u64) {
         let Some(Handover::Draining { to, until_ms }) = self.handover else { return };
         let has_lease = now_ms < group.lease_until_ms(now_ms);
@@ -495,10 +495,10 @@ impl Leader {
             && self.delivers_from > Some(self.committed_index)
             && self.pending_responses.last_index().is_some();
         let is_sending = self.shard.intact_queues().any(|(_, queue)| queue.awaits_targets());
-        if (is_sending || is_starting) && self.delivers_from.is_some() && now_ms < until_ms {
+        if is_starting || is_sending && self.delivers_from.is_some() && now_ms < until_ms {
             return;
         }
-        let is_delivering = has_lease && self.delivers_from.is_some() && !is_starting;
+        let is_delivering = has_lease && self.delivers_from.is_some();
         self.prepare_transfer(group, metadata_index);
         let last_index = self.pending_responses.last_index().filter(|_| is_delivering);
         self.handover = last_index.map(|last_index| Handover::Committing { to, last_index });

@@ -116,7 +116,9 @@ impl Shard {
         let slot = self.slots.get(&id).filter(|slot| slot.takes_commands())?;
         let account = &slot.meter.account;
         let room_bytes = match source {
-            PublishSource::Publisher | PublishSource::Restore { .. } => account.room_bytes(),
+            PublishSource::Publisher | PublishSource::Shovel | PublishSource::Restore { .. } => {
+                account.room_bytes()
+            }
             // The vhost stores these already, and a refusal would only turn them into undeliverable messages.
             PublishSource::DeadLetters | PublishSource::AtLeastOnce => u64::MAX,
             // A job asks the account before it sends, because only it knows whether it adds copies (`routed_transfers.rs`).

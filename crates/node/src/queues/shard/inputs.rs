@@ -328,7 +328,7 @@ impl Shard {
         now_ms: u64,
     ) {
         let count = batch.count;
-        if source == PublishSource::Publisher && self.is_deleted(id) {
+        if source.is_client() && self.is_deleted(id) {
             self.shared.failures.count_refused(RefusalReason::QueueDeleted, "", None, count.into());
             return reply_to.report_gone(id, batch);
         }
@@ -354,7 +354,7 @@ impl Shard {
             }
             PublishSource::Transfer | PublishSource::FanOut => QueueCommand::EnqueueMoved(batch),
             PublishSource::Restore { first_offset } => QueueCommand::EnqueueRestored(batch, first_offset),
-            PublishSource::Publisher => QueueCommand::Enqueue(batch),
+            PublishSource::Publisher | PublishSource::Shovel => QueueCommand::Enqueue(batch),
         };
         let mut applied = Applied::default();
         let (is_applied, has_no_room) = self.with_charges(id, source, |shard| {
@@ -365,7 +365,7 @@ impl Shard {
         }
         // The queue has stopped, or was deleted. Moved messages stay in their source.
         if !is_applied {
-            if source == PublishSource::Publisher {
+            if source.is_client() {
                 self.shared.failures.count_refused_by(RefusalReason::QueueStopped, id, count.into());
             }
             return self.log.reject(reply_to);
@@ -373,7 +373,7 @@ impl Shard {
         let Applied { log_index, rejected, .. } = applied;
         if !rejected.is_empty() {
             let (positions, records): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
-            if source == PublishSource::Publisher {
+            if source.is_client() {
                 self.count_rejected(
                     id,
                     positions.iter().map(|(_, count)| u64::from(*count)).sum(),

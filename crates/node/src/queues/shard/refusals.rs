@@ -39,6 +39,7 @@ impl Shard {
             slot.entry.settings.overflow == Overflow::RejectPublishDlx
                 && slot.entry.settings.dead_letter_exchange.is_some()
                 && !source.is_operator()
+                && source != PublishSource::Shovel
                 && !has_no_room
         };
         let records = runs.into_iter().flat_map(batch::split_records);

@@ -68,6 +68,7 @@ async fn replace_and_follow(
     delays: &mut ReconnectDelays,
     lacks_plugin: bool,
 ) -> Result<Infallible, String> {
+    worker.await_authority().await;
     let client = worker.dial(Side::Source, true).await?;
     let (own_name, upstream_name) = (shared.cluster_name(), client.cluster_name().to_owned());
     let [of_rabbitmq, interim, lasting] =

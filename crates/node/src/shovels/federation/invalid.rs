@@ -36,6 +36,7 @@ pub(in crate::shovels) struct InvalidMessage<'a> {
     tag: Option<u64>,
     /// `None` after the message is stored.
     storing: Option<Pin<Box<dyn Future<Output = ()> + Send + 'a>>>,
+    bytes: usize,
 }
 
 impl<'a> InvalidMessage<'a> {
@@ -60,18 +61,22 @@ impl<'a> InvalidMessage<'a> {
             ..Message::default()
         };
         kept.encode(&mut record);
-        let record = Bytes::from(record);
+        let (bytes, record) = (record.len(), Bytes::from(record));
         let storing = async move {
             while store(shared, link, &record).await.is_none() {
                 sleep(RETRY_INTERVAL).await;
             }
         };
-        Self { tag, storing: Some(Box::pin(storing)) }
+        Self { tag, storing: Some(Box::pin(storing)), bytes }
     }
 
     pub(in crate::shovels) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let poll = self.storing.as_mut().map_or(Poll::Ready(()), |storing| storing.as_mut().poll(cx));
         poll.map(|()| self.storing = None)
+    }
+
+    pub(in crate::shovels) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub(in crate::shovels) fn is_kept(&self) -> bool {

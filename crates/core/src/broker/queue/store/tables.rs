@@ -12,6 +12,7 @@ use super::retained::RetainedTable;
 use super::{NameHash, Producers};
 use crate::broker::arguments::{KeySettings, Rate};
 use crate::broker::codec;
+use crate::broker::ids::run_of;
 use crate::broker::ids::{ConsumerId, QueueId};
 use crate::broker::named::Resolution;
 use crate::broker::seq_set::SeqSet;
@@ -170,8 +171,11 @@ impl Tables {
         &self.retained
     }
 
+    /// Once the list is full, it forgets the lowest tokens of a node's run. All tokens below the remembered ones then count as
+    /// abandoned: a transaction that is refused can be repeated, but one that is accepted too late gives its job a second result.
     pub(crate) fn is_abandoned(&self, token: u64) -> bool {
-        self.abandoned.contains(&token)
+        let lowest = || self.abandoned.iter().filter(|known| run_of(**known) == run_of(token)).min();
+        self.abandoned.contains(&token) || self.abandoned.len() >= ABANDONED_MAX && Some(&token) < lowest()
     }
 
     pub(super) fn abandon(&mut self, token: u64) {
@@ -179,7 +183,12 @@ impl Tables {
             self.abandoned.push_back(token);
         }
         if self.abandoned.len() > ABANDONED_MAX {
-            self.abandoned.pop_front();
+            let mut sorted = Vec::from(self.abandoned.clone());
+            sorted.sort_unstable();
+            let largest_run =
+                sorted.chunk_by(|one, next| run_of(*one) == run_of(*next)).max_by_key(|run| run.len());
+            let lowest = largest_run.and_then(<[u64]>::first);
+            self.abandoned.retain(|known| Some(known) != lowest);
         }
     }
 
@@ -287,4 +296,19 @@ fn the_format_is_unchanged() {
         |tables| codec::encode(1, tables),
         |bytes| codec::decode(1, bytes).ok(),
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_abandoned_transaction_is_never_accepted_however_many_follow() {
+        let (mut tables, other_node) = (Tables::default(), crate::broker::ids::connection_id_base(2, 0));
+        tables.abandon(other_node + 7);
+        tables.abandoned.extend((10..).step_by(2).take(ABANDONED_MAX - 1));
+        [100_000, 3, 100_002].into_iter().for_each(|token| tables.abandon(token));
+        assert_eq!([3, 10, 12, other_node + 7].map(|token| tables.is_abandoned(token)), [true; 4]);
+        assert_eq!([100_001, other_node + 8].map(|token| tables.is_abandoned(token)), [false; 2]);
+    }
 }

@@ -515,7 +515,8 @@ fn send_batch(context: &Context, full: &mut FullReceivers, closed: ClosedBatch) 
 
 #[inline(always)]
 fn publish_request(context: &Context, batch: Batch) -> QueueRequest {
-    QueueRequest::publish(Batch { publisher: publisher_id(context), ..batch }, PublishSource::Publisher)
+    let source = if context.endpoint.is_shovel { PublishSource::Shovel } else { PublishSource::Publisher };
+    QueueRequest::publish(Batch { publisher: publisher_id(context), ..batch }, source)
 }
 
 /// Sends a request to its shard, and notes the shard if it is full.

@@ -52,7 +52,7 @@ impl Publisher {
             (Arc::clone(&context.shared), RoutedTransfers::new(Purpose::Publish, None));
         transfers.add(
             &shared,
-            PublishSource::Publisher,
+            PublishSource::Shovel,
             None,
             &[(targets, *message), (delay_queues, *delayed)],
             0,
