@@ -339,32 +339,3 @@ fn each_replica_can_lead_if_all_are_damaged() {
     (0..3).for_each(|index| nodes.await_log(index, "the replica is damaged"));
     (0..3).for_each(|index| lead(&nodes, index));
 }
-
-#[test]
-fn a_node_with_messages_that_the_others_have_lost_rescues_them() {
-    let mut nodes = Nodes::on_loopback(3);
-    nodes.await_healthy();
-    let bodies: Vec<_> = (0..25).map(|number| body(number, 100)).collect();
-    publish(&nodes, 0, BACKLOG, &[]);
-    lead(&nodes, 0);
-    nodes.await_healthy();
-    nodes.copy_data(2);
-    nodes.kill(1);
-    publish(&nodes, 0, BACKLOG, &bodies[..20]);
-    nodes.kill(2);
-    nodes.kill(0);
-    nodes.reset_volume(2);
-    nodes.start_node(1);
-    nodes.start_node(2);
-    publish(&nodes, 1, BACKLOG, &bodies[20..]);
-    nodes.start_node(0);
-    let mut found = read(&nodes, 1, BACKLOG, bodies.len());
-    found.sort();
-    assert!(found == bodies);
-    // Which side has to give way depends on the terms.
-    assert!(
-        (0..3)
-            .any(|index| nodes.log_of(index).contains("has committed entries that the group's leader lacks"))
-    );
-    nodes.await_healthy();
-}

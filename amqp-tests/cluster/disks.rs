@@ -192,7 +192,7 @@ fn noise(length: usize) -> Vec<u8> {
 }
 
 #[test]
-fn a_message_whose_copies_do_not_fit_is_refused() {
+fn a_message_whose_copies_do_not_fit_waits() {
     let Some(disk) = SmallDisk::new() else { return };
     let mut nodes = Nodes::on_disk(3, 1, disk.path(), 40 << 20);
     nodes.await_healthy();
@@ -208,12 +208,18 @@ fn a_message_whose_copies_do_not_fit_is_refused() {
         }
         // Each node reports its disk once per second.
         tokio::time::sleep(Duration::from_secs(2)).await;
-        let error = publish_to_all(&channel, &noise(10 << 20)).await.expect_err("480 MiB do not fit");
-        assert!(error.contains("for 48 queues needs") && error.contains("of disk space"), "{error}");
+        // 480 MiB do not fit.
+        let waiting = tokio::spawn(async move { publish_to_all(&channel, &noise(10 << 20)).await });
+        nodes.await_log(0, "for 48 queues needs");
 
         let (_connection, channel) = declarations::open(&nodes.addresses()[1]).await;
         assert_eq!(publish_to_all(&channel, &noise(100_000)).await, Ok(true));
         assert_eq!(declarations::declare(&channel, "q47").await, 1);
+        for number in 1..48 {
+            channel.queue_delete(format!("q{number}").into(), Default::default()).await.expect("a deletion");
+        }
+        assert_eq!(waiting.await.expect("a task"), Ok(true));
+        assert_eq!(declarations::declare(&channel, "q0").await, 2);
     });
     nodes.await_healthy();
 }

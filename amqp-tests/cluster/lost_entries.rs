@@ -1,10 +1,10 @@
 //! Committed entries that a majority has lost or an operator has given up, and the promises that hold all the same.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
+use crate::support::program::run;
 use crate::support::waiting::*;
 use crate::support::wire::*;
 
@@ -47,12 +47,16 @@ fn a_stream_uses_no_offset_twice_after_a_node_continues_alone() {
     assert!(offsets[0] == 0 && offsets[1] > 1_000_000_000_000 && offsets[2] == offsets[1] + 1, "{offsets:?}");
 }
 
-/// Returns the rescued files of all nodes with this extension. Which side gives way depends on the commits that the nodes know.
-fn rescued(nodes: &Nodes, extension: &str) -> Vec<PathBuf> {
-    let folders =
-        (0..nodes.count()).filter_map(|index| std::fs::read_dir(nodes.data_dir(index).join("rescued")).ok());
-    let paths = folders.flatten().flatten().map(|file| file.path());
-    paths.filter(|path| path.extension().is_some_and(|found| found == extension)).collect()
+/// Restores all backup files in a folder of a node through the second node, and deletes them. Returns whether there were any.
+fn restore_files(nodes: &Nodes, index: usize, folder: &str) -> bool {
+    let files = std::fs::read_dir(nodes.data_dir(index).join(folder)).into_iter().flatten().flatten();
+    let paths = files.map(|file| file.path().display().to_string());
+    let backups: Vec<_> = paths.filter(|path| path.ends_with(".backup")).collect();
+    for path in &backups {
+        run(&[("WARREN_NODE", &nodes.management()[1])], &["restore", "--append", path], "").expect_success();
+        std::fs::remove_file(path).expect("a file");
+    }
+    !backups.is_empty()
 }
 
 /// Runs `lost` while the second node is down, and resets the third. Runs `after` before the first one returns.
@@ -70,60 +74,81 @@ fn reset_volume(nodes: &mut Nodes, lost: impl FnOnce(&Conn), after: impl FnOnce(
 }
 
 #[test]
-fn rescued_messages_pass_a_length_limit_in_turns() {
-    let mut nodes = Nodes::on_loopback(3);
-    nodes.await_healthy();
-    let conn = connect(&nodes, 0);
-    conn.channel(1).queue_declare("q").durable().arg("x-queue-type", "quorum").arg("x-max-length", 3).ok();
-    let fill =
-        |conn: &Conn, side: &str| (0..3).for_each(|number| store(conn, "q", &format!("{side} {number}")));
-    reset_volume(&mut nodes, |conn| fill(conn, "lost"), |conn| fill(conn, "new"));
-    eventually("a refusal", || rescued(&nodes, "refused").pop());
-    nodes.await_healthy();
-    let (conn, mut found) = (connect(&nodes, 1), BTreeSet::new());
-    let ch = conn.channel(1);
-    // There is room for only one more message at each attempt.
-    eventually("all messages", || {
-        if rescued(&nodes, "waiting").is_empty() {
-            found.extend(ch.pull("q").map(|got| got.text()));
-            for path in rescued(&nodes, "refused") {
-                std::fs::rename(&path, path.with_extension("waiting")).expect("a file");
-            }
-        }
-        (found.len() == 6).then_some(())
-    });
-    eventually("the note", || rescued(&nodes, "txt").pop());
-    let is_alarmed = |node: &String| HttpApi::at(node).get("/health/checks/storage").0 == 503;
-    eventually("the alarm", || nodes.management().iter().any(is_alarmed).then_some(()));
-}
-
-#[test]
-fn rescued_delayed_messages_with_an_id_wait_for_an_operator() {
-    let mut nodes = Nodes::on_loopback(3);
-    nodes.await_healthy();
+fn messages_that_the_majority_has_lost_can_be_restored() {
+    let mut nodes = Nodes::healthy(3);
     let conn = connect(&nodes, 0);
     let ch = conn.channel(1);
     delayed_exchange(ch, "later").ok();
     ch.queue_declare("q").durable().arg("x-queue-type", "quorum").ok();
+    ch.queue_declare("s").durable().arg("x-queue-type", "stream").ok();
     ch.queue_bind("q", "later", "").ok();
-    let fill = |conn: &Conn, id: &str| {
-        store(conn, "q", "the node is ready");
+    let fill = |conn: &Conn, side: &str| {
         let ch = confirming(conn, 2);
-        (0..3).for_each(|_| acked(ch, delay(ch, id, HOUR_MS, id)));
+        for _ in 0..2 {
+            store(conn, "q", side);
+            store(conn, "s", side);
+            acked(ch, delay(ch, side, HOUR_MS, side));
+        }
     };
     reset_volume(&mut nodes, |conn| fill(conn, "lost"), |conn| fill(conn, "new"));
-    let held = eventually("a held file", || rescued(&nodes, "held").pop());
+    let is_alarmed = |node: &String| HttpApi::at(node).get("/health/checks/storage").0 == 503;
+    nodes.await_log(0, "rescued messages that the other nodes may lack");
     nodes.await_healthy();
+    eventually("the alarm", || nodes.management().iter().any(is_alarmed).then_some(()));
     let api = HttpApi::at(&nodes.management()[1]);
-    let await_delayed = |count: u64| {
-        eventually("the count", || {
-            (api.get("/exchanges/%2F/later").1["messages_delayed"] == count).then_some(())
-        });
+    eventually("the delayed messages", || {
+        restore_files(&nodes, 0, "rescued");
+        let count = |path, field| api.get(path).1[field].as_u64();
+        let counts = [
+            ("/exchanges/%2F/later", "messages_delayed"),
+            ("/queues/%2F/q", "messages"),
+            ("/queues/%2F/s", "messages"),
+        ];
+        counts.into_iter().all(|(path, field)| count(path, field) == Some(4)).then_some(())
+    });
+    assert_eq!(connect(&nodes, 1).channel(1).pull_all("q"), ["new", "new", "lost", "lost"]);
+}
+
+#[test]
+fn a_node_whose_queues_the_majority_has_lost_saves_all_its_messages_and_stays_out() {
+    let mut nodes = Nodes::healthy(3);
+    // There is one queue for each group. Both sides would give them the same IDs.
+    let queues = |side: &'static str| (0..4).map(move |number| format!("{side} {number}"));
+    let fill = |conn: &Conn, side| {
+        let ch = conn.channel(2);
+        for queue in queues(side) {
+            ch.queue_declare(&queue).durable().arg("x-queue-type", "quorum").ok();
+            store(conn, &queue, &queue);
+        }
     };
-    assert!(rescued(&nodes, "waiting").is_empty(), "a cluster is healthy only after the rescue");
-    await_delayed(3);
-    std::fs::rename(&held, held.with_extension("waiting")).expect("a file");
-    await_delayed(6);
+    let lost = |conn: &Conn| {
+        fill(conn, "lost");
+        conn.channel(1).queue_declare("local").durable().ok();
+        store(conn, "local", "local");
+    };
+    reset_volume(&mut nodes, lost, |conn| fill(conn, "new"));
+    nodes.await_log(0, "node-entry-");
+    for group in 1..=4 {
+        nodes.await_log(0, &format!("group-{group}-term"));
+        let problem = nodes.command(1, &["transfer", &group.to_string(), "node1"]).expect_err("no transfer");
+        assert!(problem.contains("is not in sync"), "{problem}");
+    }
+    let conn = connect(&nodes, 1);
+    queues("new").for_each(|queue| store(&conn, &queue, &queue));
+    (1..3).for_each(|index| nodes.kill(index));
+    eventually("the refusal", || {
+        nodes.command(0, &["continue-alone"]).err().filter(|it| it.contains("has diverged"))
+    });
+    nodes.kill(0);
+    (1..3).for_each(|index| nodes.start_node(index));
+    store(&connect(&nodes, 1), "new 0", "new 0");
+    assert!(restore_files(&nodes, 0, "rescued"));
+    let conn = connect(&nodes, 1);
+    let ch = conn.channel(1);
+    // A message can be both in the replaced entries of a group and in its rescued replica.
+    for queue in queues("lost").chain(queues("new")).chain(["local".to_owned()]) {
+        assert_eq!(BTreeSet::from_iter(ch.pull_all(&queue)), BTreeSet::from([queue]));
+    }
 }
 
 /// For the node, a message without a confirm looks like one whose confirm it had no time to record.
@@ -154,10 +179,10 @@ fn messages_that_a_new_leader_replaces_are_kept_without_an_alarm() {
     nodes.await_log(leader, "kept messages that the new leader lacks");
     nodes.await_healthy();
     assert_eq!(HttpApi::at(&nodes.management()[leader]).get("/health/checks/storage").0, 200);
-    let (conn, folder) = (connect(&nodes, leader), nodes.data_dir(leader));
+    let conn = connect(&nodes, leader);
     let ch = conn.channel(1);
     let bodies: BTreeSet<_> = std::iter::from_fn(|| ch.pull("q").map(|got| got.text())).collect();
     assert_eq!(Vec::from_iter(bodies), ["first", "new"]);
-    std::fs::rename(folder.join("replaced"), folder.join("rescued")).expect("a folder");
+    assert!(restore_files(&nodes, leader, "replaced"));
     assert_eq!(eventually("the message", || ch.pull("q")).text(), "the last message");
 }

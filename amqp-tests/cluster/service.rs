@@ -79,3 +79,29 @@ fn a_new_node_has_replicas_after_the_wait_and_leaves_without_an_error() {
     assert!(nodes.await_end(3).success());
     (0..4).for_each(|index| assert!(!nodes.log_of(index).contains("ERROR"), "node {index}"));
 }
+
+#[test]
+fn a_new_cluster_survives_a_stop_as_soon_as_one_node_is_ready() {
+    let mut nodes = Nodes::on_loopback(3);
+    eventually("the passing probe", || is_ready(&nodes, 0).then_some(()));
+    nodes.kill(0);
+    let api = HttpApi::at(&nodes.management()[1]);
+    eventually("a new leader of each group", || {
+        let (status, cluster) = api.get("/cluster");
+        let has_leader = |group: &serde_json::Value| group["leader"] != 0;
+        (status == 200 && cluster["groups"].as_array()?.iter().all(has_leader)).then_some(())
+    });
+}
+
+#[test]
+fn a_peer_of_another_cluster_is_a_finding_on_both_sides() {
+    let mut nodes = Nodes::healthy(3);
+    nodes.kill(2);
+    nodes.wipe(2);
+    nodes.start_program(2, &program(), &[("WARREN_CLUSTER__SEEDS", "[]")]);
+    nodes.await_log(2, "belongs to another cluster");
+    for node in nodes.management() {
+        let findings = || HttpApi::at(&node).get("/findings").1.to_string();
+        eventually("the finding", || findings().contains("second_cluster").then_some(()));
+    }
+}

@@ -160,7 +160,7 @@ fn small_backup(broker: &Broker) -> BackupFile {
     BackupFile::of(broker.management())
 }
 
-// Each case starts the program, so only the unit test in `src/cli/backup/file.rs` tries every byte.
+// Each case starts the program, so only the unit test in `backup/file.rs` tries every byte.
 #[test]
 fn truncated_and_damaged_files_are_refused() {
     let Some((old, new)) = Broker::own().zip(Broker::own()) else { return };

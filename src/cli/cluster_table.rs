@@ -88,7 +88,6 @@ fn node_row(node: &NodeStatus, is_leaderless: bool) -> Vec<String> {
         NodeStatus { is_up: false, .. } => "down",
         NodeStatus { is_leaving: true, .. } => "leaving",
         NodeStatus { is_draining: true, .. } => "draining",
-        NodeStatus { is_rescuing: true, .. } => "rescuing",
         NodeStatus { has_slow_disk: true, .. } => "slow disk",
         _ => "up",
     };

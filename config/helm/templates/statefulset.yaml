@@ -9,7 +9,7 @@ metadata:
 spec:
   serviceName: {{ .Release.Name }}-nodes
   replicas: {{ .Values.replicas }}
-  # A majority of the seeds must run before the cluster is created.
+  # All seeds must run before the cluster is created.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{ include "warren.labels" . }}

@@ -46,6 +46,7 @@ pub use admin::logging::{
 };
 pub use admin::messages::backup::BackupSource;
 pub use admin::messages::backup::begin::{BackupPlan, PlannedSource};
+pub use admin::messages::backup::file as backup_file;
 pub use admin::messages::backup::requests::{BackupId, ReadPosition};
 pub use admin::messages::backup::saved_message::{SAVED_BYTES_MAX, SavedMessage};
 pub use admin::messages::backup::selection::BackupSelection;

@@ -3,6 +3,7 @@
 
 use raft::StateRole;
 
+use super::damage::Damage;
 use super::group::{Group, Role};
 use super::work::Work;
 
@@ -13,7 +14,10 @@ impl Work {
         group.log_writer.check_invariants();
         assert_eq!(raft.raft_log.last_index(), entries.last_index(), "each entry must have its record");
         assert!(group.commit() <= entries.last_index(), "a committed entry must not be removed");
-        assert!(group.emitter.emittable() <= group.commit(), "only committed entries may be emitted");
+        // See `Group::emit_diverged_entries`.
+        let emitted_max =
+            if group.damage() == Damage::Diverged { entries.last_index() } else { group.commit() };
+        assert!(group.emitter.emittable() <= emitted_max, "only committed entries may be emitted");
         assert!(group.log_writer.has_written_vote(raft.term, raft.vote), "term and vote must be written");
         if let Role::Leader { term } = group.role {
             assert_eq!((raft.state, raft.term), (StateRole::Leader, term), "a former leader must not serve");
@@ -22,6 +26,6 @@ impl Work {
         assert!(self.appends.is_sorted_by(|a, b| a.index < b.index), "records must be appended in order");
         assert!(self.committed.is_sorted_by(|a, b| a.index + 1 == b.index), "no entry may be skipped");
         let last = self.committed.last().map_or(0, |entry| entry.index);
-        assert!(last <= group.commit(), "only committed entries may be applied");
+        assert!(last <= emitted_max, "only committed entries may be applied");
     }
 }

@@ -282,6 +282,14 @@ impl Group {
         self.hand_over_if_damaged();
     }
 
+    /// Reports [`Damage::Diverged`] for a reason outside this group. The member's log may still be needed for a majority, so
+    /// its vote remains bound to it.
+    pub fn diverge(&mut self) {
+        if self.is_member() && self.repair.damage != Damage::Diverged {
+            self.report_fork(self.log_end());
+        }
+    }
+
     /// Records that all messages are readable again, for instance because the damaged ones were deleted.
     pub fn clear_unreadable_messages(&mut self) {
         if self.repair.damage == Damage::Messages {

@@ -2,11 +2,10 @@
 //! `docs/reference/backup.md` for the guarantees, and `node::admin::messages::backup` for the node's part.
 //!
 //! - `save`, `restore`: the two commands
-//! - `file`: the format; `definitions`: the part of the definitions that a command needs
+//! - `definitions`: the part of the definitions that a command needs
 //! - `progress`: the progress bar
 
 mod definitions;
-mod file;
 mod progress;
 mod restore;
 mod save;

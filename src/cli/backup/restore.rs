@@ -18,9 +18,9 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 use warren_management::definitions::Boundary;
+use warren_node::backup_file::{Block, Contents, FileReader};
 use warren_node::{BackupSource, MessageSource, QueueName, RestoreOutcome, SavedMessage};
 
-use super::file::{Block, Contents, FileReader};
 use super::progress::ProgressBar;
 use super::{Selection, definitions, now_unix_ms, parse_response, queue_path, row_of};
 use crate::cli::access::{Access, Output};

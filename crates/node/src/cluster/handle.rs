@@ -11,6 +11,7 @@ use warren_core::broker::ids::{GroupId, METADATA_GROUP, MailboxLayout, NodeId, Q
 use super::inputs::{GroupControl, GroupInput, ManagerInput, MetadataGroupInput, QueueClientInput};
 use super::peer::PeerMessage;
 use super::queue_requests::{QueueHome, RequestBatch};
+use super::rescue::Rescue;
 use crate::base::cluster::{ClusterState, LocalGroups};
 use crate::base::inputs::ShardInput;
 use crate::base::mailbox::Mailbox;
@@ -50,6 +51,8 @@ pub(crate) struct Cluster {
     /// Mailbox of the task that serves this node's shards to other nodes.
     pub(crate) queue_server: Arc<Mailbox<QueueServerInput>>,
     pub(crate) manager: Arc<Mailbox<ManagerInput>>,
+    /// Mailbox of the task that writes rescued messages to files.
+    pub(crate) rescues: Mailbox<Rescue>,
     /// Notified when the policies of queues may have changed.
     pub(crate) policies_changed: Notify,
     /// Locked for reading while a batch of a queue migration may be in both queues, and for writing by a node that stops.
@@ -85,6 +88,7 @@ impl Cluster {
             queue_clients: homes.map(|home| (home, Arc::new(Mailbox::new(mailbox_bytes)))).collect(),
             queue_server: Arc::new(Mailbox::new(mailbox_bytes)),
             manager: Arc::new(Mailbox::new(mailbox_bytes)),
+            rescues: Mailbox::new(mailbox_bytes),
             policies_changed: Notify::new(),
             migration_batches: Arc::default(),
             metadata_index: AtomicU64::new(0),

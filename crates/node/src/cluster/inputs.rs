@@ -67,6 +67,8 @@ pub(crate) enum GroupControl {
     /// Makes this node the only member, because the others were lost for good. Replies whether it has the
     /// group's data. Otherwise the group continues without data, except for the metadata group.
     ContinueAlone(oneshot::Sender<bool>),
+    /// Treats this node's replica as diverged, see [`super::handle::Cluster::rescue_node`].
+    Diverge,
     /// The disk stopped responding (`true`) or responds again.
     DiskStalled(bool),
 }
@@ -87,6 +89,8 @@ pub(crate) struct GroupStatus {
     /// Identifies this set of members, so that a change can name the set that it is based on. 0 during a
     /// change.
     pub(crate) members_version: u64,
+    /// The reporting member has committed entries that the group's leader lacks.
+    pub(crate) has_diverged: bool,
 }
 
 /// Inputs of the manager task (`tasks/manager`).

@@ -269,6 +269,7 @@ impl RaftDriver {
                 let has_data = group.continue_alone().is_ok();
                 let _ = reply.send(has_data);
             }
+            GroupControl::Diverge => group.diverge(),
             GroupControl::DiskStalled(stalls) => group.set_disk_stalled(stalls),
             // Answered by the caller, which has more information.
             GroupControl::Status(_) => {}
@@ -305,6 +306,7 @@ pub(crate) fn group_status(
         last_index: group.last_index(),
         members: visible,
         members_version: if knows_all && !members.is_changing { members.version } else { 0 },
+        has_diverged: group.damage() == Damage::Diverged,
         ..GroupStatus::default()
     }
 }

@@ -65,7 +65,7 @@ impl<T> IncomingSnapshot<T> {
         );
     }
 
-    /// Ends the snapshot because the disk has no room for it.
+    /// Ends the snapshot for a reason that lasts, such as a disk without room for it. The leader pauses before the next one.
     pub(crate) fn refuse(self, raft: &RaftDriver) {
         send(raft, self.from, SnapshotPiece::NoRoom { group: raft.number(), id: self.id });
     }

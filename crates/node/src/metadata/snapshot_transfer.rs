@@ -132,10 +132,11 @@ impl MetadataGroup {
                 queues = queues.len(),
                 vhost = &*first.vhost,
                 queue = &*first.name,
-                "the other nodes have lost committed declarations and lack queues of this node. It keeps them, and \
-                 confirms nothing until you decide: to keep its data, stop the others and run `warren cluster \
-                 continue-alone` here; to keep theirs, start it with an empty data directory"
+                "the other nodes have lost committed declarations and lack queues of this node, which therefore serves no \
+                 clients. It saves its messages in the folder `rescued`: restore these files through another node, and \
+                 then start this node with an empty data directory"
             );
+            self.cluster.rescue_node();
         }
         !queues.is_empty()
     }

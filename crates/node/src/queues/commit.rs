@@ -37,6 +37,7 @@ use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::current_topology::CurrentTopology;
 use crate::base::hold::Held;
 use crate::base::inputs::{ShardInput, TransactionInput};
+use crate::base::patience::PATIENCE_MS;
 use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
 use crate::base::resources::disk_budget;
@@ -65,7 +66,7 @@ struct Place {
 /// Commits a transaction. It is durable when this returns, and visible unless there is an [`Arrival`] to wait for.
 ///
 /// # Errors
-/// 406 if a queue refuses it, 404 if one has stopped or its node is down, 541 if it is unreachable otherwise. The
+/// 406 if a queue refuses it, 404 if one has stopped or its node is down, 541 if it is unreachable otherwise, or the disks have no room in time. The
 /// deliveries that it would have settled are requeued. If the deciding place did not answer, the whole transaction may have
 /// taken effect all the same. 320 if this node is stopping.
 pub(crate) async fn commit(
@@ -80,8 +81,12 @@ pub(crate) async fn commit(
     let mut queues = by_queue(&shared.current_topology, &shared.queues, publishes, settled);
     let mut places = Places::of(&queues);
     let steps = async {
-        shared.resources.disk_budget.check(copied_bytes, || "the transaction".to_owned())?;
-        shared.resources.spend(copied_bytes);
+        let resources = &shared.resources;
+        let has_room = resources.checked.until(|| resources.disk_budget.allows(copied_bytes));
+        if tokio::time::timeout(Duration::from_millis(PATIENCE_MS), has_room).await.is_err() {
+            resources.disk_budget.check(copied_bytes, || "the transaction".to_owned())?;
+        }
+        resources.spend(copied_bytes);
         check_settled_once(&shared.current_topology, &queues)?;
         while let Some((place, deciding)) = deciding_queue(&queues)? {
             let id = match places.execute(shared, &queues, place, deciding).await? {

@@ -23,7 +23,6 @@ use super::end::{End, Side};
 use super::federation::InvalidMessage;
 use super::subscription::{Subscription, Wish};
 use super::worker::{LinkState, Worker};
-use crate::base::resources::disk_budget::LACK_OF_SPACE;
 use crate::base::shared::Shared;
 use crate::base::timer::Timer;
 
@@ -380,10 +379,7 @@ impl<'a> Forwarder<'a> {
         let end = &self.settings.destination;
         let uses_own_exchange = end.queue.is_none() && end.exchange.is_none();
         let is_topic_refused = close.reply_text.as_str().contains("access to topic");
-        // A link would make the message undeliverable, although it only has to wait.
-        let must_wait = self.editor.is_for_link() && close.reply_text.as_str().contains(LACK_OF_SPACE);
         !self.window.is_quiet()
-            && !must_wait
             && (close.reply_code == ReplyCode::PreconditionFailed.id()
                 || uses_own_exchange
                 || is_topic_refused && end.exchange_key.is_none())

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -14,6 +15,7 @@ use warren_storage::{ColdStore, StorageError};
 use super::failure::StartError;
 use super::peer_setup::PeerSetup;
 use super::{Node, cluster_creation};
+use crate::admin::messages::backup::rescue;
 use crate::admin::node_requests;
 use crate::base::clock::Clock;
 use crate::base::cluster::placement::Placement;
@@ -29,7 +31,7 @@ use crate::cluster::manager::{FailNode, ManagerOptions, NodeEnvironment};
 use crate::cluster::queue_client::QueueClient;
 use crate::cluster::queue_server::QueueServer;
 use crate::cluster::transport::{LinkOptions, PeerLinks};
-use crate::cluster::{groups, manager, queue_migration, rescue};
+use crate::cluster::{groups, manager, queue_migration};
 use crate::maintenance::certificates;
 use crate::metadata;
 use crate::metadata::group::MetadataGroup;
@@ -120,6 +122,7 @@ impl ClusterMember {
         let peers = Arc::clone(&links);
         let nodes = (1..NODES_MAX).filter(|node| *node != layout.node);
         let cluster = Arc::new(Cluster::new(layout, peers, nodes, config.limits.mailbox_bytes));
+        cluster.state.is_forming.store(membership.run == 1, Ordering::Relaxed);
         Ok(Self { cluster, membership, dispatch, links, options, addresses })
     }
 }
@@ -156,7 +159,10 @@ impl Node {
             "queue migration",
             self.aside(queue_migration::run(Arc::clone(&self.shared), Arc::clone(&member.cluster))),
         );
-        self.supervise("rescue", rescue::run(Arc::clone(&self.shared), Arc::clone(&member.cluster)));
+        self.supervise(
+            "rescue",
+            self.aside(rescue::run(Arc::clone(&self.shared), Arc::clone(&member.cluster))),
+        );
         self.start_manager(member);
         if let Some(tls) = member.options.security.tls.clone() {
             let reload_task =

@@ -71,6 +71,12 @@ impl Topology {
         self.queues.peek_next_id()
     }
 
+    /// Leaves this many queue IDs unused. Returns the row to write.
+    pub fn skip_queue_ids(&mut self, count: u64) -> Row {
+        self.queues.resume_ids_at(self.next_queue_id().0 + count);
+        self.queues.counter_row()
+    }
+
     /// Returns the exchange with this name. The default exchange is not an object and is not found.
     #[must_use]
     pub fn exchange(&self, vhost: &str, name: &str) -> Option<&ExchangeEntry> {

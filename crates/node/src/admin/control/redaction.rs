@@ -95,6 +95,7 @@ impl Control {
             | FindingKind::OpenTransaction
             | FindingKind::UnconsumedMessages
             | FindingKind::IdleConsumers
+            | FindingKind::SecondCluster
             | FindingKind::NodeDown
             | FindingKind::DamagedStorage
             | FindingKind::StoppedPart

@@ -137,6 +137,7 @@ macro_rules! kinds {
 // In the order in which they are shown.
 kinds! {
     ResourceAlarm "resource_alarm" Critical 0,
+    SecondCluster "second_cluster" Critical 0,
     NodeDown "node_down" Critical 0,
     DamagedStorage "damaged_storage" Critical 0,
     StoppedPart "stopped_part" Critical 0,

@@ -33,7 +33,7 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
             let evidence = format!("The node knows of {}.", count(own.storage.damaged_places, "damaged place"));
             let remedy = "The log of the node names each place and its remedy. Check the disk. A replica is repaired \
                           from the others; for other data, stop the node and run `warren check`. Files in the \
-                          folder `rescued` count too, until you delete them.";
+                          folder `rescued` count too: restore them with `warren restore --append`, then delete them.";
             advice("Stored data is damaged.", evidence, remedy, AdvisedCommand::CheckStorage)
         });
     }
@@ -66,6 +66,7 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
         });
     }
     if let Some(cluster) = &survey.cluster {
+        second_cluster(cluster, report);
         let is_unserved = cluster.nodes.iter().all(|it| it.is_draining || !it.is_up);
         for drained in cluster.nodes.iter().filter(|it| it.is_draining && it.is_up) {
             report.add_or_note(is_unserved, FindingKind::DrainedNode, node(&drained.name), "", || {
@@ -94,6 +95,21 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
                 advice("Queues have fewer replicas than they should.", evidence, remedy, AdvisedCommand::ClusterStatus)
             });
         }
+    }
+}
+
+fn second_cluster(cluster: &ClusterStatus, report: &mut Report) {
+    for member in &cluster.nodes {
+        let Some(peer) = &member.foreign_peer else { continue };
+        report.add(FindingKind::SecondCluster, node(&member.name), "", || {
+            let evidence = format!(
+                "{} and {peer} are configured as peers, but belong to different clusters. Their clients see different queues.",
+                member.name
+            );
+            let remedy = "Choose the cluster to keep. Move the messages out of the other cluster, then start its nodes with \
+                          empty data directories. If two clusters are intended, correct cluster.seeds and give each its own secret.";
+            advice("There are two clusters.", evidence, remedy, AdvisedCommand::ClusterStatus)
+        });
     }
 }
 
@@ -145,7 +161,8 @@ fn replica(cluster: &ClusterStatus, member: &NodeStatus, topology: &Topology, re
         report.add(FindingKind::NodeDown, node(&member.name), "", || {
             let own_queues =
                 topology.named_queues().filter(|queue| queue.home == Home::Node(member.node)).count();
-            let effect = match cluster.groups.iter().filter(|group| !group.has_leader()).count() as u64 {
+            let leaderless = cluster.groups.iter().filter(|group| !group.has_leader()).count() as u64;
+            let effect = match leaderless {
                 0 => format!("Its replica is missing in {}.", count(replicas.count() as u64, "group")),
                 groups => format!(
                     "Without a leader, so that their replicated queues are unavailable: {}.",
@@ -156,8 +173,14 @@ fn replica(cluster: &ClusterStatus, member: &NodeStatus, topology: &Topology, re
                 "{effect} Unavailable, because only this node has them: {}.",
                 count(own_queues as u64, "queue")
             );
-            let remedy =
-                "Start the node, or repair the network. If it is lost for good, use `warren cluster forget`.";
+            let has_majority = 2 * cluster.nodes.iter().filter(|it| it.is_up).count() > cluster.nodes.len();
+            // `forget` needs a majority of the nodes, and of each group.
+            let remedy = if has_majority && leaderless == 0 {
+                "Start the node, or repair the network. If it is lost for good, use `warren cluster forget`."
+            } else {
+                "Start the missing nodes, or repair the network. Only if their disks are lost for good, use \
+                 `warren cluster continue-alone` on the node with the latest data; that can lose confirmed messages."
+            };
             advice("The node does not answer.", evidence, remedy, AdvisedCommand::ClusterStatus)
         });
     } else if member.has_slow_disk || !behind.is_empty() {

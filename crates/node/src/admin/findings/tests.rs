@@ -70,6 +70,10 @@ fn a_slow_or_missing_replica_gives_one_finding() {
     );
     assert_eq!(after(|status| status.nodes[2].is_up = false), only(FindingKind::NodeDown, "node3"));
     assert_eq!(
+        after(|status| status.nodes[1].foreign_peer = Some("other".to_owned())),
+        only(FindingKind::SecondCluster, "node2")
+    );
+    assert_eq!(
         after(|status| status.groups[0].members.truncate(2)),
         only(FindingKind::MissingReplicas, "node1")
     );

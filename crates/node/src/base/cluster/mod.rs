@@ -59,6 +59,8 @@ pub(crate) struct ClusterState {
     changes: watch::Sender<()>,
     /// The highest known term of each group, by its number.
     terms: Vec<AtomicU64>,
+    /// Set from the first start of this node until all groups have their replicas.
+    pub(crate) is_forming: AtomicBool,
     /// Number of this node's replicas that wait for a repair.
     pub(crate) damaged_replicas: AtomicU64,
     /// Number of files with rescued messages (`rescue`).
@@ -83,6 +85,7 @@ impl ClusterState {
             outage_changed: Signal::default(),
             changes: watch::Sender::default(),
             terms: (0..=layout.groups).map(|_| AtomicU64::new(0)).collect(),
+            is_forming: AtomicBool::new(false),
             damaged_replicas: AtomicU64::new(0),
             rescued_files: AtomicU64::new(0),
             has_diverged: AtomicBool::new(false),

@@ -1,5 +1,6 @@
 //! Whether clients should use this node. `clients/service.rs` acts on that.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -17,6 +18,7 @@ pub(crate) enum OutOfService {
     Drained,
     Leaving,
     Isolated,
+    Forming,
 }
 
 impl OutOfService {
@@ -26,6 +28,7 @@ impl OutOfService {
             Self::Drained => "Node was put into maintenance mode",
             Self::Leaving => "this node is leaving its cluster; connect to another node",
             Self::Isolated => "this node does not reach a majority of its cluster; connect to another node",
+            Self::Forming => "this node is new, and the groups of its cluster do not have their replicas yet",
         }
     }
 
@@ -75,7 +78,10 @@ impl Shared {
         if cluster.members().nodes.get(&self.queues.own_node()).is_some_and(|own| own.is_leaving) {
             return Some(OutOfService::Leaving);
         }
-        (self.clock.now_ms() >= self.isolated_from_ms()).then_some(OutOfService::Isolated)
+        if self.clock.now_ms() >= self.isolated_from_ms() {
+            return Some(OutOfService::Isolated);
+        }
+        cluster.is_forming.load(Ordering::Relaxed).then_some(OutOfService::Forming)
     }
 
     /// Returns the time from which this node counts as isolated, unless it is brought up to date again.

@@ -6,7 +6,7 @@
 //! reached the disks and is part of their measurements.
 //!
 //! - When half of the budget is spent, publishers are blocked for a moment.
-//! - The other half is for work that has begun. A publish or a commit that needs more than is left is refused.
+//! - The other half is for work that has begun. A publish or a commit that needs more than is left waits.
 //!   Dead letters, delayed messages, migrations and jobs wait in their sources; no alarm stops them, because they may
 //!   be the only way of a backlog to its consumers.
 //!
@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use warren_core::broker::ids::{NodeId, TargetQueue};
-use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_core::protocol::error::AmqpError;
 use warren_storage::shared_buffers::{SHARED_CHUNK_BYTES, SHARING_QUEUES_MIN, sharing_queues};
 
 use super::Resources;
@@ -29,13 +29,11 @@ use super::resource_alarm::Resource;
 use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::lock;
 
-/// A part of the error for a lack of disk space. It has the code of invalid messages, but the lack passes.
-pub(crate) const LACK_OF_SPACE: &str = "bytes of disk space,";
 /// A message is written to the log, and to the cold store before the log is released.
 const WRITES_PER_COPY: u64 = 2;
 /// See [`margin_bytes`].
 const MARGIN_BYTES_MAX: u64 = 128 << 20;
-/// A client's work that needs less than this is never refused. The alarms limit it, and their margin is far larger.
+/// A client's work that needs less than this never waits for this budget. The alarms limit it, and their margin is far larger.
 const CHECKED_BYTES_MIN: u64 = 1 << 20;
 /// Number of the monitor's checks after which an idle disk of any node has been measured with a batch.
 const CHECKS_UNTIL_MEASURED: usize = 3;
@@ -118,26 +116,26 @@ impl DiskBudget {
     }
 
     /// Like [`Self::has_room_for`], for work that the alarms stop too.
-    fn allows(&self, copied_bytes: u64) -> bool {
+    pub(crate) fn allows(&self, copied_bytes: u64) -> bool {
         copied_bytes.saturating_mul(WRITES_PER_COPY) < CHECKED_BYTES_MIN || self.has_room_for(copied_bytes)
     }
 
     /// Checks the copies of a client's message or transaction, which `what` names.
     ///
     /// # Errors
-    /// 406 for the channel, as for a message that is too large.
+    /// A temporary one.
     #[inline]
     pub(crate) fn check(&self, copied_bytes: u64, what: impl FnOnce() -> String) -> Result<(), AmqpError> {
         if self.allows(copied_bytes) {
             return Ok(());
         }
         let text = format!(
-            "{} needs {} {LACK_OF_SPACE} but only {} can be used now: try again later, or free disk space",
+            "{} needs {} bytes of disk space, but only {} can be used now: try again later, or free disk space",
             what(),
             copied_bytes.saturating_mul(WRITES_PER_COPY),
             self.left_bytes()
         );
-        Err(precondition_failed(text).excused())
+        Err(AmqpError::temporary(text))
     }
 }
 

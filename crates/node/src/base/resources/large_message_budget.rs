@@ -4,8 +4,11 @@
 //! - Above that, a connection is read from without a delay if its user has no more than an equal share. The others
 //!   take turns: one sends until its message is complete. A connection that sends too slowly loses its turn, so a
 //!   client that stops in the middle of a message does not block others.
-//! - Above the limit that the resource monitor sets, there are no turns. If no memory is released for a second,
-//!   the user with most of it loses connections.
+//! - Above the limit that the resource monitor sets, connections with small messages take turns too, and those with very
+//!   large ones wait. If the total does not fall for a second, the user with most of it loses connections.
+//!
+//! The turns must go on above the limit. When an alarm ends, thousands of publishers resume at once, and together exceed the
+//! limit with half a message each. If all of them waited for the total to fall, none could complete its message.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +26,10 @@ const STALL_TIMEOUT_MS: u64 = 250;
 /// or if the average rate of the turn falls below this one.
 const BYTES_PER_MS_MIN: u64 = 4096;
 
-/// Time for which the total may exceed its limit before connections are closed.
+/// While the total exceeds its limit, a connection gets turns until it uses this fraction of the limit.
+const TURN_FRACTION_MAX: usize = 4;
+
+/// Time for which the total may exceed its limit without falling, before connections are closed.
 const EXCESS_TIMEOUT_MS: u64 = 1000;
 
 /// Incomplete data is counted in these steps, so that publishers of small messages need not report it.
@@ -74,8 +80,10 @@ pub(crate) struct LargeMessageBudget {
 struct BudgetState {
     bytes: usize,
     bytes_max: usize,
-    /// Since when the total has exceeded its limit.
+    /// Since when the total has exceeded its limit, and has not fallen below `lowest_excess_bytes`.
     excess_since_ms: Option<u64>,
+    /// The lowest total since it has exceeded its limit.
+    lowest_excess_bytes: Option<usize>,
     /// Connections and users that use memory.
     connections: Map<ConnectionId, ConnectionUsage>,
     users: Map<Arc<str>, usize>,
@@ -133,20 +141,20 @@ impl LargeMessageBudget {
     /// Sets the memory used by a connection.
     pub(crate) fn set_usage(&self, link: &Arc<ClientLink>, user: &Arc<str>, usage: Usage) {
         let mut state = lock(&self.state);
-        state.remove(link.id);
-        let after = usage.total();
-        if after == 0 {
+        let is_over_limit = state.bytes > state.bytes_max;
+        let (before, after) = (state.remove(link.id), usage.total());
+        // Above the limit, a turn is for one message.
+        if after == 0 || is_over_limit && after < before {
             state.end_turn(link.id);
-        } else {
+        }
+        if after > 0 {
             state.bytes += after;
             *state.users.entry(Arc::clone(user)).or_default() += after;
             state
                 .connections
                 .insert(link.id, ConnectionUsage { link: Arc::clone(link), user: Arc::clone(user), usage });
         }
-        if state.bytes <= state.bytes_max {
-            state.excess_since_ms = None;
-        }
+        state.note_progress();
         self.update_exceeded(&mut state);
     }
 
@@ -175,10 +183,11 @@ impl LargeMessageBudget {
         if state.bytes <= shared_bytes || state.bytes_of(user) <= shared_bytes / state.users.len().max(1) {
             return Ok(());
         }
-        if state.bytes > state.bytes_max {
+        let is_over_limit = state.bytes > state.bytes_max;
+        if is_over_limit && bytes > state.bytes_max / TURN_FRACTION_MAX {
             return Err(now_ms + STALL_TIMEOUT_MS);
         }
-        if bytes < LARGE_BODY_BYTES {
+        if !is_over_limit && bytes < LARGE_BODY_BYTES {
             return Ok(());
         }
         if state.turn.as_ref().is_none_or(|turn| turn.ends_at_ms <= now_ms) {
@@ -228,11 +237,8 @@ impl LargeMessageBudget {
         state.bytes_max = bytes_max;
         self.update_exceeded(&mut state);
         let mut excess = state.bytes.saturating_sub(bytes_max);
-        if excess == 0 {
-            state.excess_since_ms = None;
-            return Vec::new();
-        }
-        if now_ms < *state.excess_since_ms.get_or_insert(now_ms) + EXCESS_TIMEOUT_MS {
+        state.note_progress();
+        if excess == 0 || now_ms < *state.excess_since_ms.get_or_insert(now_ms) + EXCESS_TIMEOUT_MS {
             return Vec::new();
         }
         // Closed connections need some time to release their memory.
@@ -264,9 +270,18 @@ impl LargeMessageBudget {
 }
 
 impl BudgetState {
-    /// Removes the memory of a connection from all sums.
-    fn remove(&mut self, id: ConnectionId) {
-        let Some(ConnectionUsage { user, usage, .. }) = self.connections.remove(&id) else { return };
+    /// Starts the time until connections are closed again if the total is within its limit, or lower than before.
+    fn note_progress(&mut self) {
+        let is_over_limit = self.bytes > self.bytes_max;
+        if !is_over_limit || self.lowest_excess_bytes.is_none_or(|lowest| self.bytes < lowest) {
+            self.lowest_excess_bytes = is_over_limit.then_some(self.bytes);
+            self.excess_since_ms = None;
+        }
+    }
+
+    /// Removes the memory of a connection from all sums, and returns it.
+    fn remove(&mut self, id: ConnectionId) -> usize {
+        let Some(ConnectionUsage { user, usage, .. }) = self.connections.remove(&id) else { return 0 };
         let bytes = usage.total();
         self.bytes -= bytes;
         if let Some(of_user) = self.users.get_mut(&user) {
@@ -275,6 +290,7 @@ impl BudgetState {
                 self.users.remove(&user);
             }
         }
+        bytes
     }
 
     fn bytes_of(&self, user: &Arc<str>) -> usize {
@@ -473,6 +489,22 @@ mod tests {
         many[1].set(&budget, 3 * MIB);
         assert_eq!(closed(13 * MIB, 199 + 2 * EXCESS_TIMEOUT_MS), []);
         assert_eq!(closed(5 * MIB, 199 + 3 * EXCESS_TIMEOUT_MS), [(1, false, 8 * MIB), (3, true, 3 * MIB)]);
+    }
+
+    #[test]
+    fn many_half_messages_above_the_limit_are_completed_one_after_the_other() {
+        let budget = LargeMessageBudget::new(MIB);
+        let mut peers = Vec::from_iter((1..=100).map(|id| Peer::of_user("one", id, 100_000, &budget)));
+        for now_ms in (0..).step_by(200).take(80) {
+            assert!(budget.enforce_limit(MIB, now_ms).is_empty(), "at {now_ms}");
+            let continues = peers.iter().map(|peer| peer.try_continue(&budget, now_ms).is_ok());
+            let allowed =
+                Vec::from_iter(continues.zip(0..).filter_map(|(continues, at)| continues.then_some(at)));
+            let [at] = allowed[..] else { panic!("{allowed:?} at {now_ms}") };
+            let mut peer = peers.remove(at);
+            peer.set(&budget, 200_000);
+            peer.set(&budget, 0);
+        }
     }
 
     #[test]

@@ -6,7 +6,8 @@
 //! size is known only after they have been parsed and routed, so one that does not fit is *held*, and tried again each
 //! second.
 //!
-//! A group without a majority is an alarm only for the connections that have published to it.
+//! A group without a majority is an alarm only for the connections that have published to it. Likewise, a message whose
+//! copies exceed the [disk budget](crate::base::resources::disk_budget) is held, and blocks only its own connection.
 //!
 //! A client with flow control is stopped by its translator instead. Its publishes that were in flight pass within the same
 //! budget, so that the acknowledgements behind them are read.
@@ -24,7 +25,7 @@ use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::named;
 use warren_core::protocol::connection::Connection;
-use warren_core::protocol::error::MethodId;
+use warren_core::protocol::error::{AmqpError, MethodId};
 use warren_core::protocol::frame::{self, Head};
 use warren_core::protocol::inbound::{Input, LARGE_BODY_BYTES, Publish};
 use warren_core::protocol::method::BASIC_PUBLISH;
@@ -60,6 +61,8 @@ pub(super) struct BlockState {
     has_flow_control: bool,
     /// A publish or commit for which the budget was too small.
     held: Option<Box<Input<'static>>>,
+    /// The size of the copies of the held publish, if it waits for the disk budget; otherwise 0.
+    awaited_disk_bytes: u64,
     /// The mailboxes of the groups without a majority to which the client has published.
     awaited_groups: BTreeSet<u16>,
 }
@@ -69,9 +72,16 @@ impl BlockState {
         self.awaited_groups.iter().any(|mailbox| resources.missing_majorities.contains(*mailbox))
     }
 
+    fn awaits_disk(&self, resources: &Resources) -> bool {
+        !resources.disk_budget.allows(self.awaited_disk_bytes)
+    }
+
     /// Returns the reason for `connection.blocked`, if an alarm concerns this connection.
     fn reason(&self, resources: &Resources) -> Option<&'static str> {
-        if self.awaits_group(resources) { Some(NO_MAJORITY) } else { resources.alarms.reason() }
+        if self.awaits_group(resources) {
+            return Some(NO_MAJORITY);
+        }
+        resources.alarms.reason().or_else(|| self.awaits_disk(resources).then_some("low on disk"))
     }
 
     /// Whether the next method must wait. Closing connections are never blocked.
@@ -123,7 +133,7 @@ impl BlockState {
     pub(super) fn must_drop_input(&self, resources: &Resources) -> bool {
         self.is_gone
             && self.next_check_ms.is_some()
-            && (resources.alarms.is_lasting() || self.awaits_group(resources))
+            && (resources.alarms.is_lasting() || self.awaits_group(resources) || self.awaits_disk(resources))
     }
 
     /// Blocks the connection if an alarm is on. Called before a publish is read.
@@ -212,6 +222,30 @@ impl Session {
         self.block_with(Box::new(input.into_owned()));
     }
 
+    /// Handles a publish that has failed. If only the disks lack the room for it, it waits.
+    #[cold]
+    pub(super) fn hold_or_refuse(&mut self, input: Input<'_>, error: AmqpError) -> Result<(), AmqpError> {
+        let publish = input.publish().filter(|_| error.is_temporary);
+        let Some(bytes) =
+            publish.and_then(|publish| self.publisher.needed_bytes(&mut self.context, &publish))
+        else {
+            self.context.count_refused(RefusalReason::ChannelClosed, 1);
+            return Err(error);
+        };
+        if std::mem::replace(&mut self.block.awaited_disk_bytes, bytes) == 0 {
+            let (connection, user) = (self.context.link.id, self.context.access.user());
+            tracing::warn!(
+                connection,
+                user,
+                reason = error.text,
+                "a publisher is blocked until its message fits on the disks"
+            );
+        }
+        self.needs_upkeep = true;
+        self.block_with(Box::new(input.into_owned()));
+        Ok(())
+    }
+
     fn block_with(&mut self, held: Box<Input<'static>>) {
         self.block.held = Some(held);
         if !self.block.block(&mut self.context, &self.connection) {
@@ -228,7 +262,10 @@ impl Session {
             return false;
         }
         self.handle_owned(*input).await;
-        true
+        if !self.block.is_holding() {
+            self.block.awaited_disk_bytes = 0;
+        }
+        !self.block.is_holding()
     }
 }
 

@@ -33,9 +33,10 @@ impl BudgetShare {
         !self.usage.is_empty()
     }
 
-    /// Reports the connection's usage if it differs much from the last report, or if that is old.
+    /// Reports the connection's usage if it differs much from the last report, if that is old, or if others wait for it.
     pub(super) fn report(&mut self, context: &Context, usage: Usage) {
         if usage.differs_much_from(self.usage)
+            || context.shared.resources.large_message_budget.is_exceeded()
             || context.steady_ms >= self.reported_ms + USAGE_REPORT_INTERVAL_MS
         {
             self.set_usage(context, usage);

@@ -17,6 +17,7 @@ use super::context::Context;
 use super::publisher::Publisher;
 use crate::base::inputs::ClientInput;
 use crate::base::patience::OUTDATED;
+use crate::base::refused_publishes::RefusalReason;
 use crate::base::requests::{QueueRequest, QueueResponse};
 use crate::base::resources::missing_majorities::NO_MAJORITY;
 use crate::base::shared::Shared;
@@ -152,7 +153,9 @@ impl PendingPublish {
                 format!("publishers are blocked: {reason}"),
             ));
         }
-        publisher.publish(context, &message)?;
+        publisher
+            .publish(context, &message)
+            .inspect_err(|_| context.count_refused(RefusalReason::ChannelClosed, 1))?;
         publisher.send_pending(context);
         Ok(pending)
     }

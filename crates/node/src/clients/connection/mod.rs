@@ -334,6 +334,7 @@ impl Client {
         // A few messages may go to thousands of queues, so check the receivers before each step.
         while self.consumed < self.read.len()
             && self.session.wants_input()
+            && !self.session.block.is_holding()
             && !self.session.context.output.is_full()
             && !self.session.publisher.is_waiting()
             && !self.session.publisher.is_turn_over()

@@ -300,8 +300,14 @@ impl Session {
     #[inline(always)]
     pub(super) fn handle_fast_path(&mut self, input: Input<'_>) -> Result<(), AmqpError> {
         match input {
-            Input::Publish(publish) => self.publisher.publish(&mut self.context, &publish),
-            Input::LargePublish(publish) => self.publisher.publish_large(&mut self.context, *publish),
+            Input::Publish(publish) => {
+                let sent = self.publisher.publish(&mut self.context, &publish);
+                sent.or_else(|error| self.hold_or_refuse(Input::Publish(publish), error))
+            }
+            Input::LargePublish(publish) => {
+                let sent = self.publisher.publish_large(&mut self.context, publish);
+                sent.or_else(|(error, publish)| self.hold_or_refuse(Input::LargePublish(publish), error))
+            }
             Input::Ack { channel, tag, multiple } => {
                 self.context.settle(channel, tag, multiple, Settlement::Ack)
             }

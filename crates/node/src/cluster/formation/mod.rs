@@ -70,7 +70,9 @@ impl SeedTransport for SeedClient<'_> {
 /// Answers requests while this node belongs to no cluster yet. `creator` is the node that must create one.
 pub(crate) fn answer_without_cluster(creator: &str, request: &[u8]) -> Vec<u8> {
     encode(&match decode(request) {
-        Some(AdminRequest::Identify) => AdminResponse::NoCluster { creator: creator.to_owned() },
+        Some(AdminRequest::Identify | AdminRequest::Introduce(_)) => {
+            AdminResponse::NoCluster { creator: creator.to_owned() }
+        }
         _ => AdminResponse::retry_later(format!(
             "this node does not belong to a cluster yet and expects {creator} to create one"
         )),
@@ -387,27 +389,26 @@ impl<S: SeedTransport> Formation<'_, S> {
         seeds.map(String::as_str)
     }
 
-    /// Returns a seed that is a member of a cluster. Returns `None` once a majority of the seeds has reported
-    /// that it has no cluster and expects this node to create one. A seed that does not respond may have one,
-    /// so a node that lost its disk does not create a second cluster.
+    /// Returns a seed that is a member of a cluster. Returns `None` once every seed has reported that it has no
+    /// cluster and expects this node to create one.
+    ///
+    /// A majority of the seeds is not enough. After a disaster, two of three nodes start with empty disks, and the
+    /// third has all the data. If that node is silent for a moment, the empty ones would create a second cluster.
     async fn find_cluster(&self) -> Option<&str> {
-        let majority = self.other_seeds().count().div_ceil(2) + 1;
         let (started, mut logged) = (Instant::now(), None);
-        while self.other_seeds().next().is_some() {
-            let (mut supporters, mut silent, mut disagreeing) = (1, Vec::new(), Vec::new());
+        loop {
+            let (mut silent, mut disagreeing) = (Vec::new(), Vec::new());
             for seed in self.other_seeds() {
                 match ask_within(SEED_RETRY_INTERVAL, self.seeds, seed, &AdminRequest::Identify).await {
                     Some(AdminResponse::Identity(_)) => return Some(seed),
-                    Some(AdminResponse::NoCluster { creator }) if creator == self.creator => {
-                        supporters += 1;
-                    }
+                    Some(AdminResponse::NoCluster { creator }) if creator == self.creator => {}
                     Some(AdminResponse::NoCluster { creator }) => {
                         disagreeing.push(format!("{seed} expects {creator}"));
                     }
                     _ => silent.push(seed),
                 }
             }
-            if supporters >= majority {
+            if silent.is_empty() && disagreeing.is_empty() {
                 return None;
             }
             if logged.is_none_or(|at: Instant| at.elapsed() >= LOG_INTERVAL) {
@@ -416,7 +417,6 @@ impl<S: SeedTransport> Formation<'_, S> {
             }
             sleep(SEED_RETRY_INTERVAL).await;
         }
-        None
     }
 
     fn log_waiting(&self, silent: &str, disagreeing: &str, waited: Duration) {
@@ -428,8 +428,8 @@ impl<S: SeedTransport> Formation<'_, S> {
                  contain the same addresses on all nodes"
             );
         }
-        let text = "waiting for other nodes before creating a cluster: a majority of cluster.seeds must \
-                    confirm that none exists. To create one without them, leave cluster.seeds empty";
+        let text = "waiting for other nodes before creating a cluster: all of cluster.seeds must confirm \
+                    that none exists. Start the silent nodes, or remove them from cluster.seeds";
         if waited >= 2 * LOG_INTERVAL {
             tracing::warn!(silent, "{text}");
         } else {

@@ -91,11 +91,11 @@ async fn a_node_without_seeds_creates_a_cluster_and_returns_to_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_seed_creates_the_cluster_after_a_majority_has_confirmed_that_none_exists() {
+async fn the_first_seed_creates_the_cluster_after_all_seeds_have_confirmed_that_none_exists() {
     let three = ["127.0.0.1:1001", "127.0.0.1:1002", "127.0.0.1:1003"];
-    // All requests fail, then one seed responds.
+    // The silent seed may be the only survivor of a cluster.
     let rejected = || AdminResponse::reject("incompatible version");
-    let script = ScriptedSeeds::of([rejected(), rejected(), rejected(), no_cluster()]);
+    let script = ScriptedSeeds::of([no_cluster(), rejected(), no_cluster(), no_cluster()]);
     let dir = tempfile::tempdir().unwrap();
     let formed = form_in(dir.path(), &three, &script).await;
     assert!(matches!(formed, Ok(Membership { is_founder: true, .. })), "{formed:?}");
@@ -109,7 +109,7 @@ async fn the_first_seed_creates_the_cluster_after_a_majority_has_confirmed_that_
     let formed = form_in(dir.path(), &three[..2], &script).await;
     assert!(matches!(formed, Ok(Membership { is_founder: true, .. })), "{formed:?}");
     assert_eq!(script.queried_seeds().len(), 4);
-    // A single seed is its own majority.
+    // A single seed has nobody to ask.
     let dir = tempfile::tempdir().unwrap();
     let formed = form_in(dir.path(), &three[..1], &ScriptedSeeds::default()).await;
     assert!(matches!(formed, Ok(Membership { is_founder: true, .. })), "{formed:?}");
@@ -122,7 +122,7 @@ async fn the_same_node_creates_the_cluster_whatever_the_order_of_the_seeds() {
         let seeds = order.each_ref().map(String::as_str);
         // Nodes that expect another one to create the cluster do not count.
         let other = || AdminResponse::NoCluster { creator: "127.0.0.1:1000".to_owned() };
-        let script = ScriptedSeeds::of([other(), other(), other(), no_cluster()]);
+        let script = ScriptedSeeds::of([other(), no_cluster(), no_cluster(), no_cluster()]);
         let dir = tempfile::tempdir().unwrap();
         let formed = form_in(dir.path(), &seeds, &script).await;
         assert!(matches!(formed, Ok(Membership { is_founder: true, .. })), "{formed:?}");

@@ -18,10 +18,11 @@ use super::chunk_check::{CheckProgress, ChunkCheck};
 use super::replica_removal::RemovalStep;
 use super::row::{GroupRow, RESTORING_ROW, STATE_ROW};
 use super::{GroupTask, Stage, entry};
+use crate::base::hold::ShardImage;
 use crate::base::resources::disk_budget::margin_bytes;
 use crate::cluster::inputs::GroupInput;
 use crate::cluster::peer::SnapshotPiece;
-use crate::cluster::rescue;
+use crate::cluster::rescue::{OnSaved, Rescue};
 use crate::cluster::snapshots::{IncomingSnapshot, Received, SnapshotSource, SnapshotTransfers};
 use crate::queues::snapshots::{Piece, RestoreLink};
 
@@ -100,17 +101,9 @@ impl GroupTask {
     /// its majority; those are made from the replica.
     pub(super) fn process_snapshot_work(&mut self, work: &mut Work) {
         if !work.replaced.is_empty() {
-            let (messages, report) = (entry::messages_in(&work.replaced), self.reporter());
-            rescue::save_replaced(
-                &self.shared.config,
-                &self.shared.clock,
-                &self.shared.current_topology,
-                self.raft.number(),
-                messages,
-                move || {
-                    report(SnapshotEvent::ReplacedSaved);
-                },
-            );
+            let (group, records) = (self.raft.number(), entry::messages_in(&work.replaced));
+            let on_saved = self.on_saved(SnapshotEvent::ReplacedSaved);
+            self.cluster.rescues.push(Rescue::Replaced { group, records, on_saved });
         }
         for to in work.needs_snapshot.drain(..) {
             if self.snapshots.postponed.get(&to).is_some_and(|until_ms| self.now_ms < *until_ms) {
@@ -223,12 +216,15 @@ impl GroupTask {
         let Stage::Replica(replica) = std::mem::replace(&mut self.stage, Stage::Loading) else { return };
         self.checkpoints.restart();
         let queues = replica.into_queues(&self.queues, self.now_ms);
-        let (term, index) = group.log_end();
-        let prefix = format!("group-{}-term-{term}-entry-{index}", self.raft.number());
-        let (data_dir, report) = (self.shared.config.node.data_dir.clone(), self.reporter());
-        self.cold.read_in_background(move |store| {
-            rescue::save(store, &data_dir, &prefix, &queues).map(|()| report(SnapshotEvent::Rescued))
-        });
+        let queues: Vec<_> = queues.into_iter().map(|(entry, queue)| (entry, queue.image())).collect();
+        let image = ShardImage { term: None, chunks: self.cold.keep_chunks(&queues), queues };
+        let (log_end, on_saved) = (group.log_end(), self.on_saved(SnapshotEvent::Rescued));
+        self.cluster.rescues.push(Rescue::Replica { group: self.raft.number(), log_end, image, on_saved });
+    }
+
+    fn on_saved(&self, event: SnapshotEvent) -> OnSaved {
+        let report = self.reporter();
+        OnSaved(Box::new(move || report(event)))
     }
 
     /// Returns whether the replica may be the only one with some confirmed messages, so that nothing may replace it.
@@ -279,6 +275,12 @@ impl GroupTask {
         let report = self.reporter();
         match self.snapshots.transfers.receive(&mut self.raft, from, piece) {
             Some(Received::Begin(new)) => {
+                // If the node's declarations have diverged too, the leader's queues mean nothing here.
+                if self.raft.group.damage() == Damage::Diverged
+                    && !self.cluster.state.is_up_to_date(self.now_ms)
+                {
+                    return new.refuse(&self.raft);
+                }
                 if self.removal.is_some() || self.awaits_rescue() || self.raft.group.begin_restore().is_err()
                 {
                     return new.finish(&self.raft, false);

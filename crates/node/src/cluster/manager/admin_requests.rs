@@ -16,6 +16,8 @@ use crate::cluster::manager::cluster_status::{ClusterStatus, NodeReport};
 pub(crate) enum AdminRequest {
     /// Asks for the cluster and the name of the node.
     Identify,
+    /// Like `Identify`, from a node that expects the receiver to be a member of its cluster.
+    Introduce(NodeIdentity),
     /// Asks to join the cluster.
     Join(JoiningNode),
     /// Asks for the status of the node.
@@ -144,7 +146,7 @@ pub(crate) enum MembershipStatus {
     Outdated,
 }
 
-/// Identity of the responding node.
+/// Identity of a member of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct NodeIdentity {
     pub(crate) cluster: String,
@@ -175,7 +177,11 @@ impl AdminRequest {
     pub(crate) fn needs_link(&self) -> bool {
         !matches!(
             self,
-            Self::Identify | Self::Join(_) | Self::AddressesChanged { .. } | Self::CheckMembership { .. }
+            Self::Identify
+                | Self::Introduce(_)
+                | Self::Join(_)
+                | Self::AddressesChanged { .. }
+                | Self::CheckMembership { .. }
         )
     }
 }

@@ -62,9 +62,9 @@ pub struct NodeStatus {
     /// Recent delay of the node's writes and syncs in milliseconds; 0 if its disk is fast or idle.
     #[serde(default)]
     pub disk_delay_ms: u64,
-    /// The node is publishing confirmed messages again that the other replicas had lost.
+    /// The name of a node that should be a member according to this node, or the reverse, but belongs to another cluster.
     #[serde(default)]
-    pub is_rescuing: bool,
+    pub foreign_peer: Option<String>,
 }
 
 /// A Raft group.
@@ -132,16 +132,29 @@ pub(crate) struct NodeReport {
     /// Recent delay of the node's writes and syncs in milliseconds.
     #[serde(default)]
     pub(crate) disk_delay_ms: u64,
-    /// See [`NodeStatus::is_rescuing`].
+    /// See [`NodeStatus::foreign_peer`].
     #[serde(default)]
-    pub(crate) is_rescuing: bool,
+    pub(crate) foreign_peer: Option<String>,
     /// The node may lack declarations, for instance because it has just restarted.
     #[serde(default)]
     pub(crate) is_behind: bool,
 }
 
 impl ClusterStatus {
-    /// Returns whether all nodes are up without a slow disk or an unfinished rescue, and every group has a leader and
+    /// Returns whether every group has a leader, and as many voters as the nodes allow.
+    pub(crate) fn has_replicas(&self) -> bool {
+        self.groups.iter().all(|group| {
+            let voters = group.members.iter().filter(|member| member.is_voter).count();
+            group.has_leader() && group.has_stable_members() && voters >= self.voters_min(group)
+        })
+    }
+
+    fn voters_min(&self, group: &GroupOverview) -> usize {
+        let replicas = usize::from(self.replicas);
+        if group.group == METADATA_GROUP { replicas.min(METADATA_VOTERS_MAX) } else { replicas }
+    }
+
+    /// Returns whether all nodes are up without a slow disk, and every group has a leader and
     /// all its replicas in sync and spread over the zones.
     #[must_use]
     pub fn is_complete(&self) -> bool {
@@ -151,9 +164,9 @@ impl ClusterStatus {
             let voters: Vec<_> =
                 group.members.iter().filter(|member| member.is_voter).map(|member| member.node).collect();
             let has_copies = if group.group == METADATA_GROUP {
-                voters.len() >= usize::from(self.replicas).min(METADATA_VOTERS_MAX)
+                voters.len() >= self.voters_min(group)
             } else {
-                let expected = zones.group_size(group.requested_replicas).max(self.replicas.into());
+                let expected = zones.group_size(group.requested_replicas).max(self.voters_min(group));
                 voters.len() >= expected && voters.len() == group.members.len()
             };
             let voting = staying().filter(|node| voters.contains(&node.node));
@@ -163,7 +176,7 @@ impl ClusterStatus {
                 && in_one_zone <= zones.voters_per_zone_max(voters.len())
                 && group.members.iter().all(|member| member.is_in_sync)
         };
-        let is_well = |node: &NodeStatus| node.is_up && !node.has_slow_disk && !node.is_rescuing;
+        let is_well = |node: &NodeStatus| node.is_up && !node.has_slow_disk;
         self.nodes.iter().all(is_well) && self.groups.iter().all(is_complete)
     }
 }

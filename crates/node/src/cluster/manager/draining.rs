@@ -123,9 +123,25 @@ impl<E: Environment> Handover<E> {
 }
 
 impl<E: Environment> Manager<E> {
+    /// Waits, at most for the timeout of a drain, while groups are getting their replicas.
+    ///
+    /// The groups of a new cluster begin with one voter, and get the others within seconds. A group that has only one or two
+    /// when this node stops would have no majority, although two of three nodes are up.
+    async fn wait_for_replicas(self: &Arc<Self>) {
+        let deadline = Instant::now() + self.options.drain;
+        while Instant::now() < deadline {
+            let is_forming = self.local.environment.is_forming();
+            if !is_forming && (!self.local.reaches_all() || self.status(false).await.has_replicas()) {
+                return;
+            }
+            sleep(REPORT_INTERVAL).await;
+        }
+    }
+
     /// Transfers leadership of all groups and accepts none. Waits until the timeout for a drain; returns the number of
     /// groups that this node still leads.
     pub(super) async fn drain(self: &Arc<Self>) -> usize {
+        self.wait_for_replicas().await;
         if !self.handover.is_draining.swap(true, Ordering::AcqRel) {
             tracing::info!("draining: transferring leadership to other nodes");
             self.wake();

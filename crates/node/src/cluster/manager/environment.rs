@@ -41,6 +41,10 @@ pub(crate) trait Environment: Send + Sync + 'static {
     fn disk_delay_ms(&self) -> u64;
     /// Returns whether this node knows all confirmed declarations.
     fn is_up_to_date(&self) -> bool;
+    /// Returns whether this node has just created or joined its cluster, and is not ready for clients yet.
+    fn is_forming(&self) -> bool;
+    /// Records that all groups have their replicas, so that this node is ready.
+    fn finish_forming(&self);
     /// Returns whether there is a link to the node.
     fn is_linked(&self, node: NodeId) -> bool;
     /// Returns whether the node has recently sent something over its link.
@@ -54,8 +58,8 @@ pub(crate) trait Environment: Send + Sync + 'static {
     /// Returns the number of queues on this node whose messages have not all been transferred to their
     /// successors.
     fn unmigrated_queues(&self) -> impl Future<Output = u64> + Send;
-    /// Returns whether messages that this node has rescued still wait to be published.
-    fn is_rescuing(&self) -> impl Future<Output = bool> + Send;
+    /// Saves all messages of this node in backup files.
+    fn rescue_node(&self);
     /// Returns the most replicas that a queue of the group asks for; 0 if none does.
     fn requested_replicas(&self, group: GroupId) -> usize;
     /// Returns for each topic the groups of its partitions.

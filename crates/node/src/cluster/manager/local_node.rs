@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use warren_core::broker::ids::{METADATA_GROUP, NodeId};
 
 use super::Environment;
-use super::admin_requests::{AdminRequest, AdminResponse, Rejection};
+use super::admin_requests::{AdminRequest, AdminResponse, NodeIdentity, Rejection};
 use super::cluster_status::NodeReport;
 use crate::base::cluster::members::MemberNode;
 use crate::cluster::formation::membership::{KnownMember, Membership};
@@ -19,6 +19,15 @@ pub(super) struct LocalNode<E> {
 }
 
 impl<E: Environment> LocalNode<E> {
+    pub(super) fn identity(&self) -> NodeIdentity {
+        NodeIdentity {
+            cluster: self.own.cluster.clone(),
+            node: self.own.node,
+            name: self.own.name.clone(),
+            now_ms: self.environment.now_ms(),
+        }
+    }
+
     pub(super) fn is_up(&self, node: NodeId) -> bool {
         node == self.own.node || self.environment.is_linked(node)
     }

@@ -12,6 +12,7 @@
 //! - `reconcile`: executes the planner's steps
 //! - `reports`: collects status reports of all nodes
 //! - `requests`: handles requests of other nodes and of operators
+//! - `seeds`: waits until a new cluster is formed, and detects nodes of another cluster
 //! - `service`: the manager's task
 //! - `sole_survivor`: continues with one node after the others were lost
 
@@ -30,6 +31,7 @@ pub(crate) mod planner;
 mod reconcile;
 mod reports;
 mod requests;
+mod seeds;
 mod service;
 mod sole_survivor;
 #[cfg(test)]
@@ -39,6 +41,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use warren_core::broker::ids::NodeId;
 
 use crate::base::cluster::members::MemberNode;
@@ -76,6 +79,8 @@ pub(crate) struct Manager<E> {
     planner: Mutex<Planner>,
     members: MemberChanges<E>,
     handover: Handover<E>,
+    /// The name of a node of another cluster, and the time of the last contact with it.
+    foreign_peer: Mutex<Option<(String, Instant)>>,
     /// Signals that there may be work.
     wake_up: Notify,
 }
@@ -87,6 +92,7 @@ impl<E: Environment> Manager<E> {
             planner: Mutex::new(Planner::new(options.plan)),
             members: MemberChanges::new(Arc::clone(&local)),
             handover: Handover::new(Arc::clone(&local)),
+            foreign_peer: Mutex::default(),
             wake_up: Notify::new(),
             local,
             options,

@@ -30,8 +30,7 @@ use crate::cluster::manager::cluster_status::QueueOverview;
 use crate::cluster::metadata_command::{MetadataCommand, MetadataReply};
 use crate::cluster::peer::PeerMessage;
 use crate::cluster::transport::PeerLinks;
-use crate::cluster::upgrade::NodeVersions;
-use crate::cluster::{rescue, upgrade};
+use crate::cluster::upgrade::{self, NodeVersions};
 use crate::lock;
 
 /// Timeouts for tasks of this node and for other nodes.
@@ -161,6 +160,14 @@ impl Environment for NodeEnvironment {
         self.shared.is_up_to_date(self.shared.clock.now_ms())
     }
 
+    fn is_forming(&self) -> bool {
+        self.cluster.state.is_forming.load(Ordering::Relaxed)
+    }
+
+    fn finish_forming(&self) {
+        self.cluster.state.is_forming.store(false, Ordering::Relaxed);
+    }
+
     fn is_linked(&self, node: NodeId) -> bool {
         self.links.is_up(node)
     }
@@ -213,8 +220,8 @@ impl Environment for NodeEnvironment {
         remaining
     }
 
-    async fn is_rescuing(&self) -> bool {
-        rescue::is_unfinished(&self.shared.config, &self.cluster).await
+    fn rescue_node(&self) {
+        self.cluster.rescue_node();
     }
 
     fn groups_of_partitions(&self) -> Vec<Vec<GroupId>> {
@@ -291,7 +298,8 @@ impl Environment for NodeEnvironment {
     }
 
     async fn ask_address(&self, address: &str, request: &AdminRequest) -> Result<AdminResponse, String> {
-        decode_response(&self.links.request(address, &encode(request)).await?)
+        let is_for_any_cluster = matches!(request, AdminRequest::Introduce(_));
+        decode_response(&self.links.request(address, &encode(request), is_for_any_cluster).await?)
     }
 
     async fn propose(&self, command: MetadataCommand) -> Result<MetadataReply, String> {

@@ -25,7 +25,7 @@ const ADDRESS_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 impl<E: Environment> Manager<E> {
     /// Runs until dropped.
     pub(crate) async fn run(self: Arc<Self>) {
-        tokio::join!(self.reconcile_regularly(), self.publish_own_state());
+        tokio::join!(self.reconcile_regularly(), self.publish_own_state(), self.watch_seeds());
     }
 
     async fn reconcile_regularly(self: &Arc<Self>) {

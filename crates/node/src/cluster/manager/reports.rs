@@ -44,7 +44,7 @@ impl<E: Environment> Manager<E> {
             reachable_nodes: self.local.reachable_nodes(),
             yields_leadership: self.handover.yields(),
             disk_delay_ms: self.local.environment.disk_delay_ms(),
-            is_rescuing: self.local.environment.is_rescuing().await,
+            foreign_peer: self.foreign_peer(),
             is_behind: !self.local.environment.is_up_to_date(),
         }
     }
@@ -136,7 +136,7 @@ impl<E: Environment> Manager<E> {
                 zone: known.placement.zone,
                 has_slow_disk: known.has_slow_disk,
                 disk_delay_ms: report.map_or(0, |report| report.disk_delay_ms),
-                is_rescuing: report.is_some_and(|report| report.is_rescuing),
+                foreign_peer: report.and_then(|report| report.foreign_peer.clone()),
             }
         });
         ClusterStatus {

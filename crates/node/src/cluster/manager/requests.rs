@@ -5,9 +5,7 @@ use std::sync::Arc;
 use warren_core::broker::ids::{GroupId, NodeId};
 
 use super::{Environment, Manager, describe_node};
-use crate::cluster::manager::admin_requests::{
-    AdminRequest, AdminResponse, MembershipStatus, NodeIdentity, Rejection,
-};
+use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse, MembershipStatus, Rejection};
 use crate::cluster::upgrade;
 
 /// Source of a request.
@@ -32,12 +30,11 @@ impl<E: Environment> Manager<E> {
             return AdminResponse::reject("only members of the cluster may send this request");
         }
         match request {
-            AdminRequest::Identify => AdminResponse::Identity(NodeIdentity {
-                cluster: self.local.own.cluster.clone(),
-                node: self.local.own.node,
-                name: self.local.own.name.clone(),
-                now_ms: self.local.environment.now_ms(),
-            }),
+            AdminRequest::Identify => AdminResponse::Identity(self.local.identity()),
+            AdminRequest::Introduce(peer) => {
+                self.note_peer(&peer);
+                AdminResponse::Identity(self.local.identity())
+            }
             AdminRequest::CheckMembership { cluster, node, run, log_ends }
                 if cluster == self.local.own.cluster =>
             {

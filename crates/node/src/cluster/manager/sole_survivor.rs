@@ -33,6 +33,14 @@ impl<E: Environment> LocalNode<E> {
                 up.join(", ")
             ));
         }
+        if self.environment.groups().await.iter().any(|group| group.has_diverged) {
+            self.environment.rescue_node();
+            return AdminResponse::reject(
+                "this node has diverged from the other nodes, so it cannot continue their cluster. It saves its messages \
+                 in the folder `rescued` of its data directory. Start the other nodes, or a new cluster, and add each \
+                 backup file with `warren restore --append`",
+            );
+        }
         if self.environment.continue_alone(METADATA_GROUP).await != Some(true) {
             return AdminResponse::reject("this node has not received the metadata of the cluster");
         }

@@ -191,12 +191,21 @@ impl PeerLinks {
     }
 
     /// Sends a request to an address, without a link.
+    /// A node of another cluster refuses the connection, unless the request `is_for_any_cluster`.
     ///
     /// # Errors
     /// Fails without a connection or a response.
-    pub(crate) async fn request(&self, address: &str, request: &[u8]) -> Result<Bytes, String> {
-        let LinkContext { options, own, .. } = &*self.context;
-        send_request(options, own, address, request).await.map_err(|error| error.to_string())
+    pub(crate) async fn request(
+        &self,
+        address: &str,
+        request: &[u8],
+        is_for_any_cluster: bool,
+    ) -> Result<Bytes, String> {
+        let mut own = self.context.own.clone();
+        if is_for_any_cluster {
+            own.cluster.clear();
+        }
+        send_request(&self.context.options, &own, address, request).await.map_err(|error| error.to_string())
     }
 
     /// Records a node's run number. Connections of earlier runs are rejected.

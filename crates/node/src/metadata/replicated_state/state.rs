@@ -271,8 +271,19 @@ impl MetadataState {
         if is_new {
             let _ =
                 context.apply_topology(node_run.node, Command::DeleteTransientQueues { node: node_run.node });
+            let row = context.topology.skip_queue_ids(self.queue_ids_to_skip(node_run));
+            context.put(row);
         }
         self.member_changed(node_run.node, context);
+    }
+
+    /// Returns the number of queue IDs that the start of a node skips: the same on all nodes, but different for each start.
+    ///
+    /// After a volume was reset to a snapshot, a majority can forget that queue 7 was declared, while a returning node
+    /// still has messages for it. With consecutive IDs, the majority would call its next queue 7 too, and the messages of
+    /// two vhosts would meet in it. A reset needs a start, so the two histories continue with distant IDs.
+    fn queue_ids_to_skip(&self, NodeRun { node, run }: NodeRun) -> u64 {
+        crc32c::crc32c([self.applied_index, node.into(), run].map(u64::to_le_bytes).as_flattened()).into()
     }
 
     fn member_changed(&self, node: NodeId, context: &mut EntryContext<'_>) {

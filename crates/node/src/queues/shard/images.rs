@@ -2,11 +2,14 @@
 
 use std::sync::Arc;
 
+use warren_core::broker::queue::QueueImage;
+use warren_core::broker::topology::QueueEntry;
 use warren_storage::SnapshotScope;
 
 use super::Shard;
 use crate::base::containment::QueueStop;
 use crate::base::hold::{Held, ImageRequest, KeptChunks, ShardImage};
+use crate::queues::cold::ColdLink;
 
 impl Shard {
     /// Takes an image between two rounds, and handles no input until the hold ends.
@@ -28,13 +31,22 @@ impl Shard {
             !excluded.contains(&slot.entry.id) && !slot.queue.is_broken() && is_intact(slot.entry.id)
         });
         let queues: Vec<_> = wanted.map(|slot| (Arc::clone(&slot.entry), slot.queue.image())).collect();
+        let chunks = self.cold.keep_chunks(&queues);
+        // The backup may have stopped waiting.
+        let _ = reply.send(ShardImage { term, queues, chunks });
+    }
+}
+
+impl ColdLink {
+    /// Keeps the chunks of these images readable. Returns `None` if all their messages are in memory.
+    pub(crate) fn keep_chunks(
+        &self,
+        queues: &[(Arc<QueueEntry>, QueueImage)],
+    ) -> Option<Arc<dyn KeptChunks>> {
         let cold = queues.iter().filter(|(_, image)| image.segments.iter().any(|it| it.chunk().is_some()));
         let scope =
             SnapshotScope { queues: cold.map(|(entry, _)| entry.id.0).collect(), ..SnapshotScope::default() };
-        // The snapshot precedes all later writes of this shard, so none of them takes a chunk from the image.
-        let chunks = (!scope.queues.is_empty())
-            .then(|| Arc::new(self.cold.snapshot(scope, drop)) as Arc<dyn KeptChunks>);
-        // The backup may have stopped waiting.
-        let _ = reply.send(ShardImage { term, queues, chunks });
+        // The snapshot precedes all later writes of this link, so none of them takes a chunk from the image.
+        (!scope.queues.is_empty()).then(|| Arc::new(self.snapshot(scope, drop)) as Arc<dyn KeptChunks>)
     }
 }

@@ -102,7 +102,6 @@ function nodeStateView(node, status) {
     if (status?.is_leaving) return state('leaving', 'warn');
     if (node?.running === false || status?.is_up === false) return state('down', 'bad');
     if (status?.is_draining || node?.being_drained) return state('draining', 'warn');
-    if (status?.is_rescuing) return state('rescuing', 'warn');
     if (status?.has_slow_disk) return state('slow disk', 'warn');
     return state('up', 'good');
 }

@@ -8,16 +8,19 @@
 //! - `selection`: the queues of a backup
 //! - `begin`: leads all nodes to that moment; `requests`: the steps that it sends
 //! - `images`: takes and keeps the images on each node; `pages`: reads one
-//! - `saved_message`: the encoding of messages in the file
+//! - `file`: the format of the file; `saved_message`: the encoding of its messages
+//! - `rescue`: the files that a node writes by itself when it has messages that the others have lost
 //! - `convert`: from records to saved messages, and back
 //!
 //! `handle::backup` checks permissions.
 
 pub(crate) mod begin;
 pub(super) mod convert;
+pub mod file;
 pub(crate) mod images;
 pub(crate) mod pages;
 pub(crate) mod requests;
+pub(crate) mod rescue;
 pub(crate) mod saved_message;
 pub(crate) mod selection;
 

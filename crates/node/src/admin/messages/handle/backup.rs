@@ -130,9 +130,12 @@ impl Backups {
         let obstacle = if name.source == MessageSource::Queue && (!entry.durable || entry.exclusive.is_some())
         {
             "exists, but is not durable: delete it"
+        } else if appends && !source.is_stream {
+            // That includes the rescued messages of a stream, which have no offsets.
+            return Ok(None);
         } else if entry.settings.is_stream() != source.is_stream {
             "exists with another type: delete it"
-        } else if appends && !source.is_stream || !self.has_messages(name, &entry).await? {
+        } else if !self.has_messages(name, &entry).await? {
             return Ok(None);
         } else if source.is_stream {
             "has messages, but a stream must be new to get its offsets back: delete it, or leave it out with --queues"

@@ -47,7 +47,12 @@ impl Publisher {
         self.router.route(context, !self.watchers.any(), publish, &properties, &keys).ok()
     }
 
-    fn needed_bytes(&mut self, context: &mut Context, publish: &Publish<'_>) -> Option<u64> {
+    /// Returns the size of all copies of a publish, or `None` if it cannot be routed.
+    pub(in crate::clients::connection) fn needed_bytes(
+        &mut self,
+        context: &mut Context,
+        publish: &Publish<'_>,
+    ) -> Option<u64> {
         let route = self.route_ahead(context, publish)?;
         let channel = context.channels.get(publish.channel)?;
         let RouteParts { targets, replies, delay_queues, .. } = route.parts(&channel.routes);

@@ -17,7 +17,6 @@ use warren_storage::shared_buffers::share;
 
 use super::Publisher;
 use crate::base::inputs::ClientInput;
-use crate::base::refused_publishes::RefusalReason;
 use crate::clients::connection::context::Context;
 
 const _: () =
@@ -59,11 +58,13 @@ impl Publisher {
     pub(in crate::clients::connection) fn publish_large(
         &mut self,
         context: &mut Context,
-        publish: LargePublish,
-    ) -> Result<(), AmqpError> {
-        let sent = self.check_and_send(context, &publish.publish(), true);
-        let sent = sent.inspect_err(|_| context.count_refused(RefusalReason::ChannelClosed, 1))?;
-        let Some(prepared) = sent else { return Ok(()) };
+        publish: Box<LargePublish>,
+    ) -> Result<(), (AmqpError, Box<LargePublish>)> {
+        let prepared = match self.check_and_send(context, &publish.publish(), true) {
+            Ok(Some(prepared)) => prepared,
+            Ok(None) => return Ok(()),
+            Err(error) => return Err((error, publish)),
+        };
         let mut records = prepared.record(publish.into_bytes());
         let PreparedPublish { channel, targets, persistent, number, .. } = *prepared;
         self.sent_large_bytes += records.len();

@@ -246,10 +246,11 @@ impl Publisher {
         self.mandatory_requests.has_unnumbered(channel)
     }
 
+    /// # Errors
+    /// A temporary one if the disks lack the room. Nothing has happened then, and the publish can be repeated.
     #[inline(always)]
     pub(super) fn publish(&mut self, context: &mut Context, publish: &Publish<'_>) -> Result<(), AmqpError> {
-        let sent = self.check_and_send(context, publish, false);
-        sent.map(drop).inspect_err(|_| context.count_refused(RefusalReason::ChannelClosed, 1))
+        self.check_and_send(context, publish, false).map(drop)
     }
 
     /// If `is_large`, the message may be returned instead of copied into a batch.
@@ -543,7 +544,7 @@ fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).unwrap_or_default()
 }
 
-/// Refuses a message whose copies would not fit on the disks.
+/// Fails for a message whose copies would not fit on the disks.
 #[inline(always)]
 fn check_disk_budget(
     context: &Context,

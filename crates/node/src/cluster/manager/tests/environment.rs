@@ -41,6 +41,14 @@ impl Environment for FakeEnvironment {
         true
     }
 
+    fn is_forming(&self) -> bool {
+        !self.state().formed.contains(&self.node)
+    }
+
+    fn finish_forming(&self) {
+        self.state().formed.insert(self.node);
+    }
+
     fn is_linked(&self, node: NodeId) -> bool {
         let state = self.state();
         let link = (self.node.min(node), self.node.max(node));
@@ -66,9 +74,7 @@ impl Environment for FakeEnvironment {
         self.state().unmigrated_queues
     }
 
-    async fn is_rescuing(&self) -> bool {
-        false
-    }
+    fn rescue_node(&self) {}
 
     fn groups_of_partitions(&self) -> Vec<Vec<GroupId>> {
         Vec::new()

@@ -77,7 +77,7 @@ async fn a_drained_node_gets_no_groups_from_another_one_that_gives_them_up() {
     cluster.command(1, drain()).await.unwrap();
     cluster.command(2, drain()).await.unwrap();
     assert_eq!(cluster.led_groups(3), 9);
-    let before = tokio::time::Instant::now();
+    let before = Instant::now();
     let text = cluster.command(3, drain()).await.unwrap();
     assert!(text.starts_with("node3 still leads 9 groups"), "{text}");
     assert_eq!(before.elapsed(), Duration::ZERO);

@@ -38,6 +38,8 @@ struct ClusterState {
     unlinked: BTreeSet<NodeId>,
     /// Broken links between two nodes, lower ID first.
     cut_links: BTreeSet<(NodeId, NodeId)>,
+    /// Nodes that have found all groups with their replicas.
+    formed: BTreeSet<NodeId>,
     removed: BTreeSet<NodeId>,
     notified_of_removal: BTreeSet<NodeId>,
     unreplicated_queues: u64,
@@ -393,7 +395,7 @@ async fn a_drained_node_leads_no_group_until_the_drain_ends() {
 #[tokio::test(start_paused = true)]
 async fn a_drain_without_other_members_ends_immediately() {
     let cluster = TestCluster::create();
-    let before = tokio::time::Instant::now();
+    let before = Instant::now();
     let text = cluster.command(1, AdminRequest::Drain { node: None, on: true }).await.unwrap();
     assert!(text.starts_with("node1 still leads 9 groups"), "{text}");
     assert_eq!(before.elapsed(), Duration::ZERO);

@@ -21,7 +21,9 @@ use std::io::{self, Read, Write};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use warren_node::{BackupSource, SAVED_BYTES_MAX, SavedMessage};
+
+use super::BackupSource;
+use super::saved_message::{SAVED_BYTES_MAX, SavedMessage};
 
 const MAGIC: &[u8; 8] = b"WARRENBK";
 const VERSION: u32 = 1;
@@ -33,23 +35,27 @@ const CONTENTS: u8 = 1;
 const MESSAGES: u8 = 2;
 const END: u8 = 3;
 
-#[derive(Deserialize, Serialize)]
-pub(super) struct Contents {
+/// The first block of a file.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct Contents {
     /// When the backup began, Unix milliseconds.
-    pub(super) began_ms: u64,
-    pub(super) definitions: Value,
-    pub(super) sources: Vec<BackupSource>,
+    pub began_ms: u64,
+    pub definitions: Value,
+    pub sources: Vec<BackupSource>,
 }
 
-pub(super) struct FileWriter<W> {
+/// Writes a file. Errors are those of the output.
+#[derive(Debug)]
+pub struct FileWriter<W> {
     out: W,
     checksum: u32,
     counts: Vec<u64>,
     bytes: u64,
 }
 
+#[expect(clippy::missing_errors_doc, reason = "the type documents them")]
 impl<W: Write> FileWriter<W> {
-    pub(super) fn begin(out: W, contents: &Contents) -> io::Result<Self> {
+    pub fn begin(out: W, contents: &Contents) -> io::Result<Self> {
         let mut writer = Self { out, checksum: 0, counts: vec![0; contents.sources.len()], bytes: 0 };
         writer.write(MAGIC)?;
         writer.write(&VERSION.to_le_bytes())?;
@@ -58,17 +64,17 @@ impl<W: Write> FileWriter<W> {
     }
 
     /// Adds `count` saved messages of the source at this position in the contents.
-    pub(super) fn add(&mut self, source: usize, messages: &[u8], count: u64) -> io::Result<()> {
+    pub fn add(&mut self, source: usize, messages: &[u8], count: u64) -> io::Result<()> {
         self.counts[source] += count;
         if count == 0 { Ok(()) } else { self.write_block(MESSAGES, source, messages) }
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// Writes the end mark. Returns the number of messages of each source.
-    pub(super) fn finish(mut self) -> io::Result<Vec<u64>> {
+    pub fn finish(mut self) -> io::Result<Vec<u64>> {
         self.write_block(END, 0, &serde_json::to_vec(&self.counts)?)?;
         self.out.flush()?;
         Ok(self.counts)
@@ -100,7 +106,8 @@ impl<W: Write> FileWriter<W> {
 }
 
 /// Errors are texts that name the position.
-pub(super) struct FileReader<R> {
+#[derive(Debug)]
+pub struct FileReader<R> {
     input: R,
     checksum: u32,
     position: u64,
@@ -110,15 +117,17 @@ pub(super) struct FileReader<R> {
 }
 
 /// Saved messages that have passed all checks.
-pub(super) struct Block {
+#[derive(Debug)]
+pub struct Block {
     /// The position of their source in the contents.
-    pub(super) source: usize,
-    pub(super) messages: Vec<u8>,
-    pub(super) count: u64,
+    pub source: usize,
+    pub messages: Vec<u8>,
+    pub count: u64,
 }
 
+#[expect(clippy::missing_errors_doc, reason = "the type documents them")]
 impl<R: Read> FileReader<R> {
-    pub(super) fn begin(input: R) -> Result<(Self, Contents), String> {
+    pub fn begin(input: R) -> Result<(Self, Contents), String> {
         let mut reader = Self { input, checksum: 0, position: 0, block_position: 0, counts: Vec::new() };
         if reader.read_array()? != *MAGIC {
             return Err("it is no backup of Warren, or is damaged at byte 0".to_owned());
@@ -146,12 +155,12 @@ impl<R: Read> FileReader<R> {
         Ok((reader, contents))
     }
 
-    pub(super) fn position(&self) -> u64 {
+    pub fn position(&self) -> u64 {
         self.position
     }
 
     /// Returns the next messages, or `None` after the end mark was found and checked.
-    pub(super) fn next_block(&mut self) -> Result<Option<Block>, String> {
+    pub fn next_block(&mut self) -> Result<Option<Block>, String> {
         match self.read_block()? {
             (MESSAGES, source, messages) if source < self.counts.len() => {
                 let count =
@@ -236,7 +245,7 @@ impl<R: Read> FileReader<R> {
 mod tests {
     use super::*;
 
-    const FILE: &[u8] = include_bytes!("../../../amqp-tests/fixtures/backup/version-1");
+    const FILE: &[u8] = include_bytes!("../../../../../../amqp-tests/fixtures/backup/version-1");
 
     fn read_all(file: &[u8]) -> Result<(), String> {
         let (mut reader, _) = FileReader::begin(file)?;
