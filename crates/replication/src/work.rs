@@ -323,6 +323,25 @@ impl Group {
         }
     }
 
+    /// Returns messages that only show that this member is alive: a leader's heartbeats, or a follower's response. The host
+    /// may repeat them while it is too busy to drive the group. They commit nothing, and extend no lease.
+    #[must_use]
+    pub fn idle_heartbeats(&self) -> Vec<(NodeId, Bytes)> {
+        let raft = &self.raw.raft;
+        let (kind, receivers): (_, Vec<_>) = match raft.state {
+            _ if !self.is_intact() || self.is_restoring() => return Vec::new(),
+            StateRole::Leader => (MessageType::MsgHeartbeat, raft.prs().iter().map(|(id, _)| *id).collect()),
+            _ => (MessageType::MsgHeartbeatResponse, vec![raft.leader_id]),
+        };
+        let heartbeat = |to: u64| {
+            let mut message = Message { from: self.own_id(), to, term: raft.term, ..Message::default() };
+            message.set_msg_type(kind);
+            let bytes = wire::encode(message, &self.raw.store().entries, false, None).ok()??;
+            Some((NodeId::try_from(to).ok()?, bytes))
+        };
+        receivers.into_iter().filter(|to| ![0, self.own_id()].contains(to)).filter_map(heartbeat).collect()
+    }
+
     fn is_probing(&self, member: u64) -> bool {
         self.raw.raft.prs().get(member).is_some_and(|progress| progress.state == ProgressState::Probe)
     }

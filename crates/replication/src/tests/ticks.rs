@@ -38,6 +38,29 @@ fn heartbeats_do_not_wait_for_the_sync_of_a_checkpoint() {
 }
 
 #[test]
+fn idle_heartbeats_keep_a_busy_leader_and_a_leader_of_busy_followers_in_office() {
+    for is_leader_busy in [true, false] {
+        let (busy, mut others): (Vec<_>, Vec<_>) =
+            quiet_members(1).partition(|it| it.is_leader() == is_leader_busy);
+        let heartbeats =
+            Vec::from_iter(busy.iter().map(|member| (member.options.node, member.idle_heartbeats())));
+        for member in &mut others {
+            let (state, own) = (member.raw.raft.state, member.options.node);
+            for _ in 0..100 {
+                for (from, messages) in &heartbeats {
+                    for (_, message) in messages.iter().filter(|(to, _)| *to == own) {
+                        member.step(*from, message, member.now_ms).unwrap();
+                    }
+                }
+                member.tick(member.now_ms + 50);
+                assert_eq!(member.raw.raft.state, state);
+            }
+            assert!(member.lease_until_ms(member.now_ms) <= member.now_ms);
+        }
+    }
+}
+
+#[test]
 fn a_follower_that_sleeps_notices_a_silent_leader_at_the_same_time() {
     let campaign_ms = |seed, next_ms: fn(&Group) -> u64| {
         let mut follower = quiet_members(seed).find(|member| !member.is_leader()).unwrap();

@@ -7,8 +7,8 @@
 //! - Above the limit that the resource monitor sets, connections with small messages take turns too, and those with very
 //!   large ones wait. If the total does not fall for a second, the user with most of it loses connections.
 //!
-//! The turns must go on above the limit. When an alarm ends, thousands of publishers resume at once, and together exceed the
-//! limit with half a message each. If all of them waited for the total to fall, none could complete its message.
+//! The turns must go on above the limit. Thousands of publishers can together exceed it with half a message
+//! each. If all of them waited for the total to fall, none could complete its message.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,6 +1,7 @@
 //! Limits for memory, disk space and file descriptors.
 //!
 //! - `resource_alarm`: blocks publishers during an alarm
+//! - `resumption`: unblocks them a few at a time
 //! - `alarm_budget`: limits the sum of all exceptions to the alarms
 //! - `disk_budget`: disk space for accepted messages that are not written yet
 //! - `full_queues`: queues whose publishers must wait
@@ -18,6 +19,7 @@ pub(crate) mod machine;
 pub(crate) mod message_budget;
 pub(crate) mod missing_majorities;
 pub(crate) mod resource_alarm;
+pub(crate) mod resumption;
 pub(crate) mod storage_accounts;
 
 use std::sync::Arc;
@@ -34,6 +36,7 @@ use large_message_budget::LargeMessageBudget;
 use message_budget::MessageBudget;
 use missing_majorities::MissingMajorities;
 use resource_alarm::ResourceAlarms;
+use resumption::Resumption;
 use storage_accounts::StorageAccounts;
 
 /// Default memory limit in percent of the machine's memory, as in RabbitMQ 4.
@@ -52,6 +55,7 @@ const UNDELIVERABLE_BYTES: u64 = 1 << 30;
 #[derive(Debug)]
 pub(crate) struct Resources {
     pub(crate) alarms: ResourceAlarms,
+    pub(crate) resumption: Resumption,
     pub(crate) alarm_budget: AlarmBudget,
     pub(crate) disk_budget: DiskBudget,
     pub(crate) message_budget: Arc<MessageBudget>,
@@ -74,6 +78,7 @@ impl Resources {
         let owners = usize::from(layout.shards) + usize::from(layout.groups);
         Self {
             alarms: ResourceAlarms::default(),
+            resumption: Resumption::default(),
             alarm_budget: AlarmBudget::new(config.limits.alarm_budget_bytes),
             disk_budget: DiskBudget::default(),
             message_budget: Arc::new(MessageBudget::new(messages_bytes(config), owners)),

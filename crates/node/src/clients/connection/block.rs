@@ -37,6 +37,7 @@ use super::{Client, READ_BYTES_MAX};
 use crate::base::refused_publishes::RefusalReason;
 use crate::base::resources::Resources;
 use crate::base::resources::missing_majorities::NO_MAJORITY;
+use crate::base::resources::resumption::Ticket;
 
 /// How often a blocked connection is checked for a closed socket or a pending `connection.close`.
 pub(super) const CHECK_INTERVAL_MS: u64 = 1000;
@@ -51,6 +52,8 @@ const TX_COMMIT: MethodId = (90, 20);
 pub(super) struct BlockState {
     /// Set while the connection is blocked.
     next_check_ms: Option<u64>,
+    /// Set while the connection waits for its turn to resume after an alarm.
+    ticket: Option<Ticket>,
     /// The client was sent `connection.blocked`, and not yet `connection.unblocked`.
     is_notified: bool,
     /// The client has sent `connection.close` or closed its socket, so its remaining input is finite.
@@ -315,7 +318,16 @@ impl Client {
         if block.next_check_ms.is_none() && !block.is_notified {
             return;
         }
-        if block.reason(&context.shared.resources).is_none() {
+        let resources = &context.shared.resources;
+        if block.reason(resources).is_none() {
+            if block.next_check_ms.is_some() {
+                let is_memory_short = resources.large_message_budget.is_exceeded();
+                block.ticket = resources.resumption.next(block.ticket, is_memory_short, context.now_ms);
+                if let Some(ticket) = block.ticket {
+                    block.next_check_ms = Some(ticket.at_ms);
+                    return;
+                }
+            }
             (block.next_check_ms, self.has_unhandled_inputs) = (None, true);
             block.awaited_groups.clear();
             context.counters.report_soon();
@@ -331,6 +343,8 @@ impl Client {
         if block.next_check_ms.is_none_or(|at_ms| at_ms > context.now_ms) {
             return;
         }
+        // The ticket has expired during the next alarm.
+        block.ticket = None;
         block.next_check_ms = Some(context.now_ms + CHECK_INTERVAL_MS);
         let is_leaving = self.session.block.is_leaving || self.is_peer_leaving().await;
         let is_gone = is_leaving && self.socket.is_half_closed().await;

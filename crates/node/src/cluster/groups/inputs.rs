@@ -33,13 +33,18 @@ impl GroupTask {
     pub(super) fn handle_input(&mut self, input: GroupInput) {
         match input {
             GroupInput::Requests(requests) => match &mut self.stage {
-                Stage::Leader(leader) => leader.receive(requests),
+                Stage::Leader(leader) => {
+                    let bytes = requests.message_bytes();
+                    leader.receive(requests);
+                    self.note_input_size(bytes);
+                }
                 Stage::AwaitsMetadata(_) | Stage::Loading | Stage::Replica(_) => {
                     self.responses.push(not_leader(&requests));
                 }
             },
             GroupInput::Raft(from, mut messages) => {
                 messages.retain(|message| self.has_room_for_entries(message.len()));
+                self.note_input_size(messages.iter().map(bytes::Bytes::len).sum());
                 self.raft.receive(from, &messages, self.now_ms);
             }
             GroupInput::LogSynced(index) => self.raft.log_synced(index),

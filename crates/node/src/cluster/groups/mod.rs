@@ -13,6 +13,7 @@
 //! - `invariants`: what must be equal on all nodes, for the simulation
 //! - `leader`, `replica`: the queues on the leader and on other members
 //! - `leadership`: becoming leader and stepping down
+//! - `long_rounds`: heartbeats while a round copies many megabytes
 //! - `pending_responses`: responses that wait for a commit
 //! - `replica_removal`: deletes the replica of a removed member
 //! - `row`: format of the group's row in the cold store
@@ -30,6 +31,7 @@ mod inputs;
 mod invariants;
 mod leader;
 mod leadership;
+mod long_rounds;
 mod pending_responses;
 mod replica;
 mod replica_removal;
@@ -91,6 +93,8 @@ pub(crate) struct GroupTask {
     /// Whether the group begins again without data after the removal, with this node as the only member.
     recreates_group: bool,
     next_greeting_ms: u64,
+    /// Until this time, rounds may take longer than the election timeout.
+    long_rounds_until_ms: u64,
     /// With their deadlines.
     stop_requests: Vec<(u64, oneshot::Sender<()>)>,
     responses: Vec<NodeResponses>,
@@ -167,6 +171,7 @@ impl GroupTask {
             removal: None,
             recreates_group: false,
             next_greeting_ms: 0,
+            long_rounds_until_ms: 0,
             stop_requests: Vec::new(),
             responses: Vec::new(),
             inputs: Vec::new(),
@@ -241,7 +246,15 @@ impl GroupTask {
         if self.raft.has_failed() {
             return;
         }
-        self.raft.group.tick(now_ms);
+        if now_ms < self.long_rounds_until_ms {
+            self.with_heartbeats(Self::do_due_work);
+        } else {
+            self.do_due_work();
+        }
+    }
+
+    fn do_due_work(&mut self) {
+        self.raft.group.tick(self.now_ms);
         self.raft.group.emit_diverged_entries();
         self.process_work();
         let metadata_index = self.replay_metadata_index();

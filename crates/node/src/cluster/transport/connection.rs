@@ -113,6 +113,10 @@ impl Connection {
                 return Err(Error::new(ErrorKind::UnexpectedEof, "the node closed the connection"));
             }
             self.has_received.store(true, Ordering::Relaxed);
+            if count >= READ_BYTES_MAX {
+                // As for the fragments that are written.
+                tokio::task::yield_now().await;
+            }
             read_bytes = if count >= read_bytes { READ_BYTES_MAX } else { count.next_power_of_two() };
             read_bytes = read_bytes.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
         }
@@ -226,6 +230,8 @@ impl Connection {
             writer.write_all(&fragment_header(bytes)).await?;
             write(frames, bytes, writer).await?;
             remaining -= bytes;
+            // A socket that is always ready would let this task keep its thread for many megabytes.
+            tokio::task::yield_now().await;
         }
         backlog.append(&mut later);
         frames.clear(READ_BYTES_MAX);

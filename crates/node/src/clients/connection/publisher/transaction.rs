@@ -21,6 +21,8 @@ use crate::clients::connection::pending_commit::PendingCommit;
 use crate::clients::connection::settle::resume_consumers;
 use crate::queues::commit::commit;
 
+const LARGE_TRANSACTION_BYTES: usize = 8 << 20;
+
 /// Encoded reply and its receiver.
 type PendingReply = (Vec<u8>, ReplyRoute);
 
@@ -135,7 +137,13 @@ impl Publisher {
         let now_ms = context.shared.clock.now_ms();
         let replies = self.end_transaction(context, number)?;
         let channel = context.channel(number)?;
-        let content = channel.transaction.as_deref_mut().map(|transaction| transaction.finish(now_ms));
+        let content = channel.transaction.as_deref_mut().map(|transaction| {
+            // Joining its buffers must not hold up the other tasks of this thread, which send heartbeats.
+            match transaction.bytes() >= LARGE_TRANSACTION_BYTES {
+                true => warren_machine::task::block_in_place(|| transaction.finish(now_ms)),
+                false => transaction.finish(now_ms),
+            }
+        });
         let (mut content, settled) = (content.unwrap_or_default(), channel.unacked.commit());
         retarget_publishes(&context.shared.topology(), &mut content.publishes);
         content.publishes.iter_mut().for_each(|publishes| publishes.batch.publisher = publisher_id(context));
