@@ -62,16 +62,23 @@ impl Tally {
     pub(super) fn follow_source(&mut self, source: &Value, link: &Value, has_consumers: bool) {
         let (key, now) = (key_of(source), SourceCounts::of(source, link));
         let rates = [field(source, "message_stats.ack_details.rate"), field(link, "forwarded_details.rate")];
-        let is_at_rest = source["messages"].is_u64() && rates.iter().all(|rate| rate.as_f64() <= Some(0.0));
+        // RabbitMQ's number of messages can include acknowledged ones for some seconds, and its first acknowledgements have no rate.
+        let is_current = source["messages"].is_u64() && (now.forwarded == 0 || now.taken > now.forwarded);
+        let is_at_rest = is_current && rates.iter().all(|rate| rate.as_f64() <= Some(0.0));
         match self.at_source.binary_search_by(|(known, _)| known.cmp(&key)) {
             Ok(_) if self.missing_at_source(source, link) > 0 => {}
             Ok(position) if has_consumers => drop(self.at_source.remove(position)),
             Err(position) if !has_consumers && is_at_rest && !expires(source) => {
                 self.at_source.insert(position, (key, now));
             }
-            // Messages that have been published since then must not hide a loss.
-            Ok(position) if is_at_rest => self.at_source[position].1 = now,
-            _ => {}
+            // Messages that have been published since then must not hide a loss. Their number is exact while none has left.
+            Ok(position) => {
+                let before = &mut self.at_source[position].1;
+                if (before.taken, before.forwarded) == (now.taken, now.forwarded) {
+                    before.messages = before.messages.max(now.messages);
+                }
+            }
+            Err(_) => {}
         }
     }
 
