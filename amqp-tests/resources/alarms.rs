@@ -469,3 +469,28 @@ mod measurements {
         assert_eq!(ch.pull_soon(&queue).text(), "waits");
     }
 }
+
+#[test]
+fn consumers_whose_unread_deliveries_cause_a_memory_alarm_lose_their_connections() {
+    let config =
+        "[memory]\nlimit_bytes = '256MiB'\n[limits]\nmessage_bytes_max = '32MiB'\nsend_timeout_ms = 0\n";
+    let Some(broker) = Broker::own_with(config) else { return };
+    let publisher = connect_without_notifications(&broker);
+    let ch = publisher.channel(1);
+    ch.confirm_select().ok();
+    let queues = Vec::from_iter((0..12).map(|number| format!("q{number}")));
+    for queue in &queues {
+        ch.queue_declare(queue).durable().ok();
+        ch.publish("", queue, vec![7; 30 << 20]).persistent().send();
+        assert!(ch.confirm().acked);
+    }
+    let consumers = Vec::from_iter(queues.iter().map(|_| broker.connect()));
+    for (consumer, queue) in consumers.iter().zip(&queues) {
+        consumer.channel(1).consume(queue, "").send();
+    }
+    eventually("a closed consumer", || {
+        broker.log().contains("low on memory for unread deliveries").then_some(())
+    });
+    ch.put("q0", "the alarm ends");
+    assert!(ch.confirm().acked);
+}

@@ -11,7 +11,7 @@ use warren_machine::task;
 
 use crate::base::inputs::ClientInput;
 use crate::base::resources::disk_budget::{Returns, margin_bytes};
-use crate::base::resources::large_message_budget::ExcessUsage;
+use crate::base::resources::large_message_budget::{ExcessUsage, LargeMessageBudget};
 use crate::base::resources::machine;
 use crate::base::resources::resource_alarm::{NodeSpace, Resource, is_over, is_under};
 use crate::base::shared::Shared;
@@ -91,6 +91,7 @@ impl ResourceMonitor {
         // Incomplete messages and open transactions do not count. Otherwise one client could block all publishers.
         let other_bytes = used_bytes.saturating_sub(incomplete_bytes);
         self.limit_incomplete_messages(limit_bytes.saturating_sub(other_bytes));
+        self.limit_output(was_on);
         match (was_on, is_over(was_on, other_bytes, limit_bytes)) {
             (false, true) => tracing::warn!(
                 used_bytes,
@@ -109,22 +110,32 @@ impl ResourceMonitor {
     /// always allowed, so that large messages can be received while queues use all memory.
     fn limit_incomplete_messages(&self, free_bytes: u64) {
         let bytes_max = (free_bytes / 2).max(self.memory_limit_bytes / 8);
+        let budget = &self.shared.resources.large_message_budget;
+        self.enforce_limit(budget, bytes_max, "incomplete messages and open transactions");
+    }
+
+    /// During a memory alarm, limits the deliveries that wait for slow readers to a quarter of the memory limit. Otherwise a
+    /// dozen consumers that each read a large message slowly would block all publishers for as long as they like. One message
+    /// always fits, because consumers are the way out of an alarm.
+    fn limit_output(&self, has_alarm: bool) {
+        let one_message_bytes = self.shared.config.limits.message_bytes_max.saturating_add(1 << 20);
+        let bytes_max = if has_alarm { one_message_bytes.max(self.memory_limit_bytes / 4) } else { u64::MAX };
+        self.enforce_limit(&self.shared.resources.output_budget, bytes_max, "unread deliveries");
+    }
+
+    fn enforce_limit(&self, budget: &LargeMessageBudget, bytes_max: u64, what: &str) {
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
-        let now_ms = self.shared.clock.steady_ms();
         for ExcessUsage { link, user, bytes } in
-            self.shared.resources.large_message_budget.enforce_limit(bytes_max, now_ms)
+            budget.enforce_limit(bytes_max, self.shared.clock.steady_ms())
         {
             tracing::warn!(
                 connection = link.id,
                 %user,
                 bytes,
                 bytes_max,
-                "low on memory for incomplete messages and open transactions: closing a connection of the user with \
-                 most of them"
+                "low on memory for {what}: closing a connection of the user with most of them"
             );
-            let text = format!(
-                "low on memory, and this connection uses {bytes} bytes for incomplete messages and open transactions"
-            );
+            let text = format!("low on memory, and this connection uses {bytes} bytes for {what}");
             let error = AmqpError::connection(ReplyCode::ResourceError, text);
             link.mailbox.push(ClientInput::Close(Box::new(error)));
         }

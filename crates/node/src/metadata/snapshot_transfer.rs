@@ -133,8 +133,8 @@ impl MetadataGroup {
                 vhost = &*first.vhost,
                 queue = &*first.name,
                 "the other nodes have lost committed declarations and lack queues of this node, which therefore serves no \
-                 clients. It saves its messages in the folder `rescued`: restore these files through another node, and \
-                 then start this node with an empty data directory"
+                 clients. It saves its messages in the folder `rescued`: follow \"Older copies of a disk\" in the \
+                 guide to clusters"
             );
             self.cluster.rescue_node();
         }

@@ -118,13 +118,13 @@ impl<'a> MemoryShare<'a> {
 
     /// Whether memory is so short that a shovel must get by with few messages.
     pub(super) fn is_short(&self) -> bool {
-        self.shared.resources.large_message_budget.is_exceeded()
+        self.shared.resources.large_message_budget.is_near_limit()
     }
 
     /// Returns the time of the next attempt if the shovel must not read now.
     pub(super) fn wait_until_ms(&self) -> Option<u64> {
         let clock = &self.shared.clock;
-        let budget = Some(&self.shared.resources.large_message_budget).filter(|_| self.is_short())?;
+        let budget = Some(&self.shared.resources.large_message_budget).filter(|it| it.is_exceeded())?;
         Some(budget.try_continue(&self.link, clock.steady_ms()).err()? + clock.advanced_ms())
     }
 

@@ -239,6 +239,10 @@ impl Memory {
             node: node_stats_with(admin, &totals).await,
             unconsumed: totals.unconsumed,
             cluster: self.cluster.clone(),
+            rescued_files: shared
+                .cluster
+                .as_ref()
+                .map_or(0, |it| it.rescued_files.load(std::sync::atomic::Ordering::Relaxed)),
             certificates: Vec::new(),
             consumers: statistics
                 .consumers_by_id(queues.iter().filter_map(mentioned_consumer).collect())

@@ -28,12 +28,21 @@ fn advice(summary: &str, evidence: String, remedy: &str, command: AdvisedCommand
 pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report) {
     let own = &survey.node;
     alarms(own, report);
-    if own.storage.damaged_places > 0 {
+    if survey.rescued_files > 0 {
+        report.add(FindingKind::DamagedStorage, node(&own.name), "rescued", || {
+            let evidence = "This node has saved its messages in the folder `rescued` of its data directory.".to_owned();
+            let remedy = "Follow \"Older copies of a disk\" in the guide to clusters: restore the files with `warren restore \
+                          --append`, and empty the folder. Do not use `continue-alone` on this node.";
+            let summary = "The other nodes have lost confirmed data, probably because a volume was reset.";
+            advice(summary, evidence, remedy, AdvisedCommand::ClusterStatus)
+        });
+    }
+    let damaged_places = own.storage.damaged_places.saturating_sub(survey.rescued_files);
+    if damaged_places > 0 {
         report.add(FindingKind::DamagedStorage, node(&own.name), "", || {
-            let evidence = format!("The node knows of {}.", count(own.storage.damaged_places, "damaged place"));
+            let evidence = format!("The node knows of {}.", count(damaged_places, "damaged place"));
             let remedy = "The log of the node names each place and its remedy. Check the disk. A replica is repaired \
-                          from the others; for other data, stop the node and run `warren check`. Files in the \
-                          folder `rescued` count too: restore them with `warren restore --append`, then delete them.";
+                          from the others; for other data, stop the node and run `warren check`.";
             advice("Stored data is damaged.", evidence, remedy, AdvisedCommand::CheckStorage)
         });
     }

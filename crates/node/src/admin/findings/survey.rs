@@ -24,6 +24,8 @@ pub(super) struct Survey {
     pub(super) node: NodeStats,
     /// `None` on a single node.
     pub(super) cluster: Option<ClusterStatus>,
+    /// The number of files with rescued messages. They are among the damaged places of the node.
+    pub(super) rescued_files: u64,
     pub(super) certificates: Vec<ExpiringCertificate>,
     /// The queues that this node leads and that have changed lately or [need watching](SurveyedQueue::needs_watching),
     /// sorted by ID. Those with the half messages of exchanges are included.

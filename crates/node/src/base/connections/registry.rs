@@ -11,6 +11,9 @@ use warren_core::protocol::reply_code::ReplyCode;
 use crate::base::inputs::{ClientInput, ClientLink};
 use crate::lock;
 
+/// The approximate memory of an idle channel.
+const CHANNEL_BYTES: usize = 1024;
+
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionRegistry(Mutex<RegistryState>);
 
@@ -34,6 +37,7 @@ struct RegisteredConnection {
 #[derive(Debug, Default)]
 struct VhostCounts {
     connections: u64,
+    channels: u64,
     consumer_bytes: usize,
 }
 
@@ -88,6 +92,7 @@ impl ConnectionRegistry {
         };
         if let Some(counts) = state.vhosts.get_mut(&vhost) {
             counts.connections -= 1;
+            counts.channels -= channels;
             counts.consumer_bytes -= consumer_bytes;
             if counts.connections == 0 {
                 state.vhosts.remove(&vhost);
@@ -105,11 +110,17 @@ impl ConnectionRegistry {
     /// Counts a new channel.
     ///
     /// # Errors
-    /// 530 if the user's channel limit is reached.
-    pub(crate) fn open_channel(&self, id: ConnectionId, limits: UserLimits) -> Result<(), AmqpError> {
+    /// 530 if the user's channel limit is reached, or the channels of the vhost would need more than `vhost_bytes`.
+    pub(crate) fn open_channel(
+        &self,
+        id: ConnectionId,
+        limits: UserLimits,
+        vhost_bytes: usize,
+    ) -> Result<(), AmqpError> {
         let mut state = lock(&self.0);
-        let RegistryState { connections, users, .. } = &mut *state;
+        let RegistryState { connections, users, vhosts } = &mut *state;
         let Some(connection) = connections.get_mut(&id) else { return Ok(()) };
+        let Some(in_vhost) = vhosts.get_mut(&connection.vhost) else { return Ok(()) };
         let Some(counts) = users.get_mut(&connection.user) else { return Ok(()) };
         if let Some(most) = limits.max_channels.filter(|most| counts.channels >= *most) {
             return Err(not_allowed(format!(
@@ -117,6 +128,13 @@ impl ConnectionRegistry {
                 connection.user
             )));
         }
+        if in_vhost.channels >= (vhost_bytes / CHANNEL_BYTES) as u64 {
+            return Err(not_allowed(format!(
+                "the channels in vhost '{}' need more than {vhost_bytes} bytes: close some, or raise memory.vhost_bytes",
+                connection.vhost
+            )));
+        }
+        in_vhost.channels += 1;
         connection.channels += 1;
         counts.channels += 1;
         Ok(())
@@ -124,11 +142,14 @@ impl ConnectionRegistry {
 
     pub(crate) fn close_channel(&self, id: ConnectionId) {
         let mut state = lock(&self.0);
-        let RegistryState { connections, users, .. } = &mut *state;
+        let RegistryState { connections, users, vhosts } = &mut *state;
         let Some(connection) = connections.get_mut(&id).filter(|connection| connection.channels > 0) else {
             return;
         };
         connection.channels -= 1;
+        if let Some(counts) = vhosts.get_mut(&connection.vhost) {
+            counts.channels -= 1;
+        }
         if let Some(counts) = users.get_mut(&connection.user) {
             counts.channels -= 1;
         }
@@ -218,15 +239,16 @@ mod tests {
         assert!(registry.register(&link(3), "/", two, "w", unlimited).is_err());
         assert!(registry.register(&link(3), "other", any, "v", one).is_err());
         for _ in 0..2 {
-            registry.open_channel(2, one).unwrap();
+            registry.open_channel(2, one, usize::MAX).unwrap();
         }
-        assert!(registry.open_channel(2, one).is_err());
+        assert!(registry.open_channel(2, one, usize::MAX).is_err());
+        assert!(registry.open_channel(1, unlimited, 2 * CHANNEL_BYTES).is_err());
         registry.close_channel(2);
-        registry.open_channel(2, one).unwrap();
+        registry.open_channel(2, one, usize::MAX).unwrap();
         registry.unregister(2);
         registry.unregister(2);
         registry.register(&link(3), "/", two, "v", one).unwrap();
-        registry.open_channel(3, one).unwrap();
+        registry.open_channel(3, one, usize::MAX).unwrap();
         registry.unregister(1);
         registry.unregister(3);
         let state = lock(&registry.0);

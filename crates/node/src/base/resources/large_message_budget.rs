@@ -73,6 +73,7 @@ pub(crate) struct LargeMessageBudget {
     shared_bytes: usize,
     /// The total is above that or above its limit. Until then, connections need no lock to continue.
     is_exceeded: AtomicBool,
+    is_near_limit: AtomicBool,
     state: Mutex<BudgetState>,
 }
 
@@ -126,12 +127,22 @@ pub(crate) struct ExcessUsage {
 impl LargeMessageBudget {
     pub(crate) fn new(shared_bytes: usize) -> Self {
         let state = BudgetState { bytes_max: usize::MAX, ..BudgetState::default() };
-        Self { shared_bytes, is_exceeded: AtomicBool::new(false), state: Mutex::new(state) }
+        Self {
+            shared_bytes,
+            is_exceeded: AtomicBool::new(false),
+            is_near_limit: AtomicBool::new(false),
+            state: Mutex::new(state),
+        }
     }
 
     /// Whether connections must ask before they continue.
     pub(crate) fn is_exceeded(&self) -> bool {
         self.is_exceeded.load(Ordering::Relaxed)
+    }
+
+    /// Whether more than half of the limit is used, so that connections may soon be closed.
+    pub(crate) fn is_near_limit(&self) -> bool {
+        self.is_near_limit.load(Ordering::Relaxed)
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -162,6 +173,7 @@ impl LargeMessageBudget {
     fn update_exceeded(&self, state: &mut BudgetState) {
         let is_exceeded = state.bytes > self.shared_bytes.min(state.bytes_max);
         self.is_exceeded.store(is_exceeded, Ordering::Relaxed);
+        self.is_near_limit.store(state.bytes > state.bytes_max / 2, Ordering::Relaxed);
         if !is_exceeded {
             state.turn = None;
             state.waiting.drain(..).for_each(|link| link.mailbox.push(ClientInput::ContinueLargeMessage));

@@ -60,6 +60,8 @@ pub(crate) struct Resources {
     pub(crate) disk_budget: DiskBudget,
     pub(crate) message_budget: Arc<MessageBudget>,
     pub(crate) large_message_budget: LargeMessageBudget,
+    /// The output that waits for slow readers. Only its limit is used, and only during a memory alarm.
+    pub(crate) output_budget: LargeMessageBudget,
     /// Memory for message IDs in the queues of all shards and groups.
     pub(crate) message_id_bytes: Arc<AtomicUsize>,
     pub(crate) full_queues: FullQueues,
@@ -83,6 +85,7 @@ impl Resources {
             disk_budget: DiskBudget::default(),
             message_budget: Arc::new(MessageBudget::new(messages_bytes(config), owners)),
             large_message_budget: LargeMessageBudget::new(config.memory.large_messages_bytes),
+            output_budget: LargeMessageBudget::new(usize::MAX),
             message_id_bytes: Arc::default(),
             full_queues: FullQueues::default(),
             missing_majorities: MissingMajorities::default(),

@@ -3,6 +3,8 @@
 use std::future::poll_fn;
 use std::task::Poll;
 
+use warren_core::protocol::inbound::LARGE_BODY_BYTES;
+
 use super::Client;
 use super::context::Context;
 use super::session::Session;
@@ -12,6 +14,9 @@ use crate::base::resources::large_message_budget::Usage;
 /// Time after which a small decrease of the usage is reported. An idle connection wakes once after this time.
 const USAGE_REPORT_INTERVAL_MS: u64 = super::IDLE_AFTER_MS;
 
+/// While much output waits, it is checked at this interval, because a translator writes it without a turn.
+const OUTPUT_CHECK_INTERVAL_MS: u64 = 250;
+
 /// A connection's share of the budget.
 #[derive(Default)]
 pub(super) struct BudgetShare {
@@ -20,6 +25,8 @@ pub(super) struct BudgetShare {
     reported_ms: u64,
     /// Reading waits for the budget. The request is repeated at this time.
     retry_ms: Option<u64>,
+    /// The most output that has waited since there was little. A message stays in memory until its last byte is written.
+    output_bytes: usize,
 }
 
 impl BudgetShare {
@@ -27,6 +34,17 @@ impl BudgetShare {
     pub(super) fn leave(&mut self, context: &Context) {
         self.retry_ms = None;
         self.set_usage(context, Usage::default());
+        self.report_output(context, 0);
+    }
+
+    /// Reports the output that waits for the client. Returns when to do so again.
+    pub(super) fn report_output(&mut self, context: &Context, bytes: usize) -> Option<u64> {
+        let bytes = if bytes < LARGE_BODY_BYTES { 0 } else { bytes.max(self.output_bytes) };
+        if std::mem::replace(&mut self.output_bytes, bytes) != bytes {
+            let user = &context.access.identity().name;
+            context.shared.resources.output_budget.set_usage(&context.link, user, Usage::new(bytes, 0));
+        }
+        (bytes > 0).then_some(context.steady_ms + OUTPUT_CHECK_INTERVAL_MS)
     }
 
     pub(super) fn is_used(&self) -> bool {

@@ -119,6 +119,11 @@ impl Driver {
         &mut self.socket
     }
 
+    /// Returns the memory that the output for the client keeps until the socket has taken it.
+    pub(super) fn output_bytes(&self) -> usize {
+        if self.written < self.wires.client.len() { self.wires.client.len() } else { 0 }
+    }
+
     pub(super) fn has_unread_bytes(&self) -> bool {
         self.wires.broker.length() > 0 || self.is_interrupted || self.socket.has_unread_bytes()
     }

@@ -235,6 +235,6 @@ impl Session {
         }
         let Context { shared, link, access, .. } = &self.context;
         let limits = shared.topology().user(access.user()).map(|user| user.limits).unwrap_or_default();
-        shared.connections.registry.open_channel(link.id, limits)
+        shared.connections.registry.open_channel(link.id, limits, shared.vhost_bytes_max())
     }
 }

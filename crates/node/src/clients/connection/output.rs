@@ -161,6 +161,11 @@ impl Output {
         self.frames.length() - self.written
     }
 
+    /// Returns the memory that the queued output keeps, which includes the written part of its buffer.
+    pub(super) fn held_bytes(&self) -> usize {
+        if self.has_bytes() { self.queued_bytes().max(self.frames.buf.capacity()) } else { 0 }
+    }
+
     /// End of the output, in bytes since the connection began.
     fn output_end(&self) -> u64 {
         self.sent_bytes + self.queued_bytes() as u64

@@ -11,6 +11,7 @@ use warren_core::protocol::error::{AmqpError, MethodId, Scope};
 use warren_core::protocol::inbound::{InboundError, Input, LARGE_BODY_BYTES};
 use warren_core::protocol::method::BASIC_PUBLISH;
 use warren_core::protocol::negotiation::server_properties;
+use warren_core::protocol::reply_code::ReplyCode;
 
 use super::block::BlockState;
 use super::budget::BudgetShare;
@@ -398,9 +399,16 @@ impl Session {
 
     /// Closes the connection if the broker or an operator requested it, for instance because its vhost was
     /// deleted.
-    pub(super) async fn close_if_forced(&mut self) {
-        if let Some(error) = self.forced_close.take() {
-            self.force_close(&error).await;
+    pub(super) async fn close_if_forced(&mut self, socket: &mut Socket) {
+        let Some(error) = self.forced_close.take() else { return };
+        self.force_close(&error).await;
+        if error.code == ReplyCode::ResourceError {
+            // Unread output and the buffers of a translator must be freed now, not when the client has answered the close.
+            self.flush(socket);
+            if self.context.output.has_bytes() || socket.driver().is_some() {
+                self.context.output.abandon(self.context.steady_ms);
+                self.close_reason = Some(error.to_string());
+            }
         }
     }
 

@@ -192,7 +192,7 @@ impl Client {
     /// At the end of a turn: does all that is due, and plans the next upkeep.
     async fn do_due_work(&mut self) -> Next {
         self.session.needs_upkeep = true;
-        self.session.close_if_forced().await;
+        self.session.close_if_forced(&mut self.socket).await;
         self.session.close_if_token_expired().await;
         self.continue_commit().await;
         if let Socket::Translated(driver) = &mut self.socket {
@@ -243,7 +243,11 @@ impl Client {
         self.release_buffers();
         let idle_at_ms = (!self.has_released_buffers).then_some(self.active_ms + IDLE_AFTER_MS);
         let check_at_ms = self.socket.driver().and_then(Driver::check_at_ms);
-        self.upkeep_at_ms = self.session.next_timeout_ms(idle_at_ms).into_iter().chain(check_at_ms).min();
+        let Session { context, budget, .. } = &mut self.session;
+        let output_bytes = context.output.held_bytes() + self.socket.driver().map_or(0, Driver::output_bytes);
+        let output_at_ms = budget.report_output(context, output_bytes);
+        self.upkeep_at_ms =
+            [self.session.next_timeout_ms(idle_at_ms), check_at_ms, output_at_ms].into_iter().flatten().min();
         self.session.needs_upkeep = self.has_unfinished_work();
         Next::Wait
     }
