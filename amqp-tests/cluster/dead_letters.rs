@@ -106,8 +106,8 @@ fn dead_letters_for_a_dead_node_hold_up_no_others_and_arrive_after_its_restart()
     ch.queue_declare("delay").durable().arg("x-message-ttl", 100).arg("x-dead-letter-exchange", "").ok();
     ch.queue_bind("delay", "amq.fanout", "").ok();
     nodes.kill(2);
-    for _ in 0..AWAY {
-        acked(ch, ch.publish("amq.fanout", "away", vec![0; BODY_BYTES]));
+    for number in 0..AWAY {
+        acked(ch, ch.publish("amq.fanout", "away", number.to_string() + &" ".repeat(BODY_BYTES)));
     }
     acked(ch, ch.publish("amq.fanout", "healthy", "on time"));
     assert_eq!(ch.pull_soon("healthy").text(), "on time");
@@ -120,7 +120,12 @@ fn dead_letters_for_a_dead_node_hold_up_no_others_and_arrive_after_its_restart()
     assert_eq!((&away["state"], away.get("messages")), (&json!("down"), None));
     nodes.start_node(2);
     nodes.await_healthy();
-    ch.await_ready("away", AWAY);
+    // The returning node gets leaders back. If the waiting messages are in such a group, some can arrive twice.
+    let mut arrived = BTreeSet::new();
+    while arrived.len() < AWAY as usize {
+        let got = ch.pull_soon("away");
+        assert!(arrived.insert(got.text()) || got.redelivered, "a repetition must be marked");
+    }
 }
 
 #[test]

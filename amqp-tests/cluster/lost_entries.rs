@@ -130,8 +130,9 @@ fn a_node_whose_queues_the_majority_has_lost_saves_all_its_messages_and_stays_ou
     nodes.await_log(0, "node-entry-");
     for group in 1..=4 {
         nodes.await_log(0, &format!("group-{group}-term"));
-        let problem = nodes.command(1, &["transfer", &group.to_string(), "node1"]).expect_err("no transfer");
-        assert!(problem.contains("is not in sync"), "{problem}");
+        // The leader learns of the divergence with the next heartbeat.
+        let transfer = || nodes.command(1, &["transfer", &group.to_string(), "node1"]).err();
+        eventually("a refused transfer", || transfer().filter(|it| it.contains("is not in sync")));
     }
     let conn = connect(&nodes, 1);
     queues("new").for_each(|queue| store(&conn, &queue, &queue));

@@ -8,7 +8,7 @@ use crate::support::conn::frame;
 use crate::support::wire::*;
 use crate::support::{amqp10, mqtt};
 
-/// Logs in, consumes from the queue `jobs` and from temporary queues, publishes, and says goodbye. Nobody sends heartbeats.
+/// Logs in, consumes from the queue `jobs` and from temporary queues, publishes, and says goodbye. There are no heartbeats.
 type Dialogue = Vec<Vec<u8>>;
 
 fn amqp() -> Dialogue {

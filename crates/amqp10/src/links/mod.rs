@@ -47,7 +47,7 @@ enum State {
     /// The client has got an error, and its frames are ignored up to its `detach`.
     Failed,
     /// Like `Failed`, for a receiver that keeps its channel until then. The client may be settling earlier messages while the
-    /// error is on its way, and they would come again if they were requeued at once.
+    /// error is in flight, and they would come again if they were requeued at once.
     Stopping,
     /// Waits for the end of the channel.
     Detaching(EndedBy),

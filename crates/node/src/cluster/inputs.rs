@@ -67,8 +67,6 @@ pub(crate) enum GroupControl {
     /// Makes this node the only member, because the others were lost for good. Replies whether it has the
     /// group's data. Otherwise the group continues without data, except for the metadata group.
     ContinueAlone(oneshot::Sender<bool>),
-    /// Treats this node's replica as diverged, see [`super::handle::Cluster::rescue_node`].
-    Diverge,
     /// The disk stopped responding (`true`) or responds again.
     DiskStalled(bool),
 }

@@ -269,7 +269,6 @@ impl RaftDriver {
                 let has_data = group.continue_alone().is_ok();
                 let _ = reply.send(has_data);
             }
-            GroupControl::Diverge => group.diverge(),
             GroupControl::DiskStalled(stalls) => group.set_disk_stalled(stalls),
             // Answered by the caller, which has more information.
             GroupControl::Status(_) => {}

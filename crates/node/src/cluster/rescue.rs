@@ -14,12 +14,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use warren_core::broker::ids::{GroupId, QueueId};
 
 use super::handle::Cluster;
-use super::inputs::GroupControl;
 use crate::base::hold::ShardImage;
 
 /// Tells a group that its messages are durable in a file.
@@ -46,7 +46,7 @@ impl Cluster {
     /// Saves all messages of this node, and takes its replicas out of service, so that it leads no group. Repeating
     /// this changes nothing.
     pub(crate) fn rescue_node(&self) {
-        (1..=self.layout.groups).for_each(|group| self.control(group, GroupControl::Diverge));
+        self.state.is_rescued.store(true, Ordering::Relaxed);
         self.rescues.push(Rescue::LocalQueues);
     }
 }

@@ -241,6 +241,10 @@ impl MetadataGroup {
         self.cluster.state.set_applying(is_applying);
         let lease_end_ms = self.cluster.state.up_to_date_until_ms();
         self.propagation.round(&self.raft.group, &self.state, leader, is_applying, self.now_ms);
+        // After a refused `continue-alone`, the majority can return and agree with this node's declarations.
+        if self.raft.group.is_intact() && self.cluster.state.is_up_to_date(self.now_ms) {
+            self.cluster.state.is_rescued.store(false, std::sync::atomic::Ordering::Relaxed);
+        }
         // Connections hold their confirms back after the end of a lease, and wait for this notice.
         // The clock is read after the renewal: a connection may have seen the old lease end during this round.
         if lease_end_ms < self.cluster.state.up_to_date_until_ms()

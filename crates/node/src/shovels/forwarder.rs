@@ -44,9 +44,24 @@ const DELAYED: &str =
 const TOO_LARGE: &str = ": raise limits.message_bytes_max or memory.limit_bytes, and restart the shovel";
 const LOOP: &str = "the destination routes them back to the source: remove that binding";
 
+/// A destination queue that rejects messages.
+struct FullQueue {
+    /// Its last known length.
+    length: Option<u32>,
+    /// Time for the next request of that length; `None` while one is unanswered.
+    probe_at_ms: Option<u64>,
+}
+
+/// Whether the shovel may publish, see [`Forwarder::check_authority`].
+#[derive(Default)]
+struct Authority {
+    is_valid: bool,
+    /// The last topology, if it has this shovel.
+    defined_in: Weak<Topology>,
+}
+
 pub(super) struct Forwarder<'a> {
     worker: &'a Worker,
-    settings: &'a ShovelSettings,
     shared: &'a Arc<Shared>,
     source: End<'a>,
     destination: End<'a>,
@@ -62,19 +77,13 @@ pub(super) struct Forwarder<'a> {
     failure: Option<String>,
     /// The reason why a message was last set aside.
     refusal: Option<String>,
-    /// The last known length of a full destination queue.
-    full_length: Option<u32>,
-    /// Time for the next request of that length; `None` while one is unanswered.
-    length_due_ms: Option<u64>,
+    full_queue: FullQueue,
     /// Time for the next declaration of the source, while one is needed.
     keep_alive_ms: Option<u64>,
     memory: MemoryShare<'a>,
     /// Larger messages are not received, and stay in the source.
     message_bytes_max: usize,
-    /// The last topology, if it has this shovel.
-    defined_in: Weak<Topology>,
-    /// See [`Self::check_authority`].
-    has_authority: bool,
+    authority: Authority,
     link_state: watch::Receiver<LinkState>,
     invalid: Option<InvalidMessage<'a>>,
     is_stopping: bool,
@@ -85,7 +94,6 @@ impl<'a> Forwarder<'a> {
         let (settings, config) = (worker.shovel().settings(), shared.live_config.load());
         Self {
             worker,
-            settings,
             shared,
             source: End::new(worker, &shared.clock, Side::Source),
             destination: End::new(worker, &shared.clock, Side::Destination),
@@ -97,15 +105,13 @@ impl<'a> Forwarder<'a> {
             accepted_count: 0,
             failure: None,
             refusal: None,
-            full_length: None,
-            length_due_ms: Some(0),
+            full_queue: FullQueue { length: None, probe_at_ms: Some(0) },
             keep_alive_ms: None,
             memory: MemoryShare::new(shared, worker.shovel().vhost()),
             message_bytes_max: usize::try_from(config.limits.message_bytes_max)
                 .unwrap_or(usize::MAX)
                 .max(config.memory.large_messages_bytes),
-            defined_in: Weak::new(),
-            has_authority: false,
+            authority: Authority::default(),
             link_state: worker.link_state(),
             invalid: None,
             is_stopping: false,
@@ -121,7 +127,7 @@ impl<'a> Forwarder<'a> {
             self.advance(now_ms)?;
             let is_quiet = self.window.is_quiet()
                 || !self.destination.is_open()
-                || !self.has_authority && !self.window.has_unconfirmed();
+                || !self.authority.is_valid && !self.window.has_unconfirmed();
             let is_idle = self.subscription.is_off() && is_quiet && self.invalid.is_none();
             if is_idle && (self.is_stopping || self.worker.status().remaining == Some(0)) {
                 let (source, destination) = tokio::join!(self.source.close(), self.destination.close());
@@ -137,7 +143,7 @@ impl<'a> Forwarder<'a> {
             let reads_confirms = !is_large || budget_at_ms.is_none();
             let wake_at_ms = self.wake_at_ms(now_ms).into_iter().chain(budget_at_ms).min();
             let mut link_changed = pin!(self.link_state.changed());
-            let mut authority = (!self.has_authority).then(|| Box::pin(self.worker.await_authority()));
+            let mut authority = (!self.authority.is_valid).then(|| Box::pin(self.worker.await_authority()));
             poll_fn(|cx| {
                 let parts = [
                     self.destination.poll(cx, reads_confirms),
@@ -173,7 +179,7 @@ impl<'a> Forwarder<'a> {
         if let Err(error) = self.read_deliveries().and_then(|()| self.source.check()) {
             self.fail_source(&error, now_ms)?;
         }
-        if self.has_authority {
+        if self.authority.is_valid {
             self.publish(now_ms);
         }
         self.keep_invalid();
@@ -210,11 +216,11 @@ impl<'a> Forwarder<'a> {
     /// shovel, has read nothing that was published after a deletion.
     fn check_authority(&mut self, now_ms: u64) {
         let (is_up_to_date, topology) = (self.shared.is_up_to_date(now_ms), self.shared.topology());
-        if !std::ptr::eq(self.defined_in.as_ptr(), &raw const *topology) {
+        if !std::ptr::eq(self.authority.defined_in.as_ptr(), &raw const *topology) {
             let is_defined = topology.has_shovel(self.worker.shovel());
-            self.defined_in = if is_defined { Arc::downgrade(&topology) } else { Weak::new() };
+            self.authority.defined_in = if is_defined { Arc::downgrade(&topology) } else { Weak::new() };
         }
-        self.has_authority = is_up_to_date && self.defined_in.strong_count() > 0;
+        self.authority.is_valid = is_up_to_date && self.authority.defined_in.strong_count() > 0;
     }
 
     fn prepare_connections(&mut self) {
@@ -230,6 +236,10 @@ impl<'a> Forwarder<'a> {
             let (own_name, uris) = (self.shared.cluster_name(), self.worker.uris_in_use());
             self.editor = HeaderEditor::new(self.worker.shovel(), &own_name, uris, source.cluster_name());
         }
+    }
+
+    fn settings(&self) -> &'a ShovelSettings {
+        self.worker.shovel().settings()
     }
 
     fn held_bytes(&self) -> usize {
@@ -286,7 +296,7 @@ impl<'a> Forwarder<'a> {
             self.accepted_count += 1;
         }
         if self.invalid.is_none()
-            && self.has_authority
+            && self.authority.is_valid
             && let Some((message, tag, error)) = self.window.take_invalid()
         {
             self.invalid = Some(InvalidMessage::keep(self.shared, link, &self.editor, message, tag, &error));
@@ -295,8 +305,8 @@ impl<'a> Forwarder<'a> {
 
     fn wake_at_ms(&self, now_ms: u64) -> Option<u64> {
         let demand = self.demand.as_ref().and_then(|demand| demand.probe_at_ms(self.accepted_count));
-        let length = self.length_due_ms.filter(|_| self.wants_length());
-        let times = [demand, length, self.window.retry_at_ms().filter(|_| self.has_authority)];
+        let length = self.full_queue.probe_at_ms.filter(|_| self.wants_length());
+        let times = [demand, length, self.window.retry_at_ms().filter(|_| self.authority.is_valid)];
         let times = times.into_iter().filter(|_| self.destination.is_open());
         let memory = (self.memory.is_short() && !self.has_capacity()).then_some(now_ms + MEMORY_INTERVAL_MS);
         times.chain([self.keep_alive_ms, memory, self.subscription.pause_until_ms(now_ms)]).flatten().min()
@@ -342,7 +352,7 @@ impl<'a> Forwarder<'a> {
                     self.destination.note_progress();
                 }
                 ServerInput::Method(AMQPClass::Basic(Basic::Nack(nack))) => {
-                    if self.settings.destination.queue.is_none() {
+                    if self.settings().destination.queue.is_none() {
                         self.window.mark_partly_stored(nack.delivery_tag, nack.multiple);
                     }
                     self.window.confirm(nack.delivery_tag, nack.multiple, false, now_ms);
@@ -359,7 +369,7 @@ impl<'a> Forwarder<'a> {
                     self.destination.reopen();
                 }
                 ServerInput::Method(other) => return Err(describe_unexpected(&other)),
-                ServerInput::Returned(_) if self.settings.destination.queue.is_some() => {
+                ServerInput::Returned(_) if self.settings().destination.queue.is_some() => {
                     return Err("the queue was deleted".to_owned());
                 }
                 ServerInput::Returned(message) => {
@@ -376,7 +386,7 @@ impl<'a> Forwarder<'a> {
 
     /// Returns whether a channel was closed because of one message, so that others may succeed.
     fn is_refusal(&self, close: &channel::Close) -> bool {
-        let end = &self.settings.destination;
+        let end = &self.settings().destination;
         let uses_own_exchange = end.queue.is_none() && end.exchange.is_none();
         let is_topic_refused = close.reply_text.as_str().contains("access to topic");
         !self.window.is_quiet()
@@ -387,7 +397,7 @@ impl<'a> Forwarder<'a> {
 
     fn lose_destination(&mut self, refusal: Option<&str>, now_ms: u64) {
         self.window.lose_destination(refusal, now_ms);
-        self.length_due_ms = Some(0);
+        self.full_queue.probe_at_ms = Some(0);
         if let Some(demand) = &mut self.demand {
             demand.abandon_probe();
         }
@@ -444,17 +454,17 @@ impl<'a> Forwarder<'a> {
     }
 
     fn wants_length(&self) -> bool {
-        self.demand.is_none() && self.settings.destination.queue.is_some() && self.window.is_paused()
+        self.demand.is_none() && self.settings().destination.queue.is_some() && self.window.is_paused()
     }
 
     fn probe_destination(&mut self, now_ms: u64) {
         let wants_length = self.wants_length();
-        let (Some(client), Some(queue)) = (self.destination.client(), &self.settings.destination.queue)
+        let (Some(queue), Some(client)) = (&self.settings().destination.queue, self.destination.client())
         else {
             return;
         };
         if self.demand.as_mut().is_some_and(|demand| demand.start_probe(self.accepted_count, now_ms))
-            || self.length_due_ms.take_if(|due_ms| wants_length && *due_ms <= now_ms).is_some()
+            || self.full_queue.probe_at_ms.take_if(|due_ms| wants_length && *due_ms <= now_ms).is_some()
         {
             client.probe_queue(queue);
         }
@@ -464,11 +474,11 @@ impl<'a> Forwarder<'a> {
         if let Some(demand) = &mut self.demand {
             demand.finish_probe(queue.message_count, queue.consumer_count);
         }
-        if self.full_length.is_some_and(|length| queue.message_count < length) {
+        if self.full_queue.length.is_some_and(|length| queue.message_count < length) {
             self.window.retry_now();
         }
-        self.full_length = self.window.is_paused().then_some(queue.message_count);
-        self.length_due_ms = Some(now_ms + LENGTH_INTERVAL_MS);
+        self.full_queue.length = self.window.is_paused().then_some(queue.message_count);
+        self.full_queue.probe_at_ms = Some(now_ms + LENGTH_INTERVAL_MS);
     }
 
     /// Returns whether the shovel makes no progress and may cancel its consumer, so that others get the new messages.
@@ -486,7 +496,7 @@ impl<'a> Forwarder<'a> {
                     && queue.settings.queue_type != QueueType::Stream
             })
         };
-        is_stalled && self.settings.source.local_queue().is_some_and(is_plain)
+        is_stalled && self.settings().source.local_queue().is_some_and(is_plain)
     }
 
     fn update_subscription(&mut self, is_wanted_by_link: bool, now_ms: u64) {
@@ -497,7 +507,7 @@ impl<'a> Forwarder<'a> {
             && self.demand.as_ref().is_none_or(Demand::wants_messages);
         // Each consumer has its own prefetch count, so the messages of the previous one must be settled.
         let may_start = self.destination.is_open()
-            && self.has_authority
+            && self.authority.is_valid
             && self.window.count() == self.window.set_aside_count()
             && !self.window.has_copies();
         let wish = Wish {

@@ -26,7 +26,7 @@ use crate::lock;
 
 const PIPE_BYTES: usize = 64 * 1024;
 const READ_BYTES: usize = 16 * 1024;
-/// Frames, or complete publishes, that wait on their way from the pipes to the connection.
+/// Frames, or complete publishes, that wait between the pipes and the connection.
 const BACKLOG_MAX: usize = 8;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const FAILURE_LIFETIME: Duration = Duration::from_millis(250);

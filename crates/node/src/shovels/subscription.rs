@@ -25,7 +25,7 @@ enum State {
     Cancelling,
 }
 
-/// What the shovel needs from its consumer now.
+/// The state that the shovel needs its consumer to be in.
 pub(super) struct Wish {
     pub(super) wants_messages: bool,
     pub(super) may_start: bool,

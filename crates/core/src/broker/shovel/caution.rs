@@ -22,7 +22,7 @@ pub struct Caution {
 }
 
 impl Caution {
-    /// The source's connection has failed while up to `prefetch` messages were delivered or on their way.
+    /// The source's connection has failed while up to `prefetch` messages were delivered or in flight.
     pub fn fail(&mut self, prefetch: u64, now_ms: u64) {
         let has_progress = std::mem::take(&mut self.has_progress);
         if !self.is_careful {

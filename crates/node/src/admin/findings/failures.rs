@@ -61,7 +61,7 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, r
 }
 
 /// Returns the text of a failure for a finding. Only [`FindingKind::InvalidMessages`] is redacted for each reader, so other
-/// texts end before their first quotation. The finding's command shows them whole to those who may read them.
+/// texts end before their first quotation. The finding's command shows them whole to users with read permission.
 fn text_of(Failure { reason, text, .. }: &Failure) -> String {
     let is_hidden = reason.may_quote_messages() && *reason != FailureReason::InvalidMessage;
     match text.split_once(['\'', '"']) {

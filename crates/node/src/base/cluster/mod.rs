@@ -65,6 +65,8 @@ pub(crate) struct ClusterState {
     pub(crate) damaged_replicas: AtomicU64,
     /// Number of files with rescued messages (`rescue`).
     pub(crate) rescued_files: AtomicU64,
+    /// While this is set, all replicas of this node count as diverged, and accept no snapshot.
+    pub(crate) is_rescued: AtomicBool,
     /// Set when a replica has diverged, until `rescue` has noted that in its folder.
     pub(crate) has_diverged: AtomicBool,
     /// Queues whose messages were recovered while their declarations were in a damaged part of the log.
@@ -88,6 +90,7 @@ impl ClusterState {
             is_forming: AtomicBool::new(false),
             damaged_replicas: AtomicU64::new(0),
             rescued_files: AtomicU64::new(0),
+            is_rescued: AtomicBool::new(false),
             has_diverged: AtomicBool::new(false),
             undeclared_queues: Mutex::default(),
         }

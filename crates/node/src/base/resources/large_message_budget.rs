@@ -7,7 +7,7 @@
 //! - Above the limit that the resource monitor sets, connections with small messages take turns too, and those with very
 //!   large ones wait. If the total does not fall for a second, the user with most of it loses connections.
 //!
-//! The turns must go on above the limit. Thousands of publishers can together exceed it with half a message
+//! The turns must continue above the limit. Thousands of publishers can together exceed it with half a message
 //! each. If all of them waited for the total to fall, none could complete its message.
 
 use std::collections::VecDeque;

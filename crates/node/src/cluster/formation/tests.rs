@@ -109,7 +109,7 @@ async fn the_first_seed_creates_the_cluster_after_all_seeds_have_confirmed_that_
     let formed = form_in(dir.path(), &three[..2], &script).await;
     assert!(matches!(formed, Ok(Membership { is_founder: true, .. })), "{formed:?}");
     assert_eq!(script.queried_seeds().len(), 4);
-    // A single seed has nobody to ask.
+    // A single seed has no other seed to ask.
     let dir = tempfile::tempdir().unwrap();
     let formed = form_in(dir.path(), &three[..1], &ScriptedSeeds::default()).await;
     assert!(matches!(formed, Ok(Membership { is_founder: true, .. })), "{formed:?}");
@@ -238,9 +238,10 @@ async fn the_first_seed_creates_no_cluster_while_other_seeds_do_not_respond() {
     };
     let formed = form_in(dir.path(), &seeds, &script).await;
     assert!(matches!(formed, Ok(Membership { is_founder: false, .. })), "{formed:?}");
-    // No cluster exists: the other seed looks for one as well.
+    // No cluster exists: the other seeds look for one as well.
     let dir = tempfile::tempdir().unwrap();
-    let script = ScriptedSeeds { unanswered: AtomicU32::new(60), ..ScriptedSeeds::of([no_cluster()]) };
+    let script =
+        ScriptedSeeds { unanswered: AtomicU32::new(60), ..ScriptedSeeds::of([no_cluster(), no_cluster()]) };
     let formed = form_in(dir.path(), &seeds, &script).await;
     assert!(matches!(formed, Ok(Membership { is_founder: true, .. })), "{formed:?}");
     assert!(script.queried_seeds().len() > 60);

@@ -43,6 +43,7 @@ mod tests;
 
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 
 use tokio::sync::oneshot;
@@ -255,6 +256,9 @@ impl GroupTask {
 
     fn do_due_work(&mut self) {
         self.raft.group.tick(self.now_ms);
+        if self.is_node_rescued() && !self.raft.group.is_installing_snapshot() {
+            self.raft.group.diverge();
+        }
         self.raft.group.emit_diverged_entries();
         self.process_work();
         let metadata_index = self.replay_metadata_index();
@@ -278,6 +282,10 @@ impl GroupTask {
     /// that the metadata may never reach.
     fn replay_metadata_index(&self) -> u64 {
         if self.raft.group.damage() == Damage::Diverged { u64::MAX } else { self.metadata_index }
+    }
+
+    fn is_node_rescued(&self) -> bool {
+        self.cluster.state.is_rescued.load(Ordering::Relaxed)
     }
 
     fn run_queues(&mut self, metadata_index: u64) {

@@ -276,9 +276,9 @@ impl GroupTask {
         match self.snapshots.transfers.receive(&mut self.raft, from, piece) {
             Some(Received::Begin(new)) => {
                 // If the node's declarations have diverged too, the leader's queues mean nothing here.
-                if self.raft.group.damage() == Damage::Diverged
-                    && !self.cluster.state.is_up_to_date(self.now_ms)
-                {
+                let may_have_diverged = self.raft.group.damage() == Damage::Diverged
+                    && !self.cluster.state.is_up_to_date(self.now_ms);
+                if may_have_diverged || self.is_node_rescued() {
                     return new.refuse(&self.raft);
                 }
                 if self.removal.is_some() || self.awaits_rescue() || self.raft.group.begin_restore().is_err()

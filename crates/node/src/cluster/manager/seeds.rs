@@ -34,7 +34,7 @@ impl<E: Environment> Manager<E> {
         }
     }
 
-    /// Asks who is at the addresses of seeds and members to which this node has no link. Returns whether one of these
+    /// Asks which node is at the addresses of seeds and members to which this node has no link. Returns whether one of these
     /// nodes is about to join. `members_at` remembers the answers, because a seed may be another name for a member's address.
     async fn ask_unlinked_addresses(&self, members_at: &mut BTreeMap<String, NodeId>) -> bool {
         let members = self.local.environment.members();

@@ -405,7 +405,8 @@ fn a_checkpoint_releases_the_log_and_a_restart_recovers_everything() {
     cluster.kill(1);
     cluster.start(1);
     cluster.advance(300);
-    assert_eq!(cluster.nodes[&1].shared.topology().rows(), rows);
+    // The first row is the counter of queue IDs, which each start advances.
+    assert_eq!(cluster.nodes[&1].shared.topology().rows()[1..], rows[1..]);
     cluster.declare(1, queue("more", true, false));
     cluster.check_equal();
 }

@@ -13,7 +13,7 @@
 //! exchanged are noticed too, and a damaged length is noticed before memory is allocated for it. A forged
 //! length has a valid checksum, so the memory for a block grows only with the bytes that arrive.
 //!
-//! Each release must read the files of all earlier ones. A change needs a new [`VERSION`] and a further file in
+//! Each release must read the files of all earlier ones. A change needs a new `VERSION` and a further file in
 //! `amqp-tests/fixtures/backup`, all of which `backup::files_of_all_versions_can_be_restored` restores.
 
 use std::io::{self, Read, Write};

@@ -394,7 +394,7 @@ async fn a_drained_node_leads_no_group_until_the_drain_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn a_drain_without_other_members_ends_immediately() {
-    let cluster = TestCluster::create();
+    let cluster = TestCluster::with_nodes(1).await;
     let before = Instant::now();
     let text = cluster.command(1, AdminRequest::Drain { node: None, on: true }).await.unwrap();
     assert!(text.starts_with("node1 still leads 9 groups"), "{text}");
