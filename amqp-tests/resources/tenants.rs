@@ -27,7 +27,8 @@ const P99_MAX: Duration = Duration::from_millis(100);
 const WAIT_MAX: Duration = Duration::from_secs(3);
 /// Maximum resident memory at any time, with 8 MiB for messages. Publishers are blocked above it.
 const RESIDENT_BYTES_MAX: u64 = 400 << 20;
-const CONFIG: &str = "[memory]\nmessages_bytes = 8388608\nlimit_bytes = 419430400\n";
+const CONFIG: &str = "[memory]\nmessages_bytes = 8388608\nlimit_bytes = 419430400\n\
+                      [mqtt]\nbind = '127.0.0.1:0'\n[stomp]\nbind = '127.0.0.1:0'\n";
 
 /// Size of a large message of another user.
 const LARGE_BYTES: usize = 300_000;

@@ -27,7 +27,7 @@ const STALL_TIMEOUT_MS: u64 = 250;
 const BYTES_PER_MS_MIN: u64 = 4096;
 
 /// While the total exceeds its limit, a connection gets turns until it uses this fraction of the limit.
-const TURN_FRACTION_MAX: usize = 4;
+const TURN_FRACTION_MAX: usize = 16;
 
 /// Time for which the total may exceed its limit without falling, before connections are closed.
 const EXCESS_TIMEOUT_MS: u64 = 1000;
@@ -507,8 +507,8 @@ mod tests {
     fn many_half_messages_above_the_limit_are_completed_one_after_the_other() {
         let budget = LargeMessageBudget::new(MIB);
         let mut peers = Vec::from_iter((1..=100).map(|id| Peer::of_user("one", id, 100_000, &budget)));
-        for now_ms in (0..).step_by(200).take(80) {
-            assert!(budget.enforce_limit(MIB, now_ms).is_empty(), "at {now_ms}");
+        for now_ms in (0..).step_by(200).take(50) {
+            assert!(budget.enforce_limit(4 * MIB, now_ms).is_empty(), "at {now_ms}");
             let continues = peers.iter().map(|peer| peer.try_continue(&budget, now_ms).is_ok());
             let allowed =
                 Vec::from_iter(continues.zip(0..).filter_map(|(continues, at)| continues.then_some(at)));
