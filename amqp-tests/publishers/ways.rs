@@ -144,7 +144,8 @@ fn check_cell(way: &str, check: Check) {
     );
     let is_refused =
         if way == "restore" { restore(&broker) } else { enter(way, ch, &api, expected == "refused") };
-    let bodies = ch.pull_all("q");
+    // Count first: the first pull makes room, and the broker then retries an undeliverable message by itself.
+    let bodies: Vec<_> = (0..ch.counts("q").0).map(|_| ch.pull_soon("q").text()).collect();
     let count = |body: &str| bodies.iter().filter(|other| *other == body).count();
     let has_limit = !matches!(check, Check::Deduplication | Check::Sequences);
     let outcome = match (count("old") == tenants.len(), count("new"), is_refused) {
