@@ -79,11 +79,11 @@ async fn work(node: NodeId, handover: Handover, from: &str, to: &str) -> Outcome
     Ok(())
 }
 
-/// An attempt may fail without a fault, for instance because another backup begins at the same time.
+/// An attempt may fail without a fault, for instance because another backup begins or a leader moves at the same time.
 async fn check_backups(name: &str, handover: Handover, node: NodeId) -> Outcome {
     let mut outcome = Err(Failure::Interrupted(String::new()));
     for attempt in 0..ATTEMPTS {
-        match saved_coins(name, node).await {
+        match saved_coins(name, handover, node).await {
             Ok(mut coins) => {
                 coins.sort_unstable();
                 coins.dedup_by(|one, other| one == other && handover != Handover::Transaction);
@@ -100,6 +100,7 @@ async fn check_backups(name: &str, handover: Handover, node: NodeId) -> Outcome 
                 return Ok(());
             }
             Err(failure) => {
+                tracing::debug!(target: "client", "a backup of {name} fails: {failure:?}");
                 outcome = outcome.or(Err(failure));
                 sleep(Duration::from_millis((200 + 70 * node as u64) << attempt)).await;
             }
@@ -109,7 +110,7 @@ async fn check_backups(name: &str, handover: Handover, node: NodeId) -> Outcome 
 }
 
 /// Sends the requests of `warren backup`.
-async fn saved_coins(name: &str, node: NodeId) -> Outcome<Vec<u8>> {
+async fn saved_coins(name: &str, handover: Handover, node: NodeId) -> Outcome<Vec<u8>> {
     let call = async |method, path: &str, body| match http::exchange(Request {
         node,
         method,
@@ -123,7 +124,10 @@ async fn saved_coins(name: &str, node: NodeId) -> Outcome<Vec<u8>> {
             Err(Failure::Interrupted(String::from_utf8_lossy(&response.unwrap_or_default().1).into_owned()))
         }
     };
-    let plan = call("POST", "backup", json!({"queues": format!("^{name}-")})).await?;
+    let prefix = format!("{name}-");
+    // A dead letter for a queue without a majority waits among the at-least-once messages of the vhost.
+    let others = if handover == Handover::DeadLetter { "|^amq[.]at-least-once$" } else { "" };
+    let plan = call("POST", "backup", json!({"queues": format!("^{prefix}{others}")})).await?;
     let (plan, mut coins): (Value, _) = (serde_json::from_slice(&plan).unwrap(), Vec::new());
     for source in plan["sources"].as_array().unwrap() {
         let mut position = source["position"].clone();
@@ -133,7 +137,9 @@ async fn saved_coins(name: &str, node: NodeId) -> Outcome<Vec<u8>> {
                     .await?;
             let (next, messages) = page.split_at(1 + page.iter().position(|byte| *byte == b'\n').unwrap());
             position = serde_json::from_slice(next).unwrap();
-            coins.extend(SavedMessage::decode_all(messages).map(|message| message.unwrap().body[0]));
+            let messages = SavedMessage::decode_all(messages).map(Option::unwrap);
+            let of_ring = messages.filter(|message| message.routing_key.starts_with(prefix.as_bytes()));
+            coins.extend(of_ring.map(|message| message.body[0]));
         }
     }
     call("DELETE", &format!("backup/images/{}", plan["id"]), Value::Null).await?;

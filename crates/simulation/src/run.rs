@@ -98,6 +98,13 @@ impl Run {
                     Poll::Ready(Err(Failure::Wrong(problem))) => {
                         model.fail(format!("{subject:?}: {problem}"));
                     }
+                    // An attempt fails if a leader moves while the images are taken. `warren backup` then tries again for
+                    // a minute, but the few attempts of a dialogue can all meet a scenario's moves.
+                    Poll::Ready(Err(Failure::Interrupted(problem)))
+                        if problem.contains("its node or its leader does not respond") =>
+                    {
+                        model.expect_fault_since(*began_ms, || format!("{subject:?}: {problem}"));
+                    }
                     Poll::Ready(Err(Failure::Interrupted(problem))) => {
                         // A backup needs the leaders of all its queues, and names the node that has not responded.
                         if matches!(subject, Subject::Backup(_)) {
