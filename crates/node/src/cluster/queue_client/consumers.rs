@@ -52,6 +52,12 @@ impl AttachedConsumer {
         !self.spec.no_ack
     }
 
+    /// Whether the consumer gets what an earlier server has sent. A consumer with credit does not, because the present server
+    /// may have used that credit already.
+    pub(super) fn takes_late_deliveries(&self) -> bool {
+        self.spec.no_ack && self.spec.credit.is_none()
+    }
+
     pub(super) fn may_return(&self) -> bool {
         self.spec.may_return
     }

@@ -12,12 +12,19 @@ use crate::cluster::queue_requests::{Response, ResponseBatch};
 
 impl QueueClient {
     /// Ignores responses to earlier attempts, because their requests were repeated.
+    ///
+    /// Deliveries with `no_ack` are the exception. Suppose that a leader settles such a message, sends it, and hands over.
+    /// This node can hear of the next leader while the message is still on the link, and that leader no longer has it.
     pub(super) fn handle_responses(&mut self, mut batch: ResponseBatch) {
         for response in std::mem::take(&mut batch.responses) {
-            if !self.sender.is_current(&batch) || !self.discovery.is_connected() {
-                return;
+            if self.sender.is_current(&batch) && self.discovery.is_connected() {
+                self.handle_response(response);
+            } else if let Response::Deliver(delivery) = response
+                && self.sender.is_own(&batch)
+                && self.consumers.get_mut(delivery.consumer).is_some_and(|it| it.takes_late_deliveries())
+            {
+                self.deliver(delivery);
             }
-            self.handle_response(response);
         }
     }
 

@@ -1,4 +1,4 @@
-//! Tests of consumers that are cancelled before the server has confirmed them.
+//! Tests of consumers whose deliveries cross a cancellation or a change of the server.
 
 use std::sync::Arc;
 
@@ -37,6 +37,29 @@ fn received(test: &TestClient) -> Vec<u64> {
 
 fn requests(test: &TestClient) -> Vec<QueueRequest> {
     test.sent_batches(2).into_iter().flat_map(|sent| sent.requests).map(|request| request.operation).collect()
+}
+
+#[test]
+fn a_late_delivery_of_the_former_leader_arrives_only_if_the_next_one_cannot_repeat_it() {
+    for (no_ack, expected) in [(true, vec![44]), (false, vec![])] {
+        let mut test = TestClient::new(QueueHome::Group(1), "");
+        let (reply, _answer) = oneshot::channel();
+        let mut spec = Box::new(consumer_spec(8));
+        spec.no_ack = no_ack;
+        let reply_to = ReplyTo::Consumer(Arc::clone(&test.client), reply);
+        test.request(ShardInput::Request(QUEUE, QueueRequest::Consume(spec), reply_to));
+        test.announce_leader(2, 1);
+        test.round(0);
+        let sent = test.sent_batches(2).pop().unwrap();
+        let number = sent.first_number;
+        test.answer(&sent, vec![Response::Reply(number, QueueResponse::Consume(Ok(())))]);
+        test.round(0);
+        test.announce_leader(3, 2);
+        test.round(0);
+        test.answer(&sent, vec![delivery()]);
+        test.round(0);
+        assert_eq!(received(&test), expected);
+    }
 }
 
 #[test]
