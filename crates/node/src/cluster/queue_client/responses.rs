@@ -14,7 +14,7 @@ impl QueueClient {
     /// Ignores responses to earlier attempts, because their requests were repeated.
     ///
     /// Deliveries with `no_ack` are the exception. Suppose that a leader settles such a message, sends it, and hands over.
-    /// This node can hear of the next leader while the message is still on the link, and that leader no longer has it.
+    /// This node can learn of the next leader while the message is still on the link, and that leader no longer has it.
     pub(super) fn handle_responses(&mut self, mut batch: ResponseBatch) {
         for response in std::mem::take(&mut batch.responses) {
             if self.sender.is_current(&batch) && self.discovery.is_connected() {

@@ -106,10 +106,15 @@ impl MessageStates {
     }
 
     /// Makes the ready messages in `from..to` unacknowledged, and returns their numbers.
+    ///
+    /// The end of a retry delay is not logged. The former leader may have delivered a message whose delay is not over by
+    /// this leader's clock, so such a message is taken too. Otherwise its consumer would get it a second time.
     pub(in crate::broker::queue) fn recover_range(&mut self, from: u64, to: u64) -> Vec<u64> {
         self.move_cursor_to(from, to);
-        let seqs = self.ready_in(from, to);
+        let mut seqs = self.ready_in(from, to);
         seqs.iter().for_each(|seq| self.withdraw_ready(*seq));
+        seqs.extend(self.withdraw_retries(from..to));
+        seqs.sort_unstable();
         self.unacked += seqs.len() as u64;
         seqs
     }

@@ -169,6 +169,17 @@ impl MessageStates {
         Some((at, seq))
     }
 
+    /// Ends the retry delays of these messages without making them ready, and returns those that had one.
+    pub(super) fn withdraw_retries(&mut self, seqs: Range<u64>) -> Vec<u64> {
+        let delayed: Vec<_> = self.retries.due_by_seq.range(seqs).map(|(seq, _)| *seq).collect();
+        for seq in &delayed {
+            self.cancel_retry(*seq);
+            self.withheld.remove(seq);
+            self.watch.state_changed(*seq);
+        }
+        delayed
+    }
+
     /// Drops all messages in a retry delay.
     pub(super) fn purge_retries(&mut self) {
         for seq in std::mem::take(&mut self.retries).due_by_seq.into_keys() {

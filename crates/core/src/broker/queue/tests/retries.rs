@@ -5,7 +5,9 @@ use super::{Options, test_queue};
 use crate::broker::arguments::{RetrySettings, RetryType};
 use crate::broker::batch::Message;
 use crate::broker::queue::store::Change;
-use crate::broker::queue::{BASIC_GET_CONSUMER, DeathReason, GetReply, Queue, QueueCounts, Settlement};
+use crate::broker::queue::{
+    BASIC_GET_CONSUMER, DeathReason, GetReply, Queue, QueueCommand, QueueCounts, Settlement,
+};
 
 fn retrying(kind: RetryType) -> Options {
     let settings =
@@ -104,6 +106,22 @@ fn delayed_messages_are_purged_and_count_towards_the_limit() {
     assert_eq!((queue.queue.counts(), queue.queue.next_due_at_ms()), (QueueCounts::default(), None));
     queue.advance(1000);
     assert_eq!(queue.queue.counts(), QueueCounts::default());
+}
+
+#[test]
+fn a_leader_with_a_slow_clock_takes_over_a_delivery_that_has_followed_a_delay() {
+    let mut queue = test_queue(retrying(RetryType::All));
+    queue.publish(&[message(&[7; 9000], 1000); 2]);
+    get_and_requeue(&mut queue);
+    queue.checkpoint(0);
+    let mut next = Queue::default();
+    next.restore_row(&queue.queue.row()).unwrap();
+    next.restore_chunk(0, &queue.cold[&0].descriptor).unwrap();
+    next.finish_recovery(None, 1099);
+    next.begin_delivery_recovery();
+    next.apply(QueueCommand::RecoverDeliveries(BASIC_GET_CONSUMER, vec![(0, 1)]), 1099, &mut Vec::new());
+    next.apply(QueueCommand::Tick, 1100, &mut Vec::new());
+    assert_eq!(next.counts(), QueueCounts { ready: 1, unacked: 1, ..QueueCounts::default() });
 }
 
 #[test]
