@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::nodes::Nodes;
 use super::program;
 use crate::support::mqtt::{Connect, RETAIN};
+use crate::support::wait::eventually;
 
 fn address(nodes: &Nodes, index: usize) -> String {
     let amqp = &nodes.addresses()[index % 3];
@@ -24,6 +25,12 @@ fn three_nodes() -> Nodes {
     let mut nodes = Nodes::not_started(3);
     (0..3).for_each(|index| start(&mut nodes, index));
     nodes.await_healthy();
+    // The two nodes that have joined may connect to each other a second later, and a claim of a client ID needs that link.
+    for index in 0..3 {
+        eventually("both links", || {
+            (nodes.log_of(index).matches("link established").count() >= 2).then_some(())
+        });
+    }
     nodes
 }
 

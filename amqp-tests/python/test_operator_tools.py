@@ -225,7 +225,8 @@ def test_a_queue_that_a_worker_polls_is_no_delay_queue(brokers, channel):
 def test_a_delay_queue_is_no_backlog_until_it_has_had_a_consumer(brokers, channel):
     def shown():
         queue = brokers.api("queues/%2F/in-an-hour")
-        return queue.get("delay_queue"), queue["backlog"], queue["waiting_for"]["reason"]
+        # Nothing waits while the cancelled consumer has not returned its messages yet.
+        return queue.get("delay_queue"), queue["backlog"], (queue["waiting_for"] or {}).get("reason")
 
     fill(channel, "in-an-hour", {"x-message-ttl": 3_600_000, "x-dead-letter-exchange": ""})
     assert shown() == (True, 0, "delay")
