@@ -348,15 +348,50 @@ fn a_new_replica_that_does_not_fit_causes_no_alarm_and_is_sent_later() {
     nodes.await_healthy();
 }
 
+/// Fills the disk with the file `filler` until this number of bytes is left.
+fn leave_free(disk: &SmallDisk, bytes: usize) {
+    let space = rustix::fs::statvfs(disk.path()).expect("a file system");
+    let filler = vec![0; usize::try_from(space.f_bavail * space.f_frsize).expect("a size") - bytes];
+    std::fs::write(disk.path().join("filler"), filler).expect("a file");
+}
+
+#[test]
+fn only_the_additions_of_an_import_wait_for_disk_space() {
+    let Some(disk) = SmallDisk::new() else { return };
+    let mut nodes = Nodes::on_disk(1, 0, disk.path(), 60 << 20);
+    nodes.await_healthy();
+    nodes.stop(0);
+    // Declarations must leave a quarter of `disk.free_bytes_min`.
+    leave_free(&disk, 14 << 20);
+    let folder = tempfile::tempdir().expect("a directory");
+    let queues = json!({"queues": [{"name": "q", "vhost": "/", "durable": true}]});
+    let users = json!({"users": [{"name": "former", "password": "secret", "tags": ""}]});
+    for (name, file) in [("1.json", queues), ("2.json", users)] {
+        std::fs::write(folder.path().join(name), file.to_string()).expect("a writable file");
+    }
+    let file = nodes.dir().join("node1.toml");
+    let section = format!("[management]\nload_definitions = {:?}\n", folder.path().display().to_string());
+    let config = std::fs::read_to_string(&file).expect("a configuration").replace("[management]\n", &section);
+    std::fs::write(file, config).expect("a configuration");
+    nodes.start_node(0);
+    nodes.await_log(0, "the import of queue 'q' and of further new objects has to wait");
+    let api = HttpApi::at(&nodes.management()[0]);
+    eventually("the user", || (api.get("/users/former").0 == 200).then_some(()));
+    assert_eq!(api.get("/queues/%2F/q").0, 404);
+    assert_eq!(api.request("DELETE", "/users/former", &json!({})).0, 204);
+
+    std::fs::remove_file(disk.path().join("filler")).expect("the filler");
+    eventually("the queue", || (api.get("/queues/%2F/q").0 == 200).then_some(()));
+    assert_eq!(api.get("/users/former").0, 404);
+}
+
 // behaviour 427
 #[test]
 fn declarations_cannot_fill_a_disk() {
     let Some(disk) = SmallDisk::new() else { return };
     let mut nodes = Nodes::on_disk(1, 0, disk.path(), 40 << 20);
     nodes.await_healthy();
-    let space = rustix::fs::statvfs(disk.path()).expect("a file system");
-    let filler = vec![0; usize::try_from(space.f_bavail * space.f_frsize).expect("a size") - (30 << 20)];
-    std::fs::write(disk.path().join("filler"), filler).expect("a file");
+    leave_free(&disk, 30 << 20);
     nodes.await_log(0, "disk alarm");
     let api = HttpApi::at(&nodes.management()[0]);
     // The cold store would compress a repetitive text, and each checkpoint would make room for more declarations.

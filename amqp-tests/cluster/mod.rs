@@ -18,7 +18,6 @@
 //! - `declarations`: queues declared on one node and used on another
 //! - `queue_migration`: existing queues that a policy replicates; `mirroring`: transient and auto-delete ones
 //! - `consumers`, `dead_letters`, `large_messages`, `reply_to`, `returns`, `shovels`: these features across nodes
-//! - `exchanges`: exchanges with deduplication or recent history
 //! - `streams`: consumers of streams when the leader fails
 //! - `waiting_messages`: named delayed messages and transactional messages
 //! - `http_api`: client of the nodes' HTTP API
@@ -34,7 +33,6 @@ mod dead_letters;
 mod declarations;
 mod disks;
 mod events;
-mod exchanges;
 mod http_api;
 mod kills;
 mod large_messages;

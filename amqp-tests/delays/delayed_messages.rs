@@ -51,26 +51,6 @@ fn a_cancellation_removes_all_messages_with_its_id_in_its_exchange() {
 }
 
 #[test]
-fn a_replacement_without_a_delay_cancels_nothing_if_it_is_a_duplicate() {
-    let Some(mut broker) = Broker::own() else { return };
-    for (round, result) in [(0, "NO_ROUTE ack"), (1, "ack")] {
-        if round > 0 {
-            broker.kill();
-            broker.restart();
-        }
-        let conn = broker.connect();
-        let ch = confirming(&conn, 1);
-        delayed_exchange(ch, "later").arg("x-message-deduplication", true).arg("x-cache-size", 10).ok();
-        acked(ch, delay(ch, "a", HOUR_MS, "waits"));
-        acked(
-            ch,
-            delay(ch, "a", 0, "now").header("x-delay-replace", true).header("x-deduplication-header", "1"),
-        );
-        assert_eq!(response(ch, cancel(ch, "a").mandatory()), result);
-    }
-}
-
-#[test]
 fn only_the_last_replacement_is_delivered() {
     let Some((_broker, conn, api)) = start() else { return };
     let ch = confirming(&conn, 1);

@@ -153,42 +153,6 @@ fn the_port_opens_when_all_definitions_are_imported() {
     conn.channel(1).queue_declare("2999").durable().passive().ok();
 }
 
-// A new binding to a history copies its messages, for which a disk alarm leaves no room.
-#[test]
-fn only_the_additions_of_an_import_wait_for_disk_space() {
-    let Some(mut broker) = Broker::own() else { return };
-    let api = HttpApi::of(&broker);
-    let exchange = json!({"type": "x-recent-history", "durable": true});
-    assert_eq!(api.put("/exchanges/%2F/news", &exchange).0, 201);
-    let message = json!({"properties": {"delivery_mode": 2}, "routing_key": "", "payload": "first", "payload_encoding": "string"});
-    assert_eq!(api.post("/exchanges/%2F/news/publish", &message).0, 200);
-
-    let folder = tempfile::tempdir().expect("a directory");
-    let definitions = json!({
-        "queues": [{"name": "q", "vhost": "/"}],
-        "bindings": [{"source": "news", "vhost": "/", "destination": "q", "destination_type": "queue", "routing_key": ""}],
-    });
-    let users = json!({"users": [{"name": "former", "password": "secret", "tags": ""}]});
-    for (name, file) in [("1.json", definitions), ("2.json", users)] {
-        std::fs::write(folder.path().join(name), file.to_string()).expect("a writable file");
-    }
-    let config = format!("[management]\nload_definitions = \"{}\"\n", folder.path().display());
-    let config = config + "[limits]\nalarm_budget_bytes = 0\n";
-    broker.rewrite_config(&format!("{config}{NO_DISK}"));
-    broker.kill();
-    broker.restart();
-    broker.connect();
-    let api = HttpApi::of(&broker);
-    let is_bound = || api.get("/bindings/%2F/e/news/q/q").1 != json!([]);
-    assert!(!is_bound());
-    assert_eq!(api.delete("/users/former").0, 204);
-
-    broker.rewrite_config(&config);
-    broker.signal("HUP");
-    eventually("the binding", || is_bound().then_some(()));
-    assert_eq!(api.get("/users/former").0, 404);
-}
-
 #[test]
 fn an_interrupted_first_start_is_completed_by_creating_the_vhost() {
     let Some(mut broker) = Broker::own() else { return };

@@ -113,12 +113,11 @@ fn an_advance_applies_the_retention_of_streams_and_forgets_ids() {
     let Some(broker) = Broker::temporary() else { return };
     let conn = broker.connect();
     let ch = confirming(&conn, 1);
-    ch.queue_declare("stream").durable().arg("x-queue-type", "stream").arg("x-max-age", "90D").ok();
-    ch.exchange_declare("once", "x-message-deduplication").arg("x-cache-ttl", HOUR_MS).ok();
-    ch.queue_bind("stream", "once", "").ok();
+    let stream = ch.queue_declare("stream").durable().arg("x-queue-type", "stream").arg("x-max-age", "90D");
+    stream.arg("x-message-deduplication", true).arg("x-cache-ttl", HOUR_MS).ok();
     for (after_ms, length) in [(0, 1), (HOUR - MINUTE, 1), (MINUTE, 2), (HOUR, 3)] {
         broker.advance(after_ms);
-        acked(ch, ch.publish("once", "", "m").header("x-deduplication-header", "id"));
+        acked(ch, ch.publish("", "stream", "m").header("x-deduplication-header", "id"));
         assert_eq!(ch.counts("stream").0, length);
     }
     broker.advance(89 * 24 * HOUR);

@@ -174,18 +174,14 @@ fn producers_are_charged_and_expired_message_ids_are_not() {
     put(&broker, LIMIT, json!({"value": 5000}));
     ch.queue_declare("none").arg("x-max-length", 0).arg("x-producer-sequences", "deduplicate").ok();
     ch.queue_declare("other").arg("x-max-length", 0).ok();
-    ch.exchange_declare("once", "x-message-deduplication")
-        .arg("x-cache-size", 1000)
-        .arg("x-cache-ttl", 1500)
-        .ok();
-    ch.queue_bind("other", "once", "").ok();
+    let once = ch.queue_declare("once").arg("x-max-length", 0).arg("x-message-deduplication", true);
+    once.arg("x-cache-size", 1000).arg("x-cache-ttl", 1500).ok();
     let mut number = 0;
-    let mut fill = |exchange: &str, header: &str| {
+    let mut fill = |queue: &str, header: &str| {
         eventually("a full vhost", || {
             (0..20).find(|_| {
                 number += 1;
-                let publish =
-                    ch.publish(exchange, "none", "").header(header, format!("{number:0200}").as_str());
+                let publish = ch.publish("", queue, "").header(header, format!("{number:0200}").as_str());
                 response(ch, publish.header("x-sequence-number", 1)) == "nack"
             })
         })
@@ -193,7 +189,7 @@ fn producers_are_charged_and_expired_message_ids_are_not() {
     fill("once", "x-deduplication-header");
     eventually("room after the IDs have expired", || is_taken(ch, "other").then_some(()));
     eventually("an empty vhost", || (get(&broker, "/vhosts/%2F")["stored_bytes"] == 0).then_some(()));
-    fill("", "x-producer-name");
+    fill("none", "x-producer-name");
 }
 
 #[test]

@@ -17,12 +17,6 @@ fn publishes_without_confirms_are_counted_under_the_reason_of_their_refusal() {
     ch.put("no such queue", "m");
     await_refused(&broker, "queue_full", 5);
 
-    ch.exchange_declare("once", "fanout").arg("x-message-deduplication", true).ok();
-    let queue = ch.temp_queue();
-    ch.queue_bind(&queue, "once", "").ok();
-    (0..3).for_each(|_| ch.publish("once", "", "m").header("x-deduplication-header", "same").send());
-    await_refused(&broker, "duplicate", 2);
-
     let ch = conn.channel(2);
     ch.tx_select().ok();
     (0..3).for_each(|_| ch.put("limited", "m"));

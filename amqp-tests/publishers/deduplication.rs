@@ -10,68 +10,39 @@ use crate::support::wire::*;
 
 const HEADER: &str = "x-deduplication-header";
 
-/// Where a test publishes, and the queue where the messages arrive.
-struct Target {
-    exchange: String,
-    key: String,
-    queue: String,
-}
-
-/// Declares a queue and one exchange per type with deduplication. Each exchange has a queue bound to it.
-fn declare_targets(ch: Channel<'_>, arguments: &Table) -> Vec<Target> {
+/// Declares a queue with deduplication and these further arguments, and turns on confirms.
+fn declare_queue(ch: Channel<'_>, arguments: Table) -> String {
     let queue = unique("dedup");
-    ch.queue_declare(&queue).exclusive().arg("x-message-deduplication", true).args(arguments.clone()).ok();
-    let mut targets = vec![Target { exchange: String::new(), key: queue.clone(), queue }];
-    for kind in ["direct", "topic", "x-message-deduplication"] {
-        let exchange = unique("dedup");
-        let declare = ch.exchange_declare(&exchange, kind).args(arguments.clone());
-        declare.arg("x-message-deduplication", true).auto_delete().ok();
-        let queue = ch.temp_queue();
-        ch.queue_bind(&queue, &exchange, "k").ok();
-        targets.push(Target { exchange, key: "k".to_owned(), queue });
-    }
-    targets
+    ch.queue_declare(&queue).exclusive().arg("x-message-deduplication", true).args(arguments).ok();
+    ch.confirm_select().ok();
+    queue
 }
 
 fn argument(name: &str, value: impl Into<Value>) -> Table {
     vec![(name.to_owned(), value.into())]
 }
 
-impl Target {
-    fn put(&self, ch: Channel<'_>, id: impl Into<Value>, body: &str) {
-        ch.publish(&self.exchange, &self.key, body).header(HEADER, id).send();
-    }
-
-    fn all(&self, ch: Channel<'_>) -> Vec<String> {
-        ch.pull_all(&self.queue)
-    }
+fn put(ch: Channel<'_>, queue: &str, id: impl Into<Value>, body: &str) {
+    ch.publish("", queue, body).header(HEADER, id).send();
 }
 
 #[test]
 fn duplicates_are_dropped_and_confirmed() {
     let conn = Conn::open();
-    for target in declare_targets(conn.channel(1), &Table::new()) {
-        let ch = conn.channel(2);
-        ch.confirm_select().ok();
-        for (id, body) in [("a", "1"), ("a", "2"), ("b", "3"), ("a", "4")] {
-            target.put(ch, id, body);
-        }
-        target.put(ch, 5, "5");
-        target.put(ch, Value::I64(5), "6");
-        ch.publish(&target.exchange, &target.key, "7").send();
-        ch.publish(&target.exchange, &target.key, "8").send();
-        assert_eq!(ch.confirms(1, 8), [true; 8]);
-        assert_eq!(target.all(ch), ["1", "3", "5", "7", "8"]);
-        target.put(ch, "a", "9");
-        assert_eq!(ch.confirms(9, 9), [true]);
-        let is_queue = target.exchange.is_empty();
-        assert_eq!(
-            target.all(ch),
-            if is_queue { vec!["9"] } else { vec![] },
-            "after consuming the first one"
-        );
-        ch.close().ok();
+    let ch = conn.channel(1);
+    let queue = declare_queue(ch, Table::new());
+    for (id, body) in [("a", "1"), ("a", "2"), ("b", "3"), ("a", "4")] {
+        put(ch, &queue, id, body);
     }
+    put(ch, &queue, 5, "5");
+    put(ch, &queue, Value::I64(5), "6");
+    ch.publish("", &queue, "7").send();
+    ch.publish("", &queue, "8").send();
+    assert_eq!(ch.confirms(1, 8), [true; 8]);
+    assert_eq!(ch.pull_all(&queue), ["1", "3", "5", "7", "8"]);
+    put(ch, &queue, "a", "9");
+    assert_eq!(ch.confirms(9, 9), [true]);
+    assert_eq!(ch.pull_all(&queue), ["9"], "after consuming the first one");
 }
 
 // As RabbitMQ's plugin: the ID is free again when the first message has left the queue.
@@ -143,80 +114,63 @@ fn queues_with_most_ids_forget_the_oldest_if_memory_is_short() {
 #[test]
 fn pipelined_publishes_with_the_same_id_are_deduplicated() {
     let conn = Conn::open();
-    for target in declare_targets(conn.channel(1), &Table::new()) {
-        let ch = conn.channel(2);
-        ch.confirm_select().ok();
-        let bytes: Vec<u8> = (0..100)
-            .flat_map(|n: u32| {
-                ch.publish(&target.exchange, &target.key, n.to_string()).header(HEADER, "same").bytes()
-            })
-            .collect();
-        conn.raw(&bytes);
-        assert_eq!(ch.confirms(1, 100), [true; 100]);
-        assert_eq!(target.all(ch), ["0"]);
-        ch.close().ok();
-    }
+    let ch = conn.channel(1);
+    let queue = declare_queue(ch, Table::new());
+    let bytes: Vec<u8> = (0..100)
+        .flat_map(|n: u32| ch.publish("", &queue, n.to_string()).header(HEADER, "same").bytes())
+        .collect();
+    conn.raw(&bytes);
+    assert_eq!(ch.confirms(1, 100), [true; 100]);
+    assert_eq!(ch.pull_all(&queue), ["0"]);
 }
 
 #[test]
 fn ids_are_remembered_until_their_ttl_ends() {
     let Some(broker) = Broker::temporary() else { return };
     let conn = broker.connect();
-    for target in declare_targets(conn.channel(1), &argument("x-cache-ttl", 30_000)) {
-        let ch = conn.channel(2);
-        ch.confirm_select().ok();
-        target.put(ch, "short", "1");
-        ch.publish(&target.exchange, &target.key, "2")
-            .header(HEADER, "long")
-            .header("x-cache-ttl", 600_000)
-            .send();
-        target.put(ch, "short", "3");
-        assert_eq!(ch.confirms(1, 3), [true; 3]);
-        broker.advance(40_000);
-        target.put(ch, "short", "4");
-        target.put(ch, "long", "5");
-        assert_eq!(ch.confirms(4, 5), [true; 2]);
-        assert_eq!(target.all(ch), ["1", "2", "4"]);
-        ch.close().ok();
-    }
+    let ch = conn.channel(1);
+    let queue = declare_queue(ch, argument("x-cache-ttl", 30_000));
+    put(ch, &queue, "short", "1");
+    ch.publish("", &queue, "2").header(HEADER, "long").header("x-cache-ttl", 600_000).send();
+    put(ch, &queue, "short", "3");
+    assert_eq!(ch.confirms(1, 3), [true; 3]);
+    broker.advance(40_000);
+    put(ch, &queue, "short", "4");
+    put(ch, &queue, "long", "5");
+    assert_eq!(ch.confirms(4, 5), [true; 2]);
+    assert_eq!(ch.pull_all(&queue), ["1", "2", "4"]);
 }
 
 #[test]
 fn the_oldest_ids_are_forgotten_first() {
     let conn = Conn::open();
-    for target in declare_targets(conn.channel(1), &argument("x-cache-size", 2)) {
-        let ch = conn.channel(2);
-        ch.confirm_select().ok();
-        for (number, id) in (1..).zip(["a", "b", "c", "c", "b", "a"]) {
-            target.put(ch, id, id);
-            assert_eq!(ch.confirms(number, number), [true]);
-        }
-        assert_eq!(target.all(ch), ["a", "b", "c", "a"]);
-        ch.close().ok();
+    let ch = conn.channel(1);
+    let queue = declare_queue(ch, argument("x-cache-size", 2));
+    for (number, id) in (1..).zip(["a", "b", "c", "c", "b", "a"]) {
+        put(ch, &queue, id, id);
+        assert_eq!(ch.confirms(number, number), [true]);
     }
+    assert_eq!(ch.pull_all(&queue), ["a", "b", "c", "a"]);
 }
 
 #[test]
 fn the_header_name_can_be_configured() {
     let conn = Conn::open();
-    for target in declare_targets(conn.channel(1), &argument(HEADER, "message")) {
-        let ch = conn.channel(2);
-        ch.confirm_select().ok();
-        target.put(ch, "a", "1");
-        target.put(ch, "a", "2");
-        ch.publish(&target.exchange, &target.key, "3").header("message", "a").send();
-        ch.publish(&target.exchange, &target.key, "4").header("message", "a").send();
-        assert_eq!(ch.confirms(1, 4), [true; 4]);
-        assert_eq!(target.all(ch), ["1", "2", "3"]);
-        ch.close().ok();
-    }
+    let ch = conn.channel(1);
+    let queue = declare_queue(ch, argument(HEADER, "message"));
+    put(ch, &queue, "a", "1");
+    put(ch, &queue, "a", "2");
+    ch.publish("", &queue, "3").header("message", "a").send();
+    ch.publish("", &queue, "4").header("message", "a").send();
+    assert_eq!(ch.confirms(1, 4), [true; 4]);
+    assert_eq!(ch.pull_all(&queue), ["1", "2", "3"]);
 }
 
 #[test]
 fn invalid_arguments_are_rejected_by_name() {
     let conn = Conn::open();
     let ch = conn.channel(1);
-    let (queue, exchange) = (unique("dedup"), unique("dedup"));
+    let queue = unique("dedup");
     let cases: [(&str, Value, &str); 6] = [
         (
             "x-message-deduplication",
@@ -238,81 +192,48 @@ fn invalid_arguments_are_rejected_by_name() {
         (HEADER, 1.into(), "expected a string of at most 255 bytes, got the integer '1'"),
     ];
     for (name, value, reason) in cases {
-        let text = |object: &str| {
-            format!("PRECONDITION_FAILED - invalid arg '{name}' for {object} in vhost '/': {reason}")
-        };
-        let declare = ch.queue_declare(&queue).arg(name, value.clone());
-        declare.expect_close(406, (50, 10), &text(&format!("queue '{queue}'")));
-        ch.open().ok();
-        let declare = ch.exchange_declare(&exchange, "direct").arg(name, value);
-        declare.expect_close(406, (40, 10), &text(&format!("exchange '{exchange}'")));
+        let text =
+            format!("PRECONDITION_FAILED - invalid arg '{name}' for queue '{queue}' in vhost '/': {reason}");
+        ch.queue_declare(&queue).arg(name, value).expect_close(406, (50, 10), &text);
         ch.open().ok();
     }
     ch.queue_declare(&queue).exclusive().arg("x-message-deduplication", true).arg("x-cache-size", 5).ok();
     let other =
         ch.queue_declare(&queue).exclusive().arg("x-message-deduplication", true).arg("x-cache-size", 6);
     other.expect_close(406, (50, 10), "PRECONDITION_FAILED - inequivalent arg 'x-cache-size' for queue ...");
-    ch.open().ok();
-    ch.exchange_declare(&exchange, "topic").arg("x-message-deduplication", true).ok();
-    let other = ch.exchange_declare(&exchange, "topic");
-    other.expect_close(406, (40, 10), "PRECONDITION_FAILED - inequivalent arg 'x-message-deduplication' ...");
-    ch.open().ok();
-    ch.exchange_delete(&exchange).ok();
 }
 
 #[test]
-fn returned_messages_can_be_published_again() {
+fn an_exchange_refuses_deduplication() {
     let conn = Conn::open();
     let ch = conn.channel(1);
-    let exchange = unique("dedup");
-    ch.exchange_declare(&exchange, "direct").arg("x-message-deduplication", true).ok();
-    ch.confirm_select().ok();
-    let put = |body: &str| ch.publish(&exchange, "k", body).header(HEADER, "id").mandatory().send();
-    for number in 1..=2 {
-        put("unroutable");
-        assert_eq!(ch.method().is((60, 50)).delivery().text(), "unroutable");
-        assert_eq!(ch.confirm(), Confirm { number, multiple: false, acked: true });
+    for name in [&*unique("dedup"), "amq.fanout"] {
+        let text = format!(
+            "PRECONDITION_FAILED - invalid arg 'x-message-deduplication' for exchange '{name}' in vhost '/': Warren \
+             deduplicates in queues, not in exchanges: declare the queues with x-message-deduplication instead"
+        );
+        let declare = ch.exchange_declare(name, "fanout").durable().arg("x-message-deduplication", true);
+        declare.expect_close(406, (40, 10), &text);
+        ch.open().ok();
     }
-    let queue = ch.temp_queue();
-    ch.queue_bind(&queue, &exchange, "k").ok();
-    put("first");
-    assert_eq!(ch.confirms(3, 3), [true]);
-    ch.queue_unbind(&queue, &exchange, "k").ok();
-    put("repeat");
-    assert_eq!(ch.confirm(), Confirm { number: 4, multiple: false, acked: true });
-    ch.expect_silence();
-    assert_eq!(ch.pull_all(&queue), ["first"]);
-    ch.exchange_delete(&exchange).ok();
 }
 
 #[test]
 fn rejected_messages_can_be_published_again() {
     let conn = Conn::open();
     let ch = conn.channel(1);
-    let (exchange, bound_queue, dedup_queue) = (unique("dedup"), unique("q"), unique("q"));
-    ch.exchange_declare(&exchange, "fanout").arg("x-message-deduplication", true).ok();
-    let declare_full = || {
-        ch.queue_declare(&bound_queue).exclusive().arg("x-max-length", 1).arg("x-overflow", "reject-publish")
-    };
-    declare_full().ok();
-    ch.queue_bind(&bound_queue, &exchange, "").ok();
-    let declare =
-        ch.queue_declare(&dedup_queue).exclusive().arg("x-max-length", 1).arg("x-overflow", "reject-publish");
-    declare.arg("x-message-deduplication", true).ok();
-    ch.confirm_select().ok();
+    let queue =
+        declare_queue(ch, [argument("x-max-length", 1), argument("x-overflow", "reject-publish")].concat());
     let mut number = 0;
-    for (exchange, key, queue) in [(&*exchange, "", &bound_queue), ("", &*dedup_queue, &dedup_queue)] {
-        let mut put = |id: &str| {
-            ch.publish(exchange, key, id).header(HEADER, id).send();
-            number += 1;
-            ch.confirms(number, number)[0]
-        };
-        assert_eq!([put("a"), put("b"), put("a"), put("b")], [true, false, true, false]);
-        assert_eq!(ch.pull_all(queue), ["a"]);
-        assert_eq!([put("b"), put("b")], [true, true]);
-        assert_eq!(ch.pull_all(queue), ["b"]);
-    }
-    ch.exchange_delete(&exchange).ok();
+    let mut is_acked = |id: &str| {
+        put(ch, &queue, id, id);
+        number += 1;
+        ch.confirms(number, number)[0]
+    };
+    assert_eq!(["a", "b", "a", "b"].map(&mut is_acked), [true, false, true, false]);
+    assert_eq!(ch.pull_all(&queue), ["a"]);
+    assert_eq!(["b", "b"].map(is_acked), [true, true]);
+    assert_eq!(ch.pull_all(&queue), ["b"]);
 }
 
 #[test]
@@ -356,109 +277,37 @@ fn purged_messages_can_be_published_again() {
     }
 }
 
-// Messages of one channel to one exchange keep their order, with or without an ID.
-#[test]
-fn messages_keep_their_order() {
-    let conn = Conn::open();
-    for target in declare_targets(conn.channel(1), &Table::new()) {
-        let ch = conn.channel(2);
-        ch.confirm_select().ok();
-        for n in 0..300_i32 {
-            let publish = ch.publish(&target.exchange, &target.key, n.to_string());
-            if n % 3 == 0 { publish.send() } else { publish.header(HEADER, n).send() }
-        }
-        assert_eq!(ch.confirms(1, 300), [true; 300]);
-        assert_eq!(target.all(ch), (0..300).map(|n| n.to_string()).collect::<Vec<_>>());
-        ch.close().ok();
-    }
-}
-
 // All publishers send the same IDs. One copy of each message is stored, and every publish is confirmed.
 #[test]
 fn concurrent_publishers_of_the_same_ids_store_one_copy() {
     const IDS: i32 = 500;
     let conn = Conn::open();
     let ch = conn.channel(1);
-    let (queue, exchange, bound_queue) = (unique("dedup"), unique("dedup"), unique("bound"));
-    ch.queue_declare(&queue).durable().arg("x-message-deduplication", true).arg("x-expires", 60_000).ok();
-    ch.exchange_declare(&exchange, "fanout").durable().arg("x-message-deduplication", true).ok();
-    ch.queue_declare(&bound_queue).durable().arg("x-expires", 60_000).ok();
-    ch.queue_bind(&bound_queue, &exchange, "").ok();
-    for (to, key, queue) in [("", &*queue, &*queue), (&*exchange, "", &*bound_queue)] {
-        std::thread::scope(|scope| {
-            for _ in 0..4 {
-                scope.spawn(|| {
-                    let conn = Conn::open();
-                    let ch = conn.channel(1);
-                    ch.confirm_select().ok();
-                    for id in 0..IDS {
-                        ch.publish(to, key, id.to_string()).header(HEADER, id).persistent().send();
-                    }
-                    assert!(ch.confirms(1, 500).iter().all(|acked| *acked));
-                });
-            }
-        });
-        let mut bodies = ch.pull_all(queue);
-        bodies.sort_by_key(|body| body.parse::<i32>().expect("a number"));
-        assert_eq!(bodies, (0..IDS).map(|id| id.to_string()).collect::<Vec<_>>());
-        ch.queue_delete(queue).ok();
-    }
-    ch.exchange_delete(&exchange).ok();
+    let queue = &*unique("dedup");
+    ch.queue_declare(queue).durable().arg("x-message-deduplication", true).arg("x-expires", 60_000).ok();
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                let conn = Conn::open();
+                let ch = conn.channel(1);
+                ch.confirm_select().ok();
+                for id in 0..IDS {
+                    ch.publish("", queue, id.to_string()).header(HEADER, id).persistent().send();
+                }
+                assert!(ch.confirms(1, 500).iter().all(|acked| *acked));
+            });
+        }
+    });
+    let mut bodies = ch.pull_all(queue);
+    bodies.sort_by_key(|body| body.parse::<i32>().expect("a number"));
+    assert_eq!(bodies, (0..IDS).map(|id| id.to_string()).collect::<Vec<_>>());
+    ch.queue_delete(queue).ok();
 }
 
-#[test]
-fn delayed_messages_are_deduplicated_when_published() {
-    let conn = Conn::open();
-    let ch = conn.channel(1);
-    let (exchange, queue) = (unique("dedup"), unique("target"));
-    // A delayed message is on disk, so it would be no duplicate of a transient one.
-    ch.queue_declare(&queue).durable().ok();
-    let declare = ch.exchange_declare(&exchange, "x-delayed-message").arg("x-delayed-type", "fanout");
-    declare.arg("x-message-deduplication", true).ok();
-    ch.queue_bind(&queue, &exchange, "").ok();
-    ch.confirm_select().ok();
-    for (id, delay_ms) in [("a", 200), ("a", 1), ("b", 0), ("b", 100)] {
-        let body = format!("{id}{delay_ms}");
-        ch.publish(&exchange, "", body).persistent().header(HEADER, id).header("x-delay", delay_ms).send();
-    }
-    assert_eq!(ch.confirms(1, 4), [true; 4]);
-    ch.await_ready(&queue, 2);
-    std::thread::sleep(Duration::from_millis(200));
-    assert_eq!(ch.pull_all(&queue), ["b0", "a200"]);
-    ch.queue_delete(&queue).ok();
-    ch.exchange_delete(&exchange).ok();
-}
-
-#[test]
-fn a_recent_history_exchange_can_deduplicate() {
-    let conn = Conn::open();
-    let ch = conn.channel(1);
-    let exchange = unique("dedup");
-    ch.exchange_declare(&exchange, "x-recent-history").arg("x-message-deduplication", true).ok();
-    ch.confirm_select().ok();
-    for (id, body) in [("a", "1"), ("b", "2"), ("a", "3")] {
-        ch.publish(&exchange, "", body).header(HEADER, id).mandatory().send();
-    }
-    for body in ["1", "2"] {
-        let is_return = |method: &Method| method.ids == (60, 50);
-        let returned = std::iter::repeat_with(|| ch.method()).find(is_return).expect("a return");
-        assert_eq!(returned.delivery().text(), body, "stored messages are returned too");
-    }
-    let queue = ch.temp_queue();
-    ch.queue_bind(&queue, &exchange, "").ok();
-    ch.await_ready(&queue, 2);
-    assert_eq!(ch.pull_all(&queue), ["1", "2"]);
-    ch.exchange_delete(&exchange).ok();
-}
-
-/// Declares a durable queue with deduplication, and a durable exchange with deduplication and a queue.
-/// Returns exchange, routing key and queue of both.
-fn declare_durable_targets(ch: Channel<'_>) -> [(&'static str, &'static str, &'static str); 2] {
+/// Declares a durable queue that also remembers the IDs of consumed messages, and returns its name.
+fn declare_durable_queue(ch: Channel<'_>) -> &'static str {
     ch.queue_declare("dedup").durable().arg("x-message-deduplication", true).arg("x-cache-size", 10_000).ok();
-    ch.exchange_declare("x", "direct").durable().arg("x-message-deduplication", true).ok();
-    ch.queue_declare("bound").durable().ok();
-    ch.queue_bind("bound", "x", "k").ok();
-    [("", "dedup", "dedup"), ("x", "k", "bound")]
+    "dedup"
 }
 
 #[test]
@@ -470,22 +319,19 @@ fn ids_of_confirmed_messages_survive_kills_stops_and_checkpoints() {
     {
         let conn = broker.connect();
         let ch = conn.channel(1);
-        for (exchange, key, queue) in declare_durable_targets(ch) {
-            let ch = conn.channel(2);
-            ch.confirm_select().ok();
-            // All earlier messages and 20 new ones.
-            for id in 0..sent + 20 {
-                ch.publish(exchange, key, id.to_string()).header(HEADER, id).persistent().send();
-            }
-            let last = u64::try_from(sent + 20).expect("positive");
-            assert!(ch.confirms(1, last).iter().all(|acked| *acked));
-            let expected: Vec<_> = (sent..sent + 20).map(|id| id.to_string()).collect();
-            assert_eq!(ch.pull_all(queue), expected, "round {round}, {queue}");
-            // This confirm proves that the earlier acknowledgements are on disk too.
-            ch.publish("", queue, "last").persistent().expiration("0").send();
-            assert_eq!(ch.confirms(last + 1, last + 1), [true]);
-            ch.close().ok();
+        let queue = declare_durable_queue(ch);
+        ch.confirm_select().ok();
+        // All earlier messages and 20 new ones.
+        for id in 0..sent + 20 {
+            ch.publish("", queue, id.to_string()).header(HEADER, id).persistent().send();
         }
+        let last = u64::try_from(sent + 20).expect("positive");
+        assert!(ch.confirms(1, last).iter().all(|acked| *acked));
+        let expected: Vec<_> = (sent..sent + 20).map(|id| id.to_string()).collect();
+        assert_eq!(ch.pull_all(queue), expected, "round {round}, {queue}");
+        // This confirm proves that the earlier acknowledgements are on disk too.
+        ch.publish("", queue, "last").persistent().expiration("0").send();
+        assert_eq!(ch.confirms(last + 1, last + 1), [true]);
         sent += 20;
         if is_pressed {
             conn.channel(3).fill_log();
@@ -539,16 +385,13 @@ fn transient_messages_can_be_published_again_after_a_restart() {
     for _ in 0..2 {
         let conn = broker.connect();
         let ch = conn.channel(1);
-        for (exchange, key, queue) in declare_durable_targets(ch) {
-            let ch = conn.channel(2);
-            ch.confirm_select().ok();
-            for _ in 0..2 {
-                ch.publish(exchange, key, "m").header(HEADER, "id").send();
-            }
-            ch.confirms(1, 2);
-            assert_eq!(ch.counts(queue).0, 1);
-            ch.close().ok();
+        let queue = declare_durable_queue(ch);
+        ch.confirm_select().ok();
+        for _ in 0..2 {
+            ch.publish("", queue, "m").header(HEADER, "id").send();
         }
+        ch.confirms(1, 2);
+        assert_eq!(ch.counts(queue).0, 1);
         broker.kill();
         broker.restart();
     }
@@ -559,14 +402,11 @@ fn transient_messages_can_be_published_again_after_a_restart() {
 fn confirmed_messages_are_neither_lost_nor_duplicated_by_kills() {
     let Some(mut broker) = Broker::with_small_log() else { return };
     let setup = broker.connect();
-    let targets = declare_durable_targets(setup.channel(1));
+    let queue = declare_durable_queue(setup.channel(1));
     let address = broker.address().to_owned();
     let stop = AtomicBool::new(false);
-    let confirmed: Vec<Vec<String>> = std::thread::scope(|scope| {
-        let publishers: Vec<_> = targets
-            .iter()
-            .map(|(exchange, key, _)| scope.spawn(|| publish_until_confirmed(&address, exchange, key, &stop)))
-            .collect();
+    let confirmed: Vec<String> = std::thread::scope(|scope| {
+        let publisher = scope.spawn(|| publish_until_confirmed(&address, queue, &stop));
         for round in 0..6_u64 {
             std::thread::sleep(Duration::from_millis(300 + round * 37 % 90));
             broker.kill();
@@ -574,38 +414,33 @@ fn confirmed_messages_are_neither_lost_nor_duplicated_by_kills() {
         }
         std::thread::sleep(Duration::from_millis(300));
         stop.store(true, Ordering::Relaxed);
-        publishers.into_iter().map(|publisher| publisher.join().expect("a publisher")).collect()
+        publisher.join().expect("a publisher")
     });
     let conn = broker.connect();
     let ch = conn.channel(1);
-    for ((exchange, key, queue), confirmed) in targets.into_iter().zip(confirmed) {
-        assert!(confirmed.len() > 100, "only {} were confirmed", confirmed.len());
-        let mut copies: BTreeMap<String, u32> = BTreeMap::new();
-        for body in ch.pull_all(queue) {
-            *copies.entry(body).or_default() += 1;
-        }
-        let lost: Vec<_> = confirmed.iter().filter(|id| !copies.contains_key(*id)).take(9).collect();
-        assert!(lost.is_empty(), "{queue}: confirmed but lost: {lost:?}");
-        if exchange.is_empty() {
-            // A queue stores ID and message together, so neither can be missing.
-            let duplicates: Vec<_> = copies.iter().filter(|(_, count)| **count > 1).take(9).collect();
-            assert!(duplicates.is_empty(), "{queue}: duplicates: {duplicates:?}");
-        }
-        let again = conn.channel(2);
-        again.confirm_select().ok();
-        for id in confirmed.iter().rev().take(200) {
-            again.publish(exchange, key, id).header(HEADER, &**id).persistent().send();
-        }
-        let last = confirmed.len().min(200) as u64;
-        assert!(again.confirms(1, last).iter().all(|acked| *acked));
-        assert_eq!(ch.pull_all(queue), [""; 0], "{queue}: duplicate of a confirmed message");
-        again.close().ok();
+    assert!(confirmed.len() > 100, "only {} were confirmed", confirmed.len());
+    let mut copies: BTreeMap<String, u32> = BTreeMap::new();
+    for body in ch.pull_all(queue) {
+        *copies.entry(body).or_default() += 1;
     }
+    let lost: Vec<_> = confirmed.iter().filter(|id| !copies.contains_key(*id)).take(9).collect();
+    assert!(lost.is_empty(), "{queue}: confirmed but lost: {lost:?}");
+    // A queue stores ID and message together, so neither can be missing.
+    let duplicates: Vec<_> = copies.iter().filter(|(_, count)| **count > 1).take(9).collect();
+    assert!(duplicates.is_empty(), "{queue}: duplicates: {duplicates:?}");
+    let again = conn.channel(2);
+    again.confirm_select().ok();
+    for id in confirmed.iter().rev().take(200) {
+        again.publish("", queue, id).header(HEADER, &**id).persistent().send();
+    }
+    let last = confirmed.len().min(200) as u64;
+    assert!(again.confirms(1, last).iter().all(|acked| *acked));
+    assert_eq!(ch.pull_all(queue), [""; 0], "{queue}: duplicate of a confirmed message");
 }
 
 /// Publishes numbers in batches of 16 and repeats each batch until it is confirmed. Returns the confirmed
 /// ones.
-fn publish_until_confirmed(address: &str, exchange: &str, key: &str, stop: &AtomicBool) -> Vec<String> {
+fn publish_until_confirmed(address: &str, queue: &str, stop: &AtomicBool) -> Vec<String> {
     let mut confirmed: Vec<String> = Vec::new();
     let mut next = 0_u64;
     while !stop.load(Ordering::Relaxed) {
@@ -621,7 +456,7 @@ fn publish_until_confirmed(address: &str, exchange: &str, key: &str, stop: &Atom
         'connected: while !stop.load(Ordering::Relaxed) {
             for id in next..next + 16 {
                 let id = id.to_string();
-                ch.publish(exchange, key, &id).header(HEADER, &*id).persistent().send();
+                ch.publish("", queue, &id).header(HEADER, &*id).persistent().send();
             }
             let mut open: std::collections::BTreeSet<u64> = (base..base + 16).collect();
             while !open.is_empty() {

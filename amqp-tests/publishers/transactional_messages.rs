@@ -318,22 +318,6 @@ fn a_committed_message_has_no_id_in_a_bound_delayed_exchange() {
 }
 
 #[test]
-fn the_deduplication_of_an_exchange_ignores_transactions() {
-    let Some((_broker, conn, _)) = start(HOUR_MS, HOUR_MS) else { return };
-    let ch = confirming(&conn, 1);
-    ch.exchange_delete("shop").ok();
-    shop(ch, "topic", HOUR_MS, HOUR_MS).arg("x-message-deduplication", true).ok();
-    ch.queue_bind("q", "shop", "key").ok();
-    let attempt = |id| prepare(ch, id, id).header("x-deduplication-header", "order");
-    acked(ch, attempt("first"));
-    acked(ch, resolve(ch, "rollback", "first"));
-    // The commit must not overtake its half message.
-    conn.raw(&[attempt("second").bytes(), resolve(ch, "commit", "second").mandatory().bytes()].concat());
-    assert_eq!(ch.confirms(3, 4), [true, true]);
-    assert_eq!(ch.pull_all("q"), ["second"]);
-}
-
-#[test]
 fn tx_mode_allows_half_messages_but_no_resolutions() {
     let Some((broker, conn, api)) = start(HOUR_MS, HOUR_MS) else { return };
     let tx = conn.channel(1);

@@ -180,15 +180,15 @@ cells!(publish: "publish", transaction: "transaction", shovel: "shovel", job: "j
 
 #[test]
 fn a_dead_letter_or_moved_message_that_returns_is_no_duplicate() {
-    let checks = [Some(Check::Deduplication), Some(Check::Sequences), None];
+    let checks = [Check::Deduplication, Check::Sequences];
     for (check, is_moved) in checks.into_iter().flat_map(|check| [(check, false), (check, true)]) {
         let Some(broker) = Broker::own() else { return };
         let (conn, api) = (broker.connect(), HttpApi::of(&broker));
         let ch = conn.channel(1);
         ch.queue_declare("dead").durable().ok();
-        let declare = ch.queue_declare("q").durable().args(check.map(Check::arguments).unwrap_or_default());
+        let declare = ch.queue_declare("q").durable().args(check.arguments());
         declare.arg("x-dead-letter-exchange", "").arg("x-dead-letter-routing-key", "dead").ok();
-        ch.exchange_declare("in", "fanout").arg("x-message-deduplication", check.is_none()).ok();
+        ch.exchange_declare("in", "fanout").ok();
         ch.queue_bind("q", "in", "").ok();
         send(ch, "in", "", "job", Table::new());
         if is_moved {
@@ -207,17 +207,13 @@ fn a_persistent_message_is_no_duplicate_of_a_transient_one() {
     let Some(broker) = Broker::own() else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
-    ch.exchange_declare("once", "fanout").arg("x-message-deduplication", true).ok();
-    for (exchange, queue) in [("", "checked"), ("once", "plain")] {
-        ch.queue_declare(queue).durable().arg("x-message-deduplication", exchange.is_empty()).ok();
-        ch.queue_bind(queue, "once", "").ok();
-        for body in ["transient", "transient", "persistent", "persistent", "transient"] {
-            let publish = ch.publish(exchange, queue, body).header("x-deduplication-header", 1);
-            if body == "persistent" { publish.persistent() } else { publish }.send();
-        }
-        ch.publish(exchange, queue, "end").send();
-        assert_eq!([(); 3].map(|()| ch.pull_soon(queue).text()), ["transient", "persistent", "end"]);
+    ch.queue_declare("q").durable().arg("x-message-deduplication", true).ok();
+    for body in ["transient", "transient", "persistent", "persistent", "transient"] {
+        let publish = ch.publish("", "q", body).header("x-deduplication-header", 1);
+        if body == "persistent" { publish.persistent() } else { publish }.send();
     }
+    ch.put("q", "end");
+    assert_eq!([(); 3].map(|()| ch.pull_soon("q").text()), ["transient", "persistent", "end"]);
 }
 
 #[test]
@@ -234,25 +230,6 @@ fn a_transaction_can_replace_a_message_by_one_with_its_id() {
     }
     ch.tx_commit().ok();
     assert_eq!(ch.pull_all("q"), ["b", "again"]);
-}
-
-#[test]
-fn a_channel_keeps_its_order_past_deduplicating_exchanges() {
-    let Some(broker) = Broker::own() else { return };
-    let conn = broker.connect();
-    let ch = conn.channel(1);
-    ch.queue_declare("q").ok();
-    for exchange in ["one", "two"] {
-        ch.exchange_declare(exchange, "fanout").arg("x-message-deduplication", true).ok();
-        ch.queue_bind("q", exchange, "").ok();
-    }
-    let paths = ["", "one", "one", "", "", "two", "one"].into_iter().cycle();
-    let frames: Vec<_> = (0..210)
-        .zip(paths)
-        .map(|(number, exchange)| ch.publish(exchange, "q", number.to_string()).bytes())
-        .collect();
-    conn.raw(&frames.concat());
-    (0..210).for_each(|number| assert_eq!(ch.pull_soon("q").number(), number));
 }
 
 #[test]

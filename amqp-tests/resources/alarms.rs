@@ -378,30 +378,6 @@ fn commits_share_the_budget() {
     ch.await_ready("q", 1);
 }
 
-// behaviour 416
-#[test]
-fn new_bindings_to_a_history_share_the_budget() {
-    let Some(broker) = Broker::own_with(SMALL_BUDGET) else { return };
-    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
-    let ch = conn.channel(1);
-    ch.exchange_declare("recent", "x-recent-history").ok();
-    ch.confirm_select().ok();
-    ch.publish("recent", "", [7; 60_000]).send();
-    assert!(ch.confirm().acked);
-    set_disk_alarm(&broker, true);
-    for queue in ["first", "second"] {
-        ch.queue_declare(queue).ok();
-    }
-    ch.queue_bind("first", "recent", "").ok();
-    assert_eq!(api.post("/bindings/%2F/e/recent/q/second", &json!({})).0, 503);
-    // A binding that exists copies nothing.
-    ch.queue_bind("first", "recent", "").ok();
-    ch.queue_bind("second", "recent", "").send();
-    set_disk_alarm(&broker, false);
-    ch.method().is((50, 21));
-    ["first", "second"].into_iter().for_each(|queue| ch.await_ready(queue, 1));
-}
-
 // behaviour 417
 #[test]
 fn events_and_traces_get_half_of_the_budget() {

@@ -270,21 +270,20 @@ fn a_job_gives_each_of_several_targets_one_copy_although_some_are_full() {
 }
 
 #[test]
-fn a_message_that_no_target_takes_stays_in_its_queue_and_out_of_the_history() {
+fn a_message_that_no_target_takes_stays_in_its_queue() {
     let Some(broker) = Broker::own() else { return };
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));
     let ch = confirming(&conn, 1);
-    ch.exchange_declare("latest", "x-recent-history").ok();
+    ch.exchange_declare("all", "fanout").ok();
     ch.queue_declare("parked").ok();
     acked(ch, ch.publish("", "parked", "m"));
     for queue in ["one", "two"] {
         ch.queue_declare(queue).arg("x-max-length", 0).arg("x-overflow", "reject-publish").ok();
-        ch.queue_bind(queue, "latest", "").ok();
-        let body = json!({"filter": {}, "destination_exchange": "latest"});
+        ch.queue_bind(queue, "all", "").ok();
+        let body = json!({"filter": {}, "destination_exchange": "all"});
         assert_eq!(api.job("/queues/%2F/parked/messages/move", &body)["failed"], 1);
     }
-    bind_new(ch, "new", "classic", "latest");
-    assert_eq!((ch.pull_soon("parked").text(), ch.counts("new").0), ("m".to_owned(), 0));
+    assert_eq!(ch.pull_soon("parked").text(), "m");
 }
 
 #[test]
@@ -293,22 +292,22 @@ fn messages_without_a_target_queue_are_not_moved() {
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));
     let ch = conn.channel(1);
     ch.queue_declare("many").durable().ok();
-    ch.exchange_declare("latest", "x-recent-history").durable().arg("x-recent-history-length", 1).ok();
+    ch.exchange_declare("all", "fanout").durable().ok();
     for n in 0..3 {
         ch.put("many", n.to_string());
     }
     ch.await_ready("many", 3);
-    let to_latest = || {
-        let body = json!({"filter": {}, "destination_exchange": "latest"});
+    let move_all = || {
+        let body = json!({"filter": {}, "destination_exchange": "all"});
         api.job("/queues/%2F/many/messages/move", &body)
     };
-    let job = to_latest();
+    let job = move_all();
     assert_eq!((job["done"].as_u64(), job["failed"].as_u64()), (Some(0), Some(3)), "{job}");
     assert!(job["reason"].as_str().is_some_and(|reason| reason.contains("has no queue for")), "{job}");
     ch.await_ready("many", 3);
     ch.queue_declare("bound").durable().ok();
-    ch.queue_bind("bound", "latest", "").ok();
-    let job = to_latest();
+    ch.queue_bind("bound", "all", "").ok();
+    let job = move_all();
     assert_eq!((job["done"].as_u64(), job["failed"].as_u64()), (Some(3), Some(0)), "{job}");
     assert_eq!(ch.pull_all("bound"), ["0", "1", "2"]);
 }

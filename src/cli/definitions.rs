@@ -20,14 +20,12 @@ const WARREN_HASHES: &str = "argon2";
 /// The algorithm of RabbitMQ's password hashes: base64 of a salt, and of the SHA-256 digest of salt and password.
 const RABBITMQ_HASHES: &str = "rabbit_password_hashing_sha256";
 /// RabbitMQ's plugins that add exchange types.
-const EXCHANGE_PLUGINS: [(&str, &str); 7] = [
+const EXCHANGE_PLUGINS: [(&str, &str); 5] = [
     ("x-consistent-hash", "rabbitmq_consistent_hash_exchange"),
     ("x-delayed-message", "rabbitmq_delayed_message_exchange"),
     ("x-federation-upstream", "rabbitmq_federation"),
-    ("x-message-deduplication", "rabbitmq_message_deduplication"),
     ("x-modulus-hash", "rabbitmq_sharding"),
     ("x-random", "rabbitmq_random_exchange"),
-    ("x-recent-history", "rabbitmq_recent_history_exchange"),
 ];
 /// Prefixes of the policy keys that only Warren has. With `x-` they are arguments.
 const OWN_KEYS: [&str; 6] =

@@ -286,9 +286,6 @@ impl Run {
 
     fn execute_request(&mut self, op: &Op) {
         match *op {
-            // Such an exchange refuses transactions.
-            Op::Publish(Publish { client, to: Target::Exchange(Exchange::Deduplicating), .. })
-                if self.setup.clients[client].is_transactional => {}
             Op::Publish(publish) => {
                 let (channel, model) = self.client(publish.client);
                 send_messages(channel, model, publish);

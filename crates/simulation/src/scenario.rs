@@ -80,7 +80,6 @@ pub(crate) enum Exchange {
     Delayed,
     /// Has a check queue, so it takes half messages.
     Transactional,
-    Deduplicating,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -55,7 +55,6 @@ pub(crate) fn declare_exchange(exchange: Exchange) -> Encoder {
         Exchange::Topic => ("topic", Table::new()),
         Exchange::Delayed => ("x-delayed-message", table([("x-delayed-type", "direct".into())])),
         Exchange::Transactional => ("direct", table([("x-transaction-check-queue", CHECKS.into())])),
-        Exchange::Deduplicating => ("x-message-deduplication", table([("x-cache-size", 100_000.into())])),
     };
     Encoder::method(40, 10).u16(0).short(exchange_name(exchange)).short(kind).u8(0b10).table(&arguments)
 }

@@ -24,7 +24,7 @@ use crate::cli::output::{print_line, print_warning};
 use crate::cli::terminal::Line;
 
 /// The plugins whose function Warren has built in, and those that they depend on.
-const BUILT_IN: [&str; 26] = [
+const BUILT_IN: [&str; 25] = [
     "amqp_client",
     "rabbitmq_amqp1_0",
     "rabbitmq_auth_backend_oauth2",
@@ -44,7 +44,6 @@ const BUILT_IN: [&str; 26] = [
     "rabbitmq_prometheus",
     "rabbitmq_queue_federation",
     "rabbitmq_random_exchange",
-    "rabbitmq_recent_history_exchange",
     "rabbitmq_shovel",
     "rabbitmq_shovel_management",
     "rabbitmq_stomp",

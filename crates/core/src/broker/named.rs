@@ -82,8 +82,6 @@ pub enum Failure {
     NoHalfMessage,
     /// The half message has this outcome, which is the opposite of the request.
     AlreadyResolved(Resolution),
-    /// A message has passed deduplication, and matches no queue.
-    Unroutable,
 }
 
 impl Failure {
@@ -91,7 +89,7 @@ impl Failure {
     #[must_use]
     pub fn reply_text(self) -> &'static str {
         match self {
-            Self::NoDelayedMessage | Self::Unroutable => "NO_ROUTE",
+            Self::NoDelayedMessage => "NO_ROUTE",
             Self::NoHalfMessage => "NO_HALF_MESSAGE",
             Self::AlreadyResolved(Resolution::Commit) => "ALREADY_COMMITTED",
             Self::AlreadyResolved(Resolution::Rollback) => "ALREADY_ROLLED_BACK",
@@ -102,7 +100,7 @@ impl Failure {
     /// of a commit or rollback promises that outcome.
     #[must_use]
     pub fn is_confirmed(self) -> bool {
-        matches!(self, Self::NoDelayedMessage | Self::Unroutable)
+        self == Self::NoDelayedMessage
     }
 }
 

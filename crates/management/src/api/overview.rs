@@ -20,7 +20,7 @@ use super::parameters::cluster_tags;
 use super::vhosts::{VhostTotals, fetch_visible_totals};
 use crate::http::{Api, Caller, ListQuery, reply};
 
-const EXCHANGE_TYPES: [(&str, &str); 11] = [
+const EXCHANGE_TYPES: [(&str, &str); 9] = [
     ("direct", "AMQP direct exchange, as per the AMQP specification"),
     ("fanout", "AMQP fanout exchange, as per the AMQP specification"),
     ("headers", "AMQP headers exchange, as per the AMQP specification"),
@@ -28,10 +28,8 @@ const EXCHANGE_TYPES: [(&str, &str); 11] = [
     ("x-consistent-hash", "Consistent hashing exchange"),
     ("x-delayed-message", "Delayed message exchange"),
     ("x-local-random", "Local random exchange"),
-    ("x-message-deduplication", "Message deduplication exchange"),
     ("x-modulus-hash", "Modulus hashing exchange"),
     ("x-random", "Random exchange"),
-    ("x-recent-history", "Recent history exchange"),
 ];
 
 pub(super) fn routes() -> Router<Api> {

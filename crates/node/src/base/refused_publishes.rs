@@ -35,7 +35,6 @@ pub(crate) enum RefusalReason {
     ChannelClosed,
     NotCommitted,
     Alarm,
-    Duplicate,
     ReplyDropped,
     VhostFull,
     DeadLettersWaiting,
@@ -43,7 +42,7 @@ pub(crate) enum RefusalReason {
 
 impl RefusalReason {
     /// In the order of the variants.
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 11] = [
         Self::QueueFull,
         Self::QueueUnavailable,
         Self::QueueStopped,
@@ -52,7 +51,6 @@ impl RefusalReason {
         Self::ChannelClosed,
         Self::NotCommitted,
         Self::Alarm,
-        Self::Duplicate,
         Self::ReplyDropped,
         Self::VhostFull,
         Self::DeadLettersWaiting,
@@ -69,7 +67,6 @@ impl RefusalReason {
             Self::ChannelClosed => "channel_closed",
             Self::NotCommitted => "not_committed",
             Self::Alarm => "alarm",
-            Self::Duplicate => "duplicate",
             Self::ReplyDropped => "reply_dropped",
             Self::VhostFull => "vhost_full",
             Self::DeadLettersWaiting => "dead_letters_waiting",
@@ -102,7 +99,7 @@ impl RefusalReason {
                 "undeliverable at-least-once messages count against the length limit of the queue: give them a target \
                  with room, or delete them (warren undeliverable list)"
             }
-            Self::QueueDeleted | Self::NotCommitted | Self::Duplicate | Self::ReplyDropped => return None,
+            Self::QueueDeleted | Self::NotCommitted | Self::ReplyDropped => return None,
         })
     }
 }

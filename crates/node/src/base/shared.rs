@@ -208,7 +208,7 @@ impl Shared {
     ) -> Result<AppliedCommand, AmqpError> {
         self.topology().check_request(&command, self.vhost_bytes_max())?;
         self.check_no_half_messages(&command).await?;
-        self.admit_declaration(&command).await?;
+        self.admit_declaration(&command)?;
         let _growth = self.admit_to_routing(&command).await?;
         let events = PendingEvents::prepare(&self.events, user, &command);
         let (reply, answer) = oneshot::channel();

@@ -23,13 +23,7 @@ pub(crate) enum Origin {
     /// The dead letter of a publish that a full queue has refused. Its publisher has got a nack and waits no longer.
     RefusedPublish,
     /// The queue keeps the messages of the transaction with this number for a target until the transfer is complete.
-    Forward {
-        source: QueueId,
-        number: u64,
-        target: QueueId,
-    },
-    Deduplication(u64),
-    HistoryReplay(u64),
+    Forward { source: QueueId, number: u64, target: QueueId },
     /// A number of a task that is not a shard.
     Task(u64),
 }

@@ -214,19 +214,10 @@ impl MetadataGroup {
         {
             self.propagation.set_last_change(index);
         }
-        let mut outcomes = Vec::new();
+        let mut outcomes: Vec<_> = steps.iter_mut().flat_map(|(_, step)| &mut step.outcomes).collect();
+        self.effects.run(topology, &mut outcomes, &by_policies, Some(index));
         for (entry, step) in &mut steps {
-            // Only the node that has received a binding requests the history for it.
-            if entry.node_run != self.own_run {
-                step.outcomes.iter_mut().for_each(|outcome| outcome.history_replay = None);
-            }
-            outcomes.extend(&mut step.outcomes);
-        }
-        let mut replays = self.effects.run(topology, &mut outcomes, &by_policies, Some(index)).into_iter();
-        for (entry, step) in &mut steps {
-            let has_replay = step.outcomes.last().is_some_and(|outcome| outcome.history_replay.is_some());
-            let replayed = if has_replay { replays.next() } else { None };
-            self.command_applied(entry, step, replayed);
+            self.command_applied(entry, step);
         }
         if previous.has_been_large() {
             // Freeing the deleted objects takes long too.
@@ -234,12 +225,7 @@ impl MetadataGroup {
         }
     }
 
-    fn command_applied(
-        &mut self,
-        entry: &MetadataEntry,
-        step: &mut EntryEffects,
-        replayed: Option<PendingResponse>,
-    ) {
+    fn command_applied(&mut self, entry: &MetadataEntry, step: &mut EntryEffects) {
         if step.members_changed {
             self.members_changed();
         }
@@ -256,7 +242,7 @@ impl MetadataGroup {
         if self.raft.group.is_leader() {
             // These deletions are consequences of a node's removal.
             for outcome in step.outcomes.drain(..step.outcomes.len() - usize::from(has_own_outcome)) {
-                let lost = outcome.deleted_queues.iter().filter(|it| !it.durable && !it.is_history());
+                let lost = outcome.deleted_queues.iter().filter(|it| !it.durable);
                 lost.for_each(|queue| self.log_lost(queue));
                 self.publish_unrequested(outcome);
             }
@@ -264,7 +250,7 @@ impl MetadataGroup {
         let Some(answer) = step.result.take().filter(|_| entry.node_run == self.own_run) else { return };
         let outcome = step.outcomes.pop_if(|_| has_own_outcome).unwrap_or_default();
         let is_new = outcome.created;
-        if !self.complete_proposal(entry.number, answer, outcome, replayed) && is_new {
+        if !self.complete_proposal(entry.number, answer, outcome) && is_new {
             self.drop_ownerless_queue(&entry.command);
         }
     }

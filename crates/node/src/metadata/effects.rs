@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use warren_core::broker::ids::{GroupId, Home, QueueId};
-use warren_core::broker::topology::{HistoryReplay, Outcome, QueueEntry, Topology, VhostQueue};
+use warren_core::broker::topology::{Outcome, QueueEntry, Topology, VhostQueue};
 use warren_machine::sometimes;
 
 use crate::base::inputs::{ClientInput, ShardInput};
@@ -14,9 +14,6 @@ use crate::base::shared::Shared;
 use crate::cluster::handle::Cluster;
 use crate::cluster::handle::QueueServerInput;
 use crate::cluster::inputs::GroupInput;
-
-/// Limits the delay of a declaration if the store cannot be read.
-pub(super) const HISTORY_REPLAY_TIMEOUT_MS: u64 = 5_000;
 
 /// Notifies the shards, groups and clients of this node.
 pub(super) struct Effects {
@@ -44,19 +41,15 @@ impl Effects {
     /// Runs the effects of commands that were applied to `topology`, and publishes it. In a cluster, `metadata_index` is
     /// the Raft index of their entry. `by_policies` are the queues that policies have changed; they are added to
     /// the outcomes.
-    ///
-    /// Returns one response for each outcome with a history replay, in their order. The reply to the command must wait
-    /// for it, up to [`HISTORY_REPLAY_TIMEOUT_MS`].
     pub(super) fn run(
         &mut self,
         topology: Topology,
         outcomes: &mut [&mut Outcome],
         by_policies: &[Arc<QueueEntry>],
         metadata_index: Option<u64>,
-    ) -> Vec<PendingResponse> {
+    ) {
         outcomes.iter().for_each(|outcome| self.change_queues(outcome));
-        let replays = outcomes.iter().filter_map(|outcome| outcome.history_replay.clone()).collect();
-        let replays = self.publish(topology, metadata_index, replays);
+        self.publish(topology, metadata_index);
 
         for outcome in outcomes.iter() {
             let migrated = outcome.new_queues.iter().filter_map(|queue| queue.migration?.predecessor);
@@ -75,17 +68,11 @@ impl Effects {
             }
             self.check_migrations();
         }
-        replays
     }
 
-    /// Publishes a topology, and sends the unsent inputs and the requests for `replays`.
-    fn publish(
-        &mut self,
-        topology: Topology,
-        metadata_index: Option<u64>,
-        replays: Vec<HistoryReplay>,
-    ) -> Vec<PendingResponse> {
-        let (shared, mut responses) = (Arc::clone(&self.shared), Vec::new());
+    /// Publishes a topology, and sends the unsent inputs.
+    fn publish(&mut self, topology: Topology, metadata_index: Option<u64>) {
+        let shared = Arc::clone(&self.shared);
         // The last reference frees the deleted objects, and it should not be one in the task of a client.
         let previous = shared.topology();
         shared.current_topology.publish(Arc::new(topology), || {
@@ -94,16 +81,9 @@ impl Effects {
             if let Some(index) = metadata_index {
                 self.notify_groups(index);
             }
-            // A new binding gets the history up to this point, and later messages by routing.
-            responses.extend(replays.into_iter().map(|HistoryReplay { internal_queue, target }| {
-                shared
-                    .queues
-                    .request(internal_queue, QueueRequest::ReplayHistory { target, is_repeated: false })
-            }));
         });
         send(&shared.queues, &mut self.deletions);
         drop(previous);
-        responses
     }
 
     /// Sends the changes to the groups, then announces the metadata index.
@@ -220,7 +200,7 @@ impl Effects {
                 self.create_queue(&queue);
             }
         }
-        self.publish(after.clone(), Some(metadata_index), Vec::new());
+        self.publish(after.clone(), Some(metadata_index));
         migrated.into_iter().for_each(|queue| self.notify_consumers(queue));
         let vhosts: BTreeSet<_> = after.vhosts().into_iter().collect();
         for vhost in before.vhosts().iter().filter(|vhost| !vhosts.contains(*vhost)) {

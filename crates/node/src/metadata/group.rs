@@ -421,13 +421,11 @@ impl MetadataGroup {
         number: u64,
         answer: Result<MetadataReply, AmqpError>,
         outcome: Outcome,
-        replayed: Option<PendingResponse>,
     ) -> bool {
         let Some(reply) = self.proposals.complete(number, self.now_ms) else { return false };
-        match (reply, replayed) {
-            (CommandReplyTo::None, _) => self.publish_unrequested(outcome),
-            (reply, Some(done)) => self.queue_checks.add_binding(done, reply, outcome, self.now_ms),
-            (reply, None) => self.propagation.reply_when_known(reply, answer, outcome, self.now_ms),
+        match reply {
+            CommandReplyTo::None => self.publish_unrequested(outcome),
+            reply => self.propagation.reply_when_known(reply, answer, outcome, self.now_ms),
         }
         true
     }

@@ -54,7 +54,7 @@ use warren_core::protocol::error::AmqpError;
 use warren_storage::LogHandle;
 
 use self::deletion::DeleteCheck;
-use self::effects::{Effects, HISTORY_REPLAY_TIMEOUT_MS};
+use self::effects::Effects;
 use self::reply::CommandReplyTo;
 use self::row_log::RowLog;
 use crate::base::containment::{QueueStop, contain};
@@ -193,7 +193,7 @@ impl MetadataTask {
     }
 
     async fn apply(&mut self, command: Command) -> Result<AppliedCommand, AmqpError> {
-        let (applied, replays) = {
+        let applied = {
             let mut topology = self.shared.current_topology.draft();
             let deleted = if let Command::DeleteQueueById { id } = command { Some(id) } else { None };
             let applied = contain(|| {
@@ -210,13 +210,9 @@ impl MetadataTask {
             } else {
                 Some(self.row_log.append(&outcome.changes))
             };
-            let replays = self.effects.run(topology, &mut [&mut outcome], &by_policies, None);
-            (AppliedCommand { outcome, log_index }, replays)
+            self.effects.run(topology, &mut [&mut outcome], &by_policies, None);
+            AppliedCommand { outcome, log_index }
         };
-        for replayed in replays {
-            let _ =
-                tokio::time::timeout(Duration::from_millis(HISTORY_REPLAY_TIMEOUT_MS), replayed.wait()).await;
-        }
         for queue in &applied.outcome.deleted_queues {
             // The consumers of the queue are cancelled before the requester gets its answer.
             self.shared.queues.request(queue.target(), QueueRequest::Counts).wait().await;

@@ -1,5 +1,4 @@
-//! Answers of queues that requests wait for: whether a queue can be deleted, and whether a new binding has
-//! received the exchange's history.
+//! Deletions that wait for the answer of their queue to whether it can be deleted.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll};
@@ -8,26 +7,15 @@ use warren_core::broker::ids::QueueId;
 use warren_core::broker::topology::Outcome;
 
 use super::deletion::DeleteCheck;
-use super::effects::HISTORY_REPLAY_TIMEOUT_MS;
 use super::reply::CommandReplyTo;
 use crate::base::requests::PendingResponse;
 
 /// Delay before an unused queue is checked again.
 const DROP_RETRY_DELAY_MS: u64 = 1_000;
 
-/// A new binding whose requester is answered when the history has been replayed.
-#[derive(Debug)]
-struct PendingBinding {
-    done: PendingResponse,
-    reply: CommandReplyTo,
-    outcome: Outcome,
-    deadline_ms: u64,
-}
-
 #[derive(Debug, Default)]
 pub(super) struct QueueChecks {
     deletes: Vec<DeleteCheck>,
-    bindings: Vec<PendingBinding>,
     /// Unused queues that still exist: time of the next check, queue, and since when it is unused.
     drop_retries: VecDeque<(u64, QueueId, Option<u64>)>,
 }
@@ -35,26 +23,6 @@ pub(super) struct QueueChecks {
 impl QueueChecks {
     pub(super) fn add_delete(&mut self, check: Option<DeleteCheck>) {
         self.deletes.extend(check);
-    }
-
-    pub(super) fn add_binding(
-        &mut self,
-        done: PendingResponse,
-        reply: CommandReplyTo,
-        outcome: Outcome,
-        now_ms: u64,
-    ) {
-        let deadline_ms = now_ms + HISTORY_REPLAY_TIMEOUT_MS;
-        self.bindings.push(PendingBinding { done, reply, outcome, deadline_ms });
-    }
-
-    /// Returns bindings that have received the history.
-    pub(super) fn take_finished_bindings(&mut self, now_ms: u64) -> Vec<(CommandReplyTo, Outcome)> {
-        // If the exchange is deleted in the meantime, there is no answer.
-        let is_done =
-            |binding: &mut PendingBinding| binding.done.get().is_some() || binding.deadline_ms <= now_ms;
-        let done = self.bindings.extract_if(.., is_done);
-        done.map(|PendingBinding { reply, outcome, .. }| (reply, outcome)).collect()
     }
 
     /// Returns deletions that have been answered.
@@ -80,14 +48,10 @@ impl QueueChecks {
         for check in &mut self.deletes {
             is_ready |= check.answer.poll(cx).is_ready();
         }
-        for binding in &mut self.bindings {
-            is_ready |= binding.done.poll(cx).is_ready();
-        }
         if is_ready { Poll::Ready(()) } else { Poll::Pending }
     }
 
     pub(super) fn next_due_ms(&self) -> Option<u64> {
-        let next_binding_deadline = self.bindings.iter().map(|binding| binding.deadline_ms).min();
-        next_binding_deadline.into_iter().chain(self.drop_retries.front().map(|(at_ms, ..)| *at_ms)).min()
+        self.drop_retries.front().map(|(at_ms, ..)| *at_ms)
     }
 }

@@ -68,9 +68,6 @@ impl MetadataGroup {
 
     /// Handles answers of queues.
     pub(super) fn process_queue_checks(&mut self) {
-        for (reply, outcome) in self.queue_checks.take_finished_bindings(self.now_ms) {
-            self.propagation.reply_when_known(reply, Ok(MetadataReply::default()), outcome, self.now_ms);
-        }
         for check in self.queue_checks.take_answered_deletes() {
             self.propose_delete(check);
         }

@@ -193,7 +193,7 @@ impl MetadataGroup {
             let Some(answer) = self.state.reply(self.own_run, number).cloned() else { continue };
             let MetadataReply { created, queue, .. } = answer.clone().unwrap_or_default();
             let queue = queue.and_then(|id| self.shared.topology().queue_by_id(id).cloned());
-            self.complete_proposal(number, answer, Outcome { queue, created, ..Outcome::default() }, None);
+            self.complete_proposal(number, answer, Outcome { queue, created, ..Outcome::default() });
         }
     }
 

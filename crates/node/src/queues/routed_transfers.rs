@@ -98,9 +98,6 @@ struct Copies {
     source: Option<ObjectName>,
     /// Targets and records, in the order of their outcomes.
     sent: Vec<(Arc<QueueEntry>, Bytes)>,
-    /// Copies of a job for histories of exchanges. They follow when a queue has the message, because each attempt that
-    /// fails would otherwise leave one there.
-    later: Vec<(Arc<QueueEntry>, Bytes)>,
 }
 
 impl RoutedTransfers {
@@ -153,7 +150,7 @@ impl RoutedTransfers {
     ) {
         let found: Vec<_> =
             forms.iter().map(|(targets, _)| existing_queues(&shared.topology(), targets)).collect();
-        let queues: Vec<_> = found.iter().flatten().filter(|queue| !queue.is_history()).collect();
+        let queues: Vec<_> = found.iter().flatten().collect();
         let bytes = forms.first().map_or(0, |(_, message)| message.length() as u64);
         if let Err(reason) = self.admit(&shared.resources, &queues, bytes) {
             if self.purpose == Purpose::Publish {
@@ -172,18 +169,14 @@ impl RoutedTransfers {
         if way.is_operator() && queues.len() > 1 {
             self.transfers.set_source(PublishSource::FanOut);
         }
-        let mut all = Copies { source: source.cloned(), sent: Vec::new(), later: Vec::new() };
+        let mut all = Copies { source: source.cloned(), sent: Vec::new() };
         for (queues, (_, message)) in found.into_iter().zip(forms).filter(|(queues, _)| !queues.is_empty()) {
             let mut record = Vec::new();
             message.encode(&mut record);
             let (record, mut targets) = (Bytes::from(record), Vec::new());
             for queue in queues {
-                if way.is_operator() && queue.is_history() {
-                    all.later.push((queue, record.clone()));
-                } else {
-                    targets.push(queue.target());
-                    all.sent.push((queue, record.clone()));
-                }
+                targets.push(queue.target());
+                all.sent.push((queue, record.clone()));
             }
             self.transfers.add(&targets, message, copies);
         }
@@ -243,15 +236,11 @@ impl Copies {
         own_queue: Option<VhostQueue>,
         rest: &mut TaskTransfers,
     ) -> Result<Range<usize>, Arrived> {
-        let (stored, lacking): (Vec<_>, Vec<_>) = std::iter::zip(self.sent, outcomes)
-            .filter(|((queue, _), _)| !queue.is_history())
-            .partition(|(_, outcome)| *outcome == TransferOutcome::Stored);
+        let (stored, lacking): (Vec<_>, Vec<_>) =
+            std::iter::zip(self.sent, outcomes).partition(|(_, outcome)| *outcome == TransferOutcome::Stored);
         if stored.is_empty() {
             let is_in_doubt = lacking.iter().any(|(_, outcome)| *outcome == TransferOutcome::InDoubt);
             return Err(if is_in_doubt { Arrived::InDoubt } else { Arrived::Nowhere });
-        }
-        for (history, record) in &self.later {
-            batch::messages(record).for_each(|message| rest.add(&[history.target()], &message, 0));
         }
         let first = rest.next_position();
         for ((queue, record), outcome) in lacking {

@@ -1,5 +1,5 @@
-//! The one way of a message from a queue to others. Dead letters, delayed and refused messages, exchanges with
-//! deduplication or history, moves, copies, restores and migrations all use it.
+//! The one way of a message from a queue to others. Dead letters, delayed and refused messages, moves, copies,
+//! restores and migrations all use it.
 //!
 //! 1. The source finds the target queues.
 //! 2. [`TransferBatches`] collects the messages for each target.
@@ -22,7 +22,6 @@ use tokio::time::timeout;
 use warren_core::broker::batch::{self, Batch, Message};
 use warren_core::broker::ids::{QueueId, TargetQueue};
 use warren_core::broker::maps::Map;
-use warren_core::broker::named;
 use warren_storage::shared_buffers::{SHARED_BYTES_MIN, share};
 
 use crate::base::inputs::ShardInput;
@@ -59,8 +58,6 @@ enum Content {
     Open(Vec<u8>),
     /// Records that exist already: one large message that all its targets share, or those of a transaction.
     Complete(Bytes),
-    /// A request is in the list of the messages, so that it cannot pass the one that it cancels.
-    Request(named::Request),
 }
 
 impl TransferBatches {
@@ -131,14 +128,6 @@ impl TransferBatches {
         });
     }
 
-    /// Adds a publisher's request for the internal queue of an exchange; the ticket must already count it.
-    pub(crate) fn add_request(&mut self, target: TargetQueue, request: named::Request, ticket: &Arc<Ticket>) {
-        self.push(TransferBatch {
-            tickets: vec![Some(Arc::clone(ticket))],
-            ..TransferBatch::new(PublishSource::Publisher, target, Content::Request(request))
-        });
-    }
-
     fn push(&mut self, batch: TransferBatch) {
         self.last.insert(batch.target.id, self.batches.len());
         self.batches.push(batch);
@@ -166,7 +155,6 @@ impl TransferBatch {
         match &self.content {
             Content::Open(records) => records,
             Content::Complete(records) => records,
-            Content::Request(_) => &[],
         }
     }
 
@@ -177,7 +165,7 @@ impl TransferBatch {
     fn disk_bytes(&self, queues: &QueueMailboxes) -> u64 {
         match &self.content {
             Content::Complete(records) => disk_budget::batch_bytes(queues, self.target, records),
-            Content::Open(_) | Content::Request(_) => self.records().len() as u64,
+            Content::Open(_) => self.records().len() as u64,
         }
     }
 
@@ -207,12 +195,11 @@ impl TransferBatch {
     pub(crate) fn send(self, queues: &QueueMailboxes) {
         let count = u32::try_from(self.tickets.len()).unwrap_or(u32::MAX);
         let Self { source, leadership, persistent, .. } = self;
-        let publish = |batch| QueueRequest::Publish { batch, source, leadership };
-        let request = match self.content {
-            Content::Open(records) => publish(Batch::new(records, count, persistent)),
-            Content::Complete(records) => publish(Batch { records, count, persistent, ..Batch::default() }),
-            Content::Request(request) => QueueRequest::ChangeWaiting { request, publisher: 0, held_bytes: 0 },
+        let batch = match self.content {
+            Content::Open(records) => Batch::new(records, count, persistent),
+            Content::Complete(records) => Batch { records, count, persistent, ..Batch::default() },
         };
+        let request = QueueRequest::Publish { batch, source, leadership };
         queues.send_messages(self.target, request, ReplyTo::Tickets(self.tickets));
     }
 }

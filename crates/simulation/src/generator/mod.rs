@@ -151,7 +151,6 @@ impl Generator {
             ("topic", Exchange::Topic),
             ("delays", Exchange::Delayed),
             ("half messages", Exchange::Transactional),
-            ("deduplicating exchange", Exchange::Deduplicating),
         ];
         self.setup.exchanges =
             exchanges.into_iter().filter(|(name, _)| self.swarm.is_on(name)).map(|on| on.1).collect();

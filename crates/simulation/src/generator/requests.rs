@@ -256,9 +256,7 @@ impl Generator {
         };
         let count = if self.swarm.sometimes("bursts", 8) { 150 } else { self.random.pick(&[1, 1, 3, 20]) };
         let count = count.min((PUBLISH_BYTES_MAX / body_bytes.max(1)) as u32).max(1);
-        let has_identity = ["deduplication", "sequences", "deduplicating exchange"]
-            .into_iter()
-            .any(|name| self.swarm.is_on(name));
+        let has_identity = ["deduplication", "sequences"].into_iter().any(|name| self.swarm.is_on(name));
         let identity = has_identity.then(|| {
             let first = self.last_identity.saturating_sub(self.random.pick(&[0, 0, 0, 1, 5, 30]));
             self.last_identity = self.last_identity.max(first + u64::from(count));

@@ -138,7 +138,7 @@ const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 38] = [
         &[FAILOVERS, CRASHES],
     ),
     (
-        &["deduplicating exchange", "sequences", "transient", "expiration", "tx", "repeats"],
+        &["deduplication", "sequences", "transient", "expiration", "tx", "repeats"],
         &[CRASHES, CLUSTER_GAPS, LOST_WRITES],
     ),
     (&["dead letters", "chain", "backlog", "many consumers", "reject", "reject"], &[NONE, NEW_LEADERS]),
@@ -184,7 +184,6 @@ const LENIENT: Switches = &[
     "chain",
     "consumers leave",
     "dead letters",
-    "deduplicating exchange",
     "deduplication",
     "delays",
     "delete",

@@ -118,10 +118,7 @@ impl Model {
     fn refusals_max(&self, id: MessageId) -> Option<u64> {
         let (message, queues) = (&self.messages[id], self.first_queues(id));
         let is_kept = |queue: &_| self.history.is_certain(Fact::Exists(*queue), message.sent, Time::MAX);
-        // The exchange counts its duplicates.
-        let is_stored = message.confirmed.is_some()
-            && message.spec.to != Target::Exchange(Exchange::Deduplicating)
-            && queues.iter().all(is_kept);
+        let is_stored = message.confirmed.is_some() && queues.iter().all(is_kept);
         message.is_routed_at_once().then_some(if is_stored { 0 } else { queues.len().max(1) as u64 })
     }
 }

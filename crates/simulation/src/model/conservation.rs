@@ -238,13 +238,6 @@ impl Model {
                 .filter(may_be_first)
                 .map(|twin| (twin, queue, Way::Twin)),
         );
-        for twin in self.twins_in_exchange(id, queue).filter(|_| way == Way::Publish).filter(may_be_first) {
-            // The first copy went to the queues that were bound at its time.
-            if !self.is_certainly_routed(twin, queue, self.messages[twin].confirmed.unwrap_or(Time::MAX)) {
-                return true;
-            }
-            next.push((twin, queue, Way::Twin));
-        }
         next.into_iter().any(|(id, queue, way)| {
             self.follow(id, queue, way, search) && (way != Way::Twin || Excuse::Duplicate.covers(true))
         }) || self.may_be_dropped(id, queue, left_by, search)
@@ -394,18 +387,5 @@ impl Model {
         let is_deleted = self.history.has_happened_between(Fact::Exists(queue), false, stored, at);
         (is_deleted || (is_purged || has_left) && !spec.has(Feature::Sequences))
             && !self.may_get_moved_messages(queue)
-    }
-
-    /// Returns the messages as whose duplicate the exchange may have dropped this one.
-    fn twins_in_exchange(&self, id: MessageId, queue: QueueId) -> impl Iterator<Item = MessageId> {
-        let this = self.messages[id].spec;
-        let is_checked = this.to == Target::Exchange(Exchange::Deduplicating) && this.identity.is_some();
-        (0..self.messages.len()).filter(move |twin| {
-            let other = self.messages[*twin].spec;
-            is_checked
-                && *twin != id
-                && (other.to, other.identity) == (this.to, this.identity)
-                && self.is_as_safe(*twin, id, queue)
-        })
     }
 }

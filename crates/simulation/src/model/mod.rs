@@ -385,7 +385,6 @@ impl Model {
         message.is_mandatory = spec.client.is_multiple_of(2)
             && message.released.is_some()
             && message.is_routed_at_once()
-            && spec.to != Target::Exchange(Exchange::Deduplicating)
             && !self.setup.is_rabbitmq;
         self.messages.push(message);
         (self.messages.len() - 1, self.messages.last().unwrap())

@@ -100,7 +100,6 @@ impl Model {
 
     /// Of two persistent publishes with the same ID or sequence number, a queue stores one.
     pub(super) fn check_deduplication(&self, delivery: &Delivery, queue: QueueId) -> Verdict {
-        self.check_deduplicating_exchange(delivery)?;
         let spec = &self.setup.queues[queue];
         if !spec.drops_duplicates() {
             return Ok(());
@@ -148,21 +147,5 @@ impl Model {
             self.messages.iter().enumerate().find(is_twin).filter(|_| is_checked(this)).map(|(id, _)| id);
         Rule::QueueDropsDuplicates
             .require(twin.is_none(), || format!("it is a duplicate of message {twin:?}"))
-    }
-
-    /// docs/reference/queues-and-exchanges.md: "remembers the IDs of the latest messages, whatever happens to them"
-    fn check_deduplicating_exchange(&self, delivery: &Delivery) -> Verdict {
-        let this = &self.messages[delivery.id];
-        if this.spec.to != Target::Exchange(Exchange::Deduplicating) || this.spec.identity.is_none() {
-            return Ok(());
-        }
-        let twin = self.messages.iter().position(|other| {
-            (other.spec.to, other.spec.identity) == (this.spec.to, this.spec.identity)
-                && !other.spec.is_transient
-                && other.confirmed.is_some_and(|at| at < this.sent)
-                && !other.copies.is_empty()
-        });
-        Rule::ExchangeDropsDuplicates
-            .require(twin.is_none(), || format!("its exchange knew it as message {twin:?}"))
     }
 }

@@ -203,17 +203,9 @@ impl Model {
     /// Whether a fault may have made an exchange pass a message on twice.
     ///
     /// docs/reference/clusters.md: "A dead letter or a delayed message can arrive twice"
-    /// docs/reference/clusters.md: "unconfirmed messages may pass deduplication twice"
     fn may_be_repeated(&self, id: MessageId) -> bool {
         let message = &self.messages[id];
-        match message.spec.to {
-            Target::Exchange(Exchange::Deduplicating) => {
-                self.history.is_disturbed(message.sent, message.confirmed.unwrap_or(Time::MAX))
-            }
-            _ => {
-                message.delay_ms() > 0 && self.history.is_disturbed(message.sent + message.delay_ms(), now())
-            }
-        }
+        message.delay_ms() > 0 && self.history.is_disturbed(message.sent + message.delay_ms(), now())
     }
 
     /// Returns the queues from which a message may have come to this one as a dead letter.

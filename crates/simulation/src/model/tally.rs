@@ -29,7 +29,7 @@ names! { Rule:
     AlarmBudget, AutoDelete, BackupAddsUp, BlockedQueuesContinue, CommitIsAtomic, ConnectionsLast, Conservation,
     ConsumerTimeout, ConsumersGetMessages, Content, CopyIsComplete, Credit, DeathHasReason, DelayIsKept, DelayIsOnTime,
     DeletedTargetKeepsResult,
-    DeliveryCount, DeliveryLimit, DrainFindsMessages, ExchangeDropsDuplicates, ExclusiveQueue, Expiry, FailoverIsQuick,
+    DeliveryCount, DeliveryLimit, DrainFindsMessages, ExclusiveQueue, Expiry, FailoverIsQuick,
     ForgettingNeedsLeaders, GetFindsMessages, GlobalPrefetch, GroupHasOneConsumer, GroupOrder,
     HalfMessagesAreChecked, Heartbeats, JobAvoidsDeletedQueue, JobHasOneResult, LengthLimit, LinkCleansUp,
     LinkKeepsOrder, LinkLosesNothing, MaxUnacked, MovedOnce,

@@ -13,9 +13,7 @@ mod transactions;
 mod validate;
 mod value;
 
-pub(crate) use deduplication::{
-    DEDUPLICATION_ARGUMENTS, check_deduplication, deduplication_cache, has_deduplication,
-};
+pub(crate) use deduplication::has_deduplication;
 pub use delivery_limits::{DeliveryLimits, Rate};
 pub(crate) use delivery_limits::{PERIOD_MS_MAX, RATE_MAX, UNACKED_MAX, key_without_rate};
 pub(crate) use equivalence::{check_equivalence, compare_argument, compare_property};

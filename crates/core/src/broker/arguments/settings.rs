@@ -48,8 +48,6 @@ pub struct QueueSettings {
     pub consumer_timeout_ms: Option<u64>,
     /// `x-message-deduplication` and related arguments.
     pub deduplication: Option<Deduplication>,
-    /// Capacity of the ID cache if this is the internal queue of a deduplicating exchange. Not an argument.
-    pub id_cache_size: Option<usize>,
     /// `x-queue-type`.
     pub queue_type: QueueType,
     /// Present if one of the features is used. Boxed, because most queues use none.
@@ -204,7 +202,6 @@ impl QueueSettings {
             retry: RetrySettings::read(&merged),
             consumer_timeout_ms: merged.minimum("x-consumer-timeout"),
             deduplication: deduplication::read(arguments),
-            id_cache_size: None,
             features: Features::read(&merged, queue_type),
             queue_type,
         }
@@ -513,7 +510,6 @@ mod tests {
                 ttl_ms: Some(7),
                 while_queued: false,
             }),
-            id_cache_size: None,
             queue_type: QueueType::Classic,
         };
         assert_eq!(settings, Ok(expected));

@@ -1,8 +1,8 @@
-//! The queues and exchanges that a message has passed before the broker itself took it elsewhere.
+//! The queues that a message has passed before the broker itself took it elsewhere.
 //!
 //! If a shovel or a client brings such a message back, it has the ID and the sequence number of its first arrival. But it
 //! is no duplicate: its sender removes the only other copy. Dead letters show their past in `x-death`. Messages that a
-//! job has moved or copied show it in `x-moved-from`, an array of tables with `queue` and `exchange`.
+//! job has moved or copied show it in `x-moved-from`, an array of tables with the field `queue`.
 
 use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
 
@@ -13,29 +13,16 @@ const X_MOVED_FROM: &[u8] = b"x-moved-from";
 
 /// Returns the queues that a message with these headers has left as a dead letter, or through a job.
 pub fn former_queues(headers: &[u8]) -> impl Iterator<Item = &[u8]> {
-    names(headers, b"queue")
-}
-
-/// Whether a message with these headers has come through this exchange to one of its former queues.
-#[must_use]
-pub fn has_passed_exchange(headers: &[u8], exchange: &[u8]) -> bool {
-    // A death that is counted again keeps its first exchange.
-    let last = table::find(headers, b"x-last-death-exchange").and_then(|field| field.as_bytes());
-    names(headers, b"exchange").chain(last).any(|name| name == exchange)
-}
-
-fn names<'h>(headers: &'h [u8], key: &'static [u8]) -> impl Iterator<Item = &'h [u8]> {
     let events = events_in(headers, X_DEATH).chain(events_in(headers, X_MOVED_FROM));
-    events.filter_map(|event| table::find(event, key)?.as_bytes())
+    events.filter_map(|event| table::find(event, b"queue")?.as_bytes())
 }
 
-/// Returns the content header of a message that a job takes from `queue`, which it had reached through `exchange`.
+/// Returns the content header of a message that a job takes from `queue`.
 /// Returns `None` if the header needs no change, or is damaged.
 #[must_use]
-pub fn with_former_place(header: &[u8], queue: &str, exchange: &[u8]) -> Option<Vec<u8>> {
+pub fn with_former_place(header: &[u8], queue: &str) -> Option<Vec<u8>> {
     let mut place = FieldTable::default();
     place.insert("queue".into(), AMQPValue::LongString(queue.into()));
-    place.insert("exchange".into(), AMQPValue::LongString(exchange.into()));
     let place = AMQPValue::FieldTable(place);
     let mut places =
         match table::find(properties::headers(header), X_MOVED_FROM).and_then(|old| old.to_value()) {

@@ -9,10 +9,10 @@ use sha2::{Digest, Sha256};
 
 use crate::protocol::table;
 
-pub use former_places::{former_queues, has_passed_exchange, with_former_place};
+pub use former_places::{former_queues, with_former_place};
 
 /// Expiry of IDs that stay until newer IDs replace them.
-pub const NEVER_MS: u64 = u64::MAX;
+const NEVER_MS: u64 = u64::MAX;
 
 /// How long a message with the same ID is a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,20 +37,10 @@ const VALUE_BYTES_MAX: usize = 64;
 /// Type of a hashed value. No field has it.
 const HASHED: u8 = b'#';
 
-/// Precedes the ID of a message that a restart loses, see [`transient_id`]. No field has this type.
-const TRANSIENT: u8 = b'~';
-
-/// Returns the form in which an exchange remembers the ID of a message that a restart loses. A message that survives a
-/// restart is not compared with this form, because it is no duplicate of a less safe one.
-#[must_use]
-pub fn transient_id(id: &[u8]) -> Id {
-    std::iter::once(TRANSIENT).chain(id.iter().copied()).collect()
-}
-
 /// Message ID: type and value of the header, compared byte by byte.
 pub type Id = Arc<[u8]>;
 
-/// Deduplication settings of a queue or exchange.
+/// Deduplication settings of a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deduplication {
     /// `x-deduplication-header`: the header that contains the message ID.
@@ -59,7 +49,7 @@ pub struct Deduplication {
     pub size: usize,
     /// `x-cache-ttl`: time to live of IDs in milliseconds. Without it they stay until newer IDs replace them.
     pub ttl_ms: Option<u64>,
-    /// IDs stay only while their message is in the queue. This is the default of queues, as in RabbitMQ's
+    /// IDs stay only while their message is in the queue. This is the default, as in RabbitMQ's
     /// plugin.
     pub while_queued: bool,
 }
@@ -102,8 +92,7 @@ impl Deduplication {
 
     /// Returns when the ID of a message with these headers expires. The header of the message takes
     /// precedence over the declaration.
-    #[must_use]
-    pub fn expires_at_ms(&self, headers: Option<&[u8]>, now_ms: u64) -> u64 {
+    fn expires_at_ms(&self, headers: Option<&[u8]>, now_ms: u64) -> u64 {
         let field = headers.and_then(|headers| table::find(headers, TTL_HEADER));
         let message_ttl_ms = field.and_then(|field| {
             let text = || field.as_str().and_then(|text| text.parse().ok());

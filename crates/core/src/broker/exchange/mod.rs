@@ -54,10 +54,6 @@ pub enum ExchangeKind {
     Random,
     /// One random binding to a queue on this node.
     LocalRandom,
-    /// All bindings. A new binding receives the latest messages.
-    RecentHistory,
-    /// All bindings, without messages whose ID was seen before.
-    Deduplication,
     /// All bindings, without messages that must not cross a federation link.
     FederationUpstream,
 }
@@ -75,8 +71,6 @@ impl ExchangeKind {
             "x-modulus-hash" => Some(Self::ModulusHash),
             "x-random" => Some(Self::Random),
             "x-local-random" => Some(Self::LocalRandom),
-            "x-recent-history" => Some(Self::RecentHistory),
-            "x-message-deduplication" => Some(Self::Deduplication),
             "x-federation-upstream" => Some(Self::FederationUpstream),
             _ => None,
         }
@@ -94,8 +88,6 @@ impl ExchangeKind {
             Self::ModulusHash => "x-modulus-hash",
             Self::Random => "x-random",
             Self::LocalRandom => "x-local-random",
-            Self::RecentHistory => "x-recent-history",
-            Self::Deduplication => "x-message-deduplication",
             Self::FederationUpstream => "x-federation-upstream",
         }
     }
@@ -116,8 +108,6 @@ impl ExchangeKind {
             | Self::Topic
             | Self::ModulusHash
             | Self::Random
-            | Self::RecentHistory
-            | Self::Deduplication
             | Self::FederationUpstream => Ok(()),
         }
     }
@@ -173,9 +163,7 @@ impl Matcher {
     pub(crate) fn new(kind: ExchangeKind, name: &str, arguments: &FieldTable) -> Self {
         match kind {
             ExchangeKind::Direct => Self::Direct(Direct::default()),
-            ExchangeKind::Fanout | ExchangeKind::RecentHistory | ExchangeKind::Deduplication => {
-                Self::Fanout(HopSet::default())
-            }
+            ExchangeKind::Fanout => Self::Fanout(HopSet::default()),
             ExchangeKind::FederationUpstream => {
                 Self::FederationUpstream(HopSet::default(), Arc::new(HopLimit::from_arguments(arguments)))
             }

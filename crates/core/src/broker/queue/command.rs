@@ -14,7 +14,6 @@ use super::{
     Settlement,
 };
 use crate::broker::batch::Batch;
-use crate::broker::deduplication::{Id, Lifetime};
 use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
 use crate::broker::trace::Event;
@@ -44,12 +43,8 @@ pub enum QueueCommand {
     EnqueueMigrated(Batch, u32),
     /// The group has given up entries. See [`Queue::skip_offsets`] and [`Queue::distrust_high_water_marks`].
     EntriesLost,
-    /// Add an ID to the cache: the ID, its expiry, and whether it survives a restart.
-    RecordId(Id, u64, bool),
     /// Forget the oldest IDs until the others need at most this much memory in bytes.
     ForgetIds(usize),
-    /// Return copies of all ready messages. The number identifies the replay.
-    ReplayHistory(u64),
     /// Apply the part of a transaction that [`Queue::reserve`] has given this number.
     Commit(u64),
     /// Drop a reserved part. Its deliveries stay unacknowledged.
@@ -210,8 +205,6 @@ impl Queue {
         if self.has_pending_deletion() {
             self.give_up_leftovers(now_ms, effects);
         }
-        // The chunk that a replay waits for may have been deleted.
-        self.history_replays.advance(&mut self.states, effects);
         if self.dead_letters.has_pending() {
             self.dead_letters.continue_sending(&mut self.states, effects);
         }
@@ -315,13 +308,7 @@ impl Queue {
                 self.consumers.push_get(no_ack);
             }
             Command::Purge => self.purge(),
-            Command::RecordId(id, expires_at_ms, is_durable) => {
-                let (lifetime, is_durable) =
-                    (Lifetime::UntilMs(expires_at_ms), is_durable && self.options.durable);
-                self.states.store.record(&Change::Id { id, lifetime, is_durable });
-            }
             Command::ForgetIds(bytes_max) => self.forget_ids(bytes_max),
-            Command::ReplayHistory(number) => self.history_replays.start(&mut self.states, number, effects),
             Command::Close => self.states.store.record(&Change::Closed),
             Command::Touch => self.mark_used(now_ms),
             Command::SetOptions(options) => self.change_options(*options, now_ms),
@@ -445,7 +432,6 @@ impl Queue {
         let Some(segment) = self.states.store.get(at) else { return };
         let has_requeued = self.states.requeued().has_any_in(first, segment.end());
         let stored = segment.store_state() == StoreState::Stored;
-        self.history_replays.advance(&mut self.states, effects);
         self.states.record_segment_due_times(at);
         if stored
             && matches!(self.kind, Kind::InOrder | Kind::Waiting(_))

@@ -185,10 +185,6 @@ pub enum Effect {
         count: u32,
         records: Bytes,
     },
-    /// A message for [`super::QueueCommand::ReplayHistory`]: the ID of the replay and the record.
-    HistoryMessage(u64, Bytes),
-    /// The history replay with this ID is complete.
-    HistoryReplayDone(u64),
     /// Load the chunk that starts with this message number, then send [`super::QueueCommand::ChunkLoaded`].
     LoadChunk(u64),
     /// Delete the chunk, or the part of a chunk, with this number.

@@ -14,7 +14,6 @@
 //! - `consumers`: their capacity and order, and their settlements
 //! - `expiry`: due times and dead letters; `deletion`: queues that delete themselves
 //! - `cold_storage`: which messages leave memory; `read_ahead`: which stay, or come back before they are needed
-//! - `history_replay`: copies of all messages for new bindings
 //! - `operators`: their requests and views
 //! - `invariants`: what must hold after each command
 
@@ -24,7 +23,6 @@ mod consumers;
 mod deletion;
 mod effect;
 mod expiry;
-mod history_replay;
 mod incoming;
 #[cfg(any(test, all(debug_assertions, feature = "small-limits")))]
 mod invariants;
@@ -84,7 +82,6 @@ use consumers::QueueConsumers;
 use deletion::pending_deletion::PendingDeletion;
 use expiry::dead_letters::DeadLetters;
 use expiry::due_loading::DueLoading;
-use history_replay::HistoryReplays;
 use incoming::producers::ProducerWatch;
 use kinds::Kind;
 use operators::counters::Counters;
@@ -106,7 +103,6 @@ pub struct Queue {
     consumers: QueueConsumers,
     dead_letters: DeadLetters,
 
-    history_replays: HistoryReplays,
     due_loading: DueLoading,
     counters: Counters,
     kind: Kind,

@@ -44,8 +44,6 @@ pub struct Options {
     pub priorities: Option<Priorities>,
     /// Drop messages with repeated IDs.
     pub deduplication: Option<Deduplication>,
-    /// Capacity of the ID cache for an exchange that checks for duplicates itself.
-    pub id_cache_size: Option<usize>,
     /// An operator has paused deliveries. Publishing is still possible.
     pub paused: bool,
     /// Whether the queue replaces another one, whose messages are delivered first.
@@ -82,7 +80,7 @@ impl Options {
 
     /// Returns the number of IDs that the queue remembers.
     pub(super) fn id_count_max(&self) -> usize {
-        self.deduplication.as_ref().map(|settings| settings.size).or(self.id_cache_size).unwrap_or(0)
+        self.deduplication.as_ref().map_or(0, |settings| settings.size)
     }
 
     /// Whether the queue checks new messages for repeated IDs or sequence numbers.

@@ -6,7 +6,6 @@ use amq_protocol::types::FieldTable;
 
 use super::errors::without_line_breaks;
 use super::exchanges::clean_name;
-use super::internal_queues::{HistoryReplay, ReplayTarget};
 use super::memory::binding_bytes;
 use super::queues::Queues;
 use super::vhost::Vhost;
@@ -86,7 +85,6 @@ impl Vhost {
         if exchange.auto_delete && !std::mem::replace(&mut exchange.ends_without_bindings, true) {
             outcome.changes.push(Change::Put(exchange.row(&self.name, queues)));
         }
-        outcome.history_replay = self.history_replay(source, &request.destination, outcome.queue.as_deref());
         outcome.created = true;
         Ok(outcome)
     }
@@ -137,21 +135,6 @@ impl Vhost {
             routing_key: binding.key.to_string(),
             arguments: table::to_field_table(&binding.arguments).unwrap_or_default(),
         }
-    }
-
-    /// Returns the history replay that a new binding from this exchange triggers.
-    fn history_replay(
-        &self,
-        source: ExchangeSlot,
-        to: &Destination,
-        queue: Option<&QueueEntry>,
-    ) -> Option<HistoryReplay> {
-        let internal_queue = self.exchanges.get(source).history_queue_for(None)?;
-        let target = match (to, queue) {
-            (_, Some(queue)) => ReplayTarget::Queue(queue.id),
-            (to, None) => ReplayTarget::Exchange(to.name().to_owned()),
-        };
-        Some(HistoryReplay { internal_queue, target })
     }
 
     /// Adds a binding; `destination` is the name of its destination.

@@ -12,7 +12,7 @@ use crate::broker::rights::{PermissionSpec, TopicPermissionSpec};
 use crate::broker::shovel::{Component, ParameterSpec};
 use crate::broker::versions::ClusterVersion;
 
-use super::{BindingEntry, Change, HistoryReplay, QueueEntry, Row, UserLimits, VhostLimits};
+use super::{BindingEntry, Change, QueueEntry, Row, UserLimits, VhostLimits};
 
 /// A change (or check) of vhosts, users, exchanges, queues, bindings or policies.
 ///
@@ -213,8 +213,6 @@ pub struct Outcome {
     pub changes: Vec<Change>,
     /// Queues that their shards must create, including the internal ones of exchanges.
     pub new_queues: Vec<Arc<QueueEntry>>,
-    /// Recent messages to send to the new binding.
-    pub history_replay: Option<HistoryReplay>,
     /// Deleted queues. Their shards delete the messages and cancel the consumers.
     pub deleted_queues: Vec<Arc<QueueEntry>>,
     /// Deleted exchanges: vhost and name.

@@ -5,16 +5,14 @@ use std::sync::Arc;
 use amq_protocol::types::FieldTable;
 
 use super::errors::without_line_breaks;
-use super::internal_queues::{HISTORY_LENGTH, check_history_length, is_deduplicating};
 use super::memory::exchange_bytes;
 use super::queues::Queues;
 use super::vhost::Vhost;
 use super::{Change, Outcome, QueueEntry, Row, errors};
 use crate::broker::arguments::{
-    DEDUPLICATION_ARGUMENTS, TRANSACTION_ARGUMENTS, check_deduplication, compare_argument, compare_property,
-    deduplication_cache, describe_object, string_argument, text,
+    TRANSACTION_ARGUMENTS, compare_argument, compare_property, describe_object, has_deduplication,
+    string_argument, text,
 };
-use crate::broker::deduplication::Deduplication;
 use crate::broker::exchange::hop_limit::{HopLimit, MAX_HOPS};
 use crate::broker::exchange::{ExchangeKind, ExchangeSlot, Hop, Matcher, validate_consistent_hash};
 use crate::broker::ids::NodeId;
@@ -29,7 +27,12 @@ const DELAYED: &str = "x-delayed-message";
 const DELAYED_TYPE: &str = "x-delayed-type";
 
 const TYPES_HINT: &str = "use direct, fanout, topic, headers, x-delayed-message, x-consistent-hash, x-modulus-hash, \
-                          x-random, x-local-random, x-recent-history or x-message-deduplication";
+                          x-random or x-local-random";
+/// Remedies for features that plugins of RabbitMQ offer on exchanges, and Warren on queues.
+const HISTORY_HINT: &str = "Warren has no history exchange: bind a stream to a fanout exchange, and let new consumers \
+                            choose their start with x-stream-offset";
+const DEDUPLICATION_HINT: &str = "Warren deduplicates in queues, not in exchanges: declare the queues with \
+                                  x-message-deduplication instead";
 
 /// A declared exchange.
 #[derive(Clone, Debug)]
@@ -58,10 +61,6 @@ pub struct ExchangeEntry {
     pub arguments: FieldTable,
     /// The alternate exchange for unroutable messages, from the arguments or a policy.
     pub alternate: Option<Arc<str>>,
-    /// Settings for deduplication, if enabled.
-    pub deduplication: Option<Arc<Deduplication>>,
-    /// The internal queue for the history or the message IDs.
-    pub internal_queue: Option<Arc<QueueEntry>>,
     /// The policies that apply to the exchange.
     pub effective_policy: Option<Arc<EffectivePolicy>>,
     /// Whether the exchange exists in every vhost from the beginning.
@@ -90,9 +89,6 @@ impl ExchangeEntry {
             ends_without_bindings: false,
             internal: false,
             matcher: Matcher::new(kind, name, &arguments),
-            deduplication: is_deduplicating(kind, &arguments)
-                .then(|| Arc::new(deduplication_cache(&arguments))),
-            internal_queue: None,
             alternate: text(&arguments, ALTERNATE).map(Arc::from),
             arguments,
             effective_policy: None,
@@ -135,15 +131,13 @@ impl ExchangeEntry {
 
     /// Returns the internal queues of all kinds.
     pub(super) fn own_queues(&self) -> impl Iterator<Item = &Arc<QueueEntry>> {
-        self.delay_queue.iter().chain(&self.internal_queue).chain(&self.half_queue)
+        self.delay_queue.iter().chain(&self.half_queue)
     }
 
     /// Returns the rows of the exchange and its internal queues; the exchange comes first.
     pub(super) fn rows(&self, vhost: &str, queues: &Queues) -> impl DoubleEndedIterator<Item = Row> {
         let row = (!self.predeclared).then(|| self.row(vhost, queues));
-        row.into_iter()
-            .chain(self.internal_queue_row(vhost, queues))
-            .chain(self.half_queue_row(vhost, queues))
+        row.into_iter().chain(self.half_queue_row(vhost, queues))
     }
 
     pub(super) fn row(&self, vhost: &str, queues: &Queues) -> Row {
@@ -182,6 +176,10 @@ impl Vhost {
         let object = describe_object("exchange", name, &self.name);
         let delayed = declaration.kind == DELAYED;
         let plain_kind = if delayed { None } else { Some(parse_kind(&declaration.kind)?) };
+        if has_deduplication(&declaration.arguments) {
+            let text = format!("invalid arg 'x-message-deduplication' for {object}: {DEDUPLICATION_HINT}");
+            return Err(precondition_failed(text));
+        }
         if let Some(existing) = existing {
             return check_equivalence(existing, &declaration, &object).map(|()| Outcome::default());
         }
@@ -193,13 +191,9 @@ impl Vhost {
         if kind == ExchangeKind::ConsistentHash {
             validate_consistent_hash(&declaration.arguments, &object)?;
         }
-        if kind == ExchangeKind::RecentHistory {
-            check_history_length(&declaration.arguments)?;
-        }
         if kind == ExchangeKind::FederationUpstream {
             HopLimit::validate(&declaration.arguments)?;
         }
-        check_deduplication(&declaration.arguments, &object)?;
         for (name, check) in TRANSACTION_ARGUMENTS {
             check.require(name, &declaration.arguments, &object)?;
         }
@@ -212,10 +206,6 @@ impl Vhost {
             exchange.delay_queue = Some(queues.add_delay_queue(id, home, &self.name, &exchange));
         }
         exchange.set_effective_policy(self.policies.effective(ObjectKind::Exchange, name));
-        if exchange.needs_internal_queue() {
-            let (id, home) = queues.place_next(true, requesting_node, &mut changes);
-            queues.add_internal_queue(id, &self.name, &mut exchange, home);
-        }
         if self.policies.may_need_half_queue(&exchange) {
             exchange.create_half_queue(&self.name, requesting_node, queues, &mut changes);
         }
@@ -300,21 +290,23 @@ fn check_equivalence(
     if current.delay_queue.is_some() && declaration.arguments.contains_key(DELAYED_TYPE) {
         compare(DELAYED_TYPE)?;
     }
-    DEDUPLICATION_ARGUMENTS.into_iter().try_for_each(compare)?;
     if current.kind == ExchangeKind::FederationUpstream {
         compare(MAX_HOPS)?;
-    }
-    if current.keeps_history() {
-        compare(HISTORY_LENGTH)?;
     }
     TRANSACTION_ARGUMENTS.into_iter().try_for_each(|(name, _)| compare(name))
 }
 
 fn parse_kind(name: &str) -> Result<ExchangeKind, AmqpError> {
-    // RabbitMQ calls a name invalid if Erlang knows it as an atom, as it does the empty one.
-    let problem = if name.is_empty() { "invalid" } else { "unknown" };
-    ExchangeKind::from_name(name)
-        .ok_or_else(|| precondition_failed(format!("{problem} exchange type '{name}'")).with_hint(TYPES_HINT))
+    ExchangeKind::from_name(name).ok_or_else(|| {
+        // RabbitMQ calls a name invalid if Erlang knows it as an atom, as it does the empty one.
+        let problem = if name.is_empty() { "invalid" } else { "unknown" };
+        let hint = match name {
+            "x-recent-history" => HISTORY_HINT,
+            "x-message-deduplication" => DEDUPLICATION_HINT,
+            _ => TYPES_HINT,
+        };
+        precondition_failed(format!("{problem} exchange type '{name}'")).with_hint(hint)
+    })
 }
 
 /// Returns the routing type of a delayed exchange.

@@ -9,9 +9,7 @@ use std::collections::BTreeSet;
 
 use super::queues::HA_MODE;
 use super::{ExchangeEntry, QueueEntry, Topology};
-use crate::broker::arguments::{
-    DEDUPLICATION_ARGUMENTS, QUEUE_ARGUMENTS, QueueType, TRANSACTION_ARGUMENTS, has_deduplication, text,
-};
+use crate::broker::arguments::{QUEUE_ARGUMENTS, QueueType, TRANSACTION_ARGUMENTS, has_deduplication, text};
 use crate::broker::exchange::ExchangeKind;
 use crate::broker::exchange::Steps;
 use crate::broker::exchange::hop_limit::{HOP_LIMIT_ARGUMENTS, INTERNAL_PURPOSE};
@@ -32,8 +30,8 @@ const CONSUMER_ARGUMENTS: [&str; 10] = [
     "x-stream-consumer-name",
     "x-stream-automatic-offset-tracking",
 ];
-const EXCHANGE_ARGUMENTS: [&str; 5] =
-    ["alternate-exchange", "x-delayed-type", "x-recent-history-length", "hash-header", "hash-property"];
+const EXCHANGE_ARGUMENTS: [&str; 4] =
+    ["alternate-exchange", "x-delayed-type", "hash-header", "hash-property"];
 /// Maximum number of queues that an unused policy is matched with.
 const MATCHED_MAX: usize = 1000;
 /// Maximum number of unknown arguments of one object that are compared with the known ones, and the work for each.
@@ -85,8 +83,7 @@ impl Owner {
         match self {
             Self::Queue => Box::new(QUEUE_ARGUMENTS.iter().map(|spec| spec.name).chain([INTERNAL_PURPOSE])),
             Self::Exchange => {
-                let of_features =
-                    DEDUPLICATION_ARGUMENTS.into_iter().chain(of_transactions).chain(HOP_LIMIT_ARGUMENTS);
+                let of_features = of_transactions.into_iter().chain(HOP_LIMIT_ARGUMENTS);
                 Box::new(EXCHANGE_ARGUMENTS.into_iter().chain(of_features).chain([INTERNAL_PURPOSE]))
             }
             Self::Consumer => Box::new(CONSUMER_ARGUMENTS.into_iter()),
@@ -203,15 +200,13 @@ impl ExchangeEntry {
     pub fn ineffective_settings(&self) -> Vec<IneffectiveSetting> {
         let transactions =
             self.half_queue.as_ref().and_then(|queue| queue.settings.features().transactions.as_ref());
-        let requirements: [Requirement; 5] = [
+        let requirements: [Requirement; 3] = [
             (&["x-delayed-type"], self.delay_queue.is_some(), "the exchange type x-delayed-message"),
-            (&["x-recent-history-length"], self.keeps_history(), "the exchange type x-recent-history"),
             (
                 &["hash-header", "hash-property"],
                 self.kind == ExchangeKind::ConsistentHash,
                 "the exchange type x-consistent-hash",
             ),
-            (CACHE, self.deduplication.is_some(), "x-message-deduplication"),
             (
                 &["x-transaction-timeout", "x-transaction-check-interval", "x-transaction-check-max"],
                 transactions.is_some_and(|settings| settings.check_queue.is_some()),

@@ -74,34 +74,13 @@ fn check_parameter(
     )))
 }
 
-/// The space that a declaration needs.
-#[derive(Debug)]
-pub struct Addition {
-    /// The approximate size of the new queue, exchange or binding.
-    pub bytes: usize,
-    /// For a binding to an exchange with a history: its internal queue, and the number of copies of each message.
-    pub replay: Option<(TargetQueue, usize)>,
-}
-
 impl Topology {
-    /// Returns `None` unless the command declares a queue, an exchange or a binding that does not exist yet.
+    /// Returns the approximate size of the queue, exchange or binding that the command declares, or `None` if it
+    /// creates none.
     #[must_use]
-    pub fn addition_of(&self, command: &Command) -> Option<Addition> {
+    pub fn added_bytes(&self, command: &Command) -> Option<usize> {
         let (vhost, arguments) = declaration_of(self, command)?;
-        let replay = match command {
-            Command::Bind { source, destination, .. } => {
-                let find = |name: &str| self.exchange(&vhost.name, &without_line_breaks(name));
-                let history = find(source).and_then(|source| source.history_queue_for(None));
-                let copies = match destination {
-                    Destination::Queue(_) => 1,
-                    Destination::Exchange(name) => find(name).map_or(0, |exchange| exchange.bindings_from),
-                };
-                history.map(|history| (history, copies))
-            }
-            _ => None,
-        };
-        let bytes = QUEUE_BYTES + arguments_bytes(arguments);
-        (!vhost.has_object_of(command)).then_some(Addition { bytes, replay })
+        (!vhost.has_object_of(command)).then(|| QUEUE_BYTES + arguments_bytes(arguments))
     }
 }
 
@@ -123,7 +102,6 @@ pub(super) fn queue_bytes(queue: &QueueEntry) -> usize {
 /// Includes the internal queues that follow from the declaration, so the result never changes.
 pub(super) fn exchange_bytes(exchange: &ExchangeEntry) -> usize {
     let queues = usize::from(exchange.delay_queue.is_some())
-        + usize::from(exchange.needs_internal_queue())
         + usize::from(exchange.arguments.contains_key(CHECK_QUEUE));
     EXCHANGE_BYTES + exchange.name.len() + 2 * arguments_bytes(&exchange.arguments) + queues * QUEUE_BYTES
 }
@@ -139,8 +117,6 @@ pub(super) fn binding_bytes(binding: &Binding, kind: ExchangeKind) -> usize {
         ExchangeKind::Direct
         | ExchangeKind::Fanout
         | ExchangeKind::Headers
-        | ExchangeKind::RecentHistory
-        | ExchangeKind::Deduplication
         | ExchangeKind::FederationUpstream => 0,
     };
     BINDING_BYTES + 2 * binding.key.len() + 4 * binding.arguments.len() + routing_bytes

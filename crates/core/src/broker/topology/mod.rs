@@ -2,7 +2,6 @@
 //! messages.
 //!
 //! - `command`: commands that change the topology, and their results
-//! - `internal_queues`: queues in which exchanges store messages or message IDs
 //! - `half_queues`: queues in which exchanges store transactional messages
 //! - `vhost_queues`: queues in which vhosts keep undeliverable messages
 //! - `memory`: estimates and limits the memory for the objects of a vhost
@@ -32,7 +31,6 @@ mod group_load;
 mod half_queues;
 mod homes;
 mod ineffective;
-mod internal_queues;
 mod listing;
 mod memory;
 mod permissions;
@@ -66,9 +64,8 @@ pub use explain::{RoutePath, RouteStep};
 pub use federation::{CLUSTER_NAME, VhostLinks};
 pub use group_load::ReplicaRequest;
 pub use ineffective::{IneffectiveSetting, ineffective_consumer_arguments, steps_to_examine};
-pub use internal_queues::{DedupCheck, HistoryReplay, ReplayTarget};
 pub use listing::BindingEntry;
-pub use memory::{Addition, consumer_bytes};
+pub use memory::consumer_bytes;
 pub use policies::MatchedObject;
 pub use queue_migration::MigrationState;
 pub use queues::{QueueEntry, RequestingNode};

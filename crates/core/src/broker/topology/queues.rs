@@ -18,6 +18,7 @@ use crate::broker::ids::{
 };
 use crate::broker::maps::{PersistentMap, PersistentSortedSet};
 use crate::broker::policy::{EffectivePolicy, ObjectKind};
+use crate::broker::undeliverable::{ObjectName, SourceKind};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 
@@ -73,6 +74,18 @@ pub struct QueueEntry {
 }
 
 impl QueueEntry {
+    /// Returns the name under which an undeliverable message refers to this queue.
+    #[must_use]
+    pub fn object_name(&self) -> ObjectName {
+        match &self.delay_queue_of {
+            Some(exchange) => ObjectName { kind: SourceKind::Exchange, name: Arc::clone(exchange) },
+            None if self.exclusive.is_some() => {
+                ObjectName { kind: SourceKind::ExclusiveQueue, name: Arc::clone(&self.name) }
+            }
+            None => ObjectName { kind: SourceKind::Queue, name: Arc::clone(&self.name) },
+        }
+    }
+
     /// Whether the queue's changes are logged. A group replicates only its log, so this holds for every replicated queue,
     /// also for one that clients declare and see as not durable.
     #[must_use]

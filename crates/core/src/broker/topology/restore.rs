@@ -132,9 +132,6 @@ impl Topology {
                 };
                 self.restore_queue(id, &vhost, &name, stored)?;
             }
-            Row::InternalQueue { vhost, exchange, id, home } => {
-                self.restore_internal_queue(&vhost, &exchange, id, home)?;
-            }
             Row::HalfQueue { vhost, exchange, id, home } => {
                 let restored = self.restore_half_queue(&vhost, &exchange, id, home);
                 restored.ok_or("the exchange is missing or the ID is in use")?;
@@ -247,24 +244,6 @@ impl Topology {
         Ok(())
     }
 
-    fn restore_internal_queue(
-        &mut self,
-        vhost: &str,
-        exchange: &str,
-        id: QueueId,
-        home: Option<Home>,
-    ) -> Result<(), Reason> {
-        if self.queues.get(id).is_some() {
-            return Err("its ID is in use".into());
-        }
-        let vhost = self.vhosts.get_mut(vhost).ok_or("its vhost does not exist")?;
-        let slot = vhost.exchange_slot(exchange)?;
-        let home = self.queues.restore_home(id, home, true);
-        self.queues.add_internal_queue(id, &vhost.name, vhost.exchanges.get_mut(slot), home);
-        self.queues.resume_ids_at(id.0 + 1);
-        Ok(())
-    }
-
     /// The queue gets its settings when the policies of the exchanges are restored.
     fn restore_half_queue(&mut self, vhost: &str, name: &str, id: QueueId, home: Option<Home>) -> Option<()> {
         let vhost = self.vhosts.get_mut(vhost).filter(|_| self.queues.get(id).is_none())?;
@@ -285,7 +264,6 @@ fn describe(row: &Row) -> String {
         }
         Row::Exchange { name, .. } => format!("exchange '{name}'"),
         Row::Queue { name, .. } => format!("queue '{name}'"),
-        Row::InternalQueue { exchange, .. } => format!("the internal queue of exchange '{exchange}'"),
         Row::HalfQueue { exchange, .. } => format!("the half messages of exchange '{exchange}'"),
         Row::VhostQueue { vhost, purpose: super::VhostQueue::Retained, .. } => {
             format!("the retained messages of vhost '{vhost}'")

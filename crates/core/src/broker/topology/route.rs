@@ -10,7 +10,6 @@ use crate::protocol::properties::Properties;
 
 use super::Topology;
 use super::exchanges::ExchangeEntry;
-use super::internal_queues::DedupCheck;
 use super::vhost::Vhost;
 
 /// Bytes of headers and number of destinations that count as one step. Some exchanges search the headers, and
@@ -51,12 +50,6 @@ pub struct RouteInfo {
     pub delay_queues: Vec<TargetQueue>,
     /// The delay queue of the exchange that the message is published to, whether the message is delayed or not.
     pub own_delay_queue: Option<TargetQueue>,
-    /// Number of targets that are histories of exchanges. A message that reaches only these counts as
-    /// unroutable.
-    pub history_targets: usize,
-    /// Deduplication that must accept the message first. Only the exchange that the message is published to
-    /// requires it.
-    pub dedup_check: Option<DedupCheck>,
     /// Whether an exchange on the route is traced; for the default exchange, a queue.
     pub is_traced: bool,
     /// Whether a federation link wants the message, but it has made its hops or has been at that site.
@@ -92,7 +85,6 @@ impl Topology {
         if exchange.internal && !query.allow_internal {
             return Err(RouteError::InternalExchange);
         }
-        walk.info.dedup_check = exchange.dedup_check();
         walk.info.own_delay_queue = exchange.delay_queue.as_ref().map(|queue| queue.target());
         walk.visit(slot);
         if !walk.pending.is_empty() {
@@ -153,9 +145,7 @@ impl<'a, 'out> Walk<'a, 'out> {
     fn visit(&mut self, slot: ExchangeSlot) {
         let exchange = self.vhost.exchanges.get(slot);
         let headers = self.query.properties.and_then(|properties| properties.headers).unwrap_or_default();
-        let reads_headers = exchange.matcher.uses_more_than_key()
-            || exchange.delay_queue.is_some()
-            || exchange.keeps_history();
+        let reads_headers = exchange.matcher.uses_more_than_key() || exchange.delay_queue.is_some();
         self.steps.raise_limit(FREE_STEPS_PER_EXCHANGE);
         if !self.steps.take(1 + if reads_headers { headers.len() / HEADER_BYTES_PER_STEP } else { 0 }) {
             return;
@@ -183,25 +173,12 @@ impl<'a, 'out> Walk<'a, 'out> {
                 Hop::Exchange(slot) => pending.push(slot),
             });
         });
-        if exchange.keeps_history() {
-            self.add_history_queue(exchange);
-        }
         if !matched {
             self.info.is_held_back |=
                 exchange.kind == ExchangeKind::FederationUpstream && exchange.bindings_from > 0;
             if let Some(alternate) = &exchange.alternate {
                 self.visit_alternate(alternate);
             }
-        }
-    }
-
-    /// Adds the exchange's history as a target, unless the message's headers exclude it.
-    fn add_history_queue(&mut self, exchange: &ExchangeEntry) {
-        self.info.is_cacheable = false;
-        if let Some(target) = exchange.history_queue_for(self.query.properties) {
-            self.out.push(target);
-            self.matched_hop_sets += 1;
-            self.info.history_targets += 1;
         }
     }
 
@@ -232,7 +209,7 @@ impl<'a, 'out> Walk<'a, 'out> {
         if self.matched_hop_sets > 1 {
             deduplicate(self.out, self.first_target);
         }
-        self.info.is_cacheable &= self.info.dedup_check.is_none() && !self.info.is_traced;
+        self.info.is_cacheable &= !self.info.is_traced;
         self.info.steps = self.steps.taken();
         Ok(self.info)
     }

@@ -34,7 +34,6 @@ const PERMISSION: u8 = 10;
 const TOPIC_PERMISSION: u8 = 11;
 const VHOST_PARAMETER: u8 = 13;
 const DEFAULT_CLUSTER_NAME: u8 = 14;
-const INTERNAL_QUEUE: u8 = 20;
 const HALF_QUEUE: u8 = 21;
 const VHOST_QUEUE: u8 = 22;
 const CLUSTER: u8 = 64;
@@ -88,8 +87,6 @@ pub enum Row {
         /// State of the migration if this is a replicated successor, which exists only in a cluster.
         migration: Option<MigrationState>,
     },
-    /// The internal queue of an exchange for its history or its message IDs.
-    InternalQueue { vhost: String, exchange: String, id: QueueId, home: Option<Home> },
     /// A binding.
     Binding {
         vhost: String,
@@ -178,7 +175,6 @@ impl Row {
                 RowKey::new(VHOST_PARAMETER, &[vhost, component.name(), name])
             }
             Self::DefaultClusterName(_) => RowKey::new(DEFAULT_CLUSTER_NAME, &[]),
-            Self::InternalQueue { vhost, exchange, .. } => RowKey::new(INTERNAL_QUEUE, &[vhost, exchange]),
             Self::HalfQueue { vhost, exchange, .. } => RowKey::new(HALF_QUEUE, &[vhost, exchange]),
             Self::VhostQueue { vhost, id, .. } => RowKey::new(VHOST_QUEUE, &[vhost, &id.0.to_string()]),
             Self::Cluster { key, .. } => RowKey([[CLUSTER].as_slice(), key.as_slice()].concat()),

@@ -9,7 +9,7 @@ use crate::protocol::wire::{put_long_str, put_short_str};
 
 /// The headers that the broker itself reads as numbers or booleans.
 const INTEGERS: [&str; 3] = ["x-delay", "x-sequence-number", "x-cache-ttl"];
-const BOOLEANS: [&str; 3] = ["x-delay-replace", "x-delay-cancel", "x-recent-history-no-store"];
+const BOOLEANS: [&str; 2] = ["x-delay-replace", "x-delay-cancel"];
 
 /// Appends a header to a raw table. The name must have at most 255 bytes. A value that should be a number or a boolean, and
 /// is none, stays a string, so that the broker answers with its usual error.

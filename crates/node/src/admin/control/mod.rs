@@ -203,7 +203,7 @@ impl Control {
         let trace_stream = policies::missing_trace_stream(&command, &self.topology());
         // A request that is refused for lack of disk space must not have changed the policy.
         if let Some(stream) = &trace_stream {
-            self.shared.admit_declaration(stream).await?;
+            self.shared.admit_declaration(stream)?;
         }
         let mut applied = match turn {
             None => self.shared.apply(&self.identity.name, command).await?,
@@ -242,7 +242,7 @@ impl Control {
         if let Command::PutVhostParameter { component, vhost, name, spec: Some(_), .. } = command {
             return topology.vhost_parameter(*component, vhost, name).is_none();
         }
-        topology.addition_of(command).is_some()
+        topology.added_bytes(command).is_some()
             || policies::missing_trace_stream(command, &topology).is_some()
     }
 

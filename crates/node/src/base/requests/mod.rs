@@ -24,7 +24,6 @@ use warren_core::broker::queue::{
     BrowsePage, BrowseRequest, BrowsedMessage, CommitKey, ConsumerId, ConsumerSpec, GetReply, Operation,
     OperationResult, QueueCounts, RetainedPage, SeqRange,
 };
-use warren_core::broker::topology::ReplayTarget;
 use warren_core::protocol::translation::{Credit, RetainedQuery};
 
 use crate::base::commit::{Commit, CommitRefusal};
@@ -72,19 +71,6 @@ pub(crate) enum QueueRequest {
     Counts,
     /// Fills a gap in the numbering: the request was completed or cancelled earlier.
     Noop,
-    /// For the internal queue of an exchange: transfers a message unless its ID has been seen.
-    Deduplicate {
-        /// The forms of one message: as published, and as it waits in delay queues.
-        #[serde(skip)]
-        batch: Batch,
-        check: Box<DedupRequest>,
-    },
-    /// For the internal queue of an exchange: copies its messages to a new binding.
-    ReplayHistory {
-        target: ReplayTarget,
-        /// An earlier leader may have executed the request, so the copies are marked as redelivered.
-        is_repeated: bool,
-    },
     /// The queue is about to be deleted: dead letters whose targets are not available become undeliverable.
     GiveUpDeadLetters,
     /// The part of a transaction for all queues in the same place as this one.
@@ -133,7 +119,7 @@ impl QueueRequest {
     /// Returns the messages in the request.
     pub(crate) fn batch(&self) -> Option<&Batch> {
         match self {
-            Self::Publish { batch, .. } | Self::Deduplicate { batch, .. } => Some(batch),
+            Self::Publish { batch, .. } => Some(batch),
             _ => None,
         }
     }
@@ -154,7 +140,7 @@ impl QueueRequest {
             Self::Publish { batch, source: PublishSource::Publisher | PublishSource::Shovel, .. } => {
                 batch.count.into()
             }
-            Self::Deduplicate { .. } | Self::ChangeWaiting { .. } => 1,
+            Self::ChangeWaiting { .. } => 1,
             _ => 0,
         }
     }
@@ -176,7 +162,7 @@ impl QueueRequest {
     pub(crate) fn result_count(&self) -> u32 {
         match self {
             Self::Publish { batch, .. } => batch.count,
-            Self::Deduplicate { .. } | Self::ChangeWaiting { .. } => 1,
+            Self::ChangeWaiting { .. } => 1,
             _ => 0,
         }
     }
@@ -202,7 +188,6 @@ impl QueueRequest {
                     | Self::MessageBytes
                     | Self::ReadRetained(_)
                     | Self::AwaitCounts(_)
-                    | Self::ReplayHistory { .. }
                     | Self::Commit(_)
                     | Self::AwaitCommit(_)
                     | Self::EndPromise { .. }
@@ -279,21 +264,6 @@ impl From<OperatorRequest> for QueueRequest {
     fn from(request: OperatorRequest) -> Self {
         Self::Operator(Box::new(request))
     }
-}
-
-/// The ID and the route of a message for an exchange with deduplication.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct DedupRequest {
-    /// Messages without one always pass.
-    pub(crate) id: Option<Vec<u8>>,
-    /// Unix milliseconds.
-    pub(crate) id_expires_at_ms: u64,
-    /// The queues for each record of the batch.
-    pub(crate) targets: Vec<Vec<QueueId>>,
-    /// The publish is a cancellation, or a replacement without a delay. If it is new, this delay queue gets this request.
-    pub(crate) cancellation: Option<(QueueId, named::Request)>,
-    /// The message is mandatory and unroutable. If it is new, the publisher gets [`Failure::Unroutable`].
-    pub(crate) is_returned: bool,
 }
 
 /// A Raft term of a group. It has at most one leader.
@@ -456,7 +426,6 @@ impl ReplyTo {
                     confirm,
                 })));
             }
-            // An exchange with deduplication cannot return the message any more, so its publisher gets a nack.
             other => other.complete(false),
         }
     }

@@ -12,7 +12,6 @@
 //! | publishes that a client with flow control has sent before it was stopped | the connection waits |
 //! | publishes of a client that has closed its socket | they are dropped and counted |
 //! | resolutions of half messages whose queue is overloaded | the connection waits |
-//! | new bindings to an exchange with a history, which they copy | the request waits, and at last fails with 541 |
 //! | events, log lines, trace entries and firehose copies | they are dropped |
 //! | deliveries to a stalled shovel, during a memory alarm | the shovel does not read its source |
 //!
@@ -27,12 +26,11 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use warren_core::broker::topology::{Addition, Command};
+use warren_core::broker::topology::Command;
 use warren_core::protocol::error::AmqpError;
 
 use super::resource_alarm::Resource;
 use super::{Resources, disk_budget};
-use crate::base::requests::{QueueRequest, QueueResponse};
 use crate::base::shared::Shared;
 
 /// The bytes that have passed the alarms since the first of them began.
@@ -104,26 +102,9 @@ impl Shared {
     ///
     /// # Errors
     /// A temporary one if it cannot.
-    pub(crate) async fn admit_declaration(&self, command: &Command) -> Result<(), AmqpError> {
-        let Some(Addition { bytes, replay }) = self.topology().addition_of(command) else { return Ok(()) };
-        self.admit_to_disk(bytes, "a new queue, exchange or binding")?;
-        let Some((history, copies)) = replay else { return Ok(()) };
-        let QueueResponse::MessageBytes(bytes) =
-            self.queues.request(history, QueueRequest::MessageBytes).wait().await
-        else {
-            return Ok(());
-        };
-        let bytes = bytes.saturating_mul(copies as u64);
-        if !self.resources.disk_budget.has_room_for(bytes) || !self.resources.pass_alarm(bytes) {
-            let reason = self.resources.alarms.reason().unwrap_or("low on disk");
-            return Err(AmqpError::temporary(format!(
-                "a new binding would copy {bytes} bytes of recent messages, but publishers are blocked \
-                 ({reason}); try again later"
-            )));
-        }
-        // The copies spend again when they are made. Until then, any number of other bindings could pass.
-        self.resources.spend(bytes);
-        Ok(())
+    pub(crate) fn admit_declaration(&self, command: &Command) -> Result<(), AmqpError> {
+        let Some(bytes) = self.topology().added_bytes(command) else { return Ok(()) };
+        self.admit_to_disk(bytes, "a new queue, exchange or binding")
     }
 
     /// Checks the disk of this node for something that no alarm stops. That may use half of the margin which messages

@@ -172,7 +172,7 @@ impl PendingPublish {
                     publisher.on_result(context, &confirm, is_accepted);
                 }
                 ClientInput::Failed(number, failure) => publisher.on_failure(number, failure),
-                ClientInput::QueueGone(gone) => publisher.on_queue_gone(context, &gone),
+                ClientInput::QueueGone(gone) => context.on_queue_gone(&gone),
                 ClientInput::Close(error) => return Err(*error),
                 _ => {}
             }

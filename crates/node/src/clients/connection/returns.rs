@@ -87,7 +87,7 @@ impl Context {
             &mut targets,
         );
         targets.retain(|target| target.id != gone);
-        routed.is_ok_and(|routed| targets.len() > routed.history_targets)
+        routed.is_ok_and(|_| !targets.is_empty())
             || self.shared.topology().exchange(vhost, &exchange).is_some_and(|it| it.alternate.is_some())
     }
 }

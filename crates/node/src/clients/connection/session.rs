@@ -460,7 +460,7 @@ impl Session {
                     self.publisher.on_result(&mut self.context, &confirm, accepted);
                 }
                 ClientInput::Failed(number, failure) => self.publisher.on_failure(number, failure),
-                ClientInput::QueueGone(gone) => self.publisher.on_queue_gone(&mut self.context, &gone),
+                ClientInput::QueueGone(gone) => self.context.on_queue_gone(&gone),
                 ClientInput::BodyWritten => self.publisher.on_body_written(),
                 ClientInput::CommitArrived(has_arrived) => {
                     self.publisher.pending_commit().iter_mut().for_each(|commit| commit.finish(has_arrived));

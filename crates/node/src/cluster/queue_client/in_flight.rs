@@ -203,27 +203,17 @@ impl InFlight {
     }
 
     /// Marks the dead letters that were sent, before they are sent again. The server may have forgotten the session,
-    /// or a new leader of their source queue may have sent them in the meantime. Likewise messages for
-    /// deduplication, which the server may have passed on without recording their IDs, and histories.
+    /// or a new leader of their source queue may have sent them in the meantime.
     pub(super) fn mark_sent_transfers(&mut self) {
         for (_, pending) in self.requests.range_mut(..self.next_unsent) {
-            match &mut pending.request {
-                // Targets recognise committed messages by their key.
-                QueueRequest::Publish {
-                    batch,
-                    source: PublishSource::DeadLetters | PublishSource::AtLeastOnce,
-                    ..
-                } => {
-                    batch.records = mark_as_duplicates(&batch.records);
-                }
-                QueueRequest::Deduplicate { batch, .. } => {
-                    batch.records = mark_as_duplicates(&batch.records);
-                    // The next server executes the request again and may have another result.
-                    pending.rejected.clear();
-                    pending.failure = None;
-                }
-                QueueRequest::ReplayHistory { is_repeated, .. } => *is_repeated = true,
-                _ => {}
+            // Targets recognise committed messages by their key.
+            if let QueueRequest::Publish {
+                batch,
+                source: PublishSource::DeadLetters | PublishSource::AtLeastOnce,
+                ..
+            } = &mut pending.request
+            {
+                batch.records = mark_as_duplicates(&batch.records);
             }
         }
     }

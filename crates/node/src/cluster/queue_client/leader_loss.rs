@@ -219,7 +219,7 @@ impl QueueClient {
     fn fail_reply_requests(&mut self) {
         let is_connected = self.discovery.has_leader();
         self.fail_all(|pending| {
-            expects_reply(pending) && !(is_connected && pending.request.affects_deliveries())
+            pending.request.has_response() && !(is_connected && pending.request.affects_deliveries())
         });
         for pending in self.in_flight.all_mut().filter(|pending| pending.request.affects_deliveries()) {
             let mut response = QueueResponse::Unavailable;
@@ -238,7 +238,7 @@ impl QueueClient {
         match self.home {
             QueueHome::Node(_) => !self.discovery.is_connected() && !pending.request.has_dead_letters(),
             QueueHome::Group(_) => {
-                self.leader_loss.is_reply_timed_out && expects_reply(pending)
+                self.leader_loss.is_reply_timed_out && pending.request.has_response()
                     || self.leader_loss.rejects_publishes() && can_be_rejected(pending)
             }
         }
@@ -312,10 +312,4 @@ impl QueueClient {
 /// Returns whether a publish can be rejected on its own. Publishes of a commit fail together with it.
 fn can_be_rejected(pending: &PendingRequest) -> bool {
     pending.has_publishes() && !matches!(pending.request, QueueRequest::Commit(_))
-}
-
-/// Returns whether a client waits for the reply and can handle its absence. A new binding exists already, so its history
-/// must follow however late.
-fn expects_reply(pending: &PendingRequest) -> bool {
-    pending.request.has_response() && !matches!(pending.request, QueueRequest::ReplayHistory { .. })
 }

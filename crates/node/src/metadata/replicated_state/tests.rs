@@ -248,7 +248,7 @@ fn any_table() -> impl Strategy<Value = FieldTable> {
 fn any_topology_command() -> impl Strategy<Value = Command> {
     let vhost = || prop::sample::select(vec!["/", "/", "/", "v"]).prop_map(str::to_owned);
     let owner = || (1..4u16, 1..3u64).prop_map(|(node, run)| connection_id_base(node, run) + 1);
-    let kind = prop::sample::select(vec!["fanout", "direct", "x-delayed-message", "x-recent-history"]);
+    let kind = prop::sample::select(vec!["fanout", "direct", "x-delayed-message"]);
     let binding = move || {
         (any_name(), any_name(), any::<bool>()).prop_map(|(source, to, queue)| {
             (source, if queue { Destination::Queue(to) } else { Destination::Exchange(to) })

@@ -59,7 +59,6 @@ pub(super) fn answer_for_closed_queue(
         QueueRequest::Operator(operator) if matches!(**operator, OperatorRequest::Claim(_)) => {
             QueueResponse::Claim(None)
         }
-        QueueRequest::ReplayHistory { .. } => QueueResponse::Done,
         _ => return Some((request, reply_to)),
     };
     log.respond_when_synced(reply_to, response);
@@ -191,7 +190,6 @@ impl Shard {
         if slot.is_stored {
             self.cold.delete_queue(id);
         }
-        self.history_replays.forget(id);
         self.forget_transfers(&slot);
         for consumer in slot.queue.consumer_ids() {
             if let Some(client) = self.consumers.remove(&consumer) {
@@ -217,7 +215,7 @@ impl Slot {
                 count,
                 "waiting messages were dropped with their exchange: to keep them over a restart, declare it as durable"
             );
-        } else if count > 0 && !entry.is_history() {
+        } else if count > 0 {
             tracing::info!(
                 vhost = &*entry.vhost,
                 queue = &*entry.name,

@@ -98,15 +98,6 @@ impl Shard {
                 Effect::PublishRejected { position, count, records } => {
                     applied.rejected.push(((position, count), records));
                 }
-                Effect::HistoryMessage(number, record) => {
-                    self.history_replays.transfer(number, &record, &self.shared, &mut self.transfers, now_ms);
-                }
-                Effect::HistoryReplayDone(number) => {
-                    // The history is sent before the binding is confirmed. Otherwise a client could get `bind-ok` and
-                    // publish, and the new message would reach the queue before the older ones.
-                    self.send_transfers(now_ms);
-                    self.history_replays.finish(number);
-                }
                 Effect::LoadChunk(first) => {
                     self.shared.statistics.count_cold_read();
                     self.cold.load_chunk(id, first);

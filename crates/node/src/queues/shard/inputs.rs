@@ -5,7 +5,6 @@ use std::vec::Drain;
 
 use tokio::sync::oneshot;
 use warren_core::broker::batch::{self, Batch};
-use warren_core::broker::deduplication::Id;
 use warren_core::broker::exit::Exit;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{
@@ -14,8 +13,7 @@ use warren_core::broker::queue::{
 use warren_core::broker::topology::QueueEntry;
 
 use super::deletion::answer_for_closed_queue;
-use super::exchange_dedup::{FinishedMessage, Verdict};
-use super::{Applied, Shard, Slot, exchange_dedup, queue_options, undeliverable};
+use super::{Applied, Shard, Slot, queue_options, undeliverable};
 use crate::base::hold::HoldInput;
 use crate::base::inputs::{ClientLink, ShardInput};
 use crate::base::refused_publishes::RefusalReason;
@@ -82,7 +80,7 @@ impl Shard {
             ShardInput::Request(id, request, reply_to) => {
                 self.for_queue(id, |shard| shard.execute_unless_refused(id, request, reply_to, now_ms));
             }
-            ShardInput::Transferred(origin, outcome) => self.transferred(origin, outcome, now_ms),
+            ShardInput::Transferred(origin, _) => self.transferred(origin, now_ms),
             ShardInput::Refused(refusal) => {
                 self.transfers.undeliverable.add_refused(&self.shared, *refusal, now_ms);
             }
@@ -231,32 +229,6 @@ impl Shard {
                 let page = self.slots.get(&id).map(|slot| slot.queue.read_retained(&query, now_ms));
                 QueueResponse::Retained(Box::new(page.unwrap_or_default()))
             }
-            QueueRequest::Deduplicate { batch, check } => {
-                let Self { exchange_dedup, slots, shared, mailbox, log, transfers, .. } = self;
-                let has_seen = |message_id: &Id| {
-                    slots.get(&id).is_some_and(|slot| slot.queue.has_seen_id(message_id, now_ms))
-                };
-                let forms = exchange_dedup::forms(&shared.topology(), &batch, &check);
-                let routed = check.targets.iter().flatten().count() as u64;
-                let existing = exchange_dedup::count_copies(&forms) as u64;
-                shared.failures.count_refused(RefusalReason::QueueDeleted, "", None, routed - existing);
-                let message = match exchange_dedup.check(id, &check, &forms, has_seen, reply_to, log) {
-                    Verdict::Passed(message) => message,
-                    Verdict::Duplicate => return self.count_duplicates(existing),
-                    Verdict::Handled => return,
-                };
-                let cancellation = check
-                    .cancellation
-                    .and_then(|(id, request)| Some((shared.topology().queue_by_id(id)?.target(), request)));
-                exchange_dedup.transfer(message, &forms, cancellation, mailbox, log, &mut transfers.batches);
-                return;
-            }
-            QueueRequest::ReplayHistory { target, is_repeated } => {
-                let Some(slot) = self.slots.get(&id) else { return };
-                let number = self.history_replays.begin(slot, target, is_repeated, reply_to, &self.mailbox);
-                self.apply(id, QueueCommand::ReplayHistory(number), now_ms);
-                return;
-            }
             QueueRequest::Operator(request) => {
                 return self.execute_for_operator(id, *request, reply_to, now_ms);
             }
@@ -345,10 +317,6 @@ impl Shard {
                 QueueCommand::EnqueueForwarded(self.mark_if_in_doubt(id, batch), key)
             }
             PublishSource::Migration { requeues } => QueueCommand::EnqueueMigrated(batch, requeues),
-            // The history of an exchange has only copies, and always makes room for the latest.
-            PublishSource::Transfer if self.slots.get(&id).is_some_and(|slot| slot.entry.is_history()) => {
-                QueueCommand::Enqueue(batch)
-            }
             PublishSource::FanOut if self.slots.get(&id).is_some_and(|slot| slot.drops_head()) => {
                 QueueCommand::EnqueueDeadLetters(batch)
             }
@@ -393,41 +361,13 @@ impl Shard {
 
     /// All targets of a transfer have responded.
     #[inline(never)]
-    fn transferred(&mut self, origin: Origin, outcome: TransferOutcome, now_ms: u64) {
+    fn transferred(&mut self, origin: Origin, now_ms: u64) {
         match origin {
             Origin::Queue(id, seq, exit) => self.settle_transferred(id, vec![seq], exit, now_ms),
             Origin::Forward { source, number, target } => {
                 self.apply(source, QueueCommand::Forwarded(number, target), now_ms);
             }
-            Origin::Deduplication(number) => {
-                let Some(finished) = self.exchange_dedup.finish(number) else { return };
-                let FinishedMessage { record_id, publisher, duplicates } = finished;
-                let publishers = std::iter::once(publisher).chain(duplicates.publishers);
-                if outcome != TransferOutcome::Stored {
-                    self.shared.failures.count_refused(RefusalReason::Duplicate, "", None, duplicates.copies);
-                    return publishers.for_each(|publisher| self.log.reject(publisher));
-                }
-                let mut recorded = Applied::default();
-                if let Some((id, command)) = record_id {
-                    self.apply_for_sender(id, command, Some(&mut recorded), now_ms);
-                }
-                let index = recorded.log_index;
-                publishers.for_each(|publisher| self.log.confirm_at(index, publisher));
-                self.count_duplicates(duplicates.copies);
-            }
-            Origin::HistoryReplay(number) => self.history_replays.respond(number),
             Origin::Task(_) | Origin::RefusedPublish => {}
-        }
-    }
-
-    /// Counts duplicates when their publishers get their confirms. If a group changes its leader before that, the
-    /// publishes are repeated, and the next leader counts them.
-    fn count_duplicates(&mut self, copies: u64) {
-        if copies > 0 {
-            let shared = Arc::clone(&self.shared);
-            self.log.when_synced(move || {
-                shared.failures.count_refused(RefusalReason::Duplicate, "", None, copies);
-            });
         }
     }
 

@@ -51,7 +51,7 @@ impl MessageIdAccount {
         if !std::mem::replace(&mut self.has_warned, true) {
             tracing::warn!(
                 limit_bytes,
-                "too many message IDs: the queues and exchanges with most of them forget the oldest; reduce \
+                "too many message IDs: the queues with most of them forget the oldest; reduce \
                  x-cache-size, or raise memory.message_ids_bytes"
             );
         }

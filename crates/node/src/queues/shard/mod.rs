@@ -16,9 +16,7 @@
 //! - `commits`: the shard's part of a `tx.commit`, and the messages that it forwards
 //! - `promises`: the outcome of a transaction that settles messages in several places
 //! - `charges`: limits for the storage of a vhost, and for waiting dead letters
-//! - `exchange_dedup`: exchanges with deduplication
 //! - `message_ids`: memory limit for the IDs of deduplicated messages
-//! - `history_replay`: recent messages for new bindings
 //! - `half_messages`: checks and commits of transactional messages
 //! - `reports`: traces and notices for operators
 //! - `statistics`: queue statistics; `totals`: their running sums
@@ -37,9 +35,7 @@ mod commits;
 mod dead_letters;
 mod deletion;
 mod effects;
-mod exchange_dedup;
 mod half_messages;
-mod history_replay;
 mod images;
 mod inputs;
 mod invariants;
@@ -86,8 +82,6 @@ use crate::base::shared::Shared;
 use crate::base::timer::Timer;
 use dead_letters::Transfers;
 use effects::Applied;
-use exchange_dedup::ExchangeDedup;
-use history_replay::HistoryReplays;
 use inputs::Reconfiguration;
 use log::ShardLog;
 pub(crate) use log::{RecordSink, take_up_to};
@@ -148,8 +142,6 @@ pub(crate) struct Shard {
     timer: Timer,
     commits: commits::Commits,
     transfers: Transfers,
-    exchange_dedup: ExchangeDedup,
-    history_replays: HistoryReplays,
     memory: MemoryAccount,
     message_ids: MessageIdAccount,
     totals: totals::RunningTotals,
@@ -201,8 +193,6 @@ impl Shard {
             timer: Timer::default(),
             commits: commits::Commits::default(),
             transfers: Transfers::default(),
-            exchange_dedup: ExchangeDedup::default(),
-            history_replays: HistoryReplays::default(),
             memory: MemoryAccount::new(account, start.spilling),
             message_ids,
             totals: totals::RunningTotals::default(),

@@ -43,7 +43,6 @@ pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
             _ => entry.settings.max_priority.map(Priorities::up_to),
         },
         deduplication: entry.settings.deduplication.clone(),
-        id_cache_size: entry.settings.id_cache_size,
         paused: entry.paused,
         features,
         migration: entry.migration_state(),

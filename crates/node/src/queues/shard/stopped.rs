@@ -57,7 +57,6 @@ impl Slot {
             }
             QueueRequest::Counts => QueueResponse::Counts(Some(self.queue.counts())),
             QueueRequest::MessageBytes => QueueResponse::MessageBytes(0),
-            QueueRequest::ReplayHistory { .. } => QueueResponse::Done,
             QueueRequest::Operator(operator) => match &**operator {
                 OperatorRequest::Claim(_) => QueueResponse::Claim(Some(Vec::new())),
                 OperatorRequest::Operate { operation, .. } => {
@@ -65,7 +64,7 @@ impl Slot {
                 }
                 _ => return Some((request, reply_to)),
             },
-            QueueRequest::Deduplicate { .. } | QueueRequest::ChangeWaiting { .. } => {
+            QueueRequest::ChangeWaiting { .. } => {
                 log.reject(reply_to);
                 return None;
             }

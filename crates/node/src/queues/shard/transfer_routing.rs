@@ -273,9 +273,9 @@ impl Transfers {
     }
 }
 
-/// The history of an exchange is no place for a message, because it keeps only the latest ones.
+/// Whether a queue takes the message, now or after a delay.
 fn has_place(routed: &RouteInfo, targets: &[TargetQueue]) -> bool {
-    targets.len() > routed.history_targets || !routed.delay_queues.is_empty()
+    !targets.is_empty() || !routed.delay_queues.is_empty()
 }
 
 /// Returns why a routed message is undeliverable.

@@ -171,8 +171,7 @@ impl UndeliverableMessages {
         }
         let is_routed = noted.is_some();
         let name = noted.or_else(|| queue.map(|queue| queue.object_name()));
-        let is_history = name.as_ref().is_some_and(ObjectName::is_history);
-        let Some((message, _)) = batch::read(&record).filter(|_| !is_history) else {
+        let Some((message, _)) = batch::read(&record) else {
             return ticket.target_done();
         };
         let wrap = || {
@@ -198,7 +197,7 @@ impl UndeliverableMessages {
         now_ms: u64,
     ) {
         let MissingCopy { vhost, source, target, target_name, reason, is_at_least_once, record } = copy;
-        let Some((message, _)) = batch::read(&record).filter(|_| !target_name.is_history()) else {
+        let Some((message, _)) = batch::read(&record) else {
             return ticket.target_done();
         };
         let is_kept = is_at_least_once || shared.live_config.load().undeliverable.is_kept;

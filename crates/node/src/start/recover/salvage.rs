@@ -412,7 +412,6 @@ impl Salvage {
 fn queue_of(row: &Row) -> Option<u64> {
     match row {
         Row::Queue { id, .. }
-        | Row::InternalQueue { id, .. }
         | Row::HalfQueue { id, .. }
         | Row::VhostQueue { id, .. }
         | Row::Exchange { delay_queue: Some((id, _)), .. } => Some(id.0),

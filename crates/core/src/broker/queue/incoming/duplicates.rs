@@ -8,12 +8,6 @@ use crate::broker::queue::{Queue, SeqRange};
 use crate::protocol::properties::Properties;
 
 impl Queue {
-    /// Whether a message with this ID is a duplicate.
-    #[must_use]
-    pub fn has_seen_id(&self, id: &[u8], now_ms: u64) -> bool {
-        self.find_id(id, &[], now_ms).is_some()
-    }
-
     /// Returns the approximate memory for message IDs.
     #[must_use]
     pub fn id_bytes(&self) -> usize {
@@ -84,7 +78,9 @@ impl Queue {
     /// Forgets the oldest IDs until the others fit `x-cache-size`, and need at most this much memory.
     pub(in crate::broker::queue) fn forget_ids(&mut self, bytes_max: usize) {
         let excess = self.states.store.tables().ids().excess(self.options.id_count_max(), bytes_max);
-        excess.into_iter().flatten().for_each(|id| self.states.store.record(&Change::ForgetIdsThrough(id)));
+        for id in excess.into_iter().flatten() {
+            self.states.store.record(&Change::ForgetIdsThrough(id));
+        }
     }
 }
 

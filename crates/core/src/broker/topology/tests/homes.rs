@@ -169,16 +169,6 @@ fn grown_from(commands: impl IntoIterator<Item = Command>) -> Topology {
 }
 
 #[test]
-fn the_state_of_exchanges_is_replicated() {
-    let history = with_flag(exchange("h", "x-recent-history"), "durable");
-    let mut topology = topology_on(1);
-    for command in [history, exchange("x", "x-message-deduplication")] {
-        let queue = topology.apply_from(2, command).unwrap().new_queues.remove(0);
-        assert!(queue.survives_restart() && matches!(queue.home, Home::Group(_)));
-    }
-}
-
-#[test]
 fn queues_of_a_single_node_get_homes_when_it_joins_a_cluster() {
     let grown = grown_from([quorum_queue("quorum"), durable_queue("classic")]);
     assert_eq!(id_and_home(&grown, "quorum"), (1, Home::Group(2)));
@@ -244,12 +234,13 @@ fn the_delayed_messages_of_an_auto_delete_exchange_outlive_a_forgotten_node() {
 
 #[test]
 fn the_internal_queues_of_exchanges_are_replicated() {
-    let mut topology = grown_from([with_flag(exchange("grown", "x-recent-history"), "durable")]);
-    let arguments =
-        table(&[("x-delayed-type", string("fanout")), ("x-transaction-check-queue", string("checks"))]);
-    for command in [exchange("h", "x-recent-history"), exchange_with("x", "x-delayed-message", arguments)] {
-        topology.apply_from(2, command).unwrap();
-    }
+    let delayed = |name| {
+        let arguments =
+            table(&[("x-delayed-type", string("fanout")), ("x-transaction-check-queue", string("checks"))]);
+        exchange_with(name, "x-delayed-message", arguments)
+    };
+    let mut topology = grown_from([with_flag(delayed("grown"), "durable")]);
+    topology.apply_from(2, delayed("new")).unwrap();
     let homes: Vec<_> = topology.all_queues().iter().map(|queue| queue.home).collect();
     assert!(homes.len() == 4 && homes.iter().all(|home| matches!(home, Home::Group(_))), "{homes:?}");
 }

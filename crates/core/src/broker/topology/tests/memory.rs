@@ -73,12 +73,12 @@ fn the_memory_is_the_same_after_a_restart_and_free_after_deletions() {
     for command in [
         queue_with("q", note()),
         exchange_with("delayed", "x-delayed-message", delayed),
-        exchange_with("history", "x-recent-history", note()),
+        exchange_with("noted", "fanout", note()),
         exchange("hash", "x-consistent-hash"),
     ] {
         fixture.apply(with_flag(command, "durable"));
     }
-    for source in ["delayed", "history", "hash", "amq.headers"] {
+    for source in ["delayed", "noted", "hash", "amq.headers"] {
         fixture.apply(bind(source, to_queue("q"), "1"));
         fixture.apply(bind_with(source, to_queue("q"), "2", note()));
     }
@@ -88,7 +88,7 @@ fn the_memory_is_the_same_after_a_restart_and_free_after_deletions() {
     fixture.apply(unbind("hash", to_queue("q"), "1"));
     fixture.apply(delete_exchange("delayed", false));
     fixture.delete_queue("q");
-    fixture.apply(delete_exchange("history", false));
+    fixture.apply(delete_exchange("noted", false));
     fixture.apply(delete_exchange("hash", false));
     assert_eq!(object_bytes(&fixture.topology), 0);
 }

@@ -6,7 +6,6 @@ mod declare;
 mod delays;
 mod federation;
 mod homes;
-mod internal_queues;
 mod memory;
 mod parameters;
 mod permissions;

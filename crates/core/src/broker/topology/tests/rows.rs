@@ -147,8 +147,6 @@ fn any_kind() -> impl Strategy<Value = ExchangeKind> {
         ExchangeKind::ModulusHash,
         ExchangeKind::Random,
         ExchangeKind::LocalRandom,
-        ExchangeKind::RecentHistory,
-        ExchangeKind::Deduplication,
     ])
 }
 
@@ -237,9 +235,6 @@ fn any_row() -> impl Strategy<Value = Row> {
                 }
             }),
         any::<(Vec<u8>, Vec<u8>)>().prop_map(|(key, value)| Row::Cluster { key, value }),
-        (any::<u64>(), text(), text(), any_home()).prop_map(|(id, vhost, exchange, home)| {
-            Row::InternalQueue { vhost, exchange, id: QueueId(id), home }
-        }),
         (text(), text(), any_destination(), text(), any_table()).prop_map(
             |(vhost, source, destination, routing_key, arguments)| {
                 Row::Binding { vhost, source, destination, routing_key, arguments }
@@ -333,7 +328,7 @@ proptest! {
         prop_assert_eq!(describe_durable(&restored), describe_durable(&topology));
         let internal_queues = |vhost: &str| {
             let exchanges = restored.exchanges(vhost).into_iter();
-            exchanges.flat_map(|x| [&x.delay_queue, &x.internal_queue]).flatten().count()
+            exchanges.filter(|x| x.delay_queue.is_some()).count()
         };
         let count = |vhost: &str| restored.queues(vhost).len() + internal_queues(vhost);
         let listed: usize = restored.vhosts().iter().map(|vhost| count(vhost)).sum();

@@ -161,6 +161,4 @@ const TYPE_HELP = {
     'x-modulus-hash': 'Routes each message to one queue by a hash modulo the number of queues',
     'x-random': 'Routes each message to a random queue',
     'x-local-random': 'Routes each message to a random queue, preferably on this node',
-    'x-recent-history': 'Routes to all bound queues; new bindings also receive the most recent messages',
-    'x-message-deduplication': 'Routes to all bound queues, but each message ID only once',
 };

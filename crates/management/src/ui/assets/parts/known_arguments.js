@@ -102,11 +102,6 @@ export const EXCHANGE_ARGUMENTS = [
     ),
     text('hash-header', 'Header that is hashed instead of the routing key (for hash exchanges)'),
     text('hash-property', 'Property that is hashed instead of the routing key (for hash exchanges)', 'message_id'),
-    number('x-recent-history-length', 'Number of remembered messages (for x-recent-history)', '20'),
-    flag('x-message-deduplication', 'Drop messages with an ID that was already published'),
-    text('x-deduplication-header', 'Message header that contains the ID'),
-    number('x-cache-size', 'Number of remembered IDs', '10000'),
-    number('x-cache-ttl', 'Time until an ID is forgotten, in milliseconds'),
     ...prefixed(TRANSACTIONS),
 ];
 

@@ -247,8 +247,7 @@ impl<'a> Retries<'a> {
                 .retain(|target| !queue_name(&self.shared.topology(), *target).is_some_and(is_visited));
         }
         let key = keys.first().copied().unwrap_or_default();
-        // Exchange history alone is not enough, because it may drop the message.
-        if retry.targets.len() <= routed.history_targets && routed.delay_queues.is_empty() {
+        if retry.targets.is_empty() && routed.delay_queues.is_empty() {
             return Err(format!("exchange '{exchange}' has no queue for routing key '{key}'"));
         }
         (retry.exchange, retry.routing_key) = (exchange.to_owned(), key.to_owned());

@@ -103,9 +103,8 @@ pub(super) fn prepare_transfer(
     // A client can forge `x-death` with names of any length.
     check_name_lengths(&exchange, &key)?;
     let time_to_live_ms = original.due_at_ms.map(|due_at_ms| due_at_ms.saturating_sub(original.enqueued_ms));
-    let marked = is_remembered(&shared.topology(), source, original)
-        .then(|| with_former_place(original.header, &source.name, original.exchange))
-        .flatten();
+    let marked =
+        source.drops_duplicates().then(|| with_former_place(original.header, &source.name)).flatten();
     let message = Message {
         header: marked.as_deref().unwrap_or(original.header),
         // The message may pass its former queues again.
@@ -118,12 +117,6 @@ pub(super) fn prepare_transfer(
     };
     transfers.add(shared, PublishSource::Transfer, Some(origin), &[(&targets[..], message)], 0);
     Ok(())
-}
-
-/// Whether the message's queue or exchange may take it for a duplicate if it comes back.
-fn is_remembered(topology: &Topology, source: &QueueEntry, message: &Message<'_>) -> bool {
-    let exchange = topology.exchange(&source.vhost, &text(message.exchange));
-    source.drops_duplicates() || exchange.is_some_and(|exchange| exchange.deduplication.is_some())
 }
 
 fn internal_exchange(vhost: &str, name: &str) -> String {
@@ -200,13 +193,12 @@ fn found_targets(
     routed: Result<RouteInfo, RouteError>,
     targets: Vec<TargetQueue>,
 ) -> Result<Vec<TargetQueue>, String> {
-    let routed = routed.map_err(|error| match error {
+    routed.map_err(|error| match error {
         RouteError::NoExchange => format!("no exchange '{exchange}' in vhost '{vhost}'"),
         RouteError::InternalExchange => internal_exchange(vhost, exchange),
         RouteError::TooManySteps => too_many_steps(config, vhost, exchange),
     })?;
-    // Exchange history alone is not enough, because it may drop the message.
-    if targets.len() == routed.history_targets {
+    if targets.is_empty() {
         return Err(format!("exchange '{exchange}' has no queue for routing key '{key}'"));
     }
     Ok(targets)

@@ -68,7 +68,7 @@ impl Publisher {
         let bytes = OVERHEAD_BYTES + exchange.len() + routing_key.len() + header.len() + body.len();
         let queued_bytes =
             copied_bytes(&shared.queues, targets, bytes) + copied_bytes(&shared.queues, delay_queues, bytes);
-        // An exchange with deduplication also remembers a message without a target.
+        // A message without a target still takes memory while it is read.
         Some((queued_bytes + replies.len() as u64 * bytes as u64).max(bytes as u64))
     }
 }

@@ -154,10 +154,6 @@ impl Publisher {
         if self.cache.version != context.shared.topology_version() {
             return 0;
         }
-        // Each publish must be checked for whether it could overtake them.
-        if self.order.has_detours() {
-            return 0;
-        }
         let mut rest = bytes;
         while self.full_receivers.is_empty()
             && let Some(matched) = self.cache.templates.find(rest)

@@ -20,7 +20,7 @@ use warren_core::protocol::wire::truncate;
 use warren_core::protocol::{properties, table};
 
 use super::Publisher;
-use super::send_batch;
+use super::{publish_request, send_now};
 use crate::base::events::tracing::TRACE_EXCHANGE;
 use crate::base::routing::route_internal;
 use crate::clients::connection::context::Context;
@@ -59,8 +59,8 @@ impl Publisher {
         );
         entry.send(context.now_ms, |entry| {
             if context.shared.resources.pass_alarm_for_node(entry.length()) {
-                let batch = ClosedBatch { target, batch: Batch::of([*entry]), confirm: None };
-                send_batch(context, &mut self.full_receivers, batch);
+                let request = publish_request(context, Batch::of([*entry]));
+                send_now(context, &mut self.full_receivers, target, request, None);
             }
         });
     }

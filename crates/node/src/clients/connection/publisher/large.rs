@@ -75,8 +75,6 @@ impl Publisher {
             && persistent
             // A publisher that repeats its message for a full queue would keep the disk busy for nothing.
             && !self.was_refused
-            // A held message would also wait for the detours, whose queues may be unavailable.
-            && !self.order.has_detours()
             && targets.iter().any(is_logged_here)
         {
             let link = Arc::clone(&context.link);
@@ -87,14 +85,14 @@ impl Publisher {
         for target in targets {
             let confirm = number.map(|number| PendingConfirms::of_one(channel, number));
             let closed = ClosedBatch { target, batch: batch.clone(), confirm };
-            self.order.send_direct(context, &mut self.full_receivers, closed);
+            self.order.send_batch(context, &mut self.full_receivers, closed);
         }
         Ok(())
     }
 
-    /// Whether a message is held only until the log has its body.
+    /// Whether a message is held until the log has its body.
     pub(in crate::clients::connection) fn is_writing_ahead(&self) -> bool {
-        self.order.is_holding() && !self.order.has_detours()
+        self.order.is_holding()
     }
 
     pub(in crate::clients::connection) fn on_body_written(&mut self) {

@@ -5,8 +5,7 @@
 //! - `cache`: fast path for repeated publishes
 //! - `large`: publishes whose body is not copied
 //! - `named`: delayed messages with an ID, and transactional messages
-//! - `exchange_dedup`: publishes to exchanges with deduplication
-//! - `order`: keeps their order among other publishes
+//! - `order`: holds back a message until the log has its body, and remembers which other nodes have got messages
 //! - `shovel`: publishes of shovels to several queues
 //! - `transaction`: publishes and settlements that wait for `tx.commit`
 //! - `unverified`: publishes while the node may not know all declarations
@@ -17,7 +16,6 @@
 mod alarm;
 mod backpressure;
 mod cache;
-mod exchange_dedup;
 mod firehose;
 mod headers;
 mod large;
@@ -130,7 +128,7 @@ impl Publisher {
         self.router.steps() >= ROUTING_STEPS_PER_TURN
     }
 
-    /// Whether reading must wait for a full receiver, a commit, or messages that the next must not overtake.
+    /// Whether reading must wait for a full receiver, a commit, or the body of a large message.
     #[inline]
     pub(super) fn is_waiting(&self) -> bool {
         !self.full_receivers.is_empty() || self.order.is_holding() || self.pending_commit.is_some()
@@ -165,7 +163,7 @@ impl Publisher {
         }
     }
 
-    /// Sends the messages that wait for earlier ones. A connection that ends calls this without waiting.
+    /// Sends the message that waits for the log. A connection that ends calls this without waiting.
     pub(super) fn send_held(&mut self, context: &Context) {
         self.order.release(context, &mut self.full_receivers);
     }
@@ -227,18 +225,11 @@ impl Publisher {
 
     /// A queue has stored or rejected messages.
     pub(super) fn on_result(&mut self, context: &mut Context, confirm: &PendingConfirms, is_accepted: bool) {
-        self.order.on_result(confirm);
         self.was_refused = !is_accepted;
         match confirm.channel {
             Some(channel) => context.on_confirmed(channel, &confirm.ranges, is_accepted),
             None => self.mandatory_requests.on_result(context, confirm, is_accepted),
         }
-    }
-
-    /// A queue was deleted before these messages have arrived.
-    pub(super) fn on_queue_gone(&mut self, context: &mut Context, gone: &UnplacedBatch) {
-        self.order.on_result(&gone.confirm);
-        context.on_queue_gone(gone);
     }
 
     /// Whether a request that the channel has published without confirm mode may still be returned.
@@ -341,20 +332,6 @@ impl Publisher {
         is_large: bool,
     ) -> Result<Option<Box<PreparedPublish>>, AmqpError> {
         let RoutedPublish { publish, message, route, .. } = routed;
-        if let PublishRoute::Uncached(uncached) = route
-            && let Some(check) = &uncached.info.dedup_check
-        {
-            return self.publish_deduplicated(context, routed, uncached, check).map(|()| None);
-        }
-        if self.order.has_detours() {
-            let RouteParts { targets, delay_queues, .. } =
-                route.parts(&context.channel(publish.channel)?.routes);
-            if targets.iter().chain(delay_queues).any(|target| self.order.has_detour_to(target)) {
-                // Settlements do not wait, so the messages before them must not either.
-                self.send_pending(context);
-                self.order.hold();
-            }
-        }
         let channel = context.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
         if channel.transaction.is_some() {
             return self.add_to_transaction(context, routed).map(|()| None);
@@ -373,7 +350,7 @@ impl Publisher {
         let RouteParts { targets, replies, delay_queues, is_unroutable } = route.parts(&channel.routes);
         let is_unverified = self.unverified.version().is_some();
         let results = targets.len() + delay_queues.len() + usize::from(is_unverified);
-        let queues = targets.len() + delay_queues.len() - route.history_targets();
+        let queues = targets.len() + delay_queues.len() - usize::from(route.is_retained());
         let number =
             channel.confirms.as_mut().map(|confirms| confirms.publish(results, queues, publish.mandatory));
         let channel_id = ChannelId { number: publish.channel, epoch: channel.epoch };
@@ -476,7 +453,7 @@ impl Publisher {
                 closed.batch.records = records.get_or_insert_with(|| share(own, sharing_queues)).clone();
             }
             position += 1;
-            order.send_direct(context, full_receivers, closed);
+            order.send_batch(context, full_receivers, closed);
         });
     }
 
@@ -508,10 +485,6 @@ fn any_stores_all(topology: &Topology, targets: &[TargetQueue]) -> bool {
 fn publisher_id(context: &Context) -> u32 {
     // The upper half of a connection's ID names its node.
     u32::try_from((context.link.id ^ context.link.id >> 32) & 0xffff_ffff).unwrap_or(0)
-}
-
-fn send_batch(context: &Context, full: &mut FullReceivers, closed: ClosedBatch) {
-    send_now(context, full, closed.target, publish_request(context, closed.batch), closed.confirm);
 }
 
 #[inline(always)]

@@ -99,25 +99,15 @@ impl Waiting {
     }
 
     /// Changes the route of an ordinary message. `is_returned` means that it is mandatory and would reach no queue.
-    pub(super) fn redirect(
-        self,
-        routed: &mut RouteInfo,
-        targets: &mut Vec<TargetQueue>,
-        is_mandatory: bool,
-        is_returned: bool,
-    ) {
+    pub(super) fn redirect(self, routed: &mut RouteInfo, targets: &mut Vec<TargetQueue>, is_returned: bool) {
         match self {
             Self::Delayed(_) if is_returned => routed.delay_queues.clear(),
             Self::Delayed(_) => {}
             Self::UndelayedReplacement => routed.delay_queues.extend(routed.own_delay_queue),
             Self::Half(queue, _) | Self::Request(queue, _) => {
                 targets.clear();
-                routed.history_targets = 0;
                 routed.delay_queues =
                     Vec::from_iter((self.is_only_request() || !is_returned).then_some(queue));
-                // Half messages are deduplicated by their own IDs. A cancellation takes the path of the messages, because
-                // each change of the path makes the connection wait. But that path cannot report a failure.
-                routed.dedup_check.take_if(|_| is_mandatory || self.request() != Some(Action::Cancel));
             }
         }
     }
@@ -190,7 +180,7 @@ impl Publisher {
     }
 
     /// Returns the confirm for one publish to an internal queue. `returned` is the message if that queue may return it.
-    pub(super) fn confirm_for(
+    fn confirm_for(
         &mut self,
         returned: Option<&Message<'_>>,
         channel: ChannelId,
@@ -199,15 +189,13 @@ impl Publisher {
         let Some(message) = returned else {
             return number.map(|number| PendingConfirms::of_one(channel, number));
         };
-        let confirm = self.order.own_confirm();
         let request =
             MandatoryRequest { record: Batch::of([*message]).records, channel, number, failure: None };
-        self.mandatory_requests.0.insert(confirm.ranges[0].0, request);
-        Some(confirm)
+        Some(self.mandatory_requests.add(request))
     }
 
     pub(in crate::clients::connection) fn on_failure(&mut self, own_number: u64, failure: Failure) {
-        if let Some(request) = self.mandatory_requests.0.get_mut(&own_number) {
+        if let Some(request) = self.mandatory_requests.open.get_mut(&own_number) {
             request.failure = Some(failure);
         }
     }
@@ -215,7 +203,10 @@ impl Publisher {
 
 /// Publishes that are returned if their internal queue reports a [`Failure`], by the connection's own numbers.
 #[derive(Default)]
-pub(super) struct MandatoryRequests(BTreeMap<u64, MandatoryRequest>);
+pub(super) struct MandatoryRequests {
+    open: BTreeMap<u64, MandatoryRequest>,
+    last_number: u64,
+}
 
 struct MandatoryRequest {
     record: Bytes,
@@ -226,12 +217,19 @@ struct MandatoryRequest {
 }
 
 impl MandatoryRequests {
+    /// Returns a confirm that belongs to no channel, by which [`Self::on_result`] recognises the request.
+    fn add(&mut self, request: MandatoryRequest) -> PendingConfirms {
+        self.last_number += 1;
+        self.open.insert(self.last_number, request);
+        PendingConfirms { channel: None, ranges: vec![(self.last_number, 1)] }
+    }
+
     pub(super) fn has_unnumbered(&self, channel: ChannelId) -> bool {
-        self.0.values().any(|request| request.channel == channel && request.number.is_none())
+        self.open.values().any(|request| request.channel == channel && request.number.is_none())
     }
 
     pub(super) fn on_result(&mut self, context: &mut Context, confirm: &PendingConfirms, is_executed: bool) {
-        let request = confirm.ranges.first().and_then(|(own_number, _)| self.0.remove(own_number));
+        let request = confirm.ranges.first().and_then(|(own_number, _)| self.open.remove(own_number));
         let Some(MandatoryRequest { record, channel: id, number, failure }) = request else { return };
         let is_awaited =
             |channel: &Channel| channel.epoch == id.epoch && channel.confirms.is_some() == number.is_some();

@@ -104,10 +104,10 @@ impl PublishRoute {
         }
     }
 
-    /// Returns how many of the targets only keep a history or a retained message, which does not make a message routable.
+    /// Whether the last target is the queue of retained messages, which does not make a message routable.
     #[inline]
-    pub(super) fn history_targets(&self) -> usize {
-        if let Self::Uncached(route) = self { route.info.history_targets } else { 0 }
+    pub(super) fn is_retained(&self) -> bool {
+        matches!(self, Self::Uncached(route) if route.is_retained)
     }
 
     pub(super) fn route<'a>(&'a self, routes: &'a RouteCache) -> Option<&'a Route> {
@@ -127,12 +127,14 @@ pub(super) struct UncachedRoute {
     pub(super) info: RouteInfo,
     /// The meaning of the message for its delay queues.
     pub(super) waiting: Waiting,
+    /// See [`PublishRoute::is_retained`].
+    is_retained: bool,
 }
 
 impl UncachedRoute {
     /// Whether the message reaches no queue and no reply consumer.
     pub(super) fn is_unroutable(&self) -> bool {
-        self.targets.len() == self.info.history_targets
+        self.targets.len() == usize::from(self.is_retained)
             && self.replies.is_empty()
             && (self.info.delay_queues.is_empty() || self.waiting == Waiting::UndelayedReplacement)
     }
@@ -211,7 +213,7 @@ impl Router {
                 checked => checked.is_ok(),
             };
         let is_returned = publish.mandatory
-            && self.targets.len() == routed.history_targets
+            && self.targets.is_empty()
             && (routed.delay_queues.is_empty() || !would_be_routed(context, query));
         // The reply consumer may disappear without a change of the topology.
         let is_reply = publish.exchange.is_empty() && keys.iter().any(|key| is_reply_name(key));
@@ -221,19 +223,28 @@ impl Router {
             let index = context.channel(publish.channel)?.routes.insert(Arc::from(self.targets.as_slice()));
             return Ok(PublishRoute::instead_of(index, waiting, is_returned));
         }
-        waiting.redirect(&mut routed, &mut self.targets, publish.mandatory, is_returned);
+        waiting.redirect(&mut routed, &mut self.targets, is_returned);
         // A shovel may carry the mark too, but its message was retained where it was published.
-        if OriginalKind::is_retained(properties)
+        let is_retained = OriginalKind::is_retained(properties)
             && context.endpoint.port == PortProtocol::Mqtt
-            && let Some(queue) =
-                context.shared.topology().vhost_queue(context.access.vhost(), VhostQueue::Retained)
-        {
-            self.targets.push(queue.target());
-            routed.history_targets += 1;
-        }
+            && self.add_retained_queue(context);
         let targets = Arc::from(self.targets.as_slice());
         let replies = if is_reply { context.reply_routes(&keys) } else { Vec::new() };
-        Ok(PublishRoute::Uncached(Box::new(UncachedRoute { targets, replies, info: routed, waiting })))
+        Ok(PublishRoute::Uncached(Box::new(UncachedRoute {
+            targets,
+            replies,
+            info: routed,
+            waiting,
+            is_retained,
+        })))
+    }
+
+    /// Adds the queue for the retained messages of the vhost to the targets. Returns false if there is none.
+    fn add_retained_queue(&mut self, context: &Context) -> bool {
+        let topology = context.shared.topology();
+        let queue = topology.vhost_queue(context.access.vhost(), VhostQueue::Retained);
+        self.targets.extend(queue.map(|queue| queue.target()));
+        queue.is_some()
     }
 }
 
@@ -242,7 +253,7 @@ impl Router {
 fn would_be_routed(context: &Context, query: RouteQuery<'_>) -> bool {
     let mut targets = Vec::new();
     let routed = context.shared.topology().route(&RouteQuery { is_delay_over: true, ..query }, &mut targets);
-    routed.is_ok_and(|routed| targets.len() > routed.history_targets)
+    routed.is_ok_and(|_| !targets.is_empty())
 }
 
 pub(in crate::clients::connection) fn route_error(

@@ -31,7 +31,7 @@ impl Publisher {
         route: &UncachedRoute,
     ) -> bool {
         let (targets, delay_queues) = (&route.targets[..], &route.info.delay_queues[..]);
-        let is_plain = targets.len() - route.info.history_targets + delay_queues.len() > 1
+        let is_plain = targets.len() + delay_queues.len() > 1
             && matches!(delayed.role, Role::Message | Role::Named)
             && route.waiting.request().is_none()
             && !publish.exchange.is_empty()
@@ -59,7 +59,7 @@ impl Publisher {
         );
         transfers.send_now(&shared.queues);
         for target in targets.iter().chain(delay_queues) {
-            self.order.note_direct(context, *target);
+            self.order.note_sent(context, *target);
             self.full_receivers.note_sent(&shared, *target, message.length());
         }
         let publisher = reply_to(context, Some(PendingConfirms::of_one(channel, number)));

@@ -13,9 +13,7 @@ use super::test_group::{BUSY_BATCHES, FakePeers, QUEUE, batch, client, consumer_
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::inputs::{ClientInput, ClientLink, ShardInput};
 use crate::base::mailbox::Mailbox;
-use crate::base::requests::{
-    DedupRequest, PendingResponse, PublishSource, QueueRequest, QueueResponse, ReplyTo,
-};
+use crate::base::requests::{PendingResponse, PublishSource, QueueRequest, QueueResponse, ReplyTo};
 use crate::base::shared::Shared;
 use crate::base::ticket::{Origin, Ticket};
 use crate::cluster::inputs::{GroupInput, QueueClientInput};
@@ -454,30 +452,4 @@ fn deliveries_in_flight_to_a_closed_client_are_requeued() {
     let mut received = Vec::new();
     test.client.mailbox.take(&mut received);
     assert!(received.is_empty());
-}
-
-#[test]
-fn a_message_for_deduplication_is_repeated_under_a_new_number_and_marked() {
-    let mut test = TestClient::new(QueueHome::Group(1), "");
-    test.announce_leader(2, 1);
-    let confirm = PendingConfirms { channel: None, ranges: vec![(7, 1)] };
-    let check = Box::new(DedupRequest {
-        id: None,
-        id_expires_at_ms: 0,
-        targets: Vec::new(),
-        cancellation: None,
-        is_returned: false,
-    });
-    let request = QueueRequest::Deduplicate { batch: batch(0..1, true), check };
-    test.request(ShardInput::Request(QUEUE, request, ReplyTo::Publisher(Arc::clone(&test.client), confirm)));
-    for (number, response) in [(1, Response::ResendFrom(1)), (2, Response::Done(2, 2))] {
-        test.round(0);
-        let sent = test.sent_batches(2).pop().unwrap();
-        let (message, _) =
-            warren_core::broker::batch::read(&sent.requests[0].operation.batch().unwrap().records).unwrap();
-        assert_eq!((sent.first_number, message.may_be_duplicate), (number, number == 2));
-        test.answer(&sent, vec![response]);
-    }
-    test.round(0);
-    assert_eq!(confirms(&test.client), [(vec![(7, 1)], true)]);
 }

@@ -8,13 +8,13 @@ use warren_core::broker::channel::outgoing::PendingConfirms;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::{Home, QueueId, TargetQueue};
 use warren_core::broker::queue::{self, Delivery, DeliveryEntry, GetReply};
-use warren_core::broker::topology::{Command, ReplayTarget};
+use warren_core::broker::topology::Command;
 
 use super::harness::{TestClient, confirms, dead_letter_ticket};
 use super::test_group::{QUEUE, batch, client, consumer_spec};
 use crate::base::inputs::{ClientInput, ShardInput};
 use crate::base::mailbox::Mailbox;
-use crate::base::requests::{DedupRequest, PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
 use crate::base::ticket::{Origin, Ticket, TransferOutcome};
 use crate::cluster::inputs::QueueClientInput;
 use crate::cluster::peer::LinkState;
@@ -33,45 +33,6 @@ fn a_request_fails_without_a_majority() {
     test.request(ShardInput::Request(QUEUE, QueueRequest::Counts, ReplyTo::Requester(reply)));
     test.round(0);
     assert!(matches!(second.try_recv(), Ok(QueueResponse::Unavailable)), "new requests must fail at once");
-}
-
-#[test]
-fn a_history_waits_for_a_leader_and_is_marked_when_it_is_repeated() {
-    let mut test = TestClient::new(QueueHome::Group(1), "leader_timeout_ms = 100");
-    let request = QueueRequest::ReplayHistory { target: ReplayTarget::Queue(QUEUE), is_repeated: false };
-    test.request(ShardInput::Request(QUEUE, request, ReplyTo::None));
-    test.round(1000);
-    for (term, expected) in [(1, false), (2, true)] {
-        test.announce_leader(1, term);
-        test.round(0);
-        let sent = test.local_batches().pop().unwrap();
-        let request = sent.requests.last().map(|request| &request.operation);
-        let Some(QueueRequest::ReplayHistory { is_repeated, .. }) = request else { panic!("{sent:?}") };
-        assert_eq!(*is_repeated, expected);
-    }
-}
-
-#[test]
-fn the_rejection_of_a_former_leader_does_not_count_for_repeated_deduplication() {
-    let mut test = TestClient::new(QueueHome::Group(1), "");
-    let check = DedupRequest {
-        id: None,
-        id_expires_at_ms: 0,
-        targets: vec![vec![QUEUE]],
-        cancellation: None,
-        is_returned: false,
-    };
-    let request = QueueRequest::Deduplicate { batch: batch(0..1, true), check: Box::new(check) };
-    let confirm = PendingConfirms { channel: None, ranges: vec![(0, 1)] };
-    test.request(ShardInput::Request(QUEUE, request, ReplyTo::Publisher(Arc::clone(&test.client), confirm)));
-    for (term, response) in [(1, Response::Rejected(1, vec![(0, 1)])), (2, Response::Done(2, 2))] {
-        test.announce_leader(1, term);
-        test.round(0);
-        let sent = test.local_batches().pop().unwrap();
-        test.answer(&sent, vec![response]);
-        test.round(0);
-    }
-    assert_eq!(confirms(&test.client), [(vec![(0, 1)], true)]);
 }
 
 #[test]

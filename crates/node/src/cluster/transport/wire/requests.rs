@@ -30,7 +30,7 @@ pub(super) fn decode_requests(from: &mut FrameReader<'_>) -> Result<Vec<Forwarde
     from.list(|from| {
         let mut request: ForwardedRequest = from.value()?;
         match &mut request.operation {
-            QueueRequest::Publish { batch, .. } | QueueRequest::Deduplicate { batch, .. } => {
+            QueueRequest::Publish { batch, .. } => {
                 *batch = decode_batch(from)?;
             }
             QueueRequest::Settle { ranges, .. } | QueueRequest::RecoverDeliveries { ranges, .. } => {

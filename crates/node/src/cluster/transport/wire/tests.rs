@@ -17,7 +17,6 @@ use warren_core::broker::queue::{
     CommitKey, CommitPart, CommitSettlement, ConsumerSpec, Delivery, DeliveryEntry, ForwardedPart, GetReply,
     QueueCounts, TransactionId,
 };
-use warren_core::broker::topology::ReplayTarget;
 use warren_core::broker::undeliverable::ObjectName;
 use warren_core::protocol::translation::{Credit, RetainedQuery};
 
@@ -26,8 +25,7 @@ use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::connections::replies::RemoteReply;
 use crate::base::requests::Goal;
 use crate::base::requests::{
-    ConsumeError, DedupRequest, DeleteCondition, DeleteError, Leadership, PublishSource, QueueRequest,
-    QueueResponse,
+    ConsumeError, DeleteCondition, DeleteError, Leadership, PublishSource, QueueRequest, QueueResponse,
 };
 use crate::cluster::peer::{MetadataProgress, PeerMessage, SnapshotPiece};
 use crate::cluster::queue_requests::{ForwardedRequest, QueueHome, RequestBatch, Response, ResponseBatch};
@@ -153,18 +151,6 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
             only_closes: if_empty,
         })
     });
-    let deduplicate =
-        any::<(Option<[u8; 2]>, u64, bool)>().prop_map(|(id, id_expires_at_ms, is_returned)| {
-            let check = DedupRequest {
-                id: id.map(Vec::from),
-                id_expires_at_ms,
-                targets: vec![vec![QueueId(3)]],
-                cancellation: None,
-                is_returned,
-            };
-            QueueRequest::Deduplicate { batch: batch(&[1]), check: Box::new(check) }
-        });
-    let history = vec![ReplayTarget::Queue(QueueId(3)), ReplayTarget::Exchange("x".to_owned())];
     let commit = (vec(vec(0..6000usize, 0..3), 0..3), any::<(Option<u64>, bool)>()).prop_map(
         |(batches, (consumer, is_check))| {
             let (queue, kind) = (QueueId(3), Settlement::Ack);
@@ -202,9 +188,6 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
     prop_oneof![
         consumers(),
         commit,
-        deduplicate,
-        (prop::sample::select(history), any::<bool>())
-            .prop_map(|(target, is_repeated)| QueueRequest::ReplayHistory { target, is_repeated }),
         settle,
         recover,
         publish,
