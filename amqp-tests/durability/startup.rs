@@ -6,7 +6,6 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::json;
 
-use crate::resources::alarms::NO_DISK;
 use crate::support::wire::*;
 
 /// Starts a broker without HTTP listeners, which must fail, and returns its error output.

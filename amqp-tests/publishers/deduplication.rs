@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::support::conn::frame;
-use crate::support::event::Method;
 use crate::support::wire::*;
 
 const HEADER: &str = "x-deduplication-header";

@@ -8,7 +8,7 @@ use serde_json::{Value as Json, json};
 
 use super::shovels::fill;
 use crate::support::http_api::GUEST;
-use crate::support::waiting::{HOUR_MS, acked, bind_new, confirming, delay, delayed_exchange};
+use crate::support::waiting::{HOUR_MS, acked, confirming, delay, delayed_exchange};
 use crate::support::wire::*;
 
 // behaviour 253

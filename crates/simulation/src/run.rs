@@ -19,8 +19,7 @@ use crate::http::Request;
 use crate::machines::Machines;
 use crate::model::{ChangeId, ChannelId, Fact, Model, Origin, Place, Sent};
 use crate::scenario::{
-    ClientId, ClientSpec, Exchange, Feature, JobAction, NodeId, Op, Publish, QueueId, Setup, Subject, Target,
-    Violation,
+    ClientId, ClientSpec, Feature, JobAction, NodeId, Op, Publish, QueueId, Setup, Subject, Violation,
 };
 use crate::wire::queue_name;
 use crate::{http, wire};

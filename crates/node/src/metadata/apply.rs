@@ -18,7 +18,6 @@ use super::worker::Job;
 use crate::base::containment::contain;
 use crate::base::events::members::publish_member_changes;
 use crate::base::events::topology::{INTERNAL_USER, has_many_deletions, publish_deletions};
-use crate::base::requests::PendingResponse;
 use crate::cluster::metadata_command::{MetadataCommand, MetadataEntry};
 use crate::cluster::upgrade;
 use crate::metadata::replicated_state::{EntryEffects, MetadataState};

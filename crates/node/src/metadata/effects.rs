@@ -9,7 +9,7 @@ use warren_machine::sometimes;
 
 use crate::base::inputs::{ClientInput, ShardInput};
 use crate::base::queue_mailboxes::QueueMailboxes;
-use crate::base::requests::{DeleteCondition, PendingResponse, QueueRequest, ReplyTo};
+use crate::base::requests::{DeleteCondition, QueueRequest, ReplyTo};
 use crate::base::shared::Shared;
 use crate::cluster::handle::Cluster;
 use crate::cluster::handle::QueueServerInput;

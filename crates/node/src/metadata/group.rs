@@ -32,7 +32,6 @@ use super::row_log::RowLog;
 use super::snapshot_transfer::Snapshots;
 use super::worker::{Spawn, Worker};
 use crate::base::inputs::{ClientInput, MetadataInput};
-use crate::base::requests::PendingResponse;
 use crate::base::shared::Shared;
 use crate::base::timer::Timer;
 use crate::cluster::handle::Cluster;

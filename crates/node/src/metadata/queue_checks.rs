@@ -4,11 +4,8 @@ use std::collections::VecDeque;
 use std::task::{Context, Poll};
 
 use warren_core::broker::ids::QueueId;
-use warren_core::broker::topology::Outcome;
 
 use super::deletion::DeleteCheck;
-use super::reply::CommandReplyTo;
-use crate::base::requests::PendingResponse;
 
 /// Delay before an unused queue is checked again.
 const DROP_RETRY_DELAY_MS: u64 = 1_000;

@@ -12,7 +12,7 @@ use super::reply::CommandReplyTo;
 use crate::base::cluster::placement::check_requested_replicas;
 use crate::base::containment::contain;
 use crate::base::inputs::AppliedCommand;
-use crate::cluster::metadata_command::{MetadataCommand, MetadataReply};
+use crate::cluster::metadata_command::MetadataCommand;
 
 impl MetadataGroup {
     /// Handles a client's command. Commands that change nothing are answered from local metadata.

@@ -1,7 +1,7 @@
 //! Each publish is stored, returned, or counted under a reason.
 
 use super::{ChannelId, Fact, Harm, MessageId, Model, Rule, Sent, Time, Withdrawal, now};
-use crate::scenario::{DAY_MS, Exchange, Target};
+use crate::scenario::DAY_MS;
 
 impl Model {
     fn cancelled_too_late(&mut self, channel: ChannelId, id: MessageId) {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use super::routes::Reasons;
 use super::{Excuse, Fact, MessageId, Model, Place, Rule, Time, WORK_MS, Withdrawal};
-use crate::scenario::{Exchange, Feature, JobAction, QueueId, QueueType, Target};
+use crate::scenario::{Feature, JobAction, QueueId, QueueType, Target};
 use crate::wire::queue_name;
 
 /// Number of messages of a run with which the sensitivity is measured.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Fact, MessageId, Model, Place, Time, now};
-use crate::scenario::{Exchange, Feature, QueueId, QueueType, Target};
+use crate::scenario::{Feature, QueueId, QueueType, Target};
 
 /// Why a queue may have dead-lettered a message, with the names of `x-death`.
 pub(super) type Reasons = Vec<&'static str>;

@@ -5,13 +5,12 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 
 use crate::broker::arguments::CHECK_QUEUE;
 use crate::broker::exchange::ExchangeKind;
-use crate::broker::ids::TargetQueue;
 use crate::broker::shovel::{Component, ParameterSpec};
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 use super::bindings::Binding;
 use super::vhost::Vhost;
-use super::{Command, Destination, ExchangeEntry, QueueEntry, Topology, without_line_breaks};
+use super::{Command, ExchangeEntry, QueueEntry, Topology};
 use crate::broker::shovel::federation::UPSTREAMS_MAX;
 
 /// Memory for an empty queue, with its state in the shard and its statistics.

@@ -9,7 +9,6 @@ use crate::broker::maps::Set;
 use crate::protocol::properties::Properties;
 
 use super::Topology;
-use super::exchanges::ExchangeEntry;
 use super::vhost::Vhost;
 
 /// Bytes of headers and number of destinations that count as one step. Some exchanges search the headers, and

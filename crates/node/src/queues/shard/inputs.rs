@@ -20,7 +20,7 @@ use crate::base::refused_publishes::RefusalReason;
 use crate::base::requests::{
     ConsumeError, OperatorRequest, PublishSource, QueueRequest, QueueResponse, ReplyTo,
 };
-use crate::base::ticket::{Origin, TransferOutcome};
+use crate::base::ticket::Origin;
 use crate::queues::restore::declared_queue;
 
 /// Queues reconfigured per round.

@@ -1,15 +1,11 @@
 //! Deduplication and history replay.
 
-use bytes::Bytes;
-
 use super::disk;
 use super::test_queue::message;
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::deduplication::{DEFAULT_HEADER, Deduplication};
-use crate::broker::queue::{
-    BASIC_GET_CONSUMER, Effect, GetReply, MemoryPressure, Options, Queue, QueueCommand, Settlement,
-};
+use crate::broker::queue::{BASIC_GET_CONSUMER, Effect, GetReply, Options, Queue, QueueCommand, Settlement};
 use crate::protocol::properties::Edit;
 use crate::protocol::{properties, table};
 

@@ -10,7 +10,6 @@ use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
 use warren_core::broker::batch::Batch;
 use warren_core::broker::batch::{self, Message};
 use warren_core::broker::channel::ChannelId;
-use warren_core::broker::channel::outgoing::ClosedBatch;
 use warren_core::broker::ids::{ConnectionId, QueueId, TargetQueue};
 use warren_core::broker::queue::Delivery;
 use warren_core::broker::rights::private_to;

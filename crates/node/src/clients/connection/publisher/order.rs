@@ -7,11 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use warren_core::broker::batch::Batch;
-use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::outgoing::{ClosedBatch, PendingConfirms};
-use warren_core::broker::ids::{QueueId, TargetQueue};
-use warren_core::broker::maps::{Map, Set};
+use warren_core::broker::ids::TargetQueue;
 
 use super::backpressure::FullReceivers;
 use super::{Publisher, publisher_id};
