@@ -325,16 +325,6 @@ impl AppendQueue {
         drop(dropped);
     }
 
-    /// Takes all pending records. Returns false if there are none.
-    pub(super) fn take_pending(&self, group: &mut Vec<Vec<Append>>) -> bool {
-        lock(&self.state).take_pending(group);
-        !group.is_empty()
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        lock(&self.state).pending.is_empty()
-    }
-
     /// Waits for records, at most until `due`, and swaps them into the empty `group`.
     pub(super) fn take(&self, group: &mut Vec<Vec<Append>>, due: Option<Instant>) -> WakeReason {
         let mut state = lock(&self.state);

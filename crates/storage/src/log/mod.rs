@@ -17,7 +17,6 @@
 //! - `state`: which segments must exist, and how much of the newest one is synced
 //! - `segment_table`: releases and recycles closed segments
 //! - `writer`: the thread that writes and syncs groups of records, and large bodies in pieces between them
-//! - `simulated`: for the simulation, the writer without its thread, on a disk with faults
 //! - `handle`: the handle through which other threads use the log
 //!
 //! Crash safety depends on five rules:
@@ -47,7 +46,6 @@ mod scan;
 mod scrub;
 mod segment;
 mod segment_table;
-pub mod simulated;
 mod skipped;
 mod stall;
 mod state;

@@ -162,7 +162,7 @@ impl LogWriter {
         })
     }
 
-    #[allow(clippy::unwrap_used, reason = "only tests and the simulation use it")]
+    #[cfg(test)]
     pub(super) fn with_file_wrapper(mut self, file_wrapper: FileWrapper) -> Self {
         let mut file =
             warren_machine::fs::File::options().read(true).write(true).open(&self.active.path).unwrap();
@@ -199,14 +199,6 @@ impl LogWriter {
     #[must_use]
     pub fn marks(&self) -> Arc<SharedMarks> {
         self.table.marks.clone()
-    }
-
-    pub(super) fn table(&self) -> Arc<SegmentTable> {
-        self.table.clone()
-    }
-
-    pub(super) fn disk_activity(&self) -> Arc<DiskActivity> {
-        self.disk_activity.clone()
     }
 
     pub(super) fn release(&self, up_to: &[LogPosition]) {
@@ -322,7 +314,7 @@ impl LogWriter {
     }
 
     /// Reports everything written since the last report.
-    pub(super) fn report(&mut self, on_synced: &OnSynced) {
+    fn report(&mut self, on_synced: &OnSynced) {
         let is_synced = self.active.synced_end == self.active.end || self.options.sync != SyncPolicy::Always;
         debug_assert!(is_synced, "unsynced records would be confirmed");
         self.table.record_index.add(&self.positions);
@@ -463,7 +455,7 @@ impl LogWriter {
 
     /// Syncs the log and writes a final mark. After this clean stop, any invalid record is known to be
     /// damage.
-    pub(super) fn finish(&mut self) -> Result<(), StorageError> {
+    fn finish(&mut self) -> Result<(), StorageError> {
         self.sync()?;
         if self.active.has_room(RECORD_HEADER_LEN as u64) {
             let mut frame = Frame::new(self.active.header.seed(), Vec::new());

@@ -9,7 +9,6 @@ mod model;
 mod reading;
 mod recycle;
 mod shared_bodies;
-mod simulated;
 mod stall;
 mod writing;
 
