@@ -40,7 +40,7 @@ test_quick_units() {
 }
 
 test_other_units() {
-    cargo_test --workspace "${QUICK_CRATES[@]/#/--exclude=}" --lib --bins --test relay -- --test-threads $((2 * cores))
+    cargo_test --workspace "${QUICK_CRATES[@]/#/--exclude=}" --lib --bins -- --test-threads $((2 * cores))
 }
 
 test_rules() { cargo_test --workspace --test tidy; }

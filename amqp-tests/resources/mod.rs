@@ -7,6 +7,7 @@ mod costs;
 mod load;
 pub(crate) mod memory;
 mod overload;
+mod perf;
 mod robustness;
 mod shapes;
 mod strangers;

@@ -1,4 +1,4 @@
-//! The only place that reads a clock, so that producers, consumers and the relay share one monotonic time.
+//! The only place that reads a clock, so that producers and consumers share one monotonic time.
 
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};

@@ -54,16 +54,6 @@ impl Input {
         Ok(Some(frame))
     }
 
-    /// Returns the received bytes that were not yet consumed.
-    pub(crate) fn rest(&self) -> &[u8] {
-        &self.buffer[self.start..self.end]
-    }
-
-    /// Removes `length` bytes from the start.
-    pub(crate) fn consume(&mut self, length: usize) {
-        self.start = (self.start + length).min(self.end);
-    }
-
     /// Reads once and appends the data. 0 means that the peer has closed the connection.
     pub(crate) fn fill(&mut self, from: &mut impl Read) -> io::Result<usize> {
         self.compact();

@@ -199,6 +199,31 @@ mod tests {
         assert_eq!(errors_of(128, &[]).summary().unwrap(), "messages: 128 lost");
     }
 
+    /// Returns the summary for 5,500 messages, if `fault` changes the deliveries at every thousandth message.
+    fn summary_with_fault(fault: impl Fn(&mut Vec<u32>, usize)) -> String {
+        let mut received: Vec<u32> = (0..5500).collect();
+        for at in [4999, 3999, 2999, 1999, 999] {
+            fault(&mut received, at);
+        }
+        errors_of(5500, &received).summary().unwrap()
+    }
+
+    #[test]
+    fn lost_messages_are_detected() {
+        assert_eq!(summary_with_fault(|received, at| _ = received.remove(at)), "messages: 5 lost");
+    }
+
+    #[test]
+    fn repeated_messages_are_detected() {
+        let summary = summary_with_fault(|received, at| received.insert(at, received[at]));
+        assert_eq!(summary, "messages: 5 duplicated");
+    }
+
+    #[test]
+    fn swapped_messages_are_detected() {
+        assert_eq!(summary_with_fault(|received, at| received.swap(at, at + 1)), "messages: 5 out of order");
+    }
+
     #[test]
     fn a_message_received_by_two_consumers_is_a_duplicate() {
         let (mut one, mut two) = (Ledger::default(), Ledger::default());

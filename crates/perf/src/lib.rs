@@ -5,8 +5,7 @@
 //!
 //! From low to high level: `wire`, `method`, `input` (AMQP encoding), `connection`, `temporary_objects`
 //! (queues and exchanges of a run), `publish`, `confirms`, `publisher`, `ledger` (received messages), `load`
-//! (producers and consumers), `scenario` (measurements), `relay` (a broker that stores nothing), `suite` (all
-//! scenarios in one table).
+//! (producers and consumers), `scenario` (measurements), `suite` (all scenarios in one table).
 
 mod clock;
 mod confirms;
@@ -21,7 +20,6 @@ mod outcome;
 mod publish;
 mod publisher;
 mod read_delay;
-mod relay;
 mod scenario;
 mod suite;
 mod temporary_objects;
@@ -33,10 +31,9 @@ use std::io::Write;
 use clap::{Args, Subcommand, ValueEnum};
 
 use clock::now_ns;
-use control::{interrupted, watch_signals};
+use control::watch_signals;
 use meter::Meter;
 use outcome::Outcome;
-pub use relay::{Faults, Relay};
 use scenario::Target;
 use scenario::application::ApplicationOptions;
 use scenario::backlog::BacklogOptions;
@@ -121,18 +118,7 @@ enum Scenario {
     Idle(IdleOptions),
     Declare(DeclareOptions),
     Delays(DelaysOptions),
-    Relay(RelayOptions),
     Suite(SuiteOptions),
-}
-
-/// Runs the built-in relay until it is interrupted: a broker that stores nothing, for comparisons
-#[derive(Args, Clone, Debug)]
-struct RelayOptions {
-    /// Local port of the listener; 0 selects a free one
-    #[arg(long, value_name = "PORT", default_value_t = 0)]
-    port: u16,
-    #[command(flatten)]
-    faults: Faults,
 }
 
 /// Runs a command and writes the results to `out`.
@@ -151,7 +137,6 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<()> {
         }
     }
     match &arguments.scenario {
-        Scenario::Relay(options) => options.run(out),
         Scenario::Suite(options) => suite::run(options, &arguments.common, out),
         scenario => {
             let target = arguments.common.target();
@@ -192,7 +177,6 @@ impl Scenario {
             Self::Idle(_) => "idle",
             Self::Declare(_) => "declare",
             Self::Delays(_) => "delays",
-            Self::Relay(_) => "relay",
             Self::Suite(_) => "suite",
         }
     }
@@ -208,21 +192,8 @@ impl Scenario {
             Self::Idle(options) => options.run(target),
             Self::Declare(options) => options.run(target),
             Self::Delays(options) => options.run(target),
-            Self::Relay(_) | Self::Suite(_) => Err(format!("{} is not a measurement", self.name())),
+            Self::Suite(_) => Err(format!("{} is not a measurement", self.name())),
         }
-    }
-}
-
-impl RelayOptions {
-    fn run(&self, out: &mut dyn Write) -> Result<()> {
-        let Self { port, faults } = *self;
-        let relay =
-            Relay::start(port, faults).map_err(|error| format!("cannot listen on port {port}: {error}"))?;
-        write_line(out, &format!("the relay is listening on 127.0.0.1:{}", relay.port()))?;
-        while !interrupted() {
-            clock::sleep_ns(50_000_000);
-        }
-        Ok(())
     }
 }
 

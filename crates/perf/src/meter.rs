@@ -2,20 +2,14 @@
 
 use std::fs;
 
-use crate::relay::Relay;
-
 /// A kernel tick for user space; all current Linux systems use 100 per second.
 const TICK_NS: u64 = 10_000_000;
 const PAGE: u64 = 4096;
 
-/// The source of measurements.
+/// The processes of a broker, one for each node.
 #[derive(Clone)]
-pub(crate) enum Meter {
-    None,
-    /// The nodes of a broker.
-    Processes(Vec<u32>),
-    /// The threads of the relay. Its memory belongs to this process.
-    Relay(Relay),
+pub(crate) struct Meter {
+    pids: Vec<u32>,
 }
 
 /// A measurement: total CPU time and current memory.
@@ -27,17 +21,15 @@ pub(crate) struct Usage {
 
 impl Meter {
     pub(crate) fn of(pids: &[u32]) -> Self {
-        if pids.is_empty() { Self::None } else { Self::Processes(pids.to_vec()) }
+        Self { pids: pids.to_vec() }
     }
 
+    /// Returns the sum over all processes, or `None` if there is no process or one cannot be read.
     pub(crate) fn read(&self) -> Option<Usage> {
-        match self {
-            Self::None => None,
-            Self::Processes(pids) => pids.iter().try_fold(Usage { cpu_ns: 0, rss: 0 }, |sum, pid| {
-                process(*pid).map(|one| Usage { cpu_ns: sum.cpu_ns + one.cpu_ns, rss: sum.rss + one.rss })
-            }),
-            Self::Relay(relay) => Some(Usage { cpu_ns: relay.cpu_ns(), rss: 0 }),
-        }
+        let (first, others) = self.pids.split_first()?;
+        others.iter().try_fold(process(*first)?, |sum, pid| {
+            process(*pid).map(|one| Usage { cpu_ns: sum.cpu_ns + one.cpu_ns, rss: sum.rss + one.rss })
+        })
     }
 }
 

@@ -22,7 +22,6 @@ pub(crate) const QUEUE_DECLARE: u32 = id(50, 10);
 pub(crate) const QUEUE_DECLARE_OK: u32 = id(50, 11);
 pub(crate) const QUEUE_BIND: u32 = id(50, 20);
 pub(crate) const QUEUE_DELETE: u32 = id(50, 40);
-pub(crate) const QUEUE_DELETE_OK: u32 = id(50, 41);
 pub(crate) const BASIC_QOS: u32 = id(60, 10);
 pub(crate) const BASIC_CONSUME: u32 = id(60, 20);
 pub(crate) const BASIC_CONSUME_OK: u32 = id(60, 21);

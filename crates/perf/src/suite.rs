@@ -1,5 +1,4 @@
-//! Runs a set of scenarios and prints one table, compared with the built-in relay and optionally another
-//! broker.
+//! Runs a set of scenarios and prints one table, optionally compared with another broker.
 
 use std::io::Write;
 
@@ -7,17 +6,15 @@ use clap::{Args, FromArgMatches, Subcommand};
 
 use crate::meter::Meter;
 use crate::outcome::{Outcome, number};
-use crate::relay::{Faults, Relay};
 use crate::scenario::Target;
 use crate::uri::Uri;
 use crate::{Common, OutputFormat, Result, Scenario, write_line};
 
 /// Runs a set of scenarios and prints one table
 ///
-/// CPU us: CPU time of the broker per message. x relay: rate relative to a relay that stores nothing,
-/// measured in the same run. x other: result relative to the broker of --against; above 1 is better than the
-/// other broker (compares rates; for latencies and delays the 99th percentiles, for idle the memory). Memory
-/// figures need a broker that was just started.
+/// CPU us: CPU time of the broker per message. x other: result relative to the broker of --against; above 1
+/// is better than the other broker (compares rates; for latencies and delays the 99th percentiles, for idle
+/// the memory). Memory figures need a broker that was just started.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct SuiteOptions {
     /// Run only these scenarios; comma-separated names from --list, or the groups "applications" and "bulk"
@@ -38,9 +35,6 @@ pub(crate) struct SuiteOptions {
     /// Process ID of the other broker
     #[arg(long, value_name = "PID", requires = "against")]
     against_pid: Option<u32>,
-    /// Do not measure the built-in relay
-    #[arg(long)]
-    no_relay: bool,
     /// For confirm-latency: compare with appends to a file in DIR, ideally on the broker's disk
     #[arg(long, value_name = "DIR")]
     disk: Option<std::path::PathBuf>,
@@ -98,11 +92,10 @@ const CASES: [Case; 27] = [
 
 const BACKLOG: &str = "backlog --size 1024 --durable --persistent --confirm 1000";
 
-/// The results of one scenario for the tested broker, the other broker and the relay.
+/// The results of one scenario for the tested broker and the other broker.
 struct CaseResult {
     own: Result<Outcome>,
     other: Option<Result<Outcome>>,
-    relay: Option<Result<Outcome>>,
 }
 
 /// Runs the scenarios in order and continues after errors.
@@ -125,22 +118,16 @@ pub(crate) fn run(options: &SuiteOptions, common: &Common, out: &mut dyn Write) 
         let row = CaseResult {
             own: case.measure(options, &target),
             other: other.as_ref().map(|other| case.measure(options, other)),
-            relay: (case.runs_on_relay() && !options.no_relay).then(|| case.measure_relay(options, &target)),
         };
         if common.output == OutputFormat::Text {
             write_line(out, &row.line(case))?;
         }
-        // JSON and errors name the relay differently.
-        for (result, json_name, error_name) in [
-            (Some(row.own), own_name.as_str(), own_name.as_str()),
-            (row.other, other_name.as_str(), other_name.as_str()),
-            (row.relay, "relay", "the relay"),
-        ] {
+        for (result, broker) in [(Some(row.own), &own_name), (row.other, &other_name)] {
             let Some(result) = result else { continue };
             if let (Ok(outcome), OutputFormat::Json) = (&result, common.output) {
-                write_line(out, &outcome.json(case.name, json_name))?;
+                write_line(out, &outcome.json(case.name, broker))?;
             }
-            let problem = result.and_then(|outcome| outcome.check(error_name)).err();
+            let problem = result.and_then(|outcome| outcome.check(broker)).err();
             problems.extend(problem.map(|problem| format!("{}: {problem}", case.name)));
         }
         if crate::control::interrupted() {
@@ -178,10 +165,6 @@ impl Case {
         name == self.name || name == if is_application { "applications" } else { "bulk" }
     }
 
-    fn runs_on_relay(&self) -> bool {
-        self.options.starts_with("throughput") || self.options.starts_with("latency")
-    }
-
     fn line(&self, suite: &SuiteOptions) -> String {
         let quorum = if suite.quorum && self.is_named("applications") { " --quorum" } else { "" };
         format!("{}{quorum} {}", self.options, if suite.quick { self.quick } else { self.full })
@@ -202,36 +185,23 @@ impl Case {
     fn measure(&self, options: &SuiteOptions, target: &Target) -> Result<Outcome> {
         self.scenario(options)?.measure(target)
     }
-
-    fn measure_relay(&self, options: &SuiteOptions, target: &Target) -> Result<Outcome> {
-        let relay =
-            Relay::start(0, Faults::default()).map_err(|error| format!("cannot start the relay: {error}"))?;
-        let uri = relay.uri();
-        self.measure(
-            options,
-            &Target { uri, other_nodes: Vec::new(), meter: Meter::Relay(relay), ..target.clone() },
-        )
-    }
 }
 
 impl CaseResult {
     fn line(&self, case: &Case) -> String {
         let own = self.own.as_ref().ok();
         let text = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), number);
-        let ratio = |to: Option<&Result<Outcome>>| {
-            let to = to.and_then(|outcome| outcome.as_ref().ok()).and_then(|outcome| outcome.score);
-            own.and_then(|own| own.score).zip(to).map(|(own, to)| own / to)
-        };
         let mut line = format!(
-            "{:16} {:>11} {:>8} {:>8}",
+            "{:16} {:>11} {:>8}",
             case.name,
             text(own.and_then(|own| own.rate)),
             text(own.and_then(|own| own.cpu_us)),
-            text(ratio(self.relay.as_ref())),
         );
-        if self.other.is_some() {
-            let cpu_us = self.other.iter().flatten().find_map(|other| other.cpu_us);
-            line += &format!(" {:>8} {:>12}", text(ratio(self.other.as_ref())), text(cpu_us));
+        if let Some(other) = &self.other {
+            let other = other.as_ref().ok();
+            let scores = own.and_then(|own| own.score).zip(other.and_then(|other| other.score));
+            let ratio = scores.map(|(own, other)| own / other);
+            line += &format!(" {:>8} {:>12}", text(ratio), text(other.and_then(|other| other.cpu_us)));
         }
         let remark = match &self.own {
             Ok(outcome) => outcome
@@ -245,7 +215,7 @@ impl CaseResult {
 }
 
 fn header_line(has_other: bool) -> String {
-    let mut head = format!("{:16} {:>11} {:>8} {:>8}", "scenario", "per second", "CPU us", "x relay");
+    let mut head = format!("{:16} {:>11} {:>8}", "scenario", "per second", "CPU us");
     if has_other {
         head += &format!(" {:>8} {:>12}", "x other", "other CPU us");
     }

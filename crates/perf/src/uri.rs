@@ -15,13 +15,7 @@ pub(crate) struct Uri {
     pub(crate) vhost: String,
 }
 
-impl Uri {
-    /// Returns the URI of a local broker with the user guest and the virtual host `/`.
-    pub(crate) fn local(port: u16) -> Self {
-        let guest = || "guest".to_owned();
-        Self { user: guest(), password: guest(), host: "127.0.0.1".to_owned(), port, vhost: "/".to_owned() }
-    }
-}
+impl Uri {}
 
 /// Shows host and port only, because the password must stay hidden.
 impl fmt::Display for Uri {
@@ -82,7 +76,9 @@ mod tests {
         let full: Uri = "amqp://ann:s%40lt@broker:1234/a%2fb".parse().unwrap();
         assert_eq!((full.user.as_str(), full.password.as_str()), ("ann", "s@lt"));
         assert_eq!((full.host.as_str(), full.port, full.vhost.as_str()), ("broker", 1234, "a/b"));
-        assert_eq!("amqp://127.0.0.1".parse::<Uri>().unwrap(), Uri::local(5672));
+        let short: Uri = "amqp://127.0.0.1".parse().unwrap();
+        assert_eq!((short.user.as_str(), short.password.as_str()), ("guest", "guest"));
+        assert_eq!((short.host.as_str(), short.port, short.vhost.as_str()), ("127.0.0.1", 5672, "/"));
         assert_eq!("amqp://[::1]:7".parse::<Uri>().unwrap().to_string(), "[::1]:7");
     }
 
