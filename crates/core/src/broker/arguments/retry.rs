@@ -32,7 +32,7 @@ pub enum RequeueCause {
 }
 
 /// Delayed-retry arguments; each is optional.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RetrySettings {
     /// `x-delayed-retry-type`; `None` means `disabled`.
     pub kind: Option<RetryType>,
@@ -91,6 +91,7 @@ impl RetrySettings {
     }
 
     /// Returns the schedule, or `None` if requeued messages are not delayed.
+    #[inline]
     #[must_use]
     pub fn schedule(&self) -> Option<RetrySchedule> {
         let (kind, min_ms) = (self.kind?, self.min_ms?);

@@ -25,9 +25,9 @@ pub struct QueueSettings {
     /// `x-expires`: the queue is deleted after this time without use, in milliseconds.
     pub expires_ms: Option<u64>,
     /// `x-dead-letter-exchange`; empty means the default exchange.
-    pub dead_letter_exchange: Option<String>,
+    pub dead_letter_exchange: Option<Box<str>>,
     /// `x-dead-letter-routing-key`; `None` keeps the routing key of the message.
-    pub dead_letter_routing_key: Option<String>,
+    pub dead_letter_routing_key: Option<Box<str>>,
     /// `x-dead-letter-strategy` is `at-least-once`: undeliverable dead letters are kept and retried until they arrive.
     pub is_at_least_once: bool,
     /// `x-max-length`: maximum number of ready messages.
@@ -46,15 +46,15 @@ pub struct QueueSettings {
     pub retry: RetrySettings,
     /// `x-consumer-timeout`: acknowledgement timeout in milliseconds; 0 disables it.
     pub consumer_timeout_ms: Option<u64>,
-    /// `x-message-deduplication` and related arguments.
-    pub deduplication: Option<Deduplication>,
+    /// `x-message-deduplication` and related arguments. Boxed, because few queues use them.
+    pub deduplication: Option<Box<Deduplication>>,
     /// `x-queue-type`.
     pub queue_type: QueueType,
     /// Present if one of the features is used. Boxed, because most queues use none.
     pub features: Option<Box<Features>>,
 }
 
-/// Settings that the queue's state machine receives unchanged.
+/// The settings of features that most queues do not use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Features {
     /// The name of a queue that drops duplicates, by which it recognises its own dead letters.
@@ -80,25 +80,6 @@ pub struct Features {
 }
 
 impl Features {
-    /// Returns the settings of a queue that may have none.
-    #[inline]
-    #[must_use]
-    pub fn or_none(features: Option<&Self>) -> &Self {
-        static NONE: Features = Features {
-            queue_name: None,
-            stream: None,
-            groups: None,
-            tenants: None,
-            limits: DeliveryLimits::NONE,
-            producers: None,
-            transactions: None,
-            exchange: None,
-            is_traced: false,
-            keeps_retained: false,
-        };
-        features.unwrap_or(&NONE)
-    }
-
     fn read(merged: &MergedArguments<'_>, queue_type: QueueType) -> Option<Box<Self>> {
         let features = Self {
             queue_name: None,
@@ -160,9 +141,31 @@ impl QueueType {
 }
 
 impl QueueSettings {
+    /// Returns the settings of the optional features, which are empty if the queue uses none.
+    #[inline]
     #[must_use]
     pub fn features(&self) -> &Features {
-        Features::or_none(self.features.as_deref())
+        static NONE: Features = Features {
+            queue_name: None,
+            stream: None,
+            groups: None,
+            tenants: None,
+            limits: DeliveryLimits::NONE,
+            producers: None,
+            transactions: None,
+            exchange: None,
+            is_traced: false,
+            keeps_retained: false,
+        };
+        self.features.as_deref().unwrap_or(&NONE)
+    }
+
+    /// A quorum queue stores every message, and replaces its single active consumer by one with a higher priority
+    /// (RabbitMQ: Quorum Queues).
+    #[inline]
+    #[must_use]
+    pub fn is_quorum(&self) -> bool {
+        self.queue_type == QueueType::Quorum
     }
 
     #[must_use]
@@ -188,8 +191,8 @@ impl QueueSettings {
         Self {
             message_ttl_ms: merged.minimum("x-message-ttl"),
             expires_ms: merged.minimum("x-expires"),
-            dead_letter_exchange: merged.text("x-dead-letter-exchange"),
-            dead_letter_routing_key: merged.text("x-dead-letter-routing-key"),
+            dead_letter_exchange: merged.text("x-dead-letter-exchange").map(Box::from),
+            dead_letter_routing_key: merged.text("x-dead-letter-routing-key").map(Box::from),
             is_at_least_once: merged.text("x-dead-letter-strategy").as_deref() == Some("at-least-once"),
             max_length: merged.minimum("x-max-length"),
             max_length_bytes: merged
@@ -201,7 +204,7 @@ impl QueueSettings {
             delivery_limit: delivery_limit(&merged, queue_type),
             retry: RetrySettings::read(&merged),
             consumer_timeout_ms: merged.minimum("x-consumer-timeout"),
-            deduplication: deduplication::read(arguments),
+            deduplication: deduplication::read(arguments).map(Box::new),
             features: Features::read(&merged, queue_type),
             queue_type,
         }
@@ -487,8 +490,8 @@ mod tests {
             features: None,
             message_ttl_ms: Some(0),
             expires_ms: Some(7),
-            dead_letter_exchange: Some(String::new()),
-            dead_letter_routing_key: Some("k".to_owned()),
+            dead_letter_exchange: Some("".into()),
+            dead_letter_routing_key: Some("k".into()),
             is_at_least_once: false,
             max_length: Some(255),
             max_length_bytes: Some(1 << 40),
@@ -504,12 +507,12 @@ mod tests {
                 jitter_percent: Some(10),
             },
             consumer_timeout_ms: Some(5000),
-            deduplication: Some(Deduplication {
+            deduplication: Some(Box::new(Deduplication {
                 header: "id".into(),
                 size: 5,
                 ttl_ms: Some(7),
                 while_queued: false,
-            }),
+            })),
             queue_type: QueueType::Classic,
         };
         assert_eq!(settings, Ok(expected));

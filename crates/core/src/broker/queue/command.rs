@@ -342,7 +342,7 @@ impl Queue {
 
     #[inline(never)]
     fn settle_dead_letters(&mut self, seqs: Vec<u64>, exit: Exit, effects: &mut Vec<Effect>) {
-        if exit == Exit::DeadLettered && self.options.settings().is_traced {
+        if exit == Exit::DeadLettered && self.options.features().is_traced {
             for seq in seqs.iter().filter(|seq| self.states.withheld().contains(seq)) {
                 self.states.trace(&self.options, Event::DeadLettered, *seq, effects);
             }

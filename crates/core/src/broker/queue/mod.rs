@@ -171,7 +171,9 @@ impl Queue {
         let are_tokens_in_doubt = options.is_successor() && !states.store.has_tables();
         let pending_start = Some(Start { are_tokens_in_doubt, ..Start::default() });
         let mut queue = Self { states, last_used_ms: now_ms, pending_start, ..Self::default() };
-        queue.consumers.set_single_active(options.single_active_consumer, options.is_quorum);
+        queue
+            .consumers
+            .set_single_active(options.settings.single_active_consumer, options.settings.is_quorum());
         queue.store_options(options);
         queue.due_loading.reset(&mut queue.states);
         if !queue.states.chunks_without_lengths().is_empty() {
@@ -188,7 +190,7 @@ impl Queue {
 
     /// Applies new options, for example from a policy. New limits are enforced in steps.
     fn change_options(&mut self, options: Options, now_ms: u64) {
-        if options.expires_ms != self.options.expires_ms {
+        if options.settings.expires_ms != self.options.settings.expires_ms {
             self.last_used_ms = now_ms;
             self.pending_deletion.take_if(|deletion| deletion.effect == Effect::QueueExpired);
         }

@@ -162,15 +162,18 @@ impl Queue {
             return window;
         };
         let arrival_ms = segment.arrival_ms(segment.next_alive(segment.first()).unwrap_or(seq));
-        let seems_expired =
-            self.options.message_ttl_ms.is_some_and(|ttl_ms| arrival_ms.saturating_add(ttl_ms) <= now_ms);
+        let seems_expired = self
+            .options
+            .settings
+            .message_ttl_ms
+            .is_some_and(|ttl_ms| arrival_ms.saturating_add(ttl_ms) <= now_ms);
         if seems_expired && segment.has_in_memory(seq) { vec![seq] } else { window }
     }
 
     /// Returns the oldest ready message of a lane, if it is in this segment and the queue has a time to live. Only the
     /// record has the exact time at which that message expires.
     pub(super) fn oldest_with_ttl(&mut self, at: SegmentPosition) -> Option<u64> {
-        self.options.message_ttl_ms?;
+        self.options.settings.message_ttl_ms?;
         self.states.oldest_ready_of(at.lane).filter(|(oldest, _)| *oldest == at).map(|(_, seq)| seq)
     }
 

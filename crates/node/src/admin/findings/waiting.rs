@@ -47,13 +47,15 @@ impl Waiting {
         };
         let is_unavailable = matches!(reason, WaitReason::Leader | WaitReason::Node);
         let nodes = queue.members.iter().filter(|node| is_unavailable && !queue.online.contains(node));
-        let exchange = queue.entry.settings.dead_letter_exchange.as_ref();
+        let exchange = queue.entry.settings.dead_letter_exchange.as_deref();
         let (text, remedy) = describe(&reason, queue);
         Some(Self {
             text,
             remedy,
             nodes: nodes.cloned().collect(),
-            exchange: exchange.filter(|_| matches!(reason, WaitReason::DeadLetters { .. })).cloned(),
+            exchange: exchange
+                .filter(|_| matches!(reason, WaitReason::DeadLetters { .. }))
+                .map(str::to_owned),
             client: queue.awaited_consumer.as_deref().map(|consumer| WaitingClient {
                 connection: consumer.connection_name.clone(),
                 user_provided_name: consumer.client_name.clone(),

@@ -8,7 +8,8 @@ use warren_core::broker::queue::{Options, Priorities};
 use warren_core::broker::topology::{QueueEntry, VhostQueue};
 
 pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
-    let mut features = entry.settings.features.clone();
+    let mut settings = entry.settings.clone();
+    let features = &mut settings.features;
     if let Some(exchange) = &entry.delay_queue_of {
         features.get_or_insert_default().exchange = Some(Arc::clone(exchange));
     }
@@ -22,29 +23,19 @@ pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
         stream.restored_below = entry.restored_below;
     }
     Options {
+        settings,
         durable: entry.survives_restart(),
         replicated: matches!(entry.home, Home::Group(_)),
         logs_high_water_marks: entry.is_replicated()
             && entry.survives_restart()
             && !entry.settings.is_stream(),
         auto_delete: entry.auto_delete,
-        message_ttl_ms: entry.settings.message_ttl_ms,
-        expires_ms: entry.settings.expires_ms,
         dead_letters: entry.settings.dead_letter_exchange.is_some() || entry.delay_queue_of.is_some(),
-        single_active_consumer: entry.settings.single_active_consumer,
-        is_quorum: entry.settings.queue_type == QueueType::Quorum,
-        max_length: entry.settings.max_length,
-        max_length_bytes: entry.settings.max_length_bytes,
-        overflow: entry.settings.overflow,
-        delivery_limit: entry.settings.delivery_limit,
-        retry: entry.settings.retry.schedule(),
         priorities: match entry.settings.queue_type {
             QueueType::Quorum => Some(Priorities::QUORUM),
             _ => entry.settings.max_priority.map(Priorities::up_to),
         },
-        deduplication: entry.settings.deduplication.clone(),
         paused: entry.paused,
-        features,
         migration: entry.migration_state(),
     }
 }

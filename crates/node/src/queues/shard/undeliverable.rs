@@ -350,19 +350,16 @@ pub(super) fn describe(
 
 /// Adds the configured limits to the options if they are those of a queue for undeliverable messages.
 pub(super) fn with_limits(
-    options: Options,
+    mut options: Options,
     entry: &QueueEntry,
     config: &Config,
     resources: &Resources,
 ) -> Options {
-    if entry.vhost_queue != Some(VhostQueue::Undeliverable) {
-        return options;
+    if entry.vhost_queue == Some(VhostQueue::Undeliverable) {
+        options.settings.message_ttl_ms = Some(config.undeliverable.age_max_s * 1000);
+        options.settings.max_length_bytes = Some(resources.undeliverable_bytes_max(config));
     }
-    Options {
-        message_ttl_ms: Some(config.undeliverable.age_max_s * 1000),
-        max_length_bytes: Some(resources.undeliverable_bytes_max(config)),
-        ..options
-    }
+    options
 }
 
 /// Returns how many messages the limits have removed so far, if this is a queue for undeliverable messages.

@@ -88,14 +88,19 @@ impl Queue {
     ) -> u64 {
         let cause =
             if settlement == Settlement::Fail { RequeueCause::Failed } else { RequeueCause::Returned };
-        let limit = self.options.delivery_limit.unwrap_or(u64::MAX);
+        let limit = self.options.settings.delivery_limit.unwrap_or(u64::MAX);
         self.for_each_unacked(ranges, |queue, seq| {
             if settlement != Settlement::Release && !queue.count_requeue(seq, limit, now_ms) {
                 queue.states.trace(&queue.options, Event::Dropped, seq, effects);
                 return queue.remove_delivery(seq, DeathReason::DeliveryLimit, effects);
             }
             let requeues = queue.states.store.requeues(seq).max(1);
-            let Some(delay_ms) = queue.options.retry.and_then(|retry| retry.delay_ms(cause, seq, requeues))
+            let Some(delay_ms) = queue
+                .options
+                .settings
+                .retry
+                .schedule()
+                .and_then(|retry| retry.delay_ms(cause, seq, requeues))
             else {
                 return queue.states.requeue_delivery(seq, effects);
             };
@@ -107,7 +112,7 @@ impl Queue {
     /// Tells tenants, groups and traces about deliveries that are about to be settled.
     #[inline]
     fn note_settlement(&mut self, settlement: Settlement, ranges: &[SeqRange], effects: &mut Vec<Effect>) {
-        if self.kind.keyed().is_none() && !self.options.settings().is_traced {
+        if self.kind.keyed().is_none() && !self.options.features().is_traced {
             return;
         }
         let event = match settlement {

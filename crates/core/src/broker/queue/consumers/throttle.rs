@@ -33,7 +33,7 @@ impl Queue {
     /// A replicated queue delivers only after the commit of its record. Any other does not wait for the sync, so a crash can
     /// lose the last records. The successor in a migration has no record of its predecessor.
     pub(in crate::broker::queue) fn take_tokens_in_doubt(&mut self, now_ms: u64) {
-        let DeliveryLimits { rate, tenant_rate, .. } = self.options.settings().limits;
+        let DeliveryLimits { rate, tenant_rate, .. } = self.options.features().limits;
         let mut buckets = self.states.store.tables().buckets().clone();
         for (key, rate) in [(BucketKey::Queue, rate), (BucketKey::OtherTenants, tenant_rate)] {
             if let Some(rate) = rate {
@@ -62,7 +62,7 @@ impl Queue {
 
     /// Makes the limits follow the options, and forgets the buckets of rates that no longer apply.
     pub(in crate::broker::queue) fn configure_throttle(&mut self, now_ms: u64) {
-        let DeliveryLimits { rate, tenant_rate, unacked_max } = self.options.settings().limits;
+        let DeliveryLimits { rate, tenant_rate, unacked_max } = self.options.features().limits;
         let store = &mut self.states.store;
         let has_no_rate =
             |key: &BucketKey| if *key == BucketKey::Queue { rate } else { tenant_rate }.is_none();

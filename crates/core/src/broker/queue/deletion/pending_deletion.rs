@@ -46,7 +46,7 @@ impl Queue {
     /// Whether the queue is empty before it asks for its deletion.
     #[must_use]
     pub fn keeps_leftovers(&self) -> bool {
-        self.options.durable && self.options.dead_letters && self.options.expires_ms.is_some()
+        self.options.durable && self.options.dead_letters && self.options.settings.expires_ms.is_some()
     }
 
     /// Hands over the next leftovers like dead letters. The command for their arrival continues with further ones.

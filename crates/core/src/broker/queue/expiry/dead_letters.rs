@@ -179,7 +179,7 @@ impl DeadLetters {
         reason: DeathReason,
         record: &[u8],
     ) -> bool {
-        if options.settings().transactions.is_some() {
+        if options.features().transactions.is_some() {
             // A half message leaves only after its commit, whose number says when that was.
             return states
                 .store
@@ -189,7 +189,8 @@ impl DeadLetters {
                 .is_some_and(|number| *number < self.first_commit);
         }
         let was_due = |(message, _): (batch::Message<'_>, usize)| {
-            let by_queue_ms = options.message_ttl_ms.map(|ttl_ms| message.enqueued_ms.saturating_add(ttl_ms));
+            let by_queue_ms =
+                options.settings.message_ttl_ms.map(|ttl_ms| message.enqueued_ms.saturating_add(ttl_ms));
             by_queue_ms.into_iter().chain(message.due_at_ms).any(|at_ms| self.was_due_before_recovery(at_ms))
         };
         match reason {

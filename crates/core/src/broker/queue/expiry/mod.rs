@@ -31,8 +31,8 @@ impl Queue {
     /// Whether the queue or any of its messages can become due.
     #[inline(always)]
     pub(super) fn has_due_times(&self) -> bool {
-        self.options.message_ttl_ms.is_some()
-            || self.options.expires_ms.is_some()
+        self.options.settings.message_ttl_ms.is_some()
+            || self.options.settings.expires_ms.is_some()
             || !self.states.due_times.is_empty()
             || self.states.retries().len() > 0
             || self.due_loading.is_active()
@@ -100,8 +100,11 @@ impl Queue {
     }
 
     fn unused_expiry_ms(&self) -> Option<u64> {
-        let expires_ms =
-            self.options.expires_ms.filter(|_| self.consumers.len() == 0 && !self.has_pending_deletion())?;
+        let expires_ms = self
+            .options
+            .settings
+            .expires_ms
+            .filter(|_| self.consumers.len() == 0 && !self.has_pending_deletion())?;
         Some(self.last_used_ms.saturating_add(expires_ms))
     }
 }

@@ -145,7 +145,7 @@ impl Queue {
     #[inline]
     pub(in crate::broker::queue) fn has_checks(&self, way: Way) -> bool {
         self.options.drops_duplicates()
-            || self.options.settings().keeps_retained
+            || self.options.features().keeps_retained
             || self.may_refuse(way)
             || self.states.limits().charges().is_some()
     }
@@ -156,7 +156,7 @@ impl Queue {
         match way.rules().when_full {
             WhenFull::Overflow => self.states.limits().may_reject(),
             WhenFull::Refuse => {
-                self.options.max_length.or(self.options.max_length_bytes).is_some()
+                self.options.settings.max_length.or(self.options.settings.max_length_bytes).is_some()
                     && !self.options.is_stream()
             }
             WhenFull::Store => false,
@@ -186,8 +186,11 @@ impl Queue {
                 .filter(|_| !self.options.awaits_older_messages())
                 .unwrap_or((u64::MAX, u64::MAX)),
         });
-        let tenants =
-            self.kind.tenants().filter(|_| rules.limits_tenants && may_reject).zip(self.options.max_length);
+        let tenants = self
+            .kind
+            .tenants()
+            .filter(|_| rules.limits_tenants && may_reject)
+            .zip(self.options.settings.max_length);
         let shares = tenants.map(|(tenants, limit)| tenants.shares(&self.states, limit));
         let producer_room = producers_max.saturating_sub(self.states.store.tables().producers().count());
         Gate {
@@ -222,7 +225,7 @@ impl Gate<'_> {
 
     pub(in crate::broker::queue) fn judge(&mut self, message: &Message<'_>) -> Verdict {
         let (queue, options) = (self.queue, &self.queue.options);
-        let checks_numbers = self.rules.drops_duplicates && options.settings().producers.is_some();
+        let checks_numbers = self.rules.drops_duplicates && options.features().producers.is_some();
         let sequence = checks_numbers.then(|| sequence_of(message).ok()).flatten();
         if let Some(verdict) = sequence.and_then(|(name, number)| self.judge_number(message, name, number)) {
             return verdict;
@@ -230,7 +233,7 @@ impl Gate<'_> {
         let id = self.rules.drops_duplicates.then(|| queue.id_of(message)).flatten();
         // The first resolution of a half message is final, so a second one with its ID could never be resolved. That is
         // also true if an operator brings it.
-        let half = options.settings().transactions.as_ref().and_then(|_| NameHash::of(message));
+        let half = options.features().transactions.as_ref().and_then(|_| NameHash::of(message));
         let is_repeated_half =
             |hash| self.claims.half_messages.contains(&hash) || queue.knows_half_message(hash);
         let is_durable = options.durable && message.persistent;

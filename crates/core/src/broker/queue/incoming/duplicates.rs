@@ -24,7 +24,7 @@ impl Queue {
 
     /// Returns `None` if the message has no ID, or the queue no deduplication.
     pub(in crate::broker::queue) fn id_of(&self, message: &Message<'_>) -> Option<Id> {
-        self.options.deduplication.as_ref()?.message_id(headers_of(message))
+        self.options.settings.deduplication.as_ref()?.message_id(headers_of(message))
     }
 
     /// Returns whether the first message with this ID is durable, or `None` if the ID is unknown or its time is over.
@@ -62,7 +62,7 @@ impl Queue {
         batch: &Batch,
         now_ms: u64,
     ) -> impl Iterator<Item = Change> {
-        self.options.deduplication.iter().flat_map(move |settings| {
+        self.options.settings.deduplication.iter().flat_map(move |settings| {
             (first..).zip(batch::messages(&batch.records)).filter_map(move |(seq, message)| {
                 let (headers, is_durable) =
                     (headers_of(&message), self.options.durable && message.persistent);

@@ -162,7 +162,7 @@ impl Queue {
 
     /// Follows the options, after a recovery or a change of the policy.
     pub(in crate::broker::queue) fn configure_producers(&mut self, now_ms: u64) {
-        if self.options.settings().producers.is_none() {
+        if self.options.features().producers.is_none() {
             self.producers = None;
             if self.known_producers().count() > 0 {
                 self.states.store.record(&Change::ForgetProducers);
@@ -183,7 +183,7 @@ impl Queue {
     /// Whether a message with this number of a producer is a repetition.
     pub(in crate::broker::queue) fn has_number(&self, name: &[u8], number: u64) -> bool {
         let only_rises =
-            self.options.settings().producers.is_some_and(|it| it.mode == SequenceMode::Increasing);
+            self.options.features().producers.is_some_and(|it| it.mode == SequenceMode::Increasing);
         let has =
             |known: &Producer| if only_rises { known.has_passed(number) } else { known.has_received(number) };
         self.known_producers().get(name).is_some_and(has)
@@ -197,7 +197,7 @@ impl Queue {
         batch: &Batch,
         now_ms: u64,
     ) -> u64 {
-        let Some(settings) = self.options.settings().producers.filter(|_| way.rules().drops_duplicates)
+        let Some(settings) = self.options.features().producers.filter(|_| way.rules().drops_duplicates)
         else {
             return 0;
         };
@@ -266,7 +266,7 @@ impl Queue {
         now_ms: u64,
         changes: &mut Vec<Change>,
     ) {
-        if self.options.settings().producers.is_none() || !way.rules().drops_duplicates {
+        if self.options.features().producers.is_none() || !way.rules().drops_duplicates {
             return;
         }
         for message in batch::messages(&run.records) {

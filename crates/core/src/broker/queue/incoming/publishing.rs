@@ -37,7 +37,7 @@ impl Queue {
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) {
-        if self.options.settings().keeps_retained {
+        if self.options.features().keeps_retained {
             return self.store_retained(&rest, now_ms, effects);
         }
         let producers_max = self.make_room_for_producers(way, &rest, now_ms);
@@ -146,7 +146,7 @@ impl Queue {
     ) {
         let mut add = |queue: &Self, base: u64, batch: Batch| {
             let first = queue.states.store.next_seq(base);
-            if queue.options.deduplication.is_some() {
+            if queue.options.settings.deduplication.is_some() {
                 changes.extend(queue.id_changes(first, &batch, now_ms));
             }
             changes.push(Change::Append { first, batch, is_passing });
@@ -198,7 +198,7 @@ impl Queue {
         for (first, batch) in added() {
             self.states.add_ready(first, batch);
             self.kind.note_added(&self.options, first, batch, is_synced, effects);
-            if self.options.settings().is_traced {
+            if self.options.features().is_traced {
                 (first..first + u64::from(batch.count))
                     .for_each(|seq| self.states.trace(&self.options, Event::Routed, seq, effects));
             }

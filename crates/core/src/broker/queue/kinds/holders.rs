@@ -15,7 +15,8 @@ impl Queue {
     pub fn may_consume(&self, exclusive: bool) -> bool {
         self.options.is_stream()
             || !(self.consumers.has_exclusive()
-                || exclusive && (self.first_rival().is_some() || self.options.single_active_consumer))
+                || exclusive
+                    && (self.first_rival().is_some() || self.options.settings.single_active_consumer))
     }
 
     /// Returns one of the consumers that a new consumer must be compatible with.

@@ -135,7 +135,7 @@ impl Queue {
     #[inline]
     #[must_use]
     pub fn has_features(&self) -> bool {
-        self.options.features.is_some()
+        self.options.settings.features.is_some()
             || self.states.store.has_tables()
             || self.consumers.grace_ends_at_ms.is_some()
     }
@@ -143,7 +143,7 @@ impl Queue {
     /// Makes the layout and the kind follow the options, after a recovery or a change of the policy.
     pub(super) fn configure_kind(&mut self, now_ms: u64) {
         self.configure_layout();
-        let (layout, groups) = (self.states.store.layout(), self.options.settings().groups.clone());
+        let (layout, groups) = (self.states.store.layout(), self.options.features().groups.clone());
         self.kind = match std::mem::take(&mut self.kind) {
             kind @ (Kind::Stream(_) | Kind::Waiting(_)) => kind,
             _ if layout.is_stream => Kind::Stream(Box::default()),
@@ -154,7 +154,7 @@ impl Queue {
             }
             old => {
                 let mut keyed = if let Kind::Keyed(keyed) = old { keyed } else { Box::default() };
-                keyed.configure(groups, self.options.settings().limits.tenant_rate, &mut self.states, now_ms);
+                keyed.configure(groups, self.options.features().limits.tenant_rate, &mut self.states, now_ms);
                 Kind::Keyed(keyed)
             }
         };
@@ -168,7 +168,7 @@ impl Queue {
     /// removed, or if a queue begins to respect the priorities that it has ignored for its groups. So these changes wait
     /// until the queue is empty. Ignoring priorities is safe at any time, because new messages then follow all others.
     fn configure_layout(&mut self) {
-        let (settings, current) = (self.options.settings(), self.states.store.layout());
+        let (settings, current) = (self.options.features(), self.states.store.layout());
         let ignores_priorities = settings.groups.is_some() && self.options.priorities.is_some();
         let wanted = Layout {
             is_stream: settings.stream.is_some(),
@@ -230,7 +230,7 @@ impl Queue {
     pub(super) fn expire_ready(&mut self, seq: u64, now_ms: u64, effects: &mut Vec<Effect>) {
         match self.kind {
             _ if !self.states.is_ready(seq) => {}
-            Kind::Waiting(_) if self.options.settings().transactions.is_some() => {
+            Kind::Waiting(_) if self.options.features().transactions.is_some() => {
                 self.check_half_message(seq, now_ms, effects);
             }
             Kind::Waiting(_) => {

@@ -175,7 +175,7 @@ impl Queue {
             && !options.belongs_to_exchange()
             && !states.store.had_consumer()
             && !states.has_finished_deliveries()
-            && (options.message_ttl_ms.is_some() || have_expirations())
+            && (options.settings.message_ttl_ms.is_some() || have_expirations())
     }
 
     /// Returns when the next ready message expires, Unix milliseconds.
@@ -183,7 +183,7 @@ impl Queue {
     pub fn next_expiry_ms(&self) -> Option<u64> {
         let heads = self.states.lanes().iter().filter_map(|lane| self.states.head_of(lane));
         let by_ttl = heads.filter_map(|(segment, seq)| {
-            Some(segment.arrival_ms(seq).saturating_add(self.options.message_ttl_ms?))
+            Some(segment.arrival_ms(seq).saturating_add(self.options.settings.message_ttl_ms?))
         });
         let own = [self.states.due_times.first(), self.due_loading.next_in_cold_store()];
         own.into_iter().flatten().map(|(at_ms, _)| at_ms).chain(by_ttl).min()

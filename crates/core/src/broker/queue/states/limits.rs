@@ -41,9 +41,9 @@ impl Default for Limits {
 impl Limits {
     fn new(options: &Options) -> Self {
         Self {
-            length: options.max_length.unwrap_or(u64::MAX),
-            bytes: options.max_length_bytes.unwrap_or(u64::MAX),
-            overflow: options.overflow,
+            length: options.settings.max_length.unwrap_or(u64::MAX),
+            bytes: options.settings.max_length_bytes.unwrap_or(u64::MAX),
+            overflow: options.settings.overflow,
             ready_bytes: 0,
             charges: None,
         }

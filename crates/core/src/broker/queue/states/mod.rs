@@ -228,7 +228,7 @@ impl MessageStates {
 
     #[inline]
     pub(super) fn trace(&self, options: &Options, event: Event, seq: u64, effects: &mut Vec<Effect>) {
-        if options.settings().is_traced {
+        if options.features().is_traced {
             let record = self.store.segment_of(seq).and_then(|segment| segment.share_record(seq));
             effects.push(Effect::Trace(event, seq, record));
         }

@@ -191,7 +191,7 @@ impl MessageStates {
 
     /// Returns the next expiry by the queue's time to live. The oldest message of each lane is a candidate.
     pub(in crate::broker::queue) fn next_ttl_expiry(&mut self, options: &Options) -> Option<(u64, u64)> {
-        let ttl_ms = options.message_ttl_ms.filter(|_| self.ready > 0)?;
+        let ttl_ms = options.settings.message_ttl_ms.filter(|_| self.ready > 0)?;
         (0..self.store.lanes().count()).filter_map(|lane| self.next_ttl_expiry_of(lane, ttl_ms)).min()
     }
 
@@ -300,7 +300,7 @@ impl MessageStates {
                 && !self.requeued.has_any_in(segment.first(), segment.end())
         });
         // The trace entry for an acknowledgement needs the IDs of its message.
-        if can_unload && !options.settings().is_traced {
+        if can_unload && !options.features().is_traced {
             self.drop_bytes(at, &[]);
         }
     }

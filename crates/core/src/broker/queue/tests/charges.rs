@@ -27,12 +27,13 @@ fn messages_are_accepted_until_the_room_is_used_up() {
 
 #[test]
 fn waiting_dead_letters_and_those_in_flight_count_towards_the_limits() {
-    let options = Options { overflow: Overflow::RejectPublish, dead_letters: true, ..Options::default() };
-    let by_count = Options { max_length: Some(5), ..options.clone() };
-    let by_bytes = Options { max_length_bytes: Some(500), ..options };
+    let options =
+        Options { dead_letters: true, ..Options::default() }.with(|it| it.overflow = Overflow::RejectPublish);
+    let by_count = options.clone().with(|it| it.max_length = Some(5));
+    let by_bytes = options.with(|it| it.max_length_bytes = Some(500));
     for options in [by_count, by_bytes] {
         assert_eq!(accepted(options.clone(), u64::MAX, Some(Usage { messages: 3, bytes: 300 })), 2);
-        let expiring = Options { message_ttl_ms: Some(0), ..options };
+        let expiring = options.with(|it| it.message_ttl_ms = Some(0));
         assert_eq!(accepted(expiring.clone(), u64::MAX, None), 10);
         assert_eq!(accepted(expiring, u64::MAX, Some(Usage::default())), 5);
     }

@@ -64,7 +64,7 @@ impl TestQueue {
                 (ExpectedState::Ready, ExpectedState::Settled | ExpectedState::Withheld)
                     if expected.state != state =>
                 {
-                    let due_at_ms = expiry_of(expected, self.options.message_ttl_ms);
+                    let due_at_ms = expiry_of(expected, self.options.settings.message_ttl_ms);
                     if due_at_ms.is_none_or(|due_at_ms| due_at_ms > self.now_ms) {
                         dropped.push(*seq);
                     }
@@ -98,8 +98,12 @@ impl TestQueue {
         for segment in self.queue.states.store.segments() {
             for seq in segment.alive_seqs() {
                 let (expected, requeues) = (&self.model[&seq], segment.requeues(seq));
-                let limit =
-                    self.options.delivery_limit.filter(|_| !self.options.replicated).unwrap_or(u64::MAX);
+                let limit = self
+                    .options
+                    .settings
+                    .delivery_limit
+                    .filter(|_| !self.options.replicated)
+                    .unwrap_or(u64::MAX);
                 assert_eq!(
                     u64::from(requeues),
                     limit.min(expected.requeues.into()),
@@ -144,7 +148,7 @@ impl TestQueue {
     /// Asserts that nothing is overdue after the cold store has answered all requests.
     pub(super) fn check_nothing_overdue(&mut self) {
         for expected in self.model.values() {
-            let due_at_ms = expiry_of(expected, self.options.message_ttl_ms);
+            let due_at_ms = expiry_of(expected, self.options.settings.message_ttl_ms);
             assert!(
                 expected.state != ExpectedState::Ready
                     || due_at_ms.is_none_or(|due_at_ms| due_at_ms > self.now_ms)

@@ -186,7 +186,7 @@ fn a_spilled_message_expires_at_its_time() {
 
 #[test]
 fn the_queue_ttl_applies_to_spilled_messages() {
-    let mut queue = spilled(test_queue(Options { message_ttl_ms: Some(100), ..Options::default() }), 6);
+    let mut queue = spilled(test_queue(Options::default().with(|it| it.message_ttl_ms = Some(100))), 6);
     queue.advance(50);
     queue.publish_bodies(&[9]);
     queue.advance(51);

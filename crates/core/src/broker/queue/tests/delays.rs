@@ -11,7 +11,9 @@ const ALL: usize = usize::MAX;
 
 pub(super) fn delay_queue() -> TestQueue {
     let features = Some(Box::new(Features { exchange: Some("e".into()), ..Features::default() }));
-    test_queue(Options { durable: true, dead_letters: true, features, ..Options::default() })
+    test_queue(
+        Options { durable: true, dead_letters: true, ..Options::default() }.with(|it| it.features = features),
+    )
 }
 
 fn numbers(queue: &TestQueue) -> Vec<u64> {

@@ -5,6 +5,7 @@ use super::test_queue::ExpectedState;
 use std::sync::Arc;
 
 use super::{Options, bodies, default_queue, test_queue};
+use crate::broker::arguments::QueueType;
 use crate::broker::queue::{BASIC_GET_CONSUMER, Effect, GetReply, QueueCommand, QueueCounts, Settlement};
 
 #[test]
@@ -192,13 +193,13 @@ fn an_exclusive_consumer_excludes_others() {
     queue.consume(8, |_| {});
     assert!(queue.queue.may_consume(false) && !queue.queue.may_consume(true));
     assert!(
-        !test_queue(Options { single_active_consumer: true, ..Options::default() }).queue.may_consume(true)
+        !test_queue(Options::default().with(|it| it.single_active_consumer = true)).queue.may_consume(true)
     );
 }
 
 #[test]
 fn the_next_active_consumer_is_chosen_by_priority_and_age() {
-    let mut queue = test_queue(Options { single_active_consumer: true, ..Options::default() });
+    let mut queue = test_queue(Options::default().with(|it| it.single_active_consumer = true));
     for (id, priority) in [(7, 0), (8, 0), (9, 5), (10, 5)] {
         queue.consume(id, |spec| spec.priority = priority);
     }
@@ -215,7 +216,10 @@ fn the_next_active_consumer_is_chosen_by_priority_and_age() {
 
 #[test]
 fn the_active_consumer_yields_to_a_higher_priority_after_its_last_settlement() {
-    let options = Options { single_active_consumer: true, is_quorum: true, ..Options::default() };
+    let options = Options::default().with(|settings| {
+        settings.single_active_consumer = true;
+        settings.queue_type = QueueType::Quorum;
+    });
     let mut queue = test_queue(options);
     queue.publish_bodies(&[1, 2, 3, 4]);
     queue.consume(1, |spec| spec.prefetch = 2);
@@ -240,7 +244,10 @@ fn the_active_consumer_yields_to_a_higher_priority_after_its_last_settlement() {
 
 #[test]
 fn the_active_consumer_yields_only_after_consumer_recovery() {
-    let options = Options { single_active_consumer: true, is_quorum: true, ..Options::default() };
+    let options = Options::default().with(|settings| {
+        settings.single_active_consumer = true;
+        settings.queue_type = QueueType::Quorum;
+    });
     let mut queue = test_queue(options);
     queue.queue.begin_consumer_recovery();
     queue.consume(7, |spec| (spec.is_recovered, spec.was_active) = (true, true));
@@ -256,7 +263,7 @@ fn the_active_consumer_yields_only_after_consumer_recovery() {
 
 #[test]
 fn the_active_consumer_stays_active_after_consumer_recovery() {
-    let mut queue = test_queue(Options { single_active_consumer: true, ..Options::default() });
+    let mut queue = test_queue(Options::default().with(|it| it.single_active_consumer = true));
     queue.queue.begin_consumer_recovery();
     queue.consume(7, |spec| spec.is_recovered = true);
     queue.publish_bodies(&[1]);
@@ -270,7 +277,7 @@ fn the_active_consumer_stays_active_after_consumer_recovery() {
 
 #[test]
 fn another_consumer_becomes_active_if_the_active_one_is_not_recovered() {
-    let mut queue = test_queue(Options { single_active_consumer: true, ..Options::default() });
+    let mut queue = test_queue(Options::default().with(|it| it.single_active_consumer = true));
     queue.queue.begin_consumer_recovery();
     queue.consume(7, |spec| spec.is_recovered = true);
     queue.consume(8, |spec| spec.priority = 3);
@@ -283,7 +290,7 @@ fn another_consumer_becomes_active_if_the_active_one_is_not_recovered() {
 
 #[test]
 fn a_single_active_consumer_with_a_full_prefetch_is_not_replaced() {
-    let mut queue = test_queue(Options { single_active_consumer: true, ..Options::default() });
+    let mut queue = test_queue(Options::default().with(|it| it.single_active_consumer = true));
     queue.consume(7, |spec| spec.prefetch = 1);
     queue.consume(8, |_| {});
     queue.publish_bodies(&[1, 2]);

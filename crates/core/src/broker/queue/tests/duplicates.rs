@@ -10,7 +10,7 @@ use crate::protocol::properties::Edit;
 use crate::protocol::{properties, table};
 
 fn options() -> Options {
-    Options { durable: true, deduplication: Some(Deduplication::default()), ..Options::default() }
+    Options { durable: true, ..Options::default() }.with(|it| it.deduplication = Some(Box::default()))
 }
 
 /// Returns a content header with this ID, or without an ID if it is 0.
@@ -98,8 +98,13 @@ fn duplicates_are_dropped_at_any_position_in_a_batch() {
 
 #[test]
 fn ids_of_rejected_messages_are_not_cached() {
-    let mut queue =
-        Queue::new(Options { max_length: Some(1), overflow: Overflow::RejectPublish, ..options() }, 1000);
+    let mut queue = Queue::new(
+        options().with(|settings| {
+            settings.max_length = Some(1);
+            settings.overflow = Overflow::RejectPublish;
+        }),
+        1000,
+    );
     let effects = publish(&mut queue, &[1, 2, 1, 2, 3]);
     let rejected: Vec<_> = effects
         .iter()
@@ -126,8 +131,13 @@ fn dead_letters_are_not_checked_for_duplicates() {
 
 #[test]
 fn moved_messages_are_not_checked_for_duplicates() {
-    let mut queue =
-        Queue::new(Options { max_length: Some(3), overflow: Overflow::RejectPublish, ..options() }, 1000);
+    let mut queue = Queue::new(
+        options().with(|settings| {
+            settings.max_length = Some(3);
+            settings.overflow = Overflow::RejectPublish;
+        }),
+        1000,
+    );
     publish(&mut queue, &[1]);
     let effects = apply(&mut queue, QueueCommand::EnqueueMoved(batch(&[1, 2, 3], true)));
     assert_eq!(logged(&effects), [1, 2]);
@@ -170,9 +180,9 @@ fn restart(row: Option<&[u8]>, log: &[Effect], options: Options) -> Queue {
 /// Evictions were not logged, so a replay kept every ID of the log, and then evicted those of queued messages.
 #[test]
 fn a_replay_keeps_no_more_ids_than_the_leader() {
-    let deduplication = Some(Deduplication { size: 3, ..Deduplication::default() });
+    let deduplication = Some(Box::new(Deduplication { size: 3, ..Deduplication::default() }));
     let (mut queue, mut replayed) =
-        (Queue::new(Options { deduplication, ..options() }, 1000), Queue::default());
+        (Queue::new(options().with(|it| it.deduplication = deduplication), 1000), Queue::default());
     for id in 1..20 {
         disk::records(&publish(&mut queue, &[id])).for_each(|changes| disk::replay(&mut replayed, changes));
         assert_eq!(replayed.id_bytes(), queue.id_bytes());
@@ -206,7 +216,7 @@ fn ids_are_recovered_from_the_log_and_the_row() {
 
 fn options_while_queued() -> Options {
     let deduplication = Deduplication { while_queued: true, ..Deduplication::default() };
-    Options { deduplication: Some(deduplication), dead_letters: true, ..options() }
+    Options { dead_letters: true, ..options() }.with(|it| it.deduplication = Some(Box::new(deduplication)))
 }
 
 #[test]

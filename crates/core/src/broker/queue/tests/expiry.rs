@@ -5,7 +5,7 @@ use super::{Options, bodies, dead_lettering_queue, default_queue, test_queue};
 use crate::broker::queue::{BASIC_GET_CONSUMER, DeathReason, GetReply, QueueCommand, Settlement};
 
 fn with_ttl(ttl_ms: u64) -> super::TestQueue {
-    test_queue(Options { message_ttl_ms: Some(ttl_ms), ..Options::default() })
+    test_queue(Options::default().with(|it| it.message_ttl_ms = Some(ttl_ms)))
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn overdue_messages_stay_while_dead_letters_are_paused() {
     for _ in 0..9 {
         queue.publish(&[message(&[7; 17 * 1024], 1000)]);
     }
-    queue.change(Options { message_ttl_ms: Some(50), ..queue.options.clone() });
+    queue.change(queue.options.clone().with(|it| it.message_ttl_ms = Some(50)));
     queue.spill(usize::MAX);
     queue.finish_writes(usize::MAX);
     queue.queue.pause_dead_letters();

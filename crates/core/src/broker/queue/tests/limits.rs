@@ -24,8 +24,8 @@ impl TestQueue {
     }
 
     pub(super) fn exceeds_limits(&self, (count, bytes): (u64, u64)) -> bool {
-        self.options.max_length.is_some_and(|max| count > max)
-            || self.options.max_length_bytes.is_some_and(|max| bytes > max)
+        self.options.settings.max_length.is_some_and(|max| count > max)
+            || self.options.settings.max_length_bytes.is_some_and(|max| bytes > max)
     }
 
     /// After every command the limits must hold and the byte count must be correct. After a change of limits
@@ -36,18 +36,23 @@ impl TestQueue {
         }
         let ready = self.ready_usage();
         // Messages in a retry delay cannot be dropped.
-        if self.options.overflow == Overflow::DropHead && !self.seqs(ExpectedState::Ready).is_empty() {
+        if self.options.settings.overflow == Overflow::DropHead && !self.seqs(ExpectedState::Ready).is_empty()
+        {
             assert!(!self.exceeds_limits(ready), "{ready:?} exceed the limits");
         }
         let counted = self.queue.states.limits().ready_bytes();
-        assert_eq!(counted, if self.options.max_length_bytes.is_some() { ready.1 } else { 0 });
+        assert_eq!(counted, if self.options.settings.max_length_bytes.is_some() { ready.1 } else { 0 });
     }
 
     /// Only the oldest messages may be dropped, and only if necessary. `left` also contains messages that may
     /// have expired.
     pub(super) fn check_drops(&self, left: &[u64], dropped: &[u64]) {
         let Some(newest) = dropped.iter().max() else { return };
-        assert_eq!(self.options.overflow, Overflow::DropHead, "message {newest} was dropped without need");
+        assert_eq!(
+            self.options.settings.overflow,
+            Overflow::DropHead,
+            "message {newest} was dropped without need"
+        );
         let (count, bytes) = self.ready_usage();
         let more = left.iter().map(|seq| body_length(&self.model[seq].record)).max().unwrap_or(0);
         assert!(self.exceeds_limits((count + 1, bytes + more)), "message {newest} was dropped without need");
@@ -56,7 +61,7 @@ impl TestQueue {
 
     /// Exactly those messages must be rejected that did not fit at their turn.
     pub(super) fn check_rejections(&self, messages: &[Message<'_>], before: (u64, u64), accepted: &[u64]) {
-        if self.options.overflow == Overflow::DropHead {
+        if self.options.settings.overflow == Overflow::DropHead {
             assert_eq!(accepted.len(), messages.len());
         } else if self.last_delivered.is_empty() && !self.has_other_overdue(accepted) {
             let (mut usage, mut fitting_count) = (before, 0);
@@ -67,7 +72,7 @@ impl TestQueue {
                 }
                 fitting_count += 1;
                 let record = self.expected_message(message);
-                if expiry_of(&record, self.options.message_ttl_ms)
+                if expiry_of(&record, self.options.settings.message_ttl_ms)
                     .is_none_or(|due_at_ms| due_at_ms > self.now_ms)
                 {
                     usage = usage_after;
@@ -80,7 +85,8 @@ impl TestQueue {
     /// Whether other messages than these are ready although they are overdue, because a chunk is loading.
     fn has_other_overdue(&self, excluded: &[u64]) -> bool {
         let is_overdue = |expected| {
-            expiry_of(expected, self.options.message_ttl_ms).is_some_and(|due_at_ms| due_at_ms <= self.now_ms)
+            expiry_of(expected, self.options.settings.message_ttl_ms)
+                .is_some_and(|due_at_ms| due_at_ms <= self.now_ms)
         };
         let mut others = self.model.iter().filter(|(seq, _)| !excluded.contains(seq));
         others.any(|(_, expected)| expected.state == ExpectedState::Ready && is_overdue(expected))
@@ -98,15 +104,15 @@ fn body_length(record: &[u8]) -> u64 {
 }
 
 fn length_limit(max: u64) -> Options {
-    Options { max_length: Some(max), ..Options::default() }
+    Options::default().with(|it| it.max_length = Some(max))
 }
 
 fn bytes_limit(max: u64) -> Options {
-    Options { max_length_bytes: Some(max), ..Options::default() }
+    Options::default().with(|it| it.max_length_bytes = Some(max))
 }
 
 fn rejecting(options: Options) -> TestQueue {
-    test_queue(Options { overflow: Overflow::RejectPublish, ..options })
+    test_queue(options.with(|it| it.overflow = Overflow::RejectPublish))
 }
 
 fn publish_sizes(queue: &mut TestQueue, sizes: &[usize]) {
@@ -133,7 +139,7 @@ fn both_length_limits_apply() {
     assert_eq!(queue.ready_usage(), (6, 10));
     publish_sizes(&mut queue, &[11]);
     assert_eq!(queue.ready_usage(), (0, 0), "a message above the limit must be dropped");
-    let mut queue = test_queue(Options { max_length: Some(3), ..bytes_limit(10) });
+    let mut queue = test_queue(bytes_limit(10).with(|it| it.max_length = Some(3)));
     publish_sizes(&mut queue, &[1, 1, 1, 1]);
     assert_eq!(queue.ready_usage(), (3, 3));
     publish_sizes(&mut queue, &[9]);
@@ -308,7 +314,8 @@ fn immediate_deliveries_make_room_for_later_messages() {
 
 #[test]
 fn rejected_messages_are_not_logged() {
-    let options = Options { durable: true, overflow: Overflow::RejectPublishDlx, ..length_limit(1) };
+    let options =
+        Options { durable: true, ..length_limit(1) }.with(|it| it.overflow = Overflow::RejectPublishDlx);
     let mut queue = test_queue(options);
     queue.publish_bodies(&[1, 2]);
     queue.publish_bodies(&[3]);
@@ -323,7 +330,10 @@ fn rejected_messages_are_not_logged() {
 
 #[test]
 fn a_queue_that_rejects_publishes_does_not_keep_a_mostly_empty_buffer() {
-    let options = Options { max_length: Some(1), overflow: Overflow::RejectPublish, ..Options::default() };
+    let options = Options::default().with(|settings| {
+        settings.max_length = Some(1);
+        settings.overflow = Overflow::RejectPublish;
+    });
     let mut records = Vec::with_capacity(256 * 1024);
     Message { body: &[0; 20_000], ..Message::default() }.encode(&mut records);
     let (mut queue, batch) = (Queue::new(options, 0), Batch::new(records, 1, 0));

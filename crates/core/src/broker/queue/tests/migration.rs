@@ -126,10 +126,9 @@ fn check_order_with_priorities(highest: u8) {
 #[test]
 fn requeued_migrated_messages_are_delivered_during_the_migration() {
     const TTL_MS: u64 = 60_000;
-    let options = || Options {
-        priorities: Some(Priorities::up_to(9)),
-        message_ttl_ms: Some(TTL_MS),
-        ..Options::default()
+    let options = || {
+        Options { priorities: Some(Priorities::up_to(9)), ..Options::default() }
+            .with(|it| it.message_ttl_ms = Some(TTL_MS))
     };
     let mut queue = migrating_queue(options());
     apply_and_show(&mut queue, consumer());
@@ -160,7 +159,12 @@ fn get_returns_only_migrated_messages_during_the_migration() {
 
 #[test]
 fn a_full_queue_accepts_migrated_messages() {
-    let options = || Options { max_length: Some(2), overflow: Overflow::RejectPublish, ..Options::default() };
+    let options = || {
+        Options::default().with(|settings| {
+            settings.max_length = Some(2);
+            settings.overflow = Overflow::RejectPublish;
+        })
+    };
     let mut queue = migrating_queue(options());
     assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"xyz"))), "!");
     assert_eq!(apply_and_show(&mut queue, migrated(batch(b"ab"))), "");
@@ -170,7 +174,12 @@ fn a_full_queue_accepts_migrated_messages() {
 
 #[test]
 fn a_full_queue_accepts_late_messages_of_the_predecessor() {
-    let options = || Options { max_length: Some(1), overflow: Overflow::RejectPublish, ..Options::default() };
+    let options = || {
+        Options::default().with(|settings| {
+            settings.max_length = Some(1);
+            settings.overflow = Overflow::RejectPublish;
+        })
+    };
     let mut queue = migrating_queue(options());
     apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"x")));
     apply_and_show(&mut queue, complete(options()));
@@ -183,7 +192,7 @@ fn a_full_queue_accepts_late_messages_of_the_predecessor() {
 
 #[test]
 fn migrated_messages_are_dropped_first() {
-    let options = || Options { max_length: Some(2), ..Options::default() };
+    let options = || Options::default().with(|it| it.max_length = Some(2));
     let mut queue = migrating_queue(options());
     apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"wxyz")));
     apply_and_show(&mut queue, migrated(batch(b"ab")));

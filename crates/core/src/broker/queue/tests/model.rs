@@ -7,7 +7,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::test_queue::{ExpectedState, TestQueue, message};
-use crate::broker::arguments::{Overflow, RetrySchedule, RetrySettings, RetryType};
+use crate::broker::arguments::{Overflow, QueueType, RetrySettings, RetryType};
 use crate::broker::batch::Message;
 use crate::broker::queue::{BASIC_GET_CONSUMER, Options, Priorities, QueueCommand, Settlement};
 
@@ -117,32 +117,32 @@ pub(super) fn options(durable: bool) -> impl Strategy<Value = Options> {
         prop_oneof![1 => Just(None), 1 => prop_oneof![Just(0u8), 1u8..12, Just(255)].prop_map(Some)];
     (plain, limits(), retry(), max_priority).prop_map(move |(plain, limits, retry, max_priority)| {
         let (message_ttl_ms, dead_letters, single_active_consumer, delivery_limit) = plain;
-        let limits = Options {
-            durable,
-            message_ttl_ms,
-            retry,
-            priorities: max_priority.map(Priorities::up_to),
-            ..limits
-        };
+        let limits =
+            Options { durable, priorities: max_priority.map(Priorities::up_to), ..limits }.with(|settings| {
+                settings.message_ttl_ms = message_ttl_ms;
+                settings.retry = retry;
+            });
         let is_quorum = single_active_consumer && message_ttl_ms.is_none();
-        Options { dead_letters, single_active_consumer, is_quorum, delivery_limit, ..limits }
+        let queue_type = if is_quorum { QueueType::Quorum } else { QueueType::Classic };
+        Options { dead_letters, ..limits }.with(|settings| {
+            settings.single_active_consumer = single_active_consumer;
+            settings.queue_type = queue_type;
+            settings.delivery_limit = delivery_limit;
+        })
     })
 }
 
-fn retry() -> impl Strategy<Value = Option<RetrySchedule>> {
+fn retry() -> impl Strategy<Value = RetrySettings> {
     let kind = prop_oneof![Just(RetryType::All), Just(RetryType::Failed), Just(RetryType::Returned)];
     let settings = (kind, 1u64..300, prop::option::of(1u64..500), prop::option::of(1001u64..3000), 0u8..50);
-    let retry = settings.prop_map(|(kind, min_ms, max_ms, multiplier_milli, jitter)| {
-        let settings = RetrySettings {
-            kind: Some(kind),
-            min_ms: Some(min_ms),
-            max_ms,
-            multiplier_milli: multiplier_milli.filter(|_| max_ms.is_some()),
-            jitter_percent: Some(jitter),
-        };
-        settings.schedule()
+    let retry = settings.prop_map(|(kind, min_ms, max_ms, multiplier_milli, jitter)| RetrySettings {
+        kind: Some(kind),
+        min_ms: Some(min_ms),
+        max_ms,
+        multiplier_milli: multiplier_milli.filter(|_| max_ms.is_some()),
+        jitter_percent: Some(jitter),
     });
-    prop_oneof![1 => Just(None), 1 => retry]
+    prop_oneof![1 => Just(RetrySettings::default()), 1 => retry]
 }
 
 fn delivery_limit() -> impl Strategy<Value = Option<u64>> {
@@ -158,11 +158,12 @@ fn limits() -> impl Strategy<Value = Options> {
         Just(Overflow::RejectPublish),
         Just(Overflow::RejectPublishDlx)
     ];
-    (length, bytes, overflow).prop_map(|(max_length, max_length_bytes, overflow)| Options {
-        max_length,
-        max_length_bytes,
-        overflow,
-        ..Options::default()
+    (length, bytes, overflow).prop_map(|(max_length, max_length_bytes, overflow)| {
+        Options::default().with(|settings| {
+            settings.max_length = max_length;
+            settings.max_length_bytes = max_length_bytes;
+            settings.overflow = overflow;
+        })
     })
 }
 
@@ -215,14 +216,14 @@ impl TestQueue {
             Step::Checkpoint if self.options.durable => {
                 self.checkpoint(checkpoint_start.take().unwrap_or(self.events.len()));
             }
-            Step::Change(options) => self.change(Options {
-                durable: self.options.durable,
-                single_active_consumer: self.options.single_active_consumer,
-                delivery_limit: self.options.delivery_limit,
-                retry: self.options.retry,
-                priorities: self.options.priorities,
-                ..*options
-            }),
+            Step::Change(options) => self.change(
+                Options { durable: self.options.durable, priorities: self.options.priorities, ..*options }
+                    .with(|settings| {
+                        settings.single_active_consumer = self.options.settings.single_active_consumer;
+                        settings.delivery_limit = self.options.settings.delivery_limit;
+                        settings.retry = self.options.settings.retry;
+                    }),
+            ),
             Step::Cancel(_) | Step::RefillWindow(..) | Step::BeginCheckpoint | Step::Checkpoint => {}
         }
     }
@@ -234,7 +235,7 @@ impl TestQueue {
     /// Returns the bits of the persistent messages. The model expects records as published, and a quorum queue would
     /// make transient ones persistent.
     fn as_stored(&self, persistent: u8) -> u8 {
-        if self.options.is_quorum { u8::MAX } else { persistent }
+        if self.options.settings.is_quorum() { u8::MAX } else { persistent }
     }
 
     fn publish_random(

@@ -118,7 +118,8 @@ fn a_new_message_with_high_priority_is_delivered_next() {
 
 #[test]
 fn a_length_limit_drops_the_message_that_is_next() {
-    let mut queue = by_priority(Options { max_length: Some(3), dead_letters: true, ..Options::default() });
+    let mut queue =
+        by_priority(Options { dead_letters: true, ..Options::default() }.with(|it| it.max_length = Some(3)));
     publish(&mut queue, &[0, 5, 5, 0]);
     assert_eq!(queue.dead_letters.len(), 1);
     assert_eq!((rank_of(queue.dead_letters[0].0), queue.dead_letters[0].1), (5, DeathReason::MaxLength));
@@ -129,7 +130,7 @@ fn a_length_limit_drops_the_message_that_is_next() {
 
 #[test]
 fn the_queue_ttl_applies_to_each_priority() {
-    let mut queue = by_priority(Options { message_ttl_ms: Some(100), ..Options::default() });
+    let mut queue = by_priority(Options::default().with(|it| it.message_ttl_ms = Some(100)));
     publish(&mut queue, &[0, 0]);
     queue.advance(60);
     publish(&mut queue, &[9, 4]);
@@ -180,7 +181,7 @@ fn the_newest_of_the_lowest_priority_are_spilled_first() {
 
 #[test]
 fn spilled_messages_are_loaded_once_when_they_may_expire() {
-    let mut queue = by_priority(Options { message_ttl_ms: Some(100), ..Options::default() });
+    let mut queue = by_priority(Options::default().with(|it| it.message_ttl_ms = Some(100)));
     let body = [0; LARGE / 2];
     queue.now_ms = 1050;
     queue.publish(&[message(&body, 1000), message(&body, 1010), message(&body, 1050)]);

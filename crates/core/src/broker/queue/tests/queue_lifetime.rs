@@ -6,7 +6,7 @@ use crate::broker::queue::{Effect, QueueCommand, Settlement};
 
 #[test]
 fn an_unused_queue_expires() {
-    let mut queue = test_queue(Options { expires_ms: Some(100), ..Options::default() });
+    let mut queue = test_queue(Options::default().with(|it| it.expires_ms = Some(100)));
     queue.publish_bodies(&[1, 2, 3]);
     assert_eq!(queue.queue.next_due_at_ms(), Some(1100));
     queue.advance(60);
@@ -21,7 +21,7 @@ fn an_unused_queue_expires() {
 
 #[test]
 fn a_consumer_prevents_expiry_and_its_end_restarts_the_time() {
-    let mut queue = test_queue(Options { expires_ms: Some(100), ..Options::default() });
+    let mut queue = test_queue(Options::default().with(|it| it.expires_ms = Some(100)));
     queue.now_ms += 100;
     queue.consume(7, |_| {});
     queue.advance(1000);
@@ -97,7 +97,7 @@ fn auto_delete_waits_for_earlier_dead_letters_but_not_for_later_ones() {
 #[test]
 fn a_new_expiry_time_does_not_cancel_an_auto_delete() {
     let mut queue = cancelled_with_dead_letters();
-    queue.change(Options { expires_ms: Some(60_000), ..queue.options.clone() });
+    queue.change(queue.options.clone().with(|it| it.expires_ms = Some(60_000)));
     queue.complete_dead_letters(2);
     assert_eq!(queue.end_effects, [Effect::AutoDelete]);
 }
@@ -123,7 +123,8 @@ fn using_a_queue_cancels_its_pending_deletion() {
 
 #[test]
 fn expiry_waits_for_dead_letters_without_a_timer() {
-    let mut queue = test_queue(Options { expires_ms: Some(100), dead_letters: true, ..Options::default() });
+    let mut queue =
+        test_queue(Options { dead_letters: true, ..Options::default() }.with(|it| it.expires_ms = Some(100)));
     queue.publish_expiring(1, 100);
     queue.advance(100);
     assert_eq!((queue.queue.next_due_at_ms(), &queue.end_effects[..]), (None, &[][..]));
@@ -139,7 +140,10 @@ fn expiry_waits_for_overdue_messages_in_the_cold_store() {
     for _ in 0..9 {
         queue.publish(&[message(&[7; 17 * 1024], 1000)]);
     }
-    queue.change(Options { message_ttl_ms: Some(50), expires_ms: Some(100), ..queue.options.clone() });
+    queue.change(queue.options.clone().with(|settings| {
+        settings.message_ttl_ms = Some(50);
+        settings.expires_ms = Some(100);
+    }));
     queue.spill(usize::MAX);
     queue.finish_writes(usize::MAX);
     queue.queue.pause_dead_letters();

@@ -38,7 +38,7 @@ fn work(queue: &mut TestQueue, ms_per_job: u64) -> usize {
 
 #[test]
 fn a_slow_worker_reads_a_chunk_once_for_each_window() {
-    let with_ttl = Options { message_ttl_ms: Some(1 << 30), ..Options::default() };
+    let with_ttl = Options::default().with(|it| it.message_ttl_ms = Some(1 << 30));
     for (options, due_at_ms) in
         [(Options::default(), None), (Options::default(), Some(1 << 40)), (with_ttl, None)]
     {

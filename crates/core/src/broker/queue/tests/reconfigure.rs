@@ -27,11 +27,11 @@ impl TestQueue {
 }
 
 fn length_limit(max: u64) -> Options {
-    Options { max_length: Some(max), ..Options::default() }
+    Options::default().with(|it| it.max_length = Some(max))
 }
 
 fn bytes_limit(max: u64) -> Options {
-    Options { max_length_bytes: Some(max), ..Options::default() }
+    Options::default().with(|it| it.max_length_bytes = Some(max))
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn a_queue_can_grow_after_its_limit_was_removed() {
     queue.change(Options::default());
     queue.publish_bodies(&[4, 5]);
     assert_eq!(queue.seqs(ExpectedState::Ready), [1, 2, 3, 4]);
-    queue.change(Options { overflow: Overflow::RejectPublish, ..length_limit(2) });
+    queue.change(length_limit(2).with(|it| it.overflow = Overflow::RejectPublish));
     queue.publish_bodies(&[6]);
     assert_eq!(
         (queue.seqs(ExpectedState::Ready).len(), queue.rejected.len()),
@@ -156,7 +156,7 @@ fn a_shorter_ttl_applies_to_existing_messages() {
     queue.publish_many(3 * MESSAGES_PER_STEP);
     queue.advance(50);
     queue.publish_bodies(&[1]);
-    queue.change(Options { message_ttl_ms: Some(40), ..Options::default() });
+    queue.change(Options::default().with(|it| it.message_ttl_ms = Some(40)));
     queue.tick_until_idle();
     assert_eq!(queue.seqs(ExpectedState::Ready), [3 * MESSAGES_PER_STEP]);
     queue.change(Options::default());
@@ -216,7 +216,7 @@ fn a_new_dead_letter_exchange_applies_to_later_events() {
 fn the_time_without_use_starts_with_the_change() {
     let mut queue = default_queue();
     queue.advance(1000);
-    queue.change(Options { expires_ms: Some(100), ..Options::default() });
+    queue.change(Options::default().with(|it| it.expires_ms = Some(100)));
     queue.advance(99);
     assert!(queue.end_effects.is_empty());
     queue.advance(1);
@@ -229,7 +229,7 @@ fn a_new_delivery_limit_counts_earlier_requeues() {
     queue.publish_bodies(&[1]);
     queue.consume(1, |_| {});
     queue.settle(Settlement::Requeue, 1, &[0]);
-    queue.change(Options { delivery_limit: Some(1), ..Options::default() });
+    queue.change(Options::default().with(|it| it.delivery_limit = Some(1)));
     queue.settle(Settlement::Requeue, 1, &[0]);
     queue.complete_dead_letters(1);
     assert_eq!(queue.queue.states.store.alive(), 0);

@@ -225,10 +225,11 @@ fn an_ack_settles_deliveries_of_the_previous_leader() {
 /// Creates a new leader with dead-lettering and a retry delay of one second. The previous leader has
 /// delivered its three messages.
 fn leader_after_failover() -> TestQueue {
-    let settings =
-        RetrySettings { kind: Some(RetryType::All), min_ms: Some(1000), ..RetrySettings::default() };
-    let options =
-        Options { dead_letters: true, message_ttl_ms: Some(500), retry: settings.schedule(), ..plain() };
+    let retry = RetrySettings { kind: Some(RetryType::All), min_ms: Some(1000), ..RetrySettings::default() };
+    let options = Options { dead_letters: true, ..plain() }.with(|settings| {
+        settings.message_ttl_ms = Some(500);
+        settings.retry = retry;
+    });
     let mut leader = test_queue(options);
     leader.publish_segments(&[1, 2, 3]);
     leader.consume(7, |_| {});
@@ -312,7 +313,10 @@ fn messages_in_a_retry_delay_can_be_settled_by_their_previous_consumer() {
 
 #[test]
 fn a_consumer_keeps_its_deliveries_and_its_prefetch_on_the_next_leader() {
-    let mut leader = test_queue(Options { message_ttl_ms: Some(500), max_length: Some(2), ..plain() });
+    let mut leader = test_queue(plain().with(|settings| {
+        settings.message_ttl_ms = Some(500);
+        settings.max_length = Some(2);
+    }));
     leader.consume(7, |spec| spec.prefetch = 2);
     leader.publish_bodies(&[1, 2, 3, 4]);
     leader.now_ms += 400;
@@ -358,7 +362,8 @@ fn a_consumer_receives_the_next_message_if_another_settled_its_last() {
 
 #[test]
 fn deliveries_of_the_previous_leader_can_be_requeued_or_rejected() {
-    let mut leader = test_queue(Options { dead_letters: true, delivery_limit: Some(9), ..plain() });
+    let mut leader =
+        test_queue(Options { dead_letters: true, ..plain() }.with(|it| it.delivery_limit = Some(9)));
     leader.publish_bodies(&[1, 2]);
     leader.consume(7, |_| {});
     let mut next = new_leader(&leader);

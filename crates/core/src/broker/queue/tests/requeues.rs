@@ -12,7 +12,7 @@ use crate::broker::queue::{
 };
 
 fn limited(limit: u64) -> Options {
-    Options { durable: true, delivery_limit: Some(limit), ..Options::default() }
+    Options { durable: true, ..Options::default() }.with(|it| it.delivery_limit = Some(limit))
 }
 
 fn dead_lettering(limit: u64) -> Options {
@@ -44,7 +44,7 @@ fn the_delivery_limit_is_the_number_of_requeues() {
 #[test]
 fn withdrawn_deliveries_are_neither_counted_nor_delayed() {
     let retry = RetrySettings { kind: Some(RetryType::All), min_ms: Some(100), ..RetrySettings::default() };
-    let options = Options { retry: retry.schedule(), ..limited(0) };
+    let options = limited(0).with(|it| it.retry = retry);
     let (mut queue, mut effects) = (Queue::new(options, 0), Vec::new());
     queue.apply(QueueCommand::Enqueue(Batch::of([Message::default()])), 0, &mut effects);
     for round in 0..3 {

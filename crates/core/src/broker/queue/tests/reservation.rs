@@ -86,7 +86,7 @@ impl TestQueue {
         self.last_delivered.clear();
         effects.into_iter().for_each(|effect| self.carry_out(effect));
         if was_at_rest {
-            assert_eq!(numbered.is_some(), fits || self.options.overflow == Overflow::DropHead);
+            assert_eq!(numbered.is_some(), fits || self.options.settings.overflow == Overflow::DropHead);
         }
         let is_accepted = numbered.is_some();
         self.transactions.pending.extend(numbered);
@@ -209,7 +209,10 @@ fn consecutive_transactions_share_a_segment() {
 #[test]
 fn reserved_messages_count_towards_the_length_limit() {
     let overflow = Overflow::RejectPublish;
-    let mut queue = test_queue(Options { max_length: Some(3), overflow, ..Options::default() });
+    let mut queue = test_queue(Options::default().with(|settings| {
+        settings.max_length = Some(3);
+        settings.overflow = overflow;
+    }));
     queue.publish_bodies(&[1]);
     assert!(queue.reserve_bodies(&[2]));
     assert!(!queue.reserve_bodies(&[3, 4]));

@@ -12,7 +12,7 @@ use crate::broker::queue::{
 fn retrying(kind: RetryType) -> Options {
     let settings =
         RetrySettings { kind: Some(kind), min_ms: Some(100), max_ms: Some(250), ..RetrySettings::default() };
-    Options { durable: true, retry: settings.schedule(), ..Options::default() }
+    Options { durable: true, ..Options::default() }.with(|it| it.retry = settings)
 }
 
 /// Fetches and requeues a message. Returns its previous requeue count.
@@ -72,8 +72,9 @@ fn delayed_messages_return_to_their_old_position() {
 
 #[test]
 fn messages_beyond_the_delivery_limit_are_not_delayed() {
-    let mut queue =
-        test_queue(Options { delivery_limit: Some(1), dead_letters: true, ..retrying(RetryType::All) });
+    let mut queue = test_queue(
+        Options { dead_letters: true, ..retrying(RetryType::All) }.with(|it| it.delivery_limit = Some(1)),
+    );
     queue.publish_bodies(&[1]);
     get_and_requeue(&mut queue);
     queue.advance(100);
@@ -97,7 +98,7 @@ fn messages_expire_only_after_their_retry_delay() {
 
 #[test]
 fn delayed_messages_are_purged_and_count_towards_the_limit() {
-    let mut queue = test_queue(Options { max_length: Some(2), ..retrying(RetryType::All) });
+    let mut queue = test_queue(retrying(RetryType::All).with(|it| it.max_length = Some(2)));
     queue.publish_bodies(&[1, 2]);
     get_and_requeue(&mut queue);
     queue.publish_bodies(&[3]);

@@ -192,7 +192,8 @@ impl TestQueue {
             "message {seq} was delivered in the state {:?}",
             expected.state
         );
-        let is_shown = self.options.delivery_limit.is_some() || self.options.retry.is_some();
+        let is_shown = self.options.settings.delivery_limit.is_some()
+            || self.options.settings.retry.schedule().is_some();
         assert_eq!(
             (expected.was_delivered, expected.requeues * u32::from(is_shown)),
             (redelivered, requeues),
@@ -204,7 +205,7 @@ impl TestQueue {
     }
 
     pub(super) fn publish(&mut self, messages: &[Message<'_>]) {
-        if self.options.overflow != Overflow::DropHead {
+        if self.options.settings.overflow != Overflow::DropHead {
             // Expire overdue messages first, because they count towards the limits.
             self.apply(QueueCommand::Tick);
         }
@@ -240,7 +241,7 @@ impl TestQueue {
         if was_at_rest && !self.queue.has_overdue_messages {
             self.check_rejections(messages, before, &accepted);
         }
-        if self.options.priorities.is_some() && self.options.overflow != Overflow::DropHead {
+        if self.options.priorities.is_some() && self.options.settings.overflow != Overflow::DropHead {
             // The batch is enqueued in parts, so messages may be delivered before later ones with a higher
             // priority arrive.
             self.last_delivered.clear();
@@ -306,7 +307,8 @@ impl TestQueue {
             expected.state = match settlement {
                 Settlement::Ack => ExpectedState::Settled,
                 Settlement::Requeue | Settlement::Fail => {
-                    let (limit, retry) = (self.options.delivery_limit, self.options.retry);
+                    let (limit, retry) =
+                        (self.options.settings.delivery_limit, self.options.settings.retry.schedule());
                     expected.requeues += 1;
                     let cause = if settlement == Settlement::Fail {
                         RequeueCause::Failed
@@ -465,7 +467,7 @@ impl TestQueue {
 }
 
 fn is_limited(options: &Options) -> bool {
-    options.max_length.is_some() || options.max_length_bytes.is_some()
+    options.settings.max_length.is_some() || options.settings.max_length_bytes.is_some()
 }
 
 /// A write without parts changes only the descriptor.

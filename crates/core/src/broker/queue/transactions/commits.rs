@@ -322,10 +322,10 @@ impl Queue {
         self.send_forwards(|_| true, effects);
         let tables = self.states.store.tables();
         // A released delayed message waits for its due time. Sent now, one that a job has released would arrive early.
-        let has_half_messages = self.options.settings().transactions.is_some();
+        let has_half_messages = self.options.features().transactions.is_some();
         let released = tables.released().keys().filter(|_| has_half_messages);
         let released = released.map(|seq| (*seq, DeathReason::Committed));
-        let reason = |seq| match self.options.delivery_limit {
+        let reason = |seq| match self.options.settings.delivery_limit {
             Some(limit) if u64::from(self.states.store.requeues(seq)) > limit => DeathReason::DeliveryLimit,
             _ => DeathReason::Rejected,
         };
@@ -359,7 +359,7 @@ impl Queue {
     #[must_use]
     pub fn commit_key(&self, source: QueueId, seq: u64) -> Option<CommitKey> {
         // Delayed messages are released too, but travel as dead letters, which a full target may refuse.
-        self.options.settings().transactions.as_ref()?;
+        self.options.features().transactions.as_ref()?;
         let number = *self.states.store.tables().released().get(&seq)?;
         Some(CommitKey { source, number, completed_below: self.states.store.commits_completed_below() })
     }

@@ -92,7 +92,9 @@ impl TestShard {
         let declare = topology::Command::declare_queue("/", "durable", true);
         let entry = self.shard.shared.change_topology(|it| it.apply(declare)).unwrap().queue.unwrap();
         let id = entry.id;
-        let queue = Queue::new(Options { deduplication, ..queue_options(&entry) }, NOW_MS);
+        let mut options = queue_options(&entry);
+        options.settings.deduplication = deduplication.map(Box::new);
+        let queue = Queue::new(options, NOW_MS);
         self.shard.insert(entry, queue);
         id
     }

@@ -164,7 +164,7 @@ impl Groups {
             is_ready && (group.waiting == 0 || self.waiting.first(id).is_none_or(|head| seq <= head));
         // Messages that have failed twice are always tried alone. Otherwise each of several bad messages in a row would
         // cost the good ones behind them another failure, and so would each change of the leader.
-        let failures_min = queue.options.delivery_limit.unwrap_or(u64::MAX).clamp(1, 2);
+        let failures_min = queue.options.settings.delivery_limit.unwrap_or(u64::MAX).clamp(1, 2);
         let is_trial =
             group.trial != Trial::None || u64::from(queue.states.store.requeues(seq)) >= failures_min;
         if is_next

@@ -508,5 +508,5 @@ impl KeyedDelivery {
 
 /// Whether no more messages can be parked.
 pub(in crate::broker::queue) fn is_stalled(states: &MessageStates, options: &Options) -> bool {
-    states.requeued().len() >= PARKED_MAX && options.settings().groups.is_some()
+    states.requeued().len() >= PARKED_MAX && options.features().groups.is_some()
 }

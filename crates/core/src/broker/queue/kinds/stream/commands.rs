@@ -99,7 +99,7 @@ impl Queue {
     /// Must run before a message that is not from a backup gets its offset. The first one in a restored stream skips all
     /// offsets that the original stream may have used.
     pub(in crate::broker::queue) fn skip_restored_offsets(&mut self, now_ms: u64) {
-        if self.options.settings().stream.is_some_and(|it| self.states.store.next_seq(0) < it.restored_below)
+        if self.options.features().stream.is_some_and(|it| self.states.store.next_seq(0) < it.restored_below)
         {
             self.skip_offsets(now_ms);
         }
@@ -111,7 +111,7 @@ impl Queue {
     /// The new offset follows from the time. A fixed distance would not do: two restores of one backup would continue at
     /// the same offset, and a consumer that has read the messages after the first would miss those after the second.
     pub fn skip_offsets(&mut self, now_ms: u64) -> Option<u64> {
-        let StreamSettings { initial_offset: initial, restored_below, .. } = self.options.settings().stream?;
+        let StreamSettings { initial_offset: initial, restored_below, .. } = self.options.features().stream?;
         let used = self.states.store.next_seq(0).max(initial).max(restored_below);
         let by_time = now_ms
             .checked_sub(OFFSETS_EPOCH_MS)

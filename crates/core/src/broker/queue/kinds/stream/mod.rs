@@ -65,7 +65,7 @@ impl Stream {
     pub(super) fn configure(&mut self, queue: &mut Queue) {
         // A consumer may have started after messages that a crash has lost. Their offsets must not be used again.
         let stored = queue.states.store.tables().offsets().values().map(|stored| stored.offset);
-        let next = stored.fold(queue.options.settings().stream.map_or(0, |it| it.initial_offset), u64::max);
+        let next = stored.fold(queue.options.features().stream.map_or(0, |it| it.initial_offset), u64::max);
         if next > queue.states.lanes().get(0).next_seq() {
             queue.states.store.record(&Change::SkipTo(next));
         }

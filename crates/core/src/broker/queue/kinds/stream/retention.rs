@@ -57,7 +57,7 @@ impl Retention {
     /// Deletes segments that exceed a limit. The one with the last message before `end` stays. Returns whether it
     /// has deleted any.
     pub(super) fn enforce(&mut self, queue: &mut Queue, end: u64, now_ms: u64) -> bool {
-        let Some(settings) = queue.options.settings().stream else { return false };
+        let Some(settings) = queue.options.features().stream else { return false };
 
         let is_check_due = now_ms >= self.check_at_ms;
         if is_check_due {

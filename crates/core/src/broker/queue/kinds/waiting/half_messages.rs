@@ -88,7 +88,7 @@ impl Queue {
             return self.states.record_due_time(seq, effects);
         };
         let Some(((half, _), settings)) =
-            batch::read(&record).zip(self.options.settings().transactions.as_ref())
+            batch::read(&record).zip(self.options.features().transactions.as_ref())
         else {
             return;
         };
@@ -117,7 +117,7 @@ impl Queue {
         records: Vec<(u64, Bytes)>,
         effects: &mut Vec<Effect>,
     ) -> OperationResult {
-        if self.options.settings().transactions.as_ref().is_none_or(|settings| settings.check_queue.is_none())
+        if self.options.features().transactions.as_ref().is_none_or(|settings| settings.check_queue.is_none())
         {
             return OperationResult::Conflict("the exchange has no transaction-check-queue".to_owned());
         }
@@ -133,7 +133,7 @@ impl Queue {
     /// `x-delay-id` and replace others. Its publisher may have no permission for other exchanges.
     pub(in crate::broker::queue) fn delay_committed(&mut self, batch: &Batch) -> Batch {
         let Some((mut message, _)) = batch::read(&batch.records) else { return Batch::default() };
-        let is_own = self.options.settings().exchange.as_deref().map(str::as_bytes) == Some(message.exchange);
+        let is_own = self.options.features().exchange.as_deref().map(str::as_bytes) == Some(message.exchange);
         message.role = match named::delay_intent(properties::headers(message.header)) {
             Ok(Intent::Store(role)) if is_own => role,
             _ => Role::Message,

@@ -191,7 +191,7 @@ impl Queue {
     /// Releases the delayed messages that a job has claimed and is about to move.
     pub(in crate::broker::queue) fn prepare_move(&mut self, seqs: Vec<u64>) -> OperationResult {
         // The release of a half message would commit it.
-        let has_delays = self.options.belongs_to_exchange() && self.options.settings().transactions.is_none();
+        let has_delays = self.options.belongs_to_exchange() && self.options.features().transactions.is_none();
         let mut count = 0;
         for seq in seqs {
             if has_delays && self.states.is_claimed(seq) && self.log_release(seq) {

@@ -47,7 +47,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 fn add_tenants(stored: &mut StoredQueue, unacked_max: u32) {
     let mut options = stored.queue.options.clone();
-    options.features.as_mut().unwrap().tenants = Some(by_header("tenant", unacked_max));
+    options.settings.features.as_mut().unwrap().tenants = Some(by_header("tenant", unacked_max));
     stored.apply(QueueCommand::SetOptions(Box::new(options)));
 }
 
@@ -166,15 +166,7 @@ proptest! {
         let groups = Some(by_header("group", unacked_max));
         let tenants = tenant_unacked_max.map(|max| by_header("tenant", max));
         let retry = RetrySettings { kind: Some(RetryType::All), min_ms: retry_ms, ..Default::default() };
-        let options = Options {
-            retry: retry.schedule(),
-            priorities,
-            single_active_consumer,
-            delivery_limit,
-            max_length,
-            dead_letters: true,
-            ..options(Features { groups, tenants, ..Features::default() })
-        };
+        let options = Options { priorities, dead_letters: true, ..options(Features { groups, tenants, ..Features::default() }) }.with(|settings| { settings.retry = retry; settings.single_active_consumer = single_active_consumer; settings.delivery_limit = delivery_limit; settings.max_length = max_length; });
         let stored = StoredQueue::new(options);
         let mut model = Model { stored, unacked_max: unacked_max as usize, ..Model::default() };
         steps.into_iter().for_each(|step| model.step(step));
@@ -398,7 +390,7 @@ fn expired_messages_do_not_count_as_parked_in_their_group() {
 
 #[test]
 fn a_blocked_group_forgets_messages_that_were_dropped_or_purged() {
-    let mut stored = StoredQueue::new(Options { max_length: Some(400), ..with_groups() });
+    let mut stored = StoredQueue::new(with_groups().with(|it| it.max_length = Some(400)));
     stored.consume(1, 0, None);
     for _ in 0..5000 {
         stored.publish([message(70)]);
@@ -417,8 +409,9 @@ fn a_bad_message_does_not_use_up_the_delivery_limit_of_its_group() {
     for (bad, delivery_limit) in [(&[0][..], 1), (&[3], 3), (&[2, 3, 4, 7], 3)] {
         let features = Features { groups: Some(by_header("group", 10)), ..Features::default() };
         let delivery_limit = Some(delivery_limit);
-        let mut stored =
-            StoredQueue::new(Options { delivery_limit, dead_letters: true, ..options(features) });
+        let mut stored = StoredQueue::new(
+            Options { dead_letters: true, ..options(features) }.with(|it| it.delivery_limit = delivery_limit),
+        );
         stored.publish((0..10).map(message));
         let mut acked = Vec::new();
         for id in 1..30 {

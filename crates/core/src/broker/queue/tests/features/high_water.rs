@@ -89,7 +89,8 @@ fn a_single_node_waits_for_a_sync_only_at_the_start_of_a_backlog() {
 
 #[test]
 fn dead_letters_that_became_due_during_an_outage_are_not_marked() {
-    let delays = Options { message_ttl_ms: Some(30_000), dead_letters: true, ..Options::default() };
+    let delays =
+        Options { dead_letters: true, ..Options::default() }.with(|it| it.message_ttl_ms = Some(30_000));
     let mut stored = StoredQueue::new(Options { durable: true, logs_high_water_marks: true, ..delays });
     let message = stored.batch([Numbered::new(0)]).records;
     stored.publish([Numbered::new(0)]);

@@ -26,7 +26,7 @@ use crate::protocol::properties::Properties;
 use crate::protocol::{properties, table};
 
 fn options(features: Features) -> Options {
-    Options { durable: true, features: Some(Box::new(features)), ..Options::default() }
+    Options { durable: true, ..Options::default() }.with(|it| it.features = Some(Box::new(features)))
 }
 
 fn by_header(name: &str, unacked_max: u32) -> KeySettings {

@@ -293,7 +293,7 @@ fn a_released_retry_stays_released_after_a_crash() {
         let settings =
             RetrySettings { kind: Some(RetryType::All), min_ms: Some(60_000), ..RetrySettings::default() };
         let mut stored =
-            StoredQueue::new(Options { durable: true, retry: settings.schedule(), ..Options::default() });
+            StoredQueue::new(Options { durable: true, ..Options::default() }.with(|it| it.retry = settings));
         stored.publish([Numbered::new(1), Numbered::new(2)]);
         stored.consume(7, 2, None);
         let seq = stored.received[0].seq;

@@ -11,7 +11,9 @@ use crate::broker::queue::{ConsumerSpec, Options, QueueCommand};
 
 pub(super) fn partition(is_stream: bool) -> StoredQueue {
     let features = Features { stream: is_stream.then(StreamSettings::default), ..Features::default() };
-    StoredQueue::new(Options { single_active_consumer: !is_stream, replicated: true, ..options(features) })
+    StoredQueue::new(
+        Options { replicated: true, ..options(features) }.with(|it| it.single_active_consumer = !is_stream),
+    )
 }
 
 /// The worker's connection and its consumer have the same ID.

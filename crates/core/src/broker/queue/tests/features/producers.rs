@@ -11,13 +11,16 @@ use crate::broker::arguments::{Features, Overflow, ProducerSettings, SequenceMod
 use crate::broker::batch::Batch;
 use crate::broker::deduplication::{DEFAULT_HEADER, Deduplication};
 use crate::broker::queue::{
-    CommitPart, Effect, Forwards, Notice, Operation, OperationResult, Options, PartRefusal, ProducerInfo,
+    CommitPart, Effect, Forwards, Notice, Operation, OperationResult, PartRefusal, ProducerInfo,
 };
 
 fn queue(producers_max: u64, max_length: Option<u64>) -> StoredQueue {
     let producers = Some(ProducerSettings { mode: SequenceMode::DetectGaps, producers_max });
     let options = options(Features { producers, ..Features::default() });
-    StoredQueue::new(Options { max_length, overflow: Overflow::RejectPublish, ..options })
+    StoredQueue::new(options.with(|settings| {
+        settings.max_length = max_length;
+        settings.overflow = Overflow::RejectPublish;
+    }))
 }
 
 /// The thousands are the producer, and the rest is the sequence number.
@@ -224,8 +227,9 @@ fn a_gap_is_reported_once_if_it_stays_for_ten_seconds() {
 
 #[test]
 fn a_committed_repetition_of_a_sequence_number_leaves_its_id_free() {
-    let deduplication = Some(Deduplication { ttl_ms: Some(100), ..Deduplication::default() });
-    let mut stored = StoredQueue::new(Options { deduplication, ..queue(9, None).queue.options });
+    let deduplication = Some(Box::new(Deduplication { ttl_ms: Some(100), ..Deduplication::default() }));
+    let mut stored =
+        StoredQueue::new(queue(9, None).queue.options.with(|it| it.deduplication = deduplication));
     let with_id = |number, id, sequence| {
         let message = Numbered::new(number).with_text(DEFAULT_HEADER, id).with_text("x-producer-name", 0);
         message.with("x-sequence-number", &AMQPValue::LongLongInt(sequence))

@@ -54,27 +54,30 @@ fn step() -> impl Strategy<Value = Step> {
 /// Returns the options of a declaration under a policy.
 fn options_of([replicated, has_priorities, is_stream]: [bool; 3], policy: [bool; 10]) -> Options {
     let [ids, while_queued, producers, groups, tenants, ttl, limit, rejects, dead_letters, retry] = policy;
-    let deduplication = ids.then(|| Deduplication { size: 5, while_queued, ..Deduplication::default() });
+    let deduplication =
+        ids.then(|| Box::new(Deduplication { size: 5, while_queued, ..Deduplication::default() }));
     let producers =
         producers.then_some(ProducerSettings { mode: SequenceMode::DetectGaps, producers_max: 2 });
     if is_stream {
         let features = Features { producers, stream: Some(StreamSettings::default()), ..Features::default() };
-        return Options { replicated, deduplication, ..options(features) };
+        return Options { replicated, ..options(features) }.with(|it| it.deduplication = deduplication);
     }
     let (groups, tenants) = (groups.then(|| by_header("key", 2)), tenants.then(|| by_header("key", 0)));
     let delay = RetrySettings { kind: Some(RetryType::All), min_ms: Some(100), ..RetrySettings::default() };
     Options {
         replicated,
-        deduplication,
         dead_letters,
         priorities: has_priorities.then_some(Priorities::QUORUM),
-        message_ttl_ms: ttl.then_some(400),
-        max_length: limit.then_some(8),
-        overflow: if rejects { Overflow::RejectPublish } else { Overflow::DropHead },
-        retry: delay.schedule().filter(|_| retry),
-        delivery_limit: retry.then_some(2),
         ..options(Features { producers, groups, tenants, ..Features::default() })
     }
+    .with(|settings| {
+        settings.deduplication = deduplication;
+        settings.message_ttl_ms = ttl.then_some(400);
+        settings.max_length = limit.then_some(8);
+        settings.overflow = if rejects { Overflow::RejectPublish } else { Overflow::DropHead };
+        settings.retry = if retry { delay } else { RetrySettings::default() };
+        settings.delivery_limit = retry.then_some(2);
+    })
 }
 
 fn message(seed: u8) -> Numbered {
@@ -179,8 +182,11 @@ fn with_id(number: u64) -> Numbered {
 }
 
 fn deduplicating_queue() -> StoredQueue {
-    let deduplication = Some(Deduplication { while_queued: true, ..Deduplication::default() });
-    StoredQueue::new(Options { deduplication, dead_letters: true, ..options(Features::default()) })
+    let deduplication = Some(Box::new(Deduplication { while_queued: true, ..Deduplication::default() }));
+    StoredQueue::new(
+        Options { dead_letters: true, ..options(Features::default()) }
+            .with(|it| it.deduplication = deduplication),
+    )
 }
 
 fn reserve(stored: &mut StoredQueue, message: Numbered, settlements: Vec<CommitSettlement>) -> Reserved {

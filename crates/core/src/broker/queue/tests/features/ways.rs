@@ -6,7 +6,7 @@ use amq_protocol::types::AMQPValue;
 use super::stored_queue::{Incident, StoredQueue};
 use super::{Numbered, by_header, options};
 use crate::broker::arguments::{Features, Overflow, ProducerSettings, SequenceMode};
-use crate::broker::deduplication::{DEFAULT_HEADER, Deduplication};
+use crate::broker::deduplication::DEFAULT_HEADER;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{CommitKey, MigrationState, Options, Priorities, QueueCommand, Settlement};
 
@@ -14,12 +14,17 @@ const GUIDE: &str = include_str!("../../../../../../../docs/reference/ways-into-
 
 #[test]
 fn migrated_messages_meet_the_checks_of_the_table() {
-    let limited = |overflow, features| Options { max_length: Some(1), overflow, ..options(features) };
+    let limited = |overflow, features| {
+        options(features).with(|settings| {
+            settings.max_length = Some(1);
+            settings.overflow = overflow;
+        })
+    };
     let producers = Some(ProducerSettings { mode: SequenceMode::Deduplicate, producers_max: 1 });
     let columns = [
         limited(Overflow::DropHead, Features::default()),
         limited(Overflow::RejectPublish, Features::default()),
-        Options { deduplication: Some(Deduplication::default()), ..options(Features::default()) },
+        options(Features::default()).with(|it| it.deduplication = Some(Box::default())),
         options(Features { producers, ..Features::default() }),
         limited(
             Overflow::RejectPublish,
@@ -38,8 +43,8 @@ fn migrated_messages_meet_the_checks_of_the_table() {
         (0..2).for_each(|_| stored.apply(QueueCommand::EnqueueMigrated(batch.clone(), 0)));
         let outcome = match (
             stored.queue.counts().ready,
-            stored.queue.options.overflow,
-            stored.queue.options.max_length,
+            stored.queue.options.settings.overflow,
+            stored.queue.options.settings.max_length,
         ) {
             (2, ..) => "stored",
             (1, Overflow::DropHead, Some(_)) => "pushes out",
@@ -51,8 +56,8 @@ fn migrated_messages_meet_the_checks_of_the_table() {
 
 #[test]
 fn requeue_counts_continue_in_the_successor() {
-    let limited =
-        Options { durable: true, delivery_limit: Some(2), dead_letters: true, ..Options::default() };
+    let limited = Options { durable: true, dead_letters: true, ..Options::default() }
+        .with(|it| it.delivery_limit = Some(2));
     let mut stored =
         StoredQueue::new(Options { migration: MigrationState::InProgress, replicated: true, ..limited });
     for (number, requeues) in [(1, 2), (2, 0)] {
