@@ -4,7 +4,7 @@
 use amq_protocol::types::AMQPValue;
 use serde::{Deserialize, Serialize};
 
-use super::arguments::ArgumentCheck;
+use super::arguments::ValueCheck;
 use super::batch::{Message, Role};
 use crate::protocol::table::Field;
 use crate::protocol::{properties, table};
@@ -153,7 +153,7 @@ fn flag(headers: &[u8], name: &'static [u8]) -> Result<bool, InvalidHeader> {
     match table::find(headers, name).and_then(|field| field.to_value()) {
         None => Ok(false),
         Some(AMQPValue::Boolean(flag)) => Ok(flag),
-        Some(other) => Err(InvalidHeader { name, reason: ArgumentCheck::Bool.expected(&other) }),
+        Some(other) => Err(InvalidHeader { name, reason: ValueCheck::Bool.expected(&other) }),
     }
 }
 
@@ -176,7 +176,7 @@ fn check_id(headers: &[u8], name: &'static [u8]) -> Result<(), InvalidHeader> {
         return Ok(());
     }
     let reason = match id.and_then(|field| field.to_value()) {
-        Some(id) => ArgumentCheck::Identifier.expected(&id),
+        Some(id) => ValueCheck::Identifier.expected(&id),
         None => "it is missing; expected a string of 1 to 255 bytes".to_owned(),
     };
     Err(InvalidHeader { name, reason })

@@ -7,9 +7,9 @@ use super::validate::invalid_argument;
 use super::value::number;
 use crate::protocol::error::AmqpError;
 
-pub(crate) const RATE_MAX: i64 = 1_000_000_000;
-pub(crate) const PERIOD_MS_MAX: i64 = 86_400_000;
-pub(crate) const UNACKED_MAX: i64 = 1_000_000;
+pub(super) const RATE_MAX: i64 = 1_000_000_000;
+pub(super) const PERIOD_MS_MAX: i64 = 86_400_000;
+pub(super) const UNACKED_MAX: i64 = 1_000_000;
 
 const RATE: &str = "x-delivery-rate";
 const TENANT_RATE: &str = "x-tenant-delivery-rate";

@@ -4,9 +4,9 @@ use std::fmt::Display;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 
-use super::QueueType;
-use super::validate::{QUEUE_ARGUMENTS, is_own_argument};
+use super::table::compared_by_rabbitmq;
 use super::value::{integer, plain_text, type_name};
+use super::{QueueType, queue_arguments};
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 const QUEUE_TYPE: &str = "x-queue-type";
@@ -62,63 +62,16 @@ pub(crate) fn check_equivalence(
     let current_type = QueueType::from_name(&queue_type(current)).unwrap_or_default();
     // RabbitMQ's classic queues ignore these in a redeclaration. One that has them relies on Warren.
     let is_extension = |name: &str| name == "x-delivery-limit" || name.starts_with("x-delayed-retry-");
-    let own = QUEUE_ARGUMENTS.iter().filter(|spec| spec.types.contains(&current_type)).map(|spec| spec.name);
-    let own = own.filter(|name| is_own_argument(name) || is_extension(name) && current.contains_key(name));
+    let own = queue_arguments()
+        .filter(|setting| setting.types.contains(&current_type))
+        .filter(|setting| {
+            setting.is_own_argument || is_extension(setting.name) && current.contains_key(setting.name)
+        })
+        .map(|setting| setting.name);
     compared_by_rabbitmq(current_type).iter().copied().chain(own).try_for_each(|name| match name {
         QUEUE_TYPE => compare_property(QUEUE_TYPE, queue_type(current), queue_type(requested), object),
         name => compare_argument(name, current, requested, object),
     })
-}
-
-/// The order is RabbitMQ's too, because the error names the first difference.
-fn compared_by_rabbitmq(queue_type: QueueType) -> &'static [&'static str] {
-    match queue_type {
-        QueueType::Classic => &[
-            "x-expires",
-            "x-message-ttl",
-            "x-dead-letter-exchange",
-            "x-dead-letter-routing-key",
-            "x-max-length",
-            "x-max-length-bytes",
-            "x-max-priority",
-            "x-overflow",
-            "x-queue-mode",
-            "x-queue-version",
-            "x-single-active-consumer",
-            QUEUE_TYPE,
-            "x-queue-master-locator",
-            "x-queue-leader-locator",
-        ],
-        QueueType::Quorum => &[
-            "x-dead-letter-exchange",
-            "x-dead-letter-routing-key",
-            "x-dead-letter-strategy",
-            "x-expires",
-            "x-max-length",
-            "x-max-length-bytes",
-            "x-max-in-memory-length",
-            "x-max-in-memory-bytes",
-            "x-overflow",
-            "x-single-active-consumer",
-            QUEUE_TYPE,
-            "x-quorum-initial-group-size",
-            "x-delivery-limit",
-            "x-message-ttl",
-            "x-queue-leader-locator",
-            // RabbitMQ has delayed retries from 4.3 on.
-            "x-delayed-retry-type",
-            "x-delayed-retry-min",
-            "x-delayed-retry-max",
-        ],
-        QueueType::Stream => &[
-            "x-max-length-bytes",
-            QUEUE_TYPE,
-            "x-max-age",
-            "x-stream-max-segment-size-bytes",
-            "x-initial-cluster-size",
-            "x-queue-leader-locator",
-        ],
-    }
 }
 
 fn queue_type(arguments: &FieldTable) -> String {

@@ -13,7 +13,7 @@ use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::properties::Properties;
 use crate::protocol::{properties, table};
 
-pub(crate) const PROPERTIES: &[&str] = &["routing_key", "user_id", "app_id", "correlation_id"];
+pub(super) const PROPERTIES: &[&str] = &["routing_key", "user_id", "app_id", "correlation_id"];
 
 /// Longer values are cut where they serve as names.
 const NAME_BYTES_MAX: usize = 255;

@@ -16,7 +16,7 @@
 use amq_protocol::types::FieldTable;
 use serde::{Deserialize, Serialize};
 
-use super::validate::{ArgumentCheck, invalid_argument};
+use super::validate::{ValueCheck, invalid_argument};
 use super::value::number;
 use crate::broker::exchange::hash::hash;
 use crate::broker::ids::ConnectionId;
@@ -66,7 +66,7 @@ impl Partition {
         no_ack: bool,
         queue: &str,
     ) -> Result<(), AmqpError> {
-        ArgumentCheck::Between(0, u16::MAX.into()).require(PARTITION_INDEX, arguments, queue)?;
+        ValueCheck::Between(0, u16::MAX.into()).require_own(PARTITION_INDEX, arguments, queue)?;
         let reason = match (is_one_active, no_ack) {
             _ if !arguments.contains_key(PARTITION_INDEX) => return Ok(()),
             (false, _) => {

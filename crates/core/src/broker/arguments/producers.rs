@@ -2,9 +2,9 @@
 
 use super::settings::MergedArguments;
 
-pub(crate) const MODES: &[&str] = &["deduplicate", "detect-gaps", "increasing"];
+pub(super) const MODES: &[&str] = &["deduplicate", "detect-gaps", "increasing"];
 /// Highest value of `x-max-producers`.
-pub(crate) const PRODUCERS_MAX: i64 = 1_000_000;
+pub(super) const PRODUCERS_MAX: i64 = 1_000_000;
 const PRODUCERS_DEFAULT: u64 = 100_000;
 
 /// The values of `x-producer-sequences`.

@@ -5,11 +5,10 @@ use std::sync::Arc;
 use amq_protocol::types::FieldTable;
 
 use super::retry::RetrySettings;
-use super::validate::{ArgumentCheck, ArgumentSpec, QUEUE_ARGUMENTS, is_own_argument};
 use super::value::{flag, integer, number, string_argument, text};
 use super::{
-    DeliveryLimits, KeySettings, ProducerSettings, StreamSettings, TransactionSettings, deduplication,
-    delivery_limits, describe_object, keys, stream,
+    DeliveryLimits, KeySettings, ProducerSettings, StreamSettings, TransactionSettings, ValueCheck,
+    deduplication, delivery_limits, describe_object, keys, queue_arguments, stream,
 };
 use crate::broker::deduplication::Deduplication;
 use crate::broker::readable::alternatives;
@@ -246,10 +245,11 @@ fn check(arguments: &FieldTable, name: &str, vhost: &str) -> Result<(), AmqpErro
     let queue = describe_object("queue", name, vhost);
     // RabbitMQ checks this argument before all others and uses a different text.
     string_argument(arguments, "x-dead-letter-exchange", &queue)?;
-    ArgumentCheck::QueueType.require("x-queue-type", arguments, &queue)?;
+    ValueCheck::QueueType.require("x-queue-type", arguments, &queue)?;
     let queue_type = queue_type(arguments);
-    let mut applicable = QUEUE_ARGUMENTS.iter().filter(|spec| spec.types.contains(&queue_type));
-    applicable.try_for_each(|spec| spec.check.require(spec.name, arguments, &queue))?;
+    for setting in queue_arguments().filter(|setting| setting.types.contains(&queue_type)) {
+        setting.check_argument(arguments, &queue)?;
+    }
     check_applicable(arguments, &queue)?;
     match queue_type {
         QueueType::Stream => stream::check(arguments),
@@ -262,13 +262,14 @@ fn check(arguments: &FieldTable, name: &str, vhost: &str) -> Result<(), AmqpErro
 /// Rejects arguments of other queue types, which would otherwise be ignored silently.
 fn check_applicable(arguments: &FieldTable, queue: &str) -> Result<(), AmqpError> {
     let queue_type = queue_type(arguments);
-    let present = |spec: &&ArgumentSpec| arguments.contains_key(spec.name);
-    let others = QUEUE_ARGUMENTS.iter().filter(present).filter(|spec| !spec.types.contains(&queue_type));
-    let Some(ArgumentSpec { name, types, .. }) = others.min_by_key(|spec| spec.name) else { return Ok(()) };
+    let present = queue_arguments().filter(|setting| arguments.contains_key(setting.name));
+    let others = present.filter(|setting| !setting.types.contains(&queue_type));
+    let Some(setting) = others.min_by_key(|setting| setting.name) else { return Ok(()) };
+    let name = setting.name;
     let text = format!("invalid arg '{name}' for {queue} of queue type rabbit_{}_queue", queue_type.name());
-    let types: Vec<_> = types.iter().map(|it| it.name()).collect();
+    let types: Vec<_> = setting.types.iter().map(|it| it.name()).collect();
     let remedy = format!("it needs x-queue-type {}", alternatives(&types));
-    Err(if is_own_argument(name) {
+    Err(if setting.is_own_argument {
         precondition_failed(format!("{text}: {remedy}"))
     } else {
         precondition_failed(text).with_hint(remedy)

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::settings::MergedArguments;
 use super::validate::invalid_argument;
-use super::{ArgumentCheck, erlang_term, flag, integer, number, text, type_name};
+use super::{ValueCheck, erlang_term, flag, integer, number, text, type_name};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::{properties, table};
 
@@ -130,9 +130,9 @@ impl StreamConsumer {
     /// # Errors
     /// 406 for the first invalid argument.
     pub fn parse(arguments: &FieldTable, tag: &str, queue: &str, now_ms: u64) -> Result<Self, AmqpError> {
-        ArgumentCheck::Identifier.require(CONSUMER_NAME, arguments, queue)?;
-        ArgumentCheck::Bool.require(AUTOMATIC_TRACKING, arguments, queue)?;
-        ArgumentCheck::Bool.require(MATCH_UNFILTERED, arguments, queue)?;
+        ValueCheck::Identifier.require_own(CONSUMER_NAME, arguments, queue)?;
+        ValueCheck::Bool.require_own(AUTOMATIC_TRACKING, arguments, queue)?;
+        ValueCheck::Bool.require(MATCH_UNFILTERED, arguments, queue)?;
         let start = arguments.inner().get(OFFSET).map_or(Ok(StreamStart::BeforeEnd(0)), |value| {
             let reason =
                 || format!("{{invalid_stream_offset_arg,{{{},{}}}}}", type_name(value), erlang_term(value));

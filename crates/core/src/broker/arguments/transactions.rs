@@ -2,7 +2,6 @@
 
 use amq_protocol::types::FieldTable;
 
-use super::ArgumentCheck;
 use super::settings::MergedArguments;
 
 /// The argument that enables transactional messages.
@@ -10,13 +9,6 @@ pub const CHECK_QUEUE: &str = "x-transaction-check-queue";
 const TIMEOUT: &str = "x-transaction-timeout";
 const CHECK_INTERVAL: &str = "x-transaction-check-interval";
 const CHECK_MAX: &str = "x-transaction-check-max";
-
-pub(crate) const ARGUMENTS: [(&str, ArgumentCheck); 4] = [
-    (CHECK_QUEUE, ArgumentCheck::Identifier),
-    (TIMEOUT, ArgumentCheck::UpTo(i64::MAX)),
-    (CHECK_INTERVAL, ArgumentCheck::UpTo(i64::MAX)),
-    (CHECK_MAX, ArgumentCheck::UpTo(1000)),
-];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransactionSettings {

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 
-use super::{Policy, PolicyScope};
-use crate::broker::arguments::{flag, integer, merge_delivery_limits, number};
+use super::{Policy, PolicyScope, keys};
+use crate::broker::arguments::{Merge, flag, integer, merge_delivery_limits, number};
 
 /// The policies that apply to one queue or exchange.
 #[derive(Clone, Debug, PartialEq)]
@@ -73,21 +73,15 @@ impl EffectivePolicy {
     }
 }
 
-/// Merges the values of a key that both policies have. Without a special rule the operator policy applies.
+/// Merges the values of a key that both policies have.
 fn merge_value(key: &str, value: &AMQPValue, operator_value: &AMQPValue) -> AMQPValue {
     let (Some(number), Some(limit)) = (integer(value), integer(operator_value)) else {
         return operator_value.clone();
     };
-    AMQPValue::LongLongInt(match key {
-        "message-ttl"
-        | "expires"
-        | "max-length"
-        | "max-length-bytes"
-        | "max-in-memory-length"
-        | "max-in-memory-bytes"
-        | "delayed-retry-max" => number.min(limit),
-        "target-group-size" | "delayed-retry-min" => number.max(limit),
-        "delivery-limit" => merge_delivery_limits(number, limit),
-        _ => limit,
+    AMQPValue::LongLongInt(match keys::find(key).and_then(|setting| setting.merge) {
+        Some(Merge::Lower) => number.min(limit),
+        Some(Merge::LowerUnlessNegative) => merge_delivery_limits(number, limit),
+        Some(Merge::Higher) => number.max(limit),
+        Some(Merge::Operator) | None => limit,
     })
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{ObjectKind, Policy, RankedPolicies};
+use crate::broker::arguments::Objects;
 use crate::broker::readable;
 use crate::broker::topology::MatchedObject;
 
@@ -86,7 +87,9 @@ fn exclusion(policy: &Policy, object: &MatchedObject, next: Option<&Policy>) -> 
 
 /// Whether objects of this kind use a policy key.
 pub(in crate::broker) fn concerns(key: &str, kind: ObjectKind) -> bool {
-    let is_for_exchanges = key == "alternate-exchange" || key.starts_with("transaction-");
-    let is_for_both = matches!(key, "trace" | "keep-undeliverable") || key.starts_with("federation-");
-    is_for_both || is_for_exchanges == (kind == ObjectKind::Exchange)
+    match super::keys::find(key).map_or(Objects::Queues, |setting| setting.objects) {
+        Objects::Queues => kind != ObjectKind::Exchange,
+        Objects::Exchanges => kind == ObjectKind::Exchange,
+        Objects::QueuesAndExchanges => true,
+    }
 }

@@ -10,7 +10,7 @@ use super::queues::Queues;
 use super::vhost::Vhost;
 use super::{Change, Outcome, QueueEntry, Row, errors};
 use crate::broker::arguments::{
-    TRANSACTION_ARGUMENTS, compare_argument, compare_property, describe_object, has_deduplication,
+    compare_argument, compare_property, describe_object, exchange_arguments, has_deduplication,
     string_argument, text,
 };
 use crate::broker::exchange::hop_limit::{HopLimit, MAX_HOPS};
@@ -194,8 +194,8 @@ impl Vhost {
         if kind == ExchangeKind::FederationUpstream {
             HopLimit::validate(&declaration.arguments)?;
         }
-        for (name, check) in TRANSACTION_ARGUMENTS {
-            check.require(name, &declaration.arguments, &object)?;
+        for setting in exchange_arguments() {
+            setting.check_argument(&declaration.arguments, &object)?;
         }
         let ExchangeDeclaration { durable, auto_delete, internal, arguments, .. } = declaration;
         let mut changes = Vec::new();
@@ -293,7 +293,7 @@ fn check_equivalence(
     if current.kind == ExchangeKind::FederationUpstream {
         compare(MAX_HOPS)?;
     }
-    TRANSACTION_ARGUMENTS.into_iter().try_for_each(|(name, _)| compare(name))
+    exchange_arguments().try_for_each(|setting| compare(setting.name))
 }
 
 fn parse_kind(name: &str) -> Result<ExchangeKind, AmqpError> {

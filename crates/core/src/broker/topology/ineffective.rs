@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use super::queues::HA_MODE;
 use super::{ExchangeEntry, QueueEntry, Topology};
-use crate::broker::arguments::{QUEUE_ARGUMENTS, QueueType, TRANSACTION_ARGUMENTS, has_deduplication, text};
+use crate::broker::arguments::{QueueType, exchange_arguments, has_deduplication, queue_arguments, text};
 use crate::broker::exchange::ExchangeKind;
 use crate::broker::exchange::Steps;
 use crate::broker::exchange::hop_limit::{HOP_LIMIT_ARGUMENTS, INTERNAL_PURPOSE};
@@ -79,11 +79,10 @@ enum Owner {
 
 impl Owner {
     fn arguments(self) -> Box<dyn Iterator<Item = &'static str>> {
-        let of_transactions = TRANSACTION_ARGUMENTS.map(|(name, _)| name);
         match self {
-            Self::Queue => Box::new(QUEUE_ARGUMENTS.iter().map(|spec| spec.name).chain([INTERNAL_PURPOSE])),
+            Self::Queue => Box::new(queue_arguments().map(|setting| setting.name).chain([INTERNAL_PURPOSE])),
             Self::Exchange => {
-                let of_features = of_transactions.into_iter().chain(HOP_LIMIT_ARGUMENTS);
+                let of_features = exchange_arguments().map(|setting| setting.name).chain(HOP_LIMIT_ARGUMENTS);
                 Box::new(EXCHANGE_ARGUMENTS.into_iter().chain(of_features).chain([INTERNAL_PURPOSE]))
             }
             Self::Consumer => Box::new(CONSUMER_ARGUMENTS.into_iter()),
