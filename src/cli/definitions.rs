@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use serde_json::Value;
+use warren_core::broker::arguments::{SETTINGS, Setting};
 use warren_core::protocol::uri::HIDDEN_PASSWORD;
 use warren_management::definitions::Boundary;
 use warren_node::rabbitmq_hash;
@@ -27,9 +28,6 @@ const EXCHANGE_PLUGINS: [(&str, &str); 5] = [
     ("x-modulus-hash", "rabbitmq_sharding"),
     ("x-random", "rabbitmq_random_exchange"),
 ];
-/// Prefixes of the policy keys that only Warren has. With `x-` they are arguments.
-const OWN_KEYS: [&str; 6] =
-    ["message-group-", "tenant-", "producer-sequences", "max-producers", "transaction-", "trace"];
 
 #[derive(Args, Debug)]
 pub(crate) struct Export {
@@ -154,14 +152,24 @@ fn refused_by_rabbitmq(file: &Value) -> Vec<String> {
     let has_limit = |queue: &Value| queue["type"] == "classic" && has(queue, "arguments", "x-delivery-limit");
     let retries = |queue: &Value| has(queue, "arguments", "x-delayed-retry-");
     let sets_retries = |policy: &Value| has(policy, "definition", "delayed-retry-");
-    let has_own = |object: &Value| OWN_KEYS.iter().any(|key| has(object, "arguments", &format!("x-{key}")));
-    let sets_own = |policy: &Value| OWN_KEYS.iter().any(|key| has(policy, "definition", key));
+    let has_own = |object: &Value| {
+        let own = SETTINGS.iter().filter(|setting| setting.is_own_argument);
+        own.filter_map(Setting::argument).any(|name| object["arguments"].get(name).is_some())
+    };
+    let sets_own = |policy: &Value| {
+        let own = SETTINGS.iter().filter(|setting| setting.is_own_policy_key);
+        own.filter_map(Setting::policy_key).any(|key| policy["definition"].get(key).is_some())
+    };
+    let has_transactions = |exchange: &Value| has(exchange, "arguments", "x-transaction-");
     let others = [
         ("x-delivery-limit only on quorum queues", objects("queues", &has_limit)),
         ("x-delayed-retry-... only on quorum queues since version 4.3", objects("queues", &retries)),
         ("policies with delayed-retry-... only since version 4.3", objects("policies", &sets_retries)),
-        ("but ignores message groups, tenants and producer sequences", objects("queues", &has_own)),
-        ("but ignores x-transaction-..., and delivers half messages at once", objects("exchanges", &has_own)),
+        ("but ignores the arguments of Warren's own features", objects("queues", &has_own)),
+        (
+            "but ignores x-transaction-..., and delivers half messages at once",
+            objects("exchanges", &has_transactions),
+        ),
         ("no policies with keys that only Warren has", objects("policies", &sets_own)),
     ];
     let others = others.map(|(rule, names)| (rule.to_owned(), names));
@@ -251,5 +259,46 @@ fn print_report(report: &Value, import: &Import) {
         let counts: Vec<_> = counts.map(|(name, count)| format!("{count} {name}")).collect();
         let prefix = if import.dry_run { "dry run, nothing was changed: " } else { "" };
         print_line(&format!("{prefix}{}", counts.join(", ")));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn policies_with_keys_that_only_warren_has_are_reported() {
+        let warnings =
+            |key: &str| refused_by_rabbitmq(&json!({"policies": [{"name": "p", "definition": {key: 1}}]}));
+        for key in [
+            "delivery-rate",
+            "delivery-rate-period",
+            "delivery-burst",
+            "max-unacked",
+            "keep-undeliverable",
+            "tenant-header",
+            "max-producers",
+            "transaction-timeout",
+            "trace",
+        ] {
+            assert_eq!(
+                warnings(key),
+                ["RabbitMQ accepts no policies with keys that only Warren has: 'p'"],
+                "{key}"
+            );
+        }
+        for key in ["max-length", "delivery-limit", "member-placement-tag"] {
+            assert!(warnings(key).is_empty(), "{key}");
+        }
+    }
+
+    #[test]
+    fn queues_with_arguments_that_only_warren_has_are_reported() {
+        let queue = |name: &str, argument: &str| json!({"name": name, "arguments": {argument: 1}});
+        let file = json!({"queues": [queue("limited", "x-max-length"), queue("slow", "x-delivery-rate")]});
+        let expected = "RabbitMQ accepts but ignores the arguments of Warren's own features: 'slow'";
+        assert_eq!(refused_by_rabbitmq(&file), [expected]);
     }
 }
