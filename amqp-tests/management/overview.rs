@@ -105,6 +105,21 @@ fn rates_of_active_objects_have_a_history() {
 }
 
 #[test]
+fn queue_arguments_and_policy_keys_are_listed() {
+    let Some(broker) = Broker::own() else { return };
+    let settings = Http::of(&broker).get("/queue-settings").body;
+    let find = |field: &str, name: &str| {
+        settings.as_array().expect("a list").iter().find(|setting| setting[field] == name).expect(name)
+    };
+    let overflow = find("argument", "x-overflow");
+    assert_eq!((&overflow["policy_key"], &overflow["operator_policy"]), (&"overflow".into(), &true.into()));
+    assert_eq!(overflow["queue_types"], serde_json::json!(["classic", "quorum"]));
+    assert_eq!(overflow["values"], serde_json::json!(["drop-head", "reject-publish", "reject-publish-dlx"]));
+    assert!(find("argument", "x-max-priority")["policy_key"].is_null());
+    assert!(find("policy_key", "trace")["argument"].is_null());
+}
+
+#[test]
 fn unsupported_features_return_empty_lists() {
     let Some(broker) = Broker::own() else { return };
     let http = Http::of(&broker);

@@ -312,12 +312,13 @@ def test_producers_show_gaps_and_refusals_and_are_forgotten(channel, vhost, scre
     screen.wait_for("No producers")
 
 
-def test_the_broker_accepts_the_suggested_policy_keys_and_stream_arguments(channel, vhost, fresh, api):
+def test_the_broker_accepts_the_suggested_policy_keys_and_stream_arguments(channel, vhost, screen, api):
     def example(key):
-        text = key.get("example") or key.get("options", ["1"])[0]
+        text = key["example"] or (key["options"] or ["1"])[0]
         return {key["name"]: {"number": int, "boolean": bool, "text": str}[key["type"]](text)}
 
-    keys, arguments = call(fresh, "parts/known_arguments.js", "[m.POLICY_KEYS, m.STREAM_ARGUMENTS]")
+    screen.open("queues")
+    keys, arguments = call(screen, "parts/known_arguments.js", "[m.policyKeys(), m.streamArguments()]")
     assert {"trace", "max-age", "tenant-header", "transaction-timeout"} <= {key["name"] for key in keys}
     for key in keys:
         # These need a second key.

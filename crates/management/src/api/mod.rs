@@ -24,6 +24,7 @@ mod overview;
 mod parameters;
 mod permissions;
 mod policies;
+mod queue_settings;
 mod queues;
 mod rights;
 mod shovels;
@@ -64,6 +65,7 @@ pub(super) fn routes() -> Router<Api> {
         .merge(permissions::routes())
         .merge(users::routes())
         .merge(policies::routes())
+        .merge(queue_settings::routes())
         .merge(queues::routes())
         .merge(shovels::routes())
         .merge(federation::routes())

@@ -2,7 +2,7 @@
 
 import { h, render } from './core/view.js';
 import { here, link, updateQuery } from './core/router.js';
-import { forgetAll, shared, loadShared, loadVhosts } from './core/shared.js';
+import { forgetAll, shared, loadQueueSettings, loadShared, loadVhosts } from './core/shared.js';
 import { may, userName } from './core/session.js';
 import { refreshing } from './core/refresh.js';
 import { remember, settings } from './core/settings.js';
@@ -86,7 +86,7 @@ async function openPage(segments, query, address) {
 
 async function load(open, signal) {
     const overview = open.view.wantsOverview ? null : loadShared(signal);
-    await Promise.all([open.view.load?.(signal), overview, loadVhosts(signal)]);
+    await Promise.all([open.view.load?.(signal), overview, loadVhosts(signal), loadQueueSettings(signal)]);
 }
 
 function onLoaded(open, problem) {

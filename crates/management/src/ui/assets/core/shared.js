@@ -1,11 +1,12 @@
-// Data that all pages share: the overview of the broker and its virtual hosts. The shell loads it.
+// Data that all pages share: the overview of the broker, its virtual hosts and its table of queue settings.
+// The shell loads it.
 
 import { get } from './api.js';
 import { settings } from './settings.js';
 
 const VHOSTS_INTERVAL_MS = 30000;
 
-export const shared = { overview: null, vhosts: [] };
+export const shared = { overview: null, vhosts: [], queueSettings: [] };
 
 let vhostsAt = 0;
 
@@ -19,6 +20,11 @@ export async function loadVhosts(signal) {
 /** Reloads the list of virtual hosts with the next refresh. */
 export function forgetVhosts() {
     vhostsAt = 0;
+}
+
+/** Loads the known queue arguments and policy keys once. They change only with the version of the broker. */
+export async function loadQueueSettings(signal) {
+    if (shared.queueSettings.length === 0) shared.queueSettings = await get('queue-settings', undefined, { signal });
 }
 
 /** Loads the parts of the overview that the header and the menu show on every page. */

@@ -9,7 +9,7 @@ import { rate } from '../core/format.js';
 import { argumentTags, button, heading, tag } from '../parts/elements.js';
 import { openDialog, confirm } from '../parts/dialog.js';
 import { toObject } from '../parts/form.js';
-import { EXCHANGE_ARGUMENTS } from '../parts/known_arguments.js';
+import { exchangeArguments } from '../parts/known_arguments.js';
 import { pagedList } from '../parts/list.js';
 import { each, vhostField } from '../parts/queue_forms.js';
 import { figure } from '../parts/table.js';
@@ -135,7 +135,7 @@ function declareExchange() {
                 type: 'checkbox',
                 help: 'Clients cannot publish to it, only other exchanges can',
             },
-            { name: 'arguments', label: 'Arguments', type: 'pairs', known: EXCHANGE_ARGUMENTS },
+            { name: 'arguments', label: 'Arguments', type: 'pairs', known: exchangeArguments },
         ],
         async onSubmit(values) {
             await put(path('exchanges', values.vhost, values.name), {

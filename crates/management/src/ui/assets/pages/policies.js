@@ -9,7 +9,7 @@ import { argumentTags, button, heading } from '../parts/elements.js';
 import { KEEP_OPEN, openDialog, confirm } from '../parts/dialog.js';
 import { findings } from '../parts/findings.js';
 import { fromObject, toObject } from '../parts/form.js';
-import { OPERATOR_POLICY_KEYS, POLICY_KEYS } from '../parts/known_arguments.js';
+import { operatorPolicyKeys, policyKeys } from '../parts/known_arguments.js';
 import { each, vhostField } from '../parts/queue_forms.js';
 import { tabs } from '../parts/tabs.js';
 import { done } from '../parts/toast.js';
@@ -21,7 +21,7 @@ const KINDS = {
     policies: {
         singular: 'policy',
         plural: 'policies',
-        keys: POLICY_KEYS,
+        keys: policyKeys,
         title: 'Policies',
         targets: [
             ['all', 'Queues and exchanges'],
@@ -35,7 +35,7 @@ const KINDS = {
     'operator-policies': {
         singular: 'operator policy',
         plural: 'operator policies',
-        keys: OPERATOR_POLICY_KEYS,
+        keys: operatorPolicyKeys,
         title: 'Operator policies',
         targets: [
             ['queues', 'Queues'],

@@ -13,16 +13,19 @@ const TYPES = [
     ['json', 'List or object'],
 ];
 
+/** A list of choices has no empty value, so it begins with the example or its first choice. */
+function initialText({ type, options, example }) {
+    if (type === 'boolean') return 'true';
+    return options ? (example ?? options[0]) : '';
+}
+
 /** Names with typed values. `field.known` contains the type, options and help text of known names. */
 export function pairs(field, common, value, change) {
     const known = (name) => field.known?.find((one) => one.name === name);
     const edit = (at, changes) => change(value.map((pair, index) => (index === at ? { ...pair, ...changes } : pair)));
     const rename = (at, name) => {
         const found = known(name);
-        edit(
-            at,
-            found ? { name, type: found.type, text: found.type === 'boolean' ? 'true' : (found.options?.[0] ?? '') } : { name },
-        );
+        edit(at, found ? { name, type: found.type, text: initialText(found) } : { name });
     };
     const add = () => {
         change([...value, { name: '', type: 'text', text: '' }]);

@@ -6,7 +6,7 @@ import { defaultVhost, shared } from '../core/shared.js';
 import { count, plural } from '../core/format.js';
 import { openDialog, confirm } from './dialog.js';
 import { toObject } from './form.js';
-import { QUEUE_ARGUMENTS, STREAM_ARGUMENTS } from './known_arguments.js';
+import { queueArguments, streamArguments } from './known_arguments.js';
 import { done, failed } from './toast.js';
 
 export const vhostField = () => ({
@@ -67,17 +67,17 @@ export const declareQueue = () =>
                 name: 'arguments',
                 label: 'Arguments',
                 type: 'pairs',
-                known: ({ type }) => (type === 'stream' ? STREAM_ARGUMENTS : QUEUE_ARGUMENTS),
+                known: ({ type }) => (type === 'stream' ? streamArguments() : queueArguments()),
                 help: 'Type x- for suggestions. Policies can set most arguments for many queues, and change them later.',
             },
         ],
         async onSubmit(values) {
-            const queueArguments = toObject(values.arguments);
-            if (values.type !== 'default') queueArguments['x-queue-type'] = values.type;
+            const declared = toObject(values.arguments);
+            if (values.type !== 'default') declared['x-queue-type'] = values.type;
             await put(path('queues', values.vhost, values.name), {
                 durable: isReplicated(values) || values.durable,
                 auto_delete: !isReplicated(values) && values.autoDelete,
-                arguments: queueArguments,
+                arguments: declared,
             });
             done(`Queue ${values.name} declared`);
             return { vhost: values.vhost, name: values.name };

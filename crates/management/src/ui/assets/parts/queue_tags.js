@@ -2,30 +2,20 @@
 
 import { h } from '../core/view.js';
 import { bytes, count, duration, plural } from '../core/format.js';
+import { shared } from '../core/shared.js';
 import { state, tag } from './elements.js';
 
-/** The text for each argument, from its value. An argument that switches its feature off has none. */
-const TAGS = {
-    'x-message-ttl': (ms) => `message TTL ${duration(ms)}`,
-    'x-expires': (ms) => `expires if unused for ${duration(ms)}`,
-    'x-max-length': (max) => `max ${plural(max, 'message')}`,
-    'x-max-length-bytes': (max) => `max ${bytes(max)}`,
-    'x-max-age': (age) => `max age ${age}`,
-    'x-max-priority': (max) => `max priority ${count(max)}`,
-    'x-delivery-limit': (limit) => (limit < 0 ? 'no delivery limit' : `delivery limit ${count(limit)}`),
-    'x-delayed-retry-type': (type) => type !== 'disabled' && 'retry delay',
-    'x-dead-letter-exchange': () => 'dead-lettering',
-    'x-single-active-consumer': (isOn) => isOn && 'single active consumer',
-    'x-message-deduplication': (isOn) => isOn && 'deduplication',
-    'x-message-group-header': () => 'message groups',
-    'x-message-group-property': () => 'message groups',
-    'x-tenant-header': () => 'fair to tenants',
-    'x-tenant-property': () => 'fair to tenants',
-    'x-delivery-rate': () => 'rate limit',
-    'x-tenant-delivery-rate': () => 'rate limit per tenant',
-    'x-max-unacked': (max) => `max ${count(max)} unacked`,
-    'x-producer-sequences': () => 'producer sequences',
-};
+/** The placeholders in the `tag` of a setting. */
+const FORMATS = { text: String, count, bytes, duration, messages: (number) => plural(number, 'message') };
+
+/** Returns the tag for a setting that is among the arguments. An argument that switches its feature off has none. */
+function argumentTag(setting, given) {
+    if (!setting.tag || given === undefined || given === false) return null;
+    if (setting.argument === 'x-delayed-retry-type' && given === 'disabled') return null;
+    const isUnlimited = setting.argument === 'x-delivery-limit' && given < 0;
+    const text = isUnlimited ? 'no delivery limit' : setting.tag.replace(/\{(\w+)\}/, (_, format) => FORMATS[format](given));
+    return tag(text, '', `${setting.argument}: ${JSON.stringify(given)}`);
+}
 
 export function queueTags(queue) {
     const type = queue.type ?? queue.arguments?.['x-queue-type'] ?? 'classic';
@@ -37,11 +27,7 @@ export function queueTags(queue) {
         queue.durable === false && tag('transient', 'warn', 'Does not survive a restart'),
         queue.auto_delete && tag('auto-delete', '', 'Deleted with its last consumer'),
         queue.exclusive && tag('exclusive', '', 'Exclusive to one connection'),
-        Object.entries(TAGS).map(([name, textOf]) => {
-            const given = queue.arguments?.[name];
-            const text = given !== undefined && textOf(given);
-            return text ? tag(text, '', `${name}: ${JSON.stringify(given)}`) : null;
-        }),
+        shared.queueSettings.map((setting) => argumentTag(setting, queue.arguments?.[setting.argument])),
         queue.policy && tag(`policy ${queue.policy}`, 'accent'),
         queue.operator_policy && tag(`operator policy ${queue.operator_policy}`, 'warn'),
     );
