@@ -2,6 +2,7 @@
 
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
+use time::UtcDateTime;
 use warren_core::broker::counts::MessageCounts;
 use warren_core::broker::exit::{Exit, MessageFlow};
 use warren_node::Control;
@@ -268,22 +269,11 @@ impl Serialize for MessageStats {
 /// Formats a time like RabbitMQ: `2026-11-22T00:50:44.822+00:00`.
 #[must_use]
 pub(super) fn time_text(unix_ms: u64) -> String {
-    let (days, ms) = (unix_ms / 86_400_000, unix_ms % 86_400_000);
-    let (year, month, day) = date(days);
-    let (hour, minute, second) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1000 % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}+00:00", ms % 1000)
-}
-
-/// Converts days since 1 January 1970 to a date. Uses eras of 400 years that start in March.
-fn date(days: u64) -> (u64, u64, u64) {
-    let from_march_0000 = days + 719_468;
-    let (era, of_era) = (from_march_0000 / 146_097, from_march_0000 % 146_097);
-    let year = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year + year / 4 - year / 100);
-    let month = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * month + 2) / 5 + 1;
-    let (month, carry) = if month < 10 { (month + 3, 0) } else { (month - 9, 1) };
-    (year + era * 400 + carry, month, day)
+    // Only a test that advances the clock of a temporary broker can get beyond the year 9999.
+    let time =
+        UtcDateTime::from_unix_timestamp_nanos(i128::from(unix_ms) * 1_000_000).unwrap_or(UtcDateTime::MAX);
+    let (hour, minute, second, ms) = time.as_hms_milli();
+    format!("{}T{hour:02}:{minute:02}:{second:02}.{ms:03}+00:00", time.date())
 }
 
 /// Returns how many messages have entered a queue or exchange, and how many have left for each reason.
@@ -342,5 +332,6 @@ mod tests {
         assert_eq!(time_text(951_782_399_999), "2000-02-28T23:59:59.999+00:00");
         assert_eq!(time_text(951_782_400_000), "2000-02-29T00:00:00.000+00:00");
         assert_eq!(time_text(1_795_308_644_822), "2026-11-22T00:50:44.822+00:00");
+        assert_eq!(time_text(u64::MAX), "9999-12-31T23:59:59.999+00:00");
     }
 }
