@@ -15,6 +15,7 @@ use crate::admin::Admin;
 use crate::base::clock::Clock;
 use crate::base::current_topology::CurrentTopology;
 use crate::base::events::taps::{TapSpec, Tapped};
+use crate::base::node_requests::Request;
 use crate::base::resources::Resources;
 use crate::base::resources::resource_alarm::Resource;
 use crate::base::statistics::history::{Series, Spans};
@@ -29,109 +30,192 @@ use crate::base::statistics::{ConnectionState, ConsumerRecord, FailureEntry, His
 use crate::cluster::inputs::{GroupControl, GroupStatus};
 use crate::shovels::status::ShovelStatus;
 
-/// Statistics request to another node.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub(crate) enum StatsRequest {
-    /// Those of these queues that the node leads.
-    Queues {
-        ids: Vec<QueueId>,
-        with_consumers: bool,
-    },
-    /// Connections with their channels.
-    Connections,
-    /// All consumers, or those with these IDs.
-    Consumers(Option<BTreeSet<ConsumerId>>),
-    Exchanges,
-    Node,
-    /// Vhosts, or only one.
-    Vhosts {
-        name: Option<String>,
-    },
-    History {
-        of: Vec<HistoryOf>,
-        spans: Spans,
-    },
-    Shovels,
-    Findings,
-    Failures {
-        only_timeouts: bool,
-    },
-    /// Empties a tap, or starts it.
-    Tap(TapSpec),
+/// Asks for the statistics of those of these queues that the node leads.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct GetQueues {
+    pub(super) ids: Vec<QueueId>,
+    pub(super) with_consumers: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
-pub(crate) enum StatsResponse {
-    Queues(Vec<QueueStats>),
-    Connections(Vec<(ConnectionDetails, ConnectionStats)>),
-    Consumers(Vec<ConsumerDetails>),
-    Exchanges(Vec<ExchangeStats>),
-    Node(Box<NodeStats>),
-    Vhosts(Vec<VhostStats>),
-    History(Vec<Option<Series>>),
-    Shovels(Vec<ShovelStatus>),
-    Findings(Vec<Finding>),
-    Failures(Vec<FailureEntry>),
-    /// `None` if the node has too many taps.
-    Tap(Option<Tapped>),
+impl Request for GetQueues {
+    const NAME: &'static str = "statistics.queues";
+    type Response = Vec<QueueStats>;
+    type Responder = Admin;
+
+    async fn answer(self, admin: &Arc<Admin>) -> Self::Response {
+        let shared = &admin.shared;
+        let topology = shared.topology();
+        let queues: Vec<_> = self.ids.iter().filter_map(|id| topology.queue_by_id(*id).cloned()).collect();
+        let mut stats =
+            own_queue_stats(&shared.queues, &shared.statistics, &queues, self.with_consumers).await;
+        for queue in &mut stats {
+            queue.active_ms = shared.clock.to_unix_ms(queue.active_ms);
+            let times = queue.head.oldest_ms.iter_mut().chain(&mut queue.head.next_due_ms);
+            times.for_each(|at_ms| *at_ms = shared.clock.to_unix_ms(*at_ms));
+        }
+        stats
+    }
 }
 
-/// Answers a request with the data of this node.
-pub(crate) async fn respond(admin: &Admin, request: StatsRequest) -> StatsResponse {
-    let shared = &admin.shared;
-    match request {
-        StatsRequest::Queues { ids, with_consumers } => {
-            let topology = shared.topology();
-            let queues: Vec<_> = ids.iter().filter_map(|id| topology.queue_by_id(*id).cloned()).collect();
-            let mut stats =
-                own_queue_stats(&shared.queues, &shared.statistics, &queues, with_consumers).await;
-            for queue in &mut stats {
-                queue.active_ms = shared.clock.to_unix_ms(queue.active_ms);
-                let times = queue.head.oldest_ms.iter_mut().chain(&mut queue.head.next_due_ms);
-                times.for_each(|at_ms| *at_ms = shared.clock.to_unix_ms(*at_ms));
-            }
-            StatsResponse::Queues(stats)
-        }
-        StatsRequest::Connections => StatsResponse::Connections(connection_stats(
-            &shared.config,
-            &shared.resources,
-            &shared.statistics,
-        )),
-        StatsRequest::Consumers(ids) => StatsResponse::Consumers(consumer_details(
-            &shared.config,
-            &shared.clock,
-            &shared.statistics,
-            |record| ids.as_ref().is_none_or(|ids| ids.contains(&record.id)),
-        )),
-        StatsRequest::Findings => StatsResponse::Findings(admin.findings.current().await),
-        StatsRequest::Failures { only_timeouts } => {
-            let record = shared.statistics.failures();
-            let wanted = record.entries().filter(|entry| !only_timeouts || entry.failure.reason.is_timeout());
-            let convert = |entry: &FailureEntry| {
-                let [first_ms, last_ms] =
-                    [entry.first_ms, entry.last_ms].map(|ms| shared.clock.to_unix_ms(ms));
-                FailureEntry { first_ms, last_ms, ..entry.clone() }
-            };
-            StatsResponse::Failures(wanted.map(convert).collect())
-        }
-        StatsRequest::Tap(spec) => {
-            StatsResponse::Tap(shared.events.taps.take(spec, shared.clock.steady_ms()))
-        }
-        StatsRequest::Exchanges => StatsResponse::Exchanges(exchange_stats(&shared.statistics)),
-        StatsRequest::Node => StatsResponse::Node(Box::new(node_stats(admin).await)),
-        StatsRequest::Vhosts { name } => {
-            let totals = own_queue_totals(&shared.queues, &shared.statistics).await;
-            StatsResponse::Vhosts(vhost_stats(
-                &shared.current_topology,
-                &shared.statistics,
-                &totals,
-                name.as_deref(),
-            ))
-        }
-        StatsRequest::History { of, spans } => StatsResponse::History(
-            of.into_iter().map(|of| history(&shared.clock, &shared.statistics, of, spans)).collect(),
-        ),
-        StatsRequest::Shovels => StatsResponse::Shovels(admin.shovels.statuses()),
+/// Asks for the connections of a node, with their channels.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct GetConnections;
+
+impl Request for GetConnections {
+    const NAME: &'static str = "statistics.connections";
+    type Response = Vec<(ConnectionDetails, ConnectionStats)>;
+    type Responder = Admin;
+
+    async fn answer(self, admin: &Arc<Admin>) -> Self::Response {
+        connection_stats(&admin.shared.config, &admin.shared.resources, &admin.shared.statistics)
+    }
+}
+
+/// Asks for all consumers of a node, or for those with these IDs.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct GetConsumers {
+    pub(super) ids: Option<BTreeSet<ConsumerId>>,
+}
+
+impl Request for GetConsumers {
+    const NAME: &'static str = "statistics.consumers";
+    type Response = Vec<ConsumerDetails>;
+    type Responder = Admin;
+
+    async fn answer(self, admin: &Arc<Admin>) -> Self::Response {
+        let is_wanted =
+            |record: &ConsumerRecord| self.ids.as_ref().is_none_or(|ids| ids.contains(&record.id));
+        consumer_details(&admin.shared.config, &admin.shared.clock, &admin.shared.statistics, is_wanted)
+    }
+}
+
+/// Asks how many messages a node's clients have published to each exchange.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct GetExchanges;
+
+impl Request for GetExchanges {
+    const NAME: &'static str = "statistics.exchanges";
+    type Response = Vec<ExchangeStats>;
+    type Responder = Admin;
+
+    async fn answer(self, admin: &Arc<Admin>) -> Self::Response {
+        exchange_stats(&admin.shared.statistics)
+    }
+}
+
+/// Asks for the statistics of the node itself.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct GetNode;
+
+impl Request for GetNode {
+    const NAME: &'static str = "statistics.node";
+    type Response = NodeStats;
+    type Responder = Admin;
+
+    async fn answer(self, admin: &Arc<Admin>) -> Self::Response {
+        node_stats(admin).await
+    }
+}
+
+/// Asks for a node's share of the statistics of all vhosts, or of one.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct GetVhosts {
+    pub(super) name: Option<String>,
+}
+
+impl Request for GetVhosts {
+    const NAME: &'static str = "statistics.vhosts";
+    type Response = Vec<VhostStats>;
+    type Responder = Admin;
+
+    async fn answer(self, admin: &Arc<Admin>) -> Self::Response {
+        let shared = &admin.shared;
+        let totals = own_queue_totals(&shared.queues, &shared.statistics).await;
+        vhost_stats(&shared.current_topology, &shared.statistics, &totals, self.name.as_deref())
+    }
+}
+
+/// Asks for the histories of several objects. The response has the same order.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct GetHistories {
+    pub(super) of: Vec<HistoryOf>,
+    pub(super) spans: Spans,
+}
+
+impl Request for GetHistories {
+    const NAME: &'static str = "statistics.histories";
+    type Response = Vec<Option<Series>>;
+    type Responder = Admin;
+
+    async fn answer(self, admin: &Arc<Admin>) -> Self::Response {
+        let shared = &admin.shared;
+        self.of.into_iter().map(|of| history(&shared.clock, &shared.statistics, of, self.spans)).collect()
+    }
+}
+
+/// Asks for the shovels and federation links that run on a node.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct GetShovels;
+
+impl Request for GetShovels {
+    const NAME: &'static str = "statistics.shovels";
+    type Response = Vec<ShovelStatus>;
+    type Responder = Admin;
+
+    async fn answer(self, admin: &Arc<Admin>) -> Self::Response {
+        admin.shovels.statuses()
+    }
+}
+
+/// Asks for the current findings of a node.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct GetFindings;
+
+impl Request for GetFindings {
+    const NAME: &'static str = "statistics.findings";
+    type Response = Vec<Finding>;
+    type Responder = Admin;
+
+    async fn answer(self, admin: &Arc<Admin>) -> Self::Response {
+        admin.findings.current().await
+    }
+}
+
+/// Asks for the failures of a node's clients.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct GetFailures {
+    pub(super) only_timeouts: bool,
+}
+
+impl Request for GetFailures {
+    const NAME: &'static str = "statistics.failures";
+    type Response = Vec<FailureEntry>;
+    type Responder = Admin;
+
+    async fn answer(self, admin: &Arc<Admin>) -> Self::Response {
+        let shared = &admin.shared;
+        let record = shared.statistics.failures();
+        let wanted =
+            record.entries().filter(|entry| !self.only_timeouts || entry.failure.reason.is_timeout());
+        let convert = |entry: &FailureEntry| {
+            let [first_ms, last_ms] = [entry.first_ms, entry.last_ms].map(|ms| shared.clock.to_unix_ms(ms));
+            FailureEntry { first_ms, last_ms, ..entry.clone() }
+        };
+        wanted.map(convert).collect()
+    }
+}
+
+/// Empties a tap, or starts it. The response is `None` if the node has too many taps.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct ReadTap(pub(super) TapSpec);
+
+impl Request for ReadTap {
+    const NAME: &'static str = "statistics.tap";
+    type Response = Option<Tapped>;
+    type Responder = Admin;
+
+    async fn answer(self, admin: &Arc<Admin>) -> Self::Response {
+        admin.shared.events.taps.take(self.0, admin.shared.clock.steady_ms())
     }
 }
 

@@ -4,7 +4,7 @@
 //! - `messages`: searches, jobs, backups and other work on the messages in queues
 //! - `collector`, `sampler`: collect the statistics of this node, and keep their history
 //! - `findings`: draws conclusions from statistics and topology
-//! - `node_requests`: asks other nodes for all of this
+//! - `node_requests`: lists the requests that other nodes may send for all of this
 //! - `storage`: measures what each vhost stores, on all nodes
 //! - `logging`: the log
 //! - `upgrade`: finalizes an upgrade when its time has come
@@ -80,7 +80,7 @@ impl Admin {
 
     #[cfg(test)]
     fn of_single_node(shared: &Arc<Shared>) -> Arc<Self> {
-        let clients = Arc::new(Clients::new(Arc::clone(shared), None, None));
+        let clients = Arc::new(Clients::new(Arc::clone(shared), None));
         Arc::new(Self::new(Arc::new(Shovels::new(clients)), None))
     }
 }

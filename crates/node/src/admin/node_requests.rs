@@ -1,63 +1,96 @@
-//! The requests of operators to other nodes. The cluster's manager carries them as JSON.
+//! The [requests](crate::base::node_requests) that a node answers for other nodes.
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-use warren_core::broker::ids::{ConnectionId, NodeId};
-use warren_core::broker::shovel::ShovelId;
+use warren_core::broker::ids::NodeId;
 
-use super::collector::StatsRequest;
-use super::control::statistics::close_own_connection;
-use super::messages::backup::images;
-use super::messages::backup::requests::{BackupId, BackupRequest};
-use super::messages::requests::MessagesRequest;
-use super::{Admin, collector, messages, storage};
-use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse, Opaque};
+use super::control::shovels::RestartLink;
+use super::control::statistics::CloseConnection;
+use super::messages::backup::requests as backup;
+use super::messages::node_requests as messages;
+use super::storage::GetStorageReport;
+use super::{Admin, collector};
+use crate::base::connections::client_ids::{Claim, HasMqttClient};
+use crate::base::connections::replies::HasReplyConsumer;
+use crate::base::node_requests::{AskError, Handlers, Request};
 
-#[derive(Debug, Deserialize, Serialize)]
-pub(super) enum NodeRequest {
-    /// Searches messages or controls jobs on the node that holds the queue. The response is a `MessagesResponse`.
-    MessageJob(Box<MessagesRequest>),
-    /// The response is a `StatsResponse`.
-    Statistics(StatsRequest),
-    /// The response says whether the node had this connection.
-    CloseConnection { id: ConnectionId, reason: String },
-    /// The response is a `StorageReport`.
-    Storage,
-    /// The response is a `BackupResult`.
-    Backup(BackupId, Box<BackupRequest>),
-    /// The response says whether the node runs this federation link.
-    RestartLink(ShovelId),
-}
-
-impl NodeRequest {
-    /// Addresses the request to one node, or with `None` to each node that receives it.
-    pub(super) fn to(&self, to: Option<NodeId>) -> AdminRequest {
-        AdminRequest::Operator { to, request: Opaque::of(self) }
+impl Admin {
+    /// Like [`Shared::ask`](crate::base::shared::Shared::ask), but `node` may be this node, which then
+    /// answers directly.
+    pub(super) async fn ask<R: Request<Responder = Self>>(
+        self: &Arc<Self>,
+        node: NodeId,
+        request: R,
+    ) -> Result<R::Response, AskError> {
+        if node == self.shared.queues.own_node() {
+            return Ok(request.answer(self).await);
+        }
+        self.shared.ask(node, &request).await
     }
 }
 
-/// Returns `None` if the node has refused the request, or runs another version.
-pub(super) fn read_response<T: serde::de::DeserializeOwned>(response: &AdminResponse) -> Option<T> {
-    if let AdminResponse::Operator(response) = response { response.decode() } else { None }
+/// Returns the handlers for all requests. Other nodes cannot send a request that is missing here.
+pub(crate) fn handlers(admin: &Arc<Admin>) -> Handlers {
+    let (shared, topology) = (&admin.shared, &admin.shared.current_topology);
+    let mut handlers = Handlers::default();
+    handlers.add::<Claim>(shared);
+    handlers.add::<HasMqttClient>(shared);
+    handlers.add::<HasReplyConsumer>(shared);
+
+    handlers.add::<CloseConnection>(admin);
+    handlers.add::<GetStorageReport>(admin);
+    handlers.add::<RestartLink>(admin);
+
+    handlers.add_aside::<collector::GetConnections>(admin, topology);
+    handlers.add_aside::<collector::GetConsumers>(admin, topology);
+    handlers.add_aside::<collector::GetExchanges>(admin, topology);
+    handlers.add_aside::<collector::GetFailures>(admin, topology);
+    handlers.add_aside::<collector::GetFindings>(admin, topology);
+    handlers.add_aside::<collector::GetHistories>(admin, topology);
+    handlers.add_aside::<collector::GetNode>(admin, topology);
+    handlers.add_aside::<collector::GetQueues>(admin, topology);
+    handlers.add_aside::<collector::GetShovels>(admin, topology);
+    handlers.add_aside::<collector::GetVhosts>(admin, topology);
+    handlers.add_aside::<collector::ReadTap>(admin, topology);
+
+    handlers.add::<messages::CancelJob>(admin);
+    handlers.add::<messages::ContinueJob>(admin);
+    handlers.add::<messages::CountUndeliverable>(admin);
+    handlers.add::<messages::ListJobs>(admin);
+    handlers.add::<messages::Operate>(admin);
+    handlers.add::<messages::Search>(admin);
+    handlers.add::<messages::StartJob>(admin);
+
+    handlers.add::<backup::ControlBackup>(admin);
+    handlers.add::<backup::ReadPage>(admin);
+    handlers.add::<backup::Release>(admin);
+    handlers.add::<backup::TakeImages>(admin);
+    handlers
 }
 
-/// Answers a request with the queues and clients of this node.
-pub(crate) async fn answer(admin: Arc<Admin>, request: Opaque) -> AdminResponse {
-    AdminResponse::Operator(match request.decode() {
-        Some(NodeRequest::MessageJob(request)) => {
-            Opaque::of(&messages::handle_request(&admin, *request).await)
-        }
-        Some(NodeRequest::Statistics(request)) => {
-            let respond = async { Opaque::of(&collector::respond(&admin, request).await) };
-            admin.shared.current_topology.run_aside(respond).await
-        }
-        Some(NodeRequest::CloseConnection { id, reason }) => {
-            Opaque::of(&close_own_connection(&admin.shared.connections, id, &reason))
-        }
-        Some(NodeRequest::Storage) => Opaque::of(&storage::own_report(&admin)),
-        Some(NodeRequest::Backup(id, request)) => Opaque::of(&images::respond(&admin, id, *request).await),
-        Some(NodeRequest::RestartLink(id)) => Opaque::of(&admin.shovels.restart(&id)),
-        None => return AdminResponse::reject("unknown request; the node runs another version"),
-    })
+#[cfg(test)]
+mod tests {
+    use warren_config::Config;
+    use warren_core::broker::ids::MailboxLayout;
+    use warren_core::broker::topology::Topology;
+
+    use super::*;
+    use crate::base::clock::Clock;
+    use crate::base::shared::Shared;
+
+    /// During an upgrade, nodes of the previous version still send these names.
+    #[tokio::test]
+    async fn requests_keep_their_names() {
+        let topology = Topology::new(MailboxLayout::single_node(1));
+        let shared = Shared::single_node(Config::load(None).unwrap(), Clock::start(), topology, 1);
+        let names = "backup.control backup.read_page backup.release backup.take_images \
+            connections.close connections.has_reply_consumer \
+            jobs.cancel jobs.continue jobs.list jobs.start \
+            messages.count_undeliverable messages.operate messages.search \
+            mqtt.claim_client_id mqtt.has_client shovels.restart_link \
+            statistics.connections statistics.consumers statistics.exchanges statistics.failures \
+            statistics.findings statistics.histories statistics.node statistics.queues statistics.shovels \
+            statistics.storage statistics.tap statistics.vhosts";
+        assert_eq!(handlers(&Admin::of_single_node(&Arc::new(shared))).names().join(" "), names);
+    }
 }

@@ -21,9 +21,9 @@ use warren_core::broker::undeliverable::ObjectName;
 use super::Admin;
 use super::messages::at_least_once::waiting_count::WaitingCount;
 use super::messages::queue_access::QueueAccess;
-use super::node_requests::{NodeRequest, read_response};
 use crate::base::clock::Clock;
 use crate::base::current_topology::CurrentTopology;
+use crate::base::node_requests::Request;
 use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::resources::Resources;
 use crate::base::resources::storage_accounts::charged_queue;
@@ -54,8 +54,22 @@ struct WaitingReport {
     sources: Vec<(Option<String>, Usage)>,
 }
 
+/// Asks for the last measurements of a node.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct GetStorageReport;
+
+impl Request for GetStorageReport {
+    const NAME: &'static str = "statistics.storage";
+    type Response = StorageReport;
+    type Responder = Admin;
+
+    async fn answer(self, admin: &Arc<Admin>) -> Self::Response {
+        own_report(admin)
+    }
+}
+
 /// Returns the last measurements of this node.
-pub(super) fn own_report(admin: &Admin) -> StorageReport {
+fn own_report(admin: &Admin) -> StorageReport {
     StorageReport { now_ms: admin.shared.clock.steady_ms(), ..lock(&admin.storage_report).clone() }
 }
 
@@ -132,9 +146,9 @@ impl Memory {
 
         let is_needed = !queues.limited.is_empty() || !queues.at_least_once.is_empty();
         let mut others: Vec<StorageReport> = Vec::new();
-        if let Some(cluster) = admin.cluster.as_ref().filter(|_| is_needed) {
-            let answers = cluster.request_all(NodeRequest::Storage.to(None)).await;
-            others.extend(answers.iter().filter_map(|(_, answer)| read_response(answer.as_ref()?)));
+        if is_needed {
+            let responses = shared.ask_all(&GetStorageReport).await;
+            others.extend(responses.into_iter().filter_map(|(_, report)| report.ok()));
         }
         self.apply_stored_bytes(&shared.queues, &shared.resources, &queues, &own, &others);
         apply_waiting(&shared.current_topology, &shared.resources, &queues.at_least_once, &own, &others);

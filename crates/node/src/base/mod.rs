@@ -6,6 +6,7 @@
 //! - `mailbox`, `inputs`: messages between tasks; `concurrent_map`: a map for all tasks; `signal`: waits for a change
 //! - `queue_mailboxes`: sends requests to queues; `routing`: finds the queues for a message
 //! - `requests`, `commit`, `ticket`: what is asked of a queue, and where its answer goes
+//! - `node_requests`: what is asked of other nodes
 //! - `queue_deletion`: the steps before a queue is deleted
 //! - `metadata_sync`: how far declarations are on disk
 //! - `connections`: the open connections of clients; `tls`: TLS for clients and nodes
@@ -28,6 +29,7 @@ pub(crate) mod hold;
 pub(crate) mod inputs;
 pub(crate) mod mailbox;
 pub(crate) mod metadata_sync;
+pub(crate) mod node_requests;
 pub(crate) mod patience;
 mod queue_deletion;
 pub(crate) mod queue_mailboxes;

@@ -27,15 +27,12 @@ use warren_storage::LogHandle;
 
 use crate::base::connections::slots::ConnectionSlots;
 use crate::base::shared::Shared;
-use crate::cluster::handle::Cluster;
 use auth::Logins;
 
 /// The handle for the tasks that accept and serve clients.
 #[derive(Debug)]
 pub(crate) struct Clients {
     pub(crate) shared: Arc<Shared>,
-    /// For direct replies to clients of other nodes.
-    cluster: Option<Arc<Cluster>>,
     /// For large messages, whose bodies are written before they go to their queues.
     log: Option<LogHandle>,
     pub(crate) logins: Logins,
@@ -46,10 +43,9 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    pub(crate) fn new(shared: Arc<Shared>, cluster: Option<Arc<Cluster>>, log: Option<LogHandle>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, log: Option<LogHandle>) -> Self {
         Self {
             log,
-            cluster,
             logins: Logins::new(&shared.config),
             slots: ConnectionSlots::new(shared.config.listener.connections_max),
             busy_turns: Semaphore::new(usize::from(shared.queues.layout().shards.max(1))),

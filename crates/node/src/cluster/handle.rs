@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
 use warren_core::broker::ids::{GroupId, METADATA_GROUP, MailboxLayout, NodeId, QueueId, RunNumber};
 
@@ -12,9 +14,11 @@ use super::inputs::{GroupControl, GroupInput, ManagerInput, MetadataGroupInput, 
 use super::peer::PeerMessage;
 use super::queue_requests::{QueueHome, RequestBatch};
 use super::rescue::Rescue;
-use crate::base::cluster::{ClusterState, LocalGroups};
+use crate::base::cluster::{ClusterState, GroupNodes, LocalGroups, OtherNodes};
+use crate::base::connections::replies::RemoteReply;
 use crate::base::inputs::ShardInput;
 use crate::base::mailbox::Mailbox;
+use crate::base::node_requests::EncodedResponse;
 use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
 
 /// Links to other nodes.
@@ -79,15 +83,19 @@ impl Cluster {
     ) -> Self {
         let homes = (1..=layout.groups).map(QueueHome::Group).chain(nodes.map(QueueHome::Node));
         let groups: Vec<_> = (0..layout.groups).map(|_| Arc::new(Mailbox::new(mailbox_bytes))).collect();
+        let manager = Arc::new(Mailbox::new(mailbox_bytes));
+        let other_nodes = LinkedNodes { peers: Arc::clone(&peers), manager: Arc::clone(&manager) };
+        let state =
+            ClusterState::new(layout, Box::new(GroupMailboxes(groups.clone())), Box::new(other_nodes));
         Self {
             layout,
-            state: Arc::new(ClusterState::new(layout, Box::new(GroupMailboxes(groups.clone())))),
+            state: Arc::new(state),
             peers,
             metadata: Mailbox::new(mailbox_bytes),
             groups,
             queue_clients: homes.map(|home| (home, Arc::new(Mailbox::new(mailbox_bytes)))).collect(),
             queue_server: Arc::new(Mailbox::new(mailbox_bytes)),
-            manager: Arc::new(Mailbox::new(mailbox_bytes)),
+            manager,
             rescues: Mailbox::new(mailbox_bytes),
             policies_changed: Notify::new(),
             migration_batches: Arc::default(),
@@ -102,22 +110,7 @@ impl Cluster {
 
     /// Sends a request to the manager of this node. Returns `None` if that has stopped.
     pub(crate) async fn ask_manager(&self, request: &AdminRequest) -> Option<AdminResponse> {
-        let (reply, answer) = oneshot::channel();
-        self.manager.push(ManagerInput::LocalRequest(encode(request).into(), reply));
-        decode(&answer.await.ok()?)
-    }
-
-    /// Sends a request to all other nodes. Returns the response of each, if there is one.
-    pub(crate) async fn request_all(&self, request: AdminRequest) -> Vec<(NodeId, Option<AdminResponse>)> {
-        let (reply, responses) = oneshot::channel();
-        self.manager.push(ManagerInput::RequestAll(request, reply));
-        responses.await.unwrap_or_default()
-    }
-
-    /// Sends a request to all other nodes. Returns whether at least one confirms it.
-    pub(crate) async fn any_node_confirms(&self, request: AdminRequest) -> bool {
-        let responses = self.request_all(request).await;
-        responses.into_iter().any(|(_, response)| matches!(response, Some(AdminResponse::Done(_))))
+        ask_manager(&self.manager, request).await
     }
 
     /// Returns the mailbox of a group's task.
@@ -164,4 +157,51 @@ impl LocalGroups for GroupMailboxes {
     fn report_unreadable(&self, group: GroupId, queue: QueueId) {
         self.push(group, GroupInput::Unreadable(queue));
     }
+}
+
+#[derive(Debug)]
+struct LinkedNodes {
+    peers: Arc<dyn Peers>,
+    /// The manager matches responses with their requests.
+    manager: Arc<Mailbox<ManagerInput>>,
+}
+
+impl OtherNodes for LinkedNodes {
+    fn is_linked(&self, node: NodeId) -> bool {
+        self.peers.is_up(node)
+    }
+
+    fn send_reply(&self, node: NodeId, reply: RemoteReply) {
+        self.peers.send(node, PeerMessage::DirectReply(reply));
+    }
+
+    fn request(&self, node: NodeId, request: Bytes) -> oneshot::Receiver<EncodedResponse> {
+        let (reply, response) = oneshot::channel();
+        self.manager.push(ManagerInput::Ask(node, request, reply));
+        response
+    }
+
+    fn request_all(&self, request: Bytes) -> oneshot::Receiver<Vec<(NodeId, EncodedResponse)>> {
+        let (reply, responses) = oneshot::channel();
+        self.manager.push(ManagerInput::AskAll(request, reply));
+        responses
+    }
+
+    fn locate(&self, group: GroupId) -> Pin<Box<dyn Future<Output = Option<GroupNodes>> + Send + '_>> {
+        Box::pin(async move {
+            let response = ask_manager(&self.manager, &AdminRequest::Status { queues: false }).await?;
+            let AdminResponse::Status(status) = response else { return None };
+            let found = status.groups.iter().find(|found| found.group == group)?;
+            Some(GroupNodes {
+                leader: found.leader,
+                members: found.members.iter().map(|member| member.node).collect(),
+            })
+        })
+    }
+}
+
+async fn ask_manager(manager: &Mailbox<ManagerInput>, request: &AdminRequest) -> Option<AdminResponse> {
+    let (reply, answer) = oneshot::channel();
+    manager.push(ManagerInput::LocalRequest(encode(request).into(), reply));
+    decode(&answer.await.ok()?)
 }

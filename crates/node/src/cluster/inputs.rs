@@ -13,9 +13,9 @@ use super::metadata_command::{MetadataCommand, MetadataReply};
 use super::peer::{LinkState, PeerMessage, SnapshotPiece};
 use super::queue_requests::{RequestBatch, ResponseBatch};
 use crate::base::inputs::ShardInput;
+use crate::base::node_requests::EncodedResponse;
 use crate::cluster::groups::LoadedReplica;
 use crate::cluster::groups::snapshot_transfer::SnapshotEvent;
-use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 use crate::cluster::manager::cluster_status::GroupMember;
 
 /// Inputs of a group's task (`tasks/group`).
@@ -102,8 +102,10 @@ pub(crate) enum ManagerInput {
     ExternalRequest(Bytes, oneshot::Sender<Bytes>),
     /// A request of this node for an operator.
     LocalRequest(Bytes, oneshot::Sender<Bytes>),
-    /// Sends a request to all other members. Replies with their responses after a short timeout.
-    RequestAll(AdminRequest, oneshot::Sender<Vec<(NodeId, Option<AdminResponse>)>>),
+    /// Sends an encoded [request](crate::base::node_requests) to another node.
+    Ask(NodeId, Bytes, oneshot::Sender<EncodedResponse>),
+    /// Sends an encoded request to all other members. Replies with their responses after a short timeout.
+    AskAll(Bytes, oneshot::Sender<Vec<(NodeId, EncodedResponse)>>),
     Link(NodeId, LinkState),
     /// A linked node has fallen silent, or responds again.
     ResponsivenessChanged,

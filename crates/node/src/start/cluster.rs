@@ -277,14 +277,13 @@ impl Node {
 
     fn start_manager(&self, member: &ClusterMember) {
         let Some(config) = &self.shared.config.cluster else { return };
-        let admin = Arc::clone(&self.admin);
         let environment = NodeEnvironment::new(
             Arc::clone(&self.shared),
             Arc::clone(&member.cluster),
             Arc::clone(&member.links),
             Membership { has_log: true, ..member.membership.clone() },
             self.fail_node(),
-            Box::new(move |request| Box::pin(node_requests::answer(Arc::clone(&admin), request))),
+            node_requests::handlers(&self.admin),
         );
         let options = ManagerOptions {
             plan: PlanOptions {

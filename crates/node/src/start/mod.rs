@@ -183,7 +183,7 @@ impl Node {
         }
         let failure = Failure::new(shared.shutdown.clone());
         let log = start_log(log, &shared, cluster.clone(), &failure);
-        let clients = Arc::new(Clients::new(Arc::clone(&shared), cluster.clone(), Some(log.clone())));
+        let clients = Arc::new(Clients::new(Arc::clone(&shared), Some(log.clone())));
         let admin = Arc::new(Admin::new(Arc::new(Shovels::new(clients)), cluster.clone()));
         shared.statistics.set_log_metrics(log.metrics());
         watch_disk_stalls(&log, shared.config.storage.stall_timeout_ms, cluster)?;

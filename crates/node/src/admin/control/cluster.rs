@@ -7,6 +7,7 @@ use warren_core::broker::ids::GroupId;
 use super::ControlError;
 use crate::admin::Admin;
 use crate::base::connections::service::OutOfService;
+use crate::base::node_requests::Rejection;
 use crate::base::shared::Shared;
 use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 use crate::cluster::manager::cluster_status::{ClusterStatus, NodeStatus};
@@ -161,11 +162,18 @@ pub(in crate::admin) async fn ask_manager(
         () = stopped => None,
     };
     match answer {
-        Some(AdminResponse::Rejected(rejected)) if rejected.is_temporary => {
-            Err(ControlError::Unavailable(rejected.reason))
-        }
-        Some(AdminResponse::Rejected(rejected)) => Err(ControlError::Invalid(rejected.reason)),
+        Some(AdminResponse::Rejected(rejection)) => Err(rejection.into()),
         Some(answer) => Ok(answer),
         None => Err(ControlError::Stopping),
+    }
+}
+
+impl From<Rejection> for ControlError {
+    fn from(rejection: Rejection) -> Self {
+        if rejection.is_temporary {
+            Self::Unavailable(rejection.reason)
+        } else {
+            Self::Invalid(rejection.reason)
+        }
     }
 }

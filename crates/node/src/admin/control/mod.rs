@@ -14,7 +14,7 @@ mod permissions;
 mod policies;
 mod queues;
 mod redaction;
-mod shovels;
+pub(super) mod shovels;
 pub(crate) mod statistics;
 mod users;
 
@@ -23,6 +23,7 @@ use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 use warren_config::Config;
 use warren_core::broker::topology::{Command, Topology};
@@ -62,7 +63,7 @@ pub struct Control {
 }
 
 /// Reason why a request failed. Nothing has changed, except possibly for the last two.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize, thiserror::Error)]
 pub enum ControlError {
     /// The object does not exist.
     #[error("{0}")]

@@ -1,14 +1,31 @@
 //! Shovels, federation upstreams and their links.
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use std::sync::Arc;
 use warren_core::broker::shovel::federation::Link;
 use warren_core::broker::shovel::{Component, Definition, ParameterSpec, Shovel, ShovelId};
 use warren_core::broker::topology::Command;
 use warren_core::protocol::uri::HIDDEN_PASSWORD;
 
 use super::{Control, ControlError};
-use crate::admin::node_requests::{NodeRequest, read_response};
+use crate::admin::Admin;
+use crate::base::node_requests::Request;
 use crate::clients::auth::VhostAccess;
+
+/// Restarts a federation link. The response says whether the node runs it.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct RestartLink(ShovelId);
+
+impl Request for RestartLink {
+    const NAME: &'static str = "shovels.restart_link";
+    type Response = bool;
+    type Responder = Admin;
+
+    async fn answer(self, admin: &Arc<Admin>) -> Self::Response {
+        admin.shovels.restart(&self.0)
+    }
+}
 
 impl Control {
     /// Creates or replaces a shovel, an upstream or a set, with the permissions of this handle's user. Returns true if it is
@@ -41,12 +58,7 @@ impl Control {
 
     /// Restarts a federation link. Returns false if no node that responds runs it.
     pub async fn restart_link(&self, id: ShovelId) -> bool {
-        if self.admin.shovels.restart(&id) {
-            return true;
-        }
-        let Some(cluster) = &self.admin.cluster else { return false };
-        let responses = cluster.request_all(NodeRequest::RestartLink(id).to(None)).await;
-        responses.iter().any(|(_, response)| response.as_ref().and_then(read_response) == Some(true))
+        self.admin.shovels.restart(&id) || self.shared.any_node_confirms(&RestartLink(id)).await
     }
 
     /// Returns the limits of this node that decide whether messages and clients can move here.

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 use warren_core::broker::ids::{ConnectionId, Home, NodeId, node_of};
 use warren_core::broker::maps::Map;
 use warren_core::broker::policy::PolicyScope;
@@ -14,13 +16,15 @@ use warren_core::protocol::error::AmqpError;
 use warren_core::protocol::reply_code::ReplyCode;
 
 use super::{ClusterAdmin, Control};
-use crate::admin::collector::{StatsRequest, StatsResponse};
+use crate::admin::collector::{
+    GetConnections, GetConsumers, GetExchanges, GetFailures, GetFindings, GetHistories, GetNode, GetQueues,
+    GetShovels, GetVhosts, ReadTap,
+};
 use crate::admin::findings::Finding;
-use crate::admin::node_requests::{NodeRequest, read_response};
 use crate::admin::{Admin, collector};
-use crate::base::connections::Connections;
 use crate::base::events::taps::{TapSpec, Tapped};
 use crate::base::inputs::ClientInput;
+use crate::base::node_requests::Request;
 use crate::base::shared::Shared;
 use crate::base::statistics::queues::own_queue_stats;
 use crate::base::statistics::{
@@ -30,6 +34,9 @@ use crate::base::statistics::{
 use crate::clients::auth::Place;
 use crate::cluster::manager::cluster_status::GroupOverview;
 use crate::shovels::status::ShovelStatus;
+
+/// The time that another node gets to close one of its connections.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Combined answer of all nodes.
 #[derive(Clone, Debug, Default)]
@@ -126,19 +133,18 @@ impl ClusterStatistics {
     }
 
     /// Queries this node and all other nodes at the same time.
-    async fn query_nodes(&self, request: StatsRequest) -> ClusterResult<Vec<(NodeId, StatsResponse)>> {
+    async fn query_nodes<R>(&self, request: R) -> ClusterResult<Vec<(NodeId, R::Response)>>
+    where
+        R: Request<Responder = Admin> + Clone,
+    {
         let shared = &self.shared;
-        let others = async {
-            let Some(cluster) = &self.admin.cluster else { return Vec::new() };
-            cluster.request_all(NodeRequest::Statistics(request.clone()).to(None)).await
-        };
-        let (own, others) = tokio::join!(collector::respond(&self.admin, request.clone()), others);
+        let (own, others) = tokio::join!(request.clone().answer(&self.admin), shared.ask_all(&request));
         let mut result =
             ClusterResult { value: vec![(shared.queues.own_node(), own)], missing_nodes: Vec::new() };
-        for (node, answer) in others {
-            match answer.as_ref().and_then(read_response) {
-                Some(response) => result.value.push((node, response)),
-                None => result.missing_nodes.push(shared.node_name(node)),
+        for (node, response) in others {
+            match response {
+                Ok(response) => result.value.push((node, response)),
+                Err(_) => result.missing_nodes.push(shared.node_name(node)),
             }
         }
         result
@@ -157,12 +163,8 @@ impl ClusterStatistics {
 
     /// Returns the statistics of all nodes.
     pub async fn node_list(&self) -> ClusterResult<Vec<NodeStats>> {
-        let ClusterResult { value, missing_nodes } = self.query_nodes(StatsRequest::Node).await;
-        let nodes = value.into_iter().filter_map(|(_, response)| match response {
-            StatsResponse::Node(node) => Some(*node),
-            _ => None,
-        });
-        ClusterResult { value: nodes.collect(), missing_nodes }
+        let ClusterResult { value, missing_nodes } = self.query_nodes(GetNode).await;
+        ClusterResult { value: value.into_iter().map(|(_, stats)| stats).collect(), missing_nodes }
     }
 
     pub async fn own_node(&self) -> NodeStats {
@@ -209,19 +211,14 @@ impl ClusterStatistics {
     /// Returns the histories of several objects from each node by its name, in the order of `of`. An object has none if
     /// it has been idle for long, or too many others have one.
     pub async fn histories(&self, of: Vec<HistoryOf>, spans: Spans) -> Vec<(String, Vec<Option<Series>>)> {
-        let responses = self.query_nodes(StatsRequest::History { of, spans }).await.value;
-        let histories = responses.into_iter().filter_map(|(node, response)| match response {
-            StatsResponse::History(series) => Some((self.shared.node_name(node), series)),
-            _ => None,
-        });
-        histories.collect()
+        let responses = self.query_nodes(GetHistories { of, spans }).await.value;
+        responses.into_iter().map(|(node, series)| (self.shared.node_name(node), series)).collect()
     }
 
     /// Returns the findings of all nodes that respond, the most severe first. Several nodes may report the same one.
     pub async fn findings(&self) -> Vec<Finding> {
         let mut all = Vec::new();
-        for (_, response) in self.query_nodes(StatsRequest::Findings).await.value {
-            let StatsResponse::Findings(findings) = response else { continue };
+        for (_, findings) in self.query_nodes(GetFindings).await.value {
             all.extend(findings);
         }
         all.sort_by(|one, other| {
@@ -236,8 +233,7 @@ impl ClusterStatistics {
     /// Returns the failures of clients on all nodes that respond, each with the name of its node, the latest first.
     pub async fn failures(&self, only_timeouts: bool) -> Vec<(String, FailureEntry)> {
         let mut all = Vec::new();
-        for (node, response) in self.query_nodes(StatsRequest::Failures { only_timeouts }).await.value {
-            let StatsResponse::Failures(entries) = response else { continue };
+        for (node, entries) in self.query_nodes(GetFailures { only_timeouts }).await.value {
             all.extend(entries.into_iter().map(|entry| (self.shared.node_name(node), entry)));
         }
         all.sort_by_key(|(_, entry)| std::cmp::Reverse(entry.last_ms));
@@ -257,8 +253,7 @@ impl ClusterStatistics {
     /// has too many taps.
     pub async fn tap(&self, spec: TapSpec) -> Option<Tapped> {
         let mut all = Tapped::default();
-        for (_, response) in self.query_nodes(StatsRequest::Tap(spec.clone())).await.value {
-            let StatsResponse::Tap(tapped) = response else { continue };
+        for (_, tapped) in self.query_nodes(ReadTap(spec.clone())).await.value {
             let Tapped { messages, skipped } = tapped?;
             all.messages.extend(messages);
             all.skipped += skipped;
@@ -319,13 +314,11 @@ impl ClusterStatistics {
     }
 
     async fn query_queues(&self, entries: Vec<Arc<QueueEntry>>, with_consumers: bool) -> Vec<QueueInfo> {
-        let request =
-            StatsRequest::Queues { ids: entries.iter().map(|entry| entry.id).collect(), with_consumers };
+        let request = GetQueues { ids: entries.iter().map(|entry| entry.id).collect(), with_consumers };
         let responses = self.query_nodes(request).await.value;
         let answered: BTreeSet<NodeId> = responses.iter().map(|(node, _)| *node).collect();
         let mut stats: Map<u64, (NodeId, QueueStats)> = Map::default();
-        for (node, response) in responses {
-            let StatsResponse::Queues(queues) = response else { continue };
+        for (node, queues) in responses {
             stats.extend(queues.into_iter().map(|queue| (queue.id, (node, queue))));
         }
         let groups = self.groups_of(&entries).await;
@@ -400,8 +393,7 @@ impl ClusterStatistics {
     /// Returns all connections, sorted by the client's address.
     pub async fn connection_list(&self) -> Vec<ConnectionInfo> {
         let mut connections = Vec::new();
-        for (_, response) in self.query_nodes(StatsRequest::Connections).await.value {
-            let StatsResponse::Connections(more) = response else { continue };
+        for (_, more) in self.query_nodes(GetConnections).await.value {
             connections.extend(more.into_iter().map(|(details, stats)| ConnectionInfo { details, stats }));
         }
         connections.sort_unstable_by_key(|connection| (connection.details.peer, connection.details.id));
@@ -429,12 +421,8 @@ impl ClusterStatistics {
     }
 
     async fn consumer_details(&self, ids: Option<BTreeSet<ConsumerId>>) -> Vec<ConsumerDetails> {
-        let responses = self.query_nodes(StatsRequest::Consumers(ids)).await.value;
-        let lists = responses.into_iter().filter_map(|(_, response)| match response {
-            StatsResponse::Consumers(consumers) => Some(consumers),
-            _ => None,
-        });
-        lists.flatten().collect()
+        let responses = self.query_nodes(GetConsumers { ids }).await.value;
+        responses.into_iter().flat_map(|(_, consumers)| consumers).collect()
     }
 
     /// Returns all consumers, or those of one vhost.
@@ -456,10 +444,9 @@ impl ClusterStatistics {
     /// Returns message counts of exchanges, summed over all nodes, by vhost and name. Exchanges without traffic are
     /// omitted.
     pub async fn exchange_stats(&self) -> HashMap<(String, String), ExchangeStats> {
-        let responses = self.query_nodes(StatsRequest::Exchanges).await.value;
+        let responses = self.query_nodes(GetExchanges).await.value;
         let mut sums: HashMap<_, ExchangeStats> = HashMap::new();
-        for (_, response) in responses {
-            let StatsResponse::Exchanges(exchanges) = response else { continue };
+        for (_, exchanges) in responses {
             for exchange in exchanges {
                 let key = (exchange.vhost.clone(), exchange.name.clone());
                 match sums.get_mut(&key) {
@@ -478,10 +465,9 @@ impl ClusterStatistics {
 
     /// Returns the statistics of all vhosts or only one, summed over all nodes.
     pub async fn vhost_stats(&self, name: Option<&str>) -> BTreeMap<String, VhostStats> {
-        let request = StatsRequest::Vhosts { name: name.map(str::to_owned) };
+        let request = GetVhosts { name: name.map(str::to_owned) };
         let mut sums: BTreeMap<String, VhostStats> = BTreeMap::new();
-        for (_, response) in self.query_nodes(request).await.value {
-            let StatsResponse::Vhosts(vhosts) = response else { continue };
+        for (_, vhosts) in self.query_nodes(request).await.value {
             for vhost in vhosts {
                 sums.entry(vhost.name.clone()).or_default().add(&vhost);
             }
@@ -502,34 +488,38 @@ impl ClusterStatistics {
 
     /// Returns the status of the shovels and federation links on all nodes that respond.
     pub async fn running_shovels(&self) -> BTreeMap<ShovelId, ShovelStatus> {
-        let responses = self.query_nodes(StatsRequest::Shovels).await.value;
-        let statuses = responses.into_iter().flat_map(|(_, response)| match response {
-            StatsResponse::Shovels(statuses) => statuses,
-            _ => Vec::new(),
-        });
+        let responses = self.query_nodes(GetShovels).await.value;
+        let statuses = responses.into_iter().flat_map(|(_, statuses)| statuses);
         let statuses = statuses.map(|status| self.control.redact_shovel(status));
         statuses.map(|status| (status.id.clone(), status)).collect()
     }
 
     /// Closes a connection with a reason. Returns whether it existed, or `None` if its node does not respond.
     pub async fn close_connection(&self, id: ConnectionId, reason: &str) -> Option<bool> {
-        let Some(cluster) = self.admin.cluster.as_ref().filter(|cluster| cluster.own_node() != node_of(id))
-        else {
-            return Some(close_own_connection(&self.shared.connections, id, reason));
-        };
-        let responses = cluster
-            .request_all(NodeRequest::CloseConnection { id, reason: reason.to_owned() }.to(None))
-            .await;
-        let (_, response) = responses.into_iter().find(|(node, _)| *node == node_of(id))?;
-        Some(read_response(&response?) == Some(true))
+        let request = CloseConnection { id, reason: reason.to_owned() };
+        if self.shared.cluster.is_none() || node_of(id) == self.shared.queues.own_node() {
+            return Some(request.answer(&self.admin).await);
+        }
+        timeout(CLOSE_TIMEOUT, self.shared.ask(node_of(id), &request)).await.ok()?.ok()
     }
 }
 
-/// Closes a connection of this node with RabbitMQ's reply code for operators. Returns false if there is no
-/// such connection.
-pub(crate) fn close_own_connection(connections: &Connections, id: ConnectionId, reason: &str) -> bool {
-    let Some(client) = connections.links.get(&id) else { return false };
-    let error = AmqpError::connection(ReplyCode::ConnectionForced, reason);
-    client.mailbox.push(ClientInput::Close(Box::new(error)));
-    true
+/// Closes a connection with RabbitMQ's reply code for operators. The response says whether the node had it.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct CloseConnection {
+    id: ConnectionId,
+    reason: String,
+}
+
+impl Request for CloseConnection {
+    const NAME: &'static str = "connections.close";
+    type Response = bool;
+    type Responder = Admin;
+
+    async fn answer(self, admin: &Arc<Admin>) -> Self::Response {
+        let Some(client) = admin.shared.connections.links.get(&self.id) else { return false };
+        let error = AmqpError::connection(ReplyCode::ConnectionForced, self.reason);
+        client.mailbox.push(ClientInput::Close(Box::new(error)));
+        true
+    }
 }

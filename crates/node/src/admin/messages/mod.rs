@@ -1,6 +1,7 @@
 //! Work on the messages in queues that does not come from their consumers. It runs on the node that leads the queue.
 //!
 //! - `handle`: the interface for the HTTP API; checks permissions and sends requests to the queue's node
+//! - `node_requests`: these requests, and the answers of that node
 //! - `permissions`: checks for searches and jobs; `selection`: leaves out single messages that a user may not read
 //! - `queue_access`: access to a queue, or the node that leads it
 //! - `pages`: reads messages page by page, including those in the cold store
@@ -16,6 +17,7 @@ pub(crate) mod filter;
 pub(crate) mod found_message;
 pub(crate) mod handle;
 pub(crate) mod jobs;
+pub(super) mod node_requests;
 mod operations;
 mod pages;
 mod permissions;
@@ -31,114 +33,28 @@ use std::sync::Arc;
 use warren_core::broker::batch::{self, Role};
 use warren_core::broker::queue::{BrowseRequest, MessageState};
 
-use crate::admin::Admin;
+use crate::admin::control::ControlError;
 use crate::admin::messages::found_message::FoundMessage;
-use crate::admin::messages::requests::{
-    MessageSearch, MessagesRequest, MessagesResponse, QueueName, SearchResult,
-};
+use crate::admin::messages::requests::{MessageSearch, QueueName, SearchResult};
 use crate::base::clock::Clock;
 use crate::base::current_topology::CurrentTopology;
-use crate::base::patience::OUTDATED;
-use jobs::{continue_job, start_job, status};
 use pages::{FIRST_PAGE, MessagePages};
 use permissions::Permissions;
-use queue_access::{MOVED, QueueAccess, find_leader};
+use queue_access::QueueAccess;
 
 /// Time after which long work lets other tasks run.
 const YIELD_INTERVAL_US: u64 = 1000;
 /// Reading the clock for each small message would take a quarter of the time of a search.
 const BYTES_PER_CLOCK_READ: usize = 4096;
 
-/// Handles a request if this node leads the queue.
-pub(crate) async fn handle_request(admin: &Arc<Admin>, request: MessagesRequest) -> MessagesResponse {
-    try_request(admin, request).await.unwrap_or_else(|error| error)
-}
-
-async fn try_request(
-    admin: &Arc<Admin>,
-    request: MessagesRequest,
-) -> Result<MessagesResponse, MessagesResponse> {
-    let shared = &admin.shared;
-    let jobs = &admin.message_jobs;
-    match request {
-        MessagesRequest::Search(name, search) => {
-            let found = search_messages(
-                &shared.clock,
-                &shared.current_topology,
-                own_queue(admin, &name).await?,
-                search,
-            )
-            .await;
-            found.map(MessagesResponse::Findings).map_err(failure)
-        }
-        MessagesRequest::Operate(name, operation) => {
-            let result = operations::run(
-                &admin.shared.clock,
-                &admin.shared.current_topology,
-                own_queue(admin, &name).await?,
-                operation,
-            )
-            .await;
-            result.map(MessagesResponse::Operated).map_err(failure)
-        }
-        MessagesRequest::Begin(spec) => start_job(admin, own_queue(admin, &spec.name).await?, spec),
-        MessagesRequest::Continue(status, position) => {
-            continue_job(admin, own_queue(admin, &status.spec.name).await?, *status, position)
-        }
-        MessagesRequest::Groups(name, filter, from) => {
-            let counted = undeliverable::count(
-                &shared.clock,
-                &shared.current_topology,
-                own_queue(admin, &name).await?,
-                &filter,
-                from,
-            )
-            .await;
-            let (groups, next) = counted.map_err(|error| failure(error.into()))?;
-            Ok(MessagesResponse::Groups(groups, next))
-        }
-        MessagesRequest::Jobs => {
-            Ok(MessagesResponse::Jobs(jobs.list().iter().map(|job| status(admin, job)).collect()))
-        }
-        MessagesRequest::Cancel(id) => {
-            let job = jobs.get(&id).ok_or_else(|| MessagesResponse::NotFound(format!("no job '{id}'")))?;
-            job.cancel();
-            Ok(MessagesResponse::Job(Box::new(status(admin, &job))))
-        }
-    }
-}
-
-/// Returns the response for a request that has failed while it used its queue.
-fn failure(text: String) -> MessagesResponse {
-    if text == MOVED { MessagesResponse::Unavailable(text) } else { MessagesResponse::Rejected(text) }
-}
-
-/// Returns access to a queue that this node leads.
-async fn own_queue(admin: &Arc<Admin>, name: &QueueName) -> Result<QueueAccess, MessagesResponse> {
-    let shared = &admin.shared;
-    let was_up_to_date = shared.is_up_to_date(shared.clock.now_ms());
-    let entry = name.find(&shared.topology()).map_err(|text| {
-        if was_up_to_date {
-            MessagesResponse::NotFound(text)
-        } else {
-            MessagesResponse::Unavailable(OUTDATED.to_owned())
-        }
-    })?;
-    let leader = find_leader(admin, &entry).await.map_err(MessagesResponse::Unavailable)?;
-    if leader != shared.queues.own_node() {
-        let node = shared.node_name(leader);
-        let text = format!("queue '{}' is led by node '{node}' now: try again", name.queue);
-        return Err(MessagesResponse::Unavailable(text));
-    }
-    Ok(QueueAccess::new(&shared.queues, entry))
-}
-
-fn prepare_filter(filter: &mut filter::MessageFilter, queue: &QueueAccess) -> Result<(), String> {
+fn prepare_filter(filter: &mut filter::MessageFilter, queue: &QueueAccess) -> Result<(), ControlError> {
     if filter.is_for_undeliverable() && !undeliverable::is_queue_for_them(&queue.entry) {
-        return Err("only undeliverable messages have a source and a reason".to_owned());
+        return Err(ControlError::Invalid(
+            "only undeliverable messages have a source and a reason".to_owned(),
+        ));
     }
     filter.tenant_key = queue.entry.settings.features().tenants.as_ref().map(|tenants| tenants.key.clone());
-    filter.prepare()
+    filter.prepare().map_err(ControlError::Invalid)
 }
 
 /// Lets other tasks run during long work. Also ends work whose requester has left.
@@ -175,14 +91,14 @@ async fn search_messages(
     current_topology: &Arc<CurrentTopology>,
     queue: QueueAccess,
     mut search: MessageSearch,
-) -> Result<SearchResult, String> {
+) -> Result<SearchResult, ControlError> {
     prepare_filter(&mut search.filter, &queue)?;
     // A search has many steps, and its name may belong to another queue by now.
     if let Some(requester) = search.filter.requester.as_ref().filter(|_| queue.entry.vhost_queue.is_none()) {
         let name = QueueName::of(&queue.entry);
         let checked =
             Permissions::of(&requester.identity(), &current_topology.snapshot()).check_source(&name);
-        checked.map_err(|error| error.to_string())?;
+        checked.map_err(|error| ControlError::Invalid(error.to_string()))?;
     }
     let is_exchange = queue.entry.delay_queue_of.is_some();
     let until_ms = clock.now_ms() + search.timeout_ms;

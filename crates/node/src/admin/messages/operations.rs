@@ -10,6 +10,7 @@ use super::pages::{FIRST_PAGE, MessagePages};
 use super::queue_access::QueueAccess;
 use super::requests::MessageSearch;
 use super::search_messages;
+use crate::admin::control::ControlError;
 use crate::base::clock::Clock;
 use crate::base::current_topology::CurrentTopology;
 
@@ -21,7 +22,7 @@ pub(super) async fn run(
     current_topology: &Arc<CurrentTopology>,
     queue: QueueAccess,
     mut operation: Operation,
-) -> Result<OperationResult, String> {
+) -> Result<OperationResult, ControlError> {
     if let Operation::SetOffset(_, Some(start)) = &mut operation
         && let StreamStart::TimeMs(at_ms) = *start
         && queue.entry.settings.is_stream()
@@ -47,7 +48,7 @@ async fn run_on_messages(
     queue: &QueueAccess,
     operation: &Operation,
     seqs: &[u64],
-) -> Result<OperationResult, String> {
+) -> Result<OperationResult, ControlError> {
     let (mut pages, mut done) = (MessagePages::new(queue.clone(), FIRST_PAGE), 0);
     while let Some(page) = pages.next(Some(seqs)).await? {
         let records = page.into_iter().map(|message| (message.seq, message.record)).collect();
@@ -67,7 +68,7 @@ async fn first_since(
     current_topology: &Arc<CurrentTopology>,
     queue: &QueueAccess,
     at_ms: u64,
-) -> Result<StreamStart, String> {
+) -> Result<StreamStart, ControlError> {
     let filter = MessageFilter { since_ms: Some(at_ms), ..MessageFilter::default() };
     let search = MessageSearch {
         filter,

@@ -11,15 +11,12 @@ use warren_core::broker::queue::{
 use warren_core::broker::topology::QueueEntry;
 
 use crate::admin::Admin;
-use crate::admin::control::ask_manager;
+use crate::admin::control::{ControlError, ask_manager};
 use crate::base::inputs::ShardInput;
 use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::requests::{OperatorRequest, QueueRequest, QueueResponse, ReplyTo};
 use crate::cluster::inputs::{GroupControl, GroupInput};
 use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
-
-/// The text of [`AccessError::Moved`].
-pub(super) const MOVED: &str = "the queue is led by another node now";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AccessError {
@@ -32,7 +29,16 @@ impl From<AccessError> for String {
     fn from(error: AccessError) -> Self {
         match error {
             AccessError::Deleted => "the queue was deleted".to_owned(),
-            AccessError::Moved => MOVED.to_owned(),
+            AccessError::Moved => "the queue is led by another node now".to_owned(),
+        }
+    }
+}
+
+impl From<AccessError> for ControlError {
+    fn from(error: AccessError) -> Self {
+        match error {
+            AccessError::Deleted => Self::Invalid(error.into()),
+            AccessError::Moved => Self::Unavailable(error.into()),
         }
     }
 }

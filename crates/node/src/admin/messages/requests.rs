@@ -4,12 +4,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{Operation, OperationResult};
 use warren_core::broker::topology::{QueueEntry, Topology, VhostQueue};
 
 use super::filter::MessageFilter;
 use super::found_message::FoundMessage;
-use super::undeliverable::UndeliverableGroup;
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct QueueName {
@@ -262,32 +260,4 @@ impl JobPosition {
     pub(super) fn start_of(queue: QueueId) -> Self {
         Self { queue, next_seq: 0, end_seqs: None, removed: Vec::new() }
     }
-}
-
-/// Request to the node that holds a queue.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub(crate) enum MessagesRequest {
-    Search(QueueName, MessageSearch),
-    Operate(QueueName, Operation),
-    Begin(JobSpec),
-    /// Takes over a job from the previous leader of its queue.
-    Continue(Box<JobStatus>, JobPosition),
-    Jobs,
-    Cancel(String),
-    /// Counts undeliverable messages for a short time, from this message ID on.
-    Groups(QueueName, MessageFilter, u64),
-}
-
-#[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
-pub(crate) enum MessagesResponse {
-    Findings(SearchResult),
-    Operated(OperationResult),
-    Job(Box<JobStatus>),
-    Jobs(Vec<JobStatus>),
-    NotFound(String),
-    Rejected(String),
-    /// With the ID at which to continue; `None` at the end of the queue.
-    Groups(Vec<UndeliverableGroup>, Option<u64>),
-    /// The node does not lead the queue at the moment, or may not know it yet.
-    Unavailable(String),
 }

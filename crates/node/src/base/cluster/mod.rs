@@ -8,21 +8,25 @@ pub(crate) mod placement;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
+use bytes::Bytes;
 use warren_core::broker::ids::{GroupId, Home, MailboxLayout, NodeId, QueueId};
 use warren_core::broker::queue::Queue;
 use warren_core::broker::topology::QueueEntry;
 
+use super::connections::replies::RemoteReply;
 use super::inputs::ShardInput;
+use super::node_requests::EncodedResponse;
 use super::requests::Leadership;
 use crate::base::clock::Clock;
 use crate::base::signal::Signal;
 use crate::lock;
 use members::ClusterMembers;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use warren_config::Config;
 
 /// The tasks of the groups on this node, as far as those that know nothing of Raft need them.
@@ -31,6 +35,28 @@ pub(crate) trait LocalGroups: fmt::Debug + Send + Sync {
     fn inspect(&self, group: GroupId, input: ShardInput);
     /// Asks a group to get the messages of a queue from another replica.
     fn report_unreadable(&self, group: GroupId, queue: QueueId);
+}
+
+/// The links to the other nodes, as far as tasks that know nothing of the transport need them.
+pub(crate) trait OtherNodes: fmt::Debug + Send + Sync {
+    /// Returns whether there is a link to the node.
+    fn is_linked(&self, node: NodeId) -> bool;
+    /// Sends a direct reply to a channel on another node. The reply is lost if the link is down or overloaded.
+    fn send_reply(&self, node: NodeId, reply: RemoteReply);
+    /// Sends an encoded request for [`Shared::ask`](super::shared::Shared::ask).
+    fn request(&self, node: NodeId, request: Bytes) -> oneshot::Receiver<EncodedResponse>;
+    /// Sends an encoded request for [`Shared::ask_all`](super::shared::Shared::ask_all).
+    fn request_all(&self, request: Bytes) -> oneshot::Receiver<Vec<(NodeId, EncodedResponse)>>;
+    /// Asks all nodes where a group is. Works also on a node that is not a member of the group.
+    fn locate(&self, group: GroupId) -> Pin<Box<dyn Future<Output = Option<GroupNodes>> + Send + '_>>;
+}
+
+/// The nodes of a group.
+#[derive(Debug)]
+pub(crate) struct GroupNodes {
+    /// 0 if the group has no leader.
+    pub(crate) leader: NodeId,
+    pub(crate) members: Vec<NodeId>,
 }
 
 /// Returns a node's name for display. `cluster` is `None` for a single node.
@@ -42,6 +68,7 @@ pub(crate) fn node_name(config: &Config, cluster: Option<&ClusterState>, node: N
 #[derive(Debug)]
 pub(crate) struct ClusterState {
     groups: Box<dyn LocalGroups>,
+    other_nodes: Box<dyn OtherNodes>,
     /// Until this time, Unix milliseconds, this node knows all metadata whose declaration was confirmed.
     up_to_date_until_ms: AtomicU64,
     renewed: Signal,
@@ -74,9 +101,14 @@ pub(crate) struct ClusterState {
 }
 
 impl ClusterState {
-    pub(crate) fn new(layout: MailboxLayout, groups: Box<dyn LocalGroups>) -> Self {
+    pub(crate) fn new(
+        layout: MailboxLayout,
+        groups: Box<dyn LocalGroups>,
+        other_nodes: Box<dyn OtherNodes>,
+    ) -> Self {
         Self {
             groups,
+            other_nodes,
             up_to_date_until_ms: AtomicU64::new(0),
             renewed: Signal::default(),
             is_applying: AtomicBool::new(false),
@@ -98,6 +130,10 @@ impl ClusterState {
 
     pub(crate) fn groups(&self) -> &dyn LocalGroups {
         &*self.groups
+    }
+
+    pub(crate) fn other_nodes(&self) -> &dyn OtherNodes {
+        &*self.other_nodes
     }
 
     /// Reports that stored messages of a queue cannot be read. Returns whether it belongs to a group, which then gets

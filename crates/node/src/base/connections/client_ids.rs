@@ -18,6 +18,8 @@ use warren_core::protocol::translation::TAKEN_OVER;
 
 use crate::base::concurrent_map::ConcurrentMap;
 use crate::base::inputs::{ClientInput, ClientLink};
+use crate::base::node_requests::Request;
+use crate::base::shared::Shared;
 use crate::base::signal::Signal;
 
 /// The request of a new connection to be the only one with a client ID.
@@ -33,8 +35,35 @@ pub(crate) struct Claim {
     pub(crate) is_clean: bool,
 }
 
+impl Request for Claim {
+    const NAME: &'static str = "mqtt.claim_client_id";
+    type Response = Verdict;
+    type Responder = Shared;
+
+    async fn answer(self, shared: &Arc<Shared>) -> Self::Response {
+        shared.connections.client_ids.judge(&self)
+    }
+}
+
+/// Asks whether an MQTT client is connected to a node.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct HasMqttClient {
+    pub(crate) vhost: String,
+    pub(crate) client_id: String,
+}
+
+impl Request for HasMqttClient {
+    const NAME: &'static str = "mqtt.has_client";
+    type Response = bool;
+    type Responder = Shared;
+
+    async fn answer(self, shared: &Arc<Shared>) -> Self::Response {
+        shared.connections.client_ids.is_connected(&(self.vhost, self.client_id))
+    }
+}
+
 /// The answer of a node to a claim. The highest of all nodes decides.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Verdict {
     Free,
     /// Another connection has the ID, but will give it up.
@@ -83,7 +112,7 @@ impl ClientIds {
         others.map(|holder| holder.give_way(claim)).max().unwrap_or(Verdict::Free)
     }
 
-    pub(crate) fn is_connected(&self, key: &(String, String)) -> bool {
+    fn is_connected(&self, key: &(String, String)) -> bool {
         let is_connected = |holder: &Holder| matches!(holder.usage, Usage::Connected(_));
         self.holders.get(key).is_some_and(|holders| holders.iter().any(is_connected))
     }

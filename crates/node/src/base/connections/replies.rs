@@ -7,11 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use warren_core::broker::ids::NodeId;
 use warren_core::broker::queue::ConsumerId;
 
 use crate::base::concurrent_map::ConcurrentMap;
 use crate::base::inputs::{ClientInput, ClientLink};
+use crate::base::node_requests::Request;
+use crate::base::shared::Shared;
 
 /// Pseudo-queue that clients consume from and set as `reply_to`.
 pub(crate) const REPLY_TO: &str = "amq.rabbitmq.reply-to";
@@ -49,6 +52,23 @@ pub(crate) struct RemoteReply {
     pub(crate) vhost: Bytes,
     pub(crate) name: Bytes,
     pub(crate) record: Bytes,
+}
+
+/// Asks whether one of a node's channels waits for replies under this name.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct HasReplyConsumer {
+    pub(crate) vhost: String,
+    pub(crate) name: String,
+}
+
+impl Request for HasReplyConsumer {
+    const NAME: &'static str = "connections.has_reply_consumer";
+    type Response = bool;
+    type Responder = Shared;
+
+    async fn answer(self, shared: &Arc<Shared>) -> Self::Response {
+        shared.connections.replies.find(&self.vhost, &self.name).is_some()
+    }
 }
 
 /// All channels that wait for replies.

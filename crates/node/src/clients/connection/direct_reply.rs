@@ -13,8 +13,9 @@ use warren_core::protocol::error::{AmqpError, precondition_failed};
 
 use super::context::{Context, queue_not_found};
 use super::declare::generate_name;
-use crate::base::connections::replies::{REPLY_TO, REPLY_TO_PREFIX, ReplyRoute, Requester, reply_to_prefix};
-use crate::cluster::manager::admin_requests::AdminRequest;
+use crate::base::connections::replies::{
+    HasReplyConsumer, REPLY_TO, REPLY_TO_PREFIX, ReplyRoute, Requester, reply_to_prefix,
+};
 
 impl Context {
     /// `basic.consume` on [`REPLY_TO`]. The tag must be free.
@@ -92,22 +93,20 @@ impl Context {
         let mut names: Vec<_> = keys.iter().filter(|key| is_reply_name(key)).collect();
         names.sort_unstable();
         names.dedup();
-        let (replies, cluster) = (&self.shared.connections.replies, &self.clients.cluster);
-        let is_reached = |node| cluster.as_ref().is_some_and(|cluster| cluster.peers.is_up(node));
+        let (replies, cluster) = (&self.shared.connections.replies, &self.shared.cluster);
+        let is_reached = |node| cluster.as_ref().is_some_and(|cluster| cluster.other_nodes().is_linked(node));
         names.iter().filter_map(|name| replies.route(self.access.vhost(), name, is_reached)).collect()
     }
 
     /// Whether any node has a reply consumer with this name.
     pub(super) async fn has_reply_consumer_anywhere(&self, name: &str) -> bool {
-        match (self.reply_routes(&[name]).pop(), &self.clients.cluster) {
-            (Some(ReplyRoute::Remote(..)), Some(cluster)) => {
-                let request = AdminRequest::HasReplyConsumer {
-                    vhost: self.access.vhost().to_owned(),
-                    name: name.to_owned(),
-                };
-                cluster.any_node_confirms(request).await
+        match self.reply_routes(&[name]).pop() {
+            Some(ReplyRoute::Remote(..)) => {
+                let question =
+                    HasReplyConsumer { vhost: self.access.vhost().to_owned(), name: name.to_owned() };
+                self.shared.any_node_confirms(&question).await
             }
-            (route, _) => route.is_some(),
+            route => route.is_some(),
         }
     }
 

@@ -139,7 +139,7 @@ fn small_changes_of_incomplete_data_are_reported_once_a_second() {
 }
 
 fn clients(shared: &Arc<Shared>) -> Arc<Clients> {
-    Arc::new(Clients::new(Arc::clone(shared), None, None))
+    Arc::new(Clients::new(Arc::clone(shared), None))
 }
 
 fn slot(shared: &Arc<Shared>) -> Arc<ConnectionSlot> {

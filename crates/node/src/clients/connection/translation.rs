@@ -29,7 +29,6 @@ use crate::base::requests::QueueRequest;
 use crate::base::statistics::{ClientProtocol, Failure, FailureReason};
 use crate::clients::auth::{self, ObjectKind};
 use crate::clients::other_protocol::record_other_protocol;
-use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 
 /// The nodes of a queue are only a hint for clients, so a node that hangs must not delay declarations for long.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -296,12 +295,9 @@ impl Context {
             Home::Node(node) => return Some((name(node), vec![name(node)])),
             Home::Group(group) => group,
         };
-        let status = self.clients.cluster.as_ref()?.ask_manager(&AdminRequest::Status { queues: false });
-        let AdminResponse::Status(status) = tokio::time::timeout(STATUS_TIMEOUT, status).await.ok()?? else {
-            return None;
-        };
-        let group = status.groups.iter().find(|it| it.group == group)?;
-        Some((name(group.leader), group.members.iter().map(|member| name(member.node)).collect()))
+        let nodes = self.shared.cluster.as_ref()?.other_nodes().locate(group);
+        let nodes = tokio::time::timeout(STATUS_TIMEOUT, nodes).await.ok()??;
+        Some((name(nodes.leader), nodes.members.into_iter().map(name).collect()))
     }
 
     fn list_bindings(&mut self, query: &BindingQuery) -> Result<Response, AmqpError> {

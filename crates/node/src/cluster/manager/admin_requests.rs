@@ -1,14 +1,14 @@
-//! Administrative requests between nodes and from operators, with their responses. Encoded as JSON because
-//! they are rare and nodes of different versions must understand each other.
+//! The requests that the manager answers, because they concern the cluster itself. They are encoded as JSON
+//! because they are rare and nodes of different versions must understand each other. All other requests are
+//! [types of their own](crate::base::node_requests).
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use serde_json::value::{RawValue, to_raw_value};
 use warren_core::broker::ids::{GroupId, NodeId, RunNumber};
 use warren_core::broker::versions::ClusterVersion;
 use warren_replication::MembersChange;
 
 use crate::base::cluster::placement::Placement;
-use crate::base::connections::client_ids::Claim;
+use crate::base::node_requests::Rejection;
 use crate::cluster::formation::membership::KnownMember;
 use crate::cluster::manager::cluster_status::{ClusterStatus, NodeReport};
 
@@ -51,15 +51,6 @@ pub(crate) enum AdminRequest {
     HandOverLeadership { group: GroupId, to: NodeId },
     /// Notifies a node that it was removed.
     Removed,
-    /// A request of an operator that does not concern the cluster itself, such as for statistics or messages. The manager
-    /// passes it to the node `to`, or answers it on its own node without one.
-    Operator { to: Option<NodeId>, request: Opaque },
-    /// Asks whether one of the node's channels waits for direct replies under this name.
-    HasReplyConsumer { vhost: String, name: String },
-    /// Asks the node to give up an MQTT client ID. The rejection is temporary until it has done so.
-    ClaimClientId(Claim),
-    /// Asks whether an MQTT client is connected to the node. Has the vhost and the client ID.
-    HasMqttClient((String, String)),
     /// Asks whether a node is a member, and whether this was its latest run and its complete log.
     CheckMembership {
         cluster: String,
@@ -95,36 +86,12 @@ pub(crate) enum AdminResponse {
     Joined(JoinedCluster),
     Report(NodeReport),
     Status(ClusterStatus),
-    Operator(Opaque),
     Membership(MembershipStatus),
 
     /// The request was completed or started; a message for the operator.
     Done(String),
     Rejected(Rejection),
 }
-
-/// JSON that the manager carries without knowing its type.
-#[derive(Clone, Debug, Deserialize, Serialize)]
-pub(crate) struct Opaque(Box<RawValue>);
-
-impl Opaque {
-    pub(crate) fn of(value: &impl Serialize) -> Self {
-        Self(to_raw_value(value).unwrap_or_default())
-    }
-
-    /// Returns `None` for a value that this version does not know.
-    pub(crate) fn decode<T: DeserializeOwned>(&self) -> Option<T> {
-        decode(self.0.get().as_bytes())
-    }
-}
-
-impl PartialEq for Opaque {
-    fn eq(&self, other: &Self) -> bool {
-        self.0.get() == other.0.get()
-    }
-}
-
-impl Eq for Opaque {}
 
 /// How far a node's log of a group reaches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -165,13 +132,6 @@ pub(crate) struct JoinedCluster {
     pub(crate) members: Vec<KnownMember>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub(crate) struct Rejection {
-    pub(crate) reason: String,
-    /// The same request may succeed later.
-    pub(crate) is_temporary: bool,
-}
-
 impl AdminRequest {
     /// Returns whether other nodes may send the request only over the link between two members.
     pub(crate) fn needs_link(&self) -> bool {
@@ -183,16 +143,6 @@ impl AdminRequest {
                 | Self::AddressesChanged { .. }
                 | Self::CheckMembership { .. }
         )
-    }
-}
-
-impl Rejection {
-    pub(crate) fn permanent(reason: impl Into<String>) -> Self {
-        Self { reason: reason.into(), is_temporary: false }
-    }
-
-    pub(crate) fn temporary(reason: impl Into<String>) -> Self {
-        Self { reason: reason.into(), is_temporary: true }
     }
 }
 
@@ -227,6 +177,8 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::connections::client_ids::Claim;
+    use crate::base::node_requests::{AskError, decode_response};
 
     #[test]
     fn encoded_messages_decode_to_the_same_value() {
@@ -245,6 +197,13 @@ mod tests {
         }
         let answer = AdminResponse::retry_later("no leader is known");
         assert_eq!(decode::<AdminResponse>(&encode(&answer)), Some(answer));
+    }
+
+    #[test]
+    fn the_sender_of_a_typed_request_understands_a_rejection_by_the_manager() {
+        let rejection = Rejection::permanent("unknown request");
+        let response = encode(&AdminResponse::Rejected(rejection.clone()));
+        assert_eq!(decode_response::<Claim>(Ok(response.into())), Err(AskError::Rejected(rejection)));
     }
 
     #[test]

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use warren_core::broker::ids::{METADATA_GROUP, NodeId};
 
 use super::Environment;
-use super::admin_requests::{AdminRequest, AdminResponse, NodeIdentity, Rejection};
+use super::admin_requests::{AdminRequest, AdminResponse, NodeIdentity};
 use super::cluster_status::NodeReport;
 use crate::base::cluster::members::MemberNode;
+use crate::base::node_requests::Rejection;
 use crate::cluster::formation::membership::{KnownMember, Membership};
 use crate::cluster::inputs::GroupStatus;
 

@@ -12,9 +12,8 @@ use super::cluster_status::ClusterStatus;
 use super::local_node::LocalNode;
 use super::{Environment, describe_node};
 use crate::base::cluster::members::MemberNode;
-use crate::cluster::manager::admin_requests::{
-    AdminRequest, AdminResponse, JoinedCluster, JoiningNode, Rejection,
-};
+use crate::base::node_requests::Rejection;
+use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse, JoinedCluster, JoiningNode};
 use crate::cluster::metadata_command::{MetadataCommand, MetadataReply};
 use crate::lock;
 

@@ -1,7 +1,6 @@
 //! Implementation of [`Environment`] for a running node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -16,9 +15,9 @@ use warren_core::broker::versions::ClusterVersion;
 use warren_machine::task;
 use warren_replication::MembersChange;
 
-use super::admin_requests::Opaque;
 use super::{Environment, KnownNodes};
 use crate::base::cluster::members::MemberNode;
+use crate::base::node_requests::{EncodedResponse, Handlers};
 use crate::base::shared::Shared;
 use crate::cluster::formation::membership::{KnownMember, Membership};
 use crate::cluster::formation::outdated_data_error;
@@ -37,19 +36,18 @@ use crate::lock;
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
+pub(super) const NO_LINK: &str = "there is no link to the node";
+pub(super) const NO_ANSWER: &str = "no answer in time";
+
 /// Stops the node with an error.
 pub(crate) type FailNode = Box<dyn Fn(&str) + Send + Sync>;
-
-/// Answers [`AdminRequest::Operator`] on this node.
-pub(crate) type AnswerOperator =
-    Box<dyn Fn(Opaque) -> Pin<Box<dyn Future<Output = AdminResponse> + Send>> + Send + Sync>;
 
 pub(crate) struct NodeEnvironment {
     pub(super) shared: Arc<Shared>,
     pub(super) cluster: Arc<Cluster>,
     links: Arc<PeerLinks>,
     fail: FailNode,
-    pub(super) answer_operator: AnswerOperator,
+    pub(super) handlers: Handlers,
     /// Contents of `cluster.toml`.
     membership: Arc<Mutex<Membership>>,
     linked_nodes: Mutex<BTreeSet<NodeId>>,
@@ -65,18 +63,37 @@ impl NodeEnvironment {
         links: Arc<PeerLinks>,
         membership: Membership,
         fail: FailNode,
-        answer_operator: AnswerOperator,
+        handlers: Handlers,
     ) -> Self {
         Self {
             shared,
             cluster,
             links,
             fail,
-            answer_operator,
+            handlers,
             membership: Arc::new(Mutex::new(membership)),
             linked_nodes: Mutex::default(),
             pending_requests: Mutex::default(),
             next_request_id: AtomicU64::new(1),
+        }
+    }
+
+    /// Sends an encoded request over the link to a node, and waits for the response.
+    pub(super) async fn request(&self, node: NodeId, request: Bytes) -> EncodedResponse {
+        let number = self.next_request_id.fetch_add(1, Ordering::Relaxed);
+        let (reply, answer) = oneshot::channel();
+        lock(&self.pending_requests).insert(number, (node, reply));
+        if !self.is_linked(node) {
+            // The link was already down, so no notification will fail this request.
+            self.fail_requests_to(node);
+        }
+        self.cluster.peers.send(node, PeerMessage::AdminRequest(number, request));
+        let answer = timeout(REQUEST_TIMEOUT, answer).await;
+        lock(&self.pending_requests).remove(&number);
+        match answer {
+            Ok(Ok(answer)) => Ok(answer),
+            Ok(Err(_)) => Err(NO_LINK.to_owned()),
+            Err(_) => Err(NO_ANSWER.to_owned()),
         }
     }
 
@@ -280,21 +297,7 @@ impl Environment for NodeEnvironment {
     }
 
     async fn ask(&self, node: NodeId, request: &AdminRequest) -> Result<AdminResponse, String> {
-        let number = self.next_request_id.fetch_add(1, Ordering::Relaxed);
-        let (reply, answer) = oneshot::channel();
-        lock(&self.pending_requests).insert(number, (node, reply));
-        if !self.is_linked(node) {
-            // The link was already down, so no notification will fail this request.
-            self.fail_requests_to(node);
-        }
-        self.cluster.peers.send(node, PeerMessage::AdminRequest(number, encode(request).into()));
-        let answer = timeout(REQUEST_TIMEOUT, answer).await;
-        lock(&self.pending_requests).remove(&number);
-        match answer {
-            Ok(Ok(answer)) => decode_response(&answer),
-            Ok(Err(_)) => Err("there is no link to the node".to_owned()),
-            Err(_) => Err("no answer in time".to_owned()),
-        }
+        decode_response(&self.request(node, encode(request).into()).await?)
     }
 
     async fn ask_address(&self, address: &str, request: &AdminRequest) -> Result<AdminResponse, String> {
@@ -384,7 +387,7 @@ mod tests {
             links,
             membership,
             Box::new(|reason| panic!("{reason}")),
-            Box::new(|request| panic!("{request:?}")),
+            Handlers::default(),
         )
     }
 

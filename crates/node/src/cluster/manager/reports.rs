@@ -20,9 +20,6 @@ use crate::cluster::manager::cluster_status::{
 /// Timeout for a node's status report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Timeout for other questions, such as statistics.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(1000);
-
 pub(super) type Reports = BTreeMap<NodeId, NodeReport>;
 
 impl<E: Environment> Manager<E> {
@@ -75,30 +72,6 @@ impl<E: Environment> Manager<E> {
             reports.extend(report.ok().flatten().map(|report| (report.node, report)));
         }
         reports
-    }
-
-    /// Sends a question to all other members. The answer is `None` for nodes that are down or too slow.
-    pub(super) async fn ask_all_others(
-        self: &Arc<Self>,
-        request: &AdminRequest,
-    ) -> Vec<(NodeId, Option<AdminResponse>)> {
-        let others = self.local.environment.members().into_keys().filter(|node| *node != self.local.own.node);
-        let mut pending = JoinSet::new();
-        for node in others {
-            let (manager, request) = (Arc::clone(self), request.clone());
-            pending.spawn(task::adopt(async move {
-                if !manager.local.environment.is_linked(node) {
-                    return (node, None);
-                }
-                let answer = timeout(ANSWER_TIMEOUT, manager.local.environment.ask(node, &request)).await;
-                (node, answer.ok().and_then(Result::ok))
-            }));
-        }
-        let mut answers = Vec::new();
-        while let Some(answer) = pending.join_next().await {
-            answers.extend(answer.ok());
-        }
-        answers
     }
 
     /// Returns all groups as their leaders see them, with the replicas that their queues ask for.

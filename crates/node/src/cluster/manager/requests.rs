@@ -5,7 +5,8 @@ use std::sync::Arc;
 use warren_core::broker::ids::{GroupId, NodeId};
 
 use super::{Environment, Manager, describe_node};
-use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse, MembershipStatus, Rejection};
+use crate::base::node_requests::Rejection;
+use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse, MembershipStatus};
 use crate::cluster::upgrade;
 
 /// Source of a request.
@@ -44,11 +45,6 @@ impl<E: Environment> Manager<E> {
                 }
                 AdminResponse::Membership(status)
             }
-            // `service` answers these, because they do not concern the manager.
-            AdminRequest::Operator { .. }
-            | AdminRequest::HasReplyConsumer { .. }
-            | AdminRequest::HasMqttClient(_)
-            | AdminRequest::ClaimClientId(_) => AdminResponse::reject("unexpected request"),
             AdminRequest::CheckMembership { .. } => {
                 AdminResponse::reject("this node belongs to another cluster")
             }

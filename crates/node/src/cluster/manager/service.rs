@@ -1,25 +1,30 @@
 //! The manager's task. Runs the reconciliation loop and answers requests of other nodes and of operators.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 use warren_core::broker::ids::NodeId;
 use warren_machine::task;
 
 use super::environment::Environment;
-use super::node_environment::NodeEnvironment;
+use super::node_environment::{NO_ANSWER, NO_LINK, NodeEnvironment};
 use super::requests::RequestSource;
 use super::{Manager, ManagerOptions};
-use crate::base::connections::client_ids::Verdict;
 use crate::base::mailbox::Mailbox;
+use crate::base::node_requests::{EncodedResponse, encode_request};
 use crate::cluster::formation::membership::Membership;
 use crate::cluster::inputs::ManagerInput;
-use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
+use crate::cluster::manager::admin_requests::{AdminResponse, decode, encode};
 use crate::cluster::peer::{LinkState, PeerMessage};
 
 /// Maximum number of concurrent requests. Further ones are rejected.
 const REQUESTS_MAX: usize = 64;
+/// A node that hangs must not delay the statistics of the others, or the connect of an MQTT client, for long.
+const ASK_ALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs until the node stops.
 pub(crate) async fn run(environment: NodeEnvironment, own: Membership, options: ManagerOptions) {
@@ -66,9 +71,15 @@ fn handle(manager: &Arc<Manager<NodeEnvironment>>, permits: &Arc<Semaphore>, inp
         ManagerInput::LocalRequest(request, reply) => {
             spawn_answer(manager, permits, RequestSource::Local, request, send_to(reply));
         }
-        ManagerInput::RequestAll(request, reply) => {
+        ManagerInput::Ask(node, request, reply) => {
             let manager = Arc::clone(manager);
-            task::spawn(async move { reply.send(manager.ask_all_others(&request).await).ok() });
+            task::spawn(
+                async move { reply.send(manager.local.environment.request(node, request).await).ok() },
+            );
+        }
+        ManagerInput::AskAll(request, reply) => {
+            let manager = Arc::clone(manager);
+            task::spawn(async move { reply.send(ask_all(&manager, request).await).ok() });
         }
         ManagerInput::Link(node, state) => {
             if state == LinkState::Up {
@@ -88,6 +99,30 @@ fn handle(manager: &Arc<Manager<NodeEnvironment>>, permits: &Arc<Semaphore>, inp
     }
 }
 
+/// Sends an encoded request to all other members. The responses are sorted by node.
+async fn ask_all(manager: &Arc<Manager<NodeEnvironment>>, request: Bytes) -> Vec<(NodeId, EncodedResponse)> {
+    let others =
+        manager.local.environment.members().into_keys().filter(|node| *node != manager.local.own.node);
+    let mut pending = JoinSet::new();
+    for node in others {
+        let (manager, request) = (Arc::clone(manager), request.clone());
+        pending.spawn(task::adopt(async move {
+            let environment = &manager.local.environment;
+            if !environment.is_linked(node) {
+                return (node, Err(NO_LINK.to_owned()));
+            }
+            let response = timeout(ASK_ALL_TIMEOUT, environment.request(node, request)).await;
+            (node, response.unwrap_or_else(|_| Err(NO_ANSWER.to_owned())))
+        }));
+    }
+    let mut responses = Vec::new();
+    while let Some(response) = pending.join_next().await {
+        responses.extend(response.ok());
+    }
+    responses.sort_by_key(|(node, _)| *node);
+    responses
+}
+
 /// Sends a node the claims of MQTT client IDs that it has missed, so that it closes their old connections.
 #[expect(clippy::disallowed_methods, reason = "the task ends at the latest with the link")]
 fn repeat_claims(manager: &Arc<Manager<NodeEnvironment>>, node: NodeId) {
@@ -100,7 +135,7 @@ fn repeat_claims(manager: &Arc<Manager<NodeEnvironment>>, node: NodeId) {
         let environment = &manager.local.environment;
         let ids = &environment.shared.connections.client_ids;
         for claim in keys.iter().filter_map(|key| ids.missed_claim(key, node)) {
-            if environment.ask(node, &AdminRequest::ClaimClientId(claim.clone())).await.is_err() {
+            if environment.request(node, encode_request(&claim)).await.is_err() {
                 return;
             }
             ids.on_claim_answered(&claim, node);
@@ -124,47 +159,23 @@ fn spawn_answer(
     };
     let manager = Arc::clone(manager);
     task::spawn(async move {
-        let answer = match decode(&request) {
-            Some(request) => answer(&manager, source, request).await,
-            None => AdminResponse::reject("unknown request; the node runs another version"),
-        };
+        let response = answer(&manager, source, &request).await;
         drop(permit);
-        reply(encode(&answer).into());
+        reply(response);
     });
 }
 
-/// Answers requests about the queues and clients of this node. Passes all others to the manager.
-async fn answer(
-    manager: &Arc<Manager<NodeEnvironment>>,
-    source: RequestSource,
-    request: AdminRequest,
-) -> AdminResponse {
-    let shared = &manager.local.environment.shared;
-    match request {
-        // The manager rejects those that need a link.
-        request if source == RequestSource::External => manager.answer(source, request).await,
-        AdminRequest::Operator { to, request } if to.is_none_or(|to| to == manager.local.own.node) => {
-            (manager.local.environment.answer_operator)(request).await
-        }
-        AdminRequest::Operator { to: Some(to), .. } if source == RequestSource::Local => {
-            manager.forward(to, &request).await
-        }
-        AdminRequest::Operator { .. } => AdminResponse::reject("the request is for another node"),
-        AdminRequest::HasReplyConsumer { vhost, name } => {
-            match shared.connections.replies.find(&vhost, &name) {
-                Some(_) => AdminResponse::Done("replies are expected".to_owned()),
-                None => AdminResponse::reject("no channel on this node expects replies"),
-            }
-        }
-        AdminRequest::ClaimClientId(claim) => match shared.connections.client_ids.judge(&claim) {
-            Verdict::Free => AdminResponse::Done(String::new()),
-            Verdict::Busy => AdminResponse::retry_later("the client ID is still in use"),
-            Verdict::Refused => AdminResponse::reject("another user has the client ID"),
-        },
-        AdminRequest::HasMqttClient(key) if shared.connections.client_ids.is_connected(&key) => {
-            AdminResponse::Done(String::new())
-        }
-        AdminRequest::HasMqttClient(_) => AdminResponse::reject("the client is not connected to this node"),
-        request => manager.answer(source, request).await,
+/// Passes a request to its handler or to the manager, and returns the encoded response.
+async fn answer(manager: &Arc<Manager<NodeEnvironment>>, source: RequestSource, request: &[u8]) -> Bytes {
+    // Only members of the cluster may reach the queues and clients of this node.
+    if source == RequestSource::Node
+        && let Some(response) = manager.local.environment.handlers.answer(request).await
+    {
+        return response;
     }
+    let response = match decode(request) {
+        Some(request) => manager.answer(source, request).await,
+        None => AdminResponse::reject("unknown request; the node runs another version"),
+    };
+    encode(&response).into()
 }

@@ -29,12 +29,12 @@ use warren_machine::{random, task};
 use super::BackupSource;
 use super::requests::BackupError::{Failed, Unavailable};
 use super::requests::{
-    BackupError, BackupId, BackupRequest, BackupResponse, ImageSummary, ReadPosition, ask,
+    BackupCommand, BackupError, BackupId, ControlBackup, ImageSummary, ReadPosition, Release, TakeImages, ask,
 };
 use super::selection::{BackupSelection, name_of, source_of};
 use crate::admin::Admin;
 use crate::admin::messages::queue_access::find_leader;
-use crate::admin::node_requests::NodeRequest;
+use crate::base::node_requests::{AskError, Request};
 use crate::base::patience::OUTDATED;
 
 /// The time that running commits and transfers get before the next step.
@@ -67,22 +67,24 @@ pub(crate) async fn begin(
     let declared = selection.entries(&*current_topology(admin)?).map_err(Failed)?;
     // A counter would begin again after a restart. 53 bits fit into every reader of JSON.
     let id = random::u64().map_err(|error| Failed(error.to_string()))? >> 11;
-    let attempt = Attempt { admin, id, nodes: tell_all(admin, id, BackupRequest::Renew).await };
+    let attempt = Attempt { admin, id, nodes: tell_all(admin, id, BackupCommand::Renew).await };
     attempt.check_available(&declared).await?;
     let plan = attempt.run(selection, &declared.iter().map(|queue| queue.id).collect()).await;
     if plan.is_err() {
-        tell_all(admin, id, BackupRequest::End).await;
+        tell_all(admin, id, BackupCommand::End).await;
     }
     plan
 }
 
-/// Sends a request without a result to all nodes. Returns those that have responded.
-pub(crate) async fn tell_all(admin: &Arc<Admin>, id: BackupId, request: BackupRequest) -> Vec<NodeId> {
+/// Sends a command to all nodes. Returns those that have responded.
+pub(crate) async fn tell_all(admin: &Arc<Admin>, id: BackupId, command: BackupCommand) -> Vec<NodeId> {
+    let request = ControlBackup { id, command };
+    let _ = request.clone().answer(admin).await;
     let mut nodes = vec![admin.shared.queues.own_node()];
-    let _ = ask(admin, nodes[0], id, request.clone()).await;
-    if let Some(cluster) = &admin.cluster {
-        let others = cluster.request_all(NodeRequest::Backup(id, Box::new(request)).to(None)).await;
-        nodes.extend(others.into_iter().filter_map(|(node, response)| response.map(|_| node)));
+    for (node, response) in admin.shared.ask_all(&request).await {
+        if !matches!(response, Err(AskError::NoResponse(_))) {
+            nodes.push(node);
+        }
     }
     nodes
 }
@@ -136,15 +138,14 @@ impl Attempt<'_> {
         selection: &BackupSelection,
         declared: &BTreeSet<QueueId>,
     ) -> Result<(BackupPlan, Arc<Topology>), BackupError> {
-        self.step(BackupRequest::HoldCommits).await?;
+        self.step(ControlBackup { id: self.id, command: BackupCommand::HoldCommits }).await?;
         // The rejections of the last commits still become dead letters.
         sleep(PAUSE).await;
         let mut images = self.take_images(selection).await?;
         // No queue can be deleted during the hold, so this has all queues of the images.
         let topology = current_topology(self.admin)?;
         let mut keepers: Vec<(Home, NodeId)> = Vec::new();
-        for (node, response) in self.step(BackupRequest::Release).await? {
-            let BackupResponse::Confirmed(homes) = response else { continue };
+        for (node, homes) in self.step(Release { id: self.id }).await? {
             keepers.extend(homes.into_iter().map(|home| (home, node)));
         }
         let keeper = |queue: &QueueEntry| keepers.iter().find(|(home, _)| *home == queue.home).map(|it| it.1);
@@ -187,11 +188,11 @@ impl Attempt<'_> {
     async fn take_images(&self, selection: &BackupSelection) -> Result<Images, BackupError> {
         let (started, mut pause) = (Instant::now(), PAUSE);
         loop {
-            self.step(BackupRequest::HoldTransfers).await?;
+            self.step(ControlBackup { id: self.id, command: BackupCommand::HoldTransfers }).await?;
             sleep(pause).await;
             let mut images = Images::new();
-            for (node, response) in self.step(BackupRequest::TakeImages(selection.clone())).await? {
-                let BackupResponse::Images(summaries) = response else { continue };
+            let request = TakeImages { id: self.id, selection: selection.clone() };
+            for (node, summaries) in self.step(request).await? {
                 images.extend(summaries.into_iter().map(|summary| ((node, summary.queue), summary)));
             }
             pause *= 2;
@@ -204,12 +205,15 @@ impl Attempt<'_> {
     }
 
     /// Sends a request to all nodes of the attempt at once, and fails if one of them does.
-    async fn step(&self, request: BackupRequest) -> Result<Vec<(NodeId, BackupResponse)>, BackupError> {
+    async fn step<T: Send + 'static>(
+        &self,
+        request: impl Request<Responder = Admin, Response = Result<T, BackupError>> + Clone,
+    ) -> Result<Vec<(NodeId, T)>, BackupError> {
         let mut pending = JoinSet::new();
         for node in self.nodes.iter().copied() {
-            let (admin, id, request) = (Arc::clone(self.admin), self.id, request.clone());
+            let (admin, request) = (Arc::clone(self.admin), request.clone());
             pending.spawn(task::adopt(async move {
-                let response = timeout(STEP_TIMEOUT, ask(&admin, node, id, request)).await;
+                let response = timeout(STEP_TIMEOUT, ask(&admin, node, request)).await;
                 Ok((node, response.map_err(|_| super::requests::no_response(&admin, node))??))
             }));
         }

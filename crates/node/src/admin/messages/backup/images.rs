@@ -16,7 +16,7 @@ use warren_machine::{sometimes, task};
 
 use super::pages::KeptQueue;
 use super::requests::BackupError::{Failed, Lost, Unavailable};
-use super::requests::{BackupError, BackupId, BackupRequest, BackupResponse, BackupResult, ImageSummary};
+use super::requests::{BackupCommand, BackupError, BackupId, ImageSummary, Page, ReadPage};
 use super::selection::BackupSelection;
 use crate::admin::Admin;
 use crate::base::current_topology::CurrentTopology;
@@ -64,31 +64,34 @@ struct Backup {
     has_lacked_room: bool,
 }
 
-pub(crate) async fn respond(admin: &Arc<Admin>, id: BackupId, request: BackupRequest) -> BackupResult {
+pub(super) fn control(admin: &Arc<Admin>, id: BackupId, command: BackupCommand) -> Result<(), BackupError> {
+    admin.backups.mark_used(id);
     let (shared, state) = (&admin.shared, || lock(&admin.backups.0));
-    state().backups.entry(id).and_modify(|backup| backup.used_at = Instant::now());
-    match request {
-        BackupRequest::HoldCommits => start(admin, id)?,
-        BackupRequest::HoldTransfers => state().hold(shared, id, Held::Transfers)?,
-        BackupRequest::TakeImages(selection) => return take_images(admin, id, &selection).await,
-        BackupRequest::Release => return release(admin, id).await,
-        BackupRequest::Read { name, position, start, bytes_max } => {
-            let queue = state()
-                .find(&shared.config, id)?
-                .queues
-                .get(&position.queue)
-                .filter(|it| it.has_name(&name))
-                .cloned();
-            let queue = queue.ok_or_else(|| Failed(format!("the backup has no image of {name}")))?;
-            return queue
-                .read(&shared.config, &shared.clock, &shared.shutdown, position, start, bytes_max)
-                .await
-                .map(BackupResponse::Page);
-        }
-        BackupRequest::Renew => _ = state().backups.entry(id).and_modify(|backup| backup.is_claimed = true),
-        BackupRequest::End => state().end(shared, id),
+    match command {
+        BackupCommand::HoldCommits => start(admin, id)?,
+        BackupCommand::HoldTransfers => state().hold(shared, id, Held::Transfers)?,
+        BackupCommand::Renew => _ = state().backups.entry(id).and_modify(|backup| backup.is_claimed = true),
+        BackupCommand::End => state().end(shared, id),
     }
-    Ok(BackupResponse::Done)
+    Ok(())
+}
+
+pub(super) async fn read_page(admin: &Admin, request: ReadPage) -> Result<Page, BackupError> {
+    let ReadPage { name, position, start, bytes_max } = request;
+    let shared = &admin.shared;
+    admin.backups.mark_used(position.backup);
+    let queue =
+        lock(&admin.backups.0).find(&shared.config, position.backup)?.queues.get(&position.queue).cloned();
+    let queue = queue.filter(|queue| queue.has_name(&name));
+    let queue = queue.ok_or_else(|| Failed(format!("the backup has no image of {name}")))?;
+    queue.read(&shared.config, &shared.clock, &shared.shutdown, position, start, bytes_max).await
+}
+
+impl KeptImages {
+    /// Each request of a backup shows that it has not stalled.
+    fn mark_used(&self, id: BackupId) {
+        lock(&self.0).backups.entry(id).and_modify(|backup| backup.used_at = Instant::now());
+    }
 }
 
 impl State {
@@ -198,7 +201,12 @@ async fn watch(admin: Arc<Admin>, id: BackupId) {
     }
 }
 
-async fn take_images(admin: &Admin, id: BackupId, selection: &BackupSelection) -> BackupResult {
+pub(super) async fn take_images(
+    admin: &Admin,
+    id: BackupId,
+    selection: &BackupSelection,
+) -> Result<Vec<ImageSummary>, BackupError> {
+    admin.backups.mark_used(id);
     let shared = &admin.shared;
     let excluded = Arc::new(excluded_queues(&shared.current_topology, selection)?);
     // The simulation holds this task up here. Only a node that is later than the others shows whether they wait for it.
@@ -238,7 +246,7 @@ async fn take_images(admin: &Admin, id: BackupId, selection: &BackupSelection) -
         .backups
         .entry(id)
         .and_modify(|backup| (backup.queues, backup.terms) = (kept, terms));
-    Ok(BackupResponse::Images(summaries))
+    Ok(summaries)
 }
 
 fn excluded_queues(
@@ -255,7 +263,8 @@ fn excluded_queues(
 
 /// A leader that was cut off has an image too, but its successor has executed further requests. Only a lease after the
 /// images of all nodes shows that there was none.
-async fn release(admin: &Admin, id: BackupId) -> BackupResult {
+pub(super) async fn release(admin: &Admin, id: BackupId) -> Result<Vec<Home>, BackupError> {
+    admin.backups.mark_used(id);
     let (shared, deadline) = (&admin.shared, Instant::now() + CONFIRM_TIMEOUT);
     let terms = lock(&admin.backups.0).backups.get(&id).map(|backup| backup.terms.clone());
     let mut pending = Vec::new();
@@ -271,7 +280,7 @@ async fn release(admin: &Admin, id: BackupId) -> BackupResult {
         homes
             .extend(matches!(timeout_at(deadline, confirmed).await, Ok(Ok(_))).then_some(Home::Group(group)));
     }
-    Ok(BackupResponse::Confirmed(homes))
+    Ok(homes)
 }
 
 #[cfg(test)]
@@ -310,18 +319,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_hold_ends_by_itself_if_its_backup_dies() {
         let (admin, started) = (node(), Instant::now());
-        respond(&admin, ID, BackupRequest::HoldCommits).await.unwrap();
-        respond(&admin, ID, BackupRequest::HoldTransfers).await.unwrap();
+        control(&admin, ID, BackupCommand::HoldCommits).unwrap();
+        control(&admin, ID, BackupCommand::HoldTransfers).unwrap();
         tokio::time::timeout(2 * HOLD_TIMEOUT, admin.shared.hold.pass(Held::Commits)).await.unwrap();
         assert!(started.elapsed() >= HOLD_TIMEOUT);
-        assert!(respond(&admin, ID, BackupRequest::HoldTransfers).await.is_err(), "queues may have changed");
+        assert!(control(&admin, ID, BackupCommand::HoldTransfers).is_err(), "queues may have changed");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_backup_fails_before_its_images_fill_the_disk() {
         let admin = node();
         admin.shared.statistics.update_resources(|disk| disk.disk_free_bytes = 1000 << 20);
-        respond(&admin, ID, BackupRequest::HoldCommits).await.unwrap();
+        control(&admin, ID, BackupCommand::HoldCommits).unwrap();
         let entry = admin.shared.topology().queue("/", "q").cloned().unwrap();
         let image = (entry.id, Arc::new(KeptQueue::new(entry, Vec::new(), Some(Arc::new(ChunksOnDisk)))));
         lock(&admin.backups.0).backups.get_mut(&ID).unwrap().queues.extend([image]);

@@ -8,13 +8,13 @@ use serde::{Deserialize, Serialize};
 use warren_core::broker::ids::{Home, NodeId, QueueId};
 use warren_core::broker::queue::Unfinished;
 
+use super::images;
 use super::selection::BackupSelection;
 use crate::admin::Admin;
 use crate::admin::control::ControlError;
-use crate::admin::control::cluster::ask_manager;
 use crate::admin::messages::found_message::{decode_bytes, encode_bytes};
 use crate::admin::messages::requests::QueueName;
-use crate::admin::node_requests::{NodeRequest, read_response};
+use crate::base::node_requests::Request;
 
 /// Identifies one attempt of a backup in the whole cluster.
 pub type BackupId = u64;
@@ -30,34 +30,86 @@ pub struct ReadPosition {
     pub(crate) from: u64,
 }
 
-/// In the order in which a backup sends them.
-#[derive(Clone, Debug, Deserialize, Serialize)]
-pub(crate) enum BackupRequest {
+/// The steps of a backup that have no result.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(crate) enum BackupCommand {
+    /// The first step of an attempt.
     HoldCommits,
-    /// After images that did not fit each other, this also lets requests continue.
+    /// Precedes [`TakeImages`]. After images that did not fit each other, this also lets requests continue.
     HoldTransfers,
-    TakeImages(BackupSelection),
-    /// Confirms the images, and ends the hold.
-    Release,
-    /// Reads at most `bytes_max` bytes of a page, from the byte `start` on.
-    Read {
-        name: QueueName,
-        position: ReadPosition,
-        start: usize,
-        bytes_max: usize,
-    },
     /// Keeps the images of a node that is not being read.
     Renew,
     End,
 }
 
-#[derive(Debug, Deserialize, Serialize)]
-pub(crate) enum BackupResponse {
-    Done,
-    Images(Vec<ImageSummary>),
-    /// The homes whose queues did not change between the images and their confirmation.
-    Confirmed(Vec<Home>),
-    Page(Page),
+/// Executes a [`BackupCommand`] on a node.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct ControlBackup {
+    pub(super) id: BackupId,
+    pub(super) command: BackupCommand,
+}
+
+impl Request for ControlBackup {
+    const NAME: &'static str = "backup.control";
+    type Response = Result<(), BackupError>;
+    type Responder = Admin;
+
+    async fn answer(self, admin: &Arc<Admin>) -> Self::Response {
+        images::control(admin, self.id, self.command)
+    }
+}
+
+/// Holds all requests to the queues that a node leads, and takes their images.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct TakeImages {
+    pub(super) id: BackupId,
+    pub(super) selection: BackupSelection,
+}
+
+impl Request for TakeImages {
+    const NAME: &'static str = "backup.take_images";
+    type Response = Result<Vec<ImageSummary>, BackupError>;
+    type Responder = Admin;
+
+    async fn answer(self, admin: &Arc<Admin>) -> Self::Response {
+        images::take_images(admin, self.id, &self.selection).await
+    }
+}
+
+/// Confirms the images, and ends the hold. The response has the homes whose queues did not change between the
+/// images and their confirmation.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct Release {
+    pub(super) id: BackupId,
+}
+
+impl Request for Release {
+    const NAME: &'static str = "backup.release";
+    type Response = Result<Vec<Home>, BackupError>;
+    type Responder = Admin;
+
+    async fn answer(self, admin: &Arc<Admin>) -> Self::Response {
+        images::release(admin, self.id).await
+    }
+}
+
+/// Reads at most `bytes_max` bytes of a page, from the byte `start` on.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct ReadPage {
+    pub(crate) name: QueueName,
+    pub(crate) position: ReadPosition,
+    pub(crate) start: usize,
+    pub(crate) bytes_max: usize,
+}
+
+impl Request for ReadPage {
+    const NAME: &'static str = "backup.read_page";
+    type Response = Result<Page, BackupError>;
+    type Responder = Admin;
+
+    async fn answer(self, admin: &Arc<Admin>) -> Self::Response {
+        images::read_page(admin, self).await
+    }
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -100,20 +152,13 @@ impl From<BackupError> for ControlError {
     }
 }
 
-pub(crate) type BackupResult = Result<BackupResponse, BackupError>;
-
 /// Sends a request to a node, which may be this one.
-pub(crate) async fn ask(
+pub(crate) async fn ask<T>(
     admin: &Arc<Admin>,
     node: NodeId,
-    id: BackupId,
-    request: BackupRequest,
-) -> BackupResult {
-    if node == admin.shared.queues.own_node() {
-        return super::images::respond(admin, id, request).await;
-    }
-    let response = ask_manager(admin, &NodeRequest::Backup(id, Box::new(request)).to(Some(node))).await;
-    response.ok().as_ref().and_then(read_response).unwrap_or_else(|| Err(no_response(admin, node)))
+    request: impl Request<Responder = Admin, Response = Result<T, BackupError>>,
+) -> Result<T, BackupError> {
+    admin.ask(node, request).await.map_err(|_| no_response(admin, node))?
 }
 
 pub(crate) fn no_response(admin: &Admin, node: NodeId) -> BackupError {

@@ -9,18 +9,14 @@ use warren_core::broker::rights::Right;
 use warren_core::broker::topology::Topology;
 use warren_core::broker::topology::{Command, QueueEntry};
 
-use super::jobs::job_error;
 use super::{ControlError, Messages};
 use crate::admin::messages::backup::begin::{BackupPlan, begin, tell_all};
 use crate::admin::messages::backup::pages::PART_BYTES;
-use crate::admin::messages::backup::requests::{
-    BackupId, BackupRequest, BackupResponse, ReadPosition, ask, no_response,
-};
+use crate::admin::messages::backup::requests::{BackupCommand, BackupId, ReadPage, ReadPosition, ask};
 use crate::admin::messages::backup::selection::{BackupSelection, name_of};
 use crate::admin::messages::backup::{BackupSource, convert};
-use crate::admin::messages::requests::{
-    MessageSearch, MessageSource, MessagesRequest, MessagesResponse, QueueName,
-};
+use crate::admin::messages::node_requests::Search;
+use crate::admin::messages::requests::{MessageSearch, MessageSource, QueueName};
 use crate::clients::auth::ObjectKind;
 
 /// A leader without a majority holds its responses back. The command line program asks again after this time.
@@ -69,12 +65,12 @@ impl Backups {
 
     /// Tells all nodes that a backup still needs its images.
     pub async fn renew(&self, id: BackupId) {
-        tell_all(&self.0.admin, id, BackupRequest::Renew).await;
+        tell_all(&self.0.admin, id, BackupCommand::Renew).await;
     }
 
     /// Drops the images of a backup.
     pub async fn end(&self, id: BackupId) {
-        tell_all(&self.0.admin, id, BackupRequest::End).await;
+        tell_all(&self.0.admin, id, BackupCommand::End).await;
     }
 
     /// Reads a page. Returns the position of the next one, and the saved messages.
@@ -91,12 +87,8 @@ impl Backups {
         let bytes_max =
             if position.node == self.0.shared.queues.own_node() { usize::MAX } else { PART_BYTES };
         loop {
-            let request =
-                BackupRequest::Read { name: name.clone(), position, start: messages.len(), bytes_max };
-            let BackupResponse::Page(page) = ask(admin, position.node, position.backup, request).await?
-            else {
-                return Err(no_response(admin, position.node).into());
-            };
+            let request = ReadPage { name: name.clone(), position, start: messages.len(), bytes_max };
+            let page = ask(admin, position.node, request).await?;
             if page.bytes.len() == page.length {
                 return Ok((page.next, page.bytes.into()));
             }
@@ -212,23 +204,14 @@ impl Backups {
 
     async fn has_messages(&self, name: &QueueName, entry: &QueueEntry) -> Result<bool, ControlError> {
         // A search for no message stops at the first one. Unlike a count, it is no use of the queue for `x-expires`.
-        match self.ask_leader(entry, MessagesRequest::Search(name.clone(), MessageSearch::default())).await? {
-            MessagesResponse::Findings(found) => Ok(found.next.is_some()),
-            other => Err(unavailable(other)),
+        let request = Search { name: name.clone(), search: MessageSearch::default() };
+        match timeout(READ_TIMEOUT, self.0.ask_leader(entry, request)).await {
+            Ok(Ok(found)) => Ok(found.next.is_some()),
+            Ok(Err(ControlError::Stopping)) => Err(ControlError::Stopping),
+            // A leader that does not know a queue may be behind with declarations, so that is no proof of a
+            // deletion.
+            Ok(Err(error)) => Err(ControlError::Unavailable(error.to_string())),
+            Err(_) => Err(ControlError::Unavailable("its leader does not respond".to_owned())),
         }
     }
-
-    async fn ask_leader(
-        &self,
-        entry: &QueueEntry,
-        request: MessagesRequest,
-    ) -> Result<MessagesResponse, ControlError> {
-        let response = timeout(READ_TIMEOUT, self.0.send_to_leader(entry, request)).await;
-        response.map_err(|_| ControlError::Unavailable("its leader does not respond".to_owned()))?
-    }
-}
-
-/// A leader that does not know a queue may be behind with declarations, so that is no proof of a deletion.
-fn unavailable(response: MessagesResponse) -> ControlError {
-    ControlError::Unavailable(job_error(response).to_string())
 }

@@ -7,12 +7,12 @@ use warren_core::broker::topology::QueueEntry;
 
 use super::{ControlError, Messages};
 use crate::admin::control::mask_quotes;
-use crate::admin::messages;
 use crate::admin::messages::filter::MessageFilter;
+use crate::admin::messages::node_requests::{CancelJob, ListJobs, Operate, StartJob, ask_failure, no_job};
 use crate::admin::messages::queue_access;
-use crate::admin::messages::requests::{
-    JobAction, JobSpec, JobStatus, MessagesRequest, MessagesResponse, QueueName, TransferDestination,
-};
+use crate::admin::messages::requests::{JobAction, JobSpec, JobStatus, QueueName, TransferDestination};
+use crate::admin::{Admin, messages};
+use crate::base::node_requests::Request;
 use crate::clients::auth::Requester;
 
 impl Messages {
@@ -26,17 +26,14 @@ impl Messages {
         spec.filter.requester = Some(Requester::of(&self.identity));
         let entry = match self.source_of_messages(&spec.name) {
             Err(_) if spec.name.source.is_undeliverable() => {
-                return messages::jobs::finish_empty_job(&self.admin, spec).map_err(job_error);
+                return messages::jobs::finish_empty_job(&self.admin, spec);
             }
             entry => entry?,
         };
         if !matches!(spec.action, JobAction::Copy(_)) {
             entry.check_not_stream(spec.action.name())?;
         }
-        match self.send_to_leader(&entry, MessagesRequest::Begin(spec)).await? {
-            MessagesResponse::Job(job) => Ok(*job),
-            other => Err(job_error(other)),
-        }
+        self.ask_leader(&entry, StartJob(spec)).await
     }
 
     /// Executes an operation on the features of a queue or exchange, if the user has the permission for it.
@@ -50,19 +47,14 @@ impl Messages {
     ) -> Result<OperationResult, ControlError> {
         self.check(|permissions| permissions.check_operation(&name, &operation))?;
         let entry = name.find(&self.shared.topology()).map_err(ControlError::NotFound)?;
-        match self.send_to_leader(&entry, MessagesRequest::Operate(name, operation)).await? {
-            MessagesResponse::Operated(result) => Ok(result),
-            other => Err(job_error(other)),
-        }
+        self.ask_leader(&entry, Operate { name, operation }).await
     }
 
     /// Returns recent jobs of all reachable nodes, newest first.
     pub async fn jobs(&self) -> Vec<JobStatus> {
         let mut jobs = Vec::new();
         for node in self.nodes() {
-            if let Ok(MessagesResponse::Jobs(node_jobs)) =
-                self.send_to_node(node, MessagesRequest::Jobs).await
-            {
+            if let Ok(node_jobs) = self.ask_node(node, ListJobs).await {
                 jobs.extend(node_jobs);
             }
         }
@@ -86,10 +78,9 @@ impl Messages {
     /// # Errors
     /// Fails if the job does not exist, or its node does not respond.
     pub async fn cancel_job(&self, id: &str) -> Result<JobStatus, ControlError> {
-        match self.send_to_node(self.find_job(id).await?.0, MessagesRequest::Cancel(id.to_owned())).await? {
-            MessagesResponse::Job(job) => Ok(self.redact(*job)),
-            other => Err(job_error(other)),
-        }
+        let (node, _) = self.find_job(id).await?;
+        let job = self.ask_node(node, CancelJob { id: id.to_owned() }).await??;
+        Ok(self.redact(job))
     }
 
     /// Filters, routing keys and errors are about the content of messages, so other users must be allowed to read those.
@@ -110,24 +101,21 @@ impl Messages {
     }
 
     /// Sends a request to the node that leads the queue.
-    pub(super) async fn send_to_leader(
+    pub(super) async fn ask_leader<T>(
         &self,
         entry: &QueueEntry,
-        request: MessagesRequest,
-    ) -> Result<MessagesResponse, ControlError> {
+        request: impl Request<Responder = Admin, Response = Result<T, ControlError>>,
+    ) -> Result<T, ControlError> {
         let node = queue_access::find_leader(&self.admin, entry).await.map_err(ControlError::Unavailable)?;
-        self.send_to_node(node, request).await
+        self.ask_node(node, request).await?
     }
 
-    async fn send_to_node(
+    async fn ask_node<R: Request<Responder = Admin>>(
         &self,
         node: NodeId,
-        request: MessagesRequest,
-    ) -> Result<MessagesResponse, ControlError> {
-        if node == self.shared.queues.own_node() {
-            return Ok(messages::handle_request(&self.admin, request).await);
-        }
-        messages::jobs::handover::ask_node(&self.admin, node, request).await
+        request: R,
+    ) -> Result<R::Response, ControlError> {
+        self.admin.ask(node, request).await.map_err(|error| ask_failure(node, error))
     }
 
     fn nodes(&self) -> Vec<NodeId> {
@@ -147,29 +135,15 @@ impl Messages {
         nodes.sort_by_key(|node| Some(*node) != first);
         // Twice, because a job may be handed over to a node that has just been asked.
         for node in nodes.iter().chain(&nodes).copied() {
-            match self.send_to_node(node, MessagesRequest::Jobs).await {
-                Ok(MessagesResponse::Jobs(jobs)) => {
+            match self.ask_node(node, ListJobs).await {
+                Ok(jobs) => {
                     if let Some(job) = jobs.into_iter().find(|job| job.id == id) {
                         return Ok((node, job));
                     }
                 }
-                Ok(other) => error = job_error(other),
                 Err(other) => error = other,
             }
         }
         Err(error)
-    }
-}
-
-fn no_job(id: &str) -> ControlError {
-    ControlError::NotFound(format!("no job '{id}'"))
-}
-
-pub(super) fn job_error(answer: MessagesResponse) -> ControlError {
-    match answer {
-        MessagesResponse::NotFound(text) => ControlError::NotFound(text),
-        MessagesResponse::Rejected(text) => ControlError::Invalid(text),
-        MessagesResponse::Unavailable(text) => ControlError::Unavailable(text),
-        _ => ControlError::Invalid("a node sent an unexpected response".to_owned()),
     }
 }

@@ -4,13 +4,11 @@ use std::sync::Arc;
 
 use warren_core::broker::topology::QueueEntry;
 
-use super::jobs::job_error;
 use super::{ControlError, Messages};
 use crate::admin::messages::filter::MessageFilter;
 use crate::admin::messages::found_message::FoundMessage;
-use crate::admin::messages::requests::{
-    MessageSearch, MessagesRequest, MessagesResponse, QueueName, SearchResult,
-};
+use crate::admin::messages::node_requests::{CountUndeliverable, Search};
+use crate::admin::messages::requests::{MessageSearch, QueueName, SearchResult};
 use crate::admin::messages::undeliverable::{Groups, UndeliverableGroup};
 use crate::clients::auth::Requester;
 
@@ -67,16 +65,12 @@ impl Messages {
             && self.shared.clock.now_ms() < until_ms
             && !groups.is_full()
         {
-            match self
-                .send_to_leader(&entry, MessagesRequest::Groups(name.clone(), filter.clone(), from))
-                .await?
-            {
-                MessagesResponse::Groups(step, step_next) => {
-                    step.into_iter().for_each(|group| groups.add(group));
-                    next = step_next;
-                }
-                other => return Err(job_error(other)),
+            let request = CountUndeliverable { name: name.clone(), filter: filter.clone(), from };
+            let (step, step_next) = self.ask_leader(&entry, request).await?;
+            for group in step {
+                groups.add(group);
             }
+            next = step_next;
         }
         Ok(groups.into_list(next.is_none()))
     }
@@ -142,13 +136,7 @@ impl Messages {
         loop {
             let remaining_ms = until_ms.saturating_sub(self.shared.clock.now_ms());
             search.timeout_ms = remaining_ms.min(SEARCH_STEP_MS);
-            let step = match self
-                .send_to_leader(entry, MessagesRequest::Search(name.clone(), search.clone()))
-                .await?
-            {
-                MessagesResponse::Findings(step) => step,
-                other => return Err(job_error(other)),
-            };
+            let step = self.ask_leader(entry, Search { name: name.clone(), search: search.clone() }).await?;
             search.subtract(&step);
             result.messages.extend(step.messages);
             result.scanned += step.scanned;

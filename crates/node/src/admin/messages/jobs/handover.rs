@@ -11,10 +11,9 @@ use warren_core::broker::topology::QueueEntry;
 
 use super::registry::MessageJob;
 use crate::admin::Admin;
-use crate::admin::control::{ControlError, ask_manager};
+use crate::admin::messages::node_requests::{CancelJob, ContinueJob};
 use crate::admin::messages::queue_access::{AccessError, find_leader};
-use crate::admin::messages::requests::{JobPosition, MessagesRequest, MessagesResponse};
-use crate::admin::node_requests::{NodeRequest, read_response};
+use crate::admin::messages::requests::JobPosition;
 
 /// The job fails if its queue has no reachable leader for this time.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(300);
@@ -45,25 +44,15 @@ pub(super) async fn follow_leader(
         let mut status = super::status(admin, job);
         status.handovers += 1;
         let id = status.id.clone();
-        let request = MessagesRequest::Continue(Box::new(status), position.clone());
-        if let Ok(MessagesResponse::Job(_)) = ask_node(admin, leader, request).await {
+        let request = ContinueJob { status, position: position.clone() };
+        if let Ok(Ok(_)) = shared.ask(leader, &request).await {
             admin.message_jobs.remove(job);
             if job.is_cancelled() {
                 // The cancellation arrived during the handover. If this fails, the operator sees the job running.
-                let _ = ask_node(admin, leader, MessagesRequest::Cancel(id)).await;
+                let _ = shared.ask(leader, &CancelJob { id }).await;
             }
             return Ok(Some(leader));
         }
     }
     Err("the queue cannot be reached any more; start the job again".to_owned())
-}
-
-/// Sends a request to another node.
-pub(in crate::admin::messages) async fn ask_node(
-    admin: &Admin,
-    node: NodeId,
-    request: MessagesRequest,
-) -> Result<MessagesResponse, ControlError> {
-    let response = ask_manager(admin, &NodeRequest::MessageJob(Box::new(request)).to(Some(node))).await?;
-    read_response(&response).ok_or(ControlError::Stopping)
 }

@@ -5,7 +5,7 @@
 //! - `transfers`: prepares messages for their destination
 //! - `retry`: sends undeliverable messages the way that has failed
 
-pub(super) mod handover;
+mod handover;
 pub(super) mod job;
 pub(crate) mod registry;
 mod retry;
@@ -17,8 +17,9 @@ use warren_machine::task;
 
 use super::prepare_filter;
 use super::queue_access::{self, QueueAccess};
-use super::requests::{JobPosition, JobSpec, JobState, JobStatus, MessagesResponse};
+use super::requests::{JobPosition, JobSpec, JobState, JobStatus};
 use crate::admin::Admin;
+use crate::admin::control::ControlError;
 use registry::MessageJob;
 
 /// Returns the status of a job with times of the system clock.
@@ -35,26 +36,24 @@ pub(super) fn start_job(
     admin: &Arc<Admin>,
     queue: QueueAccess,
     mut spec: JobSpec,
-) -> Result<MessagesResponse, MessagesResponse> {
+) -> Result<JobStatus, ControlError> {
     let shared = &admin.shared;
-    prepare_filter(&mut spec.filter, &queue).map_err(MessagesResponse::Rejected)?;
+    prepare_filter(&mut spec.filter, &queue)?;
     transfers::check_destination(&shared.topology(), &spec)?;
     let job = admin.message_jobs.begin(shared.queues.own_node(), spec, shared.clock.now_ms());
-    let job = job.map_err(MessagesResponse::Rejected)?;
+    let job = job.map_err(ControlError::Invalid)?;
     let position = JobPosition::start_of(queue.entry.id);
     Ok(spawn_job(admin, queue, job, position))
 }
 
 /// Records a job for undeliverable messages in a vhost that has never had any, and so has no queue for them.
-pub(super) fn finish_empty_job(admin: &Admin, mut spec: JobSpec) -> Result<JobStatus, MessagesResponse> {
+pub(super) fn finish_empty_job(admin: &Admin, mut spec: JobSpec) -> Result<JobStatus, ControlError> {
     let shared = &admin.shared;
-    spec.filter.prepare().map_err(MessagesResponse::Rejected)?;
+    spec.filter.prepare().map_err(ControlError::Invalid)?;
     transfers::check_destination(&shared.topology(), &spec)?;
     let now_ms = shared.clock.now_ms();
-    let job = admin
-        .message_jobs
-        .begin(shared.queues.own_node(), spec, now_ms)
-        .map_err(MessagesResponse::Rejected)?;
+    let job =
+        admin.message_jobs.begin(shared.queues.own_node(), spec, now_ms).map_err(ControlError::Invalid)?;
     job.end(JobState::Finished, now_ms);
     Ok(status(admin, &job))
 }
@@ -64,15 +63,15 @@ pub(super) fn continue_job(
     queue: QueueAccess,
     mut status: JobStatus,
     position: JobPosition,
-) -> Result<MessagesResponse, MessagesResponse> {
+) -> Result<JobStatus, ControlError> {
     if position.queue != queue.entry.id {
-        return Err(MessagesResponse::NotFound(queue_access::AccessError::Deleted.into()));
+        return Err(ControlError::NotFound(queue_access::AccessError::Deleted.into()));
     }
-    prepare_filter(&mut status.spec.filter, &queue).map_err(MessagesResponse::Rejected)?;
+    prepare_filter(&mut status.spec.filter, &queue)?;
     let started_ms = admin.shared.clock.node_ms_of(status.started_ms);
     Ok(match admin.message_jobs.take_over(JobStatus { started_ms, ..status.clone() }) {
         Some(job) => spawn_job(admin, queue, job, position),
-        None => MessagesResponse::Job(Box::new(status)),
+        None => status,
     })
 }
 
@@ -82,11 +81,11 @@ fn spawn_job(
     queue: QueueAccess,
     job: Arc<MessageJob>,
     position: JobPosition,
-) -> MessagesResponse {
+) -> JobStatus {
     let (status, admin) = (status(admin, &job), Arc::clone(admin));
     task::spawn(async move {
         job::run(&admin, queue, &job, position).await;
         admin.message_jobs.task_ended();
     });
-    MessagesResponse::Job(Box::new(status))
+    status
 }

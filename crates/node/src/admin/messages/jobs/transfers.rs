@@ -11,7 +11,8 @@ use warren_core::broker::undeliverable::ObjectName;
 use warren_core::protocol::properties::Properties;
 use warren_core::protocol::table;
 
-use crate::admin::messages::requests::{JobSpec, MessagesResponse, TransferDestination};
+use crate::admin::control::ControlError;
+use crate::admin::messages::requests::{JobSpec, TransferDestination};
 use crate::base::current_topology::CurrentTopology;
 use crate::base::requests::PublishSource;
 use crate::base::routing::route_query;
@@ -29,19 +30,20 @@ pub(super) fn check_name_lengths(exchange: &str, key: &str) -> Result<(), String
 }
 
 /// Checks that a job's destination exists.
-pub(super) fn check_destination(topology: &Topology, spec: &JobSpec) -> Result<(), MessagesResponse> {
+pub(super) fn check_destination(topology: &Topology, spec: &JobSpec) -> Result<(), ControlError> {
     let vhost = &spec.name.vhost;
     match spec.action.destination() {
         Some(TransferDestination::Queue(name)) => {
-            queue(topology, vhost, name).map(drop).map_err(MessagesResponse::NotFound)
+            queue(topology, vhost, name).map(drop).map_err(ControlError::NotFound)
         }
         Some(TransferDestination::Exchange(name, key)) => match topology.exchange(vhost, name) {
-            None => Err(MessagesResponse::NotFound(format!("no exchange '{name}' in vhost '{vhost}'"))),
+            None => Err(ControlError::NotFound(format!("no exchange '{name}' in vhost '{vhost}'"))),
             Some(exchange) if exchange.internal => {
-                Err(MessagesResponse::NotFound(internal_exchange(vhost, name)))
+                Err(ControlError::NotFound(internal_exchange(vhost, name)))
             }
-            Some(_) => check_name_lengths(name, key.as_deref().unwrap_or_default())
-                .map_err(MessagesResponse::Rejected),
+            Some(_) => {
+                check_name_lengths(name, key.as_deref().unwrap_or_default()).map_err(ControlError::Invalid)
+            }
         },
         _ => Ok(()),
     }

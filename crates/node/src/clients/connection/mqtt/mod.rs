@@ -19,10 +19,10 @@ use super::session::Session;
 use crate::base::connections::client_ids::{Claim, HeldId, Usage, Verdict};
 use crate::base::events::topology::publish_deletions;
 use crate::base::inputs::DeleteQueue;
+use crate::base::node_requests::AskError;
 use crate::base::patience::OUTDATED;
 use crate::base::requests::{DeleteCondition, QueueRequest, QueueResponse};
 use crate::clients::auth::{Identity, ObjectKind};
-use crate::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 
 /// A connection that finds its client ID busy waits up to this much longer, so that two of them do not keep meeting.
 const JITTER_MS: u64 = 16;
@@ -138,15 +138,15 @@ impl Context {
         };
         let ids = &self.shared.connections.client_ids;
         let (held, mut verdict) = (ids.hold(&claim), ids.judge(&claim));
-        if let Some(cluster) = self.clients.cluster.as_ref().filter(|_| verdict == Verdict::Free) {
-            for (node, response) in cluster.request_all(AdminRequest::ClaimClientId(claim)).await {
+        if verdict == Verdict::Free {
+            for (node, response) in self.shared.ask_all(&claim).await {
                 match response {
-                    Some(AdminResponse::Rejected(it)) if it.is_temporary => {
-                        verdict = verdict.max(Verdict::Busy);
+                    Ok(of_node) => verdict = verdict.max(of_node),
+                    Err(AskError::Rejected(rejection)) if rejection.is_temporary => {
+                        verdict = verdict.max(Verdict::Busy)
                     }
-                    Some(AdminResponse::Rejected(_)) => verdict = Verdict::Refused,
-                    Some(_) => {}
-                    None => held.add_absent_node(node),
+                    Err(AskError::Rejected(_)) => verdict = Verdict::Refused,
+                    Err(AskError::NoResponse(_) | AskError::Stopping) => held.add_absent_node(node),
                 }
             }
         }

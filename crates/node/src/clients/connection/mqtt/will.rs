@@ -18,13 +18,12 @@ use warren_core::protocol::reply_code::ReplyCode;
 use warren_core::protocol::translation::{MqttSession, OriginalKind, Will};
 use warren_machine::task;
 
-use crate::base::connections::client_ids::{HeldId, Usage};
+use crate::base::connections::client_ids::{HasMqttClient, HeldId, Usage};
 use crate::clients::Clients;
 use crate::clients::auth::Identity;
 use crate::clients::client_endpoint::ClientEndpoint;
 use crate::clients::connection::context::Context;
 use crate::clients::connection::internal_publisher::{PendingPublish, PublishOutcome};
-use crate::cluster::manager::admin_requests::AdminRequest;
 
 /// The next connection waits this long for the confirm of a will. The queues have it by then, and may store it later.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -101,10 +100,8 @@ impl PendingWill {
         if !is_last && !shared.is_up_to_date(shared.clock.now_ms()) {
             return false;
         }
-        let question = AdminRequest::HasMqttClient((self.vhost.clone(), self.client_id.clone()));
-        if let Some(cluster) = &self.clients.cluster
-            && timeout(CONFIRM_TIMEOUT, cluster.any_node_confirms(question)).await == Ok(true)
-        {
+        let question = HasMqttClient { vhost: self.vhost.clone(), client_id: self.client_id.clone() };
+        if timeout(CONFIRM_TIMEOUT, shared.any_node_confirms(&question)).await == Ok(true) {
             return true;
         }
         let reason = match timeout(CONFIRM_TIMEOUT, self.publish()).await {

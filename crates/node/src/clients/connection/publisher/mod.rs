@@ -56,13 +56,12 @@ use self::transaction::OpenTransactions;
 use self::unverified::UnverifiedPublishes;
 use super::context::{Context, channel_not_open};
 use super::pending_commit::PendingCommit;
+use crate::base::cluster::ClusterState;
 use crate::base::connections::replies::{RemoteReply, ReplyRoute};
 use crate::base::refused_publishes::RefusalReason;
 use crate::base::requests::{PublishSource, QueueRequest, ReplyTo};
 use crate::base::resources::disk_budget::copied_bytes;
 use crate::base::statistics::FailureRecorder;
-use crate::cluster::handle::Cluster;
-use crate::cluster::peer::PeerMessage;
 
 /// Open batches are sent when they reach this size, even in the middle of a read.
 const OPEN_BATCH_BYTES_MAX: usize = 256 * 1024;
@@ -376,7 +375,7 @@ impl Publisher {
         if !replies.is_empty() {
             self.send_replies(
                 &context.shared.failures,
-                context.clients.cluster.as_deref(),
+                context.shared.cluster.as_deref(),
                 context.access.vhost(),
                 replies,
                 message.enqueued_ms,
@@ -404,7 +403,7 @@ impl Publisher {
     fn send_replies(
         &mut self,
         failures: &FailureRecorder,
-        cluster: Option<&Cluster>,
+        cluster: Option<&ClusterState>,
         vhost: &str,
         routes: &[ReplyRoute],
         now_ms: u64,
@@ -430,7 +429,7 @@ impl Publisher {
                     let text = |text: &str| Bytes::copy_from_slice(text.as_bytes());
                     let reply = RemoteReply { vhost: text(vhost), name: text(name), record: record.into() };
                     if let Some(cluster) = cluster {
-                        cluster.peers.send(*node, PeerMessage::DirectReply(reply));
+                        cluster.other_nodes().send_reply(*node, reply);
                     }
                 }
             }

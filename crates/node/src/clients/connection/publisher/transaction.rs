@@ -166,7 +166,7 @@ impl Publisher {
             let encode = |out: &mut Vec<u8>| out.extend_from_slice(&record);
             self.send_replies(
                 &context.shared.failures,
-                context.clients.cluster.as_deref(),
+                context.shared.cluster.as_deref(),
                 context.access.vhost(),
                 &[route],
                 now_ms,
