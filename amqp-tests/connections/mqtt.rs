@@ -162,6 +162,18 @@ fn a_device_reaches_only_its_own_topics_and_session_and_operators_see_why() {
 }
 
 #[test]
+fn the_reason_code_of_a_refusal_does_not_depend_on_the_name_of_the_vhost() {
+    let Some(broker) = Broker::temporary() else { return };
+    let api = HttpApi::of(&broker);
+    api.put("/users/ann", &json!({"password": "ann", "tags": ""}));
+    for vhost in ["plain", "rate limit test", "a - vhost b"] {
+        api.put(&format!("/vhosts/{}", vhost.replace(' ', "%20")), &json!({}));
+        let connect = Connect { user: &format!("{vhost}:ann"), ..Connect::clean("device") };
+        assert_eq!(connect.dial(broker.port("MQTT")).err(), Some(NOT_AUTHORIZED), "{vhost}");
+    }
+}
+
+#[test]
 fn a_device_that_does_not_read_keeps_a_thousand_messages_and_delays_no_other() {
     let Some(broker) = Broker::temporary() else { return };
     let (conn, mut device) = (broker.connect(), Connect::clean("slow").open(broker.port("MQTT")));

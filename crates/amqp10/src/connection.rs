@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use amq_protocol::protocol::{AMQPClass, channel, connection};
+use warren_core::protocol::connection::CloseReason;
 use warren_core::protocol::connection::Limits;
-use warren_core::protocol::translation::{BrokerOutput, Translator, Wires};
+use warren_core::protocol::error::AmqpError;
+use warren_core::protocol::translation::{BrokerOutput, Response, Translator, Wires};
 
 use crate::codec::frame::{self, Frame};
 use crate::codec::{Item, Kind};
@@ -122,18 +124,19 @@ impl Connection {
         (self.common.incomplete_bytes, self.common.withheld_bytes) = (0, 0);
     }
 
+    fn on_closed_by_broker(&mut self, error: &AmqpError, wires: &mut Wires) {
+        let mut next = Phase::ClosedByBroker;
+        if matches!(self.phase, Phase::ClosedByClient | Phase::Closed) {
+            Context { common: &mut self.common, wires }.send(0, connection::CloseOk {});
+            next = Phase::Closed;
+        }
+        self.close(Some(&Error::of_broker(error)), next, wires);
+    }
+
     fn on_connection_method(&mut self, method: connection::AMQPMethod, wires: &mut Wires) {
         use connection::AMQPMethod as Method;
         let context = &mut Context { common: &mut self.common, wires };
         match (method, &mut self.phase) {
-            (Method::Close(close), phase) => {
-                let mut next = Phase::ClosedByBroker;
-                if matches!(phase, Phase::ClosedByClient | Phase::Closed) {
-                    context.send(0, connection::CloseOk {});
-                    next = Phase::Closed;
-                }
-                self.close(Some(&Error::of_broker(close.reply_code, close.reply_text.as_str())), next, wires);
-            }
             (Method::CloseOk(_), _) => self.close(None, Phase::Closed, wires),
             (method, Phase::Handshake(handshake)) => {
                 let is_open = handshake.handle(method, context);
@@ -171,10 +174,13 @@ impl Translator for Connection {
             BrokerOutput::Method(AMQPClass::Connection(method)) => {
                 return self.on_connection_method(method, wires);
             }
+            BrokerOutput::Response(Response::ConnectionClosed(error)) => {
+                return self.on_closed_by_broker(&error, wires);
+            }
             BrokerOutput::Heartbeat if matches!(self.phase, Phase::Open { wants_heartbeats: true }) => {
                 context.wires.client.extend(frame::EMPTY);
             }
-            BrokerOutput::Method(AMQPClass::Channel(channel::AMQPMethod::Close(_))) => {
+            BrokerOutput::Response(Response::ChannelClosed(_)) => {
                 context.send(channel, channel::CloseOk {});
             }
             BrokerOutput::Method(AMQPClass::Channel(channel::AMQPMethod::CloseOk(_))) => {
@@ -206,13 +212,7 @@ impl Translator for Connection {
         matches!(self.phase, Phase::Refused)
     }
 
-    fn finish(&mut self, reason: &str, wires: &mut Wires) {
-        let error = if reason.starts_with("missed heartbeats") {
-            Condition::ResourceLimitExceeded
-                .with("no frame received from client within idle timeout threshold")
-        } else {
-            Condition::Forced.with(reason)
-        };
-        self.close(Some(&error), Phase::Closed, wires);
+    fn finish(&mut self, reason: &CloseReason, wires: &mut Wires) {
+        self.close(Some(&Error::of_close(reason)), Phase::Closed, wires);
     }
 }

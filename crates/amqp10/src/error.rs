@@ -3,6 +3,9 @@
 
 use std::fmt;
 
+use warren_core::protocol::connection::CloseReason;
+use warren_core::protocol::error::{AmqpError, Cause};
+use warren_core::protocol::reply_code::ReplyCode;
 use warren_core::protocol::wire::truncate;
 
 /// Texts may quote the client, and must fit the smallest frame.
@@ -59,7 +62,13 @@ impl Condition {
     /// Returns an error that the translator has found.
     #[cold]
     pub(crate) fn with(self, text: impl AsRef<str>) -> Error {
-        Error { condition: self, text: truncate(text.as_ref(), TEXT_BYTES_MAX).into(), origin: Origin::Frame }
+        Error {
+            condition: self,
+            text: truncate(text.as_ref(), TEXT_BYTES_MAX).into(),
+            origin: Origin::Frame,
+            cause: Cause::Other,
+            is_temporary: false,
+        }
     }
 }
 
@@ -68,6 +77,10 @@ pub(crate) struct Error {
     condition: Condition,
     text: Box<str>,
     origin: Origin,
+    /// [`Cause::Other`] unless the error comes from the broker.
+    cause: Cause,
+    /// The handshake has ended for a reason that says nothing about the credentials.
+    is_temporary: bool,
 }
 
 /// Decides how an error gets into the record of failures.
@@ -80,27 +93,45 @@ pub(crate) enum Origin {
 }
 
 impl Error {
-    /// Converts the reply code and the reply text of AMQP 0-9-1.
-    pub(crate) fn of_broker(code: u16, reply_text: &str) -> Self {
-        let text = reply_text.split_once(" - ").map_or(reply_text, |(_, text)| text);
-        let condition = match code {
-            320 if text.starts_with("the token of") => Condition::UnauthorizedAccess,
-            320 => Condition::Forced,
-            403 => Condition::UnauthorizedAccess,
-            404 => Condition::NotFound,
-            405 => Condition::ResourceLocked,
-            406 if text.starts_with("user_id property") => Condition::UnauthorizedAccess,
-            406 => Condition::PreconditionFailed,
-            501..=505 => Condition::InvalidField,
-            506 => Condition::ResourceLimitExceeded,
-            530 if text.starts_with("access to") || text.starts_with("New secret") => {
-                Condition::UnauthorizedAccess
-            }
-            530 => Condition::NotAllowed,
-            540 => Condition::NotImplemented,
+    /// Converts an error of AMQP 0-9-1.
+    pub(crate) fn of_broker(error: &AmqpError) -> Self {
+        let condition = match (error.cause, error.code.id()) {
+            (
+                Cause::TokenExpired
+                | Cause::SecretRefused
+                | Cause::NoVhostAccess
+                | Cause::VhostConnectionLimit
+                | Cause::WrongUserId,
+                _,
+            )
+            | (_, 403) => Condition::UnauthorizedAccess,
+            (_, 320) => Condition::Forced,
+            (_, 404) => Condition::NotFound,
+            (_, 405) => Condition::ResourceLocked,
+            (_, 406) => Condition::PreconditionFailed,
+            (_, 501..=505) => Condition::InvalidField,
+            (_, 506) => Condition::ResourceLimitExceeded,
+            (_, 530) => Condition::NotAllowed,
+            (_, 540) => Condition::NotImplemented,
             _ => Condition::Internal,
         };
-        condition.with(text).with_origin(Origin::Broker)
+        Self { origin: Origin::Broker, cause: error.cause, ..condition.with(error.text_for_client()) }
+    }
+
+    /// Converts the reason for which the socket is closed.
+    pub(crate) fn of_close(reason: &CloseReason) -> Self {
+        let is_temporary = match reason {
+            CloseReason::MissedHeartbeats { .. } => {
+                return Condition::ResourceLimitExceeded
+                    .with("no frame received from client within idle timeout threshold");
+            }
+            CloseReason::Error(error) => {
+                matches!(error.code, ReplyCode::ConnectionForced | ReplyCode::InternalError)
+            }
+            CloseReason::HandshakeTimeout => true,
+            CloseReason::Other(_) => false,
+        };
+        Self { is_temporary, ..Condition::Forced.with(reason.to_string()) }
     }
 
     pub(crate) fn too_large(bytes: usize, bytes_max: usize) -> Self {
@@ -118,6 +149,14 @@ impl Error {
 
     pub(crate) fn text(&self) -> &str {
         &self.text
+    }
+
+    pub(crate) fn cause(&self) -> Cause {
+        self.cause
+    }
+
+    pub(crate) fn is_temporary(&self) -> bool {
+        self.is_temporary
     }
 
     pub(crate) fn origin(&self) -> Origin {

@@ -203,13 +203,11 @@ impl Handshake {
             frame::put(&mut context.wires.client, 0, Kind::Close, &[Item::Error(error)]);
         } else if matches!(self.step, Step::SaslInit | Step::Tune) {
             // Clients give up after `auth`, and try again after `sys-temp`, which fits a node that is not up to date.
-            let is_temporary =
-                ["320", "541", "handshake timeout"].iter().any(|start| error.text().starts_with(start));
             frame::put(
                 &mut context.wires.client,
                 0,
                 Kind::SaslOutcome,
-                &[Item::Ubyte(if is_temporary { 4 } else { 1 })],
+                &[Item::Ubyte(if error.is_temporary() { 4 } else { 1 })],
             );
         }
     }

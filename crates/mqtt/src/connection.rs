@@ -1,6 +1,7 @@
 //! A connection from its first byte to its end.
 
 use amq_protocol::protocol::{AMQPClass, channel, confirm, connection};
+use warren_core::protocol::connection::CloseReason;
 use warren_core::protocol::translation::{
     BrokerOutput, Login, MqttSession, Request, Response, Translator, Wires,
 };
@@ -59,10 +60,10 @@ impl Connection {
             (BrokerOutput::Method(AMQPClass::Connection(method)), Phase::Handshake(handshake)) => {
                 handshake.on_method(&method, wires);
             }
-            (BrokerOutput::Method(AMQPClass::Channel(channel::AMQPMethod::Close(close))), _) => {
+            (BrokerOutput::Response(Response::ChannelClosed(error)), _) => {
                 wires.send(CHANNEL, channel::CloseOk {});
                 wires.send(0, connection::Close::default());
-                self.end(Some(&Error::of_broker(close.reply_text.as_str())), wires);
+                self.end(Some(&Error::of_broker(&error)), wires);
             }
             (BrokerOutput::Response(Response::Session(queues)), _) => {
                 if let Phase::Handshake(handshake) = std::mem::replace(&mut self.0, Phase::Closed) {
@@ -134,9 +135,9 @@ impl Translator for Connection {
 
     fn handle(&mut self, _channel: u16, output: BrokerOutput<'_>, wires: &mut Wires) {
         match (output, &mut self.0) {
-            (BrokerOutput::Method(AMQPClass::Connection(connection::AMQPMethod::Close(close))), _) => {
+            (BrokerOutput::Response(Response::ConnectionClosed(error)), _) => {
                 wires.send(0, connection::CloseOk {});
-                self.end(Some(&Error::of_broker(close.reply_text.as_str())), wires);
+                self.end(Some(&Error::of_broker(&error)), wires);
             }
             (BrokerOutput::Method(AMQPClass::Connection(connection::AMQPMethod::CloseOk(_))), _) => {
                 self.end(None, wires);
@@ -159,7 +160,7 @@ impl Translator for Connection {
         matches!(self.0, Phase::Refused)
     }
 
-    fn finish(&mut self, reason: &str, wires: &mut Wires) {
-        self.end(Some(&Error::of_broker(reason)), wires);
+    fn finish(&mut self, reason: &CloseReason, wires: &mut Wires) {
+        self.end(Some(&Error::of_close(reason)), wires);
     }
 }

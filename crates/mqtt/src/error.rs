@@ -1,6 +1,9 @@
 //! Reason codes (section 2.4). Every error ends the connection.
 
-use warren_core::protocol::translation::{Request, TAKEN_OVER, Wires};
+use warren_core::protocol::connection::CloseReason;
+use warren_core::protocol::error::{AmqpError, Cause};
+use warren_core::protocol::reply_code::ReplyCode;
+use warren_core::protocol::translation::{Request, Wires};
 use warren_core::protocol::wire::truncate;
 
 /// Texts may quote the client.
@@ -35,6 +38,20 @@ pub(crate) enum Reason {
 }
 
 impl Reason {
+    fn of(error: &AmqpError) -> Self {
+        match (error.cause, error.code) {
+            // The vhost is a part of the user name.
+            (Cause::LoginRefused | Cause::UnknownVhost, _) => Self::Credentials,
+            (Cause::VhostConnectionLimit | Cause::UserLimit | Cause::QueueLimit, _) => Self::Quota,
+            (Cause::TakenOver, _) => Self::TakenOver,
+            (Cause::Shutdown, _) => Self::ShuttingDown,
+            (Cause::MessageTooLarge, _) => Self::TooLarge,
+            (_, ReplyCode::AccessRefused | ReplyCode::NotAllowed) => Self::NotAuthorized,
+            (_, ReplyCode::ConnectionForced) => Self::Administrator,
+            _ => Self::Unspecified,
+        }
+    }
+
     #[cold]
     pub(crate) fn with(self, text: impl AsRef<str>) -> Error {
         Error { reason: self, text: truncate(text.as_ref(), TEXT_BYTES_MAX).replace('\0', " ") }
@@ -48,22 +65,19 @@ pub(crate) struct Error {
 }
 
 impl Error {
-    /// Converts a reply text of AMQP 0-9-1, such as `NOT_FOUND - no exchange`, or the reason for which the socket is closed.
-    pub(crate) fn of_broker(text: &str) -> Self {
-        let has = |part| text.contains(part);
-        let reason = match text.split(" - ").next().and_then(|start| start.rsplit(' ').next()) {
-            Some("ACCESS_REFUSED") if has(" - Login was refused") => Reason::Credentials,
-            Some("NOT_ALLOWED") if has(" - vhost ") => Reason::Credentials,
-            Some("NOT_ALLOWED" | "PRECONDITION_FAILED" | "RESOURCE_ERROR") if has(" limit ") => Reason::Quota,
-            Some("ACCESS_REFUSED" | "NOT_ALLOWED") => Reason::NotAuthorized,
-            Some("CONNECTION_FORCED") if text.ends_with(TAKEN_OVER) => Reason::TakenOver,
-            Some("CONNECTION_FORCED") if has("shutdown") => Reason::ShuttingDown,
-            Some("CONNECTION_FORCED") => Reason::Administrator,
-            Some("PRECONDITION_FAILED") if has(" - message size ") => Reason::TooLarge,
-            _ if text.starts_with("missed heartbeats") => Reason::KeepAlive,
-            _ => Reason::Unspecified,
+    /// Converts an error with which the broker has closed the channel or the connection.
+    pub(crate) fn of_broker(error: &AmqpError) -> Self {
+        Reason::of(error).with(error.reply_text())
+    }
+
+    /// Converts the reason for which the socket is closed.
+    pub(crate) fn of_close(close: &CloseReason) -> Self {
+        let reason = match close {
+            CloseReason::Error(error) => Reason::of(error),
+            CloseReason::MissedHeartbeats { .. } => Reason::KeepAlive,
+            CloseReason::HandshakeTimeout | CloseReason::Other(_) => Reason::Unspecified,
         };
-        reason.with(text)
+        reason.with(close.to_string())
     }
 
     pub(crate) fn reason(&self) -> Reason {

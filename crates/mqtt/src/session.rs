@@ -254,8 +254,8 @@ impl Session {
                     wires,
                 );
             }
-            BrokerOutput::Method(AMQPClass::Channel(channel::AMQPMethod::Close(close))) => {
-                let error = Error::of_broker(close.reply_text.as_str());
+            BrokerOutput::Response(Response::ChannelClosed(error)) => {
+                let error = Error::of_broker(&error);
                 wires.send(CHANNEL, channel::CloseOk {});
                 self.subscriptions
                     .fail(&error, self.client.is_v5)

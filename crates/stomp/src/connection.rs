@@ -2,8 +2,11 @@
 
 use amq_protocol::protocol::{AMQPClass, connection};
 use amq_protocol::types::AMQPValue;
+use warren_core::protocol::connection::CloseReason;
+use warren_core::protocol::error::{AmqpError, Cause};
+use warren_core::protocol::reply_code::ReplyCode;
 use warren_core::protocol::table;
-use warren_core::protocol::translation::{BrokerOutput, ClientSettings, Login, Translator, Wires};
+use warren_core::protocol::translation::{BrokerOutput, ClientSettings, Login, Response, Translator, Wires};
 use warren_core::protocol::wire::truncate;
 
 use crate::Settings;
@@ -81,10 +84,6 @@ impl Connection {
 
     fn on_connection_method(&mut self, method: &connection::AMQPMethod, wires: &mut Wires) {
         match (method, &mut self.phase) {
-            (connection::AMQPMethod::Close(close), _) => {
-                wires.send(0, connection::CloseOk {});
-                self.end(Some(close.reply_text.as_str()), wires);
-            }
             (connection::AMQPMethod::CloseOk(_), _) => self.end(None, wires),
             (connection::AMQPMethod::Start(start), Phase::Handshake(handshake)) => {
                 handshake.login = Some(Login::new(start));
@@ -116,14 +115,14 @@ impl Connection {
         self.phase = Phase::Open(Box::new(Session::open(settings, version, wires)));
     }
 
-    /// Writes the last frame. `reply_text` is the broker's reason, if it has ended the connection.
-    fn end(&mut self, reply_text: Option<&str>, wires: &mut Wires) {
-        match (std::mem::replace(&mut self.phase, Phase::Closed), reply_text) {
+    /// Writes the last frame. `error` is the broker's reason, if it has ended the connection.
+    fn end(&mut self, error: Option<&AmqpError>, wires: &mut Wires) {
+        match (std::mem::replace(&mut self.phase, Phase::Closed), error) {
             (Phase::Open(mut session), _) => {
-                session.replies().finish(reply_text.map(Error::of_broker).as_ref(), wires);
+                session.replies().finish(error.map(Error::of_broker).as_ref(), wires);
             }
-            (Phase::Handshake(handshake), Some(text)) => {
-                wires.client.extend(handshake.refusal(text).encode(None));
+            (Phase::Handshake(handshake), Some(error)) => {
+                wires.client.extend(handshake.refusal(error).encode(None));
             }
             _ => {}
         }
@@ -168,18 +167,16 @@ impl Handshake {
         Ok(())
     }
 
-    fn refusal(&self, reply_text: &str) -> Error {
-        let is_about_vhost = reply_text.starts_with("NOT_ALLOWED - vhost")
-            || reply_text.starts_with("NOT_ALLOWED - access to");
-        let text = match (&self.request, reply_text.starts_with("ACCESS_REFUSED")) {
-            (Some(ConnectRequest { user: Some(user), .. }), true) => {
+    fn refusal(&self, error: &AmqpError) -> Error {
+        let text = match (&self.request, error.code, error.cause) {
+            (Some(ConnectRequest { user: Some(user), .. }), ReplyCode::AccessRefused, _) => {
                 format!("Access refused for user '{user}'")
             }
-            (Some(_), true) => "Missing login or passcode header(s)".to_owned(),
-            (Some(ConnectRequest { vhost, .. }), _) if is_about_vhost && !reply_text.contains("limit") => {
+            (Some(_), ReplyCode::AccessRefused, _) => "Missing login or passcode header(s)".to_owned(),
+            (Some(ConnectRequest { vhost, .. }), _, Cause::UnknownVhost | Cause::NoVhostAccess) => {
                 format!("Virtual host '{vhost}' access denied")
             }
-            _ => reply_text.to_owned(),
+            _ => error.reply_text(),
         };
         Error::new("Bad CONNECT", text)
     }
@@ -225,6 +222,10 @@ impl Translator for Connection {
             (BrokerOutput::Method(AMQPClass::Connection(method)), _) => {
                 self.on_connection_method(&method, wires);
             }
+            (BrokerOutput::Response(Response::ConnectionClosed(error)), _) => {
+                wires.send(0, connection::CloseOk {});
+                self.end(Some(&error), wires);
+            }
             (BrokerOutput::Heartbeat, Phase::Open(session)) => {
                 let is_between_frames = !session.replies().is_inside_message();
                 if self.wants_heartbeats && is_between_frames {
@@ -248,11 +249,12 @@ impl Translator for Connection {
         matches!(self.phase, Phase::Refused)
     }
 
-    fn finish(&mut self, reason: &str, wires: &mut Wires) {
-        // Errors of AMQP begin with their number here.
-        match reason.split_once(' ').filter(|(code, _)| code.parse::<u16>().is_ok()) {
-            Some((_, reply_text)) => self.end(Some(reply_text), wires),
-            None => self.end(Some(&format!("CONNECTION_FORCED - {reason}")), wires),
+    fn finish(&mut self, reason: &CloseReason, wires: &mut Wires) {
+        match reason {
+            CloseReason::Error(error) => self.end(Some(error), wires),
+            other => {
+                self.end(Some(&AmqpError::connection(ReplyCode::ConnectionForced, other.to_string())), wires);
+            }
         }
     }
 }

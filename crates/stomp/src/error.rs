@@ -1,5 +1,6 @@
 //! `ERROR` frames. As in RabbitMQ, a frame that is well-formed but makes no sense does not end the connection.
 
+use warren_core::protocol::error::AmqpError;
 use warren_core::protocol::translation::{Request, Wires};
 use warren_core::protocol::wire::truncate;
 
@@ -30,10 +31,10 @@ impl Error {
         Self::new("Invalid header", format!("'{name}' must be {expected}.\n"))
     }
 
-    /// Converts a reply text of AMQP 0-9-1, such as `NOT_FOUND - no queue`.
-    pub(crate) fn of_broker(reply_text: &str) -> Self {
-        let name = reply_text.split(' ').next().unwrap_or_default();
-        Self::new(&name.to_lowercase(), reply_text).fatal()
+    /// Converts an error of AMQP 0-9-1. As in RabbitMQ, the name of its reply code becomes the header
+    /// `message`.
+    pub(crate) fn of_broker(error: &AmqpError) -> Self {
+        Self::new(&error.code.name().to_lowercase(), error.reply_text()).fatal()
     }
 
     pub(crate) fn fatal(self) -> Self {

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, confirm, queue};
+use warren_core::protocol::error::not_found;
 use warren_core::protocol::outbound::Outbound;
 use warren_core::protocol::properties::body_size;
-use warren_core::protocol::translation::{BrokerOutput, Delivery, Wires, short};
+use warren_core::protocol::translation::{BrokerOutput, Delivery, Response, Wires, short};
 
 use crate::declarations::{consumer_arguments, declare, is_durable, subscription_queue};
 use crate::destination::{Destination, Kind, TEMP_QUEUE};
@@ -283,10 +284,10 @@ impl Session {
             BrokerOutput::Confirm { last, is_ack } => self.replies.on_confirm(last, is_ack, wires),
             BrokerOutput::Method(AMQPClass::Basic(method)) => self.on_basic(method, wires),
             BrokerOutput::Method(AMQPClass::Queue(method)) => self.on_queue(&method, wires),
-            BrokerOutput::Method(AMQPClass::Channel(channel::AMQPMethod::Close(close))) => {
+            BrokerOutput::Response(Response::ChannelClosed(error)) => {
                 self.awaited = None;
                 wires.send(CHANNEL, channel::CloseOk {});
-                self.replies.fail(&Error::of_broker(close.reply_text.as_str()), wires);
+                self.replies.fail(&Error::of_broker(&error), wires);
             }
             _ => {}
         }
@@ -338,7 +339,7 @@ impl Session {
                 let name = returned.routing_key.as_str();
                 self.declared.remove(name);
                 self.replies
-                    .on_return(&Error::of_broker(&format!("NOT_FOUND - queue '{name}' was deleted")), wires);
+                    .on_return(&Error::of_broker(&not_found(format!("queue '{name}' was deleted"))), wires);
             }
             _ => {}
         }

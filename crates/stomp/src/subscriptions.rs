@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use warren_core::protocol::error::precondition_failed;
 use warren_core::protocol::translation::Wires;
 
 use crate::CHANNEL;
@@ -143,7 +144,7 @@ impl Subscriptions {
             ));
         };
         if !subscription.unsettled.remove(&delivery) {
-            return Err(Error::of_broker(&format!("PRECONDITION_FAILED - unknown delivery tag {delivery}")));
+            return Err(Error::of_broker(&precondition_failed(format!("unknown delivery tag {delivery}"))));
         }
         let mut deliveries = BTreeSet::new();
         if subscription.ack_mode == AckMode::Client {

@@ -1,13 +1,14 @@
 //! Plays both the client and the broker. `amqp-tests/connections/stomp.rs` has the tests that need a real one.
 
-use amq_protocol::protocol::{AMQPClass, basic, channel, connection, queue};
+use amq_protocol::protocol::{AMQPClass, basic, connection, queue};
 use amq_protocol::types::AMQPValue;
 use warren_core::protocol::connection::Limits;
+use warren_core::protocol::error::not_found;
 use warren_core::protocol::inbound::{Inbound, Input};
 use warren_core::protocol::negotiation::PROTOCOL_HEADER;
 use warren_core::protocol::properties::{Properties, encode_header};
 use warren_core::protocol::table;
-use warren_core::protocol::translation::{BrokerOutput, Delivery, Translator, Wires};
+use warren_core::protocol::translation::{BrokerOutput, Delivery, Response, Translator, Wires};
 
 use crate::declarations::subscription_queue;
 use crate::destination::{self, Destination};
@@ -204,8 +205,7 @@ fn the_receipt_of_a_disconnect_stands_for_all_messages() {
 fn an_error_of_the_broker_replaces_all_receipts() {
     let mut peers = Peers::open();
     peers.write("SEND\ndestination:/exchange/x\n\n\0DISCONNECT\nreceipt:bye\n\n\0");
-    let close = channel::Close { reply_text: "NOT_FOUND - no exchange".into(), ..Default::default() };
-    peers.output(BrokerOutput::Method(AMQPClass::Channel(channel::AMQPMethod::Close(close))));
+    peers.output(BrokerOutput::Response(Response::ChannelClosed(not_found("no exchange"))));
     let words = peers.last_words();
     assert!(
         words.starts_with("ERROR\nmessage:not_found\n") && words.ends_with("\n\nNOT_FOUND - no exchange\0\n")

@@ -293,7 +293,7 @@ impl Link {
         transport: &mut Transport,
         context: &mut Context<'_>,
     ) {
-        use channel::AMQPMethod::{Close, CloseOk};
+        use channel::AMQPMethod::CloseOk;
         let Some(channel) = self.channel else { return };
         let result = match (output, &mut self.state) {
             (BrokerOutput::Method(AMQPClass::Channel(CloseOk(_))), _) => {
@@ -301,10 +301,10 @@ impl Link {
                 return self.answer_detach(transport, context);
             }
             (_, State::Failed | State::Detaching(_) | State::Gone) => return,
-            (BrokerOutput::Method(AMQPClass::Channel(Close(close))), state) => {
+            (BrokerOutput::Response(Response::ChannelClosed(error)), state) => {
                 // With the channel open again, all links end in the same way.
                 context.send(channel, channel::Open {});
-                let error = Error::of_broker(close.reply_code, close.reply_text.as_str());
+                let error = Error::of_broker(error);
                 match state {
                     State::Stopping => return self.close(State::Failed, transport, context),
                     // The broker has requeued its messages already.

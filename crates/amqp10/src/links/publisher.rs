@@ -151,7 +151,7 @@ impl Publisher {
                 (self.confirmed + 1, failure)
             }
             BrokerOutput::Response(Response::Refused(number, error)) => {
-                let error = Error::of_broker(error.code.id(), &error.reply_text());
+                let error = Error::of_broker(error);
                 let is_wrong_address = self.target.is_none() && error.condition() == Condition::NotFound;
                 (*number, if is_wrong_address { Failure::Rejected(error) } else { Failure::EndsLink(error) })
             }

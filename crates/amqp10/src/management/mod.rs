@@ -10,6 +10,7 @@ mod operations;
 
 use std::collections::VecDeque;
 
+use warren_core::protocol::error::Cause;
 use warren_core::protocol::translation::{BrokerOutput, Link, LinkRole, Request};
 use warren_core::protocol::wire::truncate;
 
@@ -18,7 +19,7 @@ use crate::address;
 use crate::codec::frame::Frame;
 use crate::codec::{Item, Kind};
 use crate::context::Context;
-use crate::error::{Condition, Error};
+use crate::error::Error;
 use crate::links::incoming::Incoming;
 use crate::message::{self, Sections};
 use crate::transport::Transport;
@@ -124,7 +125,7 @@ impl Management {
             &Request::NameLink(Link { session, handle, name, role: LinkRole::Sender, address }),
         );
         // RabbitMQ's clients recognise a missing permission only by the end of the session.
-        if error.condition() == Condition::UnauthorizedAccess && error.text().contains("access to ") {
+        if matches!(error.cause(), Cause::NoPermission | Cause::ForbiddenRoutingKey) {
             self.responses.push(Err(error));
         } else if let Some(operation) = self.running.take() {
             self.advance(

@@ -2,6 +2,7 @@
 
 use amq_protocol::protocol::{AMQPClass, connection, exchange, queue};
 use amq_protocol::types::{AMQPValue, FieldTable};
+use warren_core::protocol::error::Cause;
 use warren_core::protocol::table;
 use warren_core::protocol::translation::{BindingQuery, BrokerOutput, QueueInfo, Request, Response};
 
@@ -182,9 +183,11 @@ impl Operation {
             (Condition::UnauthorizedAccess, _) => 403,
             (_, Self::ChangeBinding) => 400,
             (Condition::NotFound, _) => 404,
-            (Condition::PreconditionFailed, _) if error.text().contains("queue limit") => 403,
-            (Condition::PreconditionFailed, _) if error.text().starts_with("invalid property") => 400,
-            (Condition::PreconditionFailed, _) if !error.text().contains("exchange type '") => 409,
+            (Condition::PreconditionFailed, _) => match error.cause() {
+                Cause::QueueLimit => 403,
+                Cause::InvalidQueueProperty | Cause::UnknownExchangeType => 400,
+                _ => 409,
+            },
             _ => 400,
         }
     }

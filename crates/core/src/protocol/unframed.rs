@@ -3,7 +3,7 @@
 //! The broker stores the bytes of a message as they are, and writes them into frames for its consumers. The decoder has
 //! checked those of a client. Others must be just as valid, or each consumer that gets them loses its connection.
 
-use super::error::{AmqpError, precondition_failed};
+use super::error::{AmqpError, Cause, precondition_failed};
 use super::fast_path::{is_utf8, parse_body_size};
 use super::frame;
 use super::inbound::Publish;
@@ -32,7 +32,7 @@ pub fn check_size(publish: &Publish<'_>, body_max: u64, frame_max: u32) -> Resul
     let (header, body) = (publish.header.len(), publish.body.len());
     if body as u64 > body_max {
         let text = format!("message size {body} is larger than configured max size {body_max}");
-        return Err(precondition_failed(text));
+        return Err(precondition_failed(text).with_cause(Cause::MessageTooLarge));
     }
     if header + frame::OVERHEAD > frame_max as usize {
         let text =

@@ -165,7 +165,7 @@ pub(super) fn invalid(reason: &str) -> ApiError {
 pub(super) fn validation_error(error: ControlError) -> ApiError {
     match error {
         ControlError::Invalid(reason) => invalid(&reason),
-        ControlError::InvalidWithHint(reason, hint) => ApiError { hint: Some(hint), ..invalid(&reason) },
+        ControlError::InvalidWithHint { text, hint, .. } => ApiError { hint: Some(hint), ..invalid(&text) },
         other => other.into(),
     }
 }

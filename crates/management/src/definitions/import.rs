@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 use tokio::task::JoinSet;
 use warren_core::broker::ids::MailboxLayout;
 use warren_core::broker::topology::{Command, Topology};
+use warren_core::protocol::error::Cause;
 use warren_machine::task;
 use warren_node::{Control, ControlError};
 
@@ -235,10 +236,10 @@ pub(super) fn report_step(
     let (refused, refusal) = step.refusal.unzip();
     let (outcome, reason) = match result {
         _ if refusal.is_some() => (refused.unwrap_or(ImportOutcome::Failed), refusal),
-        Err(ControlError::InvalidWithHint(reason, _))
-            if step.is_declaration && reason.starts_with("inequivalent arg") =>
+        Err(ControlError::InvalidWithHint { text, cause: Cause::Inequivalent, .. })
+            if step.is_declaration =>
         {
-            (ImportOutcome::Skipped, Some(reason))
+            (ImportOutcome::Skipped, Some(text))
         }
         // Like RabbitMQ, the import continues without the binding.
         Err(ControlError::NotFound(reason)) if kind == BINDING => (ImportOutcome::Skipped, Some(reason)),

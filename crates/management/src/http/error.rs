@@ -108,8 +108,8 @@ impl From<ControlError> for ApiError {
         match error {
             ControlError::NotFound(reason) => Self::not_found(reason),
             ControlError::Invalid(reason) => Self::bad_request(reason),
-            ControlError::InvalidWithHint(reason, hint) => {
-                Self { hint: Some(hint), ..Self::bad_request(reason) }
+            ControlError::InvalidWithHint { text, hint, .. } => {
+                Self { hint: Some(hint), ..Self::bad_request(text) }
             }
             ControlError::Refused(_) => Self::not_authorised("Access refused."),
             ControlError::Unavailable(reason) => Self::unavailable(reason),

@@ -135,7 +135,15 @@ impl CommitRefusal {
             entry(id).map_or_else(deleted, |queue| describe_object("queue", &queue.name, &queue.vhost))
         };
         let blames_client = matches!(self, Self::TooLarge(_) | Self::OutOfOrder(_));
-        let error = precondition_failed(match self {
+        let queue = match self {
+            Self::Target(id, _)
+            | Self::Returned(id)
+            | Self::Stopped(id)
+            | Self::Deleted(id)
+            | Self::OutOfOrder(id) => entry(id),
+            Self::TooLarge(_) | Self::Forgotten => None,
+        };
+        let mut error = precondition_failed(match self {
             Self::Target(id, reason) => format!("cannot commit: {} {reason}", name(id)),
             Self::Returned(id) => format!("cannot commit: a message was returned to {}", name(id)),
             Self::Stopped(id) => match entry(id) {
@@ -152,6 +160,9 @@ impl CommitRefusal {
                 name(id)
             ),
         });
+        if let Some(queue) = queue {
+            error = error.about_queue(&queue.name);
+        }
         if blames_client { error } else { error.excused() }
     }
 }

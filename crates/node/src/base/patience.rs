@@ -104,6 +104,7 @@ impl Shared {
             return Ok(());
         }
         let queue = describe_object("queue", name, vhost);
-        Err(AmqpError::temporary(format!("exclusive {queue} is being deleted; try again later")))
+        Err(AmqpError::temporary(format!("exclusive {queue} is being deleted; try again later"))
+            .about_queue(name))
     }
 }

@@ -95,7 +95,7 @@ impl Shared {
         Err(precondition_failed(format!(
             "{} in use: it keeps committed messages for a queue that is not available; start or forget the node that is down",
             describe_object("queue", &queue.name, &queue.vhost)
-        )))
+        )).about_queue(&queue.name))
     }
 
     /// Waits until queues that will be deleted have no dead letters. Those that cannot leave become undeliverable.
@@ -126,6 +126,7 @@ impl Shared {
 }
 
 fn migration_error(queue: &QueueEntry) -> AmqpError {
-    let queue = describe_object("queue", &queue.name, &queue.vhost);
-    AmqpError::temporary(format!("{queue} is being replicated, as its policy requires; try again later"))
+    let name = describe_object("queue", &queue.name, &queue.vhost);
+    AmqpError::temporary(format!("{name} is being replicated, as its policy requires; try again later"))
+        .about_queue(&queue.name)
 }

@@ -232,7 +232,7 @@ impl Shared {
             return Ok(());
         }
         let text = format!("exchange '{name}' in vhost '{vhost}' in use: it has half messages");
-        Err(precondition_failed(text))
+        Err(precondition_failed(text).about_exchange(name))
     }
 
     /// Waits until the log of the topology is synced up to `index`. Returns false if the node stops before.

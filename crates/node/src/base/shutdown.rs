@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tokio::sync::SetOnce;
-use warren_core::protocol::error::AmqpError;
+use warren_core::protocol::error::{AmqpError, Cause};
 use warren_core::protocol::reply_code::ReplyCode;
 
 use super::connections::Connections;
@@ -45,4 +45,5 @@ pub(crate) fn shutdown_error() -> AmqpError {
         ReplyCode::ConnectionForced,
         "broker forced connection closure with reason 'shutdown'",
     )
+    .with_cause(Cause::Shutdown)
 }

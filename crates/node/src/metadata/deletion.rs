@@ -117,13 +117,14 @@ impl DeleteCheck {
     }
 }
 
-fn delete_error(reason: DeleteError, queue: &QueueEntry) -> AmqpError {
-    let queue = format!("queue '{}' in vhost '{}'", queue.name, queue.vhost);
-    match reason {
+fn delete_error(reason: DeleteError, entry: &QueueEntry) -> AmqpError {
+    let queue = format!("queue '{}' in vhost '{}'", entry.name, entry.vhost);
+    let error = match reason {
         DeleteError::InUse => precondition_failed(format!("{queue} in use")),
         DeleteError::NotEmpty => precondition_failed(format!("{queue} not empty")),
         DeleteError::Migrating => {
             AmqpError::temporary(format!("{queue} is being migrated to a replicated type; try again later"))
         }
-    }
+    };
+    error.about_queue(&entry.name)
 }

@@ -126,7 +126,8 @@ impl<T: Translator> Run<T> {
     fn new(translator: T) -> Self {
         let (limits, mut wires) = (Limits::default(), Wires::default());
         wires.broker.buf.extend(PROTOCOL_HEADER);
-        let connection = Connection::new(limits, server_properties("node"), 0);
+        let mut connection = Connection::new(limits, server_properties("node"), 0);
+        connection.set_translated();
         let broker =
             Broker { connection, out: Wires::default().broker, consumer: Default::default(), publishes: 0 };
         Self { translator, wires, received: Vec::new(), inbound: Inbound::for_translator(&limits), broker }

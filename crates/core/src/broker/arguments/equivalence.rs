@@ -7,7 +7,7 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use super::table::compared_by_rabbitmq;
 use super::value::{integer, plain_text, type_name};
 use super::{QueueType, queue_arguments};
-use crate::protocol::error::{AmqpError, precondition_failed};
+use crate::protocol::error::{AmqpError, Cause, precondition_failed};
 
 const QUEUE_TYPE: &str = "x-queue-type";
 
@@ -46,6 +46,7 @@ fn inequivalent(name: &str, object: &str, received: &str, current: &str) -> Amqp
     precondition_failed(format!(
         "inequivalent arg '{name}' for {object}: received {received} but current is {current}"
     ))
+    .with_cause(Cause::Inequivalent)
     .with_hint("declare it as before, or delete it first")
 }
 

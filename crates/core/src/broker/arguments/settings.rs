@@ -12,7 +12,7 @@ use super::{
 };
 use crate::broker::deduplication::Deduplication;
 use crate::broker::readable::alternatives;
-use crate::protocol::error::{AmqpError, precondition_failed};
+use crate::protocol::error::{AmqpError, Cause, precondition_failed};
 
 /// Default `x-delivery-limit` of quorum queues.
 const QUORUM_DELIVERY_LIMIT: u64 = 20;
@@ -177,7 +177,7 @@ impl QueueSettings {
     /// # Errors
     /// 406 on the channel with RabbitMQ's text for the first invalid argument.
     pub fn parse(arguments: &FieldTable, name: &str, vhost: &str) -> Result<Self, AmqpError> {
-        check(arguments, name, vhost)?;
+        check(arguments, name, vhost).map_err(|error| error.about_queue(name))?;
         Ok(Self::from_arguments_and_policy(arguments, &FieldTable::default()))
     }
 
@@ -237,7 +237,10 @@ impl QueueSettings {
         };
         let queue = describe_object("queue", name, vhost);
         let hint = "quorum queues and streams must be durable, and neither exclusive nor auto-delete";
-        Err(precondition_failed(format!("invalid property '{property}' for {queue}")).with_hint(hint))
+        Err(precondition_failed(format!("invalid property '{property}' for {queue}"))
+            .with_cause(Cause::InvalidQueueProperty)
+            .about_queue(name)
+            .with_hint(hint))
     }
 }
 

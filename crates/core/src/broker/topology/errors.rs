@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use crate::broker::arguments::describe_object;
-use crate::protocol::error::{AmqpError, not_found, precondition_failed};
+use crate::protocol::error::{AmqpError, Cause, not_found, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 
 /// Removes carriage returns and line feeds, as RabbitMQ does. Permissions are checked for the resulting name.
@@ -23,6 +23,7 @@ pub(super) fn reserved_name(kind: &str, name: &str) -> AmqpError {
 
 pub(super) fn no_vhost(name: &str) -> AmqpError {
     AmqpError::connection(ReplyCode::NotAllowed, format!("vhost {name} not found"))
+        .with_cause(Cause::UnknownVhost)
 }
 
 pub(super) fn no_user(name: &str) -> AmqpError {
@@ -30,11 +31,11 @@ pub(super) fn no_user(name: &str) -> AmqpError {
 }
 
 pub(super) fn no_exchange(name: &str, vhost: &str) -> AmqpError {
-    not_found(format!("no {}", describe_object("exchange", name, vhost)))
+    not_found(format!("no {}", describe_object("exchange", name, vhost))).about_exchange(name)
 }
 
 pub(super) fn no_queue(name: &str, vhost: &str) -> AmqpError {
-    not_found(format!("no {}", describe_object("queue", name, vhost)))
+    not_found(format!("no {}", describe_object("queue", name, vhost))).about_queue(name)
 }
 
 pub(super) fn node_is_leaving(name: &str, vhost: &str) -> AmqpError {
@@ -42,7 +43,7 @@ pub(super) fn node_is_leaving(name: &str, vhost: &str) -> AmqpError {
     let text = format!(
         "{queue} cannot be declared on a node that is leaving the cluster: declare it through another node"
     );
-    precondition_failed(text)
+    precondition_failed(text).about_queue(name)
 }
 
 pub(super) fn queue_is_locked(name: &str, vhost: &str) -> AmqpError {
@@ -51,5 +52,5 @@ pub(super) fn queue_is_locked(name: &str, vhost: &str) -> AmqpError {
         "cannot obtain exclusive access to locked {queue}. It could be originally declared on another connection or \
          the exclusive property value does not match that of the original declaration."
     );
-    AmqpError::channel(ReplyCode::ResourceLocked, text)
+    AmqpError::channel(ReplyCode::ResourceLocked, text).about_queue(name)
 }

@@ -18,7 +18,7 @@ use crate::broker::exchange::{ExchangeKind, ExchangeSlot, Hop, Matcher, validate
 use crate::broker::ids::NodeId;
 use crate::broker::maps::{PersistentMap, PersistentSortedMap};
 use crate::broker::policy::{EffectivePolicy, ObjectKind};
-use crate::protocol::error::{AmqpError, precondition_failed};
+use crate::protocol::error::{AmqpError, Cause, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 
 pub(super) const ALTERNATE: &str = "alternate-exchange";
@@ -228,7 +228,7 @@ impl Vhost {
         let Some(slot) = self.exchanges.find(name) else { return Ok(outcome) };
         if if_unused && self.exchanges.get(slot).bindings_from > 0 {
             let object = describe_object("exchange", name, &self.name);
-            return Err(precondition_failed(format!("{object} in use")));
+            return Err(precondition_failed(format!("{object} in use")).about_exchange(name));
         }
         self.remove_exchanges(Some(slot), Vec::new(), queues, &mut outcome);
         Ok(outcome)
@@ -271,7 +271,7 @@ pub(super) fn deletable_name(name: String, vhost: &str) -> Result<String, AmqpEr
     let name = clean_name(name)?;
     if errors::is_reserved(&name) {
         let text = format!("deletion of system {} not allowed", describe_object("exchange", &name, vhost));
-        return Err(AmqpError::channel(ReplyCode::AccessRefused, text));
+        return Err(AmqpError::channel(ReplyCode::AccessRefused, text).about_exchange(&name));
     }
     Ok(name)
 }
@@ -305,7 +305,9 @@ fn parse_kind(name: &str) -> Result<ExchangeKind, AmqpError> {
             "x-message-deduplication" => DEDUPLICATION_HINT,
             _ => TYPES_HINT,
         };
-        precondition_failed(format!("{problem} exchange type '{name}'")).with_hint(hint)
+        precondition_failed(format!("{problem} exchange type '{name}'"))
+            .with_cause(Cause::UnknownExchangeType)
+            .with_hint(hint)
     })
 }
 

@@ -210,7 +210,9 @@ impl Topology {
                 let name = exchanges::clean_name(name)?;
                 let declaration = ExchangeDeclaration { kind, durable, auto_delete, internal, arguments };
                 self.change_objects(&vhost, |vhost, queues| {
-                    vhost.declare_exchange(&name, declaration, node, queues)
+                    vhost
+                        .declare_exchange(&name, declaration, node, queues)
+                        .map_err(|error| error.about_exchange(&name))
                 })
             }
             Command::DeleteExchange { vhost, name, if_unused } => {

@@ -147,7 +147,7 @@ impl QueueEntry {
             "{method} not supported by stream queues {}",
             describe_object("queue", &self.name, &self.vhost)
         );
-        Err(AmqpError::connection(ReplyCode::NotImplemented, text))
+        Err(AmqpError::connection(ReplyCode::NotImplemented, text).about_queue(&self.name))
     }
 
     /// Fails if the queue is exclusive to another connection.
@@ -171,9 +171,12 @@ impl QueueEntry {
             return Err(errors::queue_is_locked(&self.name, &self.vhost));
         }
         let object = describe_object("queue", &self.name, &self.vhost);
-        compare_property("durable", self.durable, declaration.is_durable(), &object)?;
-        compare_property("auto_delete", self.auto_delete, declaration.auto_delete, &object)?;
-        check_equivalence(&self.arguments, &declaration.arguments, &object)
+        compare_property("durable", self.durable, declaration.is_durable(), &object)
+            .and_then(|()| {
+                compare_property("auto_delete", self.auto_delete, declaration.auto_delete, &object)
+            })
+            .and_then(|()| check_equivalence(&self.arguments, &declaration.arguments, &object))
+            .map_err(|error| error.about_queue(&self.name))
     }
 }
 

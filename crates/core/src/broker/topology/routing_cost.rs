@@ -102,12 +102,14 @@ impl RoutingGrowth<'_> {
         if steps_max == 0 || steps.sum::<usize>() + added_steps <= share {
             return Ok(());
         }
+        let name = &vhost.exchanges.get(exchange).name;
         Err(precondition_failed(format!(
-            "routing a message through exchange '{}' in vhost '{}' could then take more than {share} steps: use fewer \
-             wildcards or headers in bindings, or raise limits.routing_steps_max",
-            vhost.exchanges.get(exchange).name,
+            "routing a message through exchange '{name}' in vhost '{}' could then take more than \
+             {share} steps: use fewer wildcards or headers in bindings, or raise \
+             limits.routing_steps_max",
             vhost.name
-        )))
+        ))
+        .about_exchange(name))
     }
 }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::broker::arguments::QueueType;
 use crate::broker::exchange::ExchangeKind;
 use crate::broker::maps::{PersistentMap, PersistentSortedSet};
-use crate::protocol::error::{AmqpError, precondition_failed};
+use crate::protocol::error::{AmqpError, Cause, precondition_failed};
 
 use super::bindings::{Binding, BindingRequest};
 use super::errors::without_line_breaks;
@@ -134,7 +134,8 @@ impl Vhost {
             Some(limit) if self.queues.size() as u64 >= limit => Err(precondition_failed(format!(
                 "cannot declare queue '{name}': queue limit in vhost '{}' ({limit}) is reached",
                 self.name
-            ))),
+            ))
+            .with_cause(Cause::QueueLimit)),
             _ => Ok(()),
         }
     }

@@ -16,6 +16,7 @@ use crate::protocol::error::{AmqpError, MethodId};
 use crate::protocol::inbound::Input;
 use crate::protocol::outbound::Outbound;
 use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::translation::Response;
 
 impl Connection {
     /// Closes the channel with a soft error. Inputs on it are ignored until the client's `channel.close-ok`,
@@ -24,13 +25,17 @@ impl Connection {
         if !self.is_channel_open(channel) {
             return;
         }
-        let close = Close {
-            reply_code: error.code.id(),
-            reply_text: short_text(error),
-            class_id: cause.0,
-            method_id: cause.1,
-        };
-        put(out, channel, AMQPMethod::Close(close));
+        if self.is_translated {
+            out.respond(channel, &Response::ChannelClosed(error.clone()));
+        } else {
+            let close = Close {
+                reply_code: error.code.id(),
+                reply_text: short_text(error),
+                class_id: cause.0,
+                method_id: cause.1,
+            };
+            put(out, channel, AMQPMethod::Close(close));
+        }
         self.channels.set(channel, ChannelState::ClosedByBroker);
     }
 

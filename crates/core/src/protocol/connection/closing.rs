@@ -6,10 +6,11 @@ use amq_protocol::protocol::connection::{AMQPMethod, Close, CloseOk};
 use amq_protocol::types::ShortString;
 
 use super::{Connection, Event, Phase};
-use crate::protocol::error::{AmqpError, MethodId};
+use crate::protocol::error::{AmqpError, Cause, MethodId};
 use crate::protocol::inbound::{InboundError, Input};
 use crate::protocol::outbound::Outbound;
 use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::translation::Response;
 
 /// Time to wait for `connection.close-ok`, in milliseconds.
 const CLOSE_OK_TIMEOUT_MS: u64 = 10_000;
@@ -51,6 +52,34 @@ impl Deadline {
     }
 }
 
+/// Why a connection has ended.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CloseReason {
+    /// The broker has closed the connection with this error. A client that was not logged in may not have
+    /// received it.
+    #[error("{0}")]
+    Error(Box<AmqpError>),
+    #[error("handshake timeout")]
+    HandshakeTimeout,
+    #[error("missed heartbeats from client, timeout: {interval_s}s")]
+    MissedHeartbeats { interval_s: u16 },
+    /// A reason that only people need to understand.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<&AmqpError> for CloseReason {
+    fn from(error: &AmqpError) -> Self {
+        Self::Error(Box::new(error.clone()))
+    }
+}
+
+impl From<&str> for CloseReason {
+    fn from(text: &str) -> Self {
+        Self::Other(text.to_owned())
+    }
+}
+
 impl Connection {
     /// Closes the connection with a hard error. Inputs are ignored until `connection.close-ok` or a timeout,
     /// then [`Event::Closed`] follows.
@@ -61,12 +90,12 @@ impl Connection {
         match self.phase {
             Phase::Closing | Phase::Failed { .. } | Phase::Silent { .. } | Phase::Closed => {}
             Phase::Preamble | Phase::Start | Phase::Login | Phase::Tune | Phase::Open => {
-                self.close_silently(&error.to_string(), now_ms);
+                self.close_silently(error, now_ms);
             }
             Phase::Opening | Phase::Running => {
-                put_close(error, cause, out);
+                self.put_close(error, cause, out);
                 let until = Deadline::after_idle(CLOSE_OK_TIMEOUT_MS, now_ms);
-                self.phase = Phase::Failed { until, reason: error.to_string() };
+                self.phase = Phase::Failed { until, reason: error.into() };
             }
         }
     }
@@ -85,7 +114,7 @@ impl Connection {
                 None
             }
             InboundError::Silent(reason) if self.phase != Phase::Closed => {
-                Some(self.closed((*reason).to_owned()))
+                Some(self.closed((*reason).into()))
             }
             InboundError::Silent(_) => None,
         }
@@ -100,19 +129,19 @@ impl Connection {
         let text = format!(
             "Login was refused using authentication mechanism {mechanism}. For details see the broker logfile."
         );
-        let error = AmqpError::connection(ReplyCode::AccessRefused, text);
+        let error = AmqpError::connection(ReplyCode::AccessRefused, text).with_cause(Cause::LoginRefused);
         if !self.has_capability("authentication_failure_close") {
-            self.close_silently(&error.to_string(), now_ms);
+            self.close_silently(&error, now_ms);
             return;
         }
-        put_close(&error, (0, 0), out);
+        self.put_close(&error, (0, 0), out);
         let until = Deadline::at(now_ms.saturating_add(SILENT_CLOSE_DELAY_MS));
-        self.phase = Phase::Failed { until, reason: error.to_string() };
+        self.phase = Phase::Failed { until, reason: CloseReason::from(&error) };
     }
 
     /// Returns why the broker is closing the connection, until it is closed.
     #[must_use]
-    pub fn failure(&self) -> Option<&str> {
+    pub fn failure(&self) -> Option<&CloseReason> {
         match &self.phase {
             Phase::Failed { reason, .. } | Phase::Silent { reason, .. } => Some(reason),
             _ => None,
@@ -147,26 +176,33 @@ impl Connection {
     }
 
     /// Closes the connection without a method, because the peer is not authenticated yet.
-    pub(super) fn close_silently(&mut self, reason: &str, now_ms: u64) -> Option<Event<'static>> {
+    pub(super) fn close_silently(
+        &mut self,
+        reason: impl Into<CloseReason>,
+        now_ms: u64,
+    ) -> Option<Event<'static>> {
         let until = Deadline::at(now_ms.saturating_add(SILENT_CLOSE_DELAY_MS));
-        self.phase = Phase::Silent { until, reason: reason.to_owned() };
+        self.phase = Phase::Silent { until, reason: reason.into() };
         None
     }
 
-    pub(super) fn closed(&mut self, reason: String) -> Event<'static> {
+    pub(super) fn closed(&mut self, reason: CloseReason) -> Event<'static> {
         self.phase = Phase::Closed;
         Event::Closed(reason)
     }
-}
 
-fn put_close(error: &AmqpError, cause: MethodId, out: &mut Outbound) {
-    let close = Close {
-        reply_code: error.code.id(),
-        reply_text: short_text(error),
-        class_id: cause.0,
-        method_id: cause.1,
-    };
-    out.method(0, &AMQPClass::Connection(AMQPMethod::Close(close)));
+    fn put_close(&self, error: &AmqpError, cause: MethodId, out: &mut Outbound) {
+        if self.is_translated {
+            return out.respond(0, &Response::ConnectionClosed(error.clone()));
+        }
+        let close = Close {
+            reply_code: error.code.id(),
+            reply_text: short_text(error),
+            class_id: cause.0,
+            method_id: cause.1,
+        };
+        out.method(0, &AMQPClass::Connection(AMQPMethod::Close(close)));
+    }
 }
 
 /// Returns the reply text of an error as a short string.

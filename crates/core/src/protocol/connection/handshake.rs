@@ -3,6 +3,7 @@
 use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::connection::{AMQPMethod, OpenOk, Start, StartOk, Tune, TuneOk, UpdateSecretOk};
 
+use super::CloseReason;
 use super::{Connection, Event, Phase, Tuning};
 use crate::protocol::inbound::Input;
 use crate::protocol::outbound::Outbound;
@@ -67,7 +68,7 @@ impl Connection {
     fn on_preamble(&mut self, header: &[u8; 8], out: &mut Outbound) -> Option<Event<'static>> {
         if !negotiation::is_supported(header) {
             out.buf.extend_from_slice(&negotiation::PROTOCOL_HEADER);
-            return Some(self.closed(format!("bad protocol header {header:?}")));
+            return Some(self.closed(CloseReason::Other(format!("bad protocol header {header:?}"))));
         }
         let start = Start {
             version_major: 0,
@@ -103,7 +104,7 @@ impl Connection {
                 self.phase = Phase::Open;
                 Some(Event::Tuned)
             }
-            Err(reason) => self.close_silently(&reason, now_ms),
+            Err(reason) => self.close_silently(CloseReason::Other(reason), now_ms),
         }
     }
 }

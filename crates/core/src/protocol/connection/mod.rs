@@ -16,7 +16,7 @@ use amq_protocol::protocol::connection::{AMQPMethod, Blocked, Unblocked};
 use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
 
 use self::channels::Channels;
-pub use self::closing::Deadline;
+pub use self::closing::{CloseReason, Deadline};
 use super::error::{AmqpError, MethodId};
 use super::heartbeat::Heartbeat;
 use super::inbound::Input;
@@ -94,8 +94,8 @@ pub enum Event<'a> {
     ChannelClosing(u16),
     /// The client closes the connection. Answer with `close_ok` after releasing its resources.
     Closing,
-    /// The connection has ended, with a reason for the log. Flush `out`, then close the socket.
-    Closed(String),
+    /// The connection has ended. Flush `out`, then close the socket.
+    Closed(CloseReason),
 }
 
 /// An AMQP connection, from the protocol header to its end.
@@ -117,6 +117,7 @@ pub struct Connection {
     heartbeat: Heartbeat,
     channels: Channels,
     takes_refusals: bool,
+    is_translated: bool,
 }
 
 /// Start -> Login -> Tune -> Open -> Opening -> Running -> Closing or Failed -> Closed. Silent can follow
@@ -142,12 +143,12 @@ enum Phase {
     /// The broker has closed the connection and waits for `connection.close-ok`.
     Failed {
         until: Deadline,
-        reason: String,
+        reason: CloseReason,
     },
     /// The peer is not authenticated. The socket is closed after a delay, without a method.
     Silent {
         until: Deadline,
-        reason: String,
+        reason: CloseReason,
     },
     Closed,
 }
@@ -167,6 +168,7 @@ impl Connection {
             heartbeat: Heartbeat::new(now_ms),
             channels: Channels::default(),
             takes_refusals: false,
+            is_translated: false,
             limits,
         }
     }
@@ -181,6 +183,12 @@ impl Connection {
     pub fn offer_mechanism(&mut self, mechanism: &str) {
         self.mechanisms.push(' ');
         self.mechanisms.push_str(mechanism);
+    }
+
+    /// Marks the peer as a [translator](super::translation), which gets the errors of the broker as typed
+    /// responses.
+    pub fn set_translated(&mut self) {
+        self.is_translated = true;
     }
 
     /// Replaces the client properties and the heartbeats by those that a translator has negotiated.
@@ -340,13 +348,13 @@ impl Connection {
             Phase::Closed => return None,
             Phase::Running | Phase::Closing => {}
             _ if now_ms >= self.handshake_deadline_ms => {
-                return Some(self.closed("handshake timeout".to_owned()));
+                return Some(self.closed(CloseReason::HandshakeTimeout));
             }
             _ => {}
         }
         if self.heartbeat.is_dead(now_ms) {
             let interval_s = self.tuning.heartbeat_s;
-            return Some(self.closed(format!("missed heartbeats from client, timeout: {interval_s}s")));
+            return Some(self.closed(CloseReason::MissedHeartbeats { interval_s }));
         }
         if self.heartbeat.is_due(now_ms) {
             out.heartbeat();

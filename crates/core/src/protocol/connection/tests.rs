@@ -341,7 +341,7 @@ fn inbound_errors_close_the_connection_or_only_the_socket() {
     assert_eq!(peer.close(), wrapped((501, "FRAME_ERROR - bad", (0, 0))));
     let mut peer = Peer::running();
     let event = peer.connection.fail_inbound(&InboundError::Silent("unknown"), &mut peer.out, 0);
-    assert_eq!(event, Some(Event::Closed("unknown".to_owned())));
+    assert_eq!(event, Some(Event::Closed("unknown".into())));
     assert_eq!(peer.answers(), []);
 }
 

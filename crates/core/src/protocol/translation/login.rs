@@ -9,7 +9,7 @@ use crate::protocol::table;
 /// A login between `connection.start` and `connection.open-ok`.
 ///
 /// The broker refuses a wrong password by closing the socket after a delay, which slows down guessing. The translator learns
-/// of it in [`super::Translator::finish`]. A refused vhost gives `connection.close`.
+/// of it in [`super::Translator::finish`]. A refused vhost gives [`super::Response::ConnectionClosed`].
 #[derive(Debug)]
 pub struct Login {
     has_certificate: bool,

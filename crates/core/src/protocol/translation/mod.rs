@@ -11,9 +11,11 @@
 //! - `output`: parses the frames of the broker for a translator
 //! - `methods`, `login`, `text_headers`: parts that several translators need
 //!
-//! The broker treats a translator differently from a client in three ways. A mistake on a channel closes only that channel.
-//! If it [asks for that](ClientSettings::takes_refusals), a failed publish closes nothing. And content headers may have the
-//! [original parts](super::properties::Properties::original) of their message.
+//! The broker treats a translator differently from a client in four ways. A mistake on a channel closes only
+//! that channel. Errors arrive as [typed responses](Response::ChannelClosed), so that no translator has to
+//! search their texts. If it [asks for that](ClientSettings::takes_refusals), a failed publish closes
+//! nothing. And content headers may have the [original parts](super::properties::Properties::original) of
+//! their message.
 
 mod login;
 mod methods;
@@ -24,11 +26,12 @@ mod text_headers;
 
 pub use login::Login;
 pub use methods::{Method, short};
-pub use mqtt::{MqttSession, RETAINED_TAG, RetainedQuery, SessionBinding, TAKEN_OVER, Will, matches_filter};
+pub use mqtt::{MqttSession, RETAINED_TAG, RetainedQuery, SessionBinding, Will, matches_filter};
 pub use output::{BrokerOutput, Delivery, OutputParser};
 pub use requests::{BindingQuery, ClientSettings, Credit, Link, LinkRole, QueueInfo, Request, Response};
 pub use text_headers::{header_text, parse_flag, put_text_header};
 
+use super::connection::CloseReason;
 use super::outbound::Outbound;
 
 /// The first byte of the [original parts](super::properties::Properties::original) of a message. It names their format.
@@ -105,5 +108,5 @@ pub trait Translator: Send {
     fn has_failed(&self) -> bool;
 
     /// The socket is about to be closed. If the client does not know why, it may get this reason.
-    fn finish(&mut self, reason: &str, wires: &mut Wires);
+    fn finish(&mut self, reason: &CloseReason, wires: &mut Wires);
 }

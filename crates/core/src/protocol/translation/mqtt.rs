@@ -2,9 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The end of the error with which a connection loses its client ID.
-pub const TAKEN_OVER: &str = "another connection has taken over this MQTT client ID";
-
 /// The consumer tag with which retained messages are delivered. They need no acknowledgement.
 pub const RETAINED_TAG: &[u8] = b"retained";
 

@@ -57,6 +57,10 @@ pub enum Response {
     Drained,
     /// The publish with this number has failed. Its `basic.nack` follows in the order of the confirms.
     Refused(u64, AmqpError),
+    /// Replaces `channel.close`, which has no room for the cause of an error. Answer with `channel.close-ok`.
+    ChannelClosed(AmqpError),
+    /// Replaces `connection.close` in the same way. Answer with `connection.close-ok`.
+    ConnectionClosed(AmqpError),
     TargetExists,
     /// `None` if the queue does not exist.
     Queue(Option<Box<QueueInfo>>),

@@ -131,6 +131,6 @@ fn show_job(job: &JobStatus) -> Value {
         "total": total,
         "started_ms": job.started_ms,
         "ended_ms": job.ended_ms,
-        "reason": job.reason,
+        "reason": job.explanation(),
     })
 }

@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 use warren_config::Config;
 use warren_core::broker::topology::{Command, Topology};
-use warren_core::protocol::error::AmqpError;
+use warren_core::protocol::error::{AmqpError, Cause};
 use warren_core::protocol::reply_code::ReplyCode;
 use warren_machine::task;
 
@@ -71,9 +71,9 @@ pub enum ControlError {
     /// The request is invalid. Texts match RabbitMQ's.
     #[error("{0}")]
     Invalid(String),
-    /// Like [`Self::Invalid`], with the hint of an [`AmqpError`] after its text.
-    #[error("{0}; {1}")]
-    InvalidWithHint(String, Box<str>),
+    /// Like [`Self::Invalid`], with the hint and the cause of an [`AmqpError`].
+    #[error("{text}; {hint}")]
+    InvalidWithHint { text: String, hint: Box<str>, cause: Cause },
     /// The object is reserved, or the user lacks permission. Texts match RabbitMQ's.
     #[error("{0}")]
     Refused(String),
@@ -97,7 +97,7 @@ impl From<AmqpError> for ControlError {
                 None => error.text,
             }),
             _ => match error.hint {
-                Some(hint) => Self::InvalidWithHint(error.text, hint),
+                Some(hint) => Self::InvalidWithHint { text: error.text, hint, cause: error.cause },
                 None => Self::Invalid(error.text),
             },
         }

@@ -236,11 +236,23 @@ pub struct JobStatus {
     pub started_ms: u64,
     /// Unix milliseconds.
     pub ended_ms: Option<u64>,
-    /// Why the job failed, messages stayed in the queue, or some targets lack them.
+    /// Why the job failed, or messages stayed in the queue.
     pub reason: Option<String>,
+    /// A message has reached only some of its target queues.
+    pub has_missed_targets: bool,
     /// The filter and the new routing key were removed, because the user who asks may not read the messages.
     #[serde(skip)]
     pub is_redacted: bool,
+}
+
+impl JobStatus {
+    /// Tells operators about the job's most serious problem, if it has one.
+    #[must_use]
+    pub fn explanation(&self) -> Option<&str> {
+        let missed_targets = "one of several target queues is full or cannot be reached: its copies are \
+                              among the undeliverable messages (warren undeliverable list)";
+        self.reason.as_deref().or_else(|| self.has_missed_targets.then_some(missed_targets))
+    }
 }
 
 /// How far a job has come. Message numbers are the same on all replicas, so the next leader can continue from here.

@@ -41,7 +41,8 @@ pub(crate) trait LocalGroups: fmt::Debug + Send + Sync {
 pub(crate) trait OtherNodes: fmt::Debug + Send + Sync {
     /// Returns whether there is a link to the node.
     fn is_linked(&self, node: NodeId) -> bool;
-    /// Sends a direct reply to a channel on another node. The reply is lost if the link is down or overloaded.
+    /// Sends a direct reply to a channel on another node. The reply is lost if the link is down or
+    /// overloaded.
     fn send_reply(&self, node: NodeId, reply: RemoteReply);
     /// Sends an encoded request for [`Shared::ask`](super::shared::Shared::ask).
     fn request(&self, node: NodeId, request: Bytes) -> oneshot::Receiver<EncodedResponse>;

@@ -148,11 +148,13 @@ pub(crate) fn check_requested_replicas(
         nodes if nodes < replicas => format!("the number of nodes is {nodes}. Add nodes"),
         _ => "they would lose their majority with the largest zone. Add nodes to the other zones".to_owned(),
     };
+    let (kind, name, vhost) = object;
     // The object comes last, because a long name would push the remedy out of the 255 bytes of a reply text.
-    Err(precondition_failed(format!(
+    let error = precondition_failed(format!(
         "'{key}' asks for {replicas} replicas, but {obstacle}, or ask for fewer in {}",
-        describe_object(object.0, object.1, object.2)
-    )))
+        describe_object(kind, name, vhost)
+    ));
+    Err(if matches!(command, Command::DeclareQueue { .. }) { error.about_queue(name) } else { error })
 }
 
 /// Returns the placements of the members that are not leaving.

@@ -12,9 +12,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use warren_core::broker::ids::{ConnectionId, NodeId};
-use warren_core::protocol::error::AmqpError;
+use warren_core::protocol::error::{AmqpError, Cause};
 use warren_core::protocol::reply_code::ReplyCode;
-use warren_core::protocol::translation::TAKEN_OVER;
 
 use crate::base::concurrent_map::ConcurrentMap;
 use crate::base::inputs::{ClientInput, ClientLink};
@@ -160,7 +159,9 @@ impl Holder {
         match std::mem::replace(&mut self.usage, Usage::Passing) {
             Usage::Passing => {}
             Usage::Connected(link) => {
-                let error = AmqpError::connection(ReplyCode::ConnectionForced, TAKEN_OVER);
+                let text = "another connection has taken over this MQTT client ID";
+                let error =
+                    AmqpError::connection(ReplyCode::ConnectionForced, text).with_cause(Cause::TakenOver);
                 link.mailbox.push(ClientInput::Close(Box::new(error)));
             }
             Usage::Will(decision) => _ = decision.send(claim.is_clean),

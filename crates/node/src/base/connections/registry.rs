@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use warren_core::broker::ids::ConnectionId;
 use warren_core::broker::maps::Map;
 use warren_core::broker::topology::{UserLimits, VhostLimits};
-use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_core::protocol::error::{AmqpError, Cause, precondition_failed};
 use warren_core::protocol::reply_code::ReplyCode;
 
 use crate::base::inputs::{ClientInput, ClientLink};
@@ -65,13 +65,15 @@ impl ConnectionRegistry {
         if let Some(most) = vhost_limits.max_connections.filter(|most| in_vhost >= *most) {
             return Err(not_allowed(format!(
                 "access to vhost '{vhost}' refused for user '{user}': connection limit ({most}) is reached"
-            )));
+            ))
+            .with_cause(Cause::VhostConnectionLimit));
         }
         let of_user = state.users.get(user).map_or(0, |counts| counts.connections);
         if let Some(most) = user_limits.max_connections.filter(|most| of_user >= *most) {
             return Err(not_allowed(format!(
                 "connection refused for user '{user}': user connection limit ({most}) is reached"
-            )));
+            ))
+            .with_cause(Cause::UserLimit));
         }
         let (vhost, user): (Arc<str>, Arc<str>) = (vhost.into(), user.into());
         state.vhosts.entry(Arc::clone(&vhost)).or_default().connections += 1;
@@ -126,7 +128,7 @@ impl ConnectionRegistry {
             return Err(not_allowed(format!(
                 "number of channels opened for user '{}' has reached the maximum allowed user limit of ({most})",
                 connection.user
-            )));
+            )).with_cause(Cause::UserLimit));
         }
         if in_vhost.channels >= (vhost_bytes / CHANNEL_BYTES) as u64 {
             return Err(not_allowed(format!(

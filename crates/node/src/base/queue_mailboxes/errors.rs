@@ -15,7 +15,9 @@ use crate::base::shutdown::shutdown_error;
 /// Returns the error for a queue that has stopped. RabbitMQ has the same code for a queue that has crashed.
 pub(crate) fn stopped_error(queue: &QueueEntry) -> AmqpError {
     let name = describe_object("queue", &queue.name, &queue.vhost);
-    not_found(format!("{name} has stopped and keeps its messages; `warren status` says why")).excused()
+    not_found(format!("{name} has stopped and keeps its messages; `warren status` says why"))
+        .about_queue(&queue.name)
+        .excused()
 }
 
 impl QueueMailboxes {
@@ -34,7 +36,7 @@ impl QueueMailboxes {
             let text = format!(
                 "{name} has no leader that this node can reach; try another node, or try again later"
             );
-            return AmqpError::connection(ReplyCode::InternalError, text);
+            return AmqpError::connection(ReplyCode::InternalError, text).about_queue(&queue.name);
         };
         let may_return =
             home != self.own_node() && self.cluster.as_ref().is_some_and(|it| it.members().is_up(home));
@@ -43,9 +45,11 @@ impl QueueMailboxes {
         if may_return || self.current_topology.snapshot().queue_by_id(queue.id).is_none() {
             let text =
                 format!("node '{node}' of {name} does not respond; try another node, or try again later");
-            return AmqpError::temporary(text);
+            return AmqpError::temporary(text).about_queue(&queue.name);
         }
-        not_found(format!("home node '{node}' of durable {name} is down or inaccessible")).excused()
+        not_found(format!("home node '{node}' of durable {name} is down or inaccessible"))
+            .about_queue(&queue.name)
+            .excused()
     }
 
     /// Like [`Self::unavailable_error`], for a queue that may no longer exist, and a request that cannot be repeated.

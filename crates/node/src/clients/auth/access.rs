@@ -6,7 +6,7 @@ use warren_core::broker::arguments::describe_object;
 use warren_core::broker::exchange::ExchangeKind;
 use warren_core::broker::rights::{DEFAULT_EXCHANGE, Permission, Right, TopicPermission, VhostRights};
 use warren_core::broker::topology::Topology;
-use warren_core::protocol::error::AmqpError;
+use warren_core::protocol::error::{AmqpError, Cause};
 use warren_core::protocol::reply_code::ReplyCode;
 
 use super::identity::{Identity, Token};
@@ -180,7 +180,11 @@ pub(crate) fn access_refused(
     let name = if name.is_empty() && kind == ObjectKind::Exchange { DEFAULT_EXCHANGE } else { name };
     let object = describe_object(kind.name(), name, vhost);
     let text = format!("{} access to {object} refused for user '{user}'", right.name());
-    AmqpError::channel(ReplyCode::AccessRefused, text)
+    let error = AmqpError::channel(ReplyCode::AccessRefused, text).with_cause(Cause::NoPermission);
+    match kind {
+        ObjectKind::Queue => error.about_queue(name),
+        ObjectKind::Exchange => error.about_exchange(name),
+    }
 }
 
 /// Builds the same error as RabbitMQ 4 for a forbidden routing key.
@@ -189,11 +193,12 @@ fn key_refused(right: Right, exchange: &str, key: &str, vhost: &str, user: &str)
         "{} access to topic '{key}' in exchange '{exchange}' in vhost '{vhost}' refused for user '{user}'",
         right.name()
     );
-    AmqpError::channel(ReplyCode::AccessRefused, text)
+    let cause = if right == Right::Write { Cause::ForbiddenRoutingKey } else { Cause::NoPermission };
+    AmqpError::channel(ReplyCode::AccessRefused, text).with_cause(cause).about_exchange(exchange)
 }
 
 /// Builds the error for a user without access to a vhost.
 pub(crate) fn vhost_access_refused(vhost: &str, user: &str) -> AmqpError {
     let text = format!("access to vhost '{vhost}' refused for user '{user}'");
-    AmqpError::connection(ReplyCode::NotAllowed, text)
+    AmqpError::connection(ReplyCode::NotAllowed, text).with_cause(Cause::NoVhostAccess)
 }

@@ -14,7 +14,7 @@ use warren_core::broker::ids::{Home, TargetQueue};
 use warren_core::broker::queue::{ConsumerId, ConsumerSpec, GetReply};
 use warren_core::broker::topology::{QueueEntry, consumer_bytes};
 use warren_core::broker::{batch, delivery_count};
-use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_core::protocol::error::{AmqpError, Cause, precondition_failed};
 use warren_core::protocol::reply_code::ReplyCode;
 
 use super::context::queue_not_found;
@@ -162,7 +162,8 @@ impl Session {
         let is_one_active =
             stream.as_ref().map_or(entry.settings.single_active_consumer, |it| it.name.is_some());
         let queue = describe_object("queue", &entry.name, &entry.vhost);
-        Partition::check(&consume.arguments, is_one_active, consume.no_ack, &queue)?;
+        Partition::check(&consume.arguments, is_one_active, consume.no_ack, &queue)
+            .map_err(|error| error.about_queue(&entry.name))?;
         let window = self.context.shared.config.limits.outbox_bytes / (self.consumers.len() + 1);
         let (id, connection) = (self.context.shared.next_id(), self.context.link.id);
         let channel = self.context.channel(number)?;
@@ -193,11 +194,13 @@ impl Session {
     ) -> Result<Box<StreamConsumer>, AmqpError> {
         let queue = describe_object("queue", &entry.name, &entry.vhost);
         if consume.no_ack {
-            Partition::check(&consume.arguments, true, true, &queue)?;
+            Partition::check(&consume.arguments, true, true, &queue)
+                .map_err(|error| error.about_queue(&entry.name))?;
         }
         let (clock, tag) = (&self.context.shared.clock, consume.consumer_tag.as_str());
         let mut stream =
-            StreamConsumer::parse(&consume.arguments, tag, &queue, clock.to_unix_ms(self.context.now_ms))?;
+            StreamConsumer::parse(&consume.arguments, tag, &queue, clock.to_unix_ms(self.context.now_ms))
+                .map_err(|error| error.about_queue(&entry.name))?;
         if let StreamStart::TimeMs(at_ms) = &mut stream.start {
             *at_ms = clock.node_ms_of(*at_ms);
         }
@@ -403,6 +406,8 @@ fn consume_error(reason: ConsumeError, entry: &QueueEntry) -> AmqpError {
         ConsumeError::Exclusive => {
             let text = format!("queue '{}' in vhost '{}' in exclusive use", entry.name, entry.vhost);
             AmqpError::channel(ReplyCode::AccessRefused, text)
+                .with_cause(Cause::ExclusiveConsumer)
+                .about_queue(&entry.name)
         }
     }
 }
@@ -417,7 +422,7 @@ fn check_global_limit(entry: &QueueEntry, is_limited: bool) -> Result<(), AmqpEr
     }
     let queue = describe_object("queue", &entry.name, &entry.vhost);
     let text = format!("{queue} does not support global qos");
-    Err(AmqpError::connection(ReplyCode::NotImplemented, text))
+    Err(AmqpError::connection(ReplyCode::NotImplemented, text).about_queue(&entry.name))
 }
 
 /// Like RabbitMQ, rejects `basic.get` on quorum queues with a single active consumer.
@@ -430,7 +435,7 @@ fn check_get(entry: &QueueEntry) -> Result<(), AmqpError> {
          <<\"quorum\">> queues with single active consumer",
         entry.name, entry.vhost
     );
-    Err(AmqpError::channel(ReplyCode::ResourceLocked, text))
+    Err(AmqpError::channel(ReplyCode::ResourceLocked, text).about_queue(&entry.name))
 }
 
 /// `x-priority` (RabbitMQ: Consumer Priorities).
@@ -464,5 +469,5 @@ fn integer_argument(
 
 fn invalid_argument(name: &str, entry: &QueueEntry, reason: &str) -> AmqpError {
     let queue = describe_object("queue", &entry.name, &entry.vhost);
-    precondition_failed(format!("invalid arg '{name}' for {queue}: {reason}"))
+    precondition_failed(format!("invalid arg '{name}' for {queue}: {reason}")).about_queue(&entry.name)
 }

@@ -138,5 +138,5 @@ pub(super) fn channel_not_open() -> AmqpError {
 }
 
 pub(super) fn queue_not_found(name: &str, vhost: &str) -> AmqpError {
-    not_found(format!("no queue '{name}' in vhost '{vhost}'"))
+    not_found(format!("no queue '{name}' in vhost '{vhost}'")).about_queue(name)
 }

@@ -184,7 +184,8 @@ impl Context {
         let vhost = self.access.vhost();
         Err(AmqpError::temporary(format!(
             "queue '{name}' in vhost '{vhost}' is being deleted; try again later"
-        )))
+        ))
+        .about_queue(&name))
     }
 
     async fn delete_queue(&mut self, number: u16, delete: &queue::Delete) -> Result<(), AmqpError> {

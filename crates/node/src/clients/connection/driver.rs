@@ -15,6 +15,7 @@ use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use warren_core::protocol::connection::CloseReason;
 use warren_core::protocol::negotiation::PROTOCOL_HEADER;
 use warren_core::protocol::translation::{BrokerOutput, OutputParser, Translator, Wires};
 
@@ -315,7 +316,7 @@ impl Driver {
     }
 
     /// Writes the last output.
-    pub(super) async fn finish(&mut self, reason: &str) -> io::Result<()> {
+    pub(super) async fn finish(&mut self, reason: &CloseReason) -> io::Result<()> {
         if !self.is_ended {
             self.translator.finish(reason, &mut self.wires);
         }

@@ -1,7 +1,7 @@
 //! Adds the failures of a connection to the [record](crate::base::statistics::failures) of its node.
 
 use warren_core::broker::ids::QueueId;
-use warren_core::protocol::error::{AmqpError, MethodId};
+use warren_core::protocol::error::{AmqpError, Cause, ErrorObject, MethodId};
 use warren_core::protocol::inbound::InboundError;
 use warren_core::protocol::method::BASIC_PUBLISH;
 use warren_core::protocol::reply_code::ReplyCode;
@@ -80,48 +80,41 @@ impl Session {
     }
 }
 
-/// The texts are those of RabbitMQ, which never change because clients read them too.
-fn failure_of(error: &AmqpError, cause: MethodId) -> Failure {
-    let text = &error.text;
-    let reason = match error.code {
-        ReplyCode::ConnectionForced => FailureReason::ClosedByBroker,
+fn failure_of(error: &AmqpError, method: MethodId) -> Failure {
+    let reason = match (error.code, error.cause) {
+        (ReplyCode::ConnectionForced, _) => FailureReason::ClosedByBroker,
         _ if !error.blames_client() => FailureReason::Unavailable,
-        _ if cause == CONNECTION_OPEN => FailureReason::ConnectionRefused,
-        ReplyCode::NotFound => FailureReason::NotFound,
-        ReplyCode::AccessRefused if text.starts_with("write access to exchange") => {
+        _ if method == CONNECTION_OPEN => FailureReason::ConnectionRefused,
+        (ReplyCode::NotFound, _) => FailureReason::NotFound,
+        (_, Cause::NoPermission) if matches!(error.object.as_deref(), Some(ErrorObject::Exchange(_))) => {
             FailureReason::AccessRefused
         }
         // These texts may quote the routing key or a property, so only readers of messages see them whole.
-        _ if cause == BASIC_PUBLISH => FailureReason::InvalidMessage,
+        _ if method == BASIC_PUBLISH => FailureReason::InvalidMessage,
         // A will, or the target of a link, is checked before it is published.
-        ReplyCode::AccessRefused
-            if text.starts_with("write access to topic") && method_name(cause).is_empty() =>
-        {
-            FailureReason::InvalidMessage
-        }
-        ReplyCode::AccessRefused if !text.ends_with("in exclusive use") => FailureReason::AccessRefused,
-        ReplyCode::AccessRefused | ReplyCode::ResourceLocked => FailureReason::Locked,
-        ReplyCode::PreconditionFailed => FailureReason::PreconditionFailed,
+        (_, Cause::ForbiddenRoutingKey) if method_name(method).is_empty() => FailureReason::InvalidMessage,
+        (ReplyCode::ResourceLocked, _) | (_, Cause::ExclusiveConsumer) => FailureReason::Locked,
+        (ReplyCode::AccessRefused, _) => FailureReason::AccessRefused,
+        (ReplyCode::PreconditionFailed, _) => FailureReason::PreconditionFailed,
         _ => FailureReason::ProtocolError,
     };
     Failure {
         reason,
-        detail: method_name(cause).to_owned(),
-        object: named_object(text).filter(|_| reason != FailureReason::InvalidMessage),
+        detail: method_name(method).to_owned(),
+        object: failure_object(error).filter(|_| reason != FailureReason::InvalidMessage),
         text: error.to_string(),
         hint: error.hint.as_deref().unwrap_or_else(|| reason.hint()).to_owned(),
     }
 }
 
-/// Finds the first `queue 'NAME' in vhost` or `exchange 'NAME' in vhost`.
-fn named_object(text: &str) -> Option<FailureObject> {
-    let (start, _) = text.split_once("' in vhost '")?;
-    // The text may quote an argument of any size before the name.
-    let name_after =
-        |word| Some(start.split_once(word)?.1).filter(|name| name.len() <= 255).map(str::to_owned);
-    name_after("queue '")
-        .map(FailureObject::Queue)
-        .or_else(|| name_after("exchange '").map(FailureObject::Exchange))
+/// Leaves out a name that no object can have, because the record keeps it and other protocols allow names of
+/// any size.
+fn failure_object(error: &AmqpError) -> Option<FailureObject> {
+    match error.object.as_deref()? {
+        ErrorObject::Queue(name) | ErrorObject::Exchange(name) if name.len() > 255 => None,
+        ErrorObject::Queue(name) => Some(FailureObject::Queue(name.clone())),
+        ErrorObject::Exchange(name) => Some(FailureObject::Exchange(name.clone())),
+    }
 }
 
 /// Names the methods that applications commonly get wrong.
@@ -142,5 +135,22 @@ fn method_name(method: MethodId) -> &'static str {
         (60, 120) => "basic.nack",
         (90, 20) => "tx.commit",
         _ => "",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_core::broker::rights::Right;
+
+    use super::*;
+    use crate::clients::auth::{ObjectKind, access_refused};
+
+    #[test]
+    fn names_that_resemble_an_error_do_not_change_its_failure() {
+        let name = "queue 'q' in vhost '/";
+        let error = access_refused(Right::Configure, ObjectKind::Exchange, name, "/", "ann");
+        let failure = failure_of(&error, (40, 10));
+        assert_eq!(failure.reason, FailureReason::AccessRefused);
+        assert_eq!(failure.object, Some(FailureObject::Exchange(name.to_owned())));
     }
 }

@@ -104,8 +104,9 @@ async fn check_targets(shared: &Shared, vhost: &str, publish: &Publish<'_>) -> R
             shared.queues.request(target, QueueRequest::MessageBytes).wait().await,
             QueueResponse::Unavailable
         ) {
-            let queue = describe_object("queue", &queue.name, vhost);
-            return Err(AmqpError::temporary(format!("{queue} does not respond; try again later")));
+            let name = describe_object("queue", &queue.name, vhost);
+            return Err(AmqpError::temporary(format!("{name} does not respond; try again later"))
+                .about_queue(&queue.name));
         }
     }
     Ok(())

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use amq_protocol::protocol::{AMQPClass, channel};
 use warren_core::broker::ids::Home;
 use warren_core::broker::topology::{UserLimits, VhostLimits};
-use warren_core::protocol::error::AmqpError;
+use warren_core::protocol::error::{AmqpError, Cause};
 use warren_core::protocol::inbound::Input;
 use warren_core::protocol::reply_code::ReplyCode;
 
@@ -102,7 +102,8 @@ impl Session {
         tracing::warn!(peer = %self.context.endpoint.peer, user = self.context.access.user(), reason, "new secret refused");
         self.record_refused_login(self.context.access.user(), reason);
         let text = "New secret was refused by one of the backends";
-        self.close_connection(&AmqpError::connection(ReplyCode::NotAllowed, text), (10, 70)).await;
+        let error = AmqpError::connection(ReplyCode::NotAllowed, text).with_cause(Cause::SecretRefused);
+        self.close_connection(&error, (10, 70)).await;
     }
 
     /// Cancels consumers of queues that the user may no longer read.
@@ -141,7 +142,8 @@ impl Session {
     pub(super) async fn close_if_token_expired(&mut self) {
         if self.token_expires_at_ms().is_some_and(|at_ms| at_ms <= self.context.steady_ms) {
             let text = format!("the token of user '{}' has expired", self.context.access.user());
-            self.force_close(&AmqpError::connection(ReplyCode::ConnectionForced, text)).await;
+            let error = AmqpError::connection(ReplyCode::ConnectionForced, text);
+            self.force_close(&error.with_cause(Cause::TokenExpired)).await;
         }
     }
 
@@ -213,7 +215,10 @@ impl Session {
     fn connection_limits(&self, vhost: &str) -> Result<(VhostLimits, UserLimits), AmqpError> {
         let (topology, identity) = (self.context.shared.topology(), self.context.access.identity());
         let user = &identity.name;
-        let missing = || AmqpError::connection(ReplyCode::NotAllowed, format!("vhost {vhost} not found"));
+        let missing = || {
+            AmqpError::connection(ReplyCode::NotAllowed, format!("vhost {vhost} not found"))
+                .with_cause(Cause::UnknownVhost)
+        };
         let settings = topology.vhost_settings(vhost).ok_or_else(missing)?;
         let limits = match identity.token {
             Some(_) => UserLimits::default(),

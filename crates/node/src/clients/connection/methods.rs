@@ -2,7 +2,7 @@
 
 use amq_protocol::protocol::{AMQPClass, confirm, tx};
 use warren_core::broker::channel::ChannelId;
-use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_core::protocol::error::{AmqpError, Cause, precondition_failed};
 use warren_core::protocol::inbound::Input;
 
 use super::declare::unimplemented;
@@ -74,5 +74,6 @@ fn message_too_large(size: u64, max: u64) -> AmqpError {
     // RabbitMQ does not call its largest possible limit configured.
     let limit = if max == 512 << 20 { "max size" } else { "configured max size" };
     precondition_failed(format!("message size {size} is larger than {limit} {max}"))
+        .with_cause(Cause::MessageTooLarge)
         .with_hint("send smaller messages, or raise limits.message_bytes_max")
 }

@@ -71,6 +71,7 @@ use std::task::{self, Poll, ready};
 use std::time::Duration;
 
 use tokio::task::coop;
+use warren_core::protocol::connection::CloseReason;
 use warren_core::protocol::inbound::{Inbound, ParseStep};
 
 use crate::base::connections::slots::ConnectionSlot;
@@ -114,6 +115,7 @@ pub(crate) async fn run(
     if client.session.was_closed_by_client {
         client.linger().await;
     }
+    let reason = reason.to_string();
     tracing::debug!(connection = client.session.context.link.id, %peer, reason, "connection ended");
 }
 
@@ -171,7 +173,7 @@ impl Client {
     }
 
     /// Runs the connection until it ends. Returns the reason.
-    async fn serve(&mut self) -> String {
+    async fn serve(&mut self) -> CloseReason {
         loop {
             poll_fn(|cx| self.poll_turns(cx)).await;
             // Boxed, so that an idle connection does not have the memory for all methods.

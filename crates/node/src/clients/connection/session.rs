@@ -6,7 +6,7 @@ use std::time::Duration;
 use warren_core::broker::channel::Channel;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
-use warren_core::protocol::connection::{Connection, Event, Limits};
+use warren_core::protocol::connection::{CloseReason, Connection, Event, Limits};
 use warren_core::protocol::error::{AmqpError, MethodId, Scope};
 use warren_core::protocol::inbound::{InboundError, Input, LARGE_BODY_BYTES};
 use warren_core::protocol::method::BASIC_PUBLISH;
@@ -56,7 +56,7 @@ pub(super) struct Session {
     /// Distinguishes channels with the same number.
     epoch: u32,
     inputs: Vec<ClientInput>,
-    pub(super) close_reason: Option<String>,
+    pub(super) close_reason: Option<CloseReason>,
     /// Set when the broker or an operator requests that the connection is closed.
     forced_close: Option<Box<AmqpError>>,
     /// Time in which the machine was suspended, as of the last timeout.
@@ -160,7 +160,7 @@ impl Session {
                 self.connection.handle_timeout(self.context.steady_ms, &mut self.context.output.frames)
         {
             if was_connecting {
-                self.record_violation(&reason);
+                self.record_violation(&reason.to_string());
             }
             self.end_unresponsive(FailureReason::MissedHeartbeats, reason, was_running);
         }
@@ -180,13 +180,13 @@ impl Session {
     }
 
     /// Ends the connection of a client that will not read the remaining output either.
-    fn end_unresponsive(&mut self, kind: FailureReason, reason: String, was_running: bool) {
+    fn end_unresponsive(&mut self, kind: FailureReason, reason: CloseReason, was_running: bool) {
         if was_running {
-            self.record_disconnection(Failure::new(kind, &reason));
+            self.record_disconnection(Failure::new(kind, reason.to_string()));
             tracing::info!(
                 connection = self.context.link.id,
                 peer = %self.context.endpoint.peer,
-                reason,
+                reason = reason.to_string(),
                 "client does not respond: closing its connection"
             );
         }
@@ -195,7 +195,7 @@ impl Session {
     }
 
     /// Returns the reason if the connection has ended and its output is written or cannot be.
-    pub(super) fn end_reason(&mut self, socket_ended: bool) -> Option<String> {
+    pub(super) fn end_reason(&mut self, socket_ended: bool) -> Option<CloseReason> {
         if socket_ended
             || self.context.output.is_stuck()
             || self.block.must_drop_input(&self.context.shared.resources)
@@ -205,9 +205,9 @@ impl Session {
                 let text = "the socket was closed without connection.close";
                 self.record_disconnection(Failure::new(FailureReason::ConnectionLost, text));
             }
-            return Some("the peer closed the socket".to_owned());
+            return Some("the peer closed the socket".into());
         }
-        let closed = self.connection.is_closed().then(|| "closed".to_owned());
+        let closed = self.connection.is_closed().then(|| "closed".into());
         let reason = self.close_reason.clone().or(closed)?;
         self.context.output.is_finished(self.context.steady_ms).then_some(reason)
     }
@@ -234,8 +234,8 @@ impl Session {
         {
             frame_max = matches!(event, Event::Tuned).then(|| self.connection.tuning().frame_max);
             self.on_event(event).await;
-        } else if let Some(text) = self.connection.failure().filter(|_| !had_failed) {
-            self.record_violation(text);
+        } else if let Some(reason) = self.connection.failure().filter(|_| !had_failed) {
+            self.record_violation(&reason.to_string());
             if was_running {
                 // The protocol machine has written `connection.close`. Move it behind the last deliveries.
                 let close = self.context.output.frames.buf.split_off(length_before);
@@ -407,7 +407,7 @@ impl Session {
             self.flush(socket);
             if self.context.output.has_bytes() || socket.driver().is_some() {
                 self.context.output.abandon(self.context.steady_ms);
-                self.close_reason = Some(error.to_string());
+                self.close_reason = Some(CloseReason::from(&*error));
             }
         }
     }
@@ -524,7 +524,11 @@ impl Session {
         if let Some(reason) = self.context.output.check_send_timeout(is_excused, self.context.steady_ms)
             && self.close_reason.is_none()
         {
-            self.end_unresponsive(FailureReason::NotReading, reason, self.connection.is_running());
+            self.end_unresponsive(
+                FailureReason::NotReading,
+                CloseReason::Other(reason),
+                self.connection.is_running(),
+            );
         }
         if self.has_reply_consumer {
             self.context.link.mailbox.set_paused(self.context.output.is_full_of_replies());

@@ -9,6 +9,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf};
+use warren_core::protocol::connection::CloseReason;
 use warren_machine::net::TcpStream;
 
 use super::driver::Driver;
@@ -200,7 +201,7 @@ impl Socket {
     }
 
     /// Flushes buffered output and shuts the stream down. A translator may pass the reason on.
-    pub(super) async fn shut_down(&mut self, reason: &str) {
+    pub(super) async fn shut_down(&mut self, reason: &CloseReason) {
         let mut socket = self;
         if let Self::Translated(driver) = socket {
             let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, driver.finish(reason)).await;

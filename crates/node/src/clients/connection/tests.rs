@@ -232,7 +232,7 @@ async fn slow_reader_receives_all_output_of_a_closed_connection() {
     let (mut peer, socket, origin) = connected().await;
     let Client { mut session, mut socket, .. } = Client::new(clients(&node().0), socket, origin);
     session.context.output.frames.buf = vec![7; 64 << 20];
-    session.close_reason = Some("over".to_owned());
+    session.close_reason = Some("over".into());
     session.flush(&mut socket);
     assert_eq!(session.end_reason(false), None);
     for _ in 0..3 {
@@ -241,7 +241,7 @@ async fn slow_reader_receives_all_output_of_a_closed_connection() {
         assert_eq!(session.end_reason(false), None);
     }
     session.context.steady_ms += 5000;
-    assert_eq!(session.end_reason(false).as_deref(), Some("over"), "the client no longer reads");
+    assert_eq!(session.end_reason(false), Some("over".into()), "the client no longer reads");
 }
 
 // Guards: a single-threaded client sends no heartbeats while it reads a large message.

@@ -55,12 +55,12 @@ impl Client {
             }
             port if spoken.is_some_and(|spoken| spoken != port.name()) => {
                 record_other_protocol(&shared.failures, endpoint.peer, spoken, port.name());
-                self.session.close_reason = Some("the client speaks another protocol".to_owned());
+                self.session.close_reason = Some("the client speaks another protocol".into());
                 return true;
             }
             PortProtocol::Stomp => {
                 let Ok(session) = generate_name("session-") else {
-                    self.session.close_reason = Some("the system returns no random numbers".to_owned());
+                    self.session.close_reason = Some("the system returns no random numbers".into());
                     return true;
                 };
                 let settings = warren_stomp::Settings {
@@ -75,7 +75,7 @@ impl Client {
             }
             PortProtocol::Mqtt => {
                 let Ok(spare_client_id) = generate_name("") else {
-                    self.session.close_reason = Some("the system returns no random numbers".to_owned());
+                    self.session.close_reason = Some("the system returns no random numbers".into());
                     return true;
                 };
                 let warren_config::Mqtt {
@@ -112,6 +112,7 @@ impl Client {
         let Session { context, connection, .. } = &mut self.session;
         context.endpoint.protocol = protocol;
         context.output.frames.keep_originals();
+        connection.set_translated();
         // Many such clients have no credentials by default. If they could not even try, the log could not name the remedy.
         if context.shared.config.security.anonymous_user.is_none() {
             connection.offer_mechanism(auth::ANONYMOUS);

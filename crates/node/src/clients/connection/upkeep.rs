@@ -16,6 +16,7 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
+use warren_core::protocol::connection::CloseReason;
 use warren_core::protocol::error::{AmqpError, MethodId};
 use warren_core::protocol::inbound::{InboundError, Input};
 
@@ -41,7 +42,7 @@ enum Next {
     /// Work is left that would not wake the task.
     Turn,
     /// The connection has ended for this reason.
-    End(String),
+    End(CloseReason),
 }
 
 impl Client {
@@ -74,7 +75,7 @@ impl Client {
     }
 
     /// Completes a turn that needs the upkeep, and prepares the next one. Returns the reason if the connection has ended.
-    pub(super) async fn keep_up(&mut self) -> Option<String> {
+    pub(super) async fn keep_up(&mut self) -> Option<CloseReason> {
         if self.deferred.is_some() {
             self.handle_deferred().await;
             self.finish_turn();
@@ -211,7 +212,7 @@ impl Client {
             && !self.session.connection.is_closed()
             && !self.answer_close().await
         {
-            return Next::End("the connection ended while its messages were in flight".to_owned());
+            return Next::End("the connection ended while its messages were in flight".into());
         }
         self.session.flush(&mut self.socket);
         if self.session.ack_timeouts.has_request() && !self.has_unread_input() {

@@ -27,8 +27,6 @@ const TCP_USER_TIMEOUT_MS: u32 = 2000;
 
 /// Part of the error for nodes that are not in a cluster yet.
 const NO_CLUSTER_YET: &str = "to the cluster \"\"";
-const NO_ANSWER: &str = "no answer in time";
-const CLOSED_EARLY: &str = "the other node closed the connection during the handshake";
 
 /// A TCP connection, with or without TLS.
 pub(super) type Stream = Box<dyn Duplex>;
@@ -43,6 +41,10 @@ pub(crate) enum LinkError {
     /// The other machine is up, but nothing listens on the port.
     #[error("connection refused")]
     Refused,
+    #[error("no answer in time")]
+    NoAnswer,
+    #[error("the other node closed the connection during the handshake")]
+    ClosedEarly,
     #[error("{0}")]
     Other(String),
 }
@@ -52,9 +54,11 @@ impl LinkError {
     /// member yet, or the other end has timed out.
     pub(super) fn is_transient(&self) -> bool {
         match self {
-            Self::Refused => true,
+            Self::Refused | Self::NoAnswer | Self::ClosedEarly => true,
+            // The other node may run any version, so the handshake defines its refusals as texts that never
+            // change.
             Self::Other(text) => {
-                let transient = [NOT_A_MEMBER, NO_CLUSTER_YET, NO_ANSWER, CLOSED_EARLY, INCOMPATIBLE];
+                let transient = [NOT_A_MEMBER, NO_CLUSTER_YET, INCOMPATIBLE];
                 transient.iter().any(|transient| text.contains(transient))
             }
         }
@@ -65,7 +69,7 @@ impl From<Error> for LinkError {
     fn from(error: Error) -> Self {
         match error.kind() {
             ErrorKind::ConnectionRefused => Self::Refused,
-            ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => Self::Other(CLOSED_EARLY.to_owned()),
+            ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => Self::ClosedEarly,
             _ => Self::Other(error.to_string()),
         }
     }
@@ -103,7 +107,7 @@ async fn dial_once(
         let identity = authenticate(options, &mut stream, hello).await?;
         Ok((stream, identity))
     };
-    timeout(options.connect_timeout, handshake).await.unwrap_or_else(|_| Err(no_answer()))
+    timeout(options.connect_timeout, handshake).await.unwrap_or_else(|_| Err(LinkError::NoAnswer))
 }
 
 /// Creates a `Hello` with a new nonce.
@@ -141,7 +145,7 @@ async fn connect(options: &LinkOptions, address: &str) -> Result<TcpStream, Link
         }
     }
     match problem {
-        LinkError::Refused if !was_refused => Err(no_answer()),
+        LinkError::Refused if !was_refused => Err(LinkError::NoAnswer),
         problem => Err(problem),
     }
 }
@@ -273,8 +277,4 @@ fn nonce() -> Result<Nonce, LinkError> {
     let mut nonce = Nonce::default();
     warren_machine::random::fill(&mut nonce).map_err(|error| LinkError::Other(error.to_string()))?;
     Ok(nonce)
-}
-
-pub(super) fn no_answer() -> LinkError {
-    LinkError::Other(NO_ANSWER.to_owned())
 }

@@ -9,9 +9,7 @@ use tokio::time::timeout;
 use warren_machine::net::TcpListener;
 use warren_machine::task;
 
-use super::link_handshake::{
-    LinkError, Stream, accept_peer, dial, new_hello, no_answer, read_frame, write_frame,
-};
+use super::link_handshake::{LinkError, Stream, accept_peer, dial, new_hello, read_frame, write_frame};
 use super::pending_handshakes::{PendingHandshakes, run_handshake};
 use super::{LinkContext, LinkOptions};
 use crate::cluster::transport::handshake::{HandshakeError, Hello, PeerIdentity, Purpose};
@@ -44,7 +42,7 @@ pub(crate) async fn send_request(
     match timeout(ANSWER_TIMEOUT, exchange).await {
         Ok(Ok(answer)) => Ok(answer.into()),
         Ok(Err(problem)) => Err(LinkError::Other(format!("the node did not respond: {problem}"))),
-        Err(_) => Err(no_answer()),
+        Err(_) => Err(LinkError::NoAnswer),
     }
 }
 

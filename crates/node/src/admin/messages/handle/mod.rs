@@ -136,7 +136,9 @@ fn checked_header(properties: &Properties<'_>, body_size: u64) -> Result<Vec<u8>
 pub(super) fn control_error(error: &AmqpError) -> ControlError {
     match ControlError::from(error.clone()) {
         ControlError::Invalid(_) => ControlError::Invalid(error.to_string()),
-        ControlError::InvalidWithHint(_, hint) => ControlError::InvalidWithHint(error.to_string(), hint),
+        ControlError::InvalidWithHint { hint, cause, .. } => {
+            ControlError::InvalidWithHint { text: error.to_string(), hint, cause }
+        }
         other => other,
     }
 }

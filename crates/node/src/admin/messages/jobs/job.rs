@@ -48,8 +48,6 @@ pub(super) const CONFIRM_GRACE_PERIOD: Duration = Duration::from_secs(3);
 pub(super) const TARGET_FULL: &str = "a target queue is full or cannot be reached";
 const MIGRATED: &str = "a policy has migrated the queue during the job, which may have missed messages; start it again when \
                         the migration is complete";
-const PARTLY_ARRIVED: &str = "one of several target queues is full or cannot be reached: its copies are among the \
-                              undeliverable messages (warren undeliverable list)";
 
 /// Runs the job and records its result.
 pub(in crate::admin::messages) async fn run(
@@ -111,7 +109,7 @@ pub(in crate::admin::messages) async fn run(
         matched = progress.matched,
         done = progress.done,
         failed = progress.failed,
-        reason = progress.reason,
+        reason = progress.explanation(),
         "message job ended"
     );
 }
@@ -441,7 +439,7 @@ impl JobRun<'_> {
     async fn send(&self, seqs: &[u64], transfers: RoutedTransfers) -> Vec<u64> {
         let arrived = transfers.store(self.shared, || self.interrupted(), CONFIRM_GRACE_PERIOD).await;
         if arrived.contains(&Arrived::Partly) {
-            self.job.status().reason.get_or_insert_with(|| PARTLY_ARRIVED.to_owned());
+            self.job.status().has_missed_targets = true;
         }
         let those = |fits: fn(Arrived) -> bool| -> Vec<u64> {
             seqs.iter().zip(&arrived).filter(|(_, arrived)| fits(**arrived)).map(|(seq, _)| *seq).collect()
@@ -488,7 +486,7 @@ impl JobRun<'_> {
         let mut progress = self.job.status();
         progress.done += done as u64;
         progress.failed += failed as u64;
-        if failed > 0 && progress.reason.as_deref().is_none_or(|reason| reason == PARTLY_ARRIVED) {
+        if failed > 0 && progress.reason.is_none() {
             progress.reason = Some(TARGET_FULL.to_owned());
         }
         if progress.failed > FAILED_MAX {

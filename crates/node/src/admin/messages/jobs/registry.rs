@@ -127,6 +127,7 @@ impl MessageJob {
             started_ms: now_ms,
             ended_ms: None,
             reason: None,
+            has_missed_targets: false,
             is_redacted: false,
         };
         Self { status: Mutex::new(status), cancelled: SetOnce::new() }

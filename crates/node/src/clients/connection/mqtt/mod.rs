@@ -143,7 +143,7 @@ impl Context {
                 match response {
                     Ok(of_node) => verdict = verdict.max(of_node),
                     Err(AskError::Rejected(rejection)) if rejection.is_temporary => {
-                        verdict = verdict.max(Verdict::Busy)
+                        verdict = verdict.max(Verdict::Busy);
                     }
                     Err(AskError::Rejected(_)) => verdict = Verdict::Refused,
                     Err(AskError::NoResponse(_) | AskError::Stopping) => held.add_absent_node(node),
@@ -235,7 +235,8 @@ impl Context {
             let queue = describe_object("queue", &retained.name, &retained.vhost);
             return Err(AmqpError::temporary(format!(
                 "the retained messages in the internal {queue} cannot be read; try again later"
-            )));
+            ))
+            .about_queue(&retained.name));
         };
         let queued_before = self.output.begin_deliveries();
         for RetainedMessage { key, header, body } in page.messages {

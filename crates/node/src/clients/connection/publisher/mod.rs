@@ -36,7 +36,7 @@ use warren_core::broker::channel::outgoing::{OutgoingBatches, PendingConfirms};
 use warren_core::broker::channel::routes::RouteCache;
 use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::topology::Topology;
-use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_core::protocol::error::{AmqpError, Cause, precondition_failed};
 use warren_core::protocol::frame_templates::FrameTemplate;
 use warren_core::protocol::inbound::Publish;
 use warren_core::protocol::properties::{Properties, PropertiesError};
@@ -541,7 +541,8 @@ fn check_user_id(context: &Context, properties: &Properties<'_>) -> Result<(), A
                 "user_id property set to '{}' but authenticated user was '{}'",
                 String::from_utf8_lossy(user),
                 context.access.user()
-            )))
+            ))
+            .with_cause(Cause::WrongUserId))
         }
         Some(_) | None => Ok(()),
     }

@@ -61,6 +61,7 @@ impl Waiting {
         let exchange = || describe_object("exchange", text(publish.exchange), context.access.vhost());
         let invalid = |InvalidHeader { name, reason }| {
             precondition_failed(format!("invalid header '{}' for {}: {reason}", text(name), exchange()))
+                .about_exchange(text(publish.exchange))
         };
         let ordinary = Intent::Store(Role::Message);
         let mut intent =
@@ -78,8 +79,9 @@ impl Waiting {
         let is_in_transaction =
             context.channels.get(publish.channel).is_some_and(|channel| channel.transaction.is_some());
         if is_in_transaction && matches!(intent, Intent::Request(_) | Intent::Store(Role::Replacement)) {
-            let text = format!("messages in {} cannot be changed on a channel in tx mode", exchange());
-            return Err(AmqpError::connection(ReplyCode::NotImplemented, text));
+            let reason = format!("messages in {} cannot be changed on a channel in tx mode", exchange());
+            return Err(AmqpError::connection(ReplyCode::NotImplemented, reason)
+                .about_exchange(text(publish.exchange)));
         }
         let mut half_queue = || half_queue.find(context, publish.exchange);
         let waiting = match intent {
@@ -95,7 +97,10 @@ impl Waiting {
             }
             Intent::Store(role) => Some(Self::Delayed(role)),
         };
-        waiting.ok_or_else(|| precondition_failed(format!("{} has no transaction-check-queue", exchange())))
+        waiting.ok_or_else(|| {
+            precondition_failed(format!("{} has no transaction-check-queue", exchange()))
+                .about_exchange(text(publish.exchange))
+        })
     }
 
     /// Changes the route of an ordinary message. `is_returned` means that it is mandatory and would reach no queue.

@@ -263,13 +263,16 @@ pub(in crate::clients::connection) fn route_error(
 ) -> AmqpError {
     let vhost = context.access.vhost();
     match error {
-        RouteError::NoExchange => not_found(format!("no exchange '{exchange}' in vhost '{vhost}'")),
+        RouteError::NoExchange => {
+            not_found(format!("no exchange '{exchange}' in vhost '{vhost}'")).about_exchange(exchange)
+        }
         RouteError::InternalExchange => {
             let text = format!("cannot publish to internal exchange '{exchange}' in vhost '{vhost}'");
-            AmqpError::channel(ReplyCode::AccessRefused, text)
+            AmqpError::channel(ReplyCode::AccessRefused, text).about_exchange(exchange)
         }
         RouteError::TooManySteps => {
             precondition_failed(too_many_steps(&context.shared.config, vhost, exchange))
+                .about_exchange(exchange)
         }
     }
 }
