@@ -11,6 +11,7 @@ use warren_core::broker::batch::{Batch, Message};
 use warren_core::broker::queue::{
     ConsumerSpec, Effect, Options, Priorities, Queue, QueueCommand, SeqRange, Settlement, SharedPrefetch,
 };
+use warren_core::broker::source::Source;
 use warren_core::protocol::properties::{self, Properties};
 
 /// The allocator of the broker binary, because a queue allocates the data that it delivers.
@@ -38,7 +39,7 @@ fn deliver_no_ack(bencher: Bencher<'_, '_>, count: u16) {
     bench.consume(true, 0);
     let batch = batch(count, |_| None);
     bencher.counter(ItemsCount::new(count)).bench_local(|| {
-        bench.apply(QueueCommand::Enqueue(batch.clone()));
+        bench.apply(QueueCommand::Enqueue(batch.clone(), Source::Publisher));
     });
     bench.check(0, 0);
 }
@@ -49,7 +50,7 @@ fn deliver_and_ack(bencher: Bencher<'_, '_>, count: u16) {
     bench.consume(false, 0);
     let batch = batch(count, |_| None);
     bencher.counter(ItemsCount::new(count)).bench_local(|| {
-        bench.apply(QueueCommand::Enqueue(batch.clone()));
+        bench.apply(QueueCommand::Enqueue(batch.clone(), Source::Publisher));
         let delivered = bench.delivered();
         bench.apply(QueueCommand::Settle(Settlement::Ack, CONSUMER, vec![delivered]));
     });
@@ -68,7 +69,7 @@ fn deliver_and_ack_by_priority(bencher: Bencher<'_, '_>, (priorities, count): (u
     let batch =
         batch_of(count, |_| None, |index| u8::try_from(index % u64::from(priorities.max(1))).unwrap());
     bencher.counter(ItemsCount::new(count)).bench_local(|| {
-        bench.apply(QueueCommand::Enqueue(batch.clone()));
+        bench.apply(QueueCommand::Enqueue(batch.clone(), Source::Publisher));
         let delivered = bench.delivered_ranges();
         bench.apply(QueueCommand::Settle(Settlement::Ack, CONSUMER, delivered));
     });
@@ -95,7 +96,7 @@ fn deliver_and_ack_from_backlog(bencher: Bencher<'_, '_>, backlog: u64) {
     let mut delivered = bench.delivered();
     let batch = batch(BACKLOG_BATCH_SIZE, |_| None);
     bencher.counter(ItemsCount::new(BACKLOG_BATCH_SIZE)).bench_local(|| {
-        bench.apply(QueueCommand::Enqueue(batch.clone()));
+        bench.apply(QueueCommand::Enqueue(batch.clone(), Source::Publisher));
         bench.apply(QueueCommand::Settle(Settlement::Ack, CONSUMER, vec![delivered]));
         delivered = bench.delivered();
     });
@@ -109,7 +110,7 @@ fn expire(bencher: Bencher<'_, '_>, count: u16, backlog: u64) {
     let batch = batch(count, |index| Some(NOW_MS + index));
     bencher.counter(ItemsCount::new(count)).bench_local(|| {
         bench.now_ms = NOW_MS - 1;
-        bench.apply(QueueCommand::Enqueue(batch.clone()));
+        bench.apply(QueueCommand::Enqueue(batch.clone(), Source::Publisher));
         bench.now_ms = NOW_MS + u64::from(count);
         bench.apply(QueueCommand::Tick);
     });
@@ -185,7 +186,7 @@ impl QueueBench {
 
     fn fill(&mut self, count: u64, due_at_ms: impl Fn(u64) -> Option<u64>) {
         for index in 0..count {
-            self.apply(QueueCommand::Enqueue(batch(1, |_| due_at_ms(index))));
+            self.apply(QueueCommand::Enqueue(batch(1, |_| due_at_ms(index)), Source::Publisher));
         }
     }
 

@@ -6,6 +6,7 @@
 //! - [`rights`]: permissions of users
 //! - [`shovel`]: definitions of shovels and federation links, and their messages in transfer
 //! - [`queue`]: messages and consumers of one queue; `settlement`, `token_bucket`: values that it both uses and stores
+//! - [`role`]: what a queue is for; [`source`]: how messages arrive in it
 //! - [`dead_letter`], [`delay`], [`delivery_count`]: headers of dead-lettered, delayed and requeued messages
 //! - [`exit`]: why messages leave their queues; [`undeliverable`]: those that the broker could not place
 //! - [`deduplication`]: detection of repeated messages
@@ -39,9 +40,11 @@ pub mod queue;
 pub mod readable;
 pub mod report_timer;
 pub mod rights;
+pub mod role;
 pub mod seq_set;
 mod settlement;
 pub mod shovel;
+pub mod source;
 pub mod spelling;
 mod token_bucket;
 pub mod topology;

@@ -15,7 +15,8 @@ use tokio::time::{Instant, timeout};
 use warren_core::broker::ids::{Home, QueueId};
 use warren_core::broker::maps::Map;
 use warren_core::broker::queue::Usage;
-use warren_core::broker::topology::{QueueEntry, VhostQueue};
+use warren_core::broker::role::QueueRole;
+use warren_core::broker::topology::QueueEntry;
 use warren_core::broker::undeliverable::ObjectName;
 
 use super::Admin;
@@ -119,7 +120,7 @@ impl Queues {
         accounts.set_limits(&topology);
         for vhost in topology.vhosts() {
             let account = accounts.of(&vhost);
-            match topology.vhost_queue(&vhost, VhostQueue::AtLeastOnce) {
+            match topology.vhost_queue(&vhost, QueueRole::AtLeastOnce) {
                 Some(queue) => found.at_least_once.push(Arc::clone(queue)),
                 // A vhost with this name may have had such a queue.
                 None => account.set_waiting(&Map::default(), clock.steady_ms()),

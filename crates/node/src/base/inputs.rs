@@ -162,7 +162,7 @@ impl ShardInput {
     /// Returns the input for messages of a publisher.
     #[cfg(test)]
     pub(crate) fn publish(queue: QueueId, batch: Batch, reply_to: ReplyTo) -> Self {
-        let source = super::requests::PublishSource::Publisher;
+        let source = warren_core::broker::source::Source::Publisher;
         Self::Request(queue, QueueRequest::publish(batch, source), reply_to)
     }
 

@@ -19,13 +19,14 @@ use warren_core::broker::batch;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::{Home, QueueId};
 use warren_core::broker::queue::{ConsumerId, ConsumerSpec, Delivery, QueueCounts, SeqRange};
+use warren_core::broker::source::Source;
 use warren_core::broker::topology::{Command, QueueEntry};
 use warren_machine::{sometimes, task};
 
 use crate::base::events::topology::INTERNAL_USER;
 use crate::base::inputs::{ClientInput, ClientLink};
 use crate::base::mailbox::Mailbox;
-use crate::base::requests::{Goal, PublishSource, QueueRequest, QueueResponse};
+use crate::base::requests::{Goal, QueueRequest, QueueResponse};
 use crate::base::shared::Shared;
 use crate::base::shutdown::Shutdown;
 use crate::cluster::handle::Cluster;
@@ -263,13 +264,13 @@ impl Migration {
     /// Publishes messages to the successor and acknowledges them after its confirm.
     async fn transfer(&self, deliveries: &[Delivery]) -> Option<()> {
         let targets = [self.successor_entry()?.target()];
-        let mut transfers = TaskTransfers::new(PublishSource::Migration { requeues: 0 });
+        let mut transfers = TaskTransfers::new(Source::Migration { requeues: 0 });
         let (mut ranges, mut bytes) = (Vec::<SeqRange>::new(), 0);
         for delivery in deliveries {
             for entry in &delivery.entries {
                 let record = delivery.data.get(entry.offset as usize..)?;
                 let (message, length) = batch::read(record)?;
-                transfers.set_source(PublishSource::Migration { requeues: entry.requeues.into() });
+                transfers.set_source(Source::Migration { requeues: entry.requeues.into() });
                 transfers.add(&targets, &message, batch::copies(record));
                 bytes += length;
                 match ranges.last_mut() {

@@ -207,7 +207,11 @@ mod tests {
         };
         let message = Message { body: &[7; 1024], persistent: true, ..Message::default() };
         for _ in 0..40 {
-            queue.apply(QueueCommand::Enqueue(Batch::of([message; 100])), 0, &mut Vec::new());
+            queue.apply(
+                QueueCommand::Enqueue(Batch::of([message; 100]), Source::Publisher),
+                0,
+                &mut Vec::new(),
+            );
         }
         checkpoint(&mut queue);
         (0..4000).for_each(|_| queue.apply(QueueCommand::Get { no_ack: false }, 0, &mut Vec::new()));

@@ -64,7 +64,7 @@ impl DeleteCheck {
         let queue = current_topology.snapshot().queue_by_id(id).cloned()?;
         // The queue may be in use again since the shard sent the request.
         // An orphan may also have received messages that were routed to its former exchange.
-        let if_empty = queue.vhost_queue.is_some();
+        let if_empty = queue.role.belongs_to_vhost();
         let unused = DeleteCondition {
             if_unused: true,
             if_empty,

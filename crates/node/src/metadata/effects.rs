@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use warren_core::broker::ids::{GroupId, Home, QueueId};
-use warren_core::broker::topology::{Outcome, QueueEntry, Topology, VhostQueue};
+use warren_core::broker::role::QueueRole;
+use warren_core::broker::topology::{Outcome, QueueEntry, Topology};
 use warren_machine::sometimes;
 
 use crate::base::inputs::{ClientInput, ShardInput};
@@ -106,9 +107,7 @@ impl Effects {
     /// A new limit applies before its request is answered, and a new vhost does not inherit the charges of a deleted one.
     fn update_storage_accounts(&self, outcome: &Outcome) {
         let accounts = &self.shared.resources.storage;
-        for queue in
-            outcome.deleted_queues.iter().filter(|it| it.vhost_queue == Some(VhostQueue::AtLeastOnce))
-        {
+        for queue in outcome.deleted_queues.iter().filter(|it| it.role == QueueRole::AtLeastOnce) {
             accounts.of(&queue.vhost).clear_waiting();
         }
         if outcome.affects_vhost_settings {

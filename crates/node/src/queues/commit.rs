@@ -26,6 +26,7 @@ use warren_core::broker::channel::transaction::QueuePublishes;
 use warren_core::broker::channel::unacked::SettledDeliveries;
 use warren_core::broker::ids::{Home, QueueId, TargetQueue};
 use warren_core::broker::queue::{CommitPart, CommitSettlement, ForwardedPart, TransactionId};
+use warren_core::broker::source::Source;
 use warren_core::broker::undeliverable::ObjectName;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
 use warren_machine::sometimes;
@@ -39,7 +40,7 @@ use crate::base::hold::Held;
 use crate::base::inputs::{ShardInput, TransactionInput};
 use crate::base::patience::PATIENCE_MS;
 use crate::base::queue_mailboxes::QueueMailboxes;
-use crate::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::base::resources::disk_budget;
 use crate::base::shared::Shared;
 use crate::base::shutdown::shutdown_error;
@@ -150,7 +151,7 @@ async fn keep_messages(
     vhost: &str,
     queues: &[QueuePart],
 ) -> Result<(), AmqpError> {
-    let (vhost, mut transfers) = (Arc::<str>::from(vhost), TaskTransfers::new(PublishSource::Transfer));
+    let (vhost, mut transfers) = (Arc::<str>::from(vhost), TaskTransfers::new(Source::Move));
     for QueuePart { target, name, part, .. } in queues {
         let Some(name) = name else { continue };
         for record in batch::split_records(part.batch.records.clone()) {

@@ -23,14 +23,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use warren_core::broker::batch::{self, Message};
 use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::topology::{QueueEntry, Topology, VhostQueue};
+use warren_core::broker::role::QueueRole;
+use warren_core::broker::source::Source;
+use warren_core::broker::source::Storage;
+use warren_core::broker::topology::{QueueEntry, Topology};
 use warren_core::broker::undeliverable::{ObjectName, Reason};
 
 use super::transfer::TaskTransfers;
 use crate::base::current_topology::CurrentTopology;
 use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::refused_publishes::RefusalReason;
-use crate::base::requests::PublishSource;
 use crate::base::resources::Resources;
 use crate::base::shared::Shared;
 use crate::base::ticket::{MissingCopy, TransferOutcome};
@@ -55,24 +57,6 @@ impl Arrived {
     }
 }
 
-/// Says what becomes of the originals, and so which limits of storage apply.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
-    /// A shovel publishes the messages.
-    Publish,
-    Copy,
-    Move,
-    /// A move out of the vhost's at-least-once queue. That is how a charge for waiting messages ends, so none may prevent it.
-    Relief,
-}
-
-impl Purpose {
-    /// Returns the purpose of a move or a retry from this internal queue, or with `None` from another one.
-    pub(crate) fn of_move(source: Option<VhostQueue>) -> Self {
-        if source == Some(VhostQueue::AtLeastOnce) { Self::Relief } else { Self::Move }
-    }
-}
-
 enum Added {
     OneTarget,
     SeveralTargets(Copies),
@@ -83,27 +67,27 @@ enum Added {
 pub(crate) struct RoutedTransfers {
     transfers: TaskTransfers,
     messages: Vec<Added>,
-    purpose: Purpose,
+    source: Source,
     /// The size by which the messages will let their vhost grow.
     added_bytes: u64,
     /// Why the account has refused a message.
     refusal: Option<RefusalReason>,
     /// The queue for undeliverable messages that the messages come from. Their missing copies return there.
-    own_queue: Option<VhostQueue>,
+    own_queue: Option<QueueRole>,
 }
 
 /// The copies of a message with several targets.
 struct Copies {
     /// `None` for a message that comes straight from its publisher.
-    source: Option<ObjectName>,
+    origin: Option<ObjectName>,
     /// Targets and records, in the order of their outcomes.
     sent: Vec<(Arc<QueueEntry>, Bytes)>,
 }
 
 impl RoutedTransfers {
-    pub(crate) fn new(purpose: Purpose, own_queue: Option<VhostQueue>) -> Self {
-        let transfers = TaskTransfers::new(PublishSource::Transfer);
-        Self { transfers, messages: Vec::new(), purpose, added_bytes: 0, refusal: None, own_queue }
+    pub(crate) fn new(source: Source, own_queue: Option<QueueRole>) -> Self {
+        let transfers = TaskTransfers::new(source);
+        Self { transfers, messages: Vec::new(), source, added_bytes: 0, refusal: None, own_queue }
     }
 
     /// Returns the reason and the remedy if the account of the vhost has refused a message.
@@ -120,9 +104,10 @@ impl RoutedTransfers {
     ) -> Result<(), RefusalReason> {
         let Some(first) = queues.first() else { return Ok(()) };
         let (account, count) = (resources.storage.of(&first.vhost), queues.len() as u64);
-        let (copies, room_bytes) = match self.purpose {
-            Purpose::Publish | Purpose::Copy => (count, account.room_bytes()),
-            Purpose::Move | Purpose::Relief => (count - 1, account.room_for_copies_bytes()),
+        let (copies, room_bytes) = if self.source.rules().storage == Storage::Moved {
+            (count - 1, account.room_for_copies_bytes())
+        } else {
+            (count, account.room_bytes())
         };
         if copies > 0 && room_bytes <= self.added_bytes {
             return Err(RefusalReason::VhostFull);
@@ -132,28 +117,29 @@ impl RoutedTransfers {
             (count > 1 || queue.settings.is_at_least_once)
                 && account.is_used_up(queue, account.waiting(Some(&queue.name)))
         };
-        if self.purpose != Purpose::Relief && queues.iter().any(is_used_up) {
+        if self.source != Source::Relief && queues.iter().any(is_used_up) {
             return Err(RefusalReason::DeadLettersWaiting);
         }
         self.added_bytes += copies * bytes;
         Ok(())
     }
 
-    /// Adds a message. `source` is the queue or exchange that has it, and `copies` is [`batch::copies`].
+    /// Adds a message. `origin` is the queue or exchange that has it, and `copies` is [`batch::copies`].
+    /// `is_late_copy` says that the other targets of the message have got it earlier.
     pub(crate) fn add(
         &mut self,
         shared: &Shared,
-        way: PublishSource,
-        source: Option<&ObjectName>,
+        origin: Option<&ObjectName>,
         forms: &[Form<'_>],
         copies: u32,
+        is_late_copy: bool,
     ) {
         let found: Vec<_> =
             forms.iter().map(|(targets, _)| existing_queues(&shared.topology(), targets)).collect();
         let queues: Vec<_> = found.iter().flatten().collect();
         let bytes = forms.first().map_or(0, |(_, message)| message.length() as u64);
         if let Err(reason) = self.admit(&shared.resources, &queues, bytes) {
-            if self.purpose == Purpose::Publish {
+            if self.source.is_client() {
                 queues.iter().for_each(|queue| {
                     shared.failures.count_refused(reason, &queue.vhost, Some(&queue.name), 1);
                 });
@@ -161,15 +147,13 @@ impl RoutedTransfers {
             self.refusal = Some(reason);
             return self.messages.push(Added::Refused);
         }
-        self.transfers.set_source(way);
+        let is_fan_out = self.source.is_operator() && (is_late_copy || queues.len() > 1);
+        self.transfers.set_source(if is_fan_out { Source::FanOut } else { self.source });
         if forms.iter().map(|(targets, _)| targets.len()).sum::<usize>() == 1 {
             forms.iter().for_each(|(targets, message)| self.transfers.add(targets, message, copies));
             return self.messages.push(Added::OneTarget);
         }
-        if way.is_operator() && queues.len() > 1 {
-            self.transfers.set_source(PublishSource::FanOut);
-        }
-        let mut all = Copies { source: source.cloned(), sent: Vec::new() };
+        let mut all = Copies { origin: origin.cloned(), sent: Vec::new() };
         for (queues, (_, message)) in found.into_iter().zip(forms).filter(|(queues, _)| !queues.is_empty()) {
             let mut record = Vec::new();
             message.encode(&mut record);
@@ -196,12 +180,12 @@ impl RoutedTransfers {
         interrupted: impl Fn() -> F,
         grace_period: Duration,
     ) -> Vec<Arrived> {
-        let Self { transfers, messages, purpose, own_queue, .. } = self;
+        let Self { transfers, messages, source, own_queue, .. } = self;
         // The source of a copy job still has its messages, so no missing copy is the last one.
-        let is_dropped = purpose == Purpose::Copy && !shared.live_config.load().undeliverable.is_kept;
-        let own_queue = if is_dropped { Some(VhostQueue::Undeliverable) } else { own_queue };
+        let is_dropped = source == Source::Copy && !shared.live_config.load().undeliverable.is_kept;
+        let own_queue = if is_dropped { Some(QueueRole::Undeliverable) } else { own_queue };
         let mut outcomes = transfers.outcomes(&shared.queues, interrupted(), grace_period).await.into_iter();
-        let (mut rest, mut missing) = (TaskTransfers::new(PublishSource::Transfer), Vec::new());
+        let (mut rest, mut missing) = (TaskTransfers::new(Source::Move), Vec::new());
         for message in messages {
             missing.push(match message {
                 Added::Refused => Err(Arrived::Nowhere),
@@ -233,7 +217,7 @@ impl Copies {
         self,
         current_topology: &CurrentTopology,
         outcomes: &mut impl Iterator<Item = TransferOutcome>,
-        own_queue: Option<VhostQueue>,
+        own_queue: Option<QueueRole>,
         rest: &mut TaskTransfers,
     ) -> Result<Range<usize>, Arrived> {
         let (stored, lacking): (Vec<_>, Vec<_>) =
@@ -248,11 +232,11 @@ impl Copies {
             let is_lasting = queue.exclusive.is_none() && !queue.auto_delete;
             rest.add_missing(MissingCopy {
                 vhost: Arc::clone(&queue.vhost),
-                source: self.source.clone().unwrap_or_else(|| queue.object_name()),
+                source: self.origin.clone().unwrap_or_else(|| queue.object_name()),
                 target: queue.id,
                 target_name: queue.object_name(),
                 reason: if exists { Reason::TargetFull } else { Reason::TargetDeleted },
-                is_at_least_once: own_queue.map_or(is_lasting, |own| own == VhostQueue::AtLeastOnce),
+                is_at_least_once: own_queue.map_or(is_lasting, |own| own == QueueRole::AtLeastOnce),
                 record: if outcome == TransferOutcome::InDoubt {
                     batch::mark_as_duplicates(&record)
                 } else {

@@ -22,12 +22,13 @@ use tokio::time::timeout;
 use warren_core::broker::batch::{self, Batch, Message};
 use warren_core::broker::ids::{QueueId, TargetQueue};
 use warren_core::broker::maps::Map;
+use warren_core::broker::source::Source;
 use warren_storage::shared_buffers::{SHARED_BYTES_MIN, share};
 
 use crate::base::inputs::ShardInput;
 use crate::base::mailbox::Mailbox;
 use crate::base::queue_mailboxes::QueueMailboxes;
-use crate::base::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
+use crate::base::requests::{Leadership, QueueRequest, ReplyTo};
 use crate::base::resources::disk_budget;
 use crate::base::ticket::{MissingCopy, Origin, Ticket, TransferOutcome};
 
@@ -46,7 +47,7 @@ pub(crate) struct TransferBatches {
 
 pub(crate) struct TransferBatch {
     target: TargetQueue,
-    source: PublishSource,
+    source: Source,
     leadership: Option<Leadership>,
     content: Content,
     persistent: u32,
@@ -64,7 +65,7 @@ impl TransferBatches {
     /// Adds a message for each target; the ticket must already count them. For `copies` see [`batch::copies`].
     pub(crate) fn add(
         &mut self,
-        source: PublishSource,
+        source: Source,
         targets: &[TargetQueue],
         message: &Message<'_>,
         copies: u32,
@@ -76,7 +77,7 @@ impl TransferBatches {
     /// Like [`Self::add`]. `next_ticket` returns the ticket of each target in turn.
     fn add_with(
         &mut self,
-        source: PublishSource,
+        source: Source,
         targets: &[TargetQueue],
         message: &Message<'_>,
         copies: u32,
@@ -116,7 +117,7 @@ impl TransferBatches {
     /// Adds messages that must reach their target as one batch; the ticket must already count each of them.
     pub(crate) fn add_batch(
         &mut self,
-        source: PublishSource,
+        source: Source,
         target: TargetQueue,
         batch: Batch,
         ticket: &Arc<Ticket>,
@@ -147,7 +148,7 @@ impl TransferBatches {
 }
 
 impl TransferBatch {
-    fn new(source: PublishSource, target: TargetQueue, content: Content) -> Self {
+    fn new(source: Source, target: TargetQueue, content: Content) -> Self {
         Self { target, source, leadership: None, content, persistent: 0, tickets: Vec::new() }
     }
 
@@ -158,7 +159,7 @@ impl TransferBatch {
         }
     }
 
-    pub(crate) fn source(&self) -> PublishSource {
+    pub(crate) fn source(&self) -> Source {
         self.source
     }
 
@@ -169,7 +170,7 @@ impl TransferBatch {
         }
     }
 
-    fn takes_more(&self, source: PublishSource) -> bool {
+    fn takes_more(&self, source: Source) -> bool {
         self.source == source
             && matches!(&self.content, Content::Open(records) if records.len() < BATCH_BYTES)
     }
@@ -206,7 +207,7 @@ impl TransferBatch {
 
 /// Transfers of a task that waits for them: add messages, then store them.
 pub(crate) struct TaskTransfers {
-    source: PublishSource,
+    source: Source,
     batches: TransferBatches,
     missing: Vec<(Box<MissingCopy>, Arc<Ticket>)>,
     reports: Arc<Mailbox<ShardInput>>,
@@ -214,7 +215,7 @@ pub(crate) struct TaskTransfers {
 }
 
 impl TaskTransfers {
-    pub(crate) fn new(source: PublishSource) -> Self {
+    pub(crate) fn new(source: Source) -> Self {
         Self {
             source,
             batches: TransferBatches::default(),
@@ -225,7 +226,7 @@ impl TaskTransfers {
     }
 
     /// Sets the source of the following messages. Another source begins a new batch.
-    pub(crate) fn set_source(&mut self, source: PublishSource) {
+    pub(crate) fn set_source(&mut self, source: Source) {
         self.source = source;
     }
 

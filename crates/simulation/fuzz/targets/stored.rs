@@ -7,6 +7,7 @@ use crc32c::{crc32c, crc32c_append};
 use warren_core::broker::batch::{self, Batch, Message};
 use warren_core::broker::ids::MailboxLayout;
 use warren_core::broker::queue::{Effect, Options, Queue, QueueCommand, join_parts, records_in_chunk};
+use warren_core::broker::source::Source;
 use warren_core::broker::topology::{Change, Topology};
 use warren_core::broker::undeliverable::Undeliverable;
 use warren_machine::control::Conditions;
@@ -126,7 +127,11 @@ pub(super) fn queue(input: &[u8]) {
         persistent: true,
         ..Message::default()
     };
-    queue.apply(QueueCommand::Enqueue(Batch::of((1..=4).map(message))), NOW_MS, &mut effects);
+    queue.apply(
+        QueueCommand::Enqueue(Batch::of((1..=4).map(message)), Source::Publisher),
+        NOW_MS,
+        &mut effects,
+    );
     queue.apply(QueueCommand::Get { no_ack: true }, NOW_MS, &mut effects);
     let write = queue.checkpoint().remove(0);
     let mut parts = [queue.row(), write.descriptor, write.parts[0].to_bytes().to_vec()];

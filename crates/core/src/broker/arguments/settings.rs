@@ -1,6 +1,5 @@
 //! Typed settings of a queue, read from its checked arguments and its policy.
 
-use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
 
@@ -56,8 +55,6 @@ pub struct QueueSettings {
 /// The settings of features that most queues do not use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Features {
-    /// The name of a queue that drops duplicates, by which it recognises its own dead letters.
-    pub queue_name: Option<Arc<str>>,
     /// Present if the queue is a stream.
     pub stream: Option<StreamSettings>,
     /// `x-message-group-header` and related arguments.
@@ -70,27 +67,20 @@ pub struct Features {
     pub producers: Option<ProducerSettings>,
     /// Present if the queue stores the half messages of an exchange.
     pub transactions: Option<TransactionSettings>,
-    /// The exchange whose delayed or half messages the queue stores. Only set in the options of the state machine.
-    pub exchange: Option<Arc<str>>,
     /// The policy key `trace`.
     pub is_traced: bool,
-    /// The queue keeps the retained messages of MQTT. Only set in the options of the state machine.
-    pub keeps_retained: bool,
 }
 
 impl Features {
     fn read(merged: &MergedArguments<'_>, queue_type: QueueType) -> Option<Box<Self>> {
         let features = Self {
-            queue_name: None,
             stream: (queue_type == QueueType::Stream).then(|| StreamSettings::read(merged)),
             groups: keys::GROUPS.read(merged),
             tenants: keys::TENANTS.read(merged),
             limits: DeliveryLimits::read(merged),
             producers: ProducerSettings::read(merged),
             transactions: None,
-            exchange: None,
             is_traced: flag(merged.policy, "trace"),
-            keeps_retained: false,
         };
         (features != Self::default()).then(|| Box::new(features))
     }
@@ -145,16 +135,13 @@ impl QueueSettings {
     #[must_use]
     pub fn features(&self) -> &Features {
         static NONE: Features = Features {
-            queue_name: None,
             stream: None,
             groups: None,
             tenants: None,
             limits: DeliveryLimits::NONE,
             producers: None,
             transactions: None,
-            exchange: None,
             is_traced: false,
-            keeps_retained: false,
         };
         self.features.as_deref().unwrap_or(&NONE)
     }

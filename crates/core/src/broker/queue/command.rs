@@ -6,16 +6,16 @@
 use bytes::Bytes;
 
 use super::deletion::pending_deletion::PendingDeletion;
-use super::incoming::admission::Way;
 use super::kinds::Kind;
 use super::store::{Change, StoreState};
 use super::{
-    CommitKey, ConsumerId, ConsumerSpec, DeathReason, DueMessages, Effect, Options, Queue, SeqRange,
+     ConsumerId, ConsumerSpec, DeathReason, DueMessages, Effect, Options, Queue, SeqRange,
     Settlement,
 };
 use crate::broker::batch::Batch;
 use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
+use crate::broker::source::Source;
 use crate::broker::trace::Event;
 use crate::protocol::translation::Credit;
 
@@ -26,21 +26,8 @@ pub(super) const MESSAGES_PER_STEP: u64 = if crate::HAS_SMALL_LIMITS { 80 } else
 /// An input for [`Queue::apply`].
 #[derive(Debug)]
 pub enum QueueCommand {
-    /// Enqueue messages that a client has published.
-    Enqueue(Batch),
-    /// Enqueue dead letters. They are not checked for duplicates.
-    EnqueueDeadLetters(Batch),
-    /// Enqueue messages that an operator moves or copies. They never push out others.
-    EnqueueMoved(Batch),
-    /// Enqueue messages from a backup. In a stream they begin at this offset, or are rejected if it was used.
-    EnqueueRestored(Batch, Option<u64>),
-    /// Enqueue a committed half message, unless it has arrived before. A full queue cannot reject it.
-    EnqueueHalfMessage(Batch, CommitKey),
-    /// Enqueue the messages of a transaction that another place has decided, unless they have arrived before. A full
-    /// queue cannot reject them.
-    EnqueueForwarded(Batch, CommitKey),
-    /// Enqueue messages of the predecessor that have this requeue count.
-    EnqueueMigrated(Batch, u32),
+    /// Enqueue messages by the [rules](Source::rules) of their source.
+    Enqueue(Batch, Source),
     /// The group has given up entries. See [`Queue::skip_offsets`] and [`Queue::distrust_high_water_marks`].
     EntriesLost,
     /// Forget the oldest IDs until the others need at most this much memory in bytes.
@@ -116,43 +103,25 @@ pub enum QueueCommand {
     DueMessagesLoaded(Box<DueMessages>),
 }
 
-impl QueueCommand {
-    /// Returns the batch of a command that enqueues messages without a reservation.
-    #[inline]
-    pub(super) fn new_messages(&mut self) -> Option<&mut Batch> {
-        match self {
-            Self::Enqueue(batch)
-            | Self::EnqueueDeadLetters(batch)
-            | Self::EnqueueMoved(batch)
-            | Self::EnqueueHalfMessage(batch, _)
-            | Self::EnqueueForwarded(batch, _)
-            | Self::EnqueueMigrated(batch, _)
-            | Self::EnqueueRestored(batch, _) => Some(batch),
-            _ => None,
-        }
-    }
-}
-
 impl Queue {
     /// Executes a command and appends its effects.
     pub fn apply(&mut self, mut command: QueueCommand, now_ms: u64, effects: &mut Vec<Effect>) {
         let (start, is_tick) = (effects.len(), matches!(command, QueueCommand::Tick));
         self.begin_command(now_ms, effects);
-        let arrived = command.new_messages().map(|batch| {
+        let mut arrived = None;
+        if let QueueCommand::Enqueue(batch, _) = &mut command {
             if self.options.stores_all() {
                 *batch = self.adapt_batch(std::mem::take(batch));
             }
-            u64::from(batch.count)
-        });
-        // Enqueuing serves consumers and expires messages by itself.
-        if let Some(count) = arrived {
-            self.counters.messages.publish += count;
+            arrived = Some(u64::from(batch.count));
+            self.counters.messages.publish += u64::from(batch.count);
             self.expire(now_ms, effects);
         }
         match self.kind {
             Kind::Stream(_) => self.execute_in_stream(command, now_ms, effects),
             _ => self.execute(command, now_ms, effects),
         }
+        // Enqueuing serves consumers and expires messages by itself.
         if arrived.is_none() {
             self.expire(now_ms, effects);
             self.serve_consumers(effects);
@@ -257,25 +226,7 @@ impl Queue {
                 self.log_known_marks(now_ms);
             }
             Command::Synced => self.states.marks_synced(),
-            Command::Enqueue(batch) if self.options.belongs_to_exchange() => {
-                self.enqueue_waiting(batch, now_ms, effects);
-            }
-            Command::Enqueue(batch) => self.admit(Way::Publish, batch, 0, now_ms, effects),
-            Command::EnqueueDeadLetters(batch) => self.admit(Way::DeadLetter, batch, 0, now_ms, effects),
-            Command::EnqueueMoved(batch) => self.admit(Way::Job, batch, 0, now_ms, effects),
-            Command::EnqueueRestored(batch, None) => self.enqueue_restored(batch, now_ms, effects),
-            Command::EnqueueRestored(Batch { count, records, .. }, Some(_)) => {
-                effects.push(Effect::PublishRejected { position: 0, count, records });
-            }
-            Command::EnqueueHalfMessage(batch, key) => {
-                self.enqueue_committed(Way::Commit, key, batch, now_ms, effects);
-            }
-            Command::EnqueueForwarded(batch, key) => {
-                self.enqueue_committed(Way::DecidedTransaction, key, batch, now_ms, effects);
-            }
-            Command::EnqueueMigrated(batch, requeues) => {
-                self.enqueue_migrated(&batch, requeues, now_ms, effects);
-            }
+            Command::Enqueue(batch, source) => self.receive(batch, source, now_ms, effects),
             Command::Commit(number) => self.commit(number, now_ms, effects),
             Command::Abort(number) => self.abort(number),
             Command::Forwarded(number, target) => {

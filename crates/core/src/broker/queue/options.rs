@@ -1,15 +1,22 @@
 //! The options of a queue.
 
+use std::sync::Arc;
+
 use super::{MigrationState, Priorities};
 
 use crate::broker::arguments::{Features, QueueSettings, SequenceMode};
 use crate::broker::batch::Message;
 use crate::broker::deduplication::former_queues;
+use crate::broker::role::QueueRole;
 use crate::protocol::properties;
 
 /// What a queue knows about its declaration: its settings, and what follows from its place in the topology.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Options {
+    /// The name by which the queue recognises its own dead letters. An exchange shares its name with its queues.
+    pub name: Arc<str>,
+    /// What the queue is for.
+    pub role: QueueRole,
     /// The arguments of the queue, merged with its policies.
     pub settings: QueueSettings,
     /// Persistent messages survive a restart.
@@ -32,6 +39,15 @@ pub struct Options {
 }
 
 impl Options {
+    /// Whether the queue needs more than the steps of an ordinary one.
+    #[inline]
+    pub(super) fn uses_features(&self) -> bool {
+        self.settings.features.is_some()
+            || self.settings.deduplication.is_some()
+            || self.role.serves_exchange()
+            || self.role == QueueRole::Retained
+    }
+
     #[inline]
     pub(super) fn features(&self) -> &Features {
         self.settings.features()
@@ -40,13 +56,6 @@ impl Options {
     #[inline]
     pub(super) fn is_stream(&self) -> bool {
         self.features().stream.is_some()
-    }
-
-    /// Whether the queue stores the delayed or half messages of an exchange. They are not delivered, but leave like
-    /// dead letters when their wait ends.
-    #[inline]
-    pub(super) fn belongs_to_exchange(&self) -> bool {
-        self.features().exchange.is_some()
     }
 
     /// Whether messages are persistent whatever their delivery mode.
@@ -67,7 +76,7 @@ impl Options {
     pub(super) fn drops_duplicates(&self) -> bool {
         self.settings.deduplication.is_some()
             || self.features().producers.is_some()
-            || self.features().transactions.is_some()
+            || self.role == QueueRole::HalfMessages
     }
 
     pub(super) fn detects_gaps(&self) -> bool {
@@ -76,8 +85,7 @@ impl Options {
 
     /// Whether the message has left this queue as a dead letter or through a job, so that it is no duplicate now.
     pub(super) fn is_returning(&self, message: &Message<'_>) -> bool {
-        let Some(own) = &self.features().queue_name else { return false };
-        former_queues(properties::headers(message.header)).any(|name| name == own.as_bytes())
+        former_queues(properties::headers(message.header)).any(|name| name == self.name.as_bytes())
     }
 
     /// Whether deliveries say how often they were requeued. All queues count that, but an ordinary classic queue of

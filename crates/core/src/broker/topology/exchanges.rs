@@ -18,6 +18,7 @@ use crate::broker::exchange::{ExchangeKind, ExchangeSlot, Hop, Matcher, validate
 use crate::broker::ids::NodeId;
 use crate::broker::maps::{PersistentMap, PersistentSortedMap};
 use crate::broker::policy::{EffectivePolicy, ObjectKind};
+use crate::broker::role::QueueRole;
 use crate::protocol::error::{AmqpError, Cause, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 
@@ -203,7 +204,8 @@ impl Vhost {
             ExchangeEntry { durable, auto_delete, internal, ..ExchangeEntry::new(name, kind, arguments) };
         if delayed {
             let (id, home) = queues.place_next(true, requesting_node, &mut changes);
-            exchange.delay_queue = Some(queues.add_delay_queue(id, home, &self.name, &exchange));
+            exchange.delay_queue =
+                Some(queues.add_exchange_queue(QueueRole::Delayed, id, home, &self.name, &exchange));
         }
         exchange.set_effective_policy(self.policies.effective(ObjectKind::Exchange, name));
         if self.policies.may_need_half_queue(&exchange) {

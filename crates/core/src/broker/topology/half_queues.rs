@@ -14,6 +14,7 @@ use super::{Change, ExchangeEntry, QueueEntry, Row};
 use crate::broker::arguments::{CHECK_QUEUE, Features, QueueSettings, TransactionSettings};
 use crate::broker::ids::NodeId;
 use crate::broker::policy::{ObjectKind, Policy, PolicyScope};
+use crate::broker::role::QueueRole;
 
 fn enables_transactions(policy: &Policy, exchange: &ExchangeEntry) -> bool {
     policy.definition.contains_key("transaction-check-queue")
@@ -59,7 +60,7 @@ impl ExchangeEntry {
         changes: &mut Vec<Change>,
     ) {
         let (id, home) = queues.place_next(true, node, changes);
-        self.half_queue = Some(queues.add_delay_queue(id, home, vhost, self));
+        self.half_queue = Some(queues.add_exchange_queue(QueueRole::HalfMessages, id, home, vhost, self));
         self.update_half_queue(queues);
     }
 

@@ -59,9 +59,9 @@ impl Topology {
     /// Removes queues and adds that to `outcome`.
     fn remove_queues(&mut self, ids: impl IntoIterator<Item = QueueId>, mut outcome: Outcome) -> Outcome {
         // The internal queue of an exchange is deleted only with the exchange, a predecessor only with its successor.
-        let is_own = |queue: &&Arc<QueueEntry>| queue.delay_queue_of.is_none() && queue.successor.is_none();
+        let is_own = |queue: &&Arc<QueueEntry>| !queue.role.serves_exchange() && queue.successor.is_none();
         for id in ids {
-            if let Some(queue) = self.queues.get(id).filter(|queue| queue.vhost_queue.is_some())
+            if let Some(queue) = self.queues.get(id).filter(|queue| queue.role.belongs_to_vhost())
                 && let Some(vhost) = self.vhosts.get_mut(&queue.vhost)
             {
                 vhost.own_queues.remove(id, &mut self.queues, &mut outcome);

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use amq_protocol::types::FieldTable;
 
 use super::{
-    Destination, ExchangeEntry, MatchedObject, Outcome, QueueEntry, Row, Topology, User, VhostQueue,
-    VhostSettings, vhost_parameters, vhost_queues, without_line_breaks,
+    Destination, ExchangeEntry, MatchedObject, Outcome, QueueEntry, Row, Topology, User, VhostSettings,
+    vhost_parameters, vhost_queues, without_line_breaks,
 };
 use crate::broker::ids::{ConnectionId, GroupId, QueueId};
 use crate::broker::policy::{EffectivePolicy, ObjectKind, Policy, PolicyScope, RankedPolicies};
+use crate::broker::role::QueueRole;
 use crate::broker::shovel::{Component, Shovel, VhostParameter};
 use crate::protocol::error::AmqpError;
 use crate::protocol::translation::SessionBinding;
@@ -36,8 +37,8 @@ impl Topology {
 
     /// Returns the vhost's queue for undeliverable messages of this kind, if one has been needed so far.
     #[must_use]
-    pub fn vhost_queue(&self, vhost: &str, purpose: VhostQueue) -> Option<&Arc<QueueEntry>> {
-        self.vhosts.get(vhost)?.own_queues.find(purpose)
+    pub fn vhost_queue(&self, vhost: &str, role: QueueRole) -> Option<&Arc<QueueEntry>> {
+        self.vhosts.get(vhost)?.own_queues.find(role)
     }
 
     /// Returns false if a policy says that the undeliverable messages of a queue, or of the exchange that it belongs
@@ -45,7 +46,7 @@ impl Topology {
     #[must_use]
     pub fn keeps_undeliverable(&self, source: &QueueEntry) -> bool {
         let former;
-        let policy = match &source.delay_queue_of {
+        let policy = match source.exchange() {
             Some(name) => match self.exchange(&source.vhost, name) {
                 Some(exchange) => exchange.effective_policy.as_deref(),
                 None => {

@@ -54,6 +54,7 @@ use crate::broker::arguments::text;
 use crate::broker::ids::MailboxLayout;
 use crate::broker::maps::{PersistentMap, PersistentSortedMap};
 use crate::broker::rights::{Permission, TopicPermission};
+use crate::broker::role::QueueRole;
 use crate::broker::versions::{self, ClusterVersion};
 use crate::protocol::error::{AmqpError, not_found, precondition_failed};
 
@@ -75,7 +76,6 @@ pub use routing_cost::RoutingGrowth;
 pub use row::{Change, Row, RowKey};
 pub use users::{User, UserLimits};
 pub use vhost::{EVENT_EXCHANGE, EVENT_VHOST, LOG_EXCHANGE, VhostLimits, VhostSettings};
-pub use vhost_queues::VhostQueue;
 
 use bindings::BindingRequest;
 use exchanges::ExchangeDeclaration;
@@ -265,13 +265,13 @@ impl Topology {
             }
             Command::CreateUndeliverableQueue { vhost, is_at_least_once } => {
                 let purpose =
-                    if is_at_least_once { VhostQueue::AtLeastOnce } else { VhostQueue::Undeliverable };
+                    if is_at_least_once { QueueRole::AtLeastOnce } else { QueueRole::Undeliverable };
                 self.change_objects(&vhost, |vhost, queues| {
                     Ok(vhost.own_queues.create(purpose, node, queues))
                 })
             }
             Command::CreateRetainedQueue { vhost } => self.change_objects(&vhost, |vhost, queues| {
-                Ok(vhost.own_queues.create(VhostQueue::Retained, node, queues))
+                Ok(vhost.own_queues.create(QueueRole::Retained, node, queues))
             }),
             Command::SetQueueExpiry { vhost, name, expires_ms } => {
                 self.change_objects(&vhost, |vhost, queues| vhost.set_queue_expiry(&name, expires_ms, queues))

@@ -53,7 +53,7 @@ impl QueueEntry {
 
     fn lacks_replicas(&self) -> bool {
         matches!(self.home, Home::Node(_))
-            && self.delay_queue_of.is_none()
+            && !self.role.serves_exchange()
             && self.successor.is_none()
             && self.is_replicated()
     }

@@ -8,7 +8,7 @@ use super::errors::without_line_breaks;
 use super::group_load::GroupLoad;
 use super::memory::queue_bytes;
 use super::vhost::Vhost;
-use super::{Change, ExchangeEntry, MigrationState, Outcome, Row, VhostQueue, errors};
+use super::{Change, ExchangeEntry, MigrationState, Outcome, Row, errors};
 use crate::broker::arguments::{
     QueueSettings, QueueType, check_equivalence, compare_property, describe_object,
 };
@@ -18,6 +18,7 @@ use crate::broker::ids::{
 };
 use crate::broker::maps::{PersistentMap, PersistentSortedSet};
 use crate::broker::policy::{EffectivePolicy, ObjectKind};
+use crate::broker::role::QueueRole;
 use crate::broker::undeliverable::{ObjectName, SourceKind};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
@@ -53,11 +54,8 @@ pub struct QueueEntry {
     pub arguments: FieldTable,
     /// The parsed arguments, combined with the policies that apply.
     pub settings: QueueSettings,
-    /// For an internal queue: the exchange whose delayed or half messages it stores. Clients cannot find such a queue
-    /// by name.
-    pub delay_queue_of: Option<Arc<str>>,
-    /// For an internal queue that belongs to its vhost: its purpose.
-    pub vhost_queue: Option<VhostQueue>,
+    /// What the queue is for.
+    pub role: QueueRole,
     /// The policies that apply to the queue.
     pub effective_policy: Option<Arc<EffectivePolicy>>,
     /// Whether an operator has paused deliveries. The queue still accepts messages.
@@ -74,16 +72,22 @@ pub struct QueueEntry {
 }
 
 impl QueueEntry {
+    /// Returns the exchange whose delayed or half messages the queue stores.
+    #[inline]
+    #[must_use]
+    pub fn exchange(&self) -> Option<&str> {
+        self.role.serves_exchange().then_some(&self.name)
+    }
+
     /// Returns the name under which an undeliverable message refers to this queue.
     #[must_use]
     pub fn object_name(&self) -> ObjectName {
-        match &self.delay_queue_of {
-            Some(exchange) => ObjectName { kind: SourceKind::Exchange, name: Arc::clone(exchange) },
-            None if self.exclusive.is_some() => {
-                ObjectName { kind: SourceKind::ExclusiveQueue, name: Arc::clone(&self.name) }
-            }
-            None => ObjectName { kind: SourceKind::Queue, name: Arc::clone(&self.name) },
-        }
+let kind = match self.exclusive {
+_ if self.role.serves_exchange() => SourceKind::Exchange,
+Some(_) => SourceKind::ExclusiveQueue,
+None => SourceKind::Queue,
+};
+ObjectName { kind, name: Arc::clone(&self.name) }
     }
 
     /// Whether the queue's changes are logged. A group replicates only its log, so this holds for every replicated queue,
@@ -104,7 +108,7 @@ impl QueueEntry {
     /// Whether clients can find the queue by its name. Internal queues and the predecessor of a migration have none.
     #[must_use]
     pub fn is_named(&self) -> bool {
-        self.delay_queue_of.is_none() && self.vhost_queue.is_none() && self.successor.is_none()
+        self.role == QueueRole::Declared && self.successor.is_none()
     }
 
     /// Returns where to send messages for this queue.
@@ -479,8 +483,7 @@ impl Queues {
             arguments: FieldTable::default(),
             settings: QueueSettings::default(),
             effective_policy: None,
-            delay_queue_of: None,
-            vhost_queue: None,
+            role: QueueRole::Declared,
             paused: false,
             restored_below: 0,
             migration: None,
@@ -490,16 +493,16 @@ impl Queues {
 
     /// Adds the internal queue for the delayed or half messages of an exchange. It is durable even if the exchange is
     /// not, because the broker itself has confirmed these messages, and their sources have forgotten them.
-    pub(super) fn add_delay_queue(
+    pub(super) fn add_exchange_queue(
         &mut self,
+        role: QueueRole,
         id: QueueId,
         home: Home,
         vhost: &Arc<str>,
         exchange: &ExchangeEntry,
     ) -> Arc<QueueEntry> {
         let entry = self.plain_entry(id, home, vhost, &exchange.name);
-        let delay_queue_of = Some(Arc::clone(&entry.name));
-        let queue = Arc::new(QueueEntry { durable: true, delay_queue_of, ..entry });
+        let queue = Arc::new(QueueEntry { durable: true, role, ..entry });
         self.insert(&queue);
         // In case the counter row is missing. Otherwise this has no effect.
         if id.0 >= self.next_id {

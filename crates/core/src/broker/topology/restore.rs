@@ -8,6 +8,7 @@ use amq_protocol::types::FieldTable;
 use crate::broker::arguments::QueueSettings;
 use crate::broker::ids::{ConnectionId, Home, MailboxLayout, QueueId};
 use crate::broker::policy::{ObjectKind, Policy};
+use crate::broker::role::QueueRole;
 
 use super::bindings::Binding;
 use super::exchanges::ExchangeEntry;
@@ -136,11 +137,11 @@ impl Topology {
                 let restored = self.restore_half_queue(&vhost, &exchange, id, home);
                 restored.ok_or("the exchange is missing or the ID is in use")?;
             }
-            Row::VhostQueue { vhost, name, purpose, id, home } => {
+            Row::VhostQueue { vhost, name, role, id, home } => {
                 let vhost = self.vhosts.get_mut(&*vhost).filter(|_| self.queues.get(id).is_none());
                 let vhost = vhost.ok_or("the vhost is missing or the ID is in use")?;
                 let home = self.queues.restore_home(id, home, true);
-                vhost.own_queues.add(purpose, id, home, &name, &mut self.queues);
+                vhost.own_queues.add(role, id, home, &name, &mut self.queues);
                 self.queues.resume_ids_at(id.0 + 1);
             }
             Row::Parameter { name, value } => self.parameters.insert_mut(name, value),
@@ -188,7 +189,8 @@ impl Topology {
         let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| errors::no_vhost(vhost))?;
         if let Some((id, home)) = delay_queue {
             let home = self.queues.restore_home(id, home, true);
-            exchange.delay_queue = Some(self.queues.add_delay_queue(id, home, &vhost.name, &exchange));
+            exchange.delay_queue =
+                Some(self.queues.add_exchange_queue(QueueRole::Delayed, id, home, &vhost.name, &exchange));
         }
         vhost.object_bytes += exchange_bytes(&exchange);
         vhost.exchanges.insert(exchange);
@@ -249,7 +251,8 @@ impl Topology {
         let vhost = self.vhosts.get_mut(vhost).filter(|_| self.queues.get(id).is_none())?;
         let exchange = vhost.exchanges.get_mut(vhost.exchanges.find(name)?);
         let home = self.queues.restore_home(id, home, true);
-        exchange.half_queue = Some(self.queues.add_delay_queue(id, home, &vhost.name, exchange));
+        exchange.half_queue =
+            Some(self.queues.add_exchange_queue(QueueRole::HalfMessages, id, home, &vhost.name, exchange));
         Some(())
     }
 }
@@ -265,7 +268,7 @@ fn describe(row: &Row) -> String {
         Row::Exchange { name, .. } => format!("exchange '{name}'"),
         Row::Queue { name, .. } => format!("queue '{name}'"),
         Row::HalfQueue { exchange, .. } => format!("the half messages of exchange '{exchange}'"),
-        Row::VhostQueue { vhost, purpose: super::VhostQueue::Retained, .. } => {
+        Row::VhostQueue { vhost, role: QueueRole::Retained, .. } => {
             format!("the retained messages of vhost '{vhost}'")
         }
         Row::VhostQueue { vhost, .. } => format!("the undeliverable messages of vhost '{vhost}'"),

@@ -9,12 +9,13 @@ use crate::broker::exchange::ExchangeKind;
 use crate::broker::ids::{ConnectionId, Home, QueueId};
 use crate::broker::policy::{PolicyScope, PolicySpec};
 use crate::broker::rights::{PermissionSpec, TopicPermissionSpec};
+use crate::broker::role::QueueRole;
 use crate::broker::shovel::{Component, ParameterSpec};
 use crate::broker::versions::ClusterVersion;
 use crate::protocol::table;
 use crate::protocol::wire::put_long_str;
 
-use super::{Destination, MigrationState, UserLimits, VhostQueue, VhostSettings};
+use super::{Destination, MigrationState, UserLimits, VhostSettings};
 
 /// Version of a row's value and of a change.
 const VERSION: u8 = 1;
@@ -113,7 +114,7 @@ pub enum Row {
     /// A shovel, a federation upstream, or a set of upstreams.
     VhostParameter { component: Component, vhost: String, name: String, spec: ParameterSpec },
     /// An internal queue that belongs to a vhost.
-    VhostQueue { vhost: String, name: String, purpose: VhostQueue, id: QueueId, home: Option<Home> },
+    VhostQueue { vhost: String, name: String, role: QueueRole, id: QueueId, home: Option<Home> },
     /// The name that was generated for the cluster.
     DefaultClusterName(String),
 }

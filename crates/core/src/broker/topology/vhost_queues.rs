@@ -9,7 +9,6 @@
 use std::sync::Arc;
 
 use amq_protocol::types::AMQPValue;
-use serde::{Deserialize, Serialize};
 
 use super::queues::Queues;
 use super::{Change, ExchangeEntry, Outcome, QueueEntry, Row};
@@ -17,25 +16,12 @@ use crate::broker::arguments::QueueSettings;
 use crate::broker::ids::{Home, NodeId, QueueId};
 use crate::broker::maps::PersistentSortedMap;
 use crate::broker::policy::EffectivePolicy;
+use crate::broker::role::QueueRole;
 
-/// Policy key with which users say that a queue or exchange drops messages on purpose.
+/// Policy key with which users say that a queue or exchange drops messages on role.
 const KEEP_UNDELIVERABLE: &str = "keep-undeliverable";
 /// How often an orphan asks for its deletion, which succeeds when it is empty.
 const ORPHAN_EXPIRES_MS: u64 = 1000;
-
-/// The purpose of an internal queue of a vhost.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum VhostQueue {
-    /// Undeliverable messages, limited by age and size.
-    Undeliverable,
-    /// Undeliverable dead letters of queues with `dead-letter-strategy: at-least-once`. The queue drops and refuses
-    /// nothing: its messages count against the limits of their sources. They are retried automatically.
-    AtLeastOnce,
-    /// The delayed or half messages of an exchange that was deleted automatically.
-    Orphan,
-    /// The retained messages of MQTT.
-    Retained,
-}
 
 pub(super) fn keeps_undeliverable(policy: Option<&EffectivePolicy>) -> bool {
     policy.and_then(|policy| policy.definition.inner().get(KEEP_UNDELIVERABLE))
@@ -62,23 +48,23 @@ impl VhostQueues {
         self.iter().filter_map(|queue| row_of(queue, queues))
     }
 
-    pub(super) fn find(&self, purpose: VhostQueue) -> Option<&Arc<QueueEntry>> {
-        self.iter().find(|queue| queue.vhost_queue == Some(purpose))
+    pub(super) fn find(&self, role: QueueRole) -> Option<&Arc<QueueEntry>> {
+        self.iter().find(|queue| queue.role == role)
     }
 
-    /// Creates the queue for this purpose unless it exists. In a cluster it is replicated.
-    pub(super) fn create(&mut self, purpose: VhostQueue, node: NodeId, queues: &mut Queues) -> Outcome {
-        if self.find(purpose).is_some() {
+    /// Creates the queue with this role unless it exists. In a cluster it is replicated.
+    pub(super) fn create(&mut self, role: QueueRole, node: NodeId, queues: &mut Queues) -> Outcome {
+        if self.find(role).is_some() {
             return Outcome::default();
         }
         let mut changes = Vec::new();
         let (id, home) = queues.place_next(true, node, &mut changes);
-        let name = match purpose {
-            VhostQueue::AtLeastOnce => "amq.at-least-once",
-            VhostQueue::Retained => "amq.retained",
-            VhostQueue::Undeliverable | VhostQueue::Orphan => "amq.undeliverable",
+        let name = match role {
+            QueueRole::AtLeastOnce => "amq.at-least-once",
+            QueueRole::Retained => "amq.retained",
+            _ => "amq.undeliverable",
         };
-        let queue = self.add(purpose, id, home, name, queues);
+        let queue = self.add(role, id, home, name, queues);
         changes.extend(row_of(&queue, queues).map(Change::Put));
         Outcome::of_new_queue(queue, changes)
     }
@@ -86,19 +72,14 @@ impl VhostQueues {
     /// `name` of an orphan is that of its former exchange.
     pub(super) fn add(
         &mut self,
-        purpose: VhostQueue,
+        role: QueueRole,
         id: QueueId,
         home: Home,
         name: &str,
         queues: &mut Queues,
     ) -> Arc<QueueEntry> {
-        let mut queue = QueueEntry {
-            durable: true,
-            vhost_queue: Some(purpose),
-            ..queues.plain_entry(id, home, &self.vhost, name)
-        };
-        if purpose == VhostQueue::Orphan {
-            queue.delay_queue_of = Some(Arc::clone(&queue.name));
+        let mut queue = QueueEntry { durable: true, role, ..queues.plain_entry(id, home, &self.vhost, name) };
+        if role == QueueRole::Orphan {
             let (message_ttl_ms, expires_ms) = (Some(0), Some(ORPHAN_EXPIRES_MS));
             queue.settings = QueueSettings { message_ttl_ms, expires_ms, ..QueueSettings::default() };
         }
@@ -118,8 +99,8 @@ impl VhostQueues {
         outcome: &mut Outcome,
     ) {
         for queue in exchange.own_queues() {
-            if is_automatic && queue.delay_queue_of.is_some() {
-                let orphan = self.add(VhostQueue::Orphan, queue.id, queue.home, &exchange.name, queues);
+            if is_automatic {
+                let orphan = self.add(QueueRole::Orphan, queue.id, queue.home, &exchange.name, queues);
                 outcome.changes.extend(row_of(&orphan, queues).map(Change::Put));
                 outcome.changed_queues.push(orphan);
             } else {
@@ -139,10 +120,10 @@ impl VhostQueues {
 }
 
 fn row_of(queue: &QueueEntry, queues: &Queues) -> Option<Row> {
-    queue.vhost_queue.map(|purpose| Row::VhostQueue {
+    queue.role.belongs_to_vhost().then(|| Row::VhostQueue {
         vhost: queue.vhost.to_string(),
         name: queue.name.to_string(),
-        purpose,
+        role: queue.role,
         id: queue.id,
         home: queues.persisted_home(queue.home),
     })

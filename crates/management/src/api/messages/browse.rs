@@ -109,8 +109,8 @@ struct ShownVhostResult<M, I> {
 }
 
 fn with_location(mut object: Value, queue: &QueueEntry) -> Value {
-    object["queue"] = json!(queue.delay_queue_of.is_none().then_some(&*queue.name));
-    object["delayed_exchange"] = json!(queue.delay_queue_of.as_deref());
+    object["queue"] = json!((!queue.role.serves_exchange()).then_some(&*queue.name));
+    object["delayed_exchange"] = json!(queue.exchange());
     object
 }
 

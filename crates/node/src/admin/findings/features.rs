@@ -86,7 +86,7 @@ fn too_many_links(vhost: &str, report: &mut Report) {
 }
 
 fn transactions_in_doubt(surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
-    let (entry, exchange) = (&surveyed.entry, surveyed.entry.delay_queue_of.as_deref()?);
+    let (entry, exchange) = (&surveyed.entry, surveyed.entry.exchange()?);
     let in_doubt = Some(surveyed.features()?.waiting.as_ref()?.in_doubt).filter(|count| *count > 0)?;
     let check_queue =
         entry.settings.features().transactions.as_ref()?.check_queue.as_deref().unwrap_or_default();

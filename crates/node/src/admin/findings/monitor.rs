@@ -9,8 +9,9 @@ use tokio::time::{Instant, sleep, timeout};
 use warren_core::broker::ids::{NodeId, QueueId};
 use warren_core::broker::maps::{Map, Set};
 use warren_core::broker::queue::ConsumerId;
+use warren_core::broker::role::QueueRole;
 use warren_core::broker::shovel::ShovelId;
-use warren_core::broker::topology::{QueueEntry, Topology, VhostQueue};
+use warren_core::broker::topology::{QueueEntry, Topology};
 use warren_machine::task;
 
 use super::budget::Budgets;
@@ -355,7 +356,7 @@ fn internal_queues(current_topology: &CurrentTopology) -> (Vec<Arc<QueueEntry>>,
         half_queues.extend(
             topology.exchanges(&vhost).into_iter().filter_map(|exchange| exchange.half_queue.clone()),
         );
-        let purposes = [VhostQueue::Undeliverable, VhostQueue::AtLeastOnce];
+        let purposes = [QueueRole::Undeliverable, QueueRole::AtLeastOnce];
         undeliverable.extend(
             purposes.into_iter().filter_map(|purpose| topology.vhost_queue(&vhost, purpose).cloned()),
         );

@@ -62,7 +62,7 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
     let mut explained = BTreeSet::new();
     for surveyed in &survey.queues {
         let SurveyedQueue { entry, stats, .. } = surveyed;
-        if entry.settings.is_stream() || entry.delay_queue_of.is_some() || stats.head.is_delay_queue {
+        if entry.settings.is_stream() || entry.role.serves_exchange() || stats.head.is_delay_queue {
             continue;
         }
         let is_stalled =

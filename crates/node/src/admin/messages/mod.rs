@@ -94,13 +94,14 @@ async fn search_messages(
 ) -> Result<SearchResult, ControlError> {
     prepare_filter(&mut search.filter, &queue)?;
     // A search has many steps, and its name may belong to another queue by now.
-    if let Some(requester) = search.filter.requester.as_ref().filter(|_| queue.entry.vhost_queue.is_none()) {
+    if let Some(requester) = search.filter.requester.as_ref().filter(|_| !queue.entry.role.belongs_to_vhost())
+    {
         let name = QueueName::of(&queue.entry);
         let checked =
             Permissions::of(&requester.identity(), &current_topology.snapshot()).check_source(&name);
         checked.map_err(|error| ControlError::Invalid(error.to_string()))?;
     }
-    let is_exchange = queue.entry.delay_queue_of.is_some();
+    let is_exchange = queue.entry.role.serves_exchange();
     let until_ms = clock.now_ms() + search.timeout_ms;
     let mut yielding = Yielding::new(clock);
     let request = BrowseRequest { from: search.from, skip: search.offset, ..FIRST_PAGE };

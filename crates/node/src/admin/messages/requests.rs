@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use warren_core::broker::ids::QueueId;
-use warren_core::broker::topology::{QueueEntry, Topology, VhostQueue};
+use warren_core::broker::role::QueueRole;
+use warren_core::broker::topology::{QueueEntry, Topology};
 
 use super::filter::MessageFilter;
 use super::found_message::FoundMessage;
@@ -49,10 +50,10 @@ impl QueueName {
     /// Returns the name of a queue, or of the exchange that it belongs to.
     #[must_use]
     pub fn of(entry: &QueueEntry) -> Self {
-        let source = match (&entry.delay_queue_of, &entry.settings.features().transactions) {
-            (None, _) => MessageSource::Queue,
-            (Some(_), None) => MessageSource::Delayed,
-            (Some(_), Some(_)) => MessageSource::Transactions,
+        let source = match entry.role {
+            QueueRole::Delayed | QueueRole::Orphan => MessageSource::Delayed,
+            QueueRole::HalfMessages => MessageSource::Transactions,
+            _ => MessageSource::Queue,
         };
         Self { vhost: entry.vhost.to_string(), queue: entry.name.to_string(), source }
     }
@@ -71,7 +72,7 @@ impl QueueName {
             }
             MessageSource::Undeliverable | MessageSource::AtLeastOnce => {
                 let is_limited = *source == MessageSource::Undeliverable;
-                let purpose = if is_limited { VhostQueue::Undeliverable } else { VhostQueue::AtLeastOnce };
+                let purpose = if is_limited { QueueRole::Undeliverable } else { QueueRole::AtLeastOnce };
                 let entry = topology.vhost_queue(vhost, purpose).cloned();
                 return entry.ok_or_else(|| format!("no undeliverable messages in vhost '{vhost}'"));
             }

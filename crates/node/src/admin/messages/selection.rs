@@ -28,7 +28,7 @@ impl Selection {
         queue: &Arc<QueueEntry>,
         filter: &MessageFilter,
     ) -> Option<Self> {
-        (is_queue_for_them(queue) || queue.delay_queue_of.is_some()).then(|| Self {
+        (is_queue_for_them(queue) || queue.role.serves_exchange()).then(|| Self {
             topology: Arc::clone(topology),
             queue: Arc::clone(queue),
             filter: filter.clone(),
@@ -38,7 +38,7 @@ impl Selection {
 
     /// Returns a selected message, with its description if it is undeliverable.
     pub(super) fn open(&self, record: Bytes) -> Option<(Option<Box<Undeliverable>>, Bytes)> {
-        if let Some(exchange) = &self.queue.delay_queue_of {
+        if let Some(exchange) = self.queue.exchange() {
             let key = String::from_utf8_lossy(batch::read(&record)?.0.routing_key).into_owned();
             return self.may_read(Place::Exchange(exchange, Some(&key))).then_some((None, record));
         }

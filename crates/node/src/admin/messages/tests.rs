@@ -12,6 +12,7 @@ use warren_core::broker::ids::{MailboxLayout, QueueId};
 use warren_core::broker::queue::{
     BrowseRequest, BrowsedMessage, MemoryPressure, Options, Queue, QueueCommand, RecordLocation,
 };
+use warren_core::broker::source::Source;
 use warren_core::broker::topology::Topology;
 use warren_core::broker::{batch, topology};
 
@@ -26,7 +27,7 @@ use crate::admin::messages::requests::{
 };
 use crate::base::clock::Clock;
 use crate::base::inputs::ShardInput;
-use crate::base::requests::{OperatorRequest, PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::base::requests::{OperatorRequest, QueueRequest, QueueResponse, ReplyTo};
 use crate::base::resources::resource_alarm::Resource;
 use crate::base::shared::Shared;
 
@@ -91,7 +92,11 @@ impl TestQueues {
             body[0] = first;
             Message { header: &[0; 14], body: &body, persistent: true, ..Message::default() }
                 .encode(&mut records);
-            self.queue(FROM).apply(QueueCommand::Enqueue(Batch::new(records, 1, 1)), 0, &mut Vec::new());
+            self.queue(FROM).apply(
+                QueueCommand::Enqueue(Batch::new(records, 1, 1), Source::Publisher),
+                0,
+                &mut Vec::new(),
+            );
         }
     }
 
@@ -162,8 +167,8 @@ impl TestQueues {
             QueueRequest::Counts => {
                 reply_to.respond(QueueResponse::Counts(Some(self.queues[&id].counts())));
             }
-            QueueRequest::Publish { batch, source: PublishSource::Transfer, .. } => {
-                self.apply(id, QueueCommand::EnqueueMoved(batch));
+            QueueRequest::Publish { batch, source: Source::Move, .. } => {
+                self.apply(id, QueueCommand::Enqueue(batch, Source::Move));
                 self.unconfirmed.push(reply_to);
                 self.on_publish.take().into_iter().for_each(|callback| callback());
             }

@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use warren_core::broker::queue::BrowseRequest;
-use warren_core::broker::topology::{QueueEntry, Topology, VhostQueue};
+use warren_core::broker::role::QueueRole;
+use warren_core::broker::topology::{QueueEntry, Topology};
 use warren_core::broker::undeliverable::{Reason, SourceKind, Undeliverable};
 
 use super::filter::MessageFilter;
@@ -26,7 +27,7 @@ const GROUPS_MAX: usize = 5000;
 const STEP_MS: u64 = 500;
 
 pub(super) fn is_queue_for_them(queue: &QueueEntry) -> bool {
-    matches!(queue.vhost_queue, Some(VhostQueue::Undeliverable | VhostQueue::AtLeastOnce))
+    matches!(queue.role, QueueRole::Undeliverable | QueueRole::AtLeastOnce)
 }
 
 /// Returns the permissions of the user who sent a filter; `None` for the broker itself.

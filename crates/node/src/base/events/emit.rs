@@ -6,13 +6,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use amq_protocol::types::AMQPValue;
 use warren_core::broker::batch::{Batch, Message};
 use warren_core::broker::ids::TargetQueue;
+use warren_core::broker::source::Source;
 use warren_core::broker::topology::{EVENT_EXCHANGE, EVENT_VHOST};
 use warren_core::broker::trace;
 use warren_core::protocol::properties::{Properties, encode_header};
 use warren_core::protocol::table;
 
 use super::Events;
-use crate::base::requests::{PublishSource, ReplyTo};
+use crate::base::requests::ReplyTo;
 use crate::base::routing::route_internal;
 
 /// Names and values of an event's fields.
@@ -104,7 +105,7 @@ impl Events {
             let mut record = Vec::with_capacity(message.length());
             message.encode(&mut record);
             let batch = Batch::new(record, 1, u32::from(message.persistent));
-            self.queues.send_batch(*target, batch, PublishSource::Publisher, ReplyTo::None);
+            self.queues.send_batch(*target, batch, Source::Publisher, ReplyTo::None);
         }
         targets.len() == target_count
     }

@@ -270,7 +270,7 @@ fn emit_deletions(events: &Events, user: &str, outcome: &Outcome) {
         publish_event_by(events, user, "exchange.deleted", object_fields(name, vhost, []));
     }
     let is_named = |queue: &QueueEntry| {
-        queue.delay_queue_of.is_none() && queue.successor.is_none() && !queue.name.is_empty()
+        !queue.role.serves_exchange() && queue.successor.is_none() && !queue.name.is_empty()
     };
     for queue in outcome.deleted_queues.iter().filter(|queue| is_named(queue)) {
         let fields = object_fields(&queue.name, &queue.vhost, []);

@@ -13,6 +13,7 @@ use warren_config::Config;
 use warren_core::broker::batch::Batch;
 use warren_core::broker::ids::{GroupId, MailboxLayout, NodeId, TargetQueue};
 use warren_core::broker::queue::{ConsumerId, ConsumerSpec, GetReply, QueueCounts};
+use warren_core::broker::source::Source;
 use warren_core::broker::topology::QueueEntry;
 use warren_core::protocol::error::AmqpError;
 
@@ -21,7 +22,7 @@ use super::cluster::ClusterState;
 use super::current_topology::CurrentTopology;
 use super::inputs::{ClientLink, ShardInput};
 use super::mailbox::Mailbox;
-use super::requests::{Goal, PendingResponse, PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use super::requests::{Goal, PendingResponse, QueueRequest, QueueResponse, ReplyTo};
 use super::resources::Resources;
 use super::resources::disk_budget::batch_bytes;
 use super::shutdown::Shutdown;
@@ -125,13 +126,7 @@ impl QueueMailboxes {
 
     /// Sends messages to a queue. Their size counts against the capacity of its mailbox and the disk budget.
     #[inline]
-    pub(crate) fn send_batch(
-        &self,
-        target: TargetQueue,
-        batch: Batch,
-        source: PublishSource,
-        reply_to: ReplyTo,
-    ) {
+    pub(crate) fn send_batch(&self, target: TargetQueue, batch: Batch, source: Source, reply_to: ReplyTo) {
         self.send_messages(target, QueueRequest::publish(batch, source), reply_to);
     }
 

@@ -8,9 +8,10 @@ use tokio::sync::oneshot;
 use warren_core::broker::batch::{mark_as_duplicates, split_records};
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::named::Failure;
+use warren_core::broker::source::Source;
 
 use crate::base::cluster::ClusterState;
-use crate::base::requests::{PublishSource, QueueRequest, ReplyTo};
+use crate::base::requests::{QueueRequest, ReplyTo};
 use crate::cluster::queue_requests::ForwardedRequest;
 
 /// Approximate memory of a request besides its messages.
@@ -208,9 +209,7 @@ impl InFlight {
         for (_, pending) in self.requests.range_mut(..self.next_unsent) {
             // Targets recognise committed messages by their key.
             if let QueueRequest::Publish {
-                batch,
-                source: PublishSource::DeadLetters | PublishSource::AtLeastOnce,
-                ..
+                batch, source: Source::DeadLetters | Source::AtLeastOnce, ..
             } = &mut pending.request
             {
                 batch.records = mark_as_duplicates(&batch.records);

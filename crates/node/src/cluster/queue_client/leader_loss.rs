@@ -17,6 +17,7 @@ use std::sync::Arc;
 use warren_config::Config;
 use warren_config::Minority;
 use warren_core::broker::ids::Home;
+use warren_core::broker::source::Source;
 use warren_core::broker::topology::QueueEntry;
 
 use super::QueueClient;
@@ -25,7 +26,7 @@ use super::in_flight::{InFlight, PendingRequest};
 use crate::base::connections::Connections;
 use crate::base::inputs::ClientInput;
 use crate::base::refused_publishes::RefusalReason;
-use crate::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::base::resources::Resources;
 use crate::cluster::queue_requests::QueueHome;
 
@@ -166,8 +167,8 @@ impl QueueClient {
         else {
             return false;
         };
-        let is_lasting = |queue: &Arc<QueueEntry>| queue.survives_restart() && queue.vhost_queue.is_none();
-        matches!(source, PublishSource::DeadLetters | PublishSource::AtLeastOnce)
+        let is_lasting = |queue: &Arc<QueueEntry>| queue.survives_restart() && !queue.role.belongs_to_vhost();
+        matches!(source, Source::DeadLetters | Source::AtLeastOnce)
             && self.has_outage()
             && self.shared.is_up_to_date(self.now_ms)
             && tickets.iter().all(|ticket| ticket.as_ref().is_some_and(|ticket| ticket.sender().is_some()))

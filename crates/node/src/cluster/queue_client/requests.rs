@@ -6,12 +6,13 @@ use warren_core::broker::batch::Batch;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{ConsumerId, SeqRange};
+use warren_core::broker::source::Source;
 
 use super::QueueClient;
 use super::consumers::ConsumerState;
 use super::in_flight::PendingRequest;
 use crate::base::inputs::ShardInput;
-use crate::base::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
+use crate::base::requests::{Leadership, QueueRequest, ReplyTo};
 
 impl QueueClient {
     pub(super) fn handle_request(&mut self, input: ShardInput) {
@@ -80,7 +81,7 @@ impl QueueClient {
         &mut self,
         queue: QueueId,
         batch: Batch,
-        source: PublishSource,
+        source: Source,
         leadership: Option<Leadership>,
         reply_to: ReplyTo,
     ) {

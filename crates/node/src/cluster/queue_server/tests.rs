@@ -5,10 +5,11 @@ use std::sync::Arc;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{ConsumerSpec, Delivery, DeliveryEntry, QueueCounts};
+use warren_core::broker::source::Source;
 
 use super::QueueServer;
 use crate::base::inputs::{ClientInput, ClientLink, ShardInput};
-use crate::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::base::shared::Shared;
 use crate::cluster::handle::QueueServerInput;
 use crate::cluster::peer::LinkState;
@@ -126,7 +127,7 @@ fn requests_wait_for_the_metadata_that_their_sender_knows() {
 #[test]
 fn publishes_complete_after_the_shard_and_rejections_contain_positions() {
     let mut server = TestServer::new();
-    let publish = |ids| QueueRequest::publish(batch(ids, true), PublishSource::Publisher);
+    let publish = |ids| QueueRequest::publish(batch(ids, true), Source::Publisher);
     server.forward(1, 0, vec![publish(0..2), publish(2..6)]);
     let mut inputs = server.shard().into_iter();
     let mut reply_to = || match inputs.next() {
@@ -152,10 +153,10 @@ fn publishes_complete_after_the_shard_and_rejections_contain_positions() {
 #[test]
 fn moved_messages_keep_their_source() {
     let mut server = TestServer::new();
-    server.forward(1, 0, vec![QueueRequest::publish(batch(0..1, true), PublishSource::Transfer)]);
+    server.forward(1, 0, vec![QueueRequest::publish(batch(0..1, true), Source::Move)]);
     let Some(ShardInput::Request(
         _,
-        QueueRequest::Publish { source: PublishSource::Transfer, .. },
+        QueueRequest::Publish { source: Source::Move, .. },
         ReplyTo::Publisher(client, confirm),
     )) = server.shard().pop()
     else {
@@ -172,7 +173,7 @@ fn moved_messages_keep_their_source() {
 fn a_pending_dead_letter_does_not_delay_other_requests() {
     let mut server = TestServer::new();
     let publish = |source| QueueRequest::publish(batch(0..1, true), source);
-    server.forward(1, 0, vec![publish(PublishSource::DeadLetters), publish(PublishSource::Publisher)]);
+    server.forward(1, 0, vec![publish(Source::DeadLetters), publish(Source::Publisher)]);
     let mut inputs = server.shard();
     let Some(ShardInput::Request(_, QueueRequest::Publish { .. }, ReplyTo::Publisher(client, confirm))) =
         inputs.pop()
@@ -181,7 +182,7 @@ fn a_pending_dead_letter_does_not_delay_other_requests() {
     };
     let Some(ShardInput::Request(
         _,
-        QueueRequest::Publish { source: PublishSource::DeadLetters, .. },
+        QueueRequest::Publish { source: Source::DeadLetters, .. },
         ReplyTo::Tickets(tickets),
     )) = inputs.pop()
     else {
@@ -196,7 +197,7 @@ fn a_pending_dead_letter_does_not_delay_other_requests() {
 #[test]
 fn repeated_requests_are_not_executed_again() {
     let mut server = TestServer::new();
-    let publish = || QueueRequest::publish(batch(0..1, true), PublishSource::Publisher);
+    let publish = || QueueRequest::publish(batch(0..1, true), Source::Publisher);
     server.forward(1, 0, vec![publish()]);
     assert_eq!(server.shard().len(), 1);
     server.forward(1, 0, vec![publish(), publish()]);

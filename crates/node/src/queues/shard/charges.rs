@@ -7,10 +7,11 @@ use std::sync::Arc;
 use warren_core::broker::arguments::Overflow;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{Charges, Queue, QueueCommand, Usage};
+use warren_core::broker::source::Source;
+use warren_core::broker::source::Storage;
 
 use super::{Shard, Slot};
 use crate::base::refused_publishes::RefusalReason;
-use crate::base::requests::PublishSource;
 use crate::base::resources::storage_accounts::Account;
 
 /// A queue is measured again when its size or its length may have changed by one part in this number. So the work for
@@ -97,7 +98,7 @@ impl Shard {
     pub(super) fn with_charges<T>(
         &mut self,
         id: QueueId,
-        source: PublishSource,
+        source: Source,
         work: impl FnOnce(&mut Self) -> T,
     ) -> (T, bool) {
         let Some(charges) = self.charges(id, source) else { return (work(self), false) };
@@ -112,22 +113,13 @@ impl Shard {
 
     /// Returns `None` if no account limits these messages.
     #[inline(always)]
-    fn charges(&self, id: QueueId, source: PublishSource) -> Option<Charges> {
+    fn charges(&self, id: QueueId, source: Source) -> Option<Charges> {
         let slot = self.slots.get(&id).filter(|slot| slot.takes_commands())?;
         let account = &slot.meter.account;
-        let room_bytes = match source {
-            PublishSource::Publisher | PublishSource::Shovel | PublishSource::Restore { .. } => {
-                account.room_bytes()
-            }
-            // The vhost stores these already, and a refusal would only turn them into undeliverable messages.
-            PublishSource::DeadLetters | PublishSource::AtLeastOnce => u64::MAX,
-            // A job asks the account before it sends, because only it knows whether it adds copies (`routed_transfers.rs`).
-            // The other three were admitted earlier, and cannot be refused any more.
-            PublishSource::Transfer
-            | PublishSource::FanOut
-            | PublishSource::HalfMessage(_)
-            | PublishSource::Transaction(_)
-            | PublishSource::Migration { .. } => return None,
+        let room_bytes = match source.rules().storage {
+            Storage::New => account.room_bytes(),
+            Storage::Stored => u64::MAX,
+            Storage::Copied | Storage::Moved | Storage::Admitted => return None,
         };
         if !slot.limits_dead_letters() {
             return (room_bytes != u64::MAX).then_some(Charges { room_bytes, dead_letters: None });
@@ -164,7 +156,7 @@ impl Shard {
             RefusalReason::VhostFull
         } else if has_waiting {
             RefusalReason::DeadLettersWaiting
-        } else if entry.delay_queue_of.is_some() {
+        } else if entry.role.serves_exchange() {
             RefusalReason::ExchangeRefused
         } else {
             RefusalReason::QueueFull

@@ -14,6 +14,7 @@ use warren_core::broker::ids::{Home, QueueId};
 use warren_core::broker::queue::{
     CommitKey, CommitPart, ForwardedPart, Forwards, PartRefusal, Queue, QueueCommand, Reserved,
 };
+use warren_core::broker::source::Source;
 use warren_core::broker::topology::QueueEntry;
 use warren_machine::sometimes;
 
@@ -23,7 +24,7 @@ use super::deletion::WaitingDeletions;
 use super::half_messages::CommitConfirms;
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::inputs::{ReservationRequest, ShardInput, TransactionInput};
-use crate::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::base::ticket::{Origin, Ticket};
 
 /// Work of a shard that waits for commits.
@@ -201,8 +202,8 @@ impl Shard {
             true => queue.check_commit(&part, now_ms, effects).map(|()| None),
             false => queue.reserve(part, forwards, now_ms, effects).map(Some),
         };
-        let (decided, _) = self
-            .with_charges(id, PublishSource::Publisher, |shard| shard.run_on_queue(id, None, now_ms, decide));
+        let (decided, _) =
+            self.with_charges(id, Source::Publisher, |shard| shard.run_on_queue(id, None, now_ms, decide));
         match decided {
             Some(Ok(reserved)) => Ok(reserved),
             Some(Err(PartRefusal::Returned)) => Err(CommitRefusal::Returned(id)),
@@ -271,7 +272,7 @@ impl Shard {
             ticket.split_target(batch.count as usize);
             match target {
                 Some(target) => {
-                    self.transfers.batches.add_batch(PublishSource::Transaction(key), target, batch, &ticket);
+                    self.transfers.batches.add_batch(Source::Transaction(key), target, batch, &ticket);
                 }
                 None => batch::split_records(batch.records)
                     .for_each(|record| Arc::clone(&ticket).refuse(id, record)),

@@ -6,11 +6,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use warren_core::broker::arguments::Overflow;
 use warren_core::broker::batch::{self, Message};
 use warren_core::broker::dead_letter::death_count;
 use warren_core::broker::ids::{QueueId, TargetQueue};
 use warren_core::broker::queue::{DeathReason, QueueCommand};
+use warren_core::broker::role::QueueRole;
+use warren_core::broker::source::Source;
 use warren_core::broker::topology::{QueueEntry, Topology};
 use warren_core::broker::undeliverable::Reason;
 use warren_machine::sometimes;
@@ -22,7 +23,7 @@ use super::undeliverable::UndeliverableMessages;
 use super::{Shard, Slot};
 use crate::base::hold::Held;
 use crate::base::queue_mailboxes::QueueMailboxes;
-use crate::base::requests::{Leadership, PublishSource};
+use crate::base::requests::Leadership;
 use crate::base::resources::disk_budget::copied_bytes;
 use crate::base::shared::Shared;
 use crate::base::statistics::FailureRecorder;
@@ -122,13 +123,7 @@ impl Transfers {
         copies: u32,
         ticket: Option<&Arc<Ticket>>,
     ) {
-        self.batches.add(PublishSource::DeadLetters, targets, message, copies, ticket);
-    }
-}
-
-impl Slot {
-    pub(super) fn drops_head(&self) -> bool {
-        self.entry.settings.overflow == Overflow::DropHead
+        self.batches.add(Source::DeadLetters, targets, message, copies, ticket);
     }
 }
 
@@ -251,7 +246,7 @@ impl Shard {
         self.transfers.blocked.remove(&source.id);
         self.transfers.sent_while_full.remove(&source.id);
         // The queue of an exchange is deleted on request, with all messages that wait in it.
-        if count > 0 && source.delay_queue_of.is_none() {
+        if count > 0 && !source.role.serves_exchange() {
             self.shared.statistics.count_undeliverable(0, count);
             tracing::warn!(
                 vhost = &*source.vhost,
@@ -373,8 +368,8 @@ impl Shard {
                     );
                 }
                 let key = seq.and_then(|seq| self.slots.get(&source.id)?.queue.commit_key(source.id, seq));
-                let of_dead_letters = PublishSource::of_dead_letters(ticket.is_at_least_once());
-                let way = key.map_or(of_dead_letters, PublishSource::HalfMessage);
+                let of_dead_letters = Source::of_dead_letters(ticket.is_at_least_once());
+                let way = key.map_or(of_dead_letters, Source::HalfMessage);
                 transfer.add_to(&mut self.transfers, way, &targets, copies, Some(&ticket), now_ms);
             }
             Err(failure) if pending.ticket.is_some() => {
@@ -395,14 +390,7 @@ impl Shard {
                 );
                 if failure == Reason::NoRoute {
                     // The targets are histories of exchanges, which also record messages that match no queue.
-                    transfer.add_to(
-                        &mut self.transfers,
-                        PublishSource::DeadLetters,
-                        &targets,
-                        0,
-                        None,
-                        now_ms,
-                    );
+                    transfer.add_to(&mut self.transfers, Source::DeadLetters, &targets, 0, None, now_ms);
                 }
             }
         }
@@ -478,7 +466,7 @@ impl Shard {
         }
         let (mut ready, is_group) = (batches.take(), self.log.is_group());
         let waiting =
-            ready.extract_if(.., |batch| is_group || matches!(batch.source(), PublishSource::HalfMessage(_)));
+            ready.extract_if(.., |batch| is_group || matches!(batch.source(), Source::HalfMessage(_)));
         uncommitted.extend(waiting.map(|batch| (self.log.last_index(), batch)));
         let leadership = lease.filter(|(_, until_ms)| now_ms < *until_ms).map(|(leadership, _)| leadership);
         if !is_group || leadership.is_some() {
@@ -547,7 +535,7 @@ fn blocker_of_node(shared: &Shared, is_handing_over: bool, disk_bytes: u64, now_
 /// the exchange is in the same place, the mailbox may be full of commits. Each of them stays there until its message has
 /// arrived, and that message would wait for them to leave.
 fn blocker_of_target(queues: &QueueMailboxes, source: &QueueEntry, target: TargetQueue) -> Option<Blocker> {
-    if queues.is_local(target) || source.settings.features().transactions.is_some() {
+    if queues.is_local(target) || source.role == QueueRole::HalfMessages {
         return Blocker::of_backlog(queues, target);
     }
     let blocker = Blocker::of_backlog(queues, target).or_else(|| Blocker::of_mailbox(queues, target));

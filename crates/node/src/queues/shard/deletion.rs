@@ -207,7 +207,7 @@ impl Slot {
     pub(super) fn log_dropped_messages(&self) {
         let (entry, count) = (&self.entry, self.queue.flow().remaining());
         if count > 0
-            && let Some(exchange) = entry.delay_queue_of.as_deref()
+            && let Some(exchange) = entry.exchange()
         {
             tracing::info!(
                 vhost = &*entry.vhost,

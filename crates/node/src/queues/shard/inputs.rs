@@ -10,6 +10,7 @@ use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{
     ConsumerSpec, Operation, OperationResult, Queue, QueueCommand, QueueCounts,
 };
+use warren_core::broker::source::Source;
 use warren_core::broker::topology::QueueEntry;
 
 use super::deletion::answer_for_closed_queue;
@@ -17,9 +18,7 @@ use super::{Applied, Shard, Slot, queue_options, undeliverable};
 use crate::base::hold::HoldInput;
 use crate::base::inputs::{ClientLink, ShardInput};
 use crate::base::refused_publishes::RefusalReason;
-use crate::base::requests::{
-    ConsumeError, OperatorRequest, PublishSource, QueueRequest, QueueResponse, ReplyTo,
-};
+use crate::base::requests::{ConsumeError, OperatorRequest, QueueRequest, QueueResponse, ReplyTo};
 use crate::base::ticket::Origin;
 use crate::queues::restore::declared_queue;
 
@@ -291,14 +290,7 @@ impl Shard {
     }
 
     #[inline(always)]
-    fn publish(
-        &mut self,
-        id: QueueId,
-        batch: Batch,
-        source: PublishSource,
-        mut reply_to: ReplyTo,
-        now_ms: u64,
-    ) {
+    fn publish(&mut self, id: QueueId, batch: Batch, source: Source, mut reply_to: ReplyTo, now_ms: u64) {
         let count = batch.count;
         if source.is_client() && self.is_deleted(id) {
             self.shared.failures.count_refused(RefusalReason::QueueDeleted, "", None, count.into());
@@ -306,24 +298,8 @@ impl Shard {
         }
         let dead_letters = source.is_final().then(|| batch.clone());
         self.memory.batch_received(batch.records.len());
-        let command = match source {
-            PublishSource::DeadLetters | PublishSource::AtLeastOnce => {
-                QueueCommand::EnqueueDeadLetters(batch)
-            }
-            PublishSource::HalfMessage(key) => {
-                QueueCommand::EnqueueHalfMessage(self.mark_if_in_doubt(id, batch), key)
-            }
-            PublishSource::Transaction(key) => {
-                QueueCommand::EnqueueForwarded(self.mark_if_in_doubt(id, batch), key)
-            }
-            PublishSource::Migration { requeues } => QueueCommand::EnqueueMigrated(batch, requeues),
-            PublishSource::FanOut if self.slots.get(&id).is_some_and(|slot| slot.drops_head()) => {
-                QueueCommand::EnqueueDeadLetters(batch)
-            }
-            PublishSource::Transfer | PublishSource::FanOut => QueueCommand::EnqueueMoved(batch),
-            PublishSource::Restore { first_offset } => QueueCommand::EnqueueRestored(batch, first_offset),
-            PublishSource::Publisher | PublishSource::Shovel => QueueCommand::Enqueue(batch),
-        };
+        let batch = if source.is_commit() { self.mark_if_in_doubt(id, batch) } else { batch };
+        let command = QueueCommand::Enqueue(batch, source);
         let mut applied = Applied::default();
         let (is_applied, has_no_room) = self.with_charges(id, source, |shard| {
             shard.apply_for_sender(id, command, Some(&mut applied), now_ms)

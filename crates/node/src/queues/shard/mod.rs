@@ -68,7 +68,8 @@ use warren_core::broker::ids::QueueId;
 use warren_core::broker::maps::Map;
 use warren_core::broker::queue::{ConsumerId, Effect, Queue, QueueCommand};
 use warren_core::broker::report_timer::ReportTimer;
-use warren_core::broker::topology::{QueueEntry, VhostQueue};
+use warren_core::broker::role::QueueRole;
+use warren_core::broker::topology::QueueEntry;
 
 pub(crate) use self::transfer_routing::route;
 use super::cold::ColdLink;
@@ -211,7 +212,7 @@ impl Shard {
 
     fn insert(&mut self, entry: Arc<QueueEntry>, queue: Queue) {
         let id = entry.id;
-        if entry.vhost_queue == Some(VhostQueue::Undeliverable) {
+        if entry.role == QueueRole::Undeliverable {
             // The limits for undeliverable messages are in the configuration of this node, not in its declaration.
             self.reconfigurations.push_back(Reconfiguration::Queue(Arc::clone(&entry)));
         }

@@ -7,12 +7,13 @@ use warren_core::broker::arguments::Overflow;
 use warren_core::broker::batch;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::DeathReason;
+use warren_core::broker::source::Source;
 use warren_core::broker::topology::QueueEntry;
 use warren_core::broker::undeliverable::Reason;
 
 use super::pending_transfers::PendingTransfer;
 use super::{Shard, Slot, undeliverable};
-use crate::base::requests::{PublishSource, ReplyTo};
+use crate::base::requests::ReplyTo;
 use crate::base::ticket::Ticket;
 
 impl Shard {
@@ -23,7 +24,7 @@ impl Shard {
         &mut self,
         id: QueueId,
         runs: Vec<Bytes>,
-        source: PublishSource,
+        source: Source,
         has_no_room: bool,
         reply_to: ReplyTo,
         now_ms: u64,
@@ -39,7 +40,7 @@ impl Shard {
             slot.entry.settings.overflow == Overflow::RejectPublishDlx
                 && slot.entry.settings.dead_letter_exchange.is_some()
                 && !source.is_operator()
-                && source != PublishSource::Shovel
+                && source != Source::Shovel
                 && !has_no_room
         };
         let records = runs.into_iter().flat_map(batch::split_records);

@@ -8,9 +8,9 @@ use warren_core::broker::dead_letter::{Death, automatic_deaths_after, dead_lette
 use warren_core::broker::exit::Exit;
 use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::queue::DeathReason;
-use warren_core::broker::topology::{
-    QueueEntry, RouteError, RouteInfo, RouteQuery, VhostQueue, remove_repeated_keys,
-};
+use warren_core::broker::role::QueueRole;
+use warren_core::broker::source::Source;
+use warren_core::broker::topology::{QueueEntry, RouteError, RouteInfo, RouteQuery, remove_repeated_keys};
 use warren_core::broker::undeliverable::{Reason, Undeliverable};
 use warren_core::broker::{batch, delay, named};
 use warren_core::protocol::properties::Properties;
@@ -20,7 +20,6 @@ use super::dead_letters::Transfers;
 use super::undeliverable;
 use crate::base::clock::Clock;
 use crate::base::current_topology::CurrentTopology;
-use crate::base::requests::PublishSource;
 use crate::base::routing::route_query;
 use crate::base::shared::Shared;
 use crate::base::ticket::Ticket;
@@ -114,9 +113,9 @@ impl<'a> Transfer<'a> {
         now_ms: u64,
     ) -> (Undeliverable, Message<'_>) {
         let message = self.message(now_ms);
-        let is_orphan = source.vhost_queue == Some(VhostQueue::Orphan);
+        let is_orphan = source.role == QueueRole::Orphan;
         // `BCC` of a message that has waited in an exchange is only in its old header.
-        let routed = if source.delay_queue_of.is_some() { self.original } else { message };
+        let routed = if source.role.serves_exchange() { self.original } else { message };
         let description = Undeliverable {
             original_routing_key: String::from_utf8_lossy(self.original.routing_key).into_owned(),
             queue: matches!(self.cause, Cause::NoWayOn).then(|| source.name.to_string()),
@@ -129,7 +128,7 @@ impl<'a> Transfer<'a> {
             ..undeliverable::describe(clock, &source.object_name(), reason, &routed, now_ms)
         };
         // The message may have reached a delayed exchange through other exchanges.
-        let exchange = source.delay_queue_of.as_deref().map_or(description.exchange, str::to_owned);
+        let exchange = source.exchange().map_or(description.exchange, str::to_owned);
         (Undeliverable { exchange, ..description }, message)
     }
 
@@ -137,7 +136,7 @@ impl<'a> Transfer<'a> {
     pub(super) fn add_to(
         self,
         transfers: &mut Transfers,
-        source: PublishSource,
+        source: Source,
         targets: &[TargetQueue],
         copies: u32,
         ticket: Option<&Arc<Ticket>>,
@@ -167,7 +166,7 @@ impl Transfers {
         now_ms: u64,
         targets: &mut Vec<TargetQueue>,
     ) -> Option<Transfer<'a>> {
-        let Some(exchange) = &source.delay_queue_of else {
+        let Some(exchange) = source.exchange() else {
             return self.dead_letter_transfer(shared, source, reason, record, now_ms, targets);
         };
         let (original, _) = batch::read(record)?;
@@ -180,7 +179,7 @@ impl Transfers {
         let Some(header) = header else {
             return Some(Transfer::failed(original, cause, Reason::InvalidHeaders));
         };
-        if source.vhost_queue == Some(VhostQueue::Orphan) {
+        if source.role == QueueRole::Orphan {
             return Some(Transfer { header, ..Transfer::failed(original, cause, Reason::SourceDeleted) });
         }
         // Keys in `BCC` are used for routing, but are not in the new header.

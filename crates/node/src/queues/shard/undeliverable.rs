@@ -19,7 +19,9 @@ use warren_core::broker::batch::{self, Message};
 use warren_core::broker::exit::Exit;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{Options, Usage};
-use warren_core::broker::topology::{Command, QueueEntry, VhostQueue};
+use warren_core::broker::role::QueueRole;
+use warren_core::broker::source::Source;
+use warren_core::broker::topology::{Command, QueueEntry};
 use warren_core::broker::undeliverable::{ObjectName, Reason, SourceKind, Undeliverable};
 use warren_core::protocol::properties::Properties;
 
@@ -29,7 +31,6 @@ use super::transfer_routing::routing_keys;
 use crate::base::clock::Clock;
 use crate::base::current_topology::CurrentTopology;
 use crate::base::inputs::MetadataInput;
-use crate::base::requests::PublishSource;
 use crate::base::resources::Resources;
 use crate::base::resources::storage_accounts::charged_queue;
 use crate::base::shared::Shared;
@@ -75,7 +76,7 @@ impl UndeliverableMessages {
         }
         self.reports.add(
             source.id,
-            || Source::of(source),
+            || ReportedSource::of(source),
             Event::Undeliverable { reason, is_kept: false },
             1,
         );
@@ -121,7 +122,7 @@ impl UndeliverableMessages {
         }
         ticket.mark_undeliverable(reason);
         shared.statistics.count_undeliverable(1, 0);
-        self.reports.add(source.id, || Source::of(source), Event::Undeliverable { reason, is_kept: true }, 1);
+        self.reports.add(source.id, || ReportedSource::of(source), Event::Undeliverable { reason, is_kept: true }, 1);
         self.keep(shared, key, &source.vhost, wrap(), ticket);
     }
 
@@ -203,7 +204,7 @@ impl UndeliverableMessages {
         let is_kept = is_at_least_once || shared.live_config.load().undeliverable.is_kept;
         shared.statistics.count_undeliverable(1, u64::from(!is_kept));
         let named =
-            || Source { vhost: Arc::clone(&vhost), object: source.clone(), dead_letter_exchange: None };
+            || ReportedSource { vhost: Arc::clone(&vhost), object: source.clone(), dead_letter_exchange: None };
         self.reports.add(target, named, Event::Undeliverable { reason, is_kept }, 1);
         if !is_kept {
             return ticket.target_done();
@@ -262,7 +263,7 @@ impl UndeliverableMessages {
     /// Counts and logs messages that the limits have removed from a queue for undeliverable messages.
     pub(super) fn report_evicted(&mut self, statistics: &Statistics, queue: &Arc<QueueEntry>, count: u64) {
         statistics.count_undeliverable(0, count);
-        self.reports.add(queue.id, || Source::of(queue), Event::Evicted, count);
+        self.reports.add(queue.id, || ReportedSource::of(queue), Event::Evicted, count);
     }
 }
 
@@ -277,7 +278,7 @@ impl Unsent {
         now_ms: u64,
     ) -> bool {
         let vhost = &*self.vhost;
-        let purpose = if is_at_least_once { VhostQueue::AtLeastOnce } else { VhostQueue::Undeliverable };
+        let purpose = if is_at_least_once { QueueRole::AtLeastOnce } else { QueueRole::Undeliverable };
         let topology = shared.topology();
         let (has_vhost, queue) = (topology.has_vhost(vhost), topology.vhost_queue(vhost, purpose).cloned());
         if !has_vhost {
@@ -302,7 +303,7 @@ impl Unsent {
         };
         for (record, ticket) in &self.messages {
             for message in batch::messages(record) {
-                batches.add(PublishSource::DeadLetters, &[target], &message, 0, Some(ticket));
+                batches.add(Source::DeadLetters, &[target], &message, 0, Some(ticket));
             }
         }
         true
@@ -319,7 +320,7 @@ pub(super) fn is_kept(
 ) -> bool {
     // Exchanges store their waiting messages whatever the delivery mode.
     ticket.is_at_least_once()
-        || (is_persistent || source.delay_queue_of.is_some())
+        || (is_persistent || source.role.serves_exchange())
             && live_config.load().undeliverable.is_kept
             && current_topology.snapshot().keeps_undeliverable(source)
 }
@@ -355,7 +356,7 @@ pub(super) fn with_limits(
     config: &Config,
     resources: &Resources,
 ) -> Options {
-    if entry.vhost_queue == Some(VhostQueue::Undeliverable) {
+    if entry.role == QueueRole::Undeliverable {
         options.settings.message_ttl_ms = Some(config.undeliverable.age_max_s * 1000);
         options.settings.max_length_bytes = Some(resources.undeliverable_bytes_max(config));
     }
@@ -365,7 +366,7 @@ pub(super) fn with_limits(
 /// Returns how many messages the limits have removed so far, if this is a queue for undeliverable messages.
 #[inline]
 pub(super) fn evicted(slot: &Slot) -> u64 {
-    if slot.entry.vhost_queue != Some(VhostQueue::Undeliverable) {
+    if slot.entry.role != QueueRole::Undeliverable {
         return 0;
     }
     let flow = slot.queue.flow();
@@ -387,13 +388,13 @@ struct Reports {
 }
 
 /// The object that a log line names. It may no longer exist.
-struct Source {
+struct ReportedSource {
     vhost: Arc<str>,
     object: ObjectName,
     dead_letter_exchange: Option<String>,
 }
 
-impl Source {
+impl ReportedSource {
     fn of(queue: &QueueEntry) -> Self {
         let dead_letter_exchange = queue.settings.dead_letter_exchange.as_deref().map(str::to_owned);
         Self { vhost: Arc::clone(&queue.vhost), object: queue.object_name(), dead_letter_exchange }
@@ -401,13 +402,13 @@ impl Source {
 }
 
 struct Report {
-    source: Source,
+    source: ReportedSource,
     count: u64,
     due_ms: u64,
 }
 
 impl Reports {
-    fn add(&mut self, id: QueueId, source: impl FnOnce() -> Source, event: Event, count: u64) {
+    fn add(&mut self, id: QueueId, source: impl FnOnce() -> ReportedSource, event: Event, count: u64) {
         let report = self.open.entry((id, event)).or_insert_with(|| {
             self.next_ms = Some(0);
             Report { source: source(), count: 0, due_ms: 0 }
@@ -428,7 +429,7 @@ impl Reports {
     }
 }
 
-fn write_line(source: &Source, event: Event, count: u64) {
+fn write_line(source: &ReportedSource, event: Event, count: u64) {
     let vhost = &*source.vhost;
     let Event::Undeliverable { reason, is_kept } = event else {
         return tracing::warn!(

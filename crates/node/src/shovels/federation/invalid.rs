@@ -11,9 +11,11 @@ use amq_protocol::types::AMQPValue;
 use bytes::Bytes;
 use tokio::time::sleep;
 use warren_core::broker::batch::Message;
+use warren_core::broker::role::QueueRole;
 use warren_core::broker::shovel::HeaderEditor;
 use warren_core::broker::shovel::federation::{Link, LinkKind};
-use warren_core::broker::topology::{Command, VhostQueue};
+use warren_core::broker::source::Source;
+use warren_core::broker::topology::Command;
 use warren_core::broker::undeliverable::{ObjectName, Reason, SourceKind};
 use warren_core::protocol::properties::{self, Properties};
 use warren_core::protocol::server_frames::ReceivedMessage;
@@ -21,7 +23,6 @@ use warren_core::protocol::table;
 
 use super::RETRY_INTERVAL;
 use crate::base::events::topology::INTERNAL_USER;
-use crate::base::requests::PublishSource;
 use crate::base::shared::Shared;
 use crate::base::ticket::MissingCopy;
 use crate::queues::transfer::TaskTransfers;
@@ -110,7 +111,7 @@ fn header_with_reason(editor: &HeaderEditor<'_>, message: &ReceivedMessage, reas
 /// Returns `None` if the attempt has failed.
 async fn store(shared: &Shared, link: &Link, record: &Bytes) -> Option<()> {
     // A shard groups such messages by the queue that lacks them. An exchange has none, so the one for them stands in.
-    let own_queue = || shared.topology().vhost_queue(link.vhost(), VhostQueue::Undeliverable).cloned();
+    let own_queue = || shared.topology().vhost_queue(link.vhost(), QueueRole::Undeliverable).cloned();
     if own_queue().is_none() {
         let create =
             Command::CreateUndeliverableQueue { vhost: link.vhost().to_owned(), is_at_least_once: false };
@@ -123,7 +124,7 @@ async fn store(shared: &Shared, link: &Link, record: &Bytes) -> Option<()> {
         }
     };
     let (name, mut transfers) =
-        (ObjectName { kind, name: link.object().into() }, TaskTransfers::new(PublishSource::Transfer));
+        (ObjectName { kind, name: link.object().into() }, TaskTransfers::new(Source::Move));
     transfers.add_missing(MissingCopy {
         vhost: link.vhost().into(),
         source: name.clone(),

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use warren_core::broker::batch::{Batch, Message};
 use warren_core::broker::queue::record::{LogRecord, encode};
 use warren_core::broker::queue::{Changes, CommitPart, Effect, Forwards, GetReply, Options, QueueCommand};
+use warren_core::broker::source::Source;
 use warren_core::broker::topology::{self, Destination};
 use warren_storage::{Append, ColdOptions, SyncPolicy, open_directory};
 
@@ -201,9 +202,9 @@ fn a_truncated_log_contains_transactions_completely_or_not_at_all() {
 /// Writes a checkpoint of a queue that had reserved the sequence numbers 3 and 4 for a transaction.
 fn checkpoint_with_reservation(dir: &Path, id: QueueId, is_filled: bool) {
     let (mut queue, mut effects) = (durable_queue(), Vec::new());
-    queue.apply(QueueCommand::Enqueue(batch(3)), 1000, &mut effects);
+    queue.apply(QueueCommand::Enqueue(batch(3), Source::Publisher), 1000, &mut effects);
     let number = reserve(&mut queue);
-    queue.apply(QueueCommand::Enqueue(batch(1)), 1000, &mut effects);
+    queue.apply(QueueCommand::Enqueue(batch(1), Source::Publisher), 1000, &mut effects);
 
     if is_filled {
         queue.apply(QueueCommand::Commit(number), 1000, &mut effects);
@@ -231,7 +232,7 @@ fn a_missing_chunk_does_not_prevent_the_start() {
     let (queues, rows) = declared_queues_with(&limited);
     // Written before the limit is known, so recovery must count the bytes in the chunk.
     let mut queue = Queue::new(Options { durable: true, ..Options::default() }, 1000);
-    queue.apply(QueueCommand::Enqueue(batch(3)), 1000, &mut Vec::new());
+    queue.apply(QueueCommand::Enqueue(batch(3), Source::Publisher), 1000, &mut Vec::new());
     let mut write = ColdBatch::new();
     write.put_queue(queues[0].0, &queue.row());
     for chunk in queue.checkpoint() {
@@ -251,7 +252,7 @@ fn a_missing_chunk_does_not_prevent_the_start() {
 fn chunks_of_deleted_queues_are_deleted_even_without_a_row() {
     let (queues, rows) = declared_queues();
     let mut queue = Queue::new(Options { durable: true, ..Options::default() }, 1000);
-    queue.apply(QueueCommand::Enqueue(batch(3)), 1000, &mut Vec::new());
+    queue.apply(QueueCommand::Enqueue(batch(3), Source::Publisher), 1000, &mut Vec::new());
     let mut write = ColdBatch::new();
     for chunk in queue.checkpoint() {
         for id in [queues[0], QueueId(7), QueueId(8)] {

@@ -14,6 +14,7 @@ use crate::broker::queue::Options;
 use crate::broker::queue::effect::{DeathReason, Effect};
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Segment, SegmentPosition, to_usize};
+use crate::broker::role::QueueRole;
 use crate::broker::seq_set::SeqSet;
 
 /// Maximum number of a queue's dead letters and delayed messages that are in flight to their targets.
@@ -168,7 +169,7 @@ impl DeadLetters {
     }
 
     pub(in crate::broker::queue) fn configure(&mut self, options: &Options) {
-        (self.is_enabled, self.belongs_to_exchange) = (options.dead_letters, options.belongs_to_exchange());
+        (self.is_enabled, self.belongs_to_exchange) = (options.dead_letters, options.role.serves_exchange());
     }
 
     pub(in crate::broker::queue) fn may_have_sent(
@@ -179,7 +180,7 @@ impl DeadLetters {
         reason: DeathReason,
         record: &[u8],
     ) -> bool {
-        if options.features().transactions.is_some() {
+        if options.role == QueueRole::HalfMessages {
             // A half message leaves only after its commit, whose number says when that was.
             return states
                 .store

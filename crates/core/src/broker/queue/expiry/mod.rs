@@ -90,7 +90,7 @@ impl Queue {
         if self.options.dead_letters {
             self.states.cover_expiry(now_ms);
         }
-        let is_record_full = self.options.belongs_to_exchange()
+        let is_record_full = self.options.role.serves_exchange()
             && left.is_multiple_of(8)
             && *left < MESSAGES_PER_STEP
             && self.states.store.unlogged_bytes() > LOGGED_BYTES_PER_STEP;

@@ -1,4 +1,4 @@
-//! The one sequence of checks for new messages, whichever way they come.
+//! The one sequence of checks for new messages, whatever their source.
 //!
 //! A [`Gate`] judges each message: first its sequence number, then its ID, then the limits. The order matters. A
 //! repetition of a stored message must be confirmed even if the queue is full, or its publisher would repeat it without
@@ -7,12 +7,9 @@
 //! The gate changes nothing. A publish stores each run of accepted messages at once (`publishing`). A transaction passes
 //! the gate as a whole, and stores them when it is logged (`commits`).
 //!
-//! [`Way::rules`] is the table of `docs/reference/ways-into-a-queue.md`. Two questions decide a row. Can the sender be
-//! refused and keep the message? Then a tenant's share applies. Does the sender repeat messages whose fate it does not
-//! know? Only then a known ID or sequence number shows a duplicate. A dead letter or a moved message with a known ID may
-//! well be the only copy that is left.
+//! [`Source::rules`] says which checks apply.
 //!
-//! A migration has no row here: the messages of a predecessor have passed all checks there, and are always stored.
+//! A migration passes no gate: the messages of a predecessor have passed all checks there, and are always stored.
 
 use super::producers::sequence_of;
 use crate::broker::batch::{self, Batch, Message};
@@ -21,62 +18,10 @@ use crate::broker::maps::{Map, Set};
 use crate::broker::queue::kinds::TenantShares;
 use crate::broker::queue::store::NameHash;
 use crate::broker::queue::{Queue, SeqRange};
+use crate::broker::role::QueueRole;
 use crate::broker::seq_set::SeqSet;
-
-/// How messages reach a queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::broker::queue) enum Way {
-    /// From a client. A shovel is a client too, possibly of another broker.
-    Publish,
-    /// From `tx.commit`.
-    Transaction,
-    /// From a `tx.commit` that another place has decided, after this queue had agreed.
-    DecidedTransaction,
-    /// A dead letter, or a message whose delay has ended.
-    DeadLetter,
-    /// A half message that its producer has committed.
-    Commit,
-    /// An operator's move, copy or redrive.
-    Job,
-    /// From a backup. A tenant's share does not apply: it was checked when the messages first arrived, and a tenant may
-    /// have had the queue to itself then.
-    Restore,
-}
-
-/// The fate of a message for which a length limit leaves no room.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::broker::queue) enum WhenFull {
-    /// `x-overflow` decides: it pushes out the oldest message, or is refused.
-    Overflow,
-    /// A message for a full queue is refused, also with `drop-head`, so that no message is lost.
-    Refuse,
-    /// A message for a full queue is stored. With `drop-head` it pushes out the oldest message.
-    Store,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(in crate::broker::queue) struct Rules {
-    pub(in crate::broker::queue) when_full: WhenFull,
-    /// With `reject-publish`, a tenant that has more than its share of the limit is refused.
-    pub(in crate::broker::queue) limits_tenants: bool,
-    /// Deduplication and producer sequences drop repeated messages.
-    pub(in crate::broker::queue) drops_duplicates: bool,
-}
-
-impl Way {
-    #[inline]
-    pub(in crate::broker::queue) const fn rules(self) -> Rules {
-        let (when_full, limits_tenants, drops_duplicates) = match self {
-            Self::Publish | Self::Transaction => (WhenFull::Overflow, true, true),
-            Self::DecidedTransaction => (WhenFull::Store, false, true),
-            Self::DeadLetter => (WhenFull::Overflow, false, false),
-            Self::Job => (WhenFull::Refuse, true, false),
-            Self::Restore => (WhenFull::Refuse, false, false),
-            Self::Commit => (WhenFull::Store, false, false),
-        };
-        Rules { when_full, limits_tenants, drops_duplicates }
-    }
-}
+use crate::broker::source::Source;
+use crate::broker::source::{Rules, WhenFull};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::broker::queue) enum Verdict {
@@ -143,17 +88,17 @@ pub(in crate::broker::queue) struct Gate<'q> {
 impl Queue {
     /// Whether a gate could do anything but accept.
     #[inline]
-    pub(in crate::broker::queue) fn has_checks(&self, way: Way) -> bool {
+    pub(in crate::broker::queue) fn has_checks(&self, source: Source) -> bool {
         self.options.drops_duplicates()
-            || self.options.features().keeps_retained
-            || self.may_refuse(way)
+            || self.options.role == QueueRole::Retained
+            || self.may_refuse(source)
             || self.states.limits().charges().is_some()
     }
 
-    /// Whether a length limit can refuse messages that come this way.
+    /// Whether a length limit can refuse messages of this source.
     #[inline]
-    fn may_refuse(&self, way: Way) -> bool {
-        match way.rules().when_full {
+    fn may_refuse(&self, source: Source) -> bool {
+        match source.rules().when_full {
             WhenFull::Overflow => self.states.limits().may_reject(),
             WhenFull::Refuse => {
                 self.options.settings.max_length.or(self.options.settings.max_length_bytes).is_some()
@@ -166,13 +111,13 @@ impl Queue {
     /// `producers_max` is the result of [`Self::make_room_for_producers`].
     pub(in crate::broker::queue) fn gate<'q>(
         &'q self,
-        way: Way,
+        source: Source,
         producers_max: u64,
         settled: &'q [SeqRange],
         now_ms: u64,
     ) -> Gate<'q> {
-        let (rules, may_reject) = (way.rules(), self.states.limits().may_reject());
-        let usage = self.may_refuse(way).then(|| match may_reject {
+        let (rules, may_reject) = (source.rules(), self.states.limits().may_reject());
+        let usage = self.may_refuse(source).then(|| match may_reject {
             true => {
                 let ((count, bytes), charged) =
                     (self.states.usage_with_reservations(), self.charged_dead_letters());

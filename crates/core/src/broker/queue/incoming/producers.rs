@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::admission::{Verdict, Way};
+use super::admission::Verdict;
 use crate::broker::arguments::SequenceMode;
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::maps::{Map, Set};
@@ -14,6 +14,7 @@ use crate::broker::queue::operators::operations::first_by_key;
 use crate::broker::queue::store::{Change, Producer, Producers};
 use crate::broker::queue::{Effect, Notice, Queue};
 use crate::broker::report_timer::ReportTimer;
+use crate::broker::source::Source;
 use crate::protocol::{properties, table};
 
 /// A range is reported when it has been missing for this time.
@@ -193,11 +194,11 @@ impl Queue {
     /// producers that the queue may have. It stays above a limit that a policy has lowered, until enough are unseen.
     pub(in crate::broker::queue) fn make_room_for_producers(
         &mut self,
-        way: Way,
+        source: Source,
         batch: &Batch,
         now_ms: u64,
     ) -> u64 {
-        let Some(settings) = self.options.features().producers.filter(|_| way.rules().drops_duplicates)
+        let Some(settings) = self.options.features().producers.filter(|_| source.rules().drops_duplicates)
         else {
             return 0;
         };
@@ -260,13 +261,13 @@ impl Queue {
     /// leaves no number, but keeps its producer from being forgotten.
     pub(in crate::broker::queue) fn add_sequence_changes(
         &mut self,
-        way: Way,
+        source: Source,
         run: &Batch,
         verdict: Verdict,
         now_ms: u64,
         changes: &mut Vec<Change>,
     ) {
-        if self.options.features().producers.is_none() || !way.rules().drops_duplicates {
+        if self.options.features().producers.is_none() || !source.rules().drops_duplicates {
             return;
         }
         for message in batch::messages(&run.records) {

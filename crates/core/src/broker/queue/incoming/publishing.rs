@@ -1,28 +1,60 @@
 //! The way of new messages into a queue: through the checks of `admission`, into their lanes, and to consumers.
 
-use super::admission::{Verdict, Way};
+use super::admission::Verdict;
 use super::priorities::split_by_priority;
 use crate::broker::batch::Batch;
 use crate::broker::exit::Exit;
 use crate::broker::queue::ranks::LaneUse;
 use crate::broker::queue::store::{Change, base_of};
 use crate::broker::queue::{CommitKey, Effect, Priorities, Queue};
+use crate::broker::role::QueueRole;
+use crate::broker::source::Source;
 use crate::broker::trace::Event;
 
 impl Queue {
-    /// Enqueues the messages that pass the checks of their way, drops duplicates and rejects the others. `position` is
+    /// Handles the messages of an `Enqueue` command.
+    #[inline(always)]
+    pub(in crate::broker::queue) fn receive(
+        &mut self,
+        batch: Batch,
+        source: Source,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        match source {
+            Source::Publisher | Source::Shovel if self.options.role.serves_exchange() => {
+                self.enqueue_waiting(batch, now_ms, effects);
+            }
+            Source::HalfMessage(key) | Source::Transaction(key) => {
+                self.enqueue_committed(source, key, batch, now_ms, effects);
+            }
+            Source::Migration { requeues } => self.enqueue_migrated(&batch, requeues, now_ms, effects),
+            Source::Restore { first_offset: None } => self.enqueue_restored(batch, now_ms, effects),
+            // A stream has taken an offset that it can use out of the command.
+            Source::Restore { first_offset: Some(_) } => {
+                effects.push(Effect::PublishRejected {
+                    position: 0,
+                    count: batch.count,
+                    records: batch.records,
+                });
+            }
+            _ => self.admit(source, batch, 0, now_ms, effects),
+        }
+    }
+
+    /// Enqueues the messages that pass the checks of their source, drops duplicates and rejects the others. `position` is
     /// that of the first message in the original batch.
     #[inline]
     pub(in crate::broker::queue) fn admit(
         &mut self,
-        way: Way,
+        source: Source,
         batch: Batch,
         position: u32,
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) {
-        if self.has_checks(way) {
-            self.admit_runs(way, batch, position, now_ms, effects);
+        if self.has_checks(source) {
+            self.admit_runs(source, batch, position, now_ms, effects);
         } else {
             self.enqueue(batch, now_ms, effects);
         }
@@ -31,20 +63,20 @@ impl Queue {
     #[inline(never)]
     fn admit_runs(
         &mut self,
-        way: Way,
+        source: Source,
         mut rest: Batch,
         mut position: u32,
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) {
-        if self.options.features().keeps_retained {
+        if self.options.role == QueueRole::Retained {
             return self.store_retained(&rest, now_ms, effects);
         }
-        let producers_max = self.make_room_for_producers(way, &rest, now_ms);
+        let producers_max = self.make_room_for_producers(source, &rest, now_ms);
         while rest.count > 0 {
-            let (run, verdict) = self.gate(way, producers_max, &[], now_ms).split_run(&mut rest);
+            let (run, verdict) = self.gate(source, producers_max, &[], now_ms).split_run(&mut rest);
             let (count, mut changes) = (run.count, Vec::new());
-            self.add_sequence_changes(way, &run, verdict, now_ms, &mut changes);
+            self.add_sequence_changes(source, &run, verdict, now_ms, &mut changes);
             changes.iter().for_each(|change| self.states.store.record(change));
             self.note_sequences(&changes, run.publisher, now_ms, effects);
             match verdict {
@@ -69,23 +101,18 @@ impl Queue {
     }
 
     /// Enqueues messages from a backup.
-    pub(in crate::broker::queue) fn enqueue_restored(
-        &mut self,
-        batch: Batch,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) {
+    fn enqueue_restored(&mut self, batch: Batch, now_ms: u64, effects: &mut Vec<Effect>) {
         // New messages are offered to consumers before they can expire, but these may have expired long ago.
         self.has_overdue_messages = true;
-        self.admit(Way::Restore, batch, 0, now_ms, effects);
+        self.admit(Source::Restore { first_offset: None }, batch, 0, now_ms, effects);
         self.expire(now_ms, effects);
         self.serve_consumers(effects);
     }
 
     /// Enqueues committed messages of another queue, unless they have arrived before.
-    pub(in crate::broker::queue) fn enqueue_committed(
+    fn enqueue_committed(
         &mut self,
-        way: Way,
+        source: Source,
         key: CommitKey,
         mut batch: Batch,
         now_ms: u64,
@@ -95,10 +122,10 @@ impl Queue {
             self.drop_duplicates(batch.count.into(), effects);
         } else {
             self.states.store.record(&Change::Arrived(key, now_ms));
-            if way == Way::Commit && self.options.belongs_to_exchange() {
+            if matches!(source, Source::HalfMessage(_)) && self.options.role.serves_exchange() {
                 batch = self.delay_committed(&batch);
             }
-            self.admit(way, batch, 0, now_ms, effects);
+            self.admit(source, batch, 0, now_ms, effects);
         }
         effects.push(Effect::SyncNow);
     }

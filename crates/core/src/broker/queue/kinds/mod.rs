@@ -26,6 +26,7 @@ use super::store::{Change, Layout};
 use super::{ConsumerId, DeathReason, Effect, ProducerStats, Queue};
 use super::{LastReader, Options};
 use crate::broker::batch::{self, Batch, Message};
+use crate::broker::role::QueueRole;
 use crate::broker::trace::Event;
 pub(super) use keyed::TenantShares;
 pub use keyed::{GroupInfo, GroupStats, TenantInfo, TenantStats};
@@ -135,7 +136,7 @@ impl Queue {
     #[inline]
     #[must_use]
     pub fn has_features(&self) -> bool {
-        self.options.settings.features.is_some()
+        self.options.uses_features()
             || self.states.store.has_tables()
             || self.consumers.grace_ends_at_ms.is_some()
     }
@@ -147,7 +148,7 @@ impl Queue {
         self.kind = match std::mem::take(&mut self.kind) {
             kind @ (Kind::Stream(_) | Kind::Waiting(_)) => kind,
             _ if layout.is_stream => Kind::Stream(Box::default()),
-            _ if self.options.belongs_to_exchange() => Kind::Waiting(Box::default()),
+            _ if self.options.role.serves_exchange() => Kind::Waiting(Box::default()),
             _ if groups.is_none() && layout.tenants.is_none() => {
                 self.states.watch.stop();
                 Kind::InOrder
@@ -230,7 +231,7 @@ impl Queue {
     pub(super) fn expire_ready(&mut self, seq: u64, now_ms: u64, effects: &mut Vec<Effect>) {
         match self.kind {
             _ if !self.states.is_ready(seq) => {}
-            Kind::Waiting(_) if self.options.features().transactions.is_some() => {
+            Kind::Waiting(_) if self.options.role == QueueRole::HalfMessages => {
                 self.check_half_message(seq, now_ms, effects);
             }
             Kind::Waiting(_) => {
@@ -350,7 +351,10 @@ impl Queue {
                 groups: kind.groups().map(|groups| groups.stats(states, is_stalled(states, options))),
                 tenants: kind.tenants().map(|tenants| tenants.stats(states, now_ms)),
                 producers: self.producer_stats(),
-                waiting: options.belongs_to_exchange().then(|| WaitingStats::new(states, failed, to_unix_ms)),
+                waiting: options
+                    .role
+                    .serves_exchange()
+                    .then(|| WaitingStats::new(states, failed, to_unix_ms)),
                 is_policy_waiting: self.is_layout_waiting,
                 pending_commits: self.pending_commits(),
             })

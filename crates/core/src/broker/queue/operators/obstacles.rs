@@ -172,7 +172,7 @@ impl Queue {
                 && states.store.segments().all(|it| it.alive() == 0 || it.has_due_times())
         };
         options.dead_letters
-            && !options.belongs_to_exchange()
+            && !options.role.serves_exchange()
             && !states.store.had_consumer()
             && !states.has_finished_deliveries()
             && (options.settings.message_ttl_ms.is_some() || have_expirations())

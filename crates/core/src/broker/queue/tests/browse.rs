@@ -5,6 +5,7 @@ use super::*;
 use crate::broker::batch::{Batch, Message};
 use crate::broker::exit::Exit;
 use crate::broker::queue::{BrowseRequest, Changes, MessageState, Priorities};
+use crate::broker::source::Source;
 
 const ALL: BrowseRequest = BrowseRequest { from: 0, skip: 0, messages_max: 100, bytes_max: usize::MAX };
 
@@ -15,7 +16,7 @@ fn filled(options: Options, priorities: &[u8]) -> Queue {
         let mut records = Vec::new();
         Message { body: &body, priority: Some(*priority), persistent: true, ..Message::default() }
             .encode(&mut records);
-        apply(&mut queue, QueueCommand::Enqueue(Batch::new(records, 1, 1)));
+        apply(&mut queue, QueueCommand::Enqueue(Batch::new(records, 1, 1), Source::Publisher));
     }
     queue
 }
@@ -73,7 +74,7 @@ fn browsing_starts_with_the_highest_priority() {
     for priority in [9, 7, 1] {
         let mut records = Vec::new();
         Message { body: &[77], priority: Some(priority), ..Message::default() }.encode(&mut records);
-        apply(&mut queue, QueueCommand::Enqueue(Batch::new(records, 1, 0)));
+        apply(&mut queue, QueueCommand::Enqueue(Batch::new(records, 1, 0), Source::Publisher));
     }
     let later: Vec<_> = seqs(&queue, ALL).into_iter().filter(|seq| !before.contains(seq)).collect();
     assert_eq!(later.len(), 3);

@@ -6,12 +6,17 @@ use crate::broker::arguments::Overflow;
 use crate::broker::batch::{Batch, Message};
 use crate::broker::queue::store::Segment;
 use crate::broker::queue::{Charges, Effect, Queue, QueueCommand, Usage};
+use crate::broker::source::Source;
 
 /// Publishes ten messages with bodies of 100 bytes in one batch. Returns how many the queue accepts.
 fn accepted(options: Options, room_bytes: u64, dead_letters: Option<Usage>) -> u32 {
     let (mut queue, mut effects) = (Queue::new(options, 1000), Vec::new());
     queue.replace_charges(Some(Charges { room_bytes, dead_letters }));
-    queue.apply(QueueCommand::Enqueue(Batch::of([message(&[0; 100], 1000); 10])), 1000, &mut effects);
+    queue.apply(
+        QueueCommand::Enqueue(Batch::of([message(&[0; 100], 1000); 10]), Source::Publisher),
+        1000,
+        &mut effects,
+    );
     let rejected =
         |effect: &Effect| if let Effect::PublishRejected { count, .. } = effect { *count } else { 0 };
     10 - effects.iter().map(rejected).sum::<u32>()
@@ -43,7 +48,7 @@ fn waiting_dead_letters_and_those_in_flight_count_towards_the_limits() {
 fn headers_count_as_stored_bytes_also_in_the_cold_store() {
     let (mut queue, header) = (Queue::new(Options::default(), 1000), [0; 5000]);
     let large = Message { header: &header, ..message(b"", 1000) };
-    queue.apply(QueueCommand::Enqueue(Batch::of([large; 4])), 1000, &mut Vec::new());
+    queue.apply(QueueCommand::Enqueue(Batch::of([large; 4]), Source::Publisher), 1000, &mut Vec::new());
     queue.apply(QueueCommand::Get { no_ack: true }, 1000, &mut Vec::new());
     assert_eq!(queue.stored_bytes(), 3 * large.length() as u64);
 

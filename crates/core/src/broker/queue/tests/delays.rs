@@ -2,7 +2,7 @@
 
 use super::test_queue::{ExpectedState, TestQueue, message};
 use super::{Options, test_queue};
-use crate::broker::arguments::Features;
+use crate::broker::role::QueueRole;
 use crate::broker::batch::Message;
 use crate::broker::queue::DeathReason;
 use crate::broker::queue::expiry::dead_letters::DEAD_LETTERS_IN_FLIGHT_MAX;
@@ -10,9 +10,8 @@ use crate::broker::queue::expiry::dead_letters::DEAD_LETTERS_IN_FLIGHT_MAX;
 const ALL: usize = usize::MAX;
 
 pub(super) fn delay_queue() -> TestQueue {
-    let features = Some(Box::new(Features { exchange: Some("e".into()), ..Features::default() }));
     test_queue(
-        Options { durable: true, dead_letters: true, ..Options::default() }.with(|it| it.features = features),
+        Options { role: QueueRole::Delayed, durable: true, dead_letters: true, ..Options::default() },
     )
 }
 

@@ -6,6 +6,7 @@ use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::deduplication::{DEFAULT_HEADER, Deduplication};
 use crate::broker::queue::{BASIC_GET_CONSUMER, Effect, GetReply, Options, Queue, QueueCommand, Settlement};
+use crate::broker::source::Source;
 use crate::protocol::properties::Edit;
 use crate::protocol::{properties, table};
 
@@ -41,7 +42,7 @@ fn apply(queue: &mut Queue, command: QueueCommand) -> Vec<Effect> {
 }
 
 fn publish(queue: &mut Queue, ids: &[i32]) -> Vec<Effect> {
-    apply(queue, QueueCommand::Enqueue(batch(ids, true)))
+    apply(queue, QueueCommand::Enqueue(batch(ids, true), Source::Publisher))
 }
 
 fn ids_of(records: &[u8]) -> Vec<i32> {
@@ -87,7 +88,7 @@ fn duplicates_are_dropped_at_any_position_in_a_batch() {
     assert_eq!(logged(&publish(&mut queue, &[3, 3, 4])), [4, 0]);
     // Messages without an ID are never duplicates.
     let plain = batch(&[0, 0], true);
-    assert_eq!(logged(&apply(&mut queue, QueueCommand::Enqueue(plain))), [0, 0]);
+    assert_eq!(logged(&apply(&mut queue, QueueCommand::Enqueue(plain, Source::Publisher))), [0, 0]);
     assert_eq!(take_all(&mut queue), [1, 2, 3, 4, 0, 0]);
     assert_eq!(
         logged(&publish(&mut queue, &[2, 5])),
@@ -124,7 +125,7 @@ fn ids_of_rejected_messages_are_not_cached() {
 fn dead_letters_are_not_checked_for_duplicates() {
     let mut queue = Queue::new(options(), 1000);
     publish(&mut queue, &[1]);
-    let dead_letters = apply(&mut queue, QueueCommand::EnqueueDeadLetters(batch(&[1, 1, 2], true)));
+    let dead_letters = apply(&mut queue, QueueCommand::Enqueue(batch(&[1, 1, 2], true), Source::DeadLetters));
     assert_eq!(logged(&dead_letters), [1, 1, 2]);
     assert_eq!(logged(&publish(&mut queue, &[1, 2])), [0], "their IDs must be cached");
 }
@@ -139,7 +140,7 @@ fn moved_messages_are_not_checked_for_duplicates() {
         1000,
     );
     publish(&mut queue, &[1]);
-    let effects = apply(&mut queue, QueueCommand::EnqueueMoved(batch(&[1, 2, 3], true)));
+    let effects = apply(&mut queue, QueueCommand::Enqueue(batch(&[1, 2, 3], true), Source::Move));
     assert_eq!(logged(&effects), [1, 2]);
     let rejected = |effect: &Effect| matches!(effect, Effect::PublishRejected { position: 2, count: 1, .. });
     assert!(effects.iter().any(rejected), "length limits must apply to moved messages");
@@ -194,7 +195,7 @@ fn a_replay_keeps_no_more_ids_than_the_leader() {
 fn ids_are_recovered_from_the_log_and_the_row() {
     let mut queue = Queue::new(options(), 1000);
     let mut log = publish(&mut queue, &[1, 2]);
-    log.extend(apply(&mut queue, QueueCommand::Enqueue(batch(&[3], false))));
+    log.extend(apply(&mut queue, QueueCommand::Enqueue(batch(&[3], false), Source::Publisher)));
     assert!(queue.needs_checkpoint());
     let mut row = queue.row();
     queue.append_tables(&mut row);

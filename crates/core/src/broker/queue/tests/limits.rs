@@ -10,6 +10,7 @@ use crate::broker::queue::store::{Change, Segment, without_body_lengths};
 use crate::broker::queue::{
     BASIC_GET_CONSUMER, ChunkWrite, DeathReason, Effect, MemoryPressure, Queue, QueueCommand, Settlement,
 };
+use crate::broker::source::Source;
 
 const ALL: usize = usize::MAX;
 
@@ -324,7 +325,7 @@ fn rejected_messages_are_not_logged() {
     let mut records = Vec::new();
     message(&[9], 1000).encode(&mut records);
     let batch = Batch::parse(records.clone().into()).unwrap();
-    queue.queue.apply(QueueCommand::Enqueue(batch), 1000, &mut effects);
+    queue.queue.apply(QueueCommand::Enqueue(batch, Source::Publisher), 1000, &mut effects);
     assert_eq!(effects, [Effect::PublishRejected { position: 0, count: 1, records: records.into() }]);
 }
 
@@ -337,7 +338,7 @@ fn a_queue_that_rejects_publishes_does_not_keep_a_mostly_empty_buffer() {
     let mut records = Vec::with_capacity(256 * 1024);
     Message { body: &[0; 20_000], ..Message::default() }.encode(&mut records);
     let (mut queue, batch) = (Queue::new(options, 0), Batch::new(records, 1, 0));
-    queue.apply(QueueCommand::Enqueue(batch.clone()), 0, &mut Vec::new());
+    queue.apply(QueueCommand::Enqueue(batch.clone(), Source::Publisher), 0, &mut Vec::new());
     assert_eq!(queue.counts().ready, 1);
     assert!(batch.records.is_unique());
 }

@@ -4,6 +4,7 @@ use super::*;
 use crate::broker::arguments::{Overflow, Partition};
 use crate::broker::batch::{Message, read};
 use crate::broker::queue::Priorities;
+use crate::broker::source::Source;
 
 const NOW_MS: u64 = 1000;
 
@@ -20,7 +21,7 @@ fn consumer() -> QueueCommand {
 }
 
 fn migrated(batch: Batch) -> QueueCommand {
-    QueueCommand::EnqueueMigrated(batch, 0)
+    QueueCommand::Enqueue(batch, Source::Migration { requeues: 0 })
 }
 
 fn batch(bodies: &[u8]) -> Batch {
@@ -90,16 +91,16 @@ fn migrated_messages_are_delivered_first_and_marked_as_redelivered() {
     let mut queue = migrating_queue(Options::default());
     apply_and_show(&mut queue, consumer());
     assert_eq!(
-        apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"xy"))),
+        apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"xy"), Source::Publisher)),
         "",
         "more migrated messages may follow"
     );
     assert_eq!(apply_and_show(&mut queue, migrated(batch(b"ab"))), "AB");
-    assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"z"))), "");
+    assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"z"), Source::Publisher)), "");
     assert_eq!(apply_and_show(&mut queue, migrated(batch(b"c"))), "C");
     assert_eq!(apply_and_show(&mut queue, complete(Options::default())), "xyz");
-    assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"v"))), "v");
-    assert_eq!(apply_and_show(&mut queue, QueueCommand::EnqueueDeadLetters(batch(b"w"))), "w");
+    assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"v"), Source::Publisher)), "v");
+    assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"w"), Source::DeadLetters)), "w");
 }
 
 #[test]
@@ -110,7 +111,13 @@ fn migrated_messages_precede_others_of_the_same_priority() {
 fn check_order_with_priorities(highest: u8) {
     let options = || Options { priorities: Some(Priorities::up_to(highest)), ..Options::default() };
     let mut queue = migrating_queue(options());
-    assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(with_priorities(b"xyz", highest))), "");
+    assert_eq!(
+        apply_and_show(
+            &mut queue,
+            QueueCommand::Enqueue(with_priorities(b"xyz", highest), Source::Publisher)
+        ),
+        ""
+    );
     assert_eq!(apply_and_show(&mut queue, migrated(with_priorities(b"bc", highest - 1))), "");
     assert_eq!(
         apply_and_show(&mut queue, QueueCommand::Get { no_ack: true }),
@@ -120,7 +127,10 @@ fn check_order_with_priorities(highest: u8) {
     assert_eq!(apply_and_show(&mut queue, migrated(with_priorities(b"a", highest))), "");
     assert_eq!(apply_and_show(&mut queue, complete(options())), "");
     assert_eq!(apply_and_show(&mut queue, consumer()), "AxyCz");
-    assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(with_priorities(b"v", 0))), "v");
+    assert_eq!(
+        apply_and_show(&mut queue, QueueCommand::Enqueue(with_priorities(b"v", 0), Source::Publisher)),
+        "v"
+    );
 }
 
 #[test]
@@ -132,7 +142,10 @@ fn requeued_migrated_messages_are_delivered_during_the_migration() {
     };
     let mut queue = migrating_queue(options());
     apply_and_show(&mut queue, consumer());
-    assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(with_priorities(b"xy", 5))), "");
+    assert_eq!(
+        apply_and_show(&mut queue, QueueCommand::Enqueue(with_priorities(b"xy", 5), Source::Publisher)),
+        ""
+    );
     assert_eq!(apply_and_show(&mut queue, migrated(with_priorities(b"a", 1))), "A");
     let all = BrowseRequest { from: 0, skip: 0, messages_max: 9, bytes_max: usize::MAX };
     let seqs: Vec<_> = queue.browse(all).messages.iter().map(|message| message.seq).collect();
@@ -148,7 +161,7 @@ fn requeued_migrated_messages_are_delivered_during_the_migration() {
 fn get_returns_only_migrated_messages_during_the_migration() {
     let mut queue = migrating_queue(Options::default());
     let get = || QueueCommand::Get { no_ack: true };
-    apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"x")));
+    apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"x"), Source::Publisher));
     assert_eq!(apply_and_show(&mut queue, get()), "-");
     apply_and_show(&mut queue, migrated(batch(b"a")));
     assert_eq!(apply_and_show(&mut queue, get()), "A");
@@ -166,10 +179,10 @@ fn a_full_queue_accepts_migrated_messages() {
         })
     };
     let mut queue = migrating_queue(options());
-    assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"xyz"))), "!");
+    assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"xyz"), Source::Publisher)), "!");
     assert_eq!(apply_and_show(&mut queue, migrated(batch(b"ab"))), "");
     assert_eq!(queue.counts().ready, 4);
-    assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"v"))), "!");
+    assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"v"), Source::Publisher)), "!");
 }
 
 #[test]
@@ -181,11 +194,14 @@ fn a_full_queue_accepts_late_messages_of_the_predecessor() {
         })
     };
     let mut queue = migrating_queue(options());
-    apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"x")));
+    apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"x"), Source::Publisher));
     apply_and_show(&mut queue, complete(options()));
     assert_eq!(apply_and_show(&mut queue, migrated(batch(b"ab"))), "");
     assert_eq!(
-        (queue.counts().ready, apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"y")))),
+        (
+            queue.counts().ready,
+            apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"y"), Source::Publisher))
+        ),
         (3, "!".to_owned())
     );
 }
@@ -194,7 +210,7 @@ fn a_full_queue_accepts_late_messages_of_the_predecessor() {
 fn migrated_messages_are_dropped_first() {
     let options = || Options::default().with(|it| it.max_length = Some(2));
     let mut queue = migrating_queue(options());
-    apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"wxyz")));
+    apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"wxyz"), Source::Publisher));
     apply_and_show(&mut queue, migrated(batch(b"ab")));
     assert_eq!(queue.next_due_at_ms(), None, "there must be nothing left to do");
     apply_and_show(&mut queue, complete(options()));
@@ -212,9 +228,9 @@ fn a_new_leader_keeps_the_order() {
     let (mut leader, mut follower) = (migrating_queue(Options::default()), Queue::new(options, 0));
     let mut effects = Vec::new();
     for command in [
-        QueueCommand::Enqueue(batch(b"x")),
+        QueueCommand::Enqueue(batch(b"x"), Source::Publisher),
         migrated(batch(b"a")),
-        QueueCommand::Enqueue(batch(b"y")),
+        QueueCommand::Enqueue(batch(b"y"), Source::Publisher),
         migrated(batch(b"b")),
     ] {
         leader.apply(command, NOW_MS, &mut effects);

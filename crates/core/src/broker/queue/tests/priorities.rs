@@ -6,6 +6,7 @@ use super::{Options, bodies, test_queue};
 use crate::broker::batch::Message;
 use crate::broker::queue::store::rank_of;
 use crate::broker::queue::{BASIC_GET_CONSUMER, DeathReason, GetReply, Priorities, Queue, Settlement};
+use crate::broker::source::Source;
 
 const ALL: usize = usize::MAX;
 const LARGE: usize = 17 * 1024;
@@ -259,7 +260,7 @@ fn a_batch_is_logged_once_per_priority() {
     }
     let mut effects = Vec::new();
     let batch = super::Batch::parse(records.into()).unwrap();
-    queue.apply(super::QueueCommand::Enqueue(batch), 1000, &mut effects);
+    queue.apply(super::QueueCommand::Enqueue(batch, Source::Publisher), 1000, &mut effects);
     let appended = super::disk::records(&effects).flat_map(|changes| changes.appended());
     let logged = appended.map(|(first, batch)| (rank_of(first), batch.count));
     assert_eq!(logged.collect::<Vec<_>>(), [(4, 3), (200, 2)]);

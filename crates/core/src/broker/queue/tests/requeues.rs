@@ -10,6 +10,7 @@ use crate::broker::queue::{
     BASIC_GET_CONSUMER, Changes, DeathReason, DeliveryEntry, Effect, GetReply, Queue, QueueCommand,
     QueueCounts, Settlement,
 };
+use crate::broker::source::Source;
 
 fn limited(limit: u64) -> Options {
     Options { durable: true, ..Options::default() }.with(|it| it.delivery_limit = Some(limit))
@@ -46,7 +47,7 @@ fn withdrawn_deliveries_are_neither_counted_nor_delayed() {
     let retry = RetrySettings { kind: Some(RetryType::All), min_ms: Some(100), ..RetrySettings::default() };
     let options = limited(0).with(|it| it.retry = retry);
     let (mut queue, mut effects) = (Queue::new(options, 0), Vec::new());
-    queue.apply(QueueCommand::Enqueue(Batch::of([Message::default()])), 0, &mut effects);
+    queue.apply(QueueCommand::Enqueue(Batch::of([Message::default()]), Source::Publisher), 0, &mut effects);
     for round in 0..3 {
         effects.clear();
         queue.apply(QueueCommand::Get { no_ack: false }, 0, &mut effects);

@@ -2,6 +2,7 @@
 
 use crate::broker::exit::Exit;
 use crate::broker::queue::ranks::LaneUse;
+use crate::broker::source::Source;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -223,7 +224,7 @@ impl TestQueue {
         let was_at_rest = !self.queue.is_enforcing_limits && !self.queue.has_overdue_messages;
         self.last_delivered.clear();
         let mut effects = Vec::new();
-        self.queue.apply(QueueCommand::Enqueue(batch.clone()), self.now_ms, &mut effects);
+        self.queue.apply(QueueCommand::Enqueue(batch.clone(), Source::Publisher), self.now_ms, &mut effects);
         let rejected = take_rejected(&mut effects, &batch);
         for (message, record) in messages.iter().zip(split(&batch.records)) {
             if rejected.contains(&record.as_ptr()) {

@@ -13,10 +13,12 @@ use serde::{Deserialize, Serialize};
 use crate::broker::batch::{self, Batch};
 use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::incoming::admission::{Claims, Verdict, Way};
+use crate::broker::queue::incoming::admission::{Claims, Verdict};
 use crate::broker::queue::incoming::producers::TOO_MANY_PRODUCERS;
 use crate::broker::queue::store::{Change, Forward, LARGE_SEGMENT_BYTES, Promise, SEGMENT_BYTES_MAX};
 use crate::broker::queue::{Changes, CommitKey, CommitSettlement, DeathReason, Effect, Queue, TransactionId};
+use crate::broker::role::QueueRole;
+use crate::broker::source::Source;
 use crate::broker::undeliverable::ObjectName;
 
 const NO_ROOM: &str = "has no room: its vhost has reached max-stored-bytes, or at-least-once dead letters use up its \
@@ -186,14 +188,14 @@ impl Queue {
     /// Returns the verdict for each message, unless the queue has no checks.
     fn judge_part(&mut self, part: &CommitPart, now_ms: u64) -> Result<(Vec<Verdict>, Claims), PartRefusal> {
         self.check_settlements(&part.settlements)?;
-        if !self.has_checks(Way::Transaction) {
+        if !self.has_checks(Source::Publisher) {
             return Ok(Default::default());
         }
         let batch = self.adapt_batch(part.batch.clone());
-        let producers_max = self.make_room_for_producers(Way::Transaction, &batch, now_ms);
+        let producers_max = self.make_room_for_producers(Source::Publisher, &batch, now_ms);
         let finals = part.settlements.iter().filter(|settlement| settlement.is_final());
         let settled: Vec<_> = finals.flat_map(|settlement| settlement.ranges.iter().copied()).collect();
-        let mut gate = self.gate(Way::Transaction, producers_max, &settled, now_ms);
+        let mut gate = self.gate(Source::Publisher, producers_max, &settled, now_ms);
         let mut verdicts = Vec::new();
         for message in batch::messages(&batch.records) {
             let reason = match gate.judge(&message) {
@@ -227,7 +229,7 @@ impl Queue {
         for run in verdicts.chunk_by(|one, other| one == other) {
             let mut left = run.iter();
             let messages = rest.split_while(|_| left.next().is_some());
-            self.add_sequence_changes(Way::Transaction, &messages, run[0], now_ms, changes);
+            self.add_sequence_changes(Source::Publisher, &messages, run[0], now_ms, changes);
         }
         if verdicts.iter().any(|verdict| *verdict != Verdict::Accepted) {
             let judged = batch::messages(&batch.records).zip(verdicts);
@@ -322,7 +324,7 @@ impl Queue {
         self.send_forwards(|_| true, effects);
         let tables = self.states.store.tables();
         // A released delayed message waits for its due time. Sent now, one that a job has released would arrive early.
-        let has_half_messages = self.options.features().transactions.is_some();
+        let has_half_messages = self.options.role == QueueRole::HalfMessages;
         let released = tables.released().keys().filter(|_| has_half_messages);
         let released = released.map(|seq| (*seq, DeathReason::Committed));
         let reason = |seq| match self.options.settings.delivery_limit {

@@ -103,7 +103,7 @@ fn delay_queues_are_hidden_and_share_the_lifetime_of_their_exchange() {
     let mut fixture = TestTopology::new();
     let declared = fixture.apply(with_flag(delayed_exchange("x", string("direct")), "durable"));
     let delay_queue = declared.queue.unwrap();
-    assert!(delay_queue.durable && delay_queue.delay_queue_of.as_deref() == Some("x"));
+    assert!(delay_queue.durable && delay_queue.exchange() == Some("x"));
     assert!(fixture.topology.queues("/").is_empty() && fixture.topology.queue("/", "x").is_none());
     fixture.apply(queue("x"));
     fixture.apply(bind("x", to_queue("x"), "k"));

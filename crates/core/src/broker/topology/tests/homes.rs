@@ -3,6 +3,7 @@
 use amq_protocol::types::AMQPValue;
 
 use crate::broker::ids::{Home, QueueId, group_of};
+use crate::broker::role::QueueRole;
 use crate::protocol::reply_code::ReplyCode;
 
 use super::*;
@@ -228,8 +229,8 @@ fn the_delayed_messages_of_an_auto_delete_exchange_outlive_a_forgotten_node() {
         topology.apply_from(2, command).unwrap();
     }
     topology.apply_from(1, Command::ForgetNode { node: 2 }).unwrap();
-    let left: Vec<_> = topology.all_queues().iter().map(|queue| (queue.vhost_queue, queue.home)).collect();
-    assert!(matches!(left[..], [(Some(VhostQueue::Orphan), Home::Group(_))]), "{left:?}");
+    let left: Vec<_> = topology.all_queues().iter().map(|queue| (queue.role, queue.home)).collect();
+    assert!(matches!(left[..], [(QueueRole::Orphan, Home::Group(_))]), "{left:?}");
 }
 
 #[test]

@@ -333,7 +333,7 @@ proptest! {
         let count = |vhost: &str| restored.queues(vhost).len() + internal_queues(vhost);
         let listed: usize = restored.vhosts().iter().map(|vhost| count(vhost)).sum();
         let of_vhosts = |topology: &Topology| -> Vec<_> {
-            topology.all_queues().into_iter().filter(|queue| queue.vhost_queue.is_some()).collect()
+            topology.all_queues().into_iter().filter(|queue| queue.role.belongs_to_vhost()).collect()
         };
         prop_assert_eq!(of_vhosts(&restored), of_vhosts(&topology));
         prop_assert_eq!(restored.all_queues().len(), listed + of_vhosts(&restored).len());

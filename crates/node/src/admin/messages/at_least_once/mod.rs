@@ -15,7 +15,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::maps::Map;
-use warren_core::broker::topology::{QueueEntry, VhostQueue};
+use warren_core::broker::role::QueueRole;
+use warren_core::broker::topology::QueueEntry;
 use warren_machine::task;
 
 use crate::admin::Admin;
@@ -39,7 +40,7 @@ pub(crate) async fn run(admin: Arc<Admin>) {
         passes.retain(|_, pass| !pass.is_finished());
         let topology = shared.topology();
         for vhost in topology.vhosts() {
-            let Some(queue) = topology.vhost_queue(&vhost, VhostQueue::AtLeastOnce) else { continue };
+            let Some(queue) = topology.vhost_queue(&vhost, QueueRole::AtLeastOnce) else { continue };
             passes
                 .entry(queue.id)
                 .or_insert_with(|| task::spawn(retry_and_pause(Arc::clone(&admin), Arc::clone(queue))));

@@ -4,6 +4,8 @@ use bytes::Bytes;
 use warren_core::broker::arguments::OFFSET_MAX;
 use warren_core::broker::batch::{Message, Role};
 use warren_core::broker::dead_letter::death_queues;
+use warren_core::broker::role::QueueRole;
+use warren_core::broker::source::Source;
 use warren_core::broker::topology::{QueueEntry, Topology};
 use warren_core::broker::undeliverable::Undeliverable;
 use warren_core::broker::{batch, named};
@@ -12,7 +14,6 @@ use warren_core::protocol::{properties, unframed};
 use super::saved_message::SavedMessage;
 use crate::admin::messages::undeliverable::is_queue_for_them;
 use crate::base::clock::Clock;
-use crate::base::requests::PublishSource;
 use crate::base::shared::Shared;
 use crate::queues::transfer::{BATCH_BYTES, TaskTransfers};
 
@@ -75,7 +76,7 @@ pub(crate) fn prepare_restore(
     messages: &[u8],
     restarts_ttl: bool,
 ) -> Result<(TaskTransfers, LeftOut), String> {
-    let mut transfers = TaskTransfers::new(PublishSource::Restore { first_offset: None });
+    let mut transfers = TaskTransfers::new(Source::Restore { first_offset: None });
     let (clock, now_ms) = (&shared.clock, shared.clock.now_ms());
     let (mut next_offset, mut batch_bytes, mut left_out) = (None, 0, LeftOut::default());
     let frame_max = shared.live_config.load().limits.frame_max_bytes;
@@ -96,7 +97,7 @@ pub(crate) fn prepare_restore(
         }
         // Each batch names the offset of its first message, so it must end at a gap in the offsets.
         if saved.offset != next_offset || batch_bytes >= BATCH_BYTES {
-            transfers.set_source(PublishSource::Restore { first_offset: saved.offset });
+            transfers.set_source(Source::Restore { first_offset: saved.offset });
             batch_bytes = 0;
         }
         next_offset = saved.offset.map(|offset| offset + 1);
@@ -120,7 +121,7 @@ fn check(saved: &SavedMessage<'_>, queue: &QueueEntry, body_max: u64, frame_max:
     unframed::check_size(&saved.as_publish(), body_max, frame_max).map_err(|error| error.text)?;
     saved.check()?;
     if saved.has_id {
-        let is_half = queue.settings.features().transactions.is_some();
+        let is_half = queue.role == QueueRole::HalfMessages;
         named::check_waiting_id(properties::headers(saved.header), is_half)
             .map_err(|it| format!("invalid header '{}': {}", String::from_utf8_lossy(it.name), it.reason))?;
     }
@@ -140,10 +141,10 @@ fn check(saved: &SavedMessage<'_>, queue: &QueueEntry, body_max: u64, frame_max:
 
 /// Whether the message has the fields that this kind of queue needs, and no others.
 fn belongs_in(saved: &SavedMessage<'_>, queue: &QueueEntry) -> bool {
-    let is_half = queue.settings.features().transactions.is_some();
+    let is_half = queue.role == QueueRole::HalfMessages;
     saved.offset.is_none_or(|offset| queue.settings.is_stream() && offset <= OFFSET_MAX)
         && saved.undeliverable.is_some() == is_queue_for_them(queue)
-        && match queue.delay_queue_of {
+        && match queue.exchange() {
             None => !saved.has_id,
             Some(_) if is_half => saved.has_id,
             Some(_) => saved.due_at_ms.is_some(),
@@ -153,7 +154,7 @@ fn belongs_in(saved: &SavedMessage<'_>, queue: &QueueEntry) -> bool {
 /// Whether a message had [`Role::AtLeastOnce`], which the file does not say. Only the broker's own dead letters count
 /// their copies, so a publisher cannot get that role with an `x-death` header.
 fn is_delayed_at_least_once(topology: &Topology, queue: &QueueEntry, saved: &SavedMessage<'_>) -> bool {
-    if queue.delay_queue_of.is_none() || saved.has_id || saved.copies == 0 {
+    if !queue.role.serves_exchange() || saved.has_id || saved.copies == 0 {
         return false;
     }
     let last = death_queues(properties::headers(saved.header)).next();
@@ -185,7 +186,7 @@ fn to_message<'a>(
     };
     if let Some(settings) = &queue.settings.features().transactions {
         Message { role: Role::Half, due_at_ms: Some(now_ms.saturating_add(settings.timeout_ms)), ..message }
-    } else if restarts_ttl && queue.delay_queue_of.is_none() && !queue.settings.is_stream() {
+    } else if restarts_ttl && !queue.role.serves_exchange() && !queue.settings.is_stream() {
         let ttl_ms = saved.due_at_ms.map(|at_ms| at_ms.saturating_sub(saved.arrived_ms));
         Message { enqueued_ms: now_ms, due_at_ms: ttl_ms.map(|ms| now_ms.saturating_add(ms)), ..message }
     } else {

@@ -246,7 +246,7 @@ fn queue_definition(queue: &QueueEntry) -> Value {
 
 /// Returns the exchange whose waiting messages are in `queue`, if any.
 fn exchange_definition(topology: &Topology, queue: &QueueEntry) -> Option<Value> {
-    let exchange = topology.exchange(&queue.vhost, queue.delay_queue_of.as_deref()?)?;
+    let exchange = topology.exchange(&queue.vhost, queue.exchange()?)?;
     (!exchange.predeclared).then(|| {
         json!({
             "vhost": *queue.vhost,

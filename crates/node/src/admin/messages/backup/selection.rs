@@ -5,7 +5,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use warren_config::Config;
 use warren_core::broker::policy::Pattern;
-use warren_core::broker::topology::{QueueEntry, Topology, VhostQueue};
+use warren_core::broker::role::QueueRole;
+use warren_core::broker::topology::{QueueEntry, Topology};
 
 use super::BackupSource;
 use crate::admin::messages::requests::{MessageSource, QueueName};
@@ -46,7 +47,7 @@ impl BackupSelection {
             for exchange in topology.exchanges(vhost) {
                 all.extend(exchange.delay_queue.iter().chain(&exchange.half_queue).cloned());
             }
-            for purpose in [VhostQueue::AtLeastOnce, VhostQueue::Undeliverable] {
+            for purpose in [QueueRole::AtLeastOnce, QueueRole::Undeliverable] {
                 all.extend(topology.vhost_queue(vhost, purpose).cloned());
             }
         }
@@ -58,9 +59,9 @@ impl BackupSelection {
 }
 
 pub(crate) fn name_of(queue: &QueueEntry) -> QueueName {
-    match queue.vhost_queue {
-        Some(VhostQueue::Undeliverable) => QueueName::of_vhost(&queue.vhost, MessageSource::Undeliverable),
-        Some(VhostQueue::AtLeastOnce) => QueueName::of_vhost(&queue.vhost, MessageSource::AtLeastOnce),
+    match queue.role {
+        QueueRole::Undeliverable => QueueName::of_vhost(&queue.vhost, MessageSource::Undeliverable),
+        QueueRole::AtLeastOnce => QueueName::of_vhost(&queue.vhost, MessageSource::AtLeastOnce),
         _ => QueueName::of(queue),
     }
 }

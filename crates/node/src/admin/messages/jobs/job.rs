@@ -14,6 +14,7 @@ use warren_core::broker::queue::{
     BrowseRequest, LOOP_REQUEUES_MIN, MessageState, Operation, OperationResult, POISON_REQUEUES_MIN,
     is_before_ends,
 };
+use warren_core::broker::source::Source;
 use warren_machine::sometimes;
 
 use super::handover::follow_leader;
@@ -32,7 +33,7 @@ use crate::admin::messages::{Yielding, read_message};
 use crate::base::hold::Held;
 use crate::base::requests::{OperatorRequest, ReplyTo};
 use crate::base::shared::Shared;
-use crate::queues::routed_transfers::{Arrived, Purpose, RoutedTransfers};
+use crate::queues::routed_transfers::{Arrived, RoutedTransfers};
 
 /// The job is aborted after this number of messages that could not be moved.
 const FAILED_MAX: u64 = 1000;
@@ -291,8 +292,7 @@ impl JobRun<'_> {
     /// a consumer may take some of the selected ones first.
     async fn choose(&self, page: Vec<PageMessage>, pages: &mut MessagePages) -> Vec<PageMessage> {
         let limit = self.remaining();
-        let ends_retries =
-            self.spec.action == JobAction::Release && self.queue.entry.delay_queue_of.is_none();
+        let ends_retries = self.spec.action == JobAction::Release && !self.queue.entry.role.serves_exchange();
         let state = if ends_retries { MessageState::Delayed } else { MessageState::Ready };
         // Two restarts of a worker return its healthy messages twice as well, and a job that takes all must leave them alone.
         let requeues_min =
@@ -358,7 +358,7 @@ impl JobRun<'_> {
         }
         match &self.spec.action {
             JobAction::Delete => self.delete(&selected).await,
-            JobAction::Release => match self.queue.entry.delay_queue_of.as_deref() {
+            JobAction::Release => match self.queue.entry.exchange() {
                 // As a move, because a job must not push other messages out of its only target.
                 Some(exchange) => {
                     self.move_to(selected, &TransferDestination::DelayOver(exchange.into())).await
@@ -401,7 +401,7 @@ impl JobRun<'_> {
         let mut claimed = self.claim(selected.iter().map(|message| message.seq).collect()).await?;
         let is_claimed = |message: &PageMessage| claimed.seqs.binary_search(&message.seq).is_ok();
         let selected: Vec<_> = selected.into_iter().filter(is_claimed).collect();
-        if self.queue.entry.delay_queue_of.is_some() {
+        if self.queue.entry.role.serves_exchange() {
             // Without this record, a crash after the transfer would let a client cancel a message that its target has.
             self.queue.operate(Operation::PrepareMove(claimed.seqs.clone()), Vec::new()).await?;
         }
@@ -422,7 +422,7 @@ impl JobRun<'_> {
         // Messages without a way are not claimed, so that automatic retries do not hide them from other jobs.
         if !seqs.is_empty() {
             let mut claimed = self.claim(seqs).await?;
-            let sent = retries.send(&claimed.seqs, self.queue.entry.vhost_queue, || self.interrupted()).await;
+            let sent = retries.send(&claimed.seqs, self.queue.entry.role, || self.interrupted()).await;
             (done, failed) = (sent.delivered, failed + claimed.seqs.len() - sent.delivered);
             self.position.removed.extend(&sent.removable);
             claimed.settle_some(&sent.removable);
@@ -463,8 +463,8 @@ impl JobRun<'_> {
     ) -> Result<(Vec<u64>, RoutedTransfers), Interruption> {
         let (source, now_ms) = (&self.queue.entry, self.shared.clock.now_ms());
         let is_copy = matches!(self.spec.action, JobAction::Copy(_));
-        let purpose = if is_copy { Purpose::Copy } else { Purpose::of_move(source.vhost_queue) };
-        let (mut seqs, mut transfers) = (Vec::new(), RoutedTransfers::new(purpose, None));
+        let arrival = if is_copy { Source::Copy } else { Source::of_move(source.role) };
+        let (mut seqs, mut transfers) = (Vec::new(), RoutedTransfers::new(arrival, None));
         let mut failure_reason = None;
         for message in selected {
             let Some((content, _)) = batch::read(&message.record) else { continue };

@@ -13,7 +13,9 @@ use warren_core::broker::batch::Message;
 use warren_core::broker::dead_letter::death_queues;
 use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::rights::Right;
-use warren_core::broker::topology::{RouteError, RouteQuery, Topology, VhostQueue, remove_repeated_keys};
+use warren_core::broker::role::QueueRole;
+use warren_core::broker::source::Source;
+use warren_core::broker::topology::{RouteError, RouteQuery, Topology, remove_repeated_keys};
 use warren_core::broker::undeliverable::{Reason, SourceKind, Undeliverable};
 use warren_core::broker::{batch, delay};
 use warren_core::protocol::properties::Properties;
@@ -25,12 +27,11 @@ use crate::admin::messages::Yielding;
 use crate::admin::messages::pages::PageMessage;
 use crate::admin::messages::requests::{JobAction, JobSpec};
 use crate::admin::messages::undeliverable::access_of;
-use crate::base::requests::PublishSource;
 use crate::base::routing::route_query;
 use crate::base::routing::too_many_steps;
 use crate::base::shared::Shared;
 use crate::clients::auth::{ObjectKind, VhostAccess, access_refused};
-use crate::queues::routed_transfers::{Arrived, Purpose, RoutedTransfers};
+use crate::queues::routed_transfers::{Arrived, RoutedTransfers};
 
 /// The retries of one page of messages.
 pub(super) struct Retries<'a> {
@@ -94,22 +95,26 @@ impl<'a> Retries<'a> {
     pub(super) async fn send<F: Future<Output = ()>>(
         &mut self,
         claimed: &[u64],
-        own_queue: Option<VhostQueue>,
+        own_queue: QueueRole,
         interrupted: impl Fn() -> F,
     ) -> SentRetries {
         self.planned.retain(|retry| claimed.binary_search(&retry.seq).is_ok());
-        let (now_ms, mut transfers) =
-            (self.shared.clock.now_ms(), RoutedTransfers::new(Purpose::of_move(own_queue), own_queue));
+        let (now_ms, mut transfers) = (
+            self.shared.clock.now_ms(),
+            RoutedTransfers::new(
+                Source::of_move(own_queue),
+                own_queue.belongs_to_vhost().then_some(own_queue),
+            ),
+        );
         for retry in &self.planned {
             let (message, source) = (retry.message(now_ms), retry.description.source_name());
-            let delayed = delay::delay_transferred(&message, own_queue == Some(VhostQueue::AtLeastOnce));
+            let delayed = delay::delay_transferred(&message, own_queue == QueueRole::AtLeastOnce);
             // The copy that a `drop-head` queue has missed while its node was down would otherwise wait for room that
             // a ring buffer never has.
             let is_late_copy = self.spec.action == JobAction::AutomaticRetry
                 && (retry.description.is_routed || retry.description.reason == Reason::TargetUnavailable);
-            let way = if is_late_copy { PublishSource::FanOut } else { PublishSource::Transfer };
             let forms = [(&retry.targets[..], message), (&retry.delay_queues[..], delayed)];
-            transfers.add(self.shared, way, Some(&source), &forms, retry.copies);
+            transfers.add(self.shared, Some(&source), &forms, retry.copies, is_late_copy);
         }
         let refusal = transfers.refusal();
         let arrived = transfers.store(self.shared, interrupted, CONFIRM_GRACE_PERIOD).await;

@@ -14,7 +14,6 @@ use warren_core::protocol::table;
 use crate::admin::control::ControlError;
 use crate::admin::messages::requests::{JobSpec, TransferDestination};
 use crate::base::current_topology::CurrentTopology;
-use crate::base::requests::PublishSource;
 use crate::base::routing::route_query;
 use crate::base::routing::too_many_steps;
 use crate::base::shared::Shared;
@@ -64,7 +63,7 @@ pub(super) fn prepare_transfer(
 ) -> Result<(), String> {
     let vhost = &*source.vhost;
     // A delayed message arrives as if its delay had ended.
-    let header = source.delay_queue_of.as_ref().and_then(|_| delay::released_header(stored.header));
+    let header = source.exchange().and_then(|_| delay::released_header(stored.header));
     let original = &header.as_ref().map_or(*stored, |header| delay::release_message(stored, header, now_ms));
     let properties = Properties::parse(original.header).unwrap_or_default();
     let (mut exchange, mut key) = (text(original.exchange), text(original.routing_key));
@@ -117,7 +116,7 @@ pub(super) fn prepare_transfer(
         due_at_ms: time_to_live_ms.map(|time_to_live_ms| now_ms.saturating_add(time_to_live_ms)),
         ..*original
     };
-    transfers.add(shared, PublishSource::Transfer, Some(origin), &[(&targets[..], message)], 0);
+    transfers.add(shared, Some(origin), &[(&targets[..], message)], 0, false);
     Ok(())
 }
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use warren_core::broker::arguments::describe_object;
 use warren_core::broker::queue::RetainedMessage;
-use warren_core::broker::topology::{Command, Destination, QueueEntry, VhostQueue};
+use warren_core::broker::role::QueueRole;
+use warren_core::broker::topology::{Command, Destination, QueueEntry};
 use warren_core::protocol::error::AmqpError;
 use warren_core::protocol::reply_code::ReplyCode;
 use warren_core::protocol::translation::{MqttSession, RETAINED_TAG, Response, RetainedQuery};
@@ -202,7 +203,7 @@ impl Context {
     }
 
     fn retained_queue(&self) -> Option<Arc<QueueEntry>> {
-        self.shared.topology().vhost_queue(self.access.vhost(), VhostQueue::Retained).cloned()
+        self.shared.topology().vhost_queue(self.access.vhost(), QueueRole::Retained).cloned()
     }
 
     pub(super) async fn prepare_retained(&mut self, exchange: &str) -> Result<(), AmqpError> {

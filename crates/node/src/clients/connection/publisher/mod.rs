@@ -35,6 +35,7 @@ use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::outgoing::{OutgoingBatches, PendingConfirms};
 use warren_core::broker::channel::routes::RouteCache;
 use warren_core::broker::ids::TargetQueue;
+use warren_core::broker::source::Source;
 use warren_core::broker::topology::Topology;
 use warren_core::protocol::error::{AmqpError, Cause, precondition_failed};
 use warren_core::protocol::frame_templates::FrameTemplate;
@@ -59,7 +60,7 @@ use super::pending_commit::PendingCommit;
 use crate::base::cluster::ClusterState;
 use crate::base::connections::replies::{RemoteReply, ReplyRoute};
 use crate::base::refused_publishes::RefusalReason;
-use crate::base::requests::{PublishSource, QueueRequest, ReplyTo};
+use crate::base::requests::{QueueRequest, ReplyTo};
 use crate::base::resources::disk_budget::copied_bytes;
 use crate::base::statistics::FailureRecorder;
 
@@ -487,7 +488,7 @@ fn publisher_id(context: &Context) -> u32 {
 
 #[inline(always)]
 fn publish_request(context: &Context, batch: Batch) -> QueueRequest {
-    let source = if context.endpoint.is_shovel { PublishSource::Shovel } else { PublishSource::Publisher };
+    let source = if context.endpoint.is_shovel { Source::Shovel } else { Source::Publisher };
     QueueRequest::publish(Batch { publisher: publisher_id(context), ..batch }, source)
 }
 

@@ -6,7 +6,8 @@ use warren_config::PortProtocol;
 use warren_core::broker::channel::routes::{Route, RouteCache, RouteIndex};
 use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::named;
-use warren_core::broker::topology::{RouteError, RouteInfo, RouteQuery, VhostQueue, remove_repeated_keys};
+use warren_core::broker::role::QueueRole;
+use warren_core::broker::topology::{RouteError, RouteInfo, RouteQuery, remove_repeated_keys};
 use warren_core::protocol::error::{AmqpError, not_found, precondition_failed};
 use warren_core::protocol::inbound::Publish;
 use warren_core::protocol::properties::Properties;
@@ -242,7 +243,7 @@ impl Router {
     /// Adds the queue for the retained messages of the vhost to the targets. Returns false if there is none.
     fn add_retained_queue(&mut self, context: &Context) -> bool {
         let topology = context.shared.topology();
-        let queue = topology.vhost_queue(context.access.vhost(), VhostQueue::Retained);
+        let queue = topology.vhost_queue(context.access.vhost(), QueueRole::Retained);
         self.targets.extend(queue.map(|queue| queue.target()));
         queue.is_some()
     }

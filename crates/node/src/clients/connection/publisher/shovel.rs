@@ -10,13 +10,13 @@ use std::time::Duration;
 use warren_core::broker::batch::Role;
 use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::outgoing::PendingConfirms;
+use warren_core::broker::source::Source;
 use warren_machine::task;
 
 use super::routing::UncachedRoute;
 use super::{Publisher, RoutedPublish, reply_to};
-use crate::base::requests::PublishSource;
 use crate::clients::connection::context::Context;
-use crate::queues::routed_transfers::{Arrived, Purpose, RoutedTransfers};
+use crate::queues::routed_transfers::{Arrived, RoutedTransfers};
 
 /// Time for which the result of a message is awaited when the node stops. A shovel completes its messages in that time.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -49,14 +49,8 @@ impl Publisher {
         // Earlier publishes must keep their place.
         self.send_batches(context);
         let (shared, mut transfers) =
-            (Arc::clone(&context.shared), RoutedTransfers::new(Purpose::Publish, None));
-        transfers.add(
-            &shared,
-            PublishSource::Shovel,
-            None,
-            &[(targets, *message), (delay_queues, *delayed)],
-            0,
-        );
+            (Arc::clone(&context.shared), RoutedTransfers::new(Source::Shovel, None));
+        transfers.add(&shared, None, &[(targets, *message), (delay_queues, *delayed)], 0, false);
         transfers.send_now(&shared.queues);
         for target in targets.iter().chain(delay_queues) {
             self.order.note_sent(context, *target);

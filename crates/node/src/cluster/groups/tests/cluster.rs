@@ -14,6 +14,7 @@ use warren_core::broker::batch::{Batch, Message};
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::{GroupId, MailboxLayout, NodeId, QueueId};
 use warren_core::broker::queue::{ConsumerSpec, Digest};
+use warren_core::broker::source::Source;
 use warren_core::broker::topology::{Command, QueueEntry, Topology};
 use warren_replication::{GroupOptions, PersistentState, PersistentStateBuilder, shard_of};
 use warren_storage::cold::MemoryFiles;
@@ -24,7 +25,7 @@ use super::super::row::{GroupRow, RESTORING_ROW, STATE_ROW};
 use super::super::{GroupTask, GroupTaskParams};
 use crate::base::clock::Clock;
 use crate::base::mailbox::Mailbox;
-use crate::base::requests::{PublishSource, QueueRequest};
+use crate::base::requests::QueueRequest;
 use crate::base::shared::Shared;
 use crate::cluster::handle::{Cluster, Peers};
 use crate::cluster::inputs::{GroupInput, GroupStatus, QueueClientInput};
@@ -554,7 +555,7 @@ pub(super) fn publish(bodies: &[&str]) -> QueueRequest {
             Message { routing_key: b"q", header: &[0; 14], body: body.as_bytes(), ..Message::default() };
         message.encode(&mut records);
     }
-    QueueRequest::publish(Batch::parse(Bytes::from(records)).unwrap(), PublishSource::Publisher)
+    QueueRequest::publish(Batch::parse(Bytes::from(records)).unwrap(), Source::Publisher)
 }
 
 pub(super) fn consume(id: u64, is_recovered: bool) -> QueueRequest {

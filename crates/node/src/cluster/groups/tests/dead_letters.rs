@@ -5,12 +5,13 @@ use std::sync::Arc;
 use warren_core::broker::batch::read;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::{NodeId, QueueId, TargetQueue};
+use warren_core::broker::source::Source;
 use warren_core::broker::topology::Command;
 
 use super::cluster::{Session, TestCluster, consume, declare, publish, settle};
 use super::message_count;
 use crate::base::inputs::ShardInput;
-use crate::base::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
+use crate::base::requests::{Leadership, QueueRequest, ReplyTo};
 use crate::cluster::inputs::{GroupControl, GroupInput};
 use crate::cluster::queue_requests::Response;
 
@@ -57,7 +58,7 @@ fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
         else {
             panic!("{input:?}")
         };
-        assert_eq!(source, PublishSource::DeadLetters);
+        assert_eq!(source, Source::DeadLetters);
         let mut records = &batch.records[..];
         while let Some((message, length)) = read(records) {
             bodies.extend_from_slice(message.body);
@@ -77,7 +78,7 @@ fn dead_letters_of_a_former_leader_are_marked_as_duplicates() {
     let mut session = Session::new(leader);
     for (body, term) in [("a", 100), ("b", 101), ("c", 100), ("d", 101)] {
         let QueueRequest::Publish { batch, .. } = publish(&[body]) else { panic!() };
-        let (source, leadership) = (PublishSource::DeadLetters, Some(Leadership { group: 1, term }));
+        let (source, leadership) = (Source::DeadLetters, Some(Leadership { group: 1, term }));
         session.request(&cluster, leader, queue, QueueRequest::Publish { batch, source, leadership });
     }
     session.request(&cluster, leader, queue, consume(5, false));

@@ -8,12 +8,13 @@ use warren_core::broker::channel::outgoing::PendingConfirms;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::NodeId;
 use warren_core::broker::queue::{CommitPart, CommitSettlement, Delivery, DeliveryEntry, GetReply, SeqRange};
+use warren_core::broker::source::Source;
 
 use super::test_group::{BUSY_BATCHES, FakePeers, QUEUE, batch, client, consumer_spec, shared};
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::inputs::{ClientInput, ClientLink, ShardInput};
 use crate::base::mailbox::Mailbox;
-use crate::base::requests::{PendingResponse, PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::base::requests::{PendingResponse, QueueRequest, QueueResponse, ReplyTo};
 use crate::base::shared::Shared;
 use crate::base::ticket::{Origin, Ticket};
 use crate::cluster::inputs::{GroupInput, QueueClientInput};
@@ -164,11 +165,9 @@ fn publishes_contain_their_source() {
         ReplyTo::Publisher(client(), confirm(2)),
         ReplyTo::Tickets(vec![Some(dead_letter_ticket(1).0)]),
     ];
-    for (reply_to, source) in reply_tos.into_iter().zip([
-        PublishSource::Publisher,
-        PublishSource::Transfer,
-        PublishSource::DeadLetters,
-    ]) {
+    for (reply_to, source) in
+        reply_tos.into_iter().zip([Source::Publisher, Source::Move, Source::DeadLetters])
+    {
         test.request(ShardInput::Request(QUEUE, QueueRequest::publish(batch(0..1, true), source), reply_to));
     }
     test.round(0);
@@ -177,10 +176,7 @@ fn publishes_contain_their_source() {
         QueueRequest::Publish { source, .. } => *source,
         other => panic!("{other:?}"),
     });
-    assert_eq!(
-        sources.collect::<Vec<_>>(),
-        [PublishSource::Publisher, PublishSource::Transfer, PublishSource::DeadLetters]
-    );
+    assert_eq!(sources.collect::<Vec<_>>(), [Source::Publisher, Source::Move, Source::DeadLetters]);
     test.answer(&sent, vec![Response::Rejected(2, vec![(0, 1)]), Response::Done(1, 3)]);
     test.round(0);
     assert_eq!(confirms(&test.client), [(vec![(1, 1)], true), (vec![(2, 1)], false)]);

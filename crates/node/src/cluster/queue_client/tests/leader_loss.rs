@@ -8,13 +8,14 @@ use warren_core::broker::channel::outgoing::PendingConfirms;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::{Home, QueueId, TargetQueue};
 use warren_core::broker::queue::{self, Delivery, DeliveryEntry, GetReply};
+use warren_core::broker::source::Source;
 use warren_core::broker::topology::Command;
 
 use super::harness::{TestClient, confirms, dead_letter_ticket};
 use super::test_group::{QUEUE, batch, client, consumer_spec};
 use crate::base::inputs::{ClientInput, ShardInput};
 use crate::base::mailbox::Mailbox;
-use crate::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::base::ticket::{Origin, Ticket, TransferOutcome};
 use crate::cluster::inputs::QueueClientInput;
 use crate::cluster::peer::LinkState;
@@ -143,7 +144,7 @@ fn dead_letters_wait_for_an_unreachable_home_node() {
     let reply_to = ReplyTo::Tickets(vec![Some(ticket)]);
     test.request(ShardInput::Request(
         QUEUE,
-        QueueRequest::publish(batch(0..1, true), PublishSource::DeadLetters),
+        QueueRequest::publish(batch(0..1, true), Source::DeadLetters),
         reply_to,
     ));
     test.round(0);
@@ -151,10 +152,7 @@ fn dead_letters_wait_for_an_unreachable_home_node() {
     test.restore_link(2);
     test.round(0);
     let sent = test.sent_batches(2).remove(0);
-    assert!(matches!(
-        sent.requests[0].operation,
-        QueueRequest::Publish { source: PublishSource::DeadLetters, .. }
-    ));
+    assert!(matches!(sent.requests[0].operation, QueueRequest::Publish { source: Source::DeadLetters, .. }));
     assert_eq!(sent.first_number, 1, "a restarted node does not know the previous session");
     test.answer(&sent, vec![Response::Done(1, 1)]);
     test.round(0);
@@ -193,7 +191,7 @@ fn dead_letters_for_a_removed_node_are_returned() {
     let reply_to = ReplyTo::Tickets(vec![Some(alone), Some(one_of_two)]);
     test.request(ShardInput::Request(
         queue,
-        QueueRequest::publish(batch(0..2, true), PublishSource::DeadLetters),
+        QueueRequest::publish(batch(0..2, true), Source::DeadLetters),
         reply_to,
     ));
     test.round(5_000);
@@ -216,7 +214,7 @@ fn only_a_moved_message_that_was_in_flight_when_the_link_broke_is_in_doubt() {
     let mut test = TestClient::new(QueueHome::Node(2), "");
     for expected in [TransferOutcome::InDoubt, TransferOutcome::Refused] {
         let (ticket, source) = dead_letter_ticket(1);
-        let request = QueueRequest::publish(batch(0..1, true), PublishSource::Transfer);
+        let request = QueueRequest::publish(batch(0..1, true), Source::Move);
         test.request(ShardInput::Request(QUEUE, request, ReplyTo::Tickets(vec![Some(ticket)])));
         test.round(0);
         test.break_link(2);
@@ -291,7 +289,7 @@ fn dead_letters_stay_in_their_queue_when_too_many_wait_for_a_node() {
         let reply_to = ReplyTo::Tickets(vec![Some(ticket)]);
         test.request(ShardInput::Request(
             QUEUE,
-            QueueRequest::publish(batch(0..1, true), PublishSource::DeadLetters),
+            QueueRequest::publish(batch(0..1, true), Source::DeadLetters),
             reply_to,
         ));
         test.round(0);
@@ -319,7 +317,7 @@ fn dead_letters_keep_their_number_after_a_leader_change() {
     test.request(ShardInput::Request(QUEUE, QueueRequest::Counts, ReplyTo::Requester(oneshot::channel().0)));
     test.request(ShardInput::Request(
         QUEUE,
-        QueueRequest::publish(batch(0..1, true), PublishSource::DeadLetters),
+        QueueRequest::publish(batch(0..1, true), Source::DeadLetters),
         ReplyTo::Tickets(vec![Some(ticket)]),
     ));
     test.round(0);

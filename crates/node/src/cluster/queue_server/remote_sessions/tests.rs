@@ -8,10 +8,11 @@ use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::named::{Action, Failure, Request};
 use warren_core::broker::queue::{ConsumerSpec, Delivery, DeliveryEntry, QueueCommand};
+use warren_core::broker::source::Source;
 
 use super::{ROUND_BYTES_MAX, RemoteSessions, SessionTable};
 use crate::base::inputs::{ClientInput, ShardInput};
-use crate::base::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::base::ticket::Ticket;
 use crate::cluster::queue_requests::{ForwardedRequest, QueueHome, RequestBatch, Response};
 
@@ -22,7 +23,7 @@ fn publish() -> QueueRequest {
 fn publish_of(body: &[u8]) -> QueueRequest {
     let mut records = Vec::new();
     Message { body, persistent: true, ..Message::default() }.encode(&mut records);
-    QueueRequest::publish(Batch::new(records, 1, 1), PublishSource::Publisher)
+    QueueRequest::publish(Batch::new(records, 1, 1), Source::Publisher)
 }
 
 fn settle() -> QueueRequest {
@@ -77,7 +78,7 @@ fn settlements_complete_when_the_log_is_synced() {
 #[test]
 fn an_empty_batch_completes_when_the_publishes_before_it_are_committed() {
     let mut sessions = RemoteSessions::new(QueueHome::Group(1), SessionTable::default());
-    let empty = QueueRequest::publish(Batch::default(), PublishSource::Publisher);
+    let empty = QueueRequest::publish(Batch::default(), Source::Publisher);
     sessions.receive(request_batch(1, 1, 1, vec![publish(), empty]));
     assert_eq!(take(&mut sessions).len(), 1);
     sessions.logged(7);
@@ -276,7 +277,7 @@ fn dead_letters(bodies: &[&[u8]]) -> QueueRequest {
         Message { body, persistent: true, ..Message::default() }.encode(&mut records);
     }
     let count = u32::try_from(bodies.len()).unwrap();
-    QueueRequest::publish(Batch::new(records, count, count), PublishSource::DeadLetters)
+    QueueRequest::publish(Batch::new(records, count, count), Source::DeadLetters)
 }
 
 fn bodies(batch: &Batch) -> Vec<Vec<u8>> {
@@ -294,7 +295,7 @@ fn take_dead_letters(sessions: &mut RemoteSessions) -> (Batch, Vec<Arc<Ticket>>)
     assert_eq!(inputs.len(), 1);
     let Some(ShardInput::Request(
         _,
-        QueueRequest::Publish { batch, source: PublishSource::DeadLetters, .. },
+        QueueRequest::Publish { batch, source: Source::DeadLetters, .. },
         ReplyTo::Tickets(tickets),
     )) = inputs.pop()
     else {
@@ -306,7 +307,7 @@ fn take_dead_letters(sessions: &mut RemoteSessions) -> (Batch, Vec<Arc<Ticket>>)
 #[test]
 fn the_tickets_of_at_least_once_dead_letters_have_their_guarantee() {
     let mut sessions = RemoteSessions::new(QueueHome::Group(1), SessionTable::default());
-    let request = QueueRequest::publish(Batch::of([Message::default()]), PublishSource::AtLeastOnce);
+    let request = QueueRequest::publish(Batch::of([Message::default()]), Source::AtLeastOnce);
     sessions.receive(request_batch(1, 1, 1, vec![request]));
     let Some(ShardInput::Request(_, _, ReplyTo::Tickets(tickets))) = take(&mut sessions).pop() else {
         panic!()

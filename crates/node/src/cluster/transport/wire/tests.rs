@@ -17,6 +17,7 @@ use warren_core::broker::queue::{
     CommitKey, CommitPart, CommitSettlement, ConsumerSpec, Delivery, DeliveryEntry, ForwardedPart, GetReply,
     QueueCounts, TransactionId,
 };
+use warren_core::broker::source::Source;
 use warren_core::broker::undeliverable::ObjectName;
 use warren_core::protocol::translation::{Credit, RetainedQuery};
 
@@ -25,7 +26,7 @@ use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::connections::replies::RemoteReply;
 use crate::base::requests::Goal;
 use crate::base::requests::{
-    ConsumeError, DeleteCondition, DeleteError, Leadership, PublishSource, QueueRequest, QueueResponse,
+    ConsumeError, DeleteCondition, DeleteError, Leadership, QueueRequest, QueueResponse,
 };
 use crate::cluster::peer::{MetadataProgress, PeerMessage, SnapshotPiece};
 use crate::cluster::queue_requests::{ForwardedRequest, QueueHome, RequestBatch, Response, ResponseBatch};
@@ -128,16 +129,16 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
         QueueRequest::RecoverDeliveries { consumer, ranges }
     });
     let source = prop::sample::select(vec![
-        PublishSource::Publisher,
-        PublishSource::DeadLetters,
-        PublishSource::Transfer,
-        PublishSource::Transaction(CommitKey { source: QueueId(3), number: 300, completed_below: 200 }),
-        PublishSource::Migration { requeues: 2 },
+        Source::Publisher,
+        Source::DeadLetters,
+        Source::Move,
+        Source::Transaction(CommitKey { source: QueueId(3), number: 300, completed_below: 200 }),
+        Source::Migration { requeues: 2 },
     ]);
     let publish = (vec(0..6000usize, 0..5), source).prop_map(|(bodies, source)| QueueRequest::Publish {
         batch: Batch { publisher: 7, ..batch(&bodies) },
         source,
-        leadership: (source == PublishSource::DeadLetters).then_some(Leadership { group: 3, term: 300 }),
+        leadership: (source == Source::DeadLetters).then_some(Leadership { group: 3, term: 300 }),
     });
     let request = named::Request { action: Action::Cancel, id: vec![1], is_mandatory: true };
     let change = QueueRequest::ChangeWaiting { request, publisher: 0, held_bytes: 0 };
@@ -470,7 +471,7 @@ fn large_batches_are_not_copied_and_small_ones_are_marked_loose() {
     let mut frames = FrameBuffer::default();
     let request = ForwardedRequest {
         queue: QueueId(1),
-        operation: QueueRequest::publish(batch.clone(), PublishSource::Publisher),
+        operation: QueueRequest::publish(batch.clone(), Source::Publisher),
     };
     let request_batch = RequestBatch {
         session: 1,

@@ -12,6 +12,8 @@ use warren_core::broker::deduplication::Deduplication;
 use warren_core::broker::ids::MailboxLayout;
 use warren_core::broker::named::{self, Action, Resolution};
 use warren_core::broker::queue::{BASIC_GET_CONSUMER, CommitPart, CommitSettlement, ForwardedPart, Options};
+use warren_core::broker::role::QueueRole;
+use warren_core::broker::source::Source;
 use warren_core::broker::topology::{self, Topology};
 use warren_core::broker::undeliverable::ObjectName;
 use warren_core::protocol::properties::{Properties, encode_header};
@@ -23,7 +25,7 @@ use crate::base::clock::Clock;
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::inputs::{MetadataInput, ReservationRequest, TransactionInput};
 use crate::base::requests::QueueResponse;
-use crate::base::requests::{DeleteCondition, Goal, Leadership, PublishSource, QueueRequest};
+use crate::base::requests::{DeleteCondition, Goal, Leadership, QueueRequest};
 use crate::base::ticket::{Origin, Ticket, TransferOutcome};
 use crate::queues::cold::{ColdThreads, SteppedColdThreads};
 
@@ -111,7 +113,11 @@ impl TestShard {
             ..Message::default()
         }
         .encode(&mut records);
-        self.shard.apply(id, QueueCommand::Enqueue(Batch::parse(records.into()).unwrap()), NOW_MS);
+        self.shard.apply(
+            id,
+            QueueCommand::Enqueue(Batch::parse(records.into()).unwrap(), Source::Publisher),
+            NOW_MS,
+        );
     }
 
     /// Runs a round after the cold store has answered all reads.
@@ -275,9 +281,9 @@ fn a_deleted_queue_refuses_all_messages_that_their_source_can_take_back() {
     let delete = QueueRequest::Delete(DeleteCondition::default());
     test.shard.handle(ShardInput::Request(id, delete, ReplyTo::None), NOW_MS);
     for (source, expected) in [
-        (PublishSource::Transfer, TransferOutcome::Refused),
-        (PublishSource::Publisher, TransferOutcome::Refused),
-        (PublishSource::DeadLetters, TransferOutcome::Refused),
+        (Source::Move, TransferOutcome::Refused),
+        (Source::Publisher, TransferOutcome::Refused),
+        (Source::DeadLetters, TransferOutcome::Refused),
     ] {
         let reports = Arc::new(Mailbox::new(usize::MAX));
         let reply_to = ReplyTo::Tickets(vec![Some(Ticket::new(&reports, Origin::Task(0)))]);
@@ -306,7 +312,7 @@ fn a_dead_letter_from_another_node_returns_there_if_a_full_queue_cannot_pass_it_
     let reports = Arc::new(Mailbox::new(usize::MAX));
     let reply_to = ReplyTo::Tickets(vec![Some(Ticket::new(&reports, Origin::Task(0)))]);
     let batch = Batch::of([Message { header: &[0; 14], persistent: true, ..Message::default() }]);
-    let request = QueueRequest::publish(batch, PublishSource::DeadLetters);
+    let request = QueueRequest::publish(batch, Source::DeadLetters);
     test.shard.handle(ShardInput::Request(id, request, reply_to), NOW_MS);
     test.round(NOW_MS);
     let mut inputs = Vec::new();
@@ -323,7 +329,8 @@ impl TestShard {
         let transactions =
             Some(TransactionSettings { check_queue, timeout_ms: 1, check_interval_ms: 1, checks_max: 1000 });
         entry.settings.features = Some(Box::new(Features { transactions, ..Features::default() }));
-        entry.delay_queue_of = Some("amq.fanout".into());
+        entry.role = QueueRole::Delayed;
+        entry.name = "amq.fanout".into();
         let options = Options { durable: true, replicated: true, ..queue_options(&entry) };
         self.shard.insert(Arc::new(entry), Queue::new(options, NOW_MS));
         id
@@ -332,7 +339,7 @@ impl TestShard {
     /// Returns the log index for which the confirm waits.
     fn request(&mut self, id: QueueId, role: Role, body: &[u8], now_ms: u64) -> Option<u64> {
         let (command, mut applied) =
-            (QueueCommand::Enqueue(request(role, "id", body, now_ms)), Applied::default());
+            (QueueCommand::Enqueue(request(role, "id", body, now_ms), Source::Publisher), Applied::default());
         assert!(self.shard.apply_for_sender(id, command, Some(&mut applied), now_ms));
         applied.log_index
     }
@@ -369,7 +376,11 @@ fn commits_are_confirmed_with_their_outcomes_and_settled_with_one_log_record() {
     test.shard.shared.live_config.store(Arc::new(config));
     let (id, confirms) = (test.add_half_queue(), Arc::new(Mailbox::new(usize::MAX)));
     for name in ["a", "b", "c"] {
-        test.shard.apply(id, QueueCommand::Enqueue(request(Role::Half, name, b"", NOW_MS)), NOW_MS);
+        test.shard.apply(
+            id,
+            QueueCommand::Enqueue(request(Role::Half, name, b"", NOW_MS), Source::Publisher),
+            NOW_MS,
+        );
         let reply_to = ReplyTo::Tickets(vec![Some(Ticket::new(&confirms, Origin::Task(0)))]);
         test.shard.handle(change(id, Action::Resolve(Resolution::Commit), name, reply_to), NOW_MS);
     }
@@ -459,7 +470,7 @@ fn on_a_single_node_deduplicated_messages_reach_the_cold_store_after_their_ids_a
             test.add_durable(Some(Deduplication { header: "x-delay-id".into(), ..Deduplication::default() }));
         for number in 0..80 {
             let batch = request(Role::Message, &number.to_string(), &vec![7; MIB / 10], NOW_MS + 60_000);
-            test.shard.apply(id, QueueCommand::Enqueue(batch), NOW_MS);
+            test.shard.apply(id, QueueCommand::Enqueue(batch, Source::Publisher), NOW_MS);
         }
     });
 }

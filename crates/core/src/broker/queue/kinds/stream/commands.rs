@@ -4,6 +4,7 @@ use super::{OffsetInfo, Stream, offset_of};
 use crate::broker::arguments::{StreamSettings, StreamStart};
 use crate::broker::queue::store::Change;
 use crate::broker::queue::{ConsumerId, Effect, GetReply, OperationResult, Queue, QueueCommand};
+use crate::broker::source::Source;
 
 /// More messages than a stream gets in a millisecond, counted from the start of 2026. Such offsets fit into a number of
 /// JavaScript for 70 years.
@@ -36,17 +37,13 @@ impl Queue {
             Command::ChunkLoaded(first, _) => stream.chunk_loaded(&mut self.states, *first),
             // Readers stop before reserved offsets.
             Command::Commit(_) | Command::Abort(_) => stream.wake_waiting(),
-            Command::EnqueueRestored(_, offset) => {
+            Command::Enqueue(_, Source::Restore { first_offset: offset }) => {
                 // An offset that was used stays in the command, which is then rejected.
                 if let Some(unused) = offset.take_if(|offset| *offset >= self.states.store.next_seq(0)) {
                     self.states.store.record(&Change::SkipTo(unused));
                 }
             }
-            Command::Enqueue(_)
-            | Command::EnqueueDeadLetters(_)
-            | Command::EnqueueMoved(_)
-            | Command::EnqueueHalfMessage(..)
-            | Command::EnqueueForwarded(..) => self.skip_restored_offsets(now_ms),
+            Command::Enqueue(..) => self.skip_restored_offsets(now_ms),
             _ => {}
         }
         let ends_recovery = matches!(command, Command::DeliveriesRecovered | Command::ConsumersRecovered);

@@ -133,7 +133,7 @@ impl Queue {
     /// `x-delay-id` and replace others. Its publisher may have no permission for other exchanges.
     pub(in crate::broker::queue) fn delay_committed(&mut self, batch: &Batch) -> Batch {
         let Some((mut message, _)) = batch::read(&batch.records) else { return Batch::default() };
-        let is_own = self.options.features().exchange.as_deref().map(str::as_bytes) == Some(message.exchange);
+        let is_own = self.options.name.as_bytes() == message.exchange;
         message.role = match named::delay_intent(properties::headers(message.header)) {
             Ok(Intent::Store(role)) if is_own => role,
             _ => Role::Message,

@@ -15,10 +15,11 @@ pub(in crate::broker::queue) use half_messages::FailedResolutions;
 use crate::broker::batch::{self, Batch, Message, Role};
 use crate::broker::exit::{Exit, MessageFlow};
 use crate::broker::named::{Action, Failure, Refusal, Request};
-use crate::broker::queue::incoming::admission::Way;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Change, NameHash, Segment};
 use crate::broker::queue::{DeathReason, Effect, OperationResult, Queue};
+use crate::broker::role::QueueRole;
+use crate::broker::source::Source;
 
 /// Returns an operator's result for [`Refusal::Undecided`].
 fn undecided() -> OperationResult {
@@ -70,7 +71,7 @@ impl Queue {
             let position = count - rest.count;
             let run = rest.split_while(|message| message.role != Role::Replacement);
             if run.count > 0 {
-                self.admit(Way::Publish, run, position, now_ms, effects);
+                self.admit(Source::Publisher, run, position, now_ms, effects);
                 continue;
             }
             let mut is_first = true;
@@ -191,7 +192,7 @@ impl Queue {
     /// Releases the delayed messages that a job has claimed and is about to move.
     pub(in crate::broker::queue) fn prepare_move(&mut self, seqs: Vec<u64>) -> OperationResult {
         // The release of a half message would commit it.
-        let has_delays = self.options.belongs_to_exchange() && self.options.features().transactions.is_none();
+        let has_delays = matches!(self.options.role, QueueRole::Delayed | QueueRole::Orphan);
         let mut count = 0;
         for seq in seqs {
             if has_delays && self.states.is_claimed(seq) && self.log_release(seq) {

@@ -13,9 +13,13 @@ use crate::broker::named::{Action, Failure, Intent, Refusal, Request, Resolution
 use crate::broker::queue::{
     CommitKey, DeathReason, Effect, Operation, OperationResult, Options, QueueCommand, Settlement,
 };
+use crate::broker::role::QueueRole;
+use crate::broker::source::Source;
 
 fn exchange(transactions: Option<TransactionSettings>) -> StoredQueue {
-    let options = options(Features { transactions, exchange: Some("e".into()), ..Features::default() });
+    let role = if transactions.is_some() { QueueRole::HalfMessages } else { QueueRole::Delayed };
+    let options =
+        Options { role, name: "e".into(), ..options(Features { transactions, ..Features::default() }) };
     StoredQueue::new(Options { dead_letters: true, ..options })
 }
 
@@ -154,7 +158,10 @@ fn a_target_stores_each_committed_message_once() {
     for commits in [&[(2, 1), (1, 1)][..], &[(2, 1), (4, 3), (4, 3), (3, 3), (1, 1), (5, 5), (4, 3)]] {
         for (number, completed_below) in commits.iter().copied() {
             let key = CommitKey { source: QueueId(1), number, completed_below };
-            stored.apply(QueueCommand::EnqueueHalfMessage(stored.batch([Numbered::new(number)]), key));
+            stored.apply(QueueCommand::Enqueue(
+                stored.batch([Numbered::new(number)]),
+                Source::HalfMessage(key),
+            ));
         }
         stored.undergo(Incident::Crash);
     }
@@ -188,7 +195,7 @@ fn a_claimed_message_can_be_neither_rescheduled_nor_cancelled() {
 
 #[test]
 fn a_new_leader_answers_cancellations_without_reading_the_disk() {
-    let options = options(Features { exchange: Some("e".into()), ..Features::default() });
+    let options = Options { role: QueueRole::Delayed, name: "e".into(), ..options(Features::default()) };
     let mut stored = StoredQueue::new(Options { dead_letters: true, replicated: true, ..options });
     stored.publish([100, 300, 60_000].map(|delay_ms| message(Role::Named, delay_ms, delay_ms, delay_ms)));
     [Incident::Checkpoint, Incident::Checkpoint].into_iter().for_each(|incident| stored.undergo(incident));
@@ -309,7 +316,10 @@ fn a_released_retry_stays_released_after_a_crash() {
 
 #[test]
 fn an_operator_cannot_bring_back_a_half_message_that_is_pending_or_resolved() {
-    for command in [QueueCommand::EnqueueMoved, |batch| QueueCommand::EnqueueRestored(batch, None)] {
+    for command in [
+        |batch| QueueCommand::Enqueue(batch, Source::Move),
+        |batch| QueueCommand::Enqueue(batch, Source::Restore { first_offset: None }),
+    ] {
         let mut stored = transactional_exchange();
         stored.publish((0..3).map(|id| message(Role::Half, id, id, 100)));
         assert_eq!([request(&mut stored, ROLLBACK, 0), request(&mut stored, COMMIT, 1)], [Ok(()); 2]);

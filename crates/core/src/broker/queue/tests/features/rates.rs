@@ -7,6 +7,7 @@ use super::{Numbered, by_header, options};
 use crate::broker::arguments::{DeliveryLimits, Features, Rate};
 use crate::broker::queue::tests::test_queue::consumer;
 use crate::broker::queue::{ConsumerSpec, MigrationState, Options, QueueCommand, Settlement};
+use crate::broker::source::Source;
 
 const TENANTS: u64 = 3;
 
@@ -173,7 +174,10 @@ fn the_successor_in_a_migration_allows_no_second_burst() {
     for options in of_queue_and_of_tenants(per_second(10, 5)) {
         let mut stored =
             StoredQueue::new(Options { migration: MigrationState::InProgress, replicated: true, ..options });
-        stored.apply(QueueCommand::EnqueueMigrated(stored.batch([1; 20].map(of_tenant)), 0));
+        stored.apply(QueueCommand::Enqueue(
+            stored.batch([1; 20].map(of_tenant)),
+            Source::Migration { requeues: 0 },
+        ));
         stored.consume(1, 0, None);
         assert_eq!(run(&mut stored, 2, 100), [[1], [1]]);
     }

@@ -6,18 +6,21 @@ use proptest::prelude::*;
 
 use super::options;
 use super::stored_queue::{StoredQueue, incident};
+use crate::broker::queue::Options;
 use crate::broker::arguments::Features;
 use crate::broker::batch::{Batch, Message};
 use crate::broker::queue::QueueCommand;
+use crate::broker::role::QueueRole;
+use crate::broker::source::Source;
 use crate::protocol::translation::RetainedQuery;
 
 fn queue() -> StoredQueue {
-    StoredQueue::new(options(Features { keeps_retained: true, ..Features::default() }))
+    StoredQueue::new(Options { role: QueueRole::Retained, ..options(Features::default()) })
 }
 
 fn set(stored: &mut StoredQueue, key: &str, body: &[u8], due_at_ms: Option<u64>) {
     let message = Message { routing_key: key.as_bytes(), body, due_at_ms, ..Message::default() };
-    stored.apply(QueueCommand::Enqueue(Batch::of([message])));
+    stored.apply(QueueCommand::Enqueue(Batch::of([message]), Source::Publisher));
 }
 
 /// Returns the keys and the lengths of the bodies.
@@ -72,7 +75,11 @@ fn a_message_that_does_not_fit_leaves_no_old_value_and_expired_ones_make_room() 
     let mut set = |key: &str, body, due_at_ms, after_ms| {
         let message = Message { routing_key: key.as_bytes(), body, due_at_ms, ..Message::default() };
         stored.now_ms += after_ms;
-        stored.queue.apply(QueueCommand::Enqueue(Batch::of([message])), stored.now_ms, &mut Vec::new());
+        stored.queue.apply(
+            QueueCommand::Enqueue(Batch::of([message]), Source::Publisher),
+            stored.now_ms,
+            &mut Vec::new(),
+        );
         read(&stored, key).len()
     };
     assert_eq!(["1", "2", "3", "4"].map(|key| set(key, &large[..], due_at_ms, 0)), [1; 4]);

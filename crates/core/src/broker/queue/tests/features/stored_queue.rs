@@ -18,6 +18,7 @@ use crate::broker::queue::{
     MemoryPressure, Operation, OperationResult, Options, PartRefusal, Queue, QueueCommand, Reserved,
     Settlement,
 };
+use crate::broker::source::Source;
 
 /// Something that happens to a queue without its clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -147,7 +148,7 @@ impl StoredQueue {
 
     /// Publishes one batch. Returns the positions of rejected messages.
     pub(super) fn publish(&mut self, messages: impl IntoIterator<Item = Numbered>) -> Vec<u32> {
-        self.rejected_by(QueueCommand::Enqueue(self.batch(messages)))
+        self.rejected_by(QueueCommand::Enqueue(self.batch(messages), Source::Publisher))
     }
 
     /// Applies a command, and returns the positions that it rejects.

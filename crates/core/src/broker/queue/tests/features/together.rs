@@ -17,6 +17,7 @@ use crate::broker::queue::{
     CommitKey, CommitPart, CommitSettlement, Effect, ForwardedPart, Forwards, Options, PartRefusal,
     Priorities, QueueCommand, Reserved, Settlement,
 };
+use crate::broker::source::Source;
 use crate::broker::undeliverable::ObjectName;
 
 #[derive(Clone, Debug)]
@@ -124,7 +125,7 @@ fn run(declaration: [bool; 3], policy: [bool; 10], steps: Vec<Step>) {
             open.drain(..).for_each(|reserved| stored.finish_commit(reserved));
         }
         match step {
-            Step::Publish(_) => stored.apply(QueueCommand::Enqueue(batch)),
+            Step::Publish(_) => stored.apply(QueueCommand::Enqueue(batch, Source::Publisher)),
             Step::Reserve(_, kind, has_forward) => {
                 let settled =
                     kind.and_then(|kind| Some(settling(stored.received.pop_front()?, kind, is_stream)));
@@ -142,7 +143,7 @@ fn run(declaration: [bool; 3], policy: [bool; 10], steps: Vec<Step>) {
             Step::Abort => open.pop().into_iter().for_each(|it| stored.apply(QueueCommand::Abort(it.number))),
             Step::Forwarded(_, number) => {
                 let key = CommitKey { source: QueueId(2), number, completed_below: number / 2 };
-                stored.apply(QueueCommand::EnqueueForwarded(batch, key));
+                stored.apply(QueueCommand::Enqueue(batch, Source::Transaction(key)));
             }
             Step::Settle(kind) => {
                 if let Some(Received { consumer, seq, .. }) = stored.received.pop_front() {
@@ -248,9 +249,9 @@ fn forwarded_messages_are_sent_until_they_have_arrived_and_are_stored_once() {
             panic!("{effect:?}")
         };
         assert_eq!(name, ObjectName::queue("q"));
-        target.apply(QueueCommand::EnqueueForwarded(
+        target.apply(QueueCommand::Enqueue(
             *batch,
-            CommitKey { source: QueueId(1), number, completed_below },
+            Source::Transaction(CommitKey { source: QueueId(1), number, completed_below }),
         ));
         target.undergo(Incident::Crash);
     }

@@ -9,6 +9,7 @@ use crate::broker::arguments::{Features, Overflow, ProducerSettings, SequenceMod
 use crate::broker::deduplication::DEFAULT_HEADER;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{CommitKey, MigrationState, Options, Priorities, QueueCommand, Settlement};
+use crate::broker::source::Source;
 
 const GUIDE: &str = include_str!("../../../../../../../docs/reference/ways-into-a-queue.md");
 
@@ -40,7 +41,9 @@ fn migrated_messages_meet_the_checks_of_the_table() {
         let mut stored = StoredQueue::new(Options { migration: MigrationState::InProgress, ..options });
         let message = Numbered::new(0).with_text(DEFAULT_HEADER, 0).with_text("x-producer-name", 0);
         let batch = stored.batch([message.with("x-sequence-number", &AMQPValue::LongInt(1))]);
-        (0..2).for_each(|_| stored.apply(QueueCommand::EnqueueMigrated(batch.clone(), 0)));
+        (0..2).for_each(|_| {
+            stored.apply(QueueCommand::Enqueue(batch.clone(), Source::Migration { requeues: 0 }))
+        });
         let outcome = match (
             stored.queue.counts().ready,
             stored.queue.options.settings.overflow,
@@ -61,7 +64,10 @@ fn requeue_counts_continue_in_the_successor() {
     let mut stored =
         StoredQueue::new(Options { migration: MigrationState::InProgress, replicated: true, ..limited });
     for (number, requeues) in [(1, 2), (2, 0)] {
-        stored.apply(QueueCommand::EnqueueMigrated(stored.batch([Numbered::new(number)]), requeues));
+        stored.apply(QueueCommand::Enqueue(
+            stored.batch([Numbered::new(number)]),
+            Source::Migration { requeues },
+        ));
     }
     stored.undergo(Incident::Crash);
     stored.consume(1, 1, None);
@@ -80,7 +86,7 @@ fn a_committed_message_and_its_key_are_one_log_record() {
         let key = CommitKey { source: QueueId(1), number: 1, completed_below: 0 };
         let before = stored.log.len();
         for _ in 0..2 {
-            stored.apply(QueueCommand::EnqueueHalfMessage(stored.batch([Numbered::new(1)]), key));
+            stored.apply(QueueCommand::Enqueue(stored.batch([Numbered::new(1)]), Source::HalfMessage(key)));
             assert_eq!(stored.queue.counts().ready, 1);
             stored.log.truncate(before + 1);
             stored.undergo(Incident::Crash);

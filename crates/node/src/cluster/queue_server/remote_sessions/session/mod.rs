@@ -17,6 +17,7 @@ use std::task::{Context, Poll};
 use warren_core::broker::batch::Batch;
 use warren_core::broker::ids::{NodeId, QueueId};
 use warren_core::broker::queue::GetReply;
+use warren_core::broker::source::Source;
 
 use self::consumers::SessionConsumers;
 use self::progress::SessionProgress;
@@ -27,7 +28,7 @@ use super::table::SessionRecord;
 use super::{NodeResponses, dead_letters};
 use crate::base::inputs::{ClientInput, ClientLink, ShardInput};
 use crate::base::mailbox::Mailbox;
-use crate::base::requests::{PendingResponse, PublishSource, QueueRequest, QueueResponse};
+use crate::base::requests::{PendingResponse, QueueRequest, QueueResponse};
 use crate::base::ticket::Origin;
 use crate::cluster::queue_requests::{
     ForwardedRequest, QueueHome, RequestBatch, Response, ResponseBatch, SessionId,
@@ -317,7 +318,7 @@ impl RemoteSession {
         let is_at_least_once = request.operation.is_at_least_once();
         let reply_to = self.dead_letters.begin(number, first, positions.into_iter(), is_at_least_once);
         self.progress.request_mark();
-        let source = PublishSource::of_dead_letters(is_at_least_once);
+        let source = Source::of_dead_letters(is_at_least_once);
         send(ShardInput::Request(request.queue, QueueRequest::publish(batch, source), reply_to));
     }
 

@@ -3,10 +3,6 @@
 //!
 //! The order of variants and fields is part of the format between nodes. Variants that are never sent come last.
 
-mod publish_source;
-
-pub(crate) use publish_source::PublishSource;
-
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -21,9 +17,10 @@ use warren_core::broker::exit::Exit;
 use warren_core::broker::ids::{GroupId, QueueId};
 use warren_core::broker::named::{self, Failure};
 use warren_core::broker::queue::{
-    BrowsePage, BrowseRequest, BrowsedMessage, CommitKey, ConsumerId, ConsumerSpec, GetReply, Operation,
+    BrowsePage, BrowseRequest, BrowsedMessage,  ConsumerId, ConsumerSpec, GetReply, Operation,
     OperationResult, QueueCounts, RetainedPage, SeqRange,
 };
+use warren_core::broker::source::Source;
 use warren_core::protocol::translation::{Credit, RetainedQuery};
 
 use crate::base::commit::{Commit, CommitRefusal};
@@ -38,7 +35,7 @@ pub(crate) enum QueueRequest {
     Publish {
         #[serde(skip)]
         batch: Batch,
-        source: PublishSource,
+        source: Source,
         /// Present if the leader of a group sends the messages.
         leadership: Option<Leadership>,
     },
@@ -112,7 +109,7 @@ pub(crate) enum QueueRequest {
 
 impl QueueRequest {
     /// Returns a request for messages that do not come from the leader of a group.
-    pub(crate) fn publish(batch: Batch, source: PublishSource) -> Self {
+    pub(crate) fn publish(batch: Batch, source: Source) -> Self {
         Self::Publish { batch, source, leadership: None }
     }
 
@@ -137,9 +134,7 @@ impl QueueRequest {
     /// Returns the number of messages that come directly from a publisher, outside a transaction.
     pub(crate) fn publish_count(&self) -> u64 {
         match self {
-            Self::Publish { batch, source: PublishSource::Publisher | PublishSource::Shovel, .. } => {
-                batch.count.into()
-            }
+            Self::Publish { batch, source, .. } if source.is_client() => batch.count.into(),
             Self::ChangeWaiting { .. } => 1,
             _ => 0,
         }
@@ -167,14 +162,14 @@ impl QueueRequest {
         }
     }
 
-    /// Whether the request has messages from a [final](PublishSource::is_final) source. Most of these are dead letters.
+    /// Whether the request has messages from a [final](Source::is_final) source. Most of these are dead letters.
     pub(crate) fn has_dead_letters(&self) -> bool {
         matches!(self, Self::Publish { source, .. } if source.is_final())
     }
 
-    /// Whether the request has messages from [`PublishSource::AtLeastOnce`].
+    /// Whether the request has messages from [`Source::AtLeastOnce`].
     pub(crate) fn is_at_least_once(&self) -> bool {
-        matches!(self, Self::Publish { source: PublishSource::AtLeastOnce, .. })
+        matches!(self, Self::Publish { source: Source::AtLeastOnce, .. })
     }
 
     /// Whether the requester gets a [`QueueResponse`].
