@@ -17,7 +17,6 @@ use crate::base::current_topology::CurrentTopology;
 use crate::base::events::taps::{TapSpec, Tapped};
 use crate::base::node_requests::Request;
 use crate::base::resources::Resources;
-use crate::base::resources::resource_alarm::Resource;
 use crate::base::statistics::history::{Series, Spans};
 use crate::base::statistics::model::{
     ClientStats, ConnectionDetails, ConnectionStats, ConsumerDetails, ExchangeStats, GroupStats, MemberStats,
@@ -354,7 +353,7 @@ pub(crate) async fn node_stats_with(admin: &Admin, totals: &OwnTotals) -> NodeSt
         resources: ResourceStats {
             memory_alarm: alarms.has_memory_alarm(),
             disk_alarm: alarms.has_disk_alarm(),
-            majority_alarm: alarms.is_active(Resource::Majority) || shared.resources.missing_majorities.any(),
+            majority_alarm: alarms.missing_majorities.any(),
             ..statistics.resources()
         },
         clients: client_stats(admin),

@@ -183,14 +183,6 @@ impl Shared {
         bytes / (usize::from(shards) + usize::from(groups)).max(1)
     }
 
-    /// Counts a connection that begins or ends to wait for a majority for the metadata. Notifies all clients when the last
-    /// alarm has ended.
-    pub(crate) fn track_missing_majority(&self, is_missing: bool) {
-        if self.resources.alarms.track_missing_majority(is_missing) {
-            self.unblock_publishers();
-        }
-    }
-
     /// Returns whether this node knows all declarations that were confirmed before `now_ms`.
     pub(crate) fn is_up_to_date(&self, now_ms: u64) -> bool {
         self.cluster.as_ref().is_none_or(|cluster| cluster.is_up_to_date(now_ms))

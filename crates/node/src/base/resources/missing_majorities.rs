@@ -1,10 +1,10 @@
-//! Groups without a majority, for which publishers of this node wait.
+//! The majorities that are missing, and for which publishers of this node wait.
 //!
 //! In a cluster with more nodes than replicas, one group can lose its majority while the others work. Only the connections
-//! that publish to it are blocked then; `clients/connection/block.rs` finds them. A node that is cut off itself has the
-//! alarm [`Resource::Majority`](super::resource_alarm::Resource::Majority) instead, which blocks all publishers.
+//! that publish to it are blocked then; `clients/connection/block.rs` finds them. Every publish depends on
+//! the metadata, so a node that is cut off from that majority blocks all its publishers.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -13,10 +13,21 @@ use crate::lock;
 /// The reason in `connection.blocked`.
 pub(crate) const NO_MAJORITY: &str = "the cluster has no majority for queues of this node's publishers";
 
-/// The groups, by the numbers of their [mailboxes](crate::base::queue_mailboxes::QueueMailboxes::all).
+/// A majority that publishers need.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Majority {
+    /// Without it, this node cannot know whether it routes correctly.
+    Metadata,
+    /// That of a group of queues, by the number of its
+    /// [mailbox](crate::base::queue_mailboxes::QueueMailboxes::all).
+    Queues(u16),
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct MissingMajorities {
-    mailboxes: Mutex<BTreeSet<u16>>,
+    /// The number of tasks that wait for each majority: connections for the metadata, and the queue client
+    /// for a group.
+    waiters: Mutex<BTreeMap<Majority, usize>>,
     /// Whether there are any. It is written under the lock, and lets publishers look without it.
     has_any: AtomicBool,
 }
@@ -27,17 +38,25 @@ impl MissingMajorities {
         self.has_any.load(Ordering::Acquire)
     }
 
-    pub(crate) fn contains(&self, mailbox: u16) -> bool {
-        self.any() && lock(&self.mailboxes).contains(&mailbox)
+    pub(crate) fn contains(&self, majority: Majority) -> bool {
+        self.any() && lock(&self.waiters).contains_key(&majority)
     }
 
-    pub(crate) fn set(&self, mailbox: u16, is_missing: bool) {
-        let mut mailboxes = lock(&self.mailboxes);
-        if is_missing {
-            mailboxes.insert(mailbox);
-        } else {
-            mailboxes.remove(&mailbox);
+    pub(crate) fn begin_wait(&self, majority: Majority) {
+        let mut waiters = lock(&self.waiters);
+        *waiters.entry(majority).or_default() += 1;
+        self.has_any.store(true, Ordering::Release);
+    }
+
+    /// Returns true if no other task waits for this majority.
+    pub(crate) fn end_wait(&self, majority: Majority) -> bool {
+        let mut waiters = lock(&self.waiters);
+        if let Some(count) = waiters.get_mut(&majority).filter(|count| **count > 1) {
+            *count -= 1;
+            return false;
         }
-        self.has_any.store(!mailboxes.is_empty(), Ordering::Release);
+        waiters.remove(&majority);
+        self.has_any.store(!waiters.is_empty(), Ordering::Release);
+        true
     }
 }

@@ -5,7 +5,7 @@
 //! - `alarm_budget`: limits the sum of all exceptions to the alarms
 //! - `disk_budget`: disk space for accepted messages that are not written yet
 //! - `full_queues`: queues whose publishers must wait
-//! - `missing_majorities`: groups whose publishers are blocked
+//! - `missing_majorities`: the majorities for which publishers wait
 //! - `message_budget`: memory for the messages in queues
 //! - `large_message_budget`: memory for incomplete messages
 //! - `storage_accounts`: the storage that each vhost and queue is charged for
@@ -34,7 +34,6 @@ use alarm_budget::AlarmBudget;
 use disk_budget::DiskBudget;
 use large_message_budget::LargeMessageBudget;
 use message_budget::MessageBudget;
-use missing_majorities::MissingMajorities;
 use resource_alarm::ResourceAlarms;
 use resumption::Resumption;
 use storage_accounts::StorageAccounts;
@@ -65,7 +64,6 @@ pub(crate) struct Resources {
     /// Memory for message IDs in the queues of all shards and groups.
     pub(crate) message_id_bytes: Arc<AtomicUsize>,
     pub(crate) full_queues: FullQueues,
-    pub(crate) missing_majorities: MissingMajorities,
     pub(crate) storage: StorageAccounts,
     /// Raised after each check of the resource monitor.
     pub(crate) checked: Signal,
@@ -88,7 +86,6 @@ impl Resources {
             output_budget: LargeMessageBudget::new(usize::MAX),
             message_id_bytes: Arc::default(),
             full_queues: FullQueues::default(),
-            missing_majorities: MissingMajorities::default(),
             storage: StorageAccounts::default(),
             checked: Signal::default(),
             machine_bytes: machine::memory_bytes(),

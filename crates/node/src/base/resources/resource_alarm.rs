@@ -1,5 +1,5 @@
 //! Resource alarms: publishing connections are blocked while a resource is low (RabbitMQ: Memory and Disk
-//! Alarms).
+//! Alarms), or while this node has no majority for the metadata.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use serde::{Deserialize, Serialize};
 use warren_core::broker::ids::NodeId;
 
-use super::missing_majorities::NO_MAJORITY;
+use super::missing_majorities::{Majority, MissingMajorities, NO_MAJORITY};
 use crate::base::events::emit::text;
 use crate::base::inputs::ClientInput;
 use crate::base::shared::Shared;
@@ -31,8 +31,6 @@ pub(crate) enum Resource {
     OtherMemory,
     /// Disk space for messages that were accepted and are not written yet.
     DiskBudget,
-    /// A majority for the metadata, without which this node cannot know whether it routes correctly.
-    Majority,
     /// Alarms that a test has started. They have bits of their own, because the monitor would end them at once.
     TestMemory,
     TestDisk,
@@ -47,18 +45,26 @@ impl Resource {
 #[derive(Debug, Default)]
 pub(crate) struct ResourceAlarms {
     bits: AtomicU8,
-    /// Number of connections that have found [`Resource::Majority`] missing.
-    missing_majorities: Mutex<usize>,
+    pub(crate) missing_majorities: MissingMajorities,
     /// The alarms of other nodes.
     full_nodes: Mutex<BTreeSet<(Resource, NodeId)>>,
     cleared: Signal,
 }
 
 impl ResourceAlarms {
-    /// Returns whether publishers are blocked.
-    #[inline]
+    /// Returns whether all publishers are blocked.
     pub(crate) fn any_active(&self) -> bool {
-        self.bits.load(Ordering::Acquire) != 0
+        self.bits.load(Ordering::Acquire) != 0 || self.is_cut_off()
+    }
+
+    /// Returns whether all publishers are blocked, or those of some group.
+    #[inline]
+    pub(crate) fn may_block_publishers(&self) -> bool {
+        self.bits.load(Ordering::Acquire) != 0 || self.missing_majorities.any()
+    }
+
+    fn is_cut_off(&self) -> bool {
+        self.missing_majorities.contains(Majority::Metadata)
     }
 
     /// Waits until no alarm is on.
@@ -68,7 +74,7 @@ impl ResourceAlarms {
 
     /// Returns whether an alarm is on that may last for hours. That of the disk budget ends when the disks have caught up.
     pub(crate) fn is_lasting(&self) -> bool {
-        self.bits.load(Ordering::Acquire) & !Resource::DiskBudget.bit() != 0
+        self.bits.load(Ordering::Acquire) & !Resource::DiskBudget.bit() != 0 || self.is_cut_off()
     }
 
     /// Returns the reason for `connection.blocked`.
@@ -78,7 +84,7 @@ impl ResourceAlarms {
             self.has_disk_alarm() || is_active(Resource::OtherDisks) || is_active(Resource::DiskBudget);
         match (self.has_memory_alarm() || is_active(Resource::OtherMemory), is_disk_low) {
             // A missing majority is the most important reason.
-            _ if is_active(Resource::Majority) => Some(NO_MAJORITY),
+            _ if self.is_cut_off() => Some(NO_MAJORITY),
             (false, false) => None,
             (true, false) => Some("low on memory"),
             (false, true) => Some("low on disk"),
@@ -103,18 +109,21 @@ impl ResourceAlarms {
         } else {
             self.bits.fetch_and(!bit, Ordering::AcqRel)
         };
-        let was_last = !on && before == bit;
+        let was_last = !on && before == bit && !self.is_cut_off();
         if was_last {
             self.cleared.raise();
         }
         was_last
     }
 
-    /// Counts a connection that begins or ends to wait for [`Resource::Majority`]. Returns true if this ended the last alarm.
-    pub(crate) fn track_missing_majority(&self, is_missing: bool) -> bool {
-        let mut count = lock(&self.missing_majorities);
-        *count = if is_missing { *count + 1 } else { count.saturating_sub(1) };
-        self.set(Resource::Majority, *count > 0)
+    /// Notes that a connection no longer waits for [`Majority::Metadata`]. Returns true if this ended the
+    /// last alarm.
+    pub(crate) fn end_wait_for_metadata(&self) -> bool {
+        let was_last = self.missing_majorities.end_wait(Majority::Metadata) && !self.any_active();
+        if was_last {
+            self.cleared.raise();
+        }
+        was_last
     }
 
     /// Sets whether another node is low on a resource. Returns whether that has changed, and whether this ended the last
@@ -224,15 +233,31 @@ mod tests {
     #[test]
     fn the_majority_alarm_lasts_while_a_connection_waits() {
         let alarms = ResourceAlarms::default();
-        assert!(!alarms.track_missing_majority(true) && !alarms.track_missing_majority(true));
+        alarms.missing_majorities.begin_wait(Majority::Metadata);
+        alarms.missing_majorities.begin_wait(Majority::Metadata);
         alarms.set(Resource::Memory, true);
         let reason = "the cluster has no majority for queues of this node's publishers";
         assert_eq!(alarms.reason(), Some(reason));
-        assert!(!alarms.track_missing_majority(false));
+        assert!(!alarms.end_wait_for_metadata());
         assert_eq!(alarms.reason(), Some(reason), "another connection still waits");
-        assert!(!alarms.track_missing_majority(false));
+        assert!(!alarms.end_wait_for_metadata());
         assert_eq!(alarms.reason(), Some("low on memory"));
         assert!(alarms.set(Resource::Memory, false));
+    }
+
+    #[test]
+    fn only_the_majority_for_the_metadata_blocks_all_publishers() {
+        let alarms = ResourceAlarms::default();
+        alarms.missing_majorities.begin_wait(Majority::Queues(3));
+        assert!(alarms.may_block_publishers() && !alarms.any_active() && !alarms.is_lasting());
+        assert_eq!(alarms.reason(), None);
+        alarms.missing_majorities.begin_wait(Majority::Metadata);
+        alarms.set(Resource::Memory, true);
+        assert!(!alarms.set(Resource::Memory, false), "the majority is still missing");
+        assert!(alarms.any_active() && alarms.is_lasting());
+        assert!(alarms.end_wait_for_metadata(), "the group does not keep the alarm on");
+        assert!(alarms.missing_majorities.end_wait(Majority::Queues(3)));
+        assert!(!alarms.may_block_publishers());
     }
 
     #[test]

@@ -36,7 +36,7 @@ use super::session::Session;
 use super::{Client, READ_BYTES_MAX};
 use crate::base::refused_publishes::RefusalReason;
 use crate::base::resources::Resources;
-use crate::base::resources::missing_majorities::NO_MAJORITY;
+use crate::base::resources::missing_majorities::{Majority, NO_MAJORITY};
 use crate::base::resources::resumption::Ticket;
 
 /// How often a blocked connection is checked for a closed socket or a pending `connection.close`.
@@ -72,7 +72,8 @@ pub(super) struct BlockState {
 
 impl BlockState {
     fn awaits_group(&self, resources: &Resources) -> bool {
-        self.awaited_groups.iter().any(|mailbox| resources.missing_majorities.contains(*mailbox))
+        let missing = &resources.alarms.missing_majorities;
+        self.awaited_groups.iter().any(|mailbox| missing.contains(Majority::Queues(*mailbox)))
     }
 
     fn awaits_disk(&self, resources: &Resources) -> bool {
@@ -185,7 +186,7 @@ impl BlockState {
 
     /// Blocks a connection that has published to the group behind this mailbox, until that has a majority again.
     pub(super) fn await_group(&mut self, context: &mut Context, connection: &Connection, mailbox: u16) {
-        if context.shared.resources.missing_majorities.contains(mailbox) {
+        if context.shared.resources.alarms.missing_majorities.contains(Majority::Queues(mailbox)) {
             self.awaited_groups.insert(mailbox);
             self.block_for_missing_majority(context, connection);
         }
@@ -296,7 +297,7 @@ impl Client {
     /// alarm for that would block everyone. A client that is leaving or has flow control may still fill the group's mailbox.
     fn must_wait_for_group(&mut self) -> bool {
         let Session { context, connection, publisher, block, .. } = &mut self.session;
-        if !context.shared.resources.missing_majorities.any() || !self.inbound.is_between_inputs() {
+        if !context.shared.resources.alarms.missing_majorities.any() || !self.inbound.is_between_inputs() {
             return false;
         }
         let publish = peek_publish(self.read.get(self.consumed..).unwrap_or_default());

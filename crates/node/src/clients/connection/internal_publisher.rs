@@ -143,7 +143,7 @@ impl PendingPublish {
             Some(_) if named::is_resolution(message.header) && publisher.pass_alarm(context, &message) => {
                 None
             }
-            None if resources.missing_majorities.any() => {
+            None if resources.alarms.missing_majorities.any() => {
                 publisher.targets_without_majority(context, &message).first().map(|_| NO_MAJORITY)
             }
             reason => reason,

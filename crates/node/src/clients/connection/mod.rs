@@ -330,8 +330,7 @@ impl Client {
 
     /// Handles the received publishes and settlements. Stops at any other input, which it leaves in `deferred`.
     fn handle_inputs(&mut self) {
-        let resources = &self.session.context.shared.resources;
-        let has_alarm = resources.alarms.any_active() || resources.missing_majorities.any();
+        let has_alarm = self.session.context.shared.resources.alarms.may_block_publishers();
         let is_unverified = self.session.publisher.is_unverified();
         // A few messages may go to thousands of queues, so check the receivers before each step.
         while self.consumed < self.read.len()

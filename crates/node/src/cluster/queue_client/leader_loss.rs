@@ -28,6 +28,7 @@ use crate::base::inputs::ClientInput;
 use crate::base::refused_publishes::RefusalReason;
 use crate::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::base::resources::Resources;
+use crate::base::resources::missing_majorities::Majority;
 use crate::cluster::queue_requests::QueueHome;
 
 /// Default for `cluster.leader_timeout_ms`.
@@ -92,7 +93,7 @@ impl LeaderLoss {
         }
         self.has_alarm = true;
         tracing::warn!(home = ?self.home, "no majority: the publishers of this group's queues are blocked");
-        resources.missing_majorities.set(mailbox, true);
+        resources.alarms.missing_majorities.begin_wait(Majority::Queues(mailbox));
         // Publishers that wait for confirms may send nothing more and would otherwise not notice the alarm.
         let publisher = |pending: &PendingRequest| match &pending.reply {
             ReplyTo::Publisher(client, _) => Some((client.id, Arc::clone(client))),
@@ -113,7 +114,7 @@ impl LeaderLoss {
         self.is_reply_timed_out = false;
         if std::mem::take(&mut self.has_alarm) {
             tracing::info!(home = ?self.home, "majority restored: publishers are unblocked");
-            resources.missing_majorities.set(mailbox, false);
+            resources.alarms.missing_majorities.end_wait(Majority::Queues(mailbox));
             connections.notify_all(|| ClientInput::AlarmsChanged);
         }
     }

@@ -10,6 +10,7 @@ use super::headers::routing_headers;
 use super::named::Waiting;
 use super::routing::{PublishRoute, RouteParts};
 use crate::base::resources::disk_budget::copied_bytes;
+use crate::base::resources::missing_majorities::Majority;
 use crate::clients::connection::context::Context;
 
 /// Bytes that a stored message needs besides its content, so that empty ones count too.
@@ -37,8 +38,9 @@ impl Publisher {
         let (route, channel) = (self.route_ahead(context, publish), context.channels.get(publish.channel));
         let Some((route, channel)) = route.zip(channel) else { return Vec::new() };
         let RouteParts { targets, delay_queues, .. } = route.parts(&channel.routes);
-        let missing = &context.shared.resources.missing_majorities;
-        targets.iter().chain(delay_queues).filter(|target| missing.contains(target.shard)).copied().collect()
+        let missing = &context.shared.resources.alarms.missing_majorities;
+        let lacks_majority = |target: &&TargetQueue| missing.contains(Majority::Queues(target.shard));
+        targets.iter().chain(delay_queues).filter(lacks_majority).copied().collect()
     }
 
     fn route_ahead(&mut self, context: &mut Context, publish: &Publish<'_>) -> Option<PublishRoute> {

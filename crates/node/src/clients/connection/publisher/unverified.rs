@@ -11,6 +11,7 @@ use warren_config::Minority;
 use warren_core::broker::channel::ChannelId;
 use warren_core::protocol::error::AmqpError;
 
+use crate::base::resources::missing_majorities::Majority;
 use crate::base::shared::Shared;
 use crate::clients::connection::context::Context;
 
@@ -41,14 +42,16 @@ struct MissingMajority(Arc<Shared>);
 
 impl MissingMajority {
     fn new(shared: &Arc<Shared>) -> Self {
-        shared.track_missing_majority(true);
+        shared.resources.alarms.missing_majorities.begin_wait(Majority::Metadata);
         Self(Arc::clone(shared))
     }
 }
 
 impl Drop for MissingMajority {
     fn drop(&mut self) {
-        self.0.track_missing_majority(false);
+        if self.0.resources.alarms.end_wait_for_metadata() {
+            self.0.unblock_publishers();
+        }
     }
 }
 

@@ -84,7 +84,7 @@ fn no_search_starts_while_the_leader_responds() {
     test.answer(&hello, vec![Response::AcceptsMessages(true)]);
     test.round(60_000);
     assert!(test.sent_batches(3).is_empty() && test.local_batches().is_empty());
-    assert!(!test.shared.resources.missing_majorities.any());
+    assert!(!test.shared.resources.alarms.missing_majorities.any());
 }
 
 #[test]

@@ -57,21 +57,21 @@ fn publishers_are_blocked_until_there_is_a_majority() {
     let watcher = client();
     test.shared.connections.links.insert(watcher.id, Arc::clone(&watcher));
     test.round(200);
-    assert!(!test.shared.resources.missing_majorities.any(), "there are no publishers");
+    assert!(!test.shared.resources.alarms.missing_majorities.any(), "there are no publishers");
     test.publish(0..3);
     test.round(0);
-    assert!(test.shared.resources.missing_majorities.any());
+    assert!(test.shared.resources.alarms.missing_majorities.any());
     assert!(!test.shared.resources.alarms.any_active(), "other publishers continue");
     let mut received = Vec::new();
     test.client.mailbox.take(&mut received);
     assert!(matches!(received.as_slice(), [ClientInput::MajorityMissing(_)]), "{received:?}");
     test.announce_leader(1, 1);
     test.round(0);
-    assert!(test.shared.resources.missing_majorities.any(), "no leader has responded");
+    assert!(test.shared.resources.alarms.missing_majorities.any(), "no leader has responded");
     let sent = test.local_batches().pop().unwrap();
     test.answer(&sent, vec![Response::AcceptsMessages(true), Response::Done(1, 1)]);
     test.round(0);
-    assert!(!test.shared.resources.missing_majorities.any());
+    assert!(!test.shared.resources.alarms.missing_majorities.any());
     assert_eq!(confirms(&test.client), [(vec![(0, 3)], true)]);
     let mut received = Vec::new();
     watcher.mailbox.take(&mut received);
@@ -89,7 +89,7 @@ fn publishes_are_rejected_if_configured() {
     test.publish(3..4);
     test.round(0);
     assert_eq!(confirms(&test.client), [(vec![(3, 1)], false)]);
-    assert!(!test.shared.resources.missing_majorities.any() && test.queues.has_capacity());
+    assert!(!test.shared.resources.alarms.missing_majorities.any() && test.queues.has_capacity());
     // Rejected messages must not be sent to the next leader.
     test.announce_leader(1, 1);
     test.publish(4..5);
