@@ -37,14 +37,18 @@ impl BudgetShare {
         self.report_output(context, 0);
     }
 
-    /// Reports the output that waits for the client. Returns when to do so again.
-    pub(super) fn report_output(&mut self, context: &Context, bytes: usize) -> Option<u64> {
+    /// Reports the output that waits for the client.
+    pub(super) fn report_output(&mut self, context: &Context, bytes: usize) {
         let bytes = if bytes < LARGE_BODY_BYTES { 0 } else { bytes.max(self.output_bytes) };
         if std::mem::replace(&mut self.output_bytes, bytes) != bytes {
             let user = &context.access.identity().name;
             context.shared.resources.output_budget.set_usage(&context.link, user, Usage::new(bytes, 0));
         }
-        (bytes > 0).then_some(context.steady_ms + OUTPUT_CHECK_INTERVAL_MS)
+    }
+
+    /// Returns when to report the output again, if it has just been reported.
+    pub(super) fn next_output_report_ms(&self, context: &Context) -> Option<u64> {
+        (self.output_bytes > 0).then_some(context.steady_ms + OUTPUT_CHECK_INTERVAL_MS)
     }
 
     pub(super) fn is_used(&self) -> bool {

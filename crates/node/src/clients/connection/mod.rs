@@ -7,6 +7,7 @@
 //!
 //! - `session`: the state of a connection without its socket; dispatch of inputs; `methods`: of those on a channel
 //! - `context`: the parts of it that all methods need
+//! - `pause`: all reasons to take no more input; `timers`: all deadlines
 //! - `socket`: a plain TCP socket or a buffered stream such as TLS; `output`: frames that wait for it
 //! - `driver`: a socket that translates another protocol; `translation`: the requests of translators
 //! - `mqtt`: client IDs, sessions, wills and retained messages
@@ -47,6 +48,7 @@ mod login;
 mod methods;
 mod mqtt;
 mod output;
+mod pause;
 mod pending_commit;
 mod permissions;
 mod publisher;
@@ -60,6 +62,7 @@ mod spare_buffer;
 #[cfg(test)]
 mod tests;
 mod timeouts;
+mod timers;
 mod translation;
 mod upkeep;
 
@@ -79,6 +82,7 @@ use crate::base::timer::Timer;
 use crate::clients::Clients;
 use crate::clients::client_endpoint::ClientEndpoint;
 use context::Context;
+use pause::Pause;
 use session::Session;
 pub(crate) use socket::{ByteStream, Socket};
 use upkeep::Deferred;
@@ -333,13 +337,7 @@ impl Client {
         let has_alarm = self.session.context.shared.resources.alarms.may_block_publishers();
         let is_unverified = self.session.publisher.is_unverified();
         // A few messages may go to thousands of queues, so check the receivers before each step.
-        while self.consumed < self.read.len()
-            && self.session.wants_input()
-            && !self.session.block.is_holding()
-            && !self.session.context.output.is_full()
-            && !self.session.publisher.is_waiting()
-            && !self.session.publisher.is_turn_over()
-        {
+        while self.consumed < self.read.len() && !Pause::any(&self.session, Pause::stops_handling) {
             if has_alarm && self.must_wait_for_alarm() {
                 break;
             }

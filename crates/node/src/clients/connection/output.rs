@@ -192,15 +192,20 @@ impl Output {
 
     /// Whether no more input can be handled, because its replies would never leave.
     pub(super) fn is_stuck(&self) -> bool {
-        self.is_broken && self.is_full_without(self.queued_delivery_bytes + self.queued_reply_bytes)
+        self.is_broken && self.is_full_of_responses()
     }
 
-    /// Whether the queued replies exceed the limit for reading further requests. Deliveries and direct
+    /// Whether the queued responses exceed the limit for reading further requests. Deliveries and direct
     /// replies do not count: they are limited by consumer windows and by the repliers, and many clients read
     /// them only after all their publishes are written.
-    pub(super) fn is_full(&self) -> bool {
+    #[inline]
+    pub(super) fn is_full_of_responses(&self) -> bool {
         self.is_full_without(self.queued_delivery_bytes + self.queued_reply_bytes)
-            || self.is_full_of_held_returns()
+    }
+
+    /// Whether the responses or the held returns exceed their limit.
+    pub(super) fn is_full(&self) -> bool {
+        self.is_full_of_responses() || self.is_full_of_held_returns()
     }
 
     /// Whether too much output is queued, not counting `bytes`.
@@ -304,12 +309,13 @@ impl Output {
         !self.has_bytes() || self.is_broken || deadline.at_ms <= now_ms
     }
 
-    pub(super) fn next_timeout_ms(&self) -> Option<u64> {
-        self.flush_deadline.map(|deadline| deadline.at_ms).into_iter().chain(self.send_timeout_at_ms()).min()
+    /// Returns when a closed connection gives up its remaining output.
+    pub(super) fn flush_timeout_at_ms(&self) -> Option<u64> {
+        self.flush_deadline.map(|deadline| deadline.at_ms)
     }
 
     /// Returns when the connection ends if its client continues not to read.
-    fn send_timeout_at_ms(&self) -> Option<u64> {
+    pub(super) fn send_timeout_at_ms(&self) -> Option<u64> {
         let since_ms = self.unread_since_ms.filter(|_| self.send_timeout_ms > 0)?;
         Some(since_ms.saturating_add(self.send_timeout_ms))
     }

@@ -17,6 +17,7 @@ use super::block::BlockState;
 use super::budget::BudgetShare;
 use super::context::Context;
 use super::deliver::Consumers;
+use super::pause::Pause;
 use super::publisher::Publisher;
 use super::socket::Socket;
 use super::timeouts::AckTimeouts;
@@ -109,47 +110,16 @@ impl Session {
 
     /// Whether to read from the socket.
     pub(super) fn may_read(&self) -> bool {
-        !self.waits_for_others()
-            && !self.block.is_blocked(&self.connection)
-            && !self.context.output.is_full()
-            && self.wants_input()
-    }
-
-    /// Whether the protocol machine accepts input.
-    pub(super) fn wants_input(&self) -> bool {
-        self.close_reason.is_none() && self.connection.wants_input()
+        !Pause::any(self, Pause::stops_reading)
     }
 
     pub(super) fn note_received(&mut self) {
         self.connection.on_bytes_received(self.context.steady_ms);
     }
 
-    /// Returns the next steady time at which the session, or its task (`other_ms`), must act.
-    pub(super) fn next_timeout_ms(&self, other_ms: Option<u64>) -> Option<u64> {
-        let times_ms = [
-            other_ms,
-            self.ack_timeouts.check_at_ms(),
-            self.publisher.check_at_ms(),
-            self.block.check_at_ms(),
-        ];
-        let steady_times_ms = [
-            self.connection.next_timeout(),
-            self.context.output.next_timeout_ms(),
-            self.budget.retry_ms(),
-            self.token_expires_at_ms(),
-        ];
-        let clock = &self.context.shared.clock;
-        let first =
-            times_ms.into_iter().flatten().min().map(|at_ms| at_ms.saturating_sub(clock.advanced_ms()));
-        steady_times_ms.into_iter().flatten().chain(first).min()
-    }
-
     pub(super) fn check_timeouts(&mut self) {
         let is_due = self.connection.next_timeout().is_some_and(|at_ms| at_ms <= self.context.steady_ms);
-        if self.waits_for_others()
-            || self.block.is_blocked(&self.connection)
-            || is_due && self.was_suspended()
-        {
+        if Pause::any(self, Pause::excuses_silence) || is_due && self.was_suspended() {
             // Reading was paused, so silence does not mean that the client is dead.
             self.connection.on_bytes_received(self.context.steady_ms);
         }
@@ -170,13 +140,6 @@ impl Session {
     fn was_suspended(&mut self) -> bool {
         let before_ms = std::mem::replace(&mut self.suspended_ms, self.context.shared.clock.suspended_ms());
         self.suspended_ms > before_ms
-    }
-
-    /// Whether reading is paused because receivers or other publishers are busy.
-    pub(super) fn waits_for_others(&self) -> bool {
-        self.publisher.is_waiting()
-            || self.budget.retry_ms().is_some()
-            || self.context.output.is_full_of_held_returns()
     }
 
     /// Ends the connection of a client that will not read the remaining output either.
@@ -520,7 +483,7 @@ impl Session {
         if flushed.is_complete {
             self.consumers.refill_window(&mut self.context);
         }
-        let is_excused = flushed.has_progress || self.waits_for_others();
+        let is_excused = flushed.has_progress || Pause::any(self, Pause::waits_for_others);
         if let Some(reason) = self.context.output.check_send_timeout(is_excused, self.context.steady_ms)
             && self.close_reason.is_none()
         {
@@ -549,7 +512,7 @@ impl Session {
             ConnectionState::Closing
         } else if self.block.is_blocked(&self.connection) || self.block.stops_publishers(&self.context) {
             ConnectionState::Blocked
-        } else if self.waits_for_others() {
+        } else if Pause::any(self, Pause::waits_for_others) {
             ConnectionState::Flow
         } else {
             ConnectionState::Running

@@ -8,8 +8,9 @@
 //! - The one deadline has passed that the last upkeep has stored. Messages only move timeouts further away, so it may be
 //!   early but is never late.
 //!
-//! A new feature adds its step and its timeout here, and costs the other turns nothing. Debug builds check in each turn
-//! that no unfinished work has begun without an upkeep.
+//! A new feature adds its step here, its deadline to [`timers`], and its reason not to read to
+//! [`Pause`](super::pause::Pause). That costs the other turns nothing. Debug builds check in each turn that
+//! no unfinished work has begun without an upkeep.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -22,7 +23,7 @@ use warren_core::protocol::inbound::{InboundError, Input};
 
 use super::driver::Driver;
 use super::session::Session;
-use super::{Client, IDLE_AFTER_MS, READ_BYTES_MIN, Socket, block};
+use super::{Client, IDLE_AFTER_MS, READ_BYTES_MIN, Socket, block, timers};
 use crate::base::shutdown::shutdown_error;
 
 /// After this time, output is written before further requests are handled.
@@ -242,13 +243,10 @@ impl Client {
             return Next::Turn;
         }
         self.release_buffers();
-        let idle_at_ms = (!self.has_released_buffers).then_some(self.active_ms + IDLE_AFTER_MS);
-        let check_at_ms = self.socket.driver().and_then(Driver::check_at_ms);
         let Session { context, budget, .. } = &mut self.session;
         let output_bytes = context.output.held_bytes() + self.socket.driver().map_or(0, Driver::output_bytes);
-        let output_at_ms = budget.report_output(context, output_bytes);
-        self.upkeep_at_ms =
-            [self.session.next_timeout_ms(idle_at_ms), check_at_ms, output_at_ms].into_iter().flatten().min();
+        budget.report_output(context, output_bytes);
+        self.upkeep_at_ms = timers::next_deadline_ms(self);
         self.session.needs_upkeep = self.has_unfinished_work();
         Next::Wait
     }
