@@ -106,6 +106,8 @@ impl PeerHandler for Dispatcher {
     }
 }
 
+/// Ignores a group that does not exist. Its number comes from the network, so a wrong one must not cause a
+/// panic.
 fn to_group(cluster: &Cluster, group: GroupId, input: GroupInput) {
     if let Some(mailbox) = cluster.group(group) {
         mailbox.push(input);
@@ -119,6 +121,7 @@ fn dispatch_requests(cluster: &Cluster, batch: RequestBatch) {
     }
 }
 
+/// Like [`to_group`], ignores a home that does not exist.
 fn dispatch_responses(cluster: &Cluster, batch: ResponseBatch) {
     if let Some(queue_client) = cluster.queue_clients.get(&batch.home) {
         queue_client.push(QueueClientInput::Responses(batch));

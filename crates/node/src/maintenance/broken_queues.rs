@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use warren_core::broker::queue::Queue;
 use warren_core::broker::topology::QueueEntry;
+use warren_core::debug_unreachable;
 use warren_storage::{ColdBatch, ColdStore, Entry, Log, StorageError};
 
 use crate::base::shared::METADATA_SHARD;
@@ -22,7 +23,10 @@ struct RebuiltQueues(BTreeMap<u64, Queue>);
 
 impl ReplayQueues for RebuiltQueues {
     fn update_queue(&mut self, id: u64, change: impl FnOnce(&mut Queue)) -> Result<(), StorageError> {
-        self.0.get_mut(&id).map(change);
+        // The log also has the records of all queues that are not broken.
+        if let Some(queue) = self.0.get_mut(&id) {
+            change(queue);
+        }
         Ok(())
     }
 }
@@ -60,7 +64,10 @@ pub(super) fn write_from_log(
     }
     let mut batch = ColdBatch::new();
     for entry in entries {
-        let Some(mut queue) = queues.0.remove(&entry.id.0) else { continue };
+        let Some(mut queue) = queues.0.remove(&entry.id.0) else {
+            debug_unreachable!("each entry was restored above, and occurs once");
+            continue;
+        };
         queue.set_options(queue_options(entry));
         queue.take_obsolete_chunks().into_iter().for_each(|first| batch.delete_chunk(entry.id.0, first));
         let (mut row, chunks) = (queue.follower_row(), queue.checkpoint());

@@ -421,6 +421,7 @@ impl MetadataGroup {
         answer: Result<MetadataReply, AmqpError>,
         outcome: Outcome,
     ) -> bool {
+        // The proposal may have timed out, or a snapshot may have answered it.
         let Some(reply) = self.proposals.complete(number, self.now_ms) else { return false };
         match reply {
             CommandReplyTo::None => self.publish_unrequested(outcome),

@@ -128,6 +128,7 @@ impl Proposals {
         while self.deadlines.front().is_some_and(|(at_ms, _)| *at_ms <= now_ms)
             && let Some((_, number)) = self.deadlines.pop_front()
         {
+            // A proposal that was completed or withdrawn leaves its deadline behind.
             let Some(proposal) = self.pending.get_mut(&number) else { continue };
             let reply = std::mem::replace(&mut proposal.reply, CommandReplyTo::None);
             let error = no_majority_error(&proposal.command, node_name);

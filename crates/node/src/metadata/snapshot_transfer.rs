@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use warren_core::broker::ids::NodeId;
 use warren_core::broker::topology::{Change, Outcome, Row};
+use warren_core::debug_unreachable;
 use warren_replication::Damage;
 
 use super::group::MetadataGroup;
@@ -89,7 +90,9 @@ impl MetadataGroup {
     }
 
     fn snapshot_received(&mut self, id: u64) {
-        let Some(mut snapshot) = self.snapshots.transfers.take_incoming(id) else { return };
+        let Some(mut snapshot) = self.snapshots.transfers.take_incoming(id) else {
+            return debug_unreachable!("only the end of the incoming snapshot is reported");
+        };
         // An obsolete snapshot must not replace newer metadata.
         if !self.raft.group.needs_snapshot(snapshot.meta.index) {
             return snapshot.finish(&self.raft, true);

@@ -7,6 +7,7 @@ use warren_config::Config;
 use warren_core::broker::ids::{GroupId, METADATA_GROUP, MailboxLayout};
 use warren_core::broker::queue::{chunk_fits, part_count};
 use warren_core::broker::topology::Topology;
+use warren_core::debug_unreachable;
 use warren_machine::task;
 use warren_replication::shard_of;
 use warren_storage::log::{LostRecords, READABLE_SHARDS};
@@ -171,11 +172,15 @@ pub(super) fn start_log(
 }
 
 fn group_synced(cluster: Option<&Cluster>, group: GroupId, index: u64) {
-    let Some(cluster) = cluster else { return };
+    let Some(cluster) = cluster else {
+        return debug_unreachable!("only a member of a cluster writes records of groups");
+    };
     if group == METADATA_GROUP {
         cluster.metadata.push(MetadataGroupInput::LogSynced(index));
     } else if let Some(mailbox) = cluster.group(group) {
         mailbox.push(GroupInput::LogSynced(index));
+    } else {
+        debug_unreachable!("only an existing group writes records");
     }
 }
 

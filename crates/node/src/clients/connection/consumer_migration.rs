@@ -9,6 +9,7 @@ use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{ConsumerId, ConsumerSpec};
 use warren_core::broker::topology::{QueueEntry, Topology};
+use warren_core::debug_unreachable;
 
 use super::session::Session;
 use crate::base::requests::{QueueRequest, QueueResponse};
@@ -30,6 +31,7 @@ impl Session {
             && self.connection.is_running()
         {
             let successor = self.context.shared.topology().successor_of(queue).cloned();
+            // The queue or its successor may have been deleted since the notification.
             let Some(successor) = successor else { continue };
             for number in self.context.channels.numbers().collect::<Vec<_>>() {
                 self.migrate_queue(number, queue, &successor).await;
@@ -40,7 +42,9 @@ impl Session {
     /// Requeues unacknowledged messages first, unless the queue [restricts them](QueueEntry::restricts_unacked). The
     /// successor delivers them again, and late acknowledgements are ignored.
     async fn migrate_queue(&mut self, number: u16, queue: QueueId, successor: &Arc<QueueEntry>) {
-        let Some(channel) = self.context.channels.get(number) else { return };
+        let Some(channel) = self.context.channels.get(number) else {
+            return debug_unreachable!("no channel is closed while consumers are moved");
+        };
         let of_queue = channel.consumers.iter().filter(|consumer| consumer.target.id == queue);
         let mut consumers: Vec<_> = of_queue.map(|consumer| (consumer.id, consumer.target)).collect();
         // Oldest first, so that a single active consumer stays active.

@@ -106,7 +106,7 @@ impl Context {
         }
     }
 
-    /// Writes all confirms that are ready.
+    /// Writes all confirms that are ready, if the channel is in confirm mode.
     pub(super) fn write_confirms(&mut self, number: u16) {
         let Some(confirms) = self.channels.get_mut(number).and_then(|channel| channel.confirms.as_mut())
         else {

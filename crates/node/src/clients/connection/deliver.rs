@@ -7,6 +7,7 @@ use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::maps::Map;
 use warren_core::broker::queue::{ConsumerId, Delivery};
 use warren_core::broker::{batch, delivery_count};
+use warren_core::debug_unreachable;
 use warren_core::protocol::properties;
 
 use super::context::Context;
@@ -46,9 +47,15 @@ impl Consumers {
 
     #[inline]
     pub(super) fn deliver(&mut self, context: &mut Context, delivery: &Delivery, timeouts: &mut AckTimeouts) {
+        // While the node stops, a channel may end without cancelling its consumers
+        // (`Session::ends_with_node`). A former leader's delivery can still arrive for them.
         let Some(number) = self.channel_of(delivery.consumer) else { return };
-        let Some(channel) = context.channels.get_mut(number) else { return };
-        let Some(consumer) = channel.consumers.get_mut(delivery.consumer) else { return };
+        let Some(channel) = context.channels.get_mut(number) else {
+            return debug_unreachable!("consumers are removed before their channel");
+        };
+        let Some(consumer) = channel.consumers.get_mut(delivery.consumer) else {
+            return debug_unreachable!("a consumer is added to, and removed from, both tables at once");
+        };
         let ChannelConsumer { target, id, timeout_ms, is_stream, is_named, .. } = *consumer;
         // Messages without acknowledgement need no source, because they are never settled.
         let source = (!consumer.no_ack)
@@ -66,7 +73,7 @@ impl Consumers {
                 None => channel.unacked.next_tag(),
             };
             let Some((message, length)) = batch::read(record) else {
-                debug_assert!(false, "deliveries contain complete records");
+                debug_unreachable!("deliveries contain complete records");
                 continue;
             };
             let header = delivery_count::header_with_count(message.header, entry.requeues.into());

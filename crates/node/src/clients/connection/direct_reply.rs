@@ -9,6 +9,7 @@ use warren_core::broker::batch;
 use warren_core::broker::channel::ReplyConsumer;
 use warren_core::broker::ids::node_of;
 use warren_core::broker::queue::ConsumerId;
+use warren_core::debug_unreachable;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
 
 use super::context::{Context, queue_not_found};
@@ -46,13 +47,13 @@ impl Context {
     }
 
     pub(super) fn deliver_reply(&mut self, number: u16, id: ConsumerId, record: &[u8]) {
+        // A replier may have found the consumer just before it was cancelled, or its channel was closed.
         let Some(channel) = self.channels.get_mut(number) else { return };
         let Some(consumer) = channel.reply_consumer.as_ref().filter(|consumer| consumer.id == id) else {
             return;
         };
         let Some((message, _)) = batch::read(record) else {
-            debug_assert!(false, "a reply is a complete record");
-            return;
+            return debug_unreachable!("a reply is a complete record");
         };
         let tag = channel.unacked.next_tag();
         let queued_before = self.output.frames.length();

@@ -346,6 +346,7 @@ impl Client {
                 let bytes = self.read.get(self.consumed..).unwrap_or_default();
                 self.consumed += session.publisher.publish_cached(&mut session.context, bytes);
             }
+            // The cache may have handled all that was read.
             let Some(bytes) = self.read.get(self.consumed..).filter(|bytes| !bytes.is_empty()) else { break };
             let ParseStep { consumed, input } = match self.inbound.next(bytes) {
                 Ok(step) => step,

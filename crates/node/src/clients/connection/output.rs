@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 use warren_config::Config;
 use warren_core::broker::batch::{self, Message};
 use warren_core::broker::channel::confirm::Return;
+use warren_core::debug_unreachable;
 use warren_core::protocol::connection::Deadline;
 use warren_core::protocol::outbound::Outbound;
 use warren_core::protocol::reply_code::ReplyCode;
@@ -135,9 +136,10 @@ impl Output {
 
     pub(super) fn write_held_return(&mut self, number: u16, returned: &Return) {
         self.held_return_bytes -= returned.record.len();
-        if let Some((message, _)) = batch::read(&returned.record) {
-            self.return_message(number, returned.text, &message);
-        }
+        let Some((message, _)) = batch::read(&returned.record) else {
+            return debug_unreachable!("the connection has encoded this record itself");
+        };
+        self.return_message(number, returned.text, &message);
     }
 
     /// Whether reading must wait until earlier publishes have their results, because returns wait behind them.

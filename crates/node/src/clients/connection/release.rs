@@ -63,6 +63,7 @@ impl Session {
 
     /// Ends a channel whose consumers are suspended.
     async fn end_channel(&mut self, number: u16, settlement: Settlement) {
+        // After an acknowledgement timeout, the channel is released a second time when it is closed.
         let Some(consumers) = self.context.channels.get(number).map(channel_consumers) else { return };
         self.cancel_reply_consumer(number);
         if let Some(channel) = self.context.channels.get_mut(number) {

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use warren_core::broker::batch::{self, Message};
 use warren_core::broker::channel::confirm::Return;
 use warren_core::broker::ids::QueueId;
+use warren_core::debug_unreachable;
 use warren_core::protocol::reply_code::ReplyCode;
 
 use super::context::Context;
@@ -50,12 +51,15 @@ impl Context {
     /// Handles publishes whose queue was deleted while they were in flight. Those that have no other queue are
     /// unroutable, as if they had been published a moment later.
     pub(super) fn on_queue_gone(&mut self, UnplacedBatch { queue, batch, confirm }: &UnplacedBatch) {
-        let Some(id) = confirm.channel else { return };
+        let Some(id) = confirm.channel else {
+            return debug_unreachable!("only mandatory requests have no channel, and they are no batches");
+        };
         let numbers = confirm.ranges.iter().flat_map(|(first, count)| *first..first + count);
         // Messages from before `confirm.select` come first, and have no publish number.
         let unnumbered = (batch.count as usize).saturating_sub(numbers.clone().count());
         for (number, message) in numbers.zip(batch::messages(&batch.records).skip(unnumbered)) {
             let channel = self.channels.get_mut(id.number).filter(|channel| channel.epoch == id.epoch);
+            // The channel may have been closed since these messages were published.
             let Some(confirms) = channel.and_then(|channel| channel.confirms.as_mut()) else { return };
             let is_unroutable = confirms.lose_queue(number);
             let is_returned = is_unroutable && confirms.is_mandatory(number);

@@ -251,8 +251,8 @@ impl Leader {
 
     fn log_sessions(&mut self, _: ResultsSent) -> SessionsLogged {
         if let Some(marks) = self.sessions.marks() {
-            // Cannot fail, because the sessions have just encoded these rows.
-            let _ = self.row.table.apply(&marks);
+            let applied = self.row.table.apply(&marks);
+            debug_assert!(applied.is_some(), "the sessions have just encoded these rows");
             self.shard.log().append(record::SESSION, marks, Bytes::new());
         }
         SessionsLogged
@@ -386,6 +386,7 @@ impl Leader {
                         self.compare_with_followers(index, !appends.is_empty());
                     }
                 }
+                // The entry stays in the backlog, and is proposed again in a later round.
                 Err(_) => return,
             }
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use warren_core::broker::ids::{NODES_MAX, NodeId, QueueId};
+use warren_core::debug_unreachable;
 use warren_machine::sometimes;
 use warren_replication::{Damage, Role};
 use warren_storage::{ColdStore, StorageError};
@@ -54,7 +55,9 @@ impl GroupTask {
     }
 
     fn become_leader(&mut self, term: u64) {
-        let Stage::Replica(mut replica) = std::mem::replace(&mut self.stage, Stage::Loading) else { return };
+        let Stage::Replica(mut replica) = std::mem::replace(&mut self.stage, Stage::Loading) else {
+            return debug_unreachable!("only a replica becomes the leader");
+        };
         let (group, row) = (self.raft.number(), std::mem::take(&mut replica.row));
         let start = replica.hand_over(Arc::clone(&self.shared), &self.queues, self.now_ms);
         let others: Vec<_> = self.connected_nodes().collect();
@@ -81,7 +84,9 @@ impl GroupTask {
     /// Ends the leadership. Uncommitted changes may be lost, so the replica is loaded again from the
     /// committed state.
     pub(super) fn step_down(&mut self) {
-        let Stage::Leader(leader) = std::mem::replace(&mut self.stage, Stage::Loading) else { return };
+        let Stage::Leader(leader) = std::mem::replace(&mut self.stage, Stage::Loading) else {
+            return debug_unreachable!("only a leader steps down");
+        };
         tracing::info!(group = self.raft.number(), term = leader.term, "lost leadership");
         sometimes!("a leader steps down");
         leader.step_down(&mut self.responses);
@@ -125,6 +130,7 @@ impl GroupTask {
     }
 
     pub(super) fn replica_loaded(&mut self, loaded: LoadedReplica) {
+        // The replica was given up, or is being loaded again, since this read began.
         if loaded.attempt != self.load_attempt || !matches!(self.stage, Stage::Loading) {
             return;
         }

@@ -50,6 +50,7 @@ use tokio::sync::oneshot;
 use warren_core::broker::ids::{GroupId, Home, QueueId};
 use warren_core::broker::queue::Queue;
 use warren_core::broker::topology::QueueEntry;
+use warren_core::debug_unreachable;
 use warren_replication::{Damage, GroupOptions, PersistentState, Work};
 use warren_storage::StorageError;
 use warren_storage::log::ReadableLog;
@@ -439,9 +440,10 @@ fn send_response(cluster: &Cluster, group: GroupId, (node, responses): NodeRespo
 
 /// Notifies the queue client that connects this node's clients to the group.
 fn notify_queue_client(cluster: &Cluster, group: GroupId, input: QueueClientInput) {
-    if let Some(queue_client) = cluster.queue_clients.get(&QueueHome::Group(group)) {
-        queue_client.push(input);
-    }
+    let Some(queue_client) = cluster.queue_clients.get(&QueueHome::Group(group)) else {
+        return debug_unreachable!("each group has a queue client on each node");
+    };
+    queue_client.push(input);
 }
 
 fn no_such_group(group: GroupId) -> StorageError {

@@ -7,6 +7,7 @@ use warren_core::broker::ids::{GroupId, QueueId};
 use warren_core::broker::maps::Map;
 use warren_core::broker::queue::{MemoryPressure, Queue};
 use warren_core::broker::topology::QueueEntry;
+use warren_core::debug_unreachable;
 use warren_machine::IS_SIMULATED;
 use warren_replication::{CommittedEntry, shard_of};
 use warren_storage::{StorageError, SyncPolicy};
@@ -170,7 +171,9 @@ impl Replica {
 
     /// Changes a queue, and deletes the chunks that it no longer needs. Their settlements are committed.
     fn change_queue(&mut self, id: QueueId, change: impl FnOnce(&mut Queue)) {
-        let Some(queue) = self.queues.get_mut(&id) else { return };
+        let Some(queue) = self.queues.get_mut(&id) else {
+            return debug_unreachable!("the callers have just created or written the queue");
+        };
         let obsolete = queue.change(|queue| {
             change(queue);
             queue.take_obsolete_chunks()
@@ -225,6 +228,7 @@ impl Replica {
     /// Reports the queues that have panicked. They miss all later entries, while the other queues continue.
     pub(super) fn report_panics(&mut self, declared: &QueueEntries, stopped: &StoppedParts) {
         for (id, reason) in self.memory.take_panics() {
+            // The queue may have been deleted since its panic.
             let Some(entry) = declared.get(&id) else { continue };
             stopped.add_queue(
                 entry,

@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 
 use warren_core::broker::ids::{NodeId, QueueId};
+use warren_core::debug_unreachable;
 use warren_replication::{Damage, Work};
 use warren_storage::{ColdBatch, SnapshotScope};
 
@@ -132,6 +133,7 @@ impl GroupTask {
     /// Handles messages that cannot be read from the store. The group hands over to an intact member, whose snapshot
     /// then replaces this replica.
     pub(super) fn messages_unreadable(&mut self, id: QueueId) {
+        // The queue may have been deleted while its messages were read.
         let Some(entry) = self.queues.get(&id) else { return };
         self.snapshots.unreadable_at_ms = self.now_ms;
         let (vhost, queue, group) = (&*entry.vhost, &*entry.name, self.raft.number());
@@ -213,7 +215,9 @@ impl GroupTask {
         if !self.awaits_rescue() || !is_replayed || group.emitted() < group.last_index() {
             return;
         }
-        let Stage::Replica(replica) = std::mem::replace(&mut self.stage, Stage::Loading) else { return };
+        let Stage::Replica(replica) = std::mem::replace(&mut self.stage, Stage::Loading) else {
+            return debug_unreachable!("only a replica can have replayed its entries");
+        };
         self.checkpoints.restart();
         let queues = replica.into_queues(&self.queues, self.now_ms);
         let queues: Vec<_> = queues.into_iter().map(|(entry, queue)| (entry, queue.image())).collect();
@@ -295,6 +299,8 @@ impl GroupTask {
                 self.give_up_replica(Some(new), event);
             }
             Some(Received::Rows(incoming, rows)) => {
+                // The sender must wait until `clear_replica` has created the link. Pieces that it sends
+                // earlier, including the end, are ignored.
                 let (id, Some(link)) = (incoming.id, &incoming.data) else { return };
                 link.write(rows, move |is_valid| report(SnapshotEvent::PieceStored(id, is_valid)));
             }
@@ -354,7 +360,8 @@ impl GroupTask {
         self.snapshots.transfers.abort_with(&mut self.raft, node);
     }
 
-    /// Handles progress reported by the cold store.
+    /// Handles progress reported by the cold store. The snapshot may have been aborted or replaced in the
+    /// meantime, and its events are then ignored.
     pub(super) fn handle_snapshot_event(&mut self, event: SnapshotEvent) {
         match event {
             SnapshotEvent::PieceRead(id, piece) => {
@@ -422,7 +429,9 @@ impl GroupTask {
         self.delete_stored_queues();
         self.free_deleted_space();
         let link = self.cold.restore();
-        let Some(incoming) = self.snapshots.transfers.incoming(id) else { return };
+        let Some(incoming) = self.snapshots.transfers.incoming(id) else {
+            return debug_unreachable!("the snapshot was there at the start of this function");
+        };
         incoming.data = Some(link);
         incoming.acknowledge(&self.raft, 0);
     }

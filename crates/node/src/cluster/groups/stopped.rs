@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use warren_core::broker::ids::GroupId;
+use warren_core::debug_unreachable;
 
 use crate::cluster::handle::Cluster;
 use crate::cluster::inputs::{GroupControl, GroupInput, GroupStatus, QueueClientInput};
@@ -14,7 +15,9 @@ use crate::cluster::queue_server::remote_sessions::not_leader;
 
 /// Answers the inputs that other tasks wait for, until the runtime shuts down.
 pub(crate) async fn run(cluster: Arc<Cluster>, group: GroupId) {
-    let Some(mailbox) = cluster.group(group) else { return };
+    let Some(mailbox) = cluster.group(group) else {
+        return debug_unreachable!("each group has a mailbox on each node");
+    };
     super::notify_queue_client(&cluster, group, QueueClientInput::Leader(None, 0));
     let mut inputs = Vec::new();
     loop {

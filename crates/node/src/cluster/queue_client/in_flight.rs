@@ -9,6 +9,7 @@ use warren_core::broker::batch::{mark_as_duplicates, split_records};
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::named::Failure;
 use warren_core::broker::source::Source;
+use warren_core::debug_unreachable;
 
 use crate::base::cluster::ClusterState;
 use crate::base::requests::{QueueRequest, ReplyTo};
@@ -84,7 +85,7 @@ impl PendingRequest {
     pub(super) fn set_aside(self) {
         let (QueueRequest::Publish { batch, .. }, ReplyTo::Tickets(tickets)) = (self.request, self.reply)
         else {
-            return;
+            return debug_unreachable!("`must_set_aside` selects only dead letters with tickets");
         };
         for (ticket, record) in tickets.into_iter().flatten().zip(split_records(batch.records)) {
             ticket.set_aside(self.queue, record);

@@ -7,6 +7,7 @@ use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{ConsumerId, SeqRange};
 use warren_core::broker::source::Source;
+use warren_core::debug_unreachable;
 
 use super::QueueClient;
 use super::consumers::ConsumerState;
@@ -36,7 +37,9 @@ impl QueueClient {
                 return self.publish(queue, batch, source, leadership, reply_to);
             }
             QueueRequest::Consume(spec) => {
-                let ReplyTo::Consumer(client, _) = &reply_to else { return };
+                let ReplyTo::Consumer(client, _) = &reply_to else {
+                    return debug_unreachable!("a request to consume names its client");
+                };
                 let request = self.consumers.add(queue, &spec, Arc::clone(client));
                 return self.submit(queue, request, reply_to);
             }
@@ -56,8 +59,9 @@ impl QueueClient {
             }
             QueueRequest::Commit(ref commit) if !commit.is_check => {
                 for (queue, settlement) in commit.settlements() {
-                    let Some(consumer) = settlement.consumer else { continue };
-                    self.unacked.discard(queue, consumer, &settlement.ranges);
+                    if let Some(consumer) = settlement.consumer {
+                        self.unacked.discard(queue, consumer, &settlement.ranges);
+                    }
                 }
             }
             QueueRequest::SetCredit(consumer, credit) => {
@@ -93,6 +97,7 @@ impl QueueClient {
     /// The prefetch limit shared by the channel's consumers has capacity again or has changed.
     fn resume(&mut self, queue: QueueId, consumer: ConsumerId) {
         let has_leader = self.discovery.has_leader();
+        // The server may have cancelled the consumer, and its client does not know that yet.
         let Some(attached) = self.consumers.get_mut(consumer) else { return };
         let limit = attached.take_changed_prefetch();
         if !has_leader {
@@ -135,6 +140,7 @@ impl QueueClient {
 
     /// Requeues messages that the consumer's client will not receive.
     pub(super) fn requeue_withheld(&mut self, consumer: ConsumerId) {
+        // A client may still suspend or cancel a consumer that the server has cancelled.
         let Some(attached) = self.consumers.get_mut(consumer) else { return };
         let (queue, ranges) = (attached.queue, attached.take_withheld());
         if !ranges.is_empty() {

@@ -91,6 +91,8 @@ impl QueueClient {
     fn deliver(&mut self, delivery: Delivery) {
         let consumer = delivery.consumer;
         let is_replicated = self.is_replicated();
+        // A consumer ends here without the server's answer if its request fails (`QueueClient::fail`). The
+        // server requeues unacknowledged deliveries when the attempt ends.
         let Some(attached) = self.consumers.get_mut(consumer) else { return };
         if is_replicated && attached.needs_ack() {
             self.unacked.add(attached.queue, consumer, delivery.entries.iter().map(|entry| entry.seq));
@@ -103,6 +105,7 @@ impl QueueClient {
     }
 
     fn complete(&mut self, number: u64) {
+        // The request has failed after a timeout or was set aside, or its number was sent as a `Noop`.
         let Some(mut pending) = self.in_flight.take(number) else { return };
         if let Some(batch) = pending.request.batch().filter(|_| pending.request.has_dead_letters()) {
             pending.reply.refuse_dead_letters(pending.queue, batch, &pending.rejected);
@@ -128,6 +131,7 @@ impl QueueClient {
     }
 
     fn handle_reply(&mut self, number: u64, response: QueueResponse) {
+        // The request may have failed after a timeout.
         let Some(pending) = self.in_flight.get_mut(number) else { return };
         let queue = pending.queue;
         let is_received = std::mem::take(&mut pending.reply).respond(response.clone());

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use warren_core::broker::ids::NodeId;
+use warren_core::debug_unreachable;
 
 use super::in_flight::InFlight;
 use super::leader_discovery::LeaderDiscovery;
@@ -136,9 +137,10 @@ impl RequestSender {
     fn send_batch(&self, leader: NodeId, batch: RequestBatch) {
         match self.home {
             QueueHome::Group(group) if leader == self.cluster.own_node() => {
-                if let Some(group) = self.cluster.group(group) {
-                    group.push(GroupInput::Requests(batch));
-                }
+                let Some(group) = self.cluster.group(group) else {
+                    return debug_unreachable!("each group has a mailbox on each node");
+                };
+                group.push(GroupInput::Requests(batch));
             }
             QueueHome::Group(_) | QueueHome::Node(_) => {
                 self.cluster.peers.send(leader, PeerMessage::Requests(batch));

@@ -12,6 +12,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
+use warren_core::debug_unreachable;
+
 use crate::base::inputs::{ShardInput, TransactionInput};
 use crate::base::mailbox::Mailbox;
 use crate::base::queue_mailboxes::QueueMailboxes;
@@ -120,12 +122,14 @@ impl QueueServer {
 }
 
 fn hand_over(queues: &QueueMailboxes, transactions: &Mailbox<TransactionInput>, input: ShardInput) {
-    let ShardInput::Request(queue, request, reply_to) = input else { return };
+    let ShardInput::Request(queue, request, reply_to) = input else {
+        return debug_unreachable!("only the sessions of a group send commands");
+    };
     if let QueueRequest::Commit(commit) = request {
         return transactions.push(TransactionInput::Commit(commit, reply_to));
     }
     let Some(shard) = queues.local().get(usize::from(queues.layout().local_shard(queue))) else {
-        return;
+        return debug_unreachable!("each queue ID maps to a local shard");
     };
     let bytes = request.message_bytes();
     shard.push_counted(ShardInput::Request(queue, request, reply_to), bytes);

@@ -126,6 +126,7 @@ impl MetadataState {
         changes: &mut Vec<Change>,
     ) -> EntryEffects {
         let mut context = EntryContext { topology, changes, effects: EntryEffects::default() };
+        // The node may have been removed, or restarted, between its proposal and this entry.
         let Some(member) = self.members.nodes.get(&entry.node_run.node) else { return context.effects };
         if entry.node_run.run < member.run {
             return context.effects;

@@ -14,6 +14,7 @@ use warren_core::broker::ids::{GroupId, Home, MailboxLayout, QueueId};
 use warren_core::broker::maps::Map;
 use warren_core::broker::queue::{MemoryPressure, Queue, SPILL_BYTES_MIN};
 use warren_core::broker::topology::{Change, QueueEntry, Row, Topology};
+use warren_core::debug_unreachable;
 use warren_replication::PersistentStateBuilder;
 use warren_storage::log::{LogReader, LostRecords};
 use warren_storage::{
@@ -217,6 +218,7 @@ impl<'a> Replay<'a> {
         if is_after_loss && entry.shard != METADATA_SHARD {
             self.salvage.iter_mut().for_each(Salvage::note_unreplicated_loss);
         }
+        // The rows after a lost record come from the metadata group instead; see `gaps`.
         if entry.shard == METADATA_SHARD && self.gaps.are_rows_incomplete() {
             return Ok(());
         }
@@ -231,6 +233,7 @@ impl<'a> Replay<'a> {
             record::METADATA_ROWS if entry.shard == METADATA_SHARD => self.replay_rows(&entry),
             record::METADATA_ROWS_PART if entry.shard == METADATA_SHARD => {
                 let (first, last, part) = record::read_u64_pair(entry.payload).ok_or_else(malformed)?;
+                // More parts follow, or an earlier one is lost.
                 let Some(rows) = self.row_parts.add(entry.index, first, last, part) else { return Ok(()) };
                 self.replay_rows(&Entry { payload: &rows, ..entry })
             }
@@ -274,14 +277,16 @@ impl<'a> Replay<'a> {
             let queue_state = self.restore(id)?;
             self.queues.insert(id, queue_state);
         }
-        if let Some(queue_state) = self.queues.get_mut(&id) {
-            if let Err(reason) = contain(|| change(queue_state)) {
-                self.panics.entry(id).or_insert(reason);
-            }
-            let hot_bytes = if self.panics.contains_key(&id) { 0 } else { queue_state.queue.hot_bytes() };
-            self.hot_bytes = self.hot_bytes + hot_bytes - queue_state.hot_bytes;
-            queue_state.hot_bytes = hot_bytes;
+        let Some(queue_state) = self.queues.get_mut(&id) else {
+            debug_unreachable!("the queue has just been loaded");
+            return Ok(());
+        };
+        if let Err(reason) = contain(|| change(queue_state)) {
+            self.panics.entry(id).or_insert(reason);
         }
+        let hot_bytes = if self.panics.contains_key(&id) { 0 } else { queue_state.queue.hot_bytes() };
+        self.hot_bytes = self.hot_bytes + hot_bytes - queue_state.hot_bytes;
+        queue_state.hot_bytes = hot_bytes;
         Ok(())
     }
 

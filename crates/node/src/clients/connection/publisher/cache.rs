@@ -4,6 +4,7 @@
 use warren_core::broker::batch::{Message, RecordTemplate};
 use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::routes::{Route, RouteIndex};
+use warren_core::debug_unreachable;
 use warren_core::protocol::frame_templates::{FrameTemplate, FrameTemplates};
 use warren_core::protocol::inbound::Publish;
 
@@ -158,8 +159,10 @@ impl Publisher {
         while self.full_receivers.is_empty()
             && let Some(matched) = self.cache.templates.find(rest)
         {
+            if !self.publish_from_cache(context, matched.index, matched.body) {
+                break;
+            }
             rest = rest.get(matched.length..).unwrap_or_default();
-            self.publish_from_cache(context, matched.index, matched.body);
             if self.outgoing.bytes() > OPEN_BATCH_BYTES_MAX {
                 self.send_batches(context);
             }
@@ -173,11 +176,16 @@ impl Publisher {
         !self.cache.publishes.is_empty()
     }
 
+    /// Returns false if the publish is not cached after all. It then takes the ordinary path instead of being
+    /// lost.
     #[inline]
-    fn publish_from_cache(&mut self, context: &mut Context, index: usize, body: &[u8]) {
+    fn publish_from_cache(&mut self, context: &mut Context, index: usize, body: &[u8]) -> bool {
         let Self { cache, outgoing, .. } = self;
         let Context { channels, counters, now_ms, .. } = context;
-        let Some(cached) = cache.publishes.get_mut(index) else { return };
+        let Some(cached) = cache.publishes.get_mut(index) else {
+            debug_unreachable!("each template has a cached publish");
+            return false;
+        };
         if cached.count == 0 {
             cache.uncounted.push(index);
         }
@@ -187,6 +195,7 @@ impl Publisher {
         let mut number = None;
         if cached.confirms {
             let confirms = channels.get_mut(channel.number).and_then(|channel| channel.confirms.as_mut());
+            debug_assert!(confirms.is_some(), "the cache is cleared when a channel closes");
             number = confirms.map(|confirms| confirms.publish(route.len(), route.len(), *is_mandatory));
         }
         let encode = |records: &mut Vec<u8>| template.encode(body, *now_ms, records);
@@ -194,12 +203,16 @@ impl Publisher {
             [target] => outgoing.append_at_hint(batch, *channel, *target, *persistent, number, encode),
             _ => outgoing.append_to_all(*channel, route, *persistent, number, encode),
         }
+        true
     }
 
     fn count_cached_publishes(&mut self, context: &mut Context) {
         let (cache, Context { channels, counters, .. }) = (&mut self.cache, context);
         for index in cache.uncounted.drain(..) {
-            let Some(cached) = cache.publishes.get_mut(index) else { continue };
+            let Some(cached) = cache.publishes.get_mut(index) else {
+                debug_unreachable!("publishes are counted before the cache can be cleared");
+                continue;
+            };
             let count = std::mem::take(&mut cached.count);
             cache.loss = cache.loss.saturating_sub(u32::try_from(count).unwrap_or(u32::MAX));
             if let Some(channel) = channels.get_mut(cached.channel.number) {

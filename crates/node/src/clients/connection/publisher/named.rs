@@ -13,6 +13,7 @@ use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::named::{Action, Failure, Intent, InvalidHeader, Request};
 use warren_core::broker::topology::RouteInfo;
 use warren_core::broker::{batch, delay, named};
+use warren_core::debug_unreachable;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
 use warren_core::protocol::inbound::Publish;
 use warren_core::protocol::properties::{self, Properties};
@@ -200,9 +201,10 @@ impl Publisher {
     }
 
     pub(in crate::clients::connection) fn on_failure(&mut self, own_number: u64, failure: Failure) {
-        if let Some(request) = self.mandatory_requests.open.get_mut(&own_number) {
-            request.failure = Some(failure);
-        }
+        let Some(request) = self.mandatory_requests.open.get_mut(&own_number) else {
+            return debug_unreachable!("a failure precedes the result of its request");
+        };
+        request.failure = Some(failure);
     }
 }
 
@@ -235,11 +237,18 @@ impl MandatoryRequests {
 
     pub(super) fn on_result(&mut self, context: &mut Context, confirm: &PendingConfirms, is_executed: bool) {
         let request = confirm.ranges.first().and_then(|(own_number, _)| self.open.remove(own_number));
-        let Some(MandatoryRequest { record, channel: id, number, failure }) = request else { return };
+        let Some(MandatoryRequest { record, channel: id, number, failure }) = request else {
+            return debug_unreachable!("each mandatory request gets one result");
+        };
         let is_awaited =
             |channel: &Channel| channel.epoch == id.epoch && channel.confirms.is_some() == number.is_some();
-        let is_awaited = context.channels.get(id.number).is_some_and(is_awaited);
-        let Some((message, _)) = batch::read(&record).filter(|_| is_awaited) else { return };
+        // The channel may have been closed, or switched to confirm mode, since the request was published.
+        if !context.channels.get(id.number).is_some_and(is_awaited) {
+            return;
+        }
+        let Some((message, _)) = batch::read(&record) else {
+            return debug_unreachable!("the connection has encoded this record itself");
+        };
         if let Some(failure) = failure.filter(|_| is_executed) {
             context.return_message(id.number, number, failure.reply_text(), &message);
         }

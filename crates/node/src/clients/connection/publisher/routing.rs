@@ -113,7 +113,11 @@ impl PublishRoute {
 
     pub(super) fn route<'a>(&'a self, routes: &'a RouteCache) -> Option<&'a Route> {
         match self {
-            Self::Cached(index) => routes.get(*index),
+            Self::Cached(index) => {
+                let route = routes.get(*index);
+                debug_assert!(route.is_some(), "a route stays in the cache until its publish is sent");
+                route
+            }
             Self::Transactional(..) => None,
             Self::Uncached(route) => Some(&route.targets),
         }

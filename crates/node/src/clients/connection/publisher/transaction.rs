@@ -6,7 +6,9 @@ use warren_core::broker::batch;
 use warren_core::broker::channel::ChannelId;
 use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::maps::Map;
+use warren_core::debug_unreachable;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_core::protocol::reply_code::ReplyCode;
 
 use super::routing::RouteParts;
 use super::unverified::verify_transaction;
@@ -83,7 +85,13 @@ impl Publisher {
         RoutedPublish { publish, message, delayed, route }: RoutedPublish<'_>,
     ) -> Result<(), AmqpError> {
         let channel = context.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
-        let Some(transaction) = channel.transaction.as_deref_mut() else { return Ok(()) };
+        let Some(transaction) = channel.transaction.as_deref_mut() else {
+            debug_unreachable!("`send` has just found the transaction");
+            return Err(AmqpError::connection(
+                ReplyCode::InternalError,
+                "the channel has lost its transaction",
+            ));
+        };
         let RouteParts { targets, replies, delay_queues, is_unroutable } = route.parts(&channel.routes);
         // A queue that was deleted after the routing, a moment ago, counts as if it had not matched.
         let shared = &context.shared;

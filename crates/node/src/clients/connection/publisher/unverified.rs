@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use warren_config::Minority;
 use warren_core::broker::channel::ChannelId;
+use warren_core::debug_unreachable;
 use warren_core::protocol::error::AmqpError;
 
 use crate::base::resources::missing_majorities::Majority;
@@ -94,7 +95,10 @@ impl UnverifiedPublishes {
         }
         let is_up_to_date = context.shared.is_up_to_date(context.now_ms);
         if let (false, Some(cluster)) = (is_up_to_date, &context.shared.cluster) {
-            let Some(config) = &context.shared.config.cluster else { return false };
+            let Some(config) = &context.shared.config.cluster else {
+                debug_unreachable!("only a node that is configured for a cluster joins one");
+                return false;
+            };
             let timeout_at_ms = cluster.up_to_date_until_ms().saturating_add(config.leader_timeout_ms);
             if context.now_ms < timeout_at_ms {
                 self.timeout_at_ms = Some(timeout_at_ms);

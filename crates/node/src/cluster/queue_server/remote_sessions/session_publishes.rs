@@ -59,6 +59,7 @@ impl SessionPublishes {
     pub(super) fn resolve(&mut self, first: u64, count: u64, accepted: bool) {
         let at = self.open.partition_point(|open| open.first <= first);
         let open = at.checked_sub(1).and_then(|at| self.open.get_mut(at));
+        // The result may belong to an earlier session of the node, whose requests were forgotten.
         let Some(open) = open.filter(|open| first - open.first < u64::from(open.count)) else { return };
         let count = u32::try_from(count).unwrap_or(u32::MAX).min(open.remaining);
         if count == 0 {

@@ -20,6 +20,7 @@ impl UnackedDeliveries {
     }
 
     pub(crate) fn discard(&mut self, queue: QueueId, consumer: ConsumerId, ranges: &[SeqRange]) {
+        // Deliveries of a home node are not recorded, and those that a leader has taken back are forgotten.
         let Some(numbers) = self.0.get_mut(&(queue, consumer)) else { return };
         numbers.remove_ranges(ranges, drop);
         if numbers.is_empty() {

@@ -6,6 +6,7 @@ use std::task::Context;
 use warren_core::broker::channel::unacked::Settlement;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{CommitSettlement, ConsumerId, Delivery, GetReply, SeqRange};
+use warren_core::debug_unreachable;
 
 use super::{ShardRequest, ToShard};
 use crate::base::commit::Commit;
@@ -62,7 +63,10 @@ impl SessionConsumers {
 
     /// Records a delivery. Returns whether it must be sent to the session.
     pub(super) fn record_delivery(&mut self, delivery: &Delivery) -> bool {
-        let Some((queue, no_ack)) = self.by_id.get(&delivery.consumer) else { return false };
+        let Some((queue, no_ack)) = self.by_id.get(&delivery.consumer) else {
+            debug_unreachable!("a shard sends the last deliveries of a consumer before it reports its end");
+            return false;
+        };
         if !no_ack {
             self.unacked.add(*queue, delivery.consumer, delivery.entries.iter().map(|entry| entry.seq));
         }

@@ -18,6 +18,7 @@ use warren_core::broker::batch::Batch;
 use warren_core::broker::ids::{NodeId, QueueId};
 use warren_core::broker::queue::GetReply;
 use warren_core::broker::source::Source;
+use warren_core::debug_unreachable;
 
 use self::consumers::SessionConsumers;
 use self::progress::SessionProgress;
@@ -473,7 +474,9 @@ impl RemoteSession {
     fn reply(&mut self, request: ShardRequest) {
         let ShardRequest { number, queue, request, mut response } = request;
         self.responses.completed.push(number);
-        let Some(mut response) = response.get() else { return };
+        let Some(mut response) = response.get() else {
+            return debug_unreachable!("`take_answered` returns only answered requests");
+        };
         match (request, &mut response) {
             (_, QueueResponse::Unavailable) => return,
             (QueueRequest::Consume(spec), QueueResponse::Consume(Err(_))) => {
