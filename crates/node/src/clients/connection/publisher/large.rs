@@ -6,10 +6,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use warren_core::broker::arguments::QueueType;
 use warren_core::broker::batch::{Batch, Message, PREFIX_BYTES_MAX};
 use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::outgoing::{ClosedBatch, PendingConfirms};
 use warren_core::broker::ids::TargetQueue;
+use warren_core::broker::topology::Topology;
 use warren_core::protocol::error::AmqpError;
 use warren_core::protocol::inbound::{LARGE_PUBLISH_HEADROOM, LargePublish};
 use warren_storage::ReadableLog;
@@ -17,6 +19,7 @@ use warren_storage::shared_buffers::share;
 
 use super::Publisher;
 use crate::base::inputs::ClientInput;
+use crate::base::shared::Shared;
 use crate::clients::connection::context::Context;
 
 const _: () =
@@ -33,15 +36,20 @@ pub(super) struct PreparedPublish {
 }
 
 impl PreparedPublish {
-    pub(super) fn of(
+    #[inline(never)]
+    pub(super) fn new(
+        shared: &Shared,
         message: &Message<'_>,
         channel: ChannelId,
         targets: &[TargetQueue],
         number: Option<u64>,
-    ) -> Self {
+    ) -> Box<Self> {
+        // The targets share one record. Each that stores all messages would copy it to mark it as persistent,
+        // so a fan-out to many quorum queues would need the memory for as many copies.
+        let persistent = message.persistent || any_stores_all(&shared.topology(), targets);
         let mut prefix = Vec::with_capacity(PREFIX_BYTES_MAX);
-        message.encode_prefix(&mut prefix);
-        Self { channel, targets: targets.to_vec(), persistent: message.persistent, number, prefix }
+        Message { persistent, ..*message }.encode_prefix(&mut prefix);
+        Box::new(Self { channel, targets: targets.to_vec(), persistent, number, prefix })
     }
 
     /// Builds the record in the receive buffer.
@@ -98,4 +106,10 @@ impl Publisher {
     pub(in crate::clients::connection) fn on_body_written(&mut self) {
         self.order.on_body_written();
     }
+}
+
+/// Whether one of the queues stores messages whatever their delivery mode.
+fn any_stores_all(topology: &Topology, targets: &[TargetQueue]) -> bool {
+    let mut queues = targets.iter().filter_map(|target| topology.queue_by_id(target.id));
+    queues.any(|queue| queue.settings.queue_type != QueueType::Classic)
 }

@@ -29,14 +29,13 @@ mod unverified;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use warren_core::broker::arguments::QueueType;
 use warren_core::broker::batch::{Batch, Message, Role};
 use warren_core::broker::channel::ChannelId;
+use warren_core::broker::channel::confirm::ConfirmTracker;
 use warren_core::broker::channel::outgoing::{OutgoingBatches, PendingConfirms};
 use warren_core::broker::channel::routes::RouteCache;
 use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::source::Source;
-use warren_core::broker::topology::Topology;
 use warren_core::protocol::error::{AmqpError, Cause, precondition_failed};
 use warren_core::protocol::frame_templates::FrameTemplate;
 use warren_core::protocol::inbound::Publish;
@@ -101,6 +100,15 @@ struct RoutedPublish<'a> {
     /// The form in which it waits in the internal queues of exchanges.
     delayed: &'a Message<'a>,
     route: &'a PublishRoute,
+}
+
+impl RoutedPublish<'_> {
+    /// Whether the broker has left the header unchanged. Only then can the record be built in the receive
+    /// buffer.
+    #[inline]
+    fn has_received_header(self) -> bool {
+        self.message.header.as_ptr() == self.publish.header.as_ptr()
+    }
 }
 
 impl Publisher {
@@ -324,6 +332,8 @@ impl Publisher {
         Ok(prepared)
     }
 
+    /// Appends a publish to the open batches of its queues. If `is_large`, it may be returned instead, so
+    /// that its body need not be copied.
     fn send(
         &mut self,
         context: &mut Context,
@@ -331,48 +341,31 @@ impl Publisher {
         is_large: bool,
     ) -> Result<Option<Box<PreparedPublish>>, AmqpError> {
         let RoutedPublish { publish, message, route, .. } = routed;
-        let channel = context.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
+        let channel = context.channel(publish.channel)?;
         if channel.transaction.is_some() {
             return self.add_to_transaction(context, routed).map(|()| None);
         }
-        let drops_duplicates = |target: &TargetQueue| target.drops_duplicates;
-        if route.parts(&channel.routes).targets.iter().any(drops_duplicates) {
+        if route.parts(&channel.routes).has_deduplicating_target() {
             self.send_settled_in_order(context);
         }
-        if let PublishRoute::Uncached(uncached) = route
-            && context.endpoint.is_shovel
-            && self.publish_for_shovel(context, routed, uncached)
-        {
+        if context.endpoint.is_shovel && self.publish_for_shovel(context, routed) {
             return Ok(None);
         }
+
         let channel = context.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
-        let RouteParts { targets, replies, delay_queues, is_unroutable } = route.parts(&channel.routes);
-        let is_unverified = self.unverified.version().is_some();
-        let results = targets.len() + delay_queues.len() + usize::from(is_unverified);
-        let queues = targets.len() + delay_queues.len() - usize::from(route.is_retained());
-        let number =
-            channel.confirms.as_mut().map(|confirms| confirms.publish(results, queues, publish.mandatory));
         let channel_id = ChannelId { number: publish.channel, epoch: channel.epoch };
-        if let (Some(number), Some(confirms)) = (number.filter(|_| is_unverified), &mut channel.confirms) {
-            if is_unroutable {
-                // A matching queue may exist.
-                confirms.complete(&[(number, 1)], false);
-            } else {
-                self.unverified.add(channel_id, number);
-            }
-        }
+        let parts = route.parts(&channel.routes);
+        let RouteParts { targets, replies, delay_queues, is_unroutable } = parts;
+        let number =
+            channel.confirms.as_mut().map(|confirms| self.begin_confirm(confirms, channel_id, routed, parts));
         let encode = |records: &mut Vec<u8>| message.encode(records);
-        // If the header was changed, the record cannot be built in the receive buffer.
         let mut prepared = None;
-        if is_large && message.header.as_ptr() == publish.header.as_ptr() {
-            // The targets share one record. Each that stores all messages would copy it to mark it as persistent, so
-            // a fan-out to many quorum queues would need the memory for as many copies.
-            let persistent = message.persistent || any_stores_all(&context.shared.topology(), targets);
-            let message = Message { persistent, ..*message };
-            prepared = Some(Box::new(PreparedPublish::of(&message, channel_id, targets, number)));
+        if is_large && routed.has_received_header() {
+            prepared = Some(PreparedPublish::new(&context.shared, message, channel_id, targets, number));
         } else if let Some(route) = route.route(&channel.routes) {
             self.outgoing.append_to_all(channel_id, route, message.persistent, number, encode);
         }
+
         if !replies.is_empty() {
             self.send_replies(
                 &context.shared.failures,
@@ -383,20 +376,43 @@ impl Publisher {
                 encode,
             );
         }
-        let is_stored = !targets.is_empty() || !delay_queues.is_empty();
+        let awaits_queues = !targets.is_empty() || !delay_queues.is_empty();
         if let Some(waiting) = route.waiting() {
             self.send_waiting(context, routed, waiting, channel_id, number);
         }
         if is_unroutable && publish.mandatory {
             context.return_unroutable(publish.channel, number, message);
         }
-        if !is_stored {
+        if !awaits_queues {
             context.write_confirms(publish.channel);
         }
         if self.outgoing.bytes() > OPEN_BATCH_BYTES_MAX {
             self.send_batches(context);
         }
         Ok(prepared)
+    }
+
+    /// Registers a publish in confirm mode, and returns its publish number.
+    #[inline(always)]
+    fn begin_confirm(
+        &mut self,
+        confirms: &mut ConfirmTracker,
+        channel: ChannelId,
+        RoutedPublish { publish, route, .. }: RoutedPublish<'_>,
+        parts: RouteParts<'_>,
+    ) -> u64 {
+        let copies = parts.targets.len() + parts.delay_queues.len();
+        let queues = copies - usize::from(route.is_retained());
+        let is_unverified = self.is_unverified();
+        // The verification counts as one more result.
+        let number = confirms.publish(copies + usize::from(is_unverified), queues, publish.mandatory);
+        if is_unverified && parts.is_unroutable {
+            // A matching queue may exist.
+            confirms.complete(&[(number, 1)], false);
+        } else if is_unverified {
+            self.unverified.add(channel, number);
+        }
+        number
     }
 
     /// Sends a reply, encoded by `encode`, to its receivers. Notes one that is full, if any.
@@ -472,12 +488,6 @@ impl Publisher {
         }
         context.send_settled();
     }
-}
-
-/// Whether one of the queues stores messages whatever their delivery mode.
-fn any_stores_all(topology: &Topology, targets: &[TargetQueue]) -> bool {
-    let mut queues = targets.iter().filter_map(|target| topology.queue_by_id(target.id));
-    queues.any(|queue| queue.settings.queue_type != QueueType::Classic)
 }
 
 /// Returns the number by which queues distinguish this connection from others.

@@ -35,6 +35,7 @@ pub(super) enum PublishRoute {
 }
 
 /// Targets of a route.
+#[derive(Clone, Copy)]
 pub(super) struct RouteParts<'a> {
     /// Queues that receive the message.
     pub(super) targets: &'a [TargetQueue],
@@ -44,6 +45,13 @@ pub(super) struct RouteParts<'a> {
     pub(super) delay_queues: &'a [TargetQueue],
     /// The message reaches no queue and no reply consumer.
     pub(super) is_unroutable: bool,
+}
+
+impl RouteParts<'_> {
+    #[inline]
+    pub(super) fn has_deduplicating_target(self) -> bool {
+        self.targets.iter().any(|target| target.drops_duplicates)
+    }
 }
 
 impl PublishRoute {

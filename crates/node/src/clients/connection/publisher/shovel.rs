@@ -13,7 +13,7 @@ use warren_core::broker::channel::outgoing::PendingConfirms;
 use warren_core::broker::source::Source;
 use warren_machine::task;
 
-use super::routing::UncachedRoute;
+use super::routing::PublishRoute;
 use super::{Publisher, RoutedPublish, reply_to};
 use crate::clients::connection::context::Context;
 use crate::queues::routed_transfers::{Arrived, RoutedTransfers};
@@ -27,9 +27,10 @@ impl Publisher {
     pub(super) fn publish_for_shovel(
         &mut self,
         context: &mut Context,
-        RoutedPublish { publish, message, delayed, .. }: RoutedPublish<'_>,
-        route: &UncachedRoute,
+        RoutedPublish { publish, message, delayed, route }: RoutedPublish<'_>,
     ) -> bool {
+        // The routes of a shovel are cached only if they have at most one queue.
+        let PublishRoute::Uncached(route) = route else { return false };
         let (targets, delay_queues) = (&route.targets[..], &route.info.delay_queues[..]);
         let is_plain = targets.len() + delay_queues.len() > 1
             && matches!(delayed.role, Role::Message | Role::Named)
