@@ -17,7 +17,7 @@ use warren_core::broker::exit::Exit;
 use warren_core::broker::ids::{GroupId, QueueId};
 use warren_core::broker::named::{self, Failure};
 use warren_core::broker::queue::{
-    BrowsePage, BrowseRequest, BrowsedMessage,  ConsumerId, ConsumerSpec, GetReply, Operation,
+    BrowsePage, BrowseRequest, BrowsedMessage, ConsumerId, ConsumerSpec, GetReply, Operation,
     OperationResult, QueueCounts, RetainedPage, SeqRange,
 };
 use warren_core::broker::source::Source;

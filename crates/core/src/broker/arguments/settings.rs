@@ -1,6 +1,5 @@
 //! Typed settings of a queue, read from its checked arguments and its policy.
 
-
 use amq_protocol::types::FieldTable;
 
 use super::retry::RetrySettings;

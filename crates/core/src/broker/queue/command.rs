@@ -9,8 +9,7 @@ use super::deletion::pending_deletion::PendingDeletion;
 use super::kinds::Kind;
 use super::store::{Change, StoreState};
 use super::{
-     ConsumerId, ConsumerSpec, DeathReason, DueMessages, Effect, Options, Queue, SeqRange,
-    Settlement,
+    ConsumerId, ConsumerSpec, DeathReason, DueMessages, Effect, Options, Queue, SeqRange, Settlement,
 };
 use crate::broker::batch::Batch;
 use crate::broker::exit::Exit;

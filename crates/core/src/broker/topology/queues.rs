@@ -82,12 +82,12 @@ impl QueueEntry {
     /// Returns the name under which an undeliverable message refers to this queue.
     #[must_use]
     pub fn object_name(&self) -> ObjectName {
-let kind = match self.exclusive {
-_ if self.role.serves_exchange() => SourceKind::Exchange,
-Some(_) => SourceKind::ExclusiveQueue,
-None => SourceKind::Queue,
-};
-ObjectName { kind, name: Arc::clone(&self.name) }
+        let kind = match self.exclusive {
+            _ if self.role.serves_exchange() => SourceKind::Exchange,
+            Some(_) => SourceKind::ExclusiveQueue,
+            None => SourceKind::Queue,
+        };
+        ObjectName { kind, name: Arc::clone(&self.name) }
     }
 
     /// Whether the queue's changes are logged. A group replicates only its log, so this holds for every replicated queue,

@@ -122,7 +122,12 @@ impl UndeliverableMessages {
         }
         ticket.mark_undeliverable(reason);
         shared.statistics.count_undeliverable(1, 0);
-        self.reports.add(source.id, || ReportedSource::of(source), Event::Undeliverable { reason, is_kept: true }, 1);
+        self.reports.add(
+            source.id,
+            || ReportedSource::of(source),
+            Event::Undeliverable { reason, is_kept: true },
+            1,
+        );
         self.keep(shared, key, &source.vhost, wrap(), ticket);
     }
 
@@ -203,8 +208,11 @@ impl UndeliverableMessages {
         };
         let is_kept = is_at_least_once || shared.live_config.load().undeliverable.is_kept;
         shared.statistics.count_undeliverable(1, u64::from(!is_kept));
-        let named =
-            || ReportedSource { vhost: Arc::clone(&vhost), object: source.clone(), dead_letter_exchange: None };
+        let named = || ReportedSource {
+            vhost: Arc::clone(&vhost),
+            object: source.clone(),
+            dead_letter_exchange: None,
+        };
         self.reports.add(target, named, Event::Undeliverable { reason, is_kept }, 1);
         if !is_kept {
             return ticket.target_done();

@@ -2,17 +2,15 @@
 
 use super::test_queue::{ExpectedState, TestQueue, message};
 use super::{Options, test_queue};
-use crate::broker::role::QueueRole;
 use crate::broker::batch::Message;
 use crate::broker::queue::DeathReason;
 use crate::broker::queue::expiry::dead_letters::DEAD_LETTERS_IN_FLIGHT_MAX;
+use crate::broker::role::QueueRole;
 
 const ALL: usize = usize::MAX;
 
 pub(super) fn delay_queue() -> TestQueue {
-    test_queue(
-        Options { role: QueueRole::Delayed, durable: true, dead_letters: true, ..Options::default() },
-    )
+    test_queue(Options { role: QueueRole::Delayed, durable: true, dead_letters: true, ..Options::default() })
 }
 
 fn numbers(queue: &TestQueue) -> Vec<u64> {

@@ -6,9 +6,9 @@ use proptest::prelude::*;
 
 use super::options;
 use super::stored_queue::{StoredQueue, incident};
-use crate::broker::queue::Options;
 use crate::broker::arguments::Features;
 use crate::broker::batch::{Batch, Message};
+use crate::broker::queue::Options;
 use crate::broker::queue::QueueCommand;
 use crate::broker::role::QueueRole;
 use crate::broker::source::Source;
